@@ -3,11 +3,10 @@
 import json
 import re
 from datetime import UTC, datetime
-from itertools import pairwise
 from pathlib import Path
 
 from tests.e2e.kubectl import E2EError, JsonObject, NotYetError, hold, wait_until
-from tests.e2e.raft_cluster import RaftCluster
+from tests.e2e.raft_cluster import RaftCluster, is_ready
 from tests.e2e.scenario import Scenario
 from tests.e2e.scenarios.steps import pod_uids, wait_changed
 from tests.e2e.suite import CLOSED_NAMESPACE, CLUSTERS_NAMESPACE, QUOTA_NAMESPACE, Suite
@@ -168,19 +167,22 @@ def rollout_restart(suite: Suite) -> None:
     before = pod_uids(cluster)
     suite.kubectl("rollout", "restart", "statefulset/rolled", "-n", cluster.namespace)
 
+    # Observed as it happens: with two voters, the first pod is unready again if the second is slow.
+    returned: set[str] = set()
+
     def require_others() -> None:
-        left = before & pod_uids(cluster)
+        pods = {pod["metadata"]["uid"]: pod for pod in cluster.pods()}
+        returned.update(uid for uid, pod in pods.items() if uid not in before and is_ready(pod))
+        left = [
+            uid for uid in before & pods.keys() if "deletionTimestamp" not in pods[uid]["metadata"]
+        ]
+        if not left and not returned:
+            raise E2EError("two pods were away at once")
         if left:
             raise NotYetError(f"{len(left)} pods were not restarted")
 
     wait_until("all pods are others", require_others, seconds=90)
     wait_changed(cluster)
-    lives = sorted(
-        (pod["metadata"]["creationTimestamp"], _ready_since(pod)) for pod in cluster.pods()
-    )
-    for (_, ready), (created, _) in pairwise(lives):
-        if created < ready:
-            raise E2EError(f"two pods were away at once; made and ready: {lives}")
     _require_evictable(suite, cluster)
     cluster.discard()
 
@@ -200,11 +202,6 @@ def _require_evictable(suite: Suite, cluster: RaftCluster) -> None:
 def _claim_uids(cluster: RaftCluster) -> dict[str, str]:
     items = cluster.kubectl.items("pvc", "-n", cluster.namespace, "-l", cluster.selector)
     return {item["metadata"]["name"]: item["metadata"]["uid"] for item in items}
-
-
-def _ready_since(pod: JsonObject) -> str:
-    conditions = pod["status"]["conditions"]
-    return next(str(item["lastTransitionTime"]) for item in conditions if item["type"] == "Ready")
 
 
 def _is_current(item: JsonObject) -> bool:
