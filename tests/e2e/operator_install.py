@@ -62,7 +62,7 @@ class OperatorInstall:
 
     def return_to_released(self, source: Path, image: str) -> None:
         """Install the chart and image of an earlier version, but keep the present CRD."""
-        options = ("--reuse-values", "--set", "crds.install=false")
+        options = ("--reset-then-reuse-values", "--set", "crds.install=false")
         self._install(_RELEASE, NAMESPACE, *options, command="upgrade", source=source, image=image)
         self.wait_running()
 
