@@ -88,7 +88,8 @@ class Kubelets:
         self.world.kubernetes.refused_pods = refused if spec.get("priorityClassName") else {}
 
     def _run(self) -> None:
-        nodes, now = self.world.nodes, time_text(self.world.now.timestamp())
+        """Update the pods' status, a second before the operator sees it."""
+        nodes, now = self.world.nodes, time_text(self.world.now.timestamp() - 1)
         nodes.silent = set(self.lost)
         for pod in self.world.kubernetes.of("pods"):
             name, uid, status = pod["metadata"]["name"], pod["metadata"]["uid"], pod["status"]

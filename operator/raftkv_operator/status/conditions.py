@@ -38,6 +38,9 @@ from raftkv_operator.planner.problems import node_errors
 from raftkv_operator.planner.upgrades import upgrade_status
 from raftkv_operator.status.members import Membership
 
+# Longer than a new pod goes without any report from its kubelet.
+_LOST_SECONDS = 30.0
+
 
 class Verdict(Struct, frozen=True):
     """A condition without its transition time and generation."""
@@ -209,6 +212,9 @@ def degraded(
     operation = plan.operation
     is_requested = operation is not None and operation.type != Reason.REPLACE_MEMBER
     expected = operation.target if operation is not None and is_requested else None
+    awaited = observed.pod(expected or "")
+    if awaited is not None and awaited.node is None and awaited.lost_seconds > _LOST_SECONDS:
+        expected = None  # the operation waits for a machine that is down
     found = list(problems)
     reported = {expected}
     if membership.cut_off is not None:

@@ -68,3 +68,13 @@ async def test_deleted_stateful_set_returns_although_its_update_is_rejected(worl
     world.kubernetes.remove("statefulsets", "demo")
     await kubelets.run(operator, 4)
     assert world.nodes.is_well()
+
+
+async def test_update_that_waits_for_a_lost_machine_is_degraded(world: World) -> None:
+    operator = await formed(world)
+    kubelets = Kubelets(world)
+    kubelets.lost.add("demo-1")
+    world.apply_cluster(image="raftkv:2")
+    await kubelets.run(operator, 6)
+    assert images(world) == {"raftkv:dev"}
+    assert world.condition("Degraded") == ("True", "MembersUnhealthy")
