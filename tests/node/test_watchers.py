@@ -55,10 +55,14 @@ def test_sweep_waits_until_watches_have_read_the_compacted_changes():
     assert node.raft.applied_index == 5
 
 
-@pytest.mark.parametrize(("seconds", "revision"), [(0.9, 1), (1.0, 2)])
-def test_entries_wait_for_watches_at_most_a_second(seconds, revision):
+@pytest.mark.parametrize(
+    ("is_live", "seconds", "revision"),
+    [(False, 0.9, 1), (False, 1.0, 2), (True, 4.9, 1), (True, 5.1, 2)],
+)
+def test_entries_wait_for_watches_only_for_a_limited_time(is_live, seconds, revision):
     alone = Alone()
     alone.node.applying.is_being_read = lambda _: True
+    alone.node.applying.is_being_read_live = lambda _: is_live
     for request in write(1), WriteRequest(2, encode_command(Compact(1)), 100.0), write(3):
         alone.handle(request)
         alone.settle()

@@ -20,6 +20,9 @@ from raftkv.raft import (
 _GATHERED_ENTRIES_MAX: Final = 16
 # After a compaction, the next entries wait at most this long for watches to read the history.
 _WATCH_WAIT_SECONDS_MAX: Final = 1.0
+# They wait longer for the watches that follow the store. Those have missed nothing, but a revision
+# with many changes takes a while to pass, even for a watch that matches none of them.
+_LIVE_WATCH_WAIT_SECONDS_MAX: Final = 5.0
 
 
 class Applying:
@@ -43,6 +46,8 @@ class Applying:
         self.is_watched = False
         #: Returns whether watches are still reading the changes up to a revision.
         self.is_being_read: Callable[[int], bool] = lambda _: False
+        #: The same for only the watches that follow the store.
+        self.is_being_read_live: Callable[[int], bool] = lambda _: False
         self._compacted_at: float | None = None  # set from a compaction until the next slice
 
     @property
@@ -93,8 +98,10 @@ class Applying:
         if self._compacted_at is not None:
             # The next entry may be a sweep. Watches are always a little behind the store, and
             # would be canceled if it removed changes that they have not been matched with.
-            is_late = now - self._compacted_at >= _WATCH_WAIT_SECONDS_MAX
-            if not is_late and self.is_being_read(compacted_revision):
+            seconds = now - self._compacted_at
+            is_late = seconds >= _WATCH_WAIT_SECONDS_MAX
+            is_being_read = self.is_being_read_live if is_late else self.is_being_read
+            if seconds < _LIVE_WATCH_WAIT_SECONDS_MAX and is_being_read(compacted_revision):
                 return
             self._compacted_at = None
         entries = self._next_slice()

@@ -178,6 +178,8 @@ class Driver:
         #: Returns whether watches are still reading the changes up to a revision. Set by the hub.
         self.is_being_read: Callable[[int], bool] = lambda _: False
         node.applying.is_being_read = lambda revision: self.is_being_read(revision)  # noqa: PLW0108
+        self.is_being_read_live: Callable[[int], bool] = lambda _: False
+        node.applying.is_being_read_live = lambda at: self.is_being_read_live(at)  # noqa: PLW0108
         # Called after each turn while `_until` waits.
         self._after_turn: Callable[[], None] | None = None
         self._perform: dict[type, Callable[[Any], None]] = {

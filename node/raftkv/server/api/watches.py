@@ -120,6 +120,7 @@ class WatchHub:
         driver.is_watched = lambda: self.count > 0
         driver.slows_writes = self.is_overloaded
         driver.is_being_read = self.is_being_read
+        driver.is_being_read_live = self.is_being_read_live
         metrics.show_watchers(lambda: self.count)
 
     # ---- subscribers ------------------------------------------------------------------------
@@ -230,6 +231,10 @@ class WatchHub:
         """Return whether a watch needs changes up to ``revision``, and is ready for them."""
         readers: Iterable[Feed | Watch] = chain(self._feeds(), self._moving, self._gathered)
         return any(reader.revision < revision for reader in readers)
+
+    def is_being_read_live(self, revision: int) -> bool:
+        """Return whether a live watch needs changes up to ``revision``."""
+        return self._live in self._feeds() and self._live.revision < revision
 
     def _feeds(self) -> list[Feed]:
         """Return the feeds that have watches."""
