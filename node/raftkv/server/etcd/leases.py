@@ -198,9 +198,7 @@ class _KeepAlives:
         await self._etcd.wait_until_enabled(waits_for_leader=True)
         batches: deque[_Batch] = deque()
         # A client that has sent all its requests, as Patroni does, treats this like a unary call.
-        etcd = self._etcd
-        guard = etcd.service.until_revoked if call.is_half_closed else etcd.while_permitted
-        async with guard(self._caller):
+        async with self._etcd.while_permitted(self._caller, is_unary=lambda: call.is_half_closed):
             while batches or queue or not call.is_half_closed:
                 while queue and len(batches) < _BATCHES_MAX:
                     batch = [queue.popleft() for _ in range(min(len(queue), _BATCH_MAX))]

@@ -231,14 +231,16 @@ class EtcdService:
             self._leader_timer = loop.call_later(_LEADER_POLL_SECONDS, self._check_leader)
 
     @asynccontextmanager
-    async def while_permitted(self, caller: Caller) -> AsyncIterator[None]:
+    async def while_permitted(
+        self, caller: Caller, *, is_unary: Callable[[], bool] = lambda: False
+    ) -> AsyncIterator[None]:
         """Run a stream until ``caller`` loses permission, or must log in again to keep it."""
         was_valid = caller.identify is None or caller.identify().problem is None
         try:
             async with self.service.until_revoked(caller):
                 yield
         except Refused as refused:
-            if was_valid and refused.problem.kind is UNAUTHENTICATED:
+            if was_valid and refused.problem.kind is UNAUTHENTICATED and not is_unary():
                 raise EtcdError(LOG_IN_AGAIN) from None
             raise
 
