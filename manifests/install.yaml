@@ -1,5 +1,5 @@
 # charts/raftkv-operator with its default values, rendered by `make manifests`.
-# Digest of the chart's sources: d3f09c79a1eded503d78bf7c073cd3e417fdcf7cb5050b81e26df08941eea451
+# Digest of the chart's sources: 5498c32979131e36d4f776432c47730ac21120e5ae95fff68b786fcd105933bf
 ---
 apiVersion: v1
 kind: Namespace

@@ -137,6 +137,12 @@ def storage() -> Layout:
             Query(f"max(raftkv_compacted_revision{JOB})"),
         ),
         number(
+            "Early compactions",
+            "How often the quota has ended history before its retention time, in the last hour",
+            "none",
+            Query(f"sum(increase(raftkv_history_early_compactions_total{JOB}[1h]))"),
+        ),
+        number(
             "Snapshots failing",
             "Nodes whose last attempt failed",
             "none",
