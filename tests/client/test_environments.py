@@ -3,10 +3,8 @@
 import subprocess
 import sys
 
-import freezegun
 import pytest
 
-from raftkv.client import SyncClient, UnreachableError
 from tests.cli.conftest import in_a_thread
 from tests.client.contract_server import contract_server
 
@@ -87,17 +85,37 @@ def test_program_runs_without_errors(raftkv_server, program):
     assert (done.returncode, done.stderr) == (0, "")
 
 
-def test_timeouts_fire_under_a_frozen_clock(unused_tcp_port):
-    client = SyncClient(f"127.0.0.1:{unused_tcp_port}", timeout_seconds=0.2)
-    with freezegun.freeze_time("2020-01-01"), client, pytest.raises(UnreachableError):
+# freezegun reads every attribute of every loaded module, which imports the lazy ones that other
+# tests have left behind. So these tests run in a process of their own.
+FROZEN_TIMEOUT = """
+import sys, freezegun
+from raftkv.client import SyncClient, UnreachableError
+
+client = SyncClient(sys.argv[1], timeout_seconds=0.2)
+with freezegun.freeze_time("2020-01-01"), client:
+    try:
         client.get("a")
+    except UnreachableError:
+        print("timed out")
+"""
+FROZEN_CACHE = """
+import sys, freezegun
+from raftkv.client import SyncClient
+
+with SyncClient(sys.argv[1]) as client, client.cache("a/") as cache:
+    with freezegun.freeze_time("2090-01-01"):
+        print(cache.state)
+"""
+
+
+def output_of(program, endpoint):
+    return subprocess.check_output([sys.executable, "-c", program, endpoint], text=True, timeout=60)
+
+
+def test_timeouts_fire_under_a_frozen_clock(unused_tcp_port):
+    assert output_of(FROZEN_TIMEOUT, f"127.0.0.1:{unused_tcp_port}") == "timed out\n"
 
 
 def test_frozen_clock_does_not_age_a_cache():
-    with (
-        in_a_thread(contract_server) as server,
-        SyncClient(server.url) as client,
-        client.cache("a/") as cache,
-        freezegun.freeze_time("2090-01-01"),
-    ):
-        assert cache.state == "live"
+    with in_a_thread(contract_server) as server:
+        assert output_of(FROZEN_CACHE, server.url) == "live\n"

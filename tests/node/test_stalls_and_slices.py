@@ -197,8 +197,8 @@ def test_large_delete_is_applied_over_several_turns() -> None:
             break
         alone.effects.clear()
         alone.handle()
-    # The first deletes two thousand keys, 512 in each turn. The next deletes one.
-    assert completed == [[], [], [], [3000, 3001, 3002, 3003]]
+    # The first deletes two thousand keys, 512 in each turn, and ends its slice.
+    assert completed == [[], [], [], [3000], [3001, 3002, 3003]]
 
 
 @pytest.mark.parametrize("consistency", [Consistency.LINEARIZABLE, Consistency.LOCAL])

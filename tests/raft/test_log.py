@@ -80,7 +80,8 @@ class LogMachine(RuleBasedStateMachine):
         assert bool(entries) == could
         assert list(entries) == self.model[self.applied : self.applied + len(entries)]
         if entries:
-            assert not self.log.has_applicable
+            is_more_left = entries[-1].index < min(self.log.commit, len(self.written))
+            assert self.log.has_applicable == is_more_left
             assert len(entries) == 1 or (
                 sum(len(entry.data) + ENTRY_OVERHEAD_BYTES for entry in entries) <= bytes_max
             )
