@@ -48,8 +48,13 @@ async def test_one_snapshot_is_enough_under_sustained_load(tmp_path):
             return (status is not None and status["revision"] >= goal - 10) or None
 
         async with Client([leader.url], timeout_seconds=60) as client:
-            await write(client, range(300))  # more than a segment, which is then removed
+            first_segment = min((leader.data / "wal").glob("0*")).stem
+
+            async def needs_a_snapshot():
+                return not any((leader.data / "wal").glob(f"{first_segment}.*")) or None
+
             load = asyncio.create_task(write(client, count()))
+            await wait_until("the leader has removed the start of its log", needs_a_snapshot, 60)
             late.start()
             await wait_until("the member has caught up", has_caught_up, 60)
             assert not load.done()

@@ -99,6 +99,7 @@ async def test_every_row_is_served_by_leader_and_follower(tmp_path: Path) -> Non
             await watches(nodes, at)
             await reads(nodes, at)
             await operations(nodes, at)
+            await upgrades(nodes, at)
         await redirects(nodes)
         await drains(nodes)
         assert [route for route in ROUTES if route not in nodes.called] == []
@@ -277,6 +278,14 @@ async def reads(nodes: Nodes, at: str) -> None:
     assert (never.status, never.json["outcome"]) == (504, "not_committed")
     wrong = await nodes.ask(at, "GET", "/v1/kv/read", X_RaftKV_Cluster="other")
     assert (wrong.status, wrong.code) == (421, "wrong_cluster")
+
+
+async def upgrades(nodes: Nodes, at: str) -> None:
+    """A new cluster has nothing to roll back to."""
+    for action in ("finalize", "resume"):
+        done = await nodes.ask(at, "POST", f"/v1/upgrade/{action}")
+        assert (done.status, done.json["state"]) == (200, "finalized")
+    assert (await nodes.ask(at, "POST", "/v1/upgrade/hold")).status == 409
 
 
 async def operations(nodes: Nodes, at: str) -> None:
