@@ -137,7 +137,9 @@ def grow_storage(suite: Suite) -> None:
         demo.patch_spec(storage={"size": "1100Mi"})
         demo.wait_condition("StorageResize", "True", seconds=60)
         suite.client.wait_for_writes(WRITES_BETWEEN)
-    claims = suite.kubectl.items("pvc", "-n", demo.namespace, "-l", demo.selector)
+    # A claim that was kept after a scale-down grows only when a member uses it again.
+    where = ("-n", demo.namespace)
+    claims = [suite.kubectl.get("pvc", f"data-{pod}", *where) for pod in member_ids(demo)]
     sizes = {item["spec"]["resources"]["requests"]["storage"] for item in claims}
     template = demo.stateful_set()["spec"]["volumeClaimTemplates"][0]["spec"]
     sizes.add(template["resources"]["requests"]["storage"])
