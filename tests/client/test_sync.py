@@ -50,9 +50,18 @@ def client(server: ContractServer) -> Iterator[SyncClient]:
         yield opened
 
 
+_EARLIER_THREADS: set[threading.Thread] = set()
+
+
+@pytest.fixture(autouse=True)
+def _note_earlier_threads() -> None:
+    """Other tests in this process may have left a client open."""
+    _EARLIER_THREADS.update(threading.enumerate())
+
+
 def loop_threads() -> int:
     gc.collect()  # closes clients left over from earlier tests
-    return sum(thread.name == "raftkv" for thread in threading.enumerate())
+    return sum(thread.name == "raftkv" for thread in set(threading.enumerate()) - _EARLIER_THREADS)
 
 
 def until(holds: Callable[[], object]) -> None:
