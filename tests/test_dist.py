@@ -84,6 +84,6 @@ def test_both_wheels_write_to_a_local_cluster(programs: Path, tmp_path: Path) ->
             asyncio.run(wait_until("it is ready", lambda: asyncio.to_thread(read, "/readyz"), 60))
             subprocess.run([client / "python", "-c", put], cwd=tmp_path, check=True)
             assert read("/v1/kv/k") == b"v"
-            assert b"<html" in read("/console/")
+            assert b"<html" in read("/")
         finally:
             cluster.terminate()

@@ -21,7 +21,9 @@ ACCEPTED = {
 
 async def test_http2_server_conforms(tmp_path: Path) -> None:
     h2spec, report = require("h2spec"), tmp_path / "h2spec.xml"
-    async with Cluster(tmp_path, 1) as cluster:
+    # To exceed the stream limit, h2spec sends that many requests without reading a response. The
+    # default limit follows the memory, and is so high that it would be dropped as a stalled client.
+    async with Cluster(tmp_path, 1, ["--max-watchers", "10000"]) as cluster:
         port = str(cluster.nodes[0].port)
         _, output = await run(h2spec, "-h", "127.0.0.1", "-p", port, "-j", str(report))
         cluster.check_alive(cluster.nodes)
