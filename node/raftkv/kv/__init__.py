@@ -18,7 +18,8 @@ that revision, and a sub-revision that counts the changes within it. Four tables
 
 A value is stored only once, in REV. A watch is a scan of REV (`changes`), and a range is a scan of
 CUR (`ranges`). The other tables hold leases, locks and idempotency records. META summarizes the
-state, and is written together with every change, so its applied index always matches the data.
+state, and is written together with every change, so its applied index matches the data unless an
+entry is paused.
 
 ONE KEY
 

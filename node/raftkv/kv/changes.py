@@ -1,8 +1,8 @@
 """The change feed behind watches: the changes after a revision, in order.
 
-REV stores every change under its revision, so a page of the feed is one bounded scan in its own
-transaction. A revision can have any number of changes, so a server lets pages end inside one. The
-*position* of a change is its key in REV.
+REV stores every change under its revision, so a page of the feed is one bounded scan. A revision
+can have any number of changes, so a server lets pages end inside one. The *position* of a change is
+its key in REV.
 
 A few keys that rarely change need no such scan, however far back a watch starts: their versions
 show where their next change is.

@@ -8,10 +8,10 @@ Calls are synchronous and short, because entries are applied on the event loop i
 two milliseconds. In a separate thread, each call would wait longer for the GIL than it takes to
 run.
 
-An engine never syncs. The write-ahead log is the source of truth, and the engine's content is
-discarded after a power loss. It commits periodically, and only whole writes, so after a process
-crash it holds the state as of some earlier entry. An `EngineError` during apply stops the node,
-which would otherwise diverge from its peers.
+An engine syncs only when it is closed. The write-ahead log is the source of truth, and the engine's
+content is discarded after a power loss. It commits periodically, and only whole writes, so after a
+process crash it holds the state after some earlier slice, which may end inside a paused entry. An
+`EngineError` during apply stops the node, which would otherwise diverge from its peers.
 """
 
 from collections.abc import Generator, Iterator, Sequence

@@ -1,9 +1,9 @@
 """Opens the state machine at startup, and brings it in line with the log.
 
 The snapshot and the log are the source of truth. The engine left by the previous process only saves
-replaying them, and is reused if its applied index lies within the log. A corrupt engine is rebuilt.
-If corruption is detected only later, the node exits and forces a rebuild at the next start
-(`EngineFactory.distrust`).
+replaying them, and is reused if its applied index lies within the log. An engine that is corrupt,
+or that holds part of a paused entry, is rebuilt. If corruption is detected only later, the node
+exits and forces a rebuild at the next start (`EngineFactory.distrust`).
 """
 
 from dataclasses import dataclass
@@ -47,6 +47,7 @@ def open_store(recovered: Recovered, engines: EngineFactory, last: Index) -> Dis
     except (DiskError, StorageError):
         raise  # the log failed, not the engine
     except Exception as error:  # noqa: BLE001 - a damaged engine may raise anything
+        # This includes the `StoreError` for an entry that was paused when the process ended.
         store, reason = None, f"{type(error).__name__}: {error}"
     if store is None or store.applied_index > 0:
         store = Store(engines.rebuild(reason))
