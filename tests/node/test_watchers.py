@@ -39,7 +39,7 @@ def test_slowed_follower_holds_its_writes():
 
 def test_sweep_waits_until_watches_have_read_the_compacted_changes():
     node, unread = watched(), {2}
-    node.node.applying.is_being_read = unread.__contains__
+    node.node.applying.is_being_read = lambda revision, _: revision in unread
     commands = Put(b"k", b"1"), Put(b"k", b"2"), Compact(2), Sweep(100)
     entries = tuple(
         Entry(1, index, EntryType.NORMAL, join_batch([encode_command(command)]))
@@ -61,8 +61,7 @@ def test_sweep_waits_until_watches_have_read_the_compacted_changes():
 )
 def test_entries_wait_for_watches_only_for_a_limited_time(is_live, seconds, revision):
     alone = Alone()
-    alone.node.applying.is_being_read = lambda _: True
-    alone.node.applying.is_being_read_live = lambda _: is_live
+    alone.node.applying.is_being_read = lambda _, is_live_only: is_live or not is_live_only
     for request in write(1), WriteRequest(2, encode_command(Compact(1)), 100.0), write(3):
         alone.handle(request)
         alone.settle()

@@ -44,10 +44,9 @@ class Applying:
         self._goal = 0  # apply without deferring until this index is reached
         #: Whether this node has watchers.
         self.is_watched = False
-        #: Returns whether watches are still reading the changes up to a revision.
-        self.is_being_read: Callable[[int], bool] = lambda _: False
-        #: The same for only the watches that follow the store.
-        self.is_being_read_live: Callable[[int], bool] = lambda _: False
+        #: Returns whether watches are still reading the changes up to a revision. The second
+        #: argument limits the question to the live watches, which follow the store.
+        self.is_being_read: Callable[[int, bool], bool] = lambda *_: False
         self._compacted_at: float | None = None  # set from a compaction until the next slice
 
     @property
@@ -99,9 +98,9 @@ class Applying:
             # The next entry may be a sweep. Watches are always a little behind the store, and
             # would be canceled if it removed changes that they have not been matched with.
             seconds = now - self._compacted_at
-            is_late = seconds >= _WATCH_WAIT_SECONDS_MAX
-            is_being_read = self.is_being_read_live if is_late else self.is_being_read
-            if seconds < _LIVE_WATCH_WAIT_SECONDS_MAX and is_being_read(compacted_revision):
+            if seconds < _LIVE_WATCH_WAIT_SECONDS_MAX and self.is_being_read(
+                compacted_revision, seconds >= _WATCH_WAIT_SECONDS_MAX
+            ):
                 return
             self._compacted_at = None
         entries = self._next_slice()

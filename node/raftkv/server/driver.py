@@ -175,11 +175,9 @@ class Driver:
         self.is_watched: Callable[[], bool] = lambda: False
         #: Returns whether the watchers need the writers to slow down. Set by the hub.
         self.slows_writes: Callable[[], bool] = lambda: False
-        #: Returns whether watches are still reading the changes up to a revision. Set by the hub.
-        self.is_being_read: Callable[[int], bool] = lambda _: False
-        node.applying.is_being_read = lambda revision: self.is_being_read(revision)  # noqa: PLW0108
-        self.is_being_read_live: Callable[[int], bool] = lambda _: False
-        node.applying.is_being_read_live = lambda at: self.is_being_read_live(at)  # noqa: PLW0108
+        #: See `Applying.is_being_read`. Set by the hub.
+        self.is_being_read: Callable[[int, bool], bool] = lambda *_: False
+        node.applying.is_being_read = lambda *args: self.is_being_read(*args)  # noqa: PLW0108
         # Called after each turn while `_until` waits.
         self._after_turn: Callable[[], None] | None = None
         self._perform: dict[type, Callable[[Any], None]] = {

@@ -295,10 +295,10 @@ async def test_watch_gets_the_changes_that_are_compacted_before_it_reads_them(cl
         client.driver.apply_put(b"k")
     client.driver.apply(encode_command(Compact(4)))
     assert client.driver.is_being_read(4)
-    assert client.driver.is_being_read_live(4)
+    assert client.driver.is_being_read(4, True)
     assert [event[3] for event in await watching.events(3)] == [2, 3, 4]
     assert not client.driver.is_being_read(4)
-    assert not client.driver.is_being_read_live(4)
+    assert not client.driver.is_being_read(4, True)
     # A new watch is refused, as in etcd.
     await watching.create(key=b"k", start_revision=3)
     assert (await watching.next()).compact_revision == 4

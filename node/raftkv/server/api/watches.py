@@ -22,6 +22,7 @@ which costs nothing while the store moves on to 5,000. Once the client has read,
 a lagging feed at 100, and reads 101 again. It may be held and released many more times. When the
 feed reaches the live one, the watch is live again. If its next changes are swept first, it ends as
 compacted. An HTTP watch that was live is disconnected instead of held; its client resumes it.
+A watch is also held if its events do not fit in one batch, and then receives them page by page.
 
 **A slow hub.** If a feed stays behind the store, the watches that cause the work move to a *busy*
 lagging feed, so that the others need not wait for them. If a feed still loses ground, the hub is
@@ -120,7 +121,6 @@ class WatchHub:
         driver.is_watched = lambda: self.count > 0
         driver.slows_writes = self.is_overloaded
         driver.is_being_read = self.is_being_read
-        driver.is_being_read_live = self.is_being_read_live
         metrics.show_watchers(lambda: self.count)
 
     # ---- subscribers ------------------------------------------------------------------------
@@ -227,14 +227,12 @@ class WatchHub:
             for feed in self._feeds()
         )
 
-    def is_being_read(self, revision: int) -> bool:
+    def is_being_read(self, revision: int, is_live_only: bool = False) -> bool:
         """Return whether a watch needs changes up to ``revision``, and is ready for them."""
+        if is_live_only:
+            return self._live in self._feeds() and self._live.revision < revision
         readers: Iterable[Feed | Watch] = chain(self._feeds(), self._moving, self._gathered)
         return any(reader.revision < revision for reader in readers)
-
-    def is_being_read_live(self, revision: int) -> bool:
-        """Return whether a live watch needs changes up to ``revision``."""
-        return self._live in self._feeds() and self._live.revision < revision
 
     def _feeds(self) -> list[Feed]:
         """Return the feeds that have watches."""
