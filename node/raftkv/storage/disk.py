@@ -72,6 +72,8 @@ class Close(msgspec.Struct, frozen=True):
     """Close a file."""
 
     handle: Handle
+    # Whether to drop the file from the page cache, where it would displace the store's pages.
+    evicts: bool = False
 
 
 class Pread(msgspec.Struct, frozen=True):

@@ -263,7 +263,9 @@ class OsDisk:
                 flags = os.O_RDONLY if read_only else os.O_RDWR
                 flags |= os.O_CREAT * create | os.O_EXCL * exclusive
                 return os.open(self._root / path, flags, _FILE_MODE)
-            case Close(handle):
+            case Close(handle, evicts):
+                if evicts and hasattr(os, "posix_fadvise"):  # not on macOS
+                    os.posix_fadvise(handle, 0, 0, os.POSIX_FADV_DONTNEED)
                 os.close(handle)
             case Allocate(handle, size):
                 # Reserve the blocks, so that a full disk fails here and not in a later write. They

@@ -211,7 +211,8 @@ def write_snapshot(
         raise SnapshotRefusedError(
             f"the snapshot {name} was not created: {error.reason}"
         ) from error
-    yield (Fdatasync(handle), Close(handle), Rename(temporary, path), FsyncDir(SNAPSHOTS))
+    close = Close(handle, evicts=True)
+    yield (Fdatasync(handle), close, Rename(temporary, path), FsyncDir(SNAPSHOTS))
     return SnapshotInfo(name, trailer_at + TRAILER_BYTES, digest, meta)
 
 
@@ -303,7 +304,7 @@ def read_info(name: str) -> DiskTask[SnapshotInfo]:
 def verify_snapshot(name: str) -> DiskTask[SnapshotInfo]:
     """Verify the whole file. Raise `CorruptionError` on damage."""
     handle, info = yield from _open_checked(name, _verify)
-    yield (Close(handle),)
+    yield (Close(handle, evicts=True),)
     return info
 
 
@@ -313,7 +314,7 @@ def load(name: str, sink: BlobSink) -> DiskTask[SnapshotInfo]:
     On damage, raise `CorruptionError` without calling ``sink``.
     """
     handle, info = yield from _open_checked(name, _verify)
-    yield (ReadInto(handle, HEADER_BYTES, info.blob_bytes, sink), Close(handle))
+    yield (ReadInto(handle, HEADER_BYTES, info.blob_bytes, sink), Close(handle, evicts=True))
     return info
 
 

@@ -458,7 +458,7 @@ class Wal:
         )
         self._count(self._segment.end)
         self._is_rolling = True
-        yield (Close(full.handle), *seal(full.number))
+        yield (Close(full.handle, evicts=True), *seal(full.number))
         self._is_rolling = False
         self._sealed.append(SealedSegment(full.number, self._tail.last.index))
 
