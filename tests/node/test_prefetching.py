@@ -7,7 +7,7 @@ import pytest
 from raftkv.kv import commands as c
 from raftkv.kv.changes import ChangesAfter, LastChange
 from raftkv.kv.engine import Table
-from raftkv.kv.prefetch import Residency, Urgency
+from raftkv.kv.prefetch import Residency, Urgency, fetch_entries
 from raftkv.kv.ranges import GetEach, Range
 from raftkv.node.events import (
     CancelRequest,
@@ -22,6 +22,7 @@ from raftkv.node.events import (
 )
 from raftkv.node.messages import Failure, FailureCode
 from tests.kv.memory_engine import _View
+from tests.kv.support import entry, run
 from tests.kv.test_pausing import etcd_txn
 from tests.node.test_large_commands import Stepped
 from tests.simulation.page_cache import run_fetch
@@ -125,6 +126,21 @@ def test_an_entry_is_applied_after_its_records_were_fetched(cold, command):
     cold.handle()
     assert Continue() not in cold.effects, "waiting must not keep the loop busy"
     check_prefetched(cold, Urgency.APPLY)
+
+
+def test_a_sweep_is_fetched_if_a_revision_has_many_changes(cold):
+    cold.handle(Tick())
+    cold.write(REQUEST + 1, c.Compact(cold.store.revision))
+    cold.write(REQUEST + 2, c.Sweep(100))
+    cold.write(REQUEST + 3, c.DeleteRange(b"k", b"l", 100))
+    cold.write(REQUEST + 4, c.Compact(cold.store.revision))
+    cold.write(REQUEST + 5, c.Sweep(10))
+    with looked_up() as fetched, cold.store.engine.read() as reader:
+        run_fetch(fetch_entries([entry(1, c.Sweep(10))], cold.store.swept_position), reader)
+    with looked_up() as needed:
+        run(cold.store, c.Sweep(10))
+    assert len(needed) >= 10
+    assert needed <= fetched
 
 
 def test_a_hot_key_does_not_wait_behind_cold_ones(cold):

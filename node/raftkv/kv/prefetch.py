@@ -9,6 +9,7 @@ cannot change a result.
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from enum import Enum, auto
 from functools import partial
+from itertools import islice
 from typing import Final, TypeAlias, TypeVar
 
 from raftkv.kv import commands
@@ -84,19 +85,19 @@ def fetch_page(query: Range, before: bytes) -> Fetch:
 
 
 def fetch_changes(query: ChangesAfter) -> Fetch:
-    """Fetch a page of changes, guessing that each revision has one change."""
+    """Fetch a page of changes."""
     read = partial(_read_change, with_previous=bool(query.with_previous))
     start = query.resume or rev_key(query.revision + 1, 0)
     return lambda reader: _each(
-        reader, read, _positions(reader, start, query.records_max), query.bytes_max
+        reader, read, _positions(reader, start, query.records_max, query.bytes_max), query.bytes_max
     )
 
 
 # ---- commands -------------------------------------------------------------------------------
 
 
-def fetch_entries(entries: Sequence[Entry], swept: int) -> Fetch:
-    """Fetch what applying ``entries`` reads and modifies. ``swept`` is the last swept revision."""
+def fetch_entries(entries: Sequence[Entry], swept: bytes) -> Fetch:
+    """Fetch what applying ``entries`` reads and modifies. ``swept`` is the last swept position."""
 
     def fetch(_: EngineReader) -> Iterator[Fetch]:
         for entry in entries:
@@ -107,7 +108,7 @@ def fetch_entries(entries: Sequence[Entry], swept: int) -> Fetch:
     return fetch
 
 
-def fetches_of(part: object, swept: int = 0) -> Iterator[Fetch]:  # noqa: C901, PLR0912
+def fetches_of(part: object, swept: bytes = b"") -> Iterator[Fetch]:  # noqa: C901, PLR0912
     """Yield the fetches of a command, or of a part of a transaction. Both branches are fetched."""
     match part:
         case commands.Put() | commands.EtcdPut():
@@ -193,11 +194,10 @@ def _touch_attached(lease: int, reader: EngineReader) -> Iterable[Fetch]:
     return _each(reader, read, keys, _COMMAND_BYTES_MAX)
 
 
-def _touch_swept(swept: int, count: int, reader: EngineReader) -> Iterable[Fetch]:
+def _touch_swept(swept: bytes, count: int, reader: EngineReader) -> Iterable[Fetch]:
     read = partial(_read_change, with_previous=True)
-    return _each(
-        reader, read, _positions(reader, rev_key(swept + 1, 0), count), 2 * _COMMAND_BYTES_MAX
-    )
+    positions = _positions(reader, swept + b"\0", count, _COMMAND_BYTES_MAX)
+    return _each(reader, read, positions, 2 * _COMMAND_BYTES_MAX)
 
 
 # ---- records --------------------------------------------------------------------------------
@@ -251,9 +251,19 @@ def _read_change(reader: EngineReader, at: bytes, *, with_previous: bool) -> int
     return len(record) + (0 if previous is None else len(previous.value))
 
 
-def _positions(reader: EngineReader, start: bytes, count: int) -> list[bytes]:
-    """Guess the positions from ``start`` on. A scan would read their values one by one."""
-    for at, _ in reader.scan(Table.REV, start, None):
+def _positions(reader: EngineReader, start: bytes, count: int, bytes_max: int) -> list[bytes]:
+    """Return up to ``count`` positions from ``start`` on.
+
+    A scan reads their values one by one. If the first revision has a single change, the others are
+    assumed to have one too, so that their values can be read in parallel.
+    """
+    positions: list[bytes] = []
+    for at, record in islice(reader.scan(Table.REV, start, None), count):
         first = revision_of(at)
-        return [rev_key(revision, 0) for revision in range(first, first + count)]
-    return []
+        if len(positions) == 1 and positions[0] == rev_key(first - 1, 0):
+            return positions + [rev_key(each, 0) for each in range(first, first + count - 1)]
+        positions.append(at)
+        bytes_max -= len(record)
+        if bytes_max < 0:
+            break
+    return positions

@@ -86,6 +86,7 @@ from raftkv.kv.records import (
     current_rev_key,
     decode_hashes,
     decode_item,
+    decode_key,
     decode_lease,
     decode_meta,
     decode_number,
@@ -117,6 +118,7 @@ SLICE_WORK_MAX: Final = 512
 KEYS_EXPIRED_TOGETHER: Final = 1000
 #: Records that one `Sweep` may scan: few enough for one turn of the event loop.
 SWEEP_RECORDS: Final = 200
+_SWEPT_KEY_BYTES: Final = 512  # of a long key, which take as long to sweep as a whole short record
 # The work after which a read-only transaction gives up, because it cannot be paused.
 _READ_WORK_MAX: Final = 2048
 _COMMANDS_PER_CHECK: Final = 4  # of the time limit
@@ -218,6 +220,11 @@ class Store:
         return self._meta.compacted_revision
 
     @property
+    def swept_position(self) -> bytes:
+        """The last change that a sweep has passed."""
+        return self._meta.swept
+
+    @property
     def swept_revision(self) -> int:
         """The last revision whose changes no longer keep any old value in the store."""
         return compaction.swept_revision(self._meta.swept)
@@ -290,7 +297,7 @@ class Store:
         commands: list[LeaderCommand] = []
         with self.engine.read() as reader:
             if needs_sweep or next(reader.scan(Table.ONCE_END, b"", end), None) is not None:
-                commands.append(self._sweep_command()(SWEEP_RECORDS))
+                commands.append(self._sweep_command()(self._sweep_records(reader)))
             ended = islice(reader.scan(Table.DEADLINE, b"", end), limit - len(commands))
             key_count = 0
             for deadline, _ in ended:
@@ -303,6 +310,11 @@ class Store:
                     commands.append(Expire(decode_number(deadline[8:])))
                     key_count += lease.key_count
         return commands
+
+    def _sweep_records(self, reader: EngineReader) -> int:
+        """Return the size of the next sweep, which cannot pause, and so is less for long keys."""
+        _, record = next(reader.scan(Table.REV, self._meta.swept + b"\0", None), (b"", b""))
+        return SWEEP_RECORDS // (1 + len(decode_key(record)) // _SWEPT_KEY_BYTES)
 
     def apply(
         self, entries: Sequence[Entry], *, stops_at_compaction: bool = False, is_warm: bool = True

@@ -42,6 +42,8 @@ class Applying:
         self._writes = writes
         self._waiting: list[Entry] = []  # handed out by the core
         self._goal = 0  # apply without deferring until this index is reached
+        #: See `Space.holds_entries`.
+        self.is_held = False
         #: Whether this node has watchers.
         self.is_watched = False
         #: Returns whether watches are still reading the changes up to a revision. The second
@@ -56,9 +58,9 @@ class Applying:
     @property
     def can_continue(self) -> bool:
         """Whether another turn would make progress without a further event."""
-        return bool(self._waiting) and (
-            not self._is_prefetching or self._waiting[0].index <= self._prefetched_index
-        )
+        if not self._waiting or self.is_held:
+            return False
+        return not self._is_prefetching or self._waiting[0].index <= self._prefetched_index
 
     def add(self, entries: list[Entry]) -> None:
         self._waiting += entries
@@ -90,7 +92,7 @@ class Applying:
 
     def slice(self, core: Core, now: float) -> None:
         """Apply one slice of entries, and respond to the writes that waited for them."""
-        if not self._waiting:
+        if not self._waiting or self.is_held:
             return
         store = core.store
         compacted_revision = store.compacted_revision
@@ -129,7 +131,7 @@ class Applying:
                 self._is_prefetching, self._prefetched_index = False, entries[-1].index
 
             self._is_prefetching = True
-            fetch = fetch_entries(entries[count:], core.store.swept_revision)
+            fetch = fetch_entries(entries[count:], core.store.swept_position)
             self._prefetches.start(fetch, Urgency.APPLY, done)
         return entries[:count]
 
