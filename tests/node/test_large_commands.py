@@ -139,6 +139,15 @@ def test_lease_reads_wait_for_a_paused_entry_while_key_reads_are_served(filled):
     assert filled.replies[6].found.leases == ()
 
 
+def test_reads_get_a_quarter_of_the_turns_of_a_paused_entry(filled):
+    filled.write(3, RevokeLease(LEASE))
+    served_counts = []
+    for number in range(10, 19):
+        filled.handle(ReadRequest(number, Get(b"k000"), Consistency.LOCAL, 0, 100.0))
+        served_counts.append(len(filled.replies))
+    assert served_counts == [1, 1, 1, 1, 5, 5, 5, 5, 9]
+
+
 def test_lease_reads_are_served_between_two_large_entries(filled):
     compare = EtcdCompare(b"k", b"l", Target.VERSION, Comparison.EQUAL, 1)
     for number in (3, 4):

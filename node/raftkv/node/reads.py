@@ -51,6 +51,9 @@ from raftkv.node.prefetches import Prefetches
 from raftkv.raft import RawNode, ReadDropped
 from raftkv.raft.messages import Index
 
+# All writes and lease renewals wait for a paused entry, so reads get only a share of its turns.
+_PAUSED_TURNS_PER_READ: Final = 4
+
 _LATE: Final = Failure(FailureCode.DEADLINE, "the deadline passed before the read could be served")
 _LAGGING: Final = Failure(
     FailureCode.DEADLINE, "the deadline passed before this node had applied what the read needs"
@@ -156,6 +159,7 @@ class Reads:
         self.barrier_index: Index | None = None
         # Whether the store has reached the index of this process's first read round.
         self.is_caught_up = False
+        self._turns_to_skip = 0
 
     # ---- read lifecycle -----------------------------------------------------------------------
 
@@ -193,12 +197,15 @@ class Reads:
         """Serve as many ready reads as fit in one turn. Return whether any remain."""
         if not self.is_caught_up and self.barrier_index is not None:
             self.is_caught_up = store.applied_index >= self.barrier_index
+        if self._turns_to_skip and store.is_paused:
+            self._turns_to_skip -= 1
+            return True
         users = store.users
         ready = self.take_ready(store.applied_index, store.revision)
         if store.is_paused:
             ready = self._postpone(ready, self._for_revision)
         if ready:
-            found = run_queries(store, [request.query for request in ready])
+            found = self._run(store, ready)
             has_users = users is not NO_USERS
             for request, result in zip(ready, found, strict=False):
                 refusal = refusal_of(request.authorize, users) if has_users else None
@@ -215,13 +222,17 @@ class Reads:
                     self._put(request, self.waiting if users.auth_enabled else self._unconfirmed)
             ready = [request for request in ready if request.authorize is None]
         if ready:
-            found = run_queries(store, [request.query for request in ready])
+            found = self._run(store, ready)
             age = self.age_seconds(now)
             for request, result in zip(ready, found, strict=False):
                 stale = result if isinstance(result, Failure) else Stale(result, age)
                 self._settle(request, refusal_of(request.authorize, users) or stale)
             self._unserved.put(ready[len(found) :])
         return bool(len(self._ready) or len(self._unserved))
+
+    def _run(self, store: Store, ready: list[ReadRequest]) -> list[Found | Failure]:
+        self._turns_to_skip = _PAUSED_TURNS_PER_READ - 1 if store.is_paused else 0
+        return run_queries(store, [request.query for request in ready])
 
     def expire(self, now: float, no_leader: Failure | None) -> None:
         """Fail the reads whose deadline has passed, with ``no_leader`` if there is no leader."""
