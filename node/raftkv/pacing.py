@@ -67,10 +67,14 @@ def write_out(descriptor: int, offset: int, size_bytes: int) -> None:
 class Pacer:
     """The pace of all background I/O on one volume. Any thread may use it.
 
-    ``log_bytes`` returns how much the log has written so far.
+    ``log_bytes`` returns how much the log has written so far. ``is_awaited`` returns whether writes
+    are waiting for background I/O to free space, so that pausing would only delay them.
     """
 
-    def __init__(self, log_bytes: Callable[[], int] = int) -> None:
+    def __init__(
+        self, log_bytes: Callable[[], int] = int, is_awaited: Callable[[], bool] = bool
+    ) -> None:
+        self._is_awaited = is_awaited
         self._log_bytes = log_bytes
         self._sample = time.monotonic(), 0, 0.0  # when, the log's bytes, and their rate until then
 
@@ -84,7 +88,11 @@ class Pacer:
         started_at = time.monotonic() - time.thread_time()
         yield
         waited_seconds = time.monotonic() - time.thread_time() - started_at
-        if waited_seconds > _WAIT_SECONDS_MIN and (rate := self._log_rate()):
+        if (
+            waited_seconds > _WAIT_SECONDS_MIN
+            and (rate := self._log_rate())
+            and not self._is_awaited()
+        ):
             rests = 2 if rate < _BUSY_BYTES_PER_SECOND else 0 if is_urgent else 1
             time.sleep(min(rests * waited_seconds, _REST_SECONDS_MAX))  # noqa: TID251 - a thread
 

@@ -232,6 +232,22 @@ def test_a_snapshot_releases_the_store_before_it_is_verified(sparse):
     assert alone.store.engine._copies == set()
 
 
+@pytest.mark.parametrize(("free_mebibytes", "waits"), [(5, True), (50, False)])
+def test_entries_wait_for_the_copy_if_the_volume_is_nearly_full(sparse, free_mebibytes, waits):
+    alone, _ = sparse
+    alone.handle(SnapshotRequest(100))
+    copying = alone.waiting.pop()
+    alone.handle(VolumeMeasured(100 * MIB, free_mebibytes * MIB, 50 * MIB))
+    alone.tick()
+    alone.write(101, Delete(b"k0"))
+    assert (101 not in alone.replies) == waits
+    assert not alone.node.applying.can_continue, "waiting must not keep the loop busy"
+    alone.waiting.append(copying)
+    alone.settle()
+    alone.tick()
+    assert alone.store.key_count == 1
+
+
 def test_defragment_shrinks_the_file_and_keeps_concurrent_writes(sparse):
     alone, engines = sparse
     assert alone.store.engine.size_bytes() > 4 * MIB

@@ -42,6 +42,13 @@ def test_share_of_the_disk_depends_on_the_log(clock, log_rate, step_seconds, is_
     assert 2000 * step_seconds / clock.now == pytest.approx(share, rel=0.02)
 
 
+def test_nothing_pauses_while_writes_wait_for_space(clock):
+    pacer = Pacer(lambda: int(100_000 * clock.now), lambda: True)
+    with pacer.step():
+        clock.now = 1.0
+    assert clock.now == 1.0
+
+
 def test_computing_is_not_taken_for_disk_time(clock):
     pacer = Pacer(lambda: int(100_000 * clock.now))
     with pacer.step():

@@ -416,6 +416,7 @@ class Node:
         if core.identity.cluster_id is not None:
             self.snapshots.tick(core)
             self.space.tick(core, self._now)
+            self.applying.is_held = self.space.holds_entries
             quota = self.writes.quota
             quota.limit_bytes, quota.is_short = self.space.quota_bytes, self.space.is_short
         if self.hand_over.is_draining:

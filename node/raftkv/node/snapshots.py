@@ -98,6 +98,7 @@ class Snapshots:
         self.installed_count = 0
         self.is_installing = False
         self.is_creating = False
+        self.is_copying = False  # the store cannot reuse its pages
         self.has_allocated = False  # the snapshot being created has its space on the volume
         #: The disk space that a snapshot must leave for the log.
         self.keep_free_bytes = settings.snapshot_keep_free_bytes
@@ -211,7 +212,7 @@ class Snapshots:
             state_bytes=store.engine.used_bytes(),
             record_format=SNAPSHOT_FORMATS[store.command_level],
         )
-        self.is_creating = True
+        self.is_creating = self.is_copying = True
         requests = self._take_requests()
         copy = store.engine.start_copy(in_format_3=in_format_3)
 
@@ -221,6 +222,7 @@ class Snapshots:
         def copied(size_bytes: int) -> CopyReads:
             # The store's file grows with every write until the copy is closed.
             copy.close()
+            self.is_copying = False
             return copy.verify(size_bytes)
 
         def written(info: SnapshotInfo) -> None:
@@ -245,7 +247,7 @@ class Snapshots:
         def refused(refusal: Refusal) -> None:
             copy.close()
             _raise_if_damaged(refusal)
-            self.is_creating = self.has_allocated = False
+            self.is_creating = self.is_copying = self.has_allocated = False
             self._not_before = self._clock() + RETRY_SECONDS
             self.last_refusal = str(refusal)
             failure = Failure(FailureCode.REFUSED, str(refusal), "no_snapshot")

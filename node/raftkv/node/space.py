@@ -7,6 +7,9 @@ Two limits stop the writes that need space:
 - **A volume is short** if the next snapshot would not fit. The log or the store's free pages have
   then outgrown their share, so writes wait for a snapshot or a rewrite to give that space back.
 
+Neither stops deletes, sweeps or the entries that a follower has yet to apply. While a snapshot
+copies the store, all of those enlarge its file, so applying waits if the volume is nearly full.
+
 The host measures the volume and sends `VolumeMeasured`. Without that, only the configured quota
 applies.
 """
@@ -61,6 +64,10 @@ class Space:
         #: The limits of this node or, if it leads, of the voter with the least space.
         self.quota_bytes = settings.quota_bytes
         self.is_short = False
+        #: Whether this node's own volume is short, or nearly so.
+        self.is_tight = False
+        #: Whether no entry may be applied until the snapshot has copied the store.
+        self.holds_entries = False
         #: The last measurement, or None if there is none.
         self.volume: VolumeMeasured | None = None
         self.reports = SpaceReports(send)
@@ -70,7 +77,6 @@ class Space:
         self._respond = respond
         self._usable: deque[int] = deque(maxlen=_MEASUREMENTS_KEPT)
         self._keep_free_bytes = 0
-        self._is_tight = False  # this node's volume is short, or nearly so
         self._written_when_measured = 0
         self._used = (-1, 0)  # an applied index, and the bytes of pages in use at that index
         self._dense_at = float("inf")  # when the store's file was last mostly in use
@@ -113,10 +119,11 @@ class Space:
             # small store may use even those, or deleting keys could never free a full volume.
             snapshots.keep_free_bytes = min(2 * self._settings.segment_bytes, self._used[1])
         room_bytes = self._room_bytes(core)
-        self._is_tight = is_tight = room_bytes < self._keep_free_bytes
+        self.is_tight = is_tight = room_bytes < self._keep_free_bytes
         if is_tight and self._fits(core, self._used[1]):
             snapshots.retry_soon()
         snapshots.may_keep_log = not is_tight
+        self.holds_entries = snapshots.is_copying and self._free_bytes(core) < self._keep_free_bytes
         if store.rewrite is not None and self._free_bytes(core) < snapshots.keep_free_bytes // 2:
             self.reclaiming.cancel(store)
 
@@ -125,8 +132,9 @@ class Space:
         is_outdated = (
             is_tight and self._snapshot_bytes > self._used[1] + 2 * self._settings.segment_bytes
         )
+        # A snapshot that is only meant to free space is smaller after the sweep.
         is_snapshot_due = snapshots.may_create and (
-            log_share > 1 or is_outdated or self._is_snapshot_wanted
+            log_share > 1 or ((is_outdated or self._is_snapshot_wanted) and store.is_swept)
         )
         is_rewrite_due = self._is_rewrite_due(core)
         # After its turn, a member goes to the end of the queue even if more work is due.
@@ -155,7 +163,7 @@ class Space:
         assert rewrite is not None
         if self._snapshots.is_creating:
             return False  # a backup or a follower needed it, and it reads the current engine
-        is_hurried = bool(self._served or self._is_tight) and not is_writing
+        is_hurried = bool(self._served or self.is_tight) and not is_writing
         if is_ticking or is_hurried or rewrite.is_falling_behind:
             self.reclaiming.step(core.store)
         return is_hurried
@@ -233,7 +241,7 @@ class Space:
             least_bytes = min(least_bytes, budget.log_bytes_max(max(self._usable)))
         usual = max(1, least_bytes, self._snapshot_bytes // _GROWTH_DIVISOR)
         # If space is tight, a snapshot is worth its cost as soon as it frees a segment.
-        return min(usual, self._settings.segment_bytes) if self._is_tight else usual
+        return min(usual, self._settings.segment_bytes) if self.is_tight else usual
 
     def _is_rewrite_due(self, core: Core) -> bool:
         store, now, used_bytes = core.store, self._now, self._used[1]
@@ -247,7 +255,7 @@ class Space:
         if now < self._rewrite_not_before or not self._fits(core, used_bytes):
             return False
         return now - self._dense_at > _SPARSE_SECONDS or (
-            self._is_tight and gain_bytes > used_bytes // 8
+            self.is_tight and gain_bytes > used_bytes // 8
         )
 
     def _start_rewrite(self, core: Core) -> None:

@@ -140,7 +140,10 @@ class NodeProcess:
         node_version = version("raftkv")
         self._metrics = Metrics(node_version)
         self._open_files = raise_open_files()
-        pacer = Pacer(lambda: 0 if node.core is None else node.core.wal.bytes_written)
+        pacer = Pacer(
+            lambda: 0 if node.core is None else node.core.wal.bytes_written,
+            lambda: node.space.is_tight,
+        )
         page_cache = PageCache(cache_bytes(memory_bytes()), pacer)
         self._disk = OsDisk(str(settings.data), DescriptorWait(), pacer)
         node_settings = settings.node_settings(node_version)
