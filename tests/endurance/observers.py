@@ -172,11 +172,18 @@ class Observers:
     async def _watch_the_load(self) -> None:
         """Keep the watch hub busy. This watcher may fall behind the history, and start again."""
         while True:
-            async for response in self._watch(b"load", 0):
-                self.counts["events of the load"] += len(response.events)
-                if response.canceled:
-                    assert response.compact_revision, response
-                    break
+            try:
+                async for response in self._watch(b"load", 0):
+                    self.counts["events of the load"] += len(response.events)
+                    if response.canceled:
+                        assert response.compact_revision, response
+                        break
+            except grpc.aio.AioRpcError as error:
+                # The history can also end in the middle of a large response. The stream is then
+                # reset, and etcd's clients open another one.
+                if "RST_STREAM" not in error.details():
+                    raise
+                self.counts["reset watches of the load"] += 1
 
     async def _list_the_load(self) -> None:
         """A list of the current revision succeeds, also while the history is compacted."""
