@@ -178,7 +178,7 @@ lock: ## resolve requirements/*.in into lock files (needs uv)
 	cd requirements && $(RESOLVE) --resolution lowest-direct runtime.in -o lowest.lock
 
 clean: ## remove environments, caches and build output
-	rm -rf $(VENV) $(VENV)-docs $(VENV)-lowest $(VENV)-release dist .mypy_cache .ruff_cache .pytest_cache .hypothesis build node/*.egg-info
+	rm -rf $(VENV) $(VENV)-* dist .mypy_cache .ruff_cache .pytest_cache .hypothesis build node/*.egg-info
 
 ##@ Release
 
