@@ -448,3 +448,16 @@ def test_optional_open_fails_immediately_without_a_file_descriptor(
     assert caught.value.errno == errno.EMFILE
     with pytest.raises(DiskError):
         OsDisk(str(tmp_path)).perform((Open("a", create=True),))
+
+
+@pytest.mark.skipif(not hasattr(os, "posix_fadvise"), reason="needs Linux")
+def test_finished_segments_and_snapshots_leave_the_page_cache(tmp_path, monkeypatch) -> None:
+    evicted = set()
+
+    def advise(descriptor, *arguments):
+        assert arguments == (0, 0, os.POSIX_FADV_DONTNEED)
+        evicted.add(Path(f"/proc/self/fd/{descriptor}").readlink().parent.name)
+
+    monkeypatch.setattr(os, "posix_fadvise", advise)
+    lives(OsDisk(str(tmp_path)))
+    assert evicted == {"wal", "snapshots"}

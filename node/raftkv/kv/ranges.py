@@ -1,9 +1,9 @@
 """Range reads at one revision, a bounded page at a time.
 
-A cursor pins a revision and a key, never a transaction. Each page is a separate read, and
-scans at most ``scan_max`` keys, or fewer if it has to wait for the disk, so it is fast whatever the
-range's size. The caller continues at `Page.resume`, even if the revision has been compacted in the
-meantime (`raftkv.kv.pins`).
+A cursor pins a revision and a key, never a transaction. Each page is a separate read, and scans at
+most ``scan_max`` keys, or fewer if it has to wait for the disk, so it is fast whatever the range's
+size. The caller continues at `Page.resume`, even if the revision has been compacted in the meantime
+(`raftkv.kv.pins`).
 """
 
 from bisect import bisect_right

@@ -118,7 +118,8 @@ SLICE_WORK_MAX: Final = 512
 KEYS_EXPIRED_TOGETHER: Final = 1000
 #: Records that one `Sweep` may scan: few enough for one turn of the event loop.
 SWEEP_RECORDS: Final = 200
-_SWEPT_KEY_BYTES: Final = 512  # of a long key, which take as long to sweep as a whole short record
+# This many bytes of a key take as long to sweep as one record with a short key.
+_SWEPT_KEY_BYTES: Final = 512
 # The work after which a read-only transaction gives up, because it cannot be paused.
 _READ_WORK_MAX: Final = 2048
 _COMMANDS_PER_CHECK: Final = 4  # of the time limit
@@ -312,7 +313,7 @@ class Store:
         return commands
 
     def _sweep_records(self, reader: EngineReader) -> int:
-        """Return the size of the next sweep, which cannot pause, and so is less for long keys."""
+        """Return the records of the next sweep: fewer if keys are long, since it cannot pause."""
         _, record = next(reader.scan(Table.REV, self._meta.swept + b"\0", None), (b"", b""))
         return SWEEP_RECORDS // (1 + len(decode_key(record)) // _SWEPT_KEY_BYTES)
 
