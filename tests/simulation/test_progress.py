@@ -18,7 +18,7 @@ from tests.simulation.progress import check_progress
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
 
-@pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.parametrize("seed", [1, 2, 432])  # in 432, the follower refuses a snapshot
 def test_cluster_makes_progress_under_load(seed):
     reached = check_progress(seed)
     assert reached["lease expired under load"] == 5
