@@ -20,11 +20,12 @@ from raftkv.node.events import (
     WriteRequest,
 )
 from raftkv.node.messages import Failure, FailureCode
+from raftkv.raft import AddLearner
 from raftkv.storage.disk import Pread, Run
 from tests.kv.support import dump
 from tests.node.test_large_commands import Stepped
 from tests.node.test_stalls_and_slices import SETTINGS
-from tests.simulation.cluster import Climate, Cluster
+from tests.simulation.cluster import Climate, Cluster, member_of
 from tests.simulation.engines import LmdbEngines
 from tests.simulation.network import Weather
 from tests.simulation.scenarios import Script
@@ -161,6 +162,23 @@ def test_a_follower_with_a_full_volume_stops_writes_only_while_it_runs(start):
     script.cluster.kill(full)
     script.wait(3.1)
     assert script.put(1)
+
+
+def test_a_nearly_full_learner_takes_no_entries_until_its_snapshot_is_complete():
+    script = Script(1, 3, spare=1)
+    leader, (learner,) = script.elected(script.voters), script.spares
+    script.change(leader, AddLearner(member_of(learner)))
+    script.until(lambda: store(learner).applied_index == store(leader).applied_index, "the log")
+    node(learner).snapshots.is_creating = True
+    script.cluster.deliver(learner, learner.process, VolumeMeasured(100 * MIB, MIB, 99 * MIB))
+    script.world.run_until(script.world.now + 0.1)
+    last_index, data = script.raft(learner).last_index, encode_command(Put(b"k", b"v"))
+    script.call(leader, lambda request, until: WriteRequest(request, data, until))
+    script.world.run_until(script.world.now + 2.0)
+    assert script.raft(learner).last_index == last_index
+    assert script.raft(learner).leader_id == script.raft(leader).id
+    node(learner).snapshots.is_creating = False
+    script.until(lambda: store(learner).key_count == 1, "the learner to catch up")
 
 
 @pytest.mark.long

@@ -483,6 +483,8 @@ class Node:
     def _step(self, core: Core, message: Message) -> None:
         if isinstance(message, TimeoutNow) and not self.hand_over.takes_leadership:
             return  # the sender will try another voter, or remain leader
+        if self.space.ignores_entries and type(message) is Append and message.entries:
+            return
         self.round_trips.received(message, self._now)
         core.raft.step(message)
         if self.snapshots.catch_up.streams and type(message) is AppendResp:

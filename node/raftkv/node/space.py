@@ -8,7 +8,9 @@ Two limits stop the writes that need space:
   then outgrown their share, so writes wait for a snapshot or a rewrite to give that space back.
 
 Neither stops deletes, sweeps or the entries that a follower has yet to apply. While a snapshot
-copies the store, all of those enlarge its file, so applying waits if the volume is nearly full.
+copies the store, all of those enlarge its file, so applying waits if the volume is nearly full. The
+leader does not stop writes for a learner, so that one also ignores new entries until its snapshot
+has freed the space. The leader sends them again.
 
 The host measures the volume and sends `VolumeMeasured`. Without that, only the configured quota
 applies.
@@ -68,6 +70,8 @@ class Space:
         self.is_tight = False
         #: Whether no entry may be applied until the snapshot has copied the store.
         self.holds_entries = False
+        #: Whether this node is a learner that has no room for more log.
+        self.ignores_entries = False
         #: The last measurement, or None if there is none.
         self.volume: VolumeMeasured | None = None
         self.reports = SpaceReports(send)
@@ -123,7 +127,9 @@ class Space:
         if is_tight and self._fits(core, self._used[1]):
             snapshots.retry_soon()
         snapshots.may_keep_log = not is_tight
-        self.holds_entries = snapshots.is_copying and self._free_bytes(core) < self._keep_free_bytes
+        is_nearly_full = snapshots.is_creating and self._free_bytes(core) < self._keep_free_bytes
+        self.holds_entries = is_nearly_full and snapshots.is_copying
+        self.ignores_entries = is_nearly_full and core.raft.id in core.raft.conf_state.learners
         if store.rewrite is not None and self._free_bytes(core) < snapshots.keep_free_bytes // 2:
             self.reclaiming.cancel(store)
 
