@@ -68,7 +68,8 @@ async def run_all(  # noqa: PLR0917
         f"**Separate volumes** are {kind}, with {disk.file_system} and a median fdatasync of "
         f"{disk.fdatasync_ms_median:.1f} ms. Each cold workload follows a restart of all members, "
         "with their files dropped from the page cache. Writes to the device include snapshots and "
-        "the store, until everything is synced."
+        "the store, until everything is synced. A machine that evicts idle pages makes some warm "
+        "reads cold, which can dominate a warm list."
     )
     for number in range(rounds):
         for system in systems if number % 2 == 0 else systems[::-1]:
