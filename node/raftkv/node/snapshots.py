@@ -239,7 +239,7 @@ class Snapshots:
         def recorded(info: SnapshotInfo) -> None:
             self.is_creating = self.has_allocated = False
             self.made_count += 1
-            # A follower that has refused the last snapshot may have room for this one.
+            # A follower that has refused the last snapshot may have space for this one.
             self._retry_at = dict.fromkeys(self._retry_at, self._clock())
             self.duration_seconds = self._clock() - now
             self.taken_at = self._clock()

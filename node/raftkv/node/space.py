@@ -9,7 +9,7 @@ Two limits stop the writes that need space:
 
 Neither stops deletes, sweeps or the entries that a follower has yet to apply. While a snapshot
 copies the store, all of those enlarge its file, so applying waits if the volume is nearly full. The
-leader does not stop writes for a learner, so that one also ignores new entries until its snapshot
+leader does not stop writes for a learner, so a learner also ignores new entries until its snapshot
 has freed the space. The leader sends them again.
 
 The host measures the volume and sends `VolumeMeasured`. Without that, only the configured quota
@@ -70,7 +70,7 @@ class Space:
         self.is_tight = False
         #: Whether no entry may be applied until the snapshot has copied the store.
         self.holds_entries = False
-        #: Whether this node is a learner that has no room for more log.
+        #: Whether this node is a learner that has no space for more entries.
         self.ignores_entries = False
         #: The last measurement, or None if there is none.
         self.volume: VolumeMeasured | None = None
@@ -88,7 +88,7 @@ class Space:
         self._requests: list[RequestId] = []  # for the next rewrite
         self._requested_at = 0.0
         self._served: list[RequestId] = []  # by the running rewrite
-        self._is_snapshot_wanted = False  # the last one is from before a rewrite
+        self._is_snapshot_pending = False  # the last one is from before a rewrite
         self._has_started = False  # this member has used its turn
         self._not_short_at = 0.0
         self._configured_bytes = settings.quota_bytes
@@ -122,8 +122,8 @@ class Space:
             # Writes wait while the volume is short, so two segments are enough for the log. A
             # small store may use even those, or deleting keys could never free a full volume.
             snapshots.keep_free_bytes = min(2 * self._settings.segment_bytes, self._used[1])
-        room_bytes = self._room_bytes(core)
-        self.is_tight = is_tight = room_bytes < self._keep_free_bytes
+        spare_bytes = self._spare_bytes(core)
+        self.is_tight = is_tight = spare_bytes < self._keep_free_bytes
         if is_tight and self._fits(core, self._used[1]):
             snapshots.retry_soon()
         snapshots.may_keep_log = not is_tight
@@ -140,13 +140,13 @@ class Space:
         )
         # A snapshot that is only meant to free space is smaller after the sweep.
         is_snapshot_due = snapshots.may_create and (
-            log_share > 1 or ((is_outdated or self._is_snapshot_wanted) and store.is_swept)
+            log_share > 1 or ((is_outdated or self._is_snapshot_pending) and store.is_swept)
         )
         is_rewrite_due = self._is_rewrite_due(core)
         # After its turn, a member goes to the end of the queue even if more work is due.
         wants_turn = is_busy or (not self._has_started and (is_snapshot_due or is_rewrite_due))
         self._has_started = self._has_started and is_busy
-        self._exchange_reports(core, is_short=room_bytes < 0, wants_turn=wants_turn)
+        self._exchange_reports(core, is_short=spare_bytes < 0, wants_turn=wants_turn)
 
         if is_busy or not (self.reports.has_turn or is_tight or log_share > _OVERDUE_FACTOR):
             return
@@ -157,7 +157,7 @@ class Space:
         elif is_snapshot_due:
             snapshots.create(core)
             self._has_started = not store.is_paused
-            self._is_snapshot_wanted = self._is_snapshot_wanted and store.is_paused
+            self._is_snapshot_pending = self._is_snapshot_pending and store.is_paused
 
     def continue_rewrite(self, core: Core, *, is_ticking: bool, is_writing: bool) -> bool:
         """Take a step of the running rewrite if one is due. Return whether to ask for another turn.
@@ -196,7 +196,7 @@ class Space:
             return float("inf")
         return self.volume.free_bytes - max(0, _written_bytes(core) - self._written_when_measured)
 
-    def _room_bytes(self, core: Core) -> float:
+    def _spare_bytes(self, core: Core) -> float:
         """Return how much more the files may grow before the next snapshot would not fit."""
         if self.volume is None:
             return float("inf")
@@ -270,14 +270,14 @@ class Space:
             self._has_started = True
             self.reclaiming.start(core.store, self._on_rewritten)
         else:
-            detail = f"the volume has no room for a copy of the store ({self._used[1]} bytes)"
+            detail = f"the volume has no space for a copy of the store ({self._used[1]} bytes)"
             self._respond_to_served(Failure(FailureCode.QUOTA, detail))
 
     def _on_rewritten(self, is_complete: bool) -> None:
         self._used, self._dense_at = (-1, self._used[1]), self._now
         if is_complete:
             # The last snapshot and the log still hold the data that was removed.
-            self._is_snapshot_wanted = True
+            self._is_snapshot_pending = True
             self._respond_to_served(Defragmented())
         elif self._snapshots.is_installing:
             self._requests += self._served
