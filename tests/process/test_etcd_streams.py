@@ -3,6 +3,7 @@
 import asyncio
 import base64
 import json
+from contextlib import AsyncExitStack
 
 import aiohttp
 import pytest
@@ -36,9 +37,18 @@ async def test_compactions_to_the_current_revision_cancel_no_watch(tmp_path):
             revision = (await call(session, node, "kv/put", key=KEY))["header"]["revision"]
             await call(session, node, "kv/compaction", revision=revision)
 
-    async with Cluster(tmp_path, extra=STEADY) as cluster, aiohttp.ClientSession() as session:
+    async with (
+        Cluster(tmp_path, extra=STEADY) as cluster,
+        aiohttp.ClientSession() as session,
+        AsyncExitStack() as stack,
+    ):
         request = {"create_request": {"key": KEY}}
-        streams = [await session.post(f"{url}/v3/watch", json=request) for url in cluster.urls]
+        streams = [
+            await stack.enter_async_context(session.post(f"{url}/v3/watch", json=request))
+            for url in cluster.urls
+        ]
+        for stream in streams:
+            assert json.loads(await stream.content.readline())["result"]["created"]
         results = await asyncio.gather(*map(follow, streams), *map(write, cluster.nodes))
     assert results[:3] == [list(range(1, writes + 1))] * 3
 

@@ -3,7 +3,7 @@
 import asyncio
 import re
 import socket
-from contextlib import AsyncExitStack, closing, suppress
+from contextlib import AsyncExitStack, aclosing, closing, suppress
 from pathlib import Path
 
 import aiohttp
@@ -105,18 +105,28 @@ async def until_all_watch(node: NodeProcess) -> None:
 
 
 async def write_until_all_are_cut(node: NodeProcess) -> list[int]:
-    """Write until the watchers are dropped, then once more, and return the revisions."""
+    """Write until the watchers are dropped, then once more, and return the revisions.
+
+    Each write waits for its event. If the hub fell behind the writes, the stalled watches would be
+    catching up from the history, and would be paused instead of disconnected.
+    """
     revisions: list[int] = []
-    async with aiohttp.ClientSession() as session:
+    async with (
+        aiohttp.ClientSession() as session,
+        Client([node.url]) as client,
+        client.watch(prefix=b"stalled/") as watch,
+        aclosing(watch.groups()) as groups,
+    ):
 
         async def put() -> None:
             url = f"{node.url}/v1/kv/stalled/{len(revisions)}"
             async with session.put(url, data=VALUE) as response:
                 assert response.status == 201
                 revisions.append(int(response.headers["X-RaftKV-Revision"]))
+            assert [event.revision for event in await anext(groups)] == revisions[-1:]
 
         while await metric(node, "raftkv_watches_cut_total") < STALLED:
-            assert len(revisions) < WRITES_MAX, "who reads nothing is not cut"
+            assert len(revisions) < WRITES_MAX, "the stalled watchers are not disconnected"
             await put()
         await put()
     return revisions
