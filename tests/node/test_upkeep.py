@@ -11,9 +11,11 @@ from raftkv.kv.commands import (
     DeleteRange,
     EnableEtcd,
     EtcdCompact,
+    EtcdSweep,
     Expire,
     GrantLease,
     Put,
+    RaiseLevel,
     Stamp,
     Sweep,
     decode_command,
@@ -249,6 +251,16 @@ def test_deleting_all_keys_frees_a_full_store_without_another_write(is_automatic
     leader.pass_time(2)
     assert leader.store.logical_bytes == 0
     assert not leader.store.has_old_values
+
+
+def test_last_sweep_of_a_full_store_has_fewer_records_if_keys_are_long():
+    leader = Leader(quota_bytes=100_000, compacts_for_space=False)
+    leader.apply(EnableEtcd(), RaiseLevel(2))
+    leader.apply(*(Put(bytes([number]) * 5000, b"") for number in range(9)))
+    leader.apply(DeleteRange(b"", None, 1000))
+    leader.apply(EtcdCompact(leader.store.revision), EtcdSweep(1000))
+    due = [command for _ in range(100) for command in leader.commands(TICK)]
+    assert {command for command in due if not isinstance(command, Stamp)} == {Sweep(20)}
 
 
 def test_nearly_full_store_keeps_some_history() -> None:

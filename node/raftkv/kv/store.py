@@ -296,9 +296,11 @@ class Store:
             return []
         end = encode_number(now_ms + 1)
         commands: list[LeaderCommand] = []
+        if needs_sweep:
+            commands.append(self._sweep_command()(self.sweep_records()))
         with self.engine.read() as reader:
-            if needs_sweep or next(reader.scan(Table.ONCE_END, b"", end), None) is not None:
-                commands.append(self._sweep_command()(self._sweep_records(reader)))
+            if not needs_sweep and next(reader.scan(Table.ONCE_END, b"", end), None) is not None:
+                commands.append(self._sweep_command()(SWEEP_RECORDS))
             ended = islice(reader.scan(Table.DEADLINE, b"", end), limit - len(commands))
             key_count = 0
             for deadline, _ in ended:
@@ -312,9 +314,10 @@ class Store:
                     key_count += lease.key_count
         return commands
 
-    def _sweep_records(self, reader: EngineReader) -> int:
+    def sweep_records(self) -> int:
         """Return the records of the next sweep: fewer if keys are long, since it cannot pause."""
-        _, record = next(reader.scan(Table.REV, self._meta.swept + b"\0", None), (b"", b""))
+        with self.engine.read() as reader:
+            _, record = next(reader.scan(Table.REV, self._meta.swept + b"\0", None), (b"", b""))
         return SWEEP_RECORDS // (1 + len(decode_key(record)) // _SWEPT_KEY_BYTES)
 
     def apply(

@@ -13,7 +13,7 @@ from typing import Final
 
 from raftkv.kv.commands import Compact, Sweep
 from raftkv.kv.compaction import CHANGE_BYTES_MIN, HistoryMeasurement
-from raftkv.kv.store import SWEEP_RECORDS, Store
+from raftkv.kv.store import Store
 from raftkv.node.quota import Quota
 from raftkv.node.settings import NodeSettings
 
@@ -144,7 +144,7 @@ class Retention:
         ):
             # `EtcdSweep` keeps what the compacted revision itself has replaced or deleted. After a
             # delete of all keys that is everything, and a full store gets no further revision.
-            return Sweep(SWEEP_RECORDS)
+            return Sweep(store.sweep_records())
         return None
 
     def _is_short_of_space(self, store: Store) -> bool:
