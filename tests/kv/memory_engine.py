@@ -359,5 +359,7 @@ class MemoryEngineInstall:
         assert self._tables is not None, "nothing was installed"
         return self._factory.install(self._tables)
 
+    switch = finish
+
     def abort(self) -> None:
         self._tables = None

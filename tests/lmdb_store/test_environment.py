@@ -31,7 +31,7 @@ from raftkv.kv.environment import (
 from raftkv.kv.records import FORMAT
 from raftkv.kv.store import Store
 from raftkv.lmdb_store.engine import LmdbEngine
-from raftkv.lmdb_store.environment import Files, LmdbEngineFactory
+from raftkv.lmdb_store.environment import Files, LmdbEngineFactory, LmdbEngineInstall
 from raftkv.lmdb_store.write_back import WriteBack
 from tests.kv.memory_engine import MemoryEngine
 from tests.kv.support import dump, entry
@@ -251,8 +251,8 @@ def do_rebuild(factory: LmdbEngineFactory) -> None:
     factory.rebuild("test")
 
 
-def do_install(factory: LmdbEngineFactory) -> None:
-    """Install a copy while an engine is open. The copy holds the same data as every scene."""
+def filled_install(factory: LmdbEngineFactory) -> LmdbEngineInstall:
+    """Read a copy while an engine is open. The copy holds the same data as every scene."""
     files = factory._files
     assert isinstance(files, CrashingFiles)
     crash_at, files.crash_at = files.crash_at, None
@@ -261,7 +261,16 @@ def do_install(factory: LmdbEngineFactory) -> None:
     copy = copy_of_log()
     install = factory.start_install()
     install.read_from(io.BytesIO(copy), len(copy))
-    install.finish()
+    return install
+
+
+def do_install(factory: LmdbEngineFactory) -> None:
+    filled_install(factory).finish()
+
+
+def do_switch(factory: LmdbEngineFactory) -> None:
+    filled_install(factory).switch()
+    factory.clean_up_rewrite()
 
 
 def copy_of_log() -> bytes:
@@ -290,7 +299,7 @@ PREPARATIONS: Final[dict[str, bool | None]] = {"new": None, "killed": False, "cl
 
 @pytest.mark.long
 @pytest.mark.parametrize("prepared", PREPARATIONS)
-@pytest.mark.parametrize("action", [do_open, do_rebuild, do_install, do_close_clean])
+@pytest.mark.parametrize("action", [do_open, do_rebuild, do_install, do_switch, do_close_clean])
 @pytest.mark.parametrize("end", ["kill", "power", "power, old name"])
 def test_crash_at_any_step_leaves_correct_data_or_an_empty_store(
     tmp_path: Path,
@@ -315,7 +324,7 @@ def test_crash_at_any_step_leaves_correct_data_or_an_empty_store(
         factory._close()  # like a process exit: nothing is synced
 
         # A kill loses nothing, unless the store was being discarded anyway.
-        had_data = is_clean is not None and action not in (do_rebuild, do_install)
+        had_data = is_clean is not None and action not in (do_rebuild, do_install, do_switch)
         if end == "kill":
             assert scene.found() in ((3,) if had_data else (0, 3))
         else:
@@ -323,7 +332,7 @@ def test_crash_at_any_step_leaves_correct_data_or_an_empty_store(
             # was closed cleanly before and has not been opened since.
             was_synced = is_clean is True and not is_complete and scene.inode() == inode
             # Opening the engine also counts as a step.
-            was_synced = was_synced and action is not do_install
+            was_synced = was_synced and action not in (do_install, do_switch)
             scene.lose_power(
                 decoy,
                 is_durable=was_synced or action is do_close_clean,
@@ -338,6 +347,19 @@ def test_crash_at_any_step_leaves_correct_data_or_an_empty_store(
 
 
 # ---- the adapter ----------------------------------------------------------------------------
+
+
+def test_switching_to_an_installed_copy_leaves_all_file_operations_to_the_clean_up(tmp_path):
+    scene = Scene(tmp_path / "scene")
+    factory = scene.factory(None)
+    install = filled_install(factory)
+    steps = factory._files.steps
+    store = Store(install.switch())
+    assert (store.applied_index, factory._files.steps) == (len(LOG), steps)
+    factory.clean_up_rewrite()
+    assert factory._files.steps > steps
+    factory._close()
+    assert scene.found() == len(LOG)
 
 
 def test_reused_after_kill_and_rebuilt_after_reboot(tmp_path: Path) -> None:

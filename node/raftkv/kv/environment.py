@@ -26,7 +26,7 @@ from raftkv.kv.records import FORMAT
 class EngineInstall(Protocol):
     """A new engine being restored from an `EngineCopy` while the current one stays open.
 
-    The caller must end it with `finish` or `abort`.
+    The caller must end it with `finish`, `switch` or `abort`.
     """
 
     def read_from(self, file: BinaryIO, size: int) -> None:
@@ -46,6 +46,14 @@ class EngineInstall(Protocol):
 
         Raises:
             EngineError: The disk failed. There may be no engine now, so the node must stop.
+        """
+        ...
+
+    def switch(self) -> Engine:
+        """Like `finish`, but do not wait for the disk.
+
+        The caller must then run `EngineFactory.clean_up_rewrite`. A crash before that leaves the
+        previous engine.
         """
         ...
 

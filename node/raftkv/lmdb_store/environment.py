@@ -182,7 +182,7 @@ class LmdbEngineFactory:
         self._write_back: WriteBack | None = None  # monitors the data file of ``_engine``
         self._install: LmdbEngineInstall | None = None
         self._rewrite: tuple[LmdbEngine, WriteBack] | None = None  # in env.new
-        self._retired: LmdbEngine | None = None  # replaced by a rewrite, and still in env
+        self._retired: LmdbEngine | None = None  # replaced by env.new, and still in env
         # Why the last `open` or `rebuild` returned an empty engine, or None if it reused one.
         self.rebuild_reason: str | None = None
 
@@ -249,6 +249,12 @@ class LmdbEngineFactory:
         except OSError as error:
             raise EngineError(f"the state machine in {self._path}: {error}") from error
         return self._open_environment(self.rebuild_reason)
+
+    def switch_to_install(self) -> LmdbEngine:
+        """Implement `EngineInstall.switch`. The filled env.new is like a completed rewrite."""
+        self._install = None
+        self.open_rewrite()
+        return self.finish_rewrite()
 
     def prepare_rewrite(self) -> None:
         self._files.remove_tree(self._new_environment)
@@ -449,12 +455,19 @@ class LmdbEngineInstall:
         self._is_filled = True
 
     def finish(self) -> LmdbEngine:
-        assert self._is_filled, "nothing was installed"
-        assert not self._is_over, "the install has already ended"
-        self._is_over = True
+        self._end()
         engine = self._factory.end_install(is_finished=True)
         assert engine is not None
         return engine
+
+    def switch(self) -> LmdbEngine:
+        self._end()
+        return self._factory.switch_to_install()
+
+    def _end(self) -> None:
+        assert self._is_filled, "nothing was installed"
+        assert not self._is_over, "the install has already ended"
+        self._is_over = True
 
     def abort(self) -> None:
         if not self._is_over:

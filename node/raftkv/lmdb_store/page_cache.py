@@ -127,7 +127,7 @@ class PageCache:
         self._start_warming()
 
     def replace(self, engine: LmdbEngine) -> None:
-        """Serve a rewritten store, which is already warm, and will move to the same path."""
+        """Serve a store that was just written, and so is warm. It will move to the same path."""
         assert self._store is not None, "there is no store to replace"
         engine.limit_time(self.time_limit)
         self._store = self._store[0], engine

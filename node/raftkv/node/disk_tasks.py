@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from raftkv.node.events import DiskDone, SubmitDisk
-from raftkv.storage.disk import DiskError, DiskResult, DiskTask, Lane
+from raftkv.storage.disk import DiskError, DiskResult, DiskTask, Lane, Run
 from raftkv.storage.errors import SnapshotRefusedError, StorageError
 
 T = TypeVar("T")
@@ -52,6 +52,16 @@ class DiskTasks:
         from `start` or `complete`.
         """
         self._resume(_Running(task, done, lane, refused), None)
+
+    def run_in_bulk(
+        self, function: Callable[[], None], done: Callable[[], None] = lambda: None
+    ) -> None:
+        """Call a ``function`` that waits for the disk in the bulk lane, and then call ``done``."""
+
+        def task() -> DiskTask[None]:
+            yield (Run(function),)
+
+        self.start(task(), lambda _: done(), lane=Lane.BULK)
 
     def complete(self, event: DiskDone) -> None:
         """Resume the task that waited for this submission.

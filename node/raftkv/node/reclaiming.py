@@ -12,7 +12,6 @@ from raftkv.kv.environment import EngineFactory
 from raftkv.kv.rewrite import Rewrite
 from raftkv.kv.store import Store
 from raftkv.node.disk_tasks import DiskTasks
-from raftkv.storage.disk import DiskTask, Lane, Run
 
 
 class Reclaiming:
@@ -29,7 +28,7 @@ class Reclaiming:
     def start(self, store: Store, done: Callable[[bool], None]) -> None:
         """Start a rewrite. ``done`` receives True if it was completed."""
 
-        def prepared(_: None) -> None:
+        def prepared() -> None:
             if self._is_canceled:
                 # The directory is left to the snapshot that is being installed in it.
                 self._end(is_complete=False)
@@ -37,7 +36,7 @@ class Reclaiming:
                 store.rewrite = Rewrite(store.engine, self._engines.open_rewrite())
 
         self.is_running, self._is_canceled, self._done = True, False, done
-        self._disk.start(_run(self._engines.prepare_rewrite), prepared, lane=Lane.BULK)
+        self._disk.run_in_bulk(self._engines.prepare_rewrite, prepared)
 
     def step(self, store: Store) -> None:
         """Copy the next records, or switch to the new engine if none are left."""
@@ -57,14 +56,11 @@ class Reclaiming:
             self._clean_up(is_complete=False)
 
     def _clean_up(self, *, is_complete: bool) -> None:
-        task = _run(self._engines.clean_up_rewrite)
-        self._disk.start(task, lambda _: self._end(is_complete=is_complete), lane=Lane.BULK)
+        self._disk.run_in_bulk(
+            self._engines.clean_up_rewrite, lambda: self._end(is_complete=is_complete)
+        )
 
     def _end(self, *, is_complete: bool) -> None:
         self.is_running = False
         self.count += is_complete
         self._done(is_complete)
-
-
-def _run(function: Callable[[], None]) -> DiskTask[None]:
-    yield (Run(function),)

@@ -495,10 +495,11 @@ class Snapshots:
             self._disk.start(remove_older_than(info.name), lambda _: None, lane=Lane.BULK)
             install = self._engines.start_install()
             self._disk.start(
-                load(info.name, install), lambda _: installed(install.finish()), lane=Lane.BULK
+                load(info.name, install), lambda _: installed(install.switch()), lane=Lane.BULK
             )
 
         def installed(engine: Engine) -> None:
+            self._disk.run_in_bulk(self._engines.clean_up_rewrite)
             core.store = Store(engine, self._settings.chunk_keys)
             _check_installed(core.store, info)
             self.is_installing = False

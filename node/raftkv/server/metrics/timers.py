@@ -151,3 +151,6 @@ class _TimedInstall:
 
     def finish(self) -> Engine:
         return TimedEngine(self._install.finish(), self._observe)
+
+    def switch(self) -> Engine:
+        return TimedEngine(self._install.switch(), self._observe)
