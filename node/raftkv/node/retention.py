@@ -124,6 +124,10 @@ class Retention:
         return recent[0][1] if now - recent[0][0] >= SPARED_SECONDS else 0
 
     def _due_for_space(self, store: Store, settled: int, expired: int) -> Compact | Sweep | None:
+        if not (self._goal_revision or self._early_revision or self.is_nearly_full(store)):
+            self._keys_when_full = 0
+            self._swept_bytes = min(self._swept_bytes, store.logical_bytes)
+            return None
         if not store.is_swept:
             return None
         compacted = store.compacted_revision

@@ -23,7 +23,14 @@ from typing import Final
 from raftkv.kv.commands import LEVEL_3
 from raftkv.node import budget
 from raftkv.node.events import Defragmented, DefragmentRequest, Result, VolumeMeasured
-from raftkv.node.messages import Failure, FailureCode, PeerMessage, RequestId, SpaceReport
+from raftkv.node.messages import (
+    Failure,
+    FailureCode,
+    PeerMessage,
+    RequestId,
+    SpaceReport,
+    SpaceTurn,
+)
 from raftkv.node.opening import Core
 from raftkv.node.problems import NodeProblem, ProblemCode, Severity
 from raftkv.node.reclaiming import Reclaiming
@@ -51,6 +58,10 @@ _MEASUREMENTS_KEPT: Final = 25
 # A volume that is short for less than this is just waiting for a snapshot, which is no problem.
 _SHORT_SECONDS_MAX: Final = 5.0
 _NEARLY_FULL_SHARE: Final = 0.9
+# Checking the limits costs as much as the rest of a tick. While nothing is due, it is done only at
+# this interval, or when the files have grown by this fraction of a segment.
+_QUIET_SECONDS: Final = 0.2
+_QUIET_GROWTH_DIVISOR: Final = 64
 
 
 class Space:
@@ -93,14 +104,20 @@ class Space:
         self._not_short_at = 0.0
         self._configured_bytes = settings.quota_bytes
         self._now = 0.0
+        self._quiet_until = float("-inf")
+        self._written_when_checked = 0
 
     # ---- events --------------------------------------------------------------------------------
 
     def on_measured(self, core: Core, volume: VolumeMeasured) -> None:
-        self.volume = volume
+        self.volume, self._quiet_until = volume, float("-inf")
         self._keep_free_bytes = budget.keep_free_bytes(volume.total_bytes)
         self._usable.append(volume.free_bytes + volume.own_bytes)
         self._written_when_measured = _written_bytes(core)
+
+    def on_report(self, sender: NodeId, message: SpaceReport | SpaceTurn, now: float) -> None:
+        self.reports.received(sender, message, now)
+        self._quiet_until = float("-inf")
 
     def on_request(self, request: DefragmentRequest, now: float) -> None:
         if not self._requests:
@@ -116,6 +133,16 @@ class Space:
     def tick(self, core: Core, now: float) -> None:
         self._now = now
         store, snapshots = core.store, self._snapshots
+        is_busy = snapshots.is_creating or snapshots.is_installing or self.reclaiming.is_running
+        written_bytes = _written_bytes(core)
+        grown_bytes = abs(written_bytes - self._written_when_checked)
+        if now < self._quiet_until and not (
+            is_busy
+            or self._requests
+            or grown_bytes * _QUIET_GROWTH_DIVISOR > self._settings.segment_bytes
+        ):
+            return
+        self._written_when_checked = written_bytes
         if store.is_paused or self._used[0] != store.applied_index:
             self._used = store.applied_index, store.engine.used_bytes()
         if self.volume is not None:
@@ -133,7 +160,6 @@ class Space:
         if store.rewrite is not None and self._free_bytes(core) < snapshots.keep_free_bytes // 2:
             self.reclaiming.cancel(store)
 
-        is_busy = snapshots.is_creating or snapshots.is_installing or self.reclaiming.is_running
         log_share = core.wal.bytes_since_snapshot / self._log_bytes_max()
         is_outdated = (
             is_tight and self._snapshot_bytes > self._used[1] + 2 * self._settings.segment_bytes
@@ -147,6 +173,8 @@ class Space:
         wants_turn = is_busy or (not self._has_started and (is_snapshot_due or is_rewrite_due))
         self._has_started = self._has_started and is_busy
         self._exchange_reports(core, is_short=spare_bytes < 0, wants_turn=wants_turn)
+        is_due = is_busy or is_snapshot_due or is_rewrite_due or is_tight or self.is_short
+        self._quiet_until = now if is_due else now + _QUIET_SECONDS
 
         if is_busy or not (self.reports.has_turn or is_tight or log_share > _OVERDUE_FACTOR):
             return
