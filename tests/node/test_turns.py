@@ -20,7 +20,7 @@ from raftkv.node.events import (
     Tick,
     WriteRequest,
 )
-from raftkv.node.messages import PeerFrame
+from raftkv.node.messages import ForwardReplies, PeerFrame
 from raftkv.node.outbox import CommitNotices
 from raftkv.node.status import status_of
 from raftkv.raft import (
@@ -243,6 +243,28 @@ def test_commit_notices_wait_only_while_entries_follow_in_time() -> None:
     assert not notices.hold(entry, 1.4)
     assert not notices.hold(entry, 3.0)  # only the first one could have carried them
     assert notices.hold(commit, 4.0), "however long a commit takes"
+
+
+def test_response_to_a_forwarded_write_does_not_carry_the_commit_notice():
+    script = Script(seed=3, size=3)
+    leader = script.elected(script.voters)
+    follower = next(machine for machine in script.voters if machine is not leader)
+    deliver, frames = script.cluster.deliver, []
+
+    def watch(machine, process, event):
+        if machine is follower and isinstance(event, FrameReceived):
+            kinds = [type(message) for message in event.frame.messages]
+            if ForwardReplies in kinds:
+                frames.append(kinds)
+        deliver(machine, process, event)
+
+    script.cluster.deliver = watch
+    notices = leader.process.node._commit_notices
+    notices._is_worth_waiting, notices._notice_at = True, None  # as after a series of writes
+    script.write(follower)
+    index = script.raft(leader).last_index + 1
+    script.until(lambda: applied(script, follower) == index, "the follower to apply")
+    assert frames == [[ForwardReplies]]
 
 
 def applied(script: Script, machine: Machine) -> int:

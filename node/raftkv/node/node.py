@@ -472,7 +472,7 @@ class Node:
                     self.snapshots.catch_up.on_report(core.raft, frame.sender, message)
                 self.reports.received(frame.sender, message, core.raft, core.store, self._now)
             elif isinstance(message, SpaceReport | SpaceTurn):
-                self.space.reports.received(frame.sender, message, self._now)
+                self.space.on_report(frame.sender, message, self._now)
             elif isinstance(message, ForwardAdmin):
                 self.admin.on_forward(frame.sender, message, core.raft, self._now)
             elif isinstance(message, AdminReply):
@@ -680,7 +680,9 @@ class Node:
         self._effects.append(effect)
 
     def _send(self, receiver: NodeId, message: PeerMessage) -> None:
-        notice = self._commit_notices.take(receiver)
+        # The responses to forwarded writes lead to the next entry, for which the notice is waiting.
+        is_reply = type(message) is ForwardReplies
+        notice = None if is_reply else self._commit_notices.take(receiver)
         # Another Append carries the same commit index, which makes the notice redundant.
         if notice is not None and type(message) is not Append:
             self._put(receiver, notice)

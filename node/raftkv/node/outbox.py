@@ -106,9 +106,9 @@ class CommitNotices:
     commit index only to apply the entry too. A separate notification costs each follower a message,
     a loop turn and a response, and the leader two of each. The next Append carries the same
     information, and a client that writes sequentially triggers it within a millisecond. So a
-    notification waits for any other message to the same peer, for at most
-    `NodeSettings.commit_notice_seconds`. If the previous entry took longer than that to arrive,
-    notifications are sent immediately, so that watches on followers are not delayed needlessly.
+    notification waits for the next message to the same peer, other than `ForwardReplies`, for at
+    most `NodeSettings.commit_notice_seconds`. If the previous entry took longer than that to
+    arrive, notifications are sent immediately, so that watches on followers are not delayed.
 
     Losing, delaying or reordering these messages is harmless to the core (`raftkv.raft.rawnode`).
     """
