@@ -344,7 +344,7 @@ class Store:
         applied: list[AppliedEntry] = []
         index, chain_hash = self._meta.applied_index, self._meta.chain_hash
         hashes, size_bytes, was_paused = self._hashes, 0, self._paused is not None
-        compacted_revision = self._meta.compacted_revision
+        compacted_revision, written_work = self._meta.compacted_revision, 0
         with (self.rewrite or self.engine).write() as writer:
             slice_, steps = self._paused or (self._start_slice(writer, self.command_level), None)
             slice_.buffer.writer, slice_.work = writer, 0
@@ -371,8 +371,9 @@ class Store:
                 # starve if the next large entry started in the slice that ends a paused one.
                 if was_paused or size_bytes > SLICE_BYTES_MAX or slice_.work > SLICE_WORK_MAX:
                     break
-                if not is_warm:
-                    slice_.write()
+                if not is_warm and slice_.work - written_work >= slice_.chunk_keys:
+                    slice_.write()  # modifying a page may also wait for the disk
+                    written_work = slice_.work
                 if is_late():
                     break
                 if stops_at_compaction and slice_.compacted_revision != compacted_revision:
