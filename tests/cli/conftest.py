@@ -14,6 +14,9 @@ from tests.server.http.harness import serving
 
 Server = TypeVar("Server")
 
+# Enough iterations of the event loop to accept a connection, and to see that its client has left.
+ACCEPT_ITERATIONS = 10
+
 
 @contextmanager
 def in_a_thread(serve: Callable[[], AbstractAsyncContextManager[Server]]) -> Iterator[Server]:
@@ -25,6 +28,10 @@ def in_a_thread(serve: Callable[[], AbstractAsyncContextManager[Server]]) -> Ite
         async with serve() as running:
             ready.set_result((asyncio.get_running_loop(), done, running))
             await done.wait()
+            # asyncio leaks a connection that it is still accepting when the server closes. The
+            # warning would fail whichever test collects the garbage.
+            for _ in range(ACCEPT_ITERATIONS):
+                await asyncio.sleep(0)
 
     thread = threading.Thread(target=asyncio.run, args=(run(),), name="server")
     thread.start()
