@@ -67,8 +67,12 @@ def _replicate(raft: RaftState, peer: NodeId, progress: Progress) -> None:
     if log.term_of(progress.next - 1) is None:
         _replicate_compacted(raft, peer, progress)
         return
-    last_index = log.last_index
-    if progress.leaves_at is not None and progress.leaves_at > log.commit:
+    if progress.leaves_at is None:
+        last_index = log.last_index
+    elif progress.leaves_at <= log.commit:
+        # A removed member may run an earlier release, which could not apply later entries.
+        last_index = progress.leaves_at
+    else:
         # Withhold the entry that removes a member until it is committed. Otherwise that member
         # might become the only live node that has it: the others could not win an election against
         # its log, and it could not win either.
