@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable
 
+import pytest
 from typing_extensions import override
 
 from raftkv.kv.commands import Put, encode_command, join_batch
@@ -245,6 +246,21 @@ def test_commit_notices_wait_only_while_entries_follow_in_time() -> None:
     assert notices.hold(commit, 4.0), "however long a commit takes"
 
 
+@pytest.mark.parametrize(
+    ("commit_seconds", "wait_seconds"), [(0.125, 0.5), (0.5, 1.0), (60.0, 1.5)]
+)
+def test_commit_notice_waits_longer_after_a_slow_commit(commit_seconds, wait_seconds):
+    effects = []
+    notices = CommitNotices(0.5, effects.append)
+    commit = Append(1, 2, 1, 1, 1, 5, 5, ())
+    entry = Append(1, 2, 1, 1, 1, 5, 5, (Entry(1, 6, EntryType.NORMAL, b""),))
+    notices.hold(entry, 0.0)
+    assert notices.hold(commit, commit_seconds)
+    assert effects == [SetCommitTimer(wait_seconds)]
+    notices.hold(entry, commit_seconds + wait_seconds)
+    assert notices.hold(commit, 100.0), "the entry came in time"
+
+
 def test_response_to_a_forwarded_write_does_not_carry_the_commit_notice():
     script = Script(seed=3, size=3)
     leader = script.elected(script.voters)
@@ -260,7 +276,7 @@ def test_response_to_a_forwarded_write_does_not_carry_the_commit_notice():
 
     script.cluster.deliver = watch
     notices = leader.process.node._commit_notices
-    notices._is_worth_waiting, notices._notice_at = True, None  # as after a series of writes
+    notices._is_worth_waiting, notices._due_at = True, None  # as after a series of writes
     script.write(follower)
     index = script.raft(leader).last_index + 1
     script.until(lambda: applied(script, follower) == index, "the follower to apply")

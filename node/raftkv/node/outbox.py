@@ -34,6 +34,10 @@ _SNAPSHOT_MESSAGES: Final = (SnapshotOffer, SnapshotChunk, SnapshotAck)
 
 # Payload limit per frame. A single message or entry may exceed it; peers accept up to 64 MiB.
 FRAME_BYTES_MAX: Final = 8 << 20
+# Where commits are slow, so is a client's next write. A commit notification therefore waits up to
+# twice as long as the commit took, but at most three times as long as usual.
+_NOTICE_SECONDS_PER_COMMIT_SECOND: Final = 2
+_NOTICE_FACTOR_MAX: Final = 3
 
 
 class Outbox:
@@ -105,33 +109,42 @@ class CommitNotices:
     After committing an entry, the leader responds to its client, and the followers need the new
     commit index only to apply the entry too. A separate notification costs each follower a message,
     a loop turn and a response, and the leader two of each. The next Append carries the same
-    information, and a client that writes sequentially triggers it within a millisecond. So a
-    notification waits for the next message to the same peer, other than `ForwardReplies`, for at
-    most `NodeSettings.commit_notice_seconds`. If the previous entry took longer than that to
-    arrive, notifications are sent immediately, so that watches on followers are not delayed.
+    information, and a client that writes sequentially triggers it within a round trip or two. So a
+    notification waits for the next message to the same peer, other than `ForwardReplies`, for
+    `NodeSettings.commit_notice_seconds`, or longer after a slow commit. If the previous entry did
+    not arrive in that time, notifications are sent immediately, so that watches on followers are
+    not delayed.
 
     Losing, delaying or reordering these messages is harmless to the core (`raftkv.raft.rawnode`).
     """
 
     def __init__(self, seconds: float, emit: Callable[[Effect], None]) -> None:
-        self._soon = SetCommitTimer(seconds)
+        self._usual_seconds = seconds
         self._emit = emit
         self._held: dict[NodeId, Append] = {}
-        self._notice_at: float | None = None  # last notification time, until an entry follows
+        self._entries_at = float("inf")  # when entries were last sent
+        self._due_at: float | None = None  # of the last notification, until an entry follows
         self._is_worth_waiting = True
 
     def hold(self, message: Append, now: float) -> bool:
         """Hold ``message`` if it can wait, replacing any earlier one. Return whether it is held."""
         if message.entries:
-            if self._notice_at is not None:
-                self._is_worth_waiting = now - self._notice_at <= self._soon.seconds
-                self._notice_at = None
+            if self._due_at is not None:
+                self._is_worth_waiting = now <= self._due_at
+            self._entries_at, self._due_at = now, None
             return False
-        self._notice_at = now
+        seconds = max(
+            self._usual_seconds,
+            min(
+                _NOTICE_SECONDS_PER_COMMIT_SECOND * (now - self._entries_at),
+                _NOTICE_FACTOR_MAX * self._usual_seconds,
+            ),
+        )
+        self._due_at = now + seconds
         if not self._is_worth_waiting:
             return False
         if not self._held:
-            self._emit(self._soon)
+            self._emit(SetCommitTimer(seconds))
         self._held[message.receiver] = message
         return True
 

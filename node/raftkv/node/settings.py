@@ -53,7 +53,7 @@ class NodeSettings:
     # A small volume lowers it (`raftkv.node.budget`).
     snapshot_bytes_min: int = 64 << 20
 
-    # How long a commit notification waits for another message to the same follower.
+    # How long a commit notification usually waits for another message to the same follower.
     commit_notice_seconds: float = 0.002
     # Limits on one entry or forwarded frame.
     batch_commands_max: int = 256
