@@ -63,6 +63,33 @@ def test_a_store_that_fits_in_memory_is_warmed(evicted, tmp_path):
     assert faults_of_reading(evicted) < FEW
 
 
+@pytest.mark.parametrize(("pass_seconds", "pause_seconds"), [(0, 1), (0.5, 5), (60, 10)])
+def test_warming_is_repeated_after_a_pause_that_grows_with_its_cost(
+    evicted, tmp_path, monkeypatch, pass_seconds, pause_seconds
+):
+    now, faults, passes = [0.0], [0], []
+
+    def read_file(*_):
+        passes.append(now[0])
+        now[0] += pass_seconds
+
+    def fault_for(seconds):
+        now[0] += seconds
+        faults[0] += 100
+        cache.residency()
+        cache._warming.join(30)
+        return len(passes)
+
+    monkeypatch.setattr(page_cache, "monotonic", lambda: now[0])
+    monkeypatch.setattr(page_cache, "_page_faults", lambda *_: faults[0])
+    monkeypatch.setattr(page_cache, "_read_file", read_file)
+    cache = attached(evicted, tmp_path, 1 << 30)
+    assert fault_for(0.9) == 1
+    assert fault_for(0.2) == 2, "however long the pass at startup took"
+    assert fault_for(pause_seconds - 0.1) == 2
+    assert fault_for(0.2) == 3
+
+
 def test_a_larger_store_is_cold_while_it_causes_page_faults(evicted, tmp_path, caplog):
     cache = attached(evicted, tmp_path, 1000)
     assert "some requests will wait for the disk" in caplog.text

@@ -42,7 +42,10 @@ _COLD_FAULTS: Final = 4
 _PARTIAL_SECONDS: Final = 10.0  # after any fault
 # Warming is repeated after this many faults, including those of a snapshot but not of the scrub.
 _REWARM_FAULTS: Final = 64
-_REWARM_SECONDS: Final = 10.0  # the least time between two passes
+# The pause between two passes grows with their cost. A pass that finds few pages missing is cheap.
+_REWARM_SECONDS_MIN: Final = 1.0
+_REWARM_SECONDS_MAX: Final = 10.0
+_REWARM_PAUSE_FACTOR: Final = 10
 
 # Enough reads in flight to saturate a volume, and few enough that the log waits only briefly.
 _THREADS: Final = 8
@@ -111,8 +114,8 @@ class PageCache:
         self._memory_bytes = memory_bytes
         self._store: tuple[Path, LmdbEngine] | None = None
         self._warming: threading.Thread | None = None
-        self._warmed_at: float | None = None  # when the latest pass ended
-        self._excused_faults = 0  # of the process: before that pass ended, or by the scrub
+        self._next_pass_at: float | None = None  # the earliest time; None until one has ended
+        self._excused_faults = 0  # of the process: before the latest pass ended, or by the scrub
         self._faults = 0.0  # on behalf of requests, decaying
         self._faulted_at = float("-inf")
         self._queue: PriorityQueue[tuple[float, int, _Job, Fetch]] = PriorityQueue()
@@ -135,7 +138,7 @@ class PageCache:
     @property
     def is_warming(self) -> bool:
         """Whether the pass at startup is still running."""
-        return self._warmed_at is None and self._warming is not None
+        return self._next_pass_at is None and self._warming is not None
 
     def residency(self) -> Residency:
         """Classify the store by the recent page faults. Call this once per tick."""
@@ -144,10 +147,10 @@ class PageCache:
             self._faults = self._faults * _FAULTS_KEPT + faults
         if faults:
             self._faulted_at = now
-        if self._warmed_at is None:
+        if self._next_pass_at is None:
             return Residency.COLD if self.is_warming else Residency.WARM
         if (
-            now - self._warmed_at > _REWARM_SECONDS
+            now > self._next_pass_at
             and _page_faults(resource.RUSAGE_SELF) - self._excused_faults > _REWARM_FAULTS
         ):
             self._start_warming()
@@ -164,7 +167,7 @@ class PageCache:
 
     def _warm(self) -> None:
         assert self._store is not None, "there is no store to warm"
-        is_first, started_at = self._warmed_at is None, monotonic()
+        is_first, started_at = self._next_pass_at is None, monotonic()
         # A page that cannot be read is reported when the store needs it.
         with suppress(OSError), self._store[0].open("rb", buffering=0) as file:
             size_bytes = os.fstat(file.fileno()).st_size
@@ -181,7 +184,10 @@ class PageCache:
                     size_bytes >> 20,
                     self._memory_bytes >> 20,
                 )
-        self._excused_faults, self._warmed_at = _page_faults(resource.RUSAGE_SELF), monotonic()
+        # The first pass reads the whole file, so it says nothing about the cost of the next one.
+        pause = 0.0 if is_first else _REWARM_PAUSE_FACTOR * (monotonic() - started_at)
+        self._excused_faults = _page_faults(resource.RUSAGE_SELF)
+        self._next_pass_at = monotonic() + min(max(pause, _REWARM_SECONDS_MIN), _REWARM_SECONDS_MAX)
 
     # ---- prefetching ------------------------------------------------------------------------
 
