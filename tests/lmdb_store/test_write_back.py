@@ -2,13 +2,15 @@
 
 import ctypes
 import errno
+import os
 import sys
 import threading
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
-from raftkv.lmdb_store.write_back import WriteBack
+from raftkv.lmdb_store.write_back import WriteBack, _dirtied_bytes
 from tests.process.cluster import wait_until
 
 CACHESTAT = 451  # the system call's number on every architecture, since Linux 6.5
@@ -51,6 +53,40 @@ async def test_changed_pages_are_written_before_the_kernel_would(tmp_path: Path)
     finally:
         write_back.close()
     assert not errors
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has sync_file_range")
+@pytest.mark.parametrize(
+    ("mebibytes_per_pause", "expected"), [(1, [5, 10]), (10, [3, 6, 9]), (30, [*range(1, 11)])]
+)
+def test_few_changes_are_written_less_often(tmp_path, monkeypatch, mebibytes_per_pause, expected):
+    path, pauses, passes = tmp_path / "data", [], []
+    path.write_bytes(b"data")
+
+    def pause(_seconds):
+        pauses.append(None)
+        os.utime(path, (len(pauses), len(pauses)))
+        return len(pauses) > 10
+
+    monkeypatch.setattr(
+        "raftkv.lmdb_store.write_back._dirtied_bytes",
+        lambda: len(pauses) * mebibytes_per_pause << 20,
+    )
+    monkeypatch.setattr(
+        "raftkv.lmdb_store.write_back.write_out", lambda *_: passes.append(len(pauses))
+    )
+    with closing(WriteBack(path)) as write_back:
+        monkeypatch.setattr(write_back._closed, "wait", pause)
+        write_back._run(os.open(path, os.O_RDONLY), pytest.fail, 1.0)
+    assert passes == expected
+
+
+def test_changed_pages_are_counted(tmp_path):
+    path, before = tmp_path / "data", _dirtied_bytes()
+    path.write_bytes(bytes(3 << 20))
+    if not dirty_pages(path):
+        pytest.skip("this file system has no write-back")
+    assert _dirtied_bytes() - before >= 3 << 20
 
 
 def test_an_error_that_the_thread_sees_is_passed_on(

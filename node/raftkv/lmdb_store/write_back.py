@@ -7,6 +7,7 @@ therefore writes them earlier, a little at a time.
 
 import ctypes
 import os
+import resource
 import threading
 import time
 from collections.abc import Callable
@@ -22,8 +23,12 @@ from raftkv.pacing import (
     write_out,
 )
 
-# A longer pause leaves more for the kernel to write at once. A shorter one rewrites hot pages more.
+# A longer pause leaves more for the kernel to write at once. A shorter one rewrites hot pages more,
+# and those are scattered, so each costs an operation. The pause is therefore repeated a few times,
+# unless the process has changed many pages.
 _PAUSE_SECONDS: Final = 2.0
+_PAUSES_MAX: Final = 5
+_DIRTIED_BYTES_MAX: Final = 24 << 20
 # Most of a large file is unchanged, so the steps are longer while they find nothing to write.
 _SEARCH_BYTES: Final = 4 * STEP_BYTES
 _SEARCH_SECONDS_MAX: Final = 0.0005
@@ -67,8 +72,12 @@ class WriteBack:
 
     def _run(self, descriptor: int, on_error: Callable[[], None], pause_seconds: float) -> None:
         with os.fdopen(descriptor, "rb", buffering=0):
-            modified_at = None
+            modified_at, pauses, dirtied_bytes = None, 0, _dirtied_bytes()
             while not self._closed.wait(pause_seconds):
+                pauses += 1
+                if pauses < _PAUSES_MAX and _dirtied_bytes() - dirtied_bytes < _DIRTIED_BYTES_MAX:
+                    continue
+                pauses, dirtied_bytes = 0, _dirtied_bytes()
                 status = os.fstat(descriptor)
                 if status.st_mtime_ns != modified_at:
                     modified_at = status.st_mtime_ns
@@ -86,3 +95,8 @@ class WriteBack:
                 has_written = time.monotonic() - started_at > _SEARCH_SECONDS_MAX
             offset += step_bytes
             step_bytes = STEP_BYTES if has_written else _SEARCH_BYTES
+
+
+def _dirtied_bytes() -> int:
+    """Return the size of the pages, of any file, that this process has ever made dirty."""
+    return resource.getrusage(resource.RUSAGE_SELF).ru_oublock * 512
