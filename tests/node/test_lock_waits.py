@@ -372,7 +372,7 @@ def test_a_waiter_whose_node_was_sent_a_snapshot_gets_the_lock() -> None:
     follower = next(machine for machine in script.voters if machine is not leader)
     held = _token(script, _lock(script, leader, b"a", 1.0))
     results = _lock(script, follower, b"b", 60.0)
-    script.until(lambda: _waiting(script, follower) == 1, "its place")
+    script.until(partial(_has_places, script, [follower], 1), "its place")
     script.only_links([m for m in script.voters if m is not follower], [follower])
     _release(script, leader, held)
     data = encode_command(Put(b"key", bytes(4000)))
