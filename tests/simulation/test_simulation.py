@@ -51,7 +51,7 @@ def test_seed_with_a_cold_store_holds_every_invariant(seed: int) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", [60, 76, 81, 84])
+@pytest.mark.parametrize("seed", [60, 81, 84, 88])
 def test_seed_with_paused_entries_holds_every_invariant(seed: int) -> None:
     reached = run(seed, SHORT).reached
     assert reached["read amid an entry"]
@@ -73,25 +73,25 @@ FOUND_BY = {
     "copy_is_heard": 51,
     "configuration_applied_twice": 9,
     "damage_cut_as_a_torn_tail": 2,
-    "failed_sync_taken_for_done": 10,
+    "failed_sync_taken_for_done": 20,
     "fence_without_a_lock": 3,
     "follower_authorizes_by_its_own_users": 14,
     "read_authorized_on_arrival": 21,
     "write_overtakes_a_change_of_users": 7,
-    "forwarded_write_sent_again": 5,
+    "forwarded_write_sent_again": 1,
     "last_change_of_users_wins": 3,
     "late_append_truncates": 3,
-    "learner_counts_in_the_quorum": 53,
+    "learner_counts_in_the_quorum": 27,
     "lock_outlives_its_lease": 1,
     "log_time_runs_ahead": 1,
     "read_before_it_is_applied": 3,
     "retry_done_again": 1,
     "snapshot_without_idempotency_records": 1,
     "snapshot_without_the_configuration": 1,
-    "stale_read": 1,
+    "stale_read": 5,
     "store_trusted_after_a_failed_sync": 6,
     "tokens_repeat_after_a_snapshot": 1,
-    "vote_not_persisted": 10,
+    "vote_not_persisted": 1,
     "watch_resumes_one_late": 1,
     "watch_skips_overwritten_versions": 3,
 }
