@@ -42,6 +42,7 @@ _COLD_FAULTS: Final = 4
 _PARTIAL_SECONDS: Final = 10.0  # after any fault
 # Warming is repeated after this many faults, including those of a snapshot but not of the scrub.
 _REWARM_FAULTS: Final = 64
+_REWARM_CHECK_SECONDS: Final = 0.2  # the count of the whole process is too slow for every tick
 # The pause between two passes grows with their cost. A pass that finds few pages missing is cheap.
 _REWARM_SECONDS_MIN: Final = 1.0
 _REWARM_SECONDS_MAX: Final = 10.0
@@ -149,11 +150,10 @@ class PageCache:
             self._faulted_at = now
         if self._next_pass_at is None:
             return Residency.COLD if self.is_warming else Residency.WARM
-        if (
-            now > self._next_pass_at
-            and _page_faults(resource.RUSAGE_SELF) - self._excused_faults > _REWARM_FAULTS
-        ):
-            self._start_warming()
+        if now > self._next_pass_at:
+            self._next_pass_at = now + _REWARM_CHECK_SECONDS
+            if _page_faults(resource.RUSAGE_SELF) - self._excused_faults > _REWARM_FAULTS:
+                self._start_warming()
         if self._faults > _COLD_FAULTS:
             return Residency.COLD
         return Residency.PARTIAL if now - self._faulted_at < _PARTIAL_SECONDS else Residency.WARM
