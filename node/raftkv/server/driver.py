@@ -371,6 +371,15 @@ class Driver:
         return self._page_cache is not None and self._page_cache.is_warming
 
     @property
+    def is_removed(self) -> bool:
+        """Whether this node knows that it is no longer a member."""
+        return self._node.core is not None and self._node.core.raft.is_removed
+
+    @property
+    def compacted_revision(self) -> int:
+        return 0 if self._node.core is None else self._node.core.store.compacted_revision
+
+    @property
     def client_compaction(self) -> int:
         """See `Store.client_compaction`."""
         return 0 if self._node.core is None else self._node.core.store.client_compaction

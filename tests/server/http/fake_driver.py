@@ -364,10 +364,17 @@ class FakeDriver:
         self.change(state=State.DRAINING if draining else State.RUNNING)
         return self.failure or Drained(draining)
 
+    @property
+    def is_removed(self):
+        return self.state.removed
+
+    @property
+    def compacted_revision(self):
+        return max(self.state.compacted_revision, self.store.compacted_revision)
+
     def status(self) -> Status:
-        compacted = max(self.state.compacted_revision, self.store.compacted_revision)
         return msgspec.structs.replace(
-            self.state, revision=self.revision, compacted_revision=compacted
+            self.state, revision=self.revision, compacted_revision=self.compacted_revision
         )
 
     def cluster(self) -> ClusterStatus:

@@ -36,13 +36,12 @@ class Availability(Enum):
 
 
 def availability_of(driver: Driver, settings: ApiSettings) -> Availability:
-    status = driver.status()
-    if status.removed or settings.is_unlisted():
+    if driver.is_removed or settings.is_unlisted():
         return Availability.NO_LONGER
-    if status.cluster_id is None or driver.is_warming:
+    if driver.identity is None or driver.identity.cluster_id is None or driver.is_warming:
         return Availability.NOT_YET
     # Before it has caught up, a node knows its users only once it has stopped waiting for a leader.
-    if not (status.caught_up or driver.knows_users()):
+    if not (driver.is_caught_up or driver.knows_users()):
         return Availability.NOT_YET
     return Availability.SERVING
 

@@ -338,7 +338,7 @@ class Keys:
 
     def _is_swept(self, revision: int) -> bool:
         driver = self._etcd.driver
-        return driver.status().compacted_revision >= revision and driver.is_swept
+        return driver.compacted_revision >= revision and driver.is_swept
 
     # ---- deferred results -------------------------------------------------------------------
 

@@ -251,7 +251,7 @@ class WatchStream:
             self.reply(revision, NO_WATCH, created=True, canceled=True, cancel_reason=reason)
             return
         first, encoder = request.start_revision, _ENCODER
-        compacted = self.etcd.driver.status().compacted_revision if first else 0
+        compacted = self.etcd.driver.compacted_revision if first else 0
         if first and request.prev_kv and first == compacted:
             encoder = _compacted_encoder(first)
         subscription = Subscription(
