@@ -31,7 +31,7 @@ _CHUNK_SECONDS_MAX: Final = 20.0
 _FILL_CONNECTIONS: Final = 256
 #: Far more than were put between the first and the last of those in flight at a time.
 _FILL_AGAIN: Final = 20 * _FILL_CONNECTIONS
-_FILL_SECONDS_MAX: Final = 400.0
+_FILL_SECONDS_MAX: Final = 700.0
 _RESTART_SECONDS_MAX: Final = 300.0
 
 
