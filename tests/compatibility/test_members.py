@@ -83,7 +83,9 @@ async def test_the_leader_is_updated_or_removed(tmp_path: Path, change: str, thr
                 assert (await members(client))[leader_id] == (leader.name, ["http://127.0.0.1:1"])
             else:
                 await client.remove_member(leader_id)
-                assert leader_id not in await members(client)
+                if through == "follower":  # a removed member closes its connections
+                    assert leader_id not in await members(client)
         leader.kill()
         async with connect(follower) as client:
             await client.put(b"after", b"1")
+            assert (leader_id in await members(client)) == (change == "update")
