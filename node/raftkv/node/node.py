@@ -117,6 +117,14 @@ from raftkv.storage.recovery import Recovered, open_storage
 class Node:
     """One node. Call all methods from one thread, with a monotonic ``now``."""
 
+    __slots__ = (
+        "_commit_notices", "_disk", "_effects", "_engine_factory", "_handlers", "_is_tick_taken",
+        "_joining", "_now", "_outbox", "_prefetches", "_reported_revision", "_reported_users",
+        "_rng", "_scrubber", "_submissions", "_wal_writes", "admin", "applying", "core",
+        "frames_dropped", "hand_over", "hash_check", "is_stopped", "leader_seen_at", "reads",
+        "reports", "round_trips", "settings", "snapshots", "space", "versions", "writes",
+    )  # fmt: skip
+
     def __init__(self, settings: NodeSettings, engine_factory: EngineFactory, rng: Rng) -> None:
         self.settings = settings
         self.frames_dropped = 0  # addressed to another cluster or member id

@@ -77,6 +77,15 @@ CATCH_UP_FACTOR: Final = 4
 class Snapshots:
     """Manages this node's snapshots, and their transfers in both directions."""
 
+    __slots__ = (
+        "_clock", "_disk", "_engines", "_incoming", "_is_replacement_due", "_is_verifying",
+        "_next_offer", "_not_before", "_received", "_requests", "_respond", "_retry_at", "_rng",
+        "_send", "_settings", "_waiting", "_wal_writes", "backups", "catch_up", "duration_seconds",
+        "has_allocated", "installed_count", "is_copying", "is_creating", "is_installing",
+        "keep_free_bytes", "last_refusal", "made_count", "may_keep_log", "newest", "sending",
+        "taken_at",
+    )  # fmt: skip
+
     def __init__(
         self,
         settings: NodeSettings,

@@ -117,6 +117,14 @@ class Driver:
     After `start`, the owner awaits `stopped` and exits the process when it resolves.
     """
 
+    __slots__ = (
+        "_after_turn", "_commit_due_at", "_commit_timer", "_disk", "_events", "_is_closing",
+        "_log_times", "_logged_level", "_loop", "_metrics", "_node", "_page_cache", "_pending",
+        "_pending_requests_max", "_perform", "_tick_due_at", "_tick_seconds", "_tick_timer",
+        "draining_since", "is_being_read", "is_repairable", "is_watched", "next_id", "on_revision",
+        "on_users", "slows_writes", "stopped", "transport", "turns", "users",
+    )  # fmt: skip
+
     def __init__(
         self,
         node: Node,

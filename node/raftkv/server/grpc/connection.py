@@ -74,6 +74,18 @@ _SETTING: Final = struct.Struct(">HL")
 class GrpcConnection(asyncio.Protocol):
     """A client's connection, which handles all bytes after `PREFACE`."""
 
+    __slots__ = (
+        "__dict__",  # for the cached properties
+        "_abandoned", "_buffer", "_calls", "_calls_max", "_connections", "_ended",
+        "_frame_bytes_max", "_handlers", "_has_progress", "_has_settings", "_header_cache",
+        "_idle_since", "_input", "_is_blocked", "_is_closing", "_is_flush_due", "_is_held",
+        "_is_input_due", "_is_reading", "_last_stream", "_loop", "_new_calls", "_open_block",
+        "_opened_at", "_out", "_out_bytes", "_pongs", "_progress_at", "_receive_window",
+        "_send_window", "_sending_pongs", "_settings", "_traffic", "_transport", "_turn_ends_at",
+        "_turns", "_undelivered", "_waiting", "incoming", "initial_send_window",
+        "message_bytes_max", "observe",
+    )  # fmt: skip
+
     def __init__(
         self,
         methods: Mapping[str, Method],

@@ -32,6 +32,17 @@ _ROLES: Final = ("leader", "follower", "learner", "pre_candidate", "candidate")
 class Metrics:
     """All metrics of one node. Not thread-safe."""
 
+    __slots__ = (
+        "_certificate_expiring", "_certificate_expiry", "_compactions_counted",
+        "_early_compactions", "_gauges", "_hits_counted", "_idempotency_hits", "_last_election",
+        "_peer_lag_entries", "_peer_last_contact_seconds", "_peer_rtt_seconds", "_peers_refused",
+        "_reload_failing", "_reloads", "_roles", "_states", "_tls_handshakes_failed", "_watchers",
+        "apply_seconds", "audit_lines_lost", "commit_seconds", "connections_evicted",
+        "connections_refused", "etcd", "event_loop_lag_seconds", "gc_pause_seconds",
+        "leader_changes", "observe_request", "proposals_committed", "proposals_failed", "registry",
+        "wal_fsync_seconds", "wal_queue_seconds", "watch_lag_seconds", "watches_cut",
+    )  # fmt: skip
+
     def __init__(self, version: str = "") -> None:
         # The `_created` series are unused, and would double the number of series.
         disable_created_metrics()  # type: ignore[no-untyped-call]
