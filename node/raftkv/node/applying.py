@@ -77,8 +77,7 @@ class Applying:
         Even then a running WAL write goes first, because the leader awaits its acknowledgment.
         """
         if (
-            not self._waiting
-            or raft.role.kind is Role.LEADER
+            raft.role.kind is Role.LEADER
             or self._reads.count
             or self._writes.locks
             or raft.applied_index < self._goal
@@ -91,8 +90,8 @@ class Applying:
         return is_writing
 
     def slice(self, core: Core, now: float) -> None:
-        """Apply one slice of entries, and respond to the writes that waited for them."""
-        if not self._waiting or self.is_held:
+        """Apply one slice of the waiting entries, and respond to the writes that they complete."""
+        if self.is_held:
             return
         store = core.store
         compacted_revision = store.compacted_revision

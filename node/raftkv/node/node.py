@@ -286,10 +286,11 @@ class Node:
                     self._watch_disk(self.core)
                 if not self.is_stopped:
                     ready = self._offer(self.core)
-                    if self.applying.has_any and (self._submissions or self._outbox):
+                    has_entries = self.applying.has_any
+                    if has_entries and (self._submissions or self._outbox):
                         yield from self._take_effects()
                     is_writing = self._wal_writes.started_at is not None
-                    if not self.applying.should_defer(
+                    if not has_entries or not self.applying.should_defer(
                         self.core.raft, is_ticking=is_ticking, is_writing=is_writing
                     ):
                         self._apply_and_respond(self.core, ready)
@@ -571,8 +572,10 @@ class Node:
         """Apply committed entries and respond to waiting requests, given this turn's `Ready`."""
         reads, writes = self.reads, self.writes
         # Applying entries or starting a snapshot calls the core, which may produce another `Ready`.
-        core_has_input = self.applying.has_any or bool(ready and ready.snapshots_needed)
-        self.applying.slice(core, self._now)
+        has_entries = self.applying.has_any
+        core_has_input = has_entries or bool(ready and ready.snapshots_needed)
+        if has_entries:
+            self.applying.slice(core, self._now)
         if core.store.revision > self._reported_revision:
             self._reported_revision = core.store.revision
             self._effects.append(Advanced(self._reported_revision))

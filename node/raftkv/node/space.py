@@ -106,6 +106,7 @@ class Space:
         self._now = 0.0
         self._quiet_until = float("-inf")
         self._written_when_checked = 0
+        self._position = (0, 0)  # of the log and the store, at the last `_has_grown`
 
     # ---- events --------------------------------------------------------------------------------
 
@@ -134,15 +135,9 @@ class Space:
         self._now = now
         store, snapshots = core.store, self._snapshots
         is_busy = snapshots.is_creating or snapshots.is_installing or self.reclaiming.is_running
-        written_bytes = _written_bytes(core)
-        grown_bytes = abs(written_bytes - self._written_when_checked)
-        if now < self._quiet_until and not (
-            is_busy
-            or self._requests
-            or grown_bytes * _QUIET_GROWTH_DIVISOR > self._settings.segment_bytes
-        ):
+        if now < self._quiet_until and not (is_busy or self._requests or self._has_grown(core)):
             return
-        self._written_when_checked = written_bytes
+        self._written_when_checked = _written_bytes(core)
         if store.is_paused or self._used[0] != store.applied_index:
             self._used = store.applied_index, store.engine.used_bytes()
         if self.volume is not None:
@@ -217,6 +212,15 @@ class Space:
             yield NodeProblem(ProblemCode.DISK_NEARLY_FULL, Severity.WARNING, message)
 
     # ---- limits --------------------------------------------------------------------------------
+
+    def _has_grown(self, core: Core) -> bool:
+        """Return whether the files have changed enough to check the limits early."""
+        position = core.wal.bytes_written, core.store.applied_index
+        if position == self._position and not core.store.is_paused:
+            return False  # without asking the engine for its size
+        self._position = position
+        grown_bytes = abs(_written_bytes(core) - self._written_when_checked)
+        return grown_bytes * _QUIET_GROWTH_DIVISOR > self._settings.segment_bytes
 
     def _free_bytes(self, core: Core) -> float:
         """Estimate the free space, which may have fallen by megabytes since the measurement."""
