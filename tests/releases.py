@@ -7,6 +7,8 @@ from typing import NamedTuple
 
 import pytest
 
+from raftkv.kv.commands import COMMAND_LEVEL
+
 ROOT = Path(__file__).parents[1]
 
 
@@ -22,10 +24,13 @@ class Release(NamedTuple):
 FIRST = Release("e7c7c86", "0.1.0", 0)
 WITH_ETCD = Release("5fe8548", "0.1.0", 0)  # adds etcd's API, TLS and archives of changes
 WITH_LEVEL_2 = Release("564bc76", "0.2.0", 2)
+WITH_LEVEL_3 = Release("7ecb0a0", "0.3.0", 3)
 
 #: Oldest first. Add each new release here.
-RELEASES = (FIRST, WITH_ETCD, WITH_LEVEL_2)
+RELEASES = (FIRST, WITH_ETCD, WITH_LEVEL_2, WITH_LEVEL_3)
 LATEST = RELEASES[-1]
+#: The latest release whose upgrade has to be finalized. A later one can return at any time.
+LATEST_TO_FINALIZE = [each for each in RELEASES if each.level < COMMAND_LEVEL][-1]
 
 each_release = pytest.mark.parametrize("release", RELEASES, ids=str)
 each_release_with_etcd = pytest.mark.parametrize("release", RELEASES[1:], ids=str)

@@ -10,6 +10,7 @@ import errno
 import fcntl
 import io
 import os
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -64,7 +65,7 @@ def write_out(descriptor: int, offset: int, size_bytes: int) -> None:
             raise OSError(number, os.strerror(number))
 
 
-class Pacer:
+class DiskPacer:
     """The pace of all background I/O on one volume. Any thread may use it.
 
     ``log_bytes`` returns how much the log has written so far. ``is_awaited`` returns whether writes
@@ -111,8 +112,9 @@ class Pacer:
         keeps freed pages from being reused, which makes these steps urgent.
         """
         reading, writing = os.pipe()
-        with suppress(AttributeError, OSError):  # Linux only, and subject to a limit
-            fcntl.fcntl(writing, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
+        if sys.platform == "linux":
+            with suppress(OSError):  # the size is subject to a limit
+                fcntl.fcntl(writing, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
         stored: Future[int] = Future()
 
         def store() -> None:

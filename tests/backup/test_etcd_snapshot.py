@@ -24,20 +24,21 @@ from raftkv.cli.main import main
 from raftkv.client import Client
 from raftkv.kv.store import Store
 from tests.cli.test_backup_run import bucket  # noqa: F401 - a fixture
+from tests.compatibility.programs import require
 from tests.kv.memory_engine import MemoryEngineFactory
 from tests.kv.support import counted_bytes
 from tests.process.cluster import COMMAND, Cluster, wait_until
 from tests.process.ports import free_port
 from tests.process.test_backup_follow import restore
 
-pytestmark = [
-    pytest.mark.long,
-    pytest.mark.process,
-    pytest.mark.skipif(
-        not (shutil.which("etcd") and shutil.which("etcdctl")), reason="needs etcd and etcdctl"
-    ),
-]
+pytestmark = [pytest.mark.long, pytest.mark.process]
 ENVIRONMENT = {**os.environ, "ETCDCTL_API": "3"}
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _programs() -> None:
+    require("etcd")
+    require("etcdctl")
 
 
 def etcdctl(url: str, *arguments: str, stdin: bytes = b"", check: bool = True) -> str:
@@ -325,6 +326,25 @@ async def test_the_way_back_keeps_revisions_leases_and_roles(tmp_path: Path) -> 
         etcdctl(etcd, "user", "passwd", "root", "--interactive=false", stdin=b"secret")
         etcdctl(etcd, "auth", "enable")
         assert everything(etcd, root)["count"] == expected["count"] - int(deleted["deleted"]) - 2
+
+
+async def test_leases_of_the_http_api_return_from_etcd(tmp_path: Path) -> None:
+    backup, there, back = tmp_path / "backup", tmp_path / "there.db", tmp_path / "back.db"
+    async with Cluster(tmp_path, 1) as cluster, Client(cluster.urls) as client:
+        lease = await client.grant_lease(600)
+        await client.put("leased", b"1", lease=lease.id)
+        await client.put("expiring", b"2", ttl_seconds=600)
+        await client.acquire_lock("lock", 600, owner="a")
+        etcdctl(cluster.urls[0], "snapshot", "save", str(backup))
+        expected = everything(cluster.urls[0])["kvs"]
+    raftkv("to-etcd", str(backup), str(there))
+    async with running_etcd(tmp_path / "etcd", there) as etcd:
+        etcdctl(etcd, "snapshot", "save", str(back))
+    (tmp_path / "second").mkdir()
+    async with migrated(back, tmp_path / "second") as url, Client([url]) as client:
+        assert everything(url)["kvs"] == expected
+        await client.revoke_lease(lease.id)
+        assert everything(url)["count"] == 1
 
 
 def fill_with_users(url: str) -> str:

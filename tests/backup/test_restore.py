@@ -5,6 +5,7 @@ from io import BytesIO
 from random import Random
 
 import pytest
+from msgspec.structs import replace
 
 from raftkv.backup.restore import (
     NotEmptyError,
@@ -13,11 +14,22 @@ from raftkv.backup.restore import (
     load_backup,
     read_info,
     restore,
+    verify_file,
 )
-from raftkv.kv.commands import AcquireLock, GrantLease, Put, encode_command, join_batch
+from raftkv.kv.commands import (
+    COMMAND_LEVEL,
+    AcquireLock,
+    GrantLease,
+    Put,
+    encode_command,
+    join_batch,
+)
+from raftkv.kv.engine import StoreError, Table
 from raftkv.kv.outcomes import LeaseGranted
+from raftkv.kv.records import LEVEL_KEY
 from raftkv.kv.restoring import first_revision
 from raftkv.kv.store import Store
+from raftkv.node.cluster.versions import SNAPSHOT_FORMATS
 from raftkv.node.events import DiskDone, SubmitDisk
 from raftkv.node.node import Node
 from raftkv.node.settings import NodeSettings
@@ -35,7 +47,7 @@ SETTINGS = NodeSettings(
 )
 
 
-def make_backup() -> tuple[SnapshotInfo, bytes, Store]:
+def make_backup(record_format: int = 0, level: int = 0) -> tuple[SnapshotInfo, bytes, Store]:
     """Return the snapshot of a store with keys, a lease and a lock, and that store."""
     store = Store(MemoryEngineFactory().open())
     commands = [Put(b"key %d" % number, b"value") for number in range(100)]
@@ -56,6 +68,10 @@ def make_backup() -> tuple[SnapshotInfo, bytes, Store]:
     disk = SimDisk()
     disk.perform((Mkdir(SNAPSHOTS),))
     meta = SnapshotMeta("old", EntryId(1, 3), 1, ConfState(), store.chain_hash, store.revision, 1)
+    meta = replace(meta, record_format=record_format)
+    if level:
+        with store.engine.write() as writer:
+            writer.put(Table.META, LEVEL_KEY, bytes((level,)))
     copy = store.engine.start_copy()
     info = run_task(disk, write_snapshot(meta, copy))
     return info, disk.read(f"{SNAPSHOTS}/{info.name}"), store
@@ -126,6 +142,21 @@ def test_a_damaged_backup_is_refused(offset: int) -> None:
     damaged[offset] ^= 1
     with pytest.raises(SnapshotRefusedError):
         run_restore(SimDisk(), MemoryEngineFactory(), bytes(damaged), info)
+
+
+def test_a_backup_of_a_later_level_is_refused() -> None:
+    info, backup, _ = make_backup(level=COMMAND_LEVEL + 1)
+    with pytest.raises(StoreError, match=f"command level {COMMAND_LEVEL + 1}, which raftkv"):
+        run_restore(SimDisk(), MemoryEngineFactory(), backup, info)
+
+
+def test_a_backup_of_a_later_format_is_refused_by_its_header(tmp_path) -> None:
+    later = max(SNAPSHOT_FORMATS.values()) + 1
+    info, backup, _ = make_backup(record_format=later)
+    with pytest.raises(StoreError, match=f"format {later}, which raftkv"):
+        run_restore(SimDisk(), MemoryEngineFactory(), backup, info)
+    with pytest.raises(ValueError, match=f"format {later}, which raftkv"):
+        verify_file(BytesIO(backup), tmp_path)
 
 
 def test_a_restore_that_was_interrupted_is_never_mistaken_for_a_node() -> None:

@@ -1,6 +1,7 @@
 """External programs that the compatibility tests look for on the PATH."""
 
 import asyncio
+import os
 import re
 import shutil
 import subprocess
@@ -16,16 +17,20 @@ from tests.process.ports import free_port
 
 
 def require(name: str, version_flag: str = "", minimum: tuple[int, ...] = ()) -> str:
-    """Return the path of a program, or skip the test if it is missing or too old."""
+    """Return the path of a program, or skip the test if it is missing or too old.
+
+    CI sets `REQUIRE_TOOLS`, which makes the test fail instead.
+    """
+    give_up = pytest.fail if os.environ.get("REQUIRE_TOOLS") else pytest.skip
     path = shutil.which(name)
     if path is None:
-        pytest.skip(f"{name} is not on the PATH")
+        give_up(f"{name} is not on the PATH")
     if minimum:
         output = subprocess.check_output([path, version_flag], text=True)
         version = re.search(r"(\d+)\.(\d+)", output)
         assert version is not None, output
         if tuple(map(int, version.groups())) < minimum:
-            pytest.skip(f"{name} {version[0]} is older than {'.'.join(map(str, minimum))}")
+            give_up(f"{name} {version[0]} is older than {'.'.join(map(str, minimum))}")
     return path
 
 

@@ -108,6 +108,30 @@ async def test_folder_is_deleted_only_after_confirming_the_current_count(tmp_pat
         assert (await keys.get("a/sub/2"), await keys.get("ab")) == (None, b"v")
 
 
+async def test_deleting_a_folder_is_undone(tmp_path: Path) -> None:
+    async with console(tmp_path, view="keys?prefix=a/", count=1) as (page, _, _node, keys):
+        values = {b"a/%d" % number: b"%d" % number for number in range(130)}
+        values |= {b"a/\xff%d" % number: b"\xff\0" * 500_000 for number in range(4)}
+        await asyncio.gather(*(keys.put(key, value) for key, value in values.items()))
+        lease, ended = [(await keys.ask("POST", "/v1/leases", {"ttl": "1h"}))["id"] for _ in "ab"]
+        await keys.put("a/worker", "up", f"?lease={lease}")
+        await keys.put("a/former", "up", f"?lease={ended}")
+        await page.wait("!document.querySelector('#delete-folder').hidden")
+        await page.click("#delete-folder")
+        await page.wait(IS_CONFIRMING)
+        await page.click("#confirm-yes")
+        await page.wait_text("#folder-notice", "Deleted 136 keys")
+        await keys.put("a/7", "newer")
+        await keys.ask("DELETE", f"/v1/leases/{ended}")
+        await page.click("#crumbs button")
+        await page.click("#undo-delete")
+        await page.wait_text("#folder-notice", "Restored 134 keys")
+        assert "value of 1 key. Skipped 1 key" in await page.text("#folder-notice")
+        assert {key: await keys.get(key) for key in values} == values | {b"a/7": b"newer"}
+        assert (await keys.lease("a/worker"), await keys.get("a/former")) == (lease, None)
+        page.errors[:] = [error for error in page.errors if "/v1/txn" not in error]  # the lease
+
+
 async def test_locks_and_leases_are_listed_on_a_phone(tmp_path: Path) -> None:
     async with console(tmp_path, count=1, width=390) as (page, _, _node, keys):
         owner = "worker\u202e" + "x" * 100

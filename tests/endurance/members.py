@@ -47,6 +47,7 @@ class Member:
     memory: MemoryGroup
     channel: grpc.aio.Channel
     is_serving: bool = True  # false while the test stops, starts or replaces it
+    foreign_bytes: int = 0  # of another program's file on its volume
 
     async def call(self, method: str, request):
         """Make one unary call to a ``method`` such as ``KV/Range``."""

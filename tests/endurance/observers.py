@@ -11,10 +11,18 @@ import grpc
 import psutil
 
 from raftkv.server.etcd import rpc_pb2 as rpc
-from tests.endurance.members import MIB, VOLUME_BYTES, Member, Members, NoSpaceError, is_transient
+from tests.endurance.members import (
+    MIB,
+    PATIENCE_SECONDS,
+    VOLUME_BYTES,
+    Member,
+    Members,
+    NoSpaceError,
+    is_transient,
+)
 
 # These bounds include an election, and leave room for a busy machine.
-LEASE_DELAY_SECONDS_MAX = 10.0
+LEASE_DELAY_SECONDS_MAX = 5.0
 WATCH_DELAY_SECONDS_MAX = 10.0
 RENEWED_TTL_SECONDS = 15
 FREE_BYTES_MIN = 4 * MIB
@@ -103,7 +111,7 @@ class Observers:
             # The key existed when a read began, so a slow response does not count as a delay.
             while (asked_at := monotonic()) and await self._exists(key):
                 delay = asked_at - due_at
-                assert delay < LEASE_DELAY_SECONDS_MAX, f"a lease is {delay:.1f} s overdue"
+                assert delay < PATIENCE_SECONDS, f"a lease is {delay:.1f} s overdue"
                 self.lease_delay_seconds = max(self.lease_delay_seconds, delay)
                 await asyncio.sleep(_POLL_SECONDS)
             assert monotonic() - requested_at >= ttl, "a lease expired early"
@@ -212,4 +220,5 @@ def _usage_of(member: Member) -> Usage:
     for pid in member.memory.pids:
         with suppress(psutil.NoSuchProcess):
             descriptors += psutil.Process(pid).num_fds()
-    return Usage(VOLUME_BYTES - member.volume.free_bytes, member.memory.private_bytes, descriptors)
+    disk_bytes = VOLUME_BYTES - member.volume.free_bytes - member.foreign_bytes
+    return Usage(disk_bytes, member.memory.private_bytes, descriptors)

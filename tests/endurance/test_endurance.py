@@ -6,7 +6,10 @@ Each cycle uses other sizes of keys and values:
 2. At the quota, read everything back and take a backup.
 3. Delete half of the keys, and overwrite the others. Meanwhile a member is restarted, killed or
    replaced, and must catch up.
-4. Delete everything. Writes must resume without an administrator.
+4. Overwrite and delete single keys at random, which leaves half-empty pages. Meanwhile another
+   program fills one member's volume for a while. The others must keep accepting writes, and the
+   member must say what is wrong, and catch up by itself.
+5. Delete everything. Writes must resume without an administrator.
 
 The clients in `observers.py` check leases, watches, lists and resources all the time.
 """
@@ -25,7 +28,7 @@ import pytest
 
 from raftkv.server.etcd import rpc_pb2 as rpc
 from tests.endurance.members import MIB, PATIENCE_SECONDS, Members, NoSpaceError, running_members
-from tests.endurance.observers import Observers, Usage, prefix
+from tests.endurance.observers import LEASE_DELAY_SECONDS_MAX, Observers, Usage, prefix
 from tests.process.cluster import wait_until
 
 SECONDS = float(os.environ.get("ENDURANCE_SECONDS", "3600"))
@@ -36,6 +39,7 @@ BATCH_BYTES_MAX = 512 << 10
 # Overwrites run at full speed.
 FILL_BYTES_PER_SECOND = 1.5 * MIB
 RESUME_SECONDS_MAX = 30.0
+LEFT_BYTES = 12 * MIB  # beside the other program's file
 # Whatever the sizes are, this much of the quota can be used for keys, values and their metadata.
 USABLE_PART_MIN = 0.25
 
@@ -126,15 +130,64 @@ async def overwrite(members: Members, shape: Shape, batches: int, written: list[
             await asyncio.sleep(0.1)
 
 
+async def scatter(members: Members, shape: Shape, keys: int, written: list[int]) -> None:
+    """Overwrite and delete random keys until canceled. They fit, so no refusal may last."""
+    random, written_at = members.random, monotonic()
+    while True:
+        request = rpc.TxnRequest()
+        for key in map(shape.key, random.sample(range(keys), min(keys, shape.batch_keys))):
+            if random.random() < 0.3:
+                request.success.add(request_delete_range=rpc.DeleteRangeRequest(key=key))
+            else:
+                request.success.add(request_put=rpc.PutRequest(key=key, value=shape.value(key)))
+        try:
+            await members.call("KV/Txn", request)
+        except NoSpaceError:
+            assert monotonic() - written_at < RESUME_SECONDS_MAX, "overwrites are refused"
+            await asyncio.sleep(0.1)
+        else:
+            written[0] += request.ByteSize()
+            written_at = monotonic()
+
+
+async def wait_for_writes(written: list[int], size_bytes: int) -> None:
+    goal = written[0] + size_bytes
+
+    async def has_written_enough() -> bool | None:
+        return written[0] > goal or None
+
+    await wait_until("writes continue", has_written_enough, PATIENCE_SECONDS)
+
+
+async def fill_a_volume(members: Members, written: list[int]) -> None:
+    """Leave a member too little room until it has missed some of the load, then free its volume."""
+    member = members.random.choice(members.all)
+    if members.random.random() < 0.5:
+        await members.command("transfer", member.node.name)
+
+    async def is_full() -> bool | None:
+        # The member may make room by itself, for example by completing a snapshot.
+        if (taken_bytes := member.volume.free_bytes - LEFT_BYTES) > LEFT_BYTES:
+            member.foreign_bytes += taken_bytes
+            member.volume.take(taken_bytes)
+        problems = (await members.status(member))["problems"]
+        return any(problem["code"] == "DiskFull" for problem in problems) or None
+
+    # A load balancer would do the same, because the member is no longer ready.
+    member.is_serving = False
+    await wait_until(f"{member.node.name} reports DiskFull", is_full, PATIENCE_SECONDS)
+    await wait_for_writes(written, 8 * MIB)
+    assert member.node.is_running, member.node.log_tail()
+    member.volume.free()
+    member.foreign_bytes = 0
+    await members.cluster.wait_ready([member.node], PATIENCE_SECONDS)
+    member.is_serving = True
+
+
 async def disrupt(members: Members, disruption: str, written: list[int]) -> None:
     """Take a member away until it has missed much of the load, and bring it or another one back."""
     member = await members.stop(signal.SIGTERM if disruption == "restart" else signal.SIGKILL)
-    goal = written[0] + 8 * MIB
-
-    async def has_missed_enough() -> bool | None:
-        return written[0] > goal or None
-
-    await wait_until("writes continue", has_missed_enough, PATIENCE_SECONDS)
+    await wait_for_writes(written, 8 * MIB)
     await (members.replace if disruption == "replace" else members.start)(member)
 
 
@@ -164,6 +217,14 @@ async def run_cycle(members: Members, shape: Shape, disruption: str, backup: Pat
         await disrupt(members, disruption, written)
         writer.cancel()
     await read_back(members, shape, batches // 2)
+
+    async with asyncio.TaskGroup() as tasks:
+        writer = tasks.create_task(
+            scatter(members, shape, batches // 2 * shape.batch_keys, written)
+        )
+        await wait_for_writes(written, 8 * MIB)
+        await fill_a_volume(members, written)
+        writer.cancel()
 
     await delete_from(members, shape, 0)
     await members.call("KV/DeleteRange", rpc.DeleteRangeRequest(**prefix(b"load")))
@@ -215,3 +276,4 @@ async def test_the_cluster_keeps_working_at_its_limits(tmp_path: Path) -> None:
     checked = ("renewals", "expired leases", "quiet events", "events of the load", "lists")
     assert all(observers.counts[name] for name in checked)
     check_usage_levels_off(peaks)
+    assert observers.lease_delay_seconds < LEASE_DELAY_SECONDS_MAX

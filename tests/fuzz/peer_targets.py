@@ -4,7 +4,7 @@ from typing import Any, cast
 
 import google_crc32c
 
-from raftkv.node.writes import _decode_reply, _is_command
+from raftkv.node.requests.writes import _decode_reply, _is_command
 from raftkv.raft.configuration import decode_config_change
 from raftkv.raft.messages import Append as AppendMessage
 from raftkv.raft.messages import Entry, EntryType, NodeId, decode_conf_state, is_plausible

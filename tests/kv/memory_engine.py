@@ -15,9 +15,9 @@ from typing import BinaryIO, Final, Self
 import msgspec
 from sortedcontainers import SortedDict
 
+from raftkv.kv.budget import Budget
 from raftkv.kv.copies import encode_preamble, read_preamble
 from raftkv.kv.engine import (
-    NO_TIME_LIMIT,
     Chunk,
     CopyReads,
     Engine,
@@ -238,10 +238,13 @@ class MemoryEngine:
 
     def __init__(self, tables: Tables | None = None) -> None:
         self.tables = tables if tables is not None else Tables()
-        self.time_limit = NO_TIME_LIMIT
+        self.budget = Budget()
         self.is_writing = False  # a write transaction is open
         self.reader_count = 0  # the number of open readers
         self._is_open = True
+
+    def set_budget(self, budget: Budget) -> None:
+        self.budget = budget
 
     def check_open(self) -> None:
         if not self._is_open:

@@ -8,6 +8,7 @@ from tempfile import TemporaryDirectory
 from hypothesis import settings
 from hypothesis import strategies as st
 
+from raftkv.kv.budget import Budget
 from raftkv.kv.commands import (
     AcquireLock,
     Append,
@@ -74,6 +75,12 @@ def run(store: Store, *requested: Command) -> list[Outcome]:
     (applied,) = done
     assert applied.outcomes is not None
     return list(applied.outcomes)
+
+
+def pausing_store(engine: Engine, chunk_keys: int) -> Store:
+    """Return a store that pauses an entry after every second step."""
+    engine.set_budget(Budget(1, overdraft=1))
+    return Store(engine, chunk_keys)
 
 
 def one(store: Store, requested: Command) -> Outcome:

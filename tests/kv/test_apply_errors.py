@@ -71,7 +71,7 @@ class FailingEngine:
 
     def __init__(self, engine: Engine, fail_at: int) -> None:
         self.engine = engine
-        self.time_limit = engine.time_limit
+        self.budget = engine.budget
         self.calls_left = fail_at
 
     def call(self) -> None:

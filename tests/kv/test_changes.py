@@ -8,6 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from raftkv.kv.budget import Budget
 from raftkv.kv.changes import (
     Changes,
     ChangesAfter,
@@ -52,7 +53,8 @@ def feed_of(engine: Engine, store_revision: int, requested: ChangesAfter) -> lis
     """Read all pages, each starting where the previous one ended."""
     pages: list[Changes] = []
     while True:
-        page = read_changes(engine, store_revision, requested)
+        with engine.budget:
+            page = read_changes(engine, store_revision, requested)
         pages.append(page)
         assert page.store_revision == store_revision
         if page.revision == store_revision:
@@ -214,6 +216,7 @@ def test_quiet_ranges_skip_the_changes_of_other_keys(kind: str) -> None:
         for index, command in enumerate(quiet, start=1):
             store.apply([entry(index, *noise, command)])
         store.apply([entry(5, *noise)])
+        engine.set_budget(Budget(8))
         asked = ChangesAfter(
             0,
             records_max=2,

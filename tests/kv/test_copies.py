@@ -264,6 +264,7 @@ def test_aborted_install_keeps_the_open_engine(kind: str, tmp_path: Path) -> Non
             started.finish()
 
 
+@pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs /dev/full")
 def test_unwritable_file_raises_os_error(tmp_path: Path) -> None:
     class Full(io.FileIO):
         """Accepts the preamble, but writes to its descriptor fail."""

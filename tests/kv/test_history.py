@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftkv.kv.commands import Command, Compact, Delete, Put, RaiseLevel, Stamp, Sweep
+from raftkv.kv.commands import Command, Compact, Delete, Put, Stamp, Sweep
 from raftkv.kv.engine import Table
 from raftkv.kv.outcomes import Applied, Compacted, NotYetReached, Written
 from raftkv.kv.ranges import Range, read_range
@@ -76,14 +76,6 @@ def test_a_sweep_is_bounded_resumes_and_frees_the_quota() -> None:
     assert store.logical_bytes == counted_bytes(store.engine) < before
     assert store.get(b"other") is None
     assert store.get_at(b"other", 13) is None
-
-
-@pytest.mark.parametrize(("key_bytes", "records"), [(511, 200), (600, 100), (8192, 11)])
-def test_a_sweep_of_long_keys_has_fewer_records(key_bytes: int, records: int) -> None:
-    store = Store(MemoryEngine())
-    run(store, RaiseLevel(2))
-    run(store, Put(b"k" * key_bytes, b"1"), Put(b"k" * key_bytes, b"2"), Compact(2))
-    assert store.due(0, 1) == [Sweep(records)]
 
 
 def test_sweep_scans_a_bounded_number_of_bytes() -> None:

@@ -15,7 +15,7 @@ from raftkv.kv.ranges import Range, read_range
 from raftkv.kv.store import Store, StoreError
 from tests.kv.memory_engine import MemoryEngine
 from tests.kv.random_logs import LONG_KEYS, Generator, apply_entry, random_log
-from tests.kv.support import counted_bytes, dump, entry, open_engine
+from tests.kv.support import counted_bytes, dump, entry, open_engine, pausing_store
 
 ENGINES = ("memory", "lmdb")
 DELETE_ALL = c.DeleteRange(b"", None, 0)
@@ -31,9 +31,9 @@ def etcd_txn(*ops, limit=0):
     return c.EtcdTxn(c.EtcdBranch((), ops), limit, limit, limit)
 
 
-def filled(engine, count, lease=c.ETCD_LEASE, **options):
+def filled(engine, count, lease=c.ETCD_LEASE, chunk_keys=None):
     """Return a store at level 2 with ``count`` keys on a lease, written in descending order."""
-    store = Store(engine, **options)
+    store = pausing_store(engine, chunk_keys) if chunk_keys else Store(engine)
     for command in (c.EnableEtcd(), c.RaiseLevel(2), c.EtcdGrant(c.ETCD_LEASE, 1)):
         do(store, command)
     do(store, etcd_txn(*[c.EtcdPut(b"k%06d" % n, b"v", lease) for n in reversed(range(count))]))
@@ -76,7 +76,7 @@ def test_results_do_not_depend_on_chunks_slices_or_the_engine(seed, level):
     assert reference.logical_bytes == counted_bytes(reference.engine)
     for kind, chunk_keys in (("memory", 1), ("lmdb", 1), ("lmdb", 3), ("lmdb", 512)):
         with open_engine(kind) as engine:
-            store, found = Store(engine, chunk_keys), []
+            store, found = pausing_store(engine, chunk_keys), []
             while store.applied_index < len(log):
                 found += [applied.outcomes for applied in store.apply(log[store.applied_index :])]
             assert found == outcomes
@@ -122,7 +122,7 @@ def test_readers_see_the_last_complete_revision_at_every_pause(kind, level):
         pauses.append(store.revision)
 
     with open_engine(kind) as engine:
-        store = Store(engine, chunk_keys=1)
+        store = pausing_store(engine, chunk_keys=1)
         for command in [command for batch in log for command in c.decode_batch(batch.data)]:
             assert do(store, command, at_pause) == do(reference, command)
     assert len(pauses) > 20
@@ -230,7 +230,7 @@ def test_deferred_results_equal_inline_ones(kind):
     generator, seen = Generator(1, LONG_KEYS), Counter()
     inline = generator.store  # below level 2, where even reads of the past are inline
     with open_engine(kind) as engine:
-        store = Store(engine, chunk_keys=2)
+        store = pausing_store(engine, chunk_keys=2)
         do(store, c.RaiseLevel(2))
         for command in [c.EnableEtcd(), *[generator.fill, *[generator.branch] * 4] * 40]:
             made = command() if callable(command) else command

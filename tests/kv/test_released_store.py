@@ -15,7 +15,7 @@ from raftkv.kv.commands import RaiseLevel
 from raftkv.kv.store import Store
 from raftkv.lmdb_store.environment import LmdbEngineFactory
 from tests.kv.random_logs import apply_entry, random_log
-from tests.kv.support import DETERMINISTIC, all_commands, dump, entry, open_engine
+from tests.kv.support import DETERMINISTIC, all_commands, dump, entry, open_engine, pausing_store
 from tests.process.released import check_out
 from tests.releases import each_release_with_etcd
 
@@ -26,9 +26,12 @@ RELEASED = """
 import io, os, sys
 import msgspec
 from raftkv.kv import records
-from raftkv.kv.lmdb_environment import LmdbEngineFactory
 from raftkv.kv.store import Store
 from raftkv.raft.messages import Entry, EntryType
+if os.path.exists(records.__file__.replace("records", "lmdb_environment")):  # before 0.3
+    from raftkv.kv.lmdb_environment import LmdbEngineFactory
+else:
+    from raftkv.lmdb_store.environment import LmdbEngineFactory
 
 assert records.__file__.startswith(os.getcwd())
 
@@ -95,7 +98,7 @@ def test_hashes_and_copies_agree_with_the_released_store(tmp_path, release):
             expected += hashes(store, second)
             ours.append((second, expected, in_the_middle, dump(engine)))
         with open_engine("lmdb") as engine:
-            assert hashes(Store(engine, chunk_keys=1), log) == expected
+            assert hashes(pausing_store(engine, chunk_keys=1), log) == expected
         requests.append(([e.data for e in first], [e.data for e in second], file.getvalue()))
 
     done = subprocess.run(

@@ -11,7 +11,7 @@ from raftkv.kv.rewrite import Rewrite
 from raftkv.kv.store import Store
 from tests.kv.memory_engine import MemoryEngine
 from tests.kv.random_logs import apply_entry, random_log
-from tests.kv.support import dump, open_engine, run
+from tests.kv.support import dump, open_engine, pausing_store, run
 
 
 @pytest.mark.parametrize("seed", range(6))
@@ -26,7 +26,7 @@ def test_the_copy_equals_the_store_wherever_the_steps_fall(seed):
             rewrite.step(random.randint(1, 4))
 
     with open_engine("lmdb") as source, open_engine("lmdb") as target:
-        store = Store(source, chunk_keys=1)
+        store = pausing_store(source, chunk_keys=1)
         for entry in log[:60]:
             apply_entry(store, entry)
         store.rewrite = rewrite = Rewrite(source, target)

@@ -4,12 +4,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from raftkv.kv.budget import Budget
 from raftkv.kv.commands import Append, Command, Condition, Delete, DeleteRange, Put
 from raftkv.kv.engine import Engine, Table
 from raftkv.kv.outcomes import ConditionFailed, Deleted, Item, TooLarge, Written
 from raftkv.kv.records import history_key, rev_key
-from raftkv.kv.slice import CHUNK_KEYS
-from raftkv.kv.store import SLICE_BYTES_MAX, SLICE_WORK_MAX, Store
+from raftkv.kv.store import SLICE_BYTES_MAX, Store
 from raftkv.raft.messages import Entry, EntryType
 from tests.kv.against_model import check_against_model, logs, state_of
 from tests.kv.memory_engine import MemoryEngine
@@ -54,25 +54,29 @@ def test_entries_are_applied_without_gap_or_repetition(index: int) -> None:
 
 
 @pytest.mark.parametrize("kind", ENGINES)
-def test_slice_ends_when_it_reaches_its_work_limit(kind: str) -> None:
-    count = SLICE_WORK_MAX + CHUNK_KEYS + 1
+def test_slice_ends_when_its_budget_is_spent(kind: str) -> None:
+    count = 600
     with open_engine(kind) as engine:
         store = Store(engine)
         run(store, *(Put(b"a%d" % number, b"") for number in range(count)))
+        engine.set_budget(Budget(3, overdraft=1))
         delete = DeleteRange(b"a", b"b", 10_000)
         rest = [entry(2, Put(b"b", b"")), entry(3, delete), entry(4, Put(b"c", b""))]
         assert [each.index for each in store.apply(rest)] == [2]
         assert store.apply(rest[1:]) == []
         assert (store.is_paused, store.applied_index, store.revision) == (True, 2, count + 1)
-        assert [each.index for each in store.apply(rest[1:2])] == [3]
+        while not (applied := store.apply(rest[1:])):
+            assert store.is_paused
+        assert [each.index for each in applied] == [3]
         assert (store.applied_index, store.get(b"c")) == (3, None)
         large = bytes(SLICE_BYTES_MAX)
         rest = [rest[2], entry(5, Put(b"d", large)), entry(6, Put(b"e", b""))]
         assert [each.index for each in store.apply(rest)] == [4, 5]
         assert store.applied_index == Store(engine).applied_index == 5
-        many = entry(7, *(Put(b"a%d" % number, b"") for number in range(count)))
-        rest = [rest[2], many, entry(8, Put(b"f", b""))]
-        assert [each.index for each in store.apply(rest)] == [6, 7]
+        engine.set_budget(Budget(10))
+        batch = entry(7, *(Append(b"a%d" % number, b"", 9) for number in range(30)))
+        rest = [rest[2], batch, entry(8, Put(b"f", b""))]
+        assert [each.index for each in store.apply(rest)] == [6, 7], "it is within the overdraft"
 
 
 # ---- revisions ------------------------------------------------------------------------------

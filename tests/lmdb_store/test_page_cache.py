@@ -1,20 +1,21 @@
-"""Warming, prefetching and the time limit, against the kernel's real page cache."""
+"""Warming, prefetching and the budget, against the kernel's real page cache."""
 
 import os
 import threading
 from contextlib import closing
+from itertools import pairwise
 
 import pytest
 
-from raftkv.kv.commands import Put
+from raftkv.kv.commands import Compact, Put, Sweep
 from raftkv.kv.prefetch import Residency, Urgency, fetch_page
 from raftkv.kv.ranges import Range
 from raftkv.kv.store import Store
 from raftkv.lmdb_store import page_cache
 from raftkv.lmdb_store.engine import LmdbEngine
 from raftkv.lmdb_store.page_cache import PageCache
-from raftkv.pacing import Pacer
-from tests.kv.support import run
+from raftkv.pacing import DiskPacer
+from tests.kv.support import entry, run
 
 KEYS = [b"k%03d" % number for number in range(200)]
 FEW = 20  # faults that the interpreter's own pages may cause
@@ -39,7 +40,7 @@ def evicted(tmp_path):
 
 
 def attached(store, tmp_path, memory_bytes):
-    cache = PageCache(memory_bytes, Pacer())
+    cache = PageCache(memory_bytes, DiskPacer())
     cache.attach(tmp_path / "data.mdb", store.engine)
     cache._warming.join(30)
     assert not cache.is_warming
@@ -99,7 +100,7 @@ def test_a_larger_store_is_cold_while_it_causes_page_faults(evicted, tmp_path, c
 
 
 def test_threads_take_the_page_faults_of_a_range(evicted, tmp_path, monkeypatch):
-    monkeypatch.setattr(page_cache, "_JOB_SECONDS_MAX", 30)
+    monkeypatch.setattr(page_cache, "FETCH_SECONDS_MAX", 30)
     cache = attached(evicted, tmp_path, 1000)
     prefetch(cache, fetch_page(Range(), b"\xff"))
     assert faults_of_reading(evicted) < FEW
@@ -125,17 +126,37 @@ def test_closing_waits_for_a_thread_that_is_reading(tmp_path):
     assert not closer.is_alive()
 
 
-def test_time_is_limited_only_after_a_page_fault(monkeypatch):
-    now, faults = [0.0], [0]
+def test_the_budget_counts_work_and_waiting_for_the_disk_but_not_for_a_cpu(monkeypatch):
+    now, cpu, faults = [0.0], [0.0], [0]
     monkeypatch.setattr(page_cache, "monotonic", lambda: now[0])
+    monkeypatch.setattr(page_cache, "thread_time", lambda: cpu[0])
     monkeypatch.setattr(page_cache, "_page_faults", lambda: faults[0])
-    limit = page_cache.FaultTimeLimit()
-    limit.start()
-    now[0] += 1
-    assert not limit.is_exceeded()
-    faults[0] += 1
-    assert not limit.is_exceeded()
-    now[0] += 1
-    assert limit.is_exceeded()
-    limit.start()
-    assert not limit.is_exceeded()
+    budget = page_cache.ClockBudget()
+
+    def after(seconds, *, is_working):
+        now[0] += seconds
+        cpu[0] += seconds * is_working
+        return budget.is_spent(), budget.is_overdrawn()
+
+    with budget:
+        assert after(1, is_working=False) == (False, False)
+        assert after(0.004, is_working=True) == (True, False)
+        assert after(1, is_working=False) == (True, False)
+        assert after(0.01, is_working=True) == (True, True)
+    assert after(1, is_working=True) == (False, False), "no job is running"
+    with budget:
+        faults[0] += 1
+        assert after(0.001, is_working=False) == (False, False)
+        assert after(0.003, is_working=False) == (True, True)
+
+
+def test_a_sweep_of_evicted_history_is_paused(evicted, tmp_path, monkeypatch):
+    run(evicted, *(Put(key, b"") for key in KEYS), Compact(2 * len(KEYS)))
+    monkeypatch.setattr(page_cache, "monotonic", lambda: page_cache._page_faults() / 1000)
+    attached(evicted, tmp_path, 1000)
+    sweep, counts = [entry(evicted.applied_index + 1, Sweep(1000))], [page_cache._page_faults()]
+    while not evicted.is_swept:
+        evicted.apply(sweep)
+        counts.append(page_cache._page_faults())
+    assert counts[-1] - counts[0] > len(KEYS) // 2
+    assert max(after - before for before, after in pairwise(counts)) < FEW

@@ -5,6 +5,7 @@ from random import Random
 
 import pytest
 
+from raftkv.kv.budget import Budget
 from raftkv.kv.engine import DamagedError, Table
 from raftkv.kv.scrub import Scrub
 from raftkv.lmdb_store.engine import LmdbEngine
@@ -161,7 +162,7 @@ def test_a_flipped_byte_is_never_read_and_the_scrub_finds_it(table, tmp_path):
                     check_right_or_damaged(reader, table, model, near)
                     scrub = Scrub()
                     try:
-                        while not scrub.step(reader, 50):
+                        while not scrub.step(reader, 50, Budget()):
                             pass
                     except DamagedError:
                         found_count += 1

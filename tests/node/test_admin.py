@@ -1,8 +1,8 @@
 """Admin requests: accepted on any node, run on the leader, completed once the outcome is known."""
 
-from raftkv.node.admin import AdminRequests
 from raftkv.node.events import ConfigChangeRequest, TransferRequest
 from raftkv.node.messages import ConfigChanged, Failure, FailureCode, Transferred
+from raftkv.node.requests.admin import AdminRequests
 from raftkv.node.status import status_of
 from raftkv.raft.configuration import AddLearner, PromoteLearner, RemoveMember, ReplaceMember
 from raftkv.raft.messages import Index

@@ -28,8 +28,8 @@ from raftkv.kv.commands import (
 )
 from raftkv.kv.store import Store
 from raftkv.node.messages import FailureCode
-from raftkv.node.quota import Quota
 from raftkv.node.settings import NodeSettings
+from raftkv.node.space.quota import Quota
 from raftkv.raft import Entry, EntryType
 from tests.kv.memory_engine import MemoryEngine
 
@@ -102,6 +102,7 @@ def test_an_alarm_acts_like_an_exhausted_quota() -> None:
     for command in (DELETE, SetAlarm(7, is_raised=False)):
         assert admission.refuse(store, 0, encode_command(command)) is None
         _apply(store, command)
+    assert admission.refuse(store, 0, encode_command(PUT)) is None
     assert admission.is_open(store, 0)
 
 

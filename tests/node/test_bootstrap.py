@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftkv.node.bootstrap import check_bootstrap, initial_configuration
+from raftkv.node.cluster.bootstrap import check_bootstrap, initial_configuration
 from raftkv.node.events import Bootstrapped
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.raft.messages import Member

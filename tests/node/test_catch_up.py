@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftkv.node import catch_up
+from raftkv.node.snapshots import catch_up
 from tests.node.test_snapshots import (
     NEVER,
     TINY,
@@ -64,7 +64,7 @@ def test_the_log_is_not_kept_at_the_cost_of_the_volume(monkeypatch):
     script, leader, follower = hang_during_the_install(TINY)
     kept = len(files_in(leader, "wal"))
     space = leader.process.node.space
-    monkeypatch.setattr(space, "tick", lambda *_: None)
+    monkeypatch.setattr(space, "check", lambda *_: None)
     snapshots_of(leader).may_keep_log = False
     script.until(lambda: len(files_in(leader, "wal")) < kept - 3, "the kept segments to go")
     script.cluster.free_disk(follower)

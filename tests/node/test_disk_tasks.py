@@ -4,8 +4,8 @@ from collections.abc import Callable
 
 import pytest
 
-from raftkv.node.disk_tasks import DiskTasks, Refusal
 from raftkv.node.events import DiskDone, SubmitDisk
+from raftkv.node.replica.disk_tasks import DiskTasks, Refusal
 from raftkv.storage.disk import DiskError, DiskTask, FreeBytes, FsyncDir, Lane
 from raftkv.storage.errors import CorruptionError, SnapshotRefusedError
 

@@ -3,8 +3,8 @@
 from types import SimpleNamespace
 from typing import Any
 
-from raftkv.node.admin import HandOver
-from raftkv.node.outbox import RoundTrips
+from raftkv.node.cluster.outbox import RoundTrips
+from raftkv.node.requests.admin import HandOver
 from raftkv.raft import ConfState, Heartbeat, HeartbeatResp, Role
 from raftkv.raft.progress import Inflights, Progress
 
@@ -16,6 +16,7 @@ class FakeRaft:
 
     def __init__(self, **silent_ticks: int) -> None:
         self.id = 1
+        self.config = SimpleNamespace(election_ticks=ELECTION_TICKS)
         self.role = SimpleNamespace(kind=Role.LEADER)
         self.transferee: int | None = None
         self.conf_state = ConfState(voters=(1, 2, 3), learners=(4,))
@@ -30,10 +31,10 @@ class FakeRaft:
         self.transferee = target
 
 
-def _chosen(raft: Any, *avoid: int) -> int | None:
+def _chosen(raft: Any, *avoid: int, unfit=()) -> int | None:
     hand_over = HandOver()
     hand_over.drain(avoid, draining=True)
-    hand_over.run(raft, 0.0, ELECTION_TICKS)
+    hand_over.run(raft, 0.0, unfit)
     target: int | None = raft.transferee
     return target
 
@@ -53,17 +54,13 @@ def test_no_voter_is_asked_twice_in_quick_succession() -> None:
     hand_over.drain((), draining=True)
     for now in range(6):
         raft.transferee = None  # the transfer was aborted
-        hand_over.run(raft, float(now), ELECTION_TICKS)  # type: ignore[arg-type]
+        hand_over.run(raft, float(now), ())  # type: ignore[arg-type]
         asked.append(raft.transferee)
     assert asked == [2, 3, None, 2, 3, None]
 
 
-def test_draining_node_declines_leadership() -> None:
-    hand_over, takes = HandOver(), list[bool]()
-    for draining in (False, True, False):
-        hand_over.drain((), draining=draining)
-        takes.append(hand_over.takes_leadership)
-    assert takes == [True, False, True]
+def test_leadership_avoids_an_unhealthy_voter() -> None:
+    assert _chosen(FakeRaft(), unfit=(2,)) == 3
 
 
 def test_a_round_trip_is_measured_within_one_term() -> None:

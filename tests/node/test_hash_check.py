@@ -4,7 +4,7 @@ from typing import Any
 
 from raftkv.node.events import Diverged
 from raftkv.node.messages import StateHash
-from raftkv.node.reports import _PAUSE_TICKS, HashCheck
+from raftkv.node.replica.hash_check import HashCheck
 from raftkv.node.status import cluster_of, status_of
 from tests.node.test_stalls_and_slices import Alone
 
@@ -23,6 +23,7 @@ class Replicas:
 
     def __init__(self, leader: FakeStore, follower: FakeStore) -> None:
         self.stores: dict[int, Any] = {LEADER: leader, FOLLOWER: follower}
+        self.now = 0.0
         self.sent: list[tuple[int, StateHash]] = []
         self.reports: dict[int, list[Diverged]] = {LEADER: [], FOLLOWER: []}
         self.checks = {number: self._make(number) for number in self.stores}
@@ -35,9 +36,10 @@ class Replicas:
         return HashCheck(send, self.reports[number].append)
 
     def pass_time(self, pauses: int = 1) -> None:
-        for _ in range(pauses * _PAUSE_TICKS):
+        for _ in range(pauses * 4):
+            self.now += 0.25
             for number, check in self.checks.items():
-                check.tick(self.stores[number], LEADER, number)
+                check.slow_tick(self.stores[number], LEADER, number, self.now)
 
 
 def test_follower_sends_its_hash_until_the_leader_responds() -> None:

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 
-from raftkv.node.bootstrap import initial_configuration
+from raftkv.node.cluster.bootstrap import initial_configuration
 from raftkv.node.events import (
     Bootstrapped,
     BootstrapRequest,

@@ -2,6 +2,7 @@
 
 import pytest
 
+from raftkv.kv.budget import Budget
 from raftkv.kv.commands import (
     COMMAND_LEVEL,
     SHORT_KEY_BYTES_MAX,
@@ -33,6 +34,7 @@ from raftkv.node.events import (
     WriteRequest,
 )
 from raftkv.node.messages import FailureCode
+from raftkv.node.tuning import SLOW_TICK_SECONDS
 from tests.node.test_stalls_and_slices import SETTINGS, Alone
 
 KEY_COUNT = 200
@@ -46,7 +48,7 @@ class Stepped(Alone):
     def __init__(self, engines=None):
         super().__init__(engines=engines)
         self.store = self.node.core.store
-        self.store.chunk_keys = 1
+        self.store.chunk_keys, self.store.engine.budget = 1, Budget(1, overdraft=1)
         while self.store.applied_index < 2:
             self.tick()
 
@@ -64,7 +66,7 @@ class Stepped(Alone):
             self.handle()
 
     def raise_level(self):
-        for _ in range(3):
+        for _ in range(round(SLOW_TICK_SECONDS / SETTINGS.tick_seconds) + 3):
             self.tick(probes=True)
         assert self.store.command_level == COMMAND_LEVEL
 
@@ -93,6 +95,7 @@ def test_lease_outlives_a_long_pause_by_at_most_its_ttl(filled):
         filled.tick()
     ended = filled.now
     assert ended - began > 1.5  # longer than the lease's TTL
+    filled.store.engine.budget = Budget()
     while filled.store.lease_count:
         filled.tick()
     assert 0.9 < filled.now - ended < 1.1
@@ -139,11 +142,14 @@ def test_lease_reads_wait_for_a_paused_entry_while_key_reads_are_served(filled):
     assert filled.replies[6].found.leases == ()
 
 
-def test_reads_get_a_quarter_of_the_turns_of_a_paused_entry(filled):
+def test_reads_delay_a_paused_entry_once_per_tick(filled):
+    filled.store.engine.budget = Budget(4, overdraft=1)
     filled.write(3, RevokeLease(LEASE))
     served_counts = []
     for number in range(10, 19):
         filled.handle(ReadRequest(number, Get(b"k000"), Consistency.LOCAL, 0, 100.0))
+        if number % 4 == 2 and number > 10:
+            filled.handle(Tick())
         served_counts.append(len(filled.replies))
     assert served_counts == [1, 1, 1, 1, 5, 5, 5, 5, 9]
 
@@ -180,13 +186,16 @@ def test_long_keys_wait_for_the_command_level():
     alone.tick()
     assert alone.replies == {2: Written(1, 1)}
     alone.raise_level()
+    alone.tick()
     assert alone.replies == {2: Written(1, 1), 1: Written(2, 1), 4: LockHeld(3, 3, 60_000)}
     assert alone.store.get(LONG_KEY).value == b"v"
 
 
-def test_long_key_is_refused_at_its_deadline_if_the_level_is_not_raised():
+def test_long_key_is_refused_near_its_deadline_if_the_level_is_not_raised():
     alone = Stepped()
-    alone.write(1, Put(LONG_KEY, b"v"), seconds=1.5 * SETTINGS.tick_seconds)
+    while not alone.node.reads.is_caught_up:
+        alone.tick()
+    alone.write(1, Put(LONG_KEY, b"v"), seconds=0.25 + 1.5 * SETTINGS.tick_seconds)
     alone.tick()
     assert alone.replies == {}
     alone.tick()

@@ -26,8 +26,8 @@ from raftkv.kv.outcomes import (
 )
 from raftkv.kv.records import Lock, Waiter
 from raftkv.node.events import CancelRequest, DrainRequest, LockRequest, Result, WriteRequest
-from raftkv.node.lock_waits import LockWaits
 from raftkv.node.messages import Failure, FailureCode, RequestId
+from raftkv.node.requests.lock_waits import LockWaits
 from tests.simulation.cluster import Climate, Machine
 from tests.simulation.network import Weather
 from tests.simulation.scenarios import Script

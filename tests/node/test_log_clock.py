@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftkv.node.log_time import Delays, LogClock
+from raftkv.node.cluster.log_time import Delays, LogClock
 
 
 def test_only_the_time_since_the_election_counts() -> None:
@@ -53,12 +53,23 @@ def test_slow_turns_count_in_full_and_excuse_late_renewals():
     assert delays.spares(1.0, overdue_ms=400, ttl_ms=1000)
 
 
-def test_a_delay_spares_a_lease_for_one_ttl_or_twice_the_delay():
+def test_one_stall_makes_a_lease_late_by_the_length_of_the_stall():
     delays = Delays()
-    delays.note(5.0, now=100.0)
-    delays.note(0.2, now=101.0)
-    assert delays.spares(102.9, overdue_ms=5000, ttl_ms=3000)
-    assert not delays.spares(103.1, overdue_ms=5000, ttl_ms=3000)
-    assert delays.spares(109.9, overdue_ms=9900, ttl_ms=60_000)
-    assert not delays.spares(101.0, overdue_ms=10_000, ttl_ms=60_000)
-    assert not delays.spares(110.1, overdue_ms=0, ttl_ms=60_000)
+    delays.note(4.0, now=100.0)
+    # Renewed at 92, and due at 97. The holder had 4 s before the stall, and gets 1 s after it.
+    assert delays.spares(100.9, overdue_ms=3900, ttl_ms=5000)
+    assert not delays.spares(101.1, overdue_ms=4100, ttl_ms=5000)
+    # Renewed at 97, during the stall. The holder gets the whole TTL after the response.
+    assert delays.spares(101.9, overdue_ms=2900, ttl_ms=2000)
+    assert not delays.spares(102.1, overdue_ms=3100, ttl_ms=2000)
+    # Due at 95, before the stall.
+    assert not delays.spares(100.0, overdue_ms=5000, ttl_ms=2000)
+
+
+def test_delays_in_a_row_spare_a_lease_for_twice_the_longest_recent_one():
+    delays = Delays()
+    delays.note(5.0, now=80.0)
+    for second in range(81, 101):
+        delays.note(1.0, now=second)
+    assert delays.spares(100.0, overdue_ms=1900, ttl_ms=500)
+    assert not delays.spares(100.0, overdue_ms=2100, ttl_ms=500)

@@ -7,7 +7,7 @@ from raftkv.kv.commands import Put
 from raftkv.kv.engine import EngineError
 from raftkv.kv.records import FORMAT
 from raftkv.kv.store import Store
-from raftkv.node.opening import open_store
+from raftkv.node.replica.opening import open_store
 from raftkv.raft.messages import ConfState, EntryId, HardState
 from raftkv.storage.disk import run_task
 from raftkv.storage.recovery import Recovered

@@ -1,8 +1,8 @@
 """Frames: one for each peer and channel, and none that a peer would refuse."""
 
+from raftkv.node.cluster.outbox import FRAME_BYTES_MAX, Outbox
 from raftkv.node.messages import Channel, ForwardReplies, ForwardWrites, PeerMessage
-from raftkv.node.outbox import FRAME_BYTES_MAX, Outbox
-from raftkv.node.pending import Origin, ReplyBuffer
+from raftkv.node.requests.pending import Origin, ReplyBuffer
 from raftkv.raft import Append, Entry, EntryType, Heartbeat
 from raftkv.server.peers.connection import BODY_BYTES_MAX, encode
 

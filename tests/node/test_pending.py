@@ -8,9 +8,14 @@ from hypothesis import strategies as st
 from typing_extensions import override
 
 from raftkv.kv.commands import DeleteRange, Put, encode_command
-from raftkv.node import pending as writes_module
+from raftkv.node.cluster import outbox
 from raftkv.node.messages import ForwardReplies
-from raftkv.node.pending import REPLIES_BYTES_MAX, Origin, PendingWrite, PendingWrites, ReplyBuffer
+from raftkv.node.requests.pending import (
+    Origin,
+    PendingWrite,
+    PendingWrites,
+    ReplyBuffer,
+)
 from raftkv.raft.messages import EntryId, NodeId
 
 LEADER = 7
@@ -243,10 +248,10 @@ def test_responses_are_grouped_by_sending_process() -> None:
     assert len(sent) == 2
 
 
-def test_one_message_carries_about_a_mebibyte_of_responses() -> None:
+def test_one_message_carries_the_responses_that_fit_in_a_frame() -> None:
     """Each write may return a 1 MiB previous item, so a single message could be too large."""
     book = ReplyBuffer()
-    half = bytes(REPLIES_BYTES_MAX // 2)
+    half = bytes(outbox.FRAME_BYTES_MAX // 2)
     for number, outcome in enumerate([half, None, half, b"x", 4, bytes(3 * len(half)), b"y", None]):
         book.add(Origin(peer=5, incarnation=6, id=number), outcome)
         book.add(Origin(peer=7, incarnation=8, id=number), b"small")
@@ -265,7 +270,7 @@ def test_no_response_is_lost_or_moved_between_messages(outcomes: list[bytes | in
     for number, outcome in enumerate(outcomes):
         book.add(Origin(peer=5, incarnation=6, id=number), outcome)
     sent: list[ForwardReplies] = []
-    with patch.object(writes_module, "REPLIES_BYTES_MAX", 10):
+    with patch.object(outbox, "FRAME_BYTES_MAX", 10):
         book.flush(lambda _, replies: sent.append(replies))
     assert [reply for message in sent for reply in message.replies] == list(enumerate(outcomes))
     sizes = [

@@ -5,9 +5,10 @@ from contextlib import contextmanager
 import pytest
 
 from raftkv.kv import commands as c
+from raftkv.kv.budget import Budget
 from raftkv.kv.changes import ChangesAfter, LastChange
 from raftkv.kv.engine import Table
-from raftkv.kv.prefetch import Residency, Urgency, fetch_entries
+from raftkv.kv.prefetch import FETCH_SECONDS_MAX, Residency, Urgency, fetch_entries
 from raftkv.kv.ranges import GetEach, Range
 from raftkv.node.events import (
     CancelRequest,
@@ -36,7 +37,7 @@ class Cold(Stepped):
 
     def __init__(self):
         super().__init__()
-        self.store.chunk_keys = 512
+        self.store.chunk_keys, self.store.engine.budget = 512, Budget()
         self.raise_level()
         for number, key in enumerate(KEYS * 2):
             self.write(number, c.Put(key, b"1"))
@@ -143,6 +144,18 @@ def test_a_sweep_is_fetched_if_a_revision_has_many_changes(cold):
     assert needed <= fetched
 
 
+def test_the_rest_of_an_entry_is_fetched_once_it_has_waited_for_the_disk(cold):
+    cold.handle(Tick())
+    cold.write(REQUEST + 1, c.Compact(cold.store.revision))
+    cold.store.engine.budget = Budget(5)
+    cold.store.engine.budget.has_waited_for_disk = lambda: True
+    cold.write(REQUEST, c.Sweep(100))
+    cold.handle()
+    assert cold.store.is_paused
+    cold.store.engine.budget = Budget()
+    check_prefetched(cold, Urgency.APPLY)
+
+
 def test_a_hot_key_does_not_wait_behind_cold_ones(cold):
     cold.read(Get(b"k01"))
     check_prefetched(cold, Urgency.READ)
@@ -167,8 +180,8 @@ def test_a_read_can_expire_or_be_canceled_during_its_prefetch(cold):
 
 def test_a_prefetch_that_never_ends_only_delays_a_write(cold):
     cold.write(REQUEST, c.Put(b"k01", b"2"))
-    for _ in range(150):
-        cold.handle(Tick(residency=Residency.COLD))
+    cold.now += FETCH_SECONDS_MAX + 0.01
+    cold.handle(Tick(residency=Residency.COLD))
     assert cold.replies[REQUEST].version == 3
 
 

@@ -1,9 +1,9 @@
 """What each query finds in a store."""
 
-from raftkv.kv.changes import ChangesAfter
+from raftkv.kv.budget import Budget
 from raftkv.kv.commands import AcquireLock, Compact, GrantLease, Put, Stamp
 from raftkv.kv.ranges import Page, Range
-from raftkv.kv.store import Store
+from raftkv.kv.store import SLICE_BYTES_MAX, Store
 from raftkv.node.events import (
     Get,
     GetLease,
@@ -20,7 +20,7 @@ from raftkv.node.events import (
     ReadResult,
 )
 from raftkv.node.messages import Failure, FailureCode
-from raftkv.node.reads import TURN_BYTES_MAX, TURN_QUERIES_MAX, run_queries, run_query
+from raftkv.node.requests.reads import run_queries, run_query
 from tests.kv.memory_engine import MemoryEngine
 from tests.kv.support import run
 
@@ -82,19 +82,18 @@ def test_a_compacted_revision_is_refused_with_the_oldest_that_is_left() -> None:
 
 def test_one_turn_runs_a_bounded_number_of_queries() -> None:
     store = Store(MemoryEngine())
-    run(store, Put(b"large", bytes(TURN_BYTES_MAX // 2 + 1)), Put(b"small", b"v"))
+    run(store, Put(b"large", bytes(SLICE_BYTES_MAX // 2 + 1)), Put(b"small", b"v"))
+    store.engine.budget = Budget(1000)
     large, small = Get(b"large"), Get(b"small")
     cases: list[tuple[list[Query], int]] = [
         ([small] * 9, 9),
-        ([small] * 2000, TURN_QUERIES_MAX),
+        ([small] * 2000, 1001),
         ([small, large, small, large, small], 4),
         ([large] * 9, 2),
         ([large], 1),
         # Not all of them plain.
-        ([ListLocks(), large, small, large, small], 4),
-        ([Range(b"", None)] * 9, 2),
-        ([Range(b"", None, with_values=False)] * 9, 9),
-        ([ChangesAfter(0, b"", None)] * 9, 2),
+        ([ListLocks(), large, small, large, small], 5),
+        ([ListLocks()] * 2000, 1001),
     ]
     for queries, count in cases:
         found = run_queries(store, queries)

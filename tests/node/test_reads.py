@@ -2,34 +2,47 @@
 
 import itertools
 
+import pytest
 from typing_extensions import override
 
+from raftkv.kv.budget import Budget
+from raftkv.kv.records import Meta
+from raftkv.kv.slice import CHUNK_KEYS
 from raftkv.kv.store import Store
 from raftkv.node.events import Consistency, Get, ReadRequest, ReadResult, Stale
 from raftkv.node.messages import Failure, FailureCode
-from raftkv.node.pending import NO_LEADER
-from raftkv.node.reads import Reads
+from raftkv.node.requests.pending import NO_LEADER
+from raftkv.node.requests.reads import Reads
 from tests.kv.memory_engine import MemoryEngine
 
 
-def _no_answer(*_):
-    raise AssertionError("these tests take the reads out themselves")
+class Served(Reads):
+    """Serves its reads from an empty store at any index and revision."""
 
+    def __init__(self):
+        self.results = {}
+        super().__init__(self.results.__setitem__, first_context=100, count_max=1 << 20)
 
-def _count(reads):
-    return len(reads._queue_of) + len(reads._ready) + len(reads._unserved)
+    def served(self, applied=0, revision=0, now=0.0, steps=512):
+        store = Store(MemoryEngine())
+        store._publish(Meta(applied_index=applied, revision=revision))
+        store.engine.budget = Budget(steps)
+        self.results.clear()
+        self.has_more = self.serve(store, now)
+        return list(self.results)
 
-
-def _has_unserved(reads):
-    return bool(len(reads._ready) or len(reads._unserved))
+    def expired(self, now):
+        self.results.clear()
+        self.expire(now, NO_LEADER)
+        return {number: failure.code for number, failure in self.results.items()}
 
 
 def _is_empty(reads):
-    return not (_count(reads) or reads._round or reads._indexed)
+    return not (reads.count or reads.waiting or reads._round or reads._confirmed or reads._at_store)
 
 
-def _reads() -> Reads:
-    reads = Reads(_no_answer, first_context=100, retry_ticks=3, count_max=1 << 20)
+def _reads() -> Served:
+    reads = Served()
     reads.needs_barrier = False  # the startup barrier is tested separately
     return reads
 
@@ -56,7 +69,7 @@ def test_a_read_that_arrives_during_a_round_waits_for_the_next() -> None:
     reads.on_read(_read(2))
     assert not reads.wants_round()
     reads.confirm(context, index=10)
-    assert _ids(reads.take_ready(applied=10, revision=1)) == [1]
+    assert reads.served(applied=10, revision=1) == [1]
     assert reads.wants_round()
 
 
@@ -64,23 +77,33 @@ def test_a_confirmed_read_waits_until_its_index_is_applied() -> None:
     reads = _reads()
     reads.on_read(_read(1))
     reads.confirm(reads.start_round(0.0), index=10)
-    assert reads.take_ready(applied=9, revision=1) == []
-    assert _ids(reads.take_ready(applied=10, revision=1)) == [1]
+    assert reads.served(applied=9, revision=1) == []
+    assert reads.served(applied=10, revision=1) == [1]
+
+
+def test_a_late_response_still_confirms_its_round() -> None:
+    reads = _reads()
+    reads.on_read(_read(1))
+    context = reads.start_round(0.0)
+    for _ in range(100):
+        reads.tick()
+    reads.confirm(context, index=10)
+    assert reads.served(applied=10, revision=1) == [1]
 
 
 def test_retry_has_a_new_context_and_the_old_response_is_ignored() -> None:
     reads = _reads()
     reads.on_read(_read(1))
     first = reads.start_round(0.0)
-    for _ in range(3):
-        reads.tick()
+    reads.drop_round(first)
+    reads.tick()
     assert reads.wants_round()
     second = reads.start_round(0.0)
     assert second != first
     reads.confirm(first, index=10)
-    assert reads.take_ready(applied=10, revision=1) == []
+    assert reads.served(applied=10, revision=1) == []
     reads.confirm(second, index=10)
-    assert _ids(reads.take_ready(applied=10, revision=1)) == [1]
+    assert reads.served(applied=10, revision=1) == [1]
 
 
 def test_a_round_that_is_abandoned_gives_its_reads_back_in_order() -> None:
@@ -91,7 +114,7 @@ def test_a_round_that_is_abandoned_gives_its_reads_back_in_order() -> None:
     reads.abandon_round(context + 50)  # another one: no effect
     assert not reads.wants_round()
     reads.abandon_round(context)
-    assert list(reads.waiting) == [1, 2]
+    assert _ids(reads.waiting) == [1, 2]
 
 
 def test_min_revision_holds_a_local_and_a_linearizable_read() -> None:
@@ -99,10 +122,8 @@ def test_min_revision_holds_a_local_and_a_linearizable_read() -> None:
     reads.on_read(_read(1, Consistency.LOCAL, min_revision=5))
     reads.on_read(_read(2, min_revision=5))
     reads.confirm(reads.start_round(0.0), index=1)
-    assert reads.take_ready(applied=1, revision=4) == []
-    assert reads.take_unconfirmed(revision=4, now=0.0) == []
-    assert _ids(reads.take_ready(applied=2, revision=5)) == [2]
-    assert _ids(reads.take_unconfirmed(revision=5, now=0.0)) == [1]
+    assert reads.served(applied=1, revision=4) == []
+    assert reads.served(applied=2, revision=5) == [1, 2]
 
 
 def test_expired_and_cancelled_reads_leave_wherever_they_wait() -> None:
@@ -111,13 +132,14 @@ def test_expired_and_cancelled_reads_leave_wherever_they_wait() -> None:
         reads.on_read(_read(number, deadline=deadline))
     context = reads.start_round(0.0)
     reads.on_read(_read(4, deadline=1.0))
-    assert sorted(_ids(reads._expire_unconfirmed(2.0))) == [1, 4]
+    assert sorted(reads.expired(2.0)) == [1, 4]
     reads.cancel(3)
     reads.confirm(context, index=1)
-    assert _ids(reads.take_ready(applied=1, revision=1)) == [2]
-    assert _count(reads) == 0
+    assert reads.served(applied=1, revision=1) == [2]
+    assert reads.count == 0
 
 
+@pytest.mark.long
 def test_thousands_of_clients_that_leave_cost_a_few_steps_each() -> None:
     """Wherever their reads wait: for a round, in one, for apply, or for a revision."""
     count = 16384
@@ -141,25 +163,21 @@ def test_thousands_of_clients_that_leave_cost_a_few_steps_each() -> None:
         reads.on_read(_read(Watched(number), consistency, min_revision=9))
         if place == 4 and reads.wants_round():
             reads.confirm(reads.start_round(0.0), index=1)
-            reads.take_ready(applied=1, revision=1)
+            reads.served(applied=1, revision=1)
         elif place == 5 and reads.wants_round():
             # One round each, as when apply is far behind.
             reads.confirm(reads.start_round(0.0), index=10)
         elif place == 6 and reads.wants_round():
             reads.start_round(0.0)
-    # Half of the unconfirmed reads could be served, but did not fit in the turn.
-    reads._unserved.put(reads.take_unconfirmed(revision=9, now=0.0))
     for number in range(count, 2 * count):
         reads.on_read(_read(Watched(number)))
     reads.abandon_round()
     reads.confirm(reads.start_round(0.0), index=1)
-    reads._ready.put(reads.take_ready(applied=1, revision=1))
     for number in reversed(range(1, 2 * count)):
         reads.cancel(Watched(number))
-        assert _count(reads) == number
-    assert _ids(reads.take_unconfirmed(revision=9, now=0.0)) == [0]
-    assert not reads.waiting
-    assert _count(reads) == 0
+        assert reads.count == number
+    assert reads.served(revision=9, now=0.0) == [0]
+    assert reads.count == 0
 
 
 def test_cancelled_read_is_found_in_any_queue() -> None:
@@ -175,10 +193,10 @@ def test_cancelled_read_is_found_in_any_queue() -> None:
     reads.cancel(9)
     reads.confirm(reads.start_round(0.0), index=1)
     reads.cancel(5)
-    assert _ids(reads.take_ready(applied=1, revision=1)) == [3, 4]
+    assert reads.served(applied=1, revision=1) == [3, 4]
     reads.cancel(6)
-    assert _count(reads) == 2
-    assert _ids(reads.take_ready(applied=1, revision=9)) == [7, 8]
+    assert reads.count == 2
+    assert reads.served(applied=1, revision=9) == [7, 8]
     assert _is_empty(reads)
 
 
@@ -188,22 +206,24 @@ def test_reads_left_over_from_one_turn_come_first_in_the_next() -> None:
         reads.on_read(_read(number))
         reads.on_read(_read(10 + number, Consistency.LOCAL, deadline=number))
     reads.confirm(reads.start_round(0.0), index=1)
-    reads._ready.put(reads.take_ready(applied=1, revision=1)[1:])
-    reads._unserved.put(reads.take_unconfirmed(revision=1, now=0.0)[1:])
-    assert _count(reads) == 8
+    assert (reads.served(applied=1, steps=0), reads.has_more) == ([11], True)
     for gone in (3, 14, 99):
         reads.cancel(gone)
-    assert _ids(reads._expire_lagging(2.0)) == [12]
+    assert list(reads.expired(2.0)) == [12]
     reads.on_read(_read(6))
     reads.on_read(_read(16, Consistency.LOCAL))
     reads.confirm(reads.start_round(0.0), index=1)
-    had_unserved = _has_unserved(reads)
-    assert had_unserved
-    assert _count(reads) == 7
-    assert _ids(reads.take_ready(applied=1, revision=1)) == [2, 4, 5, 6]
-    assert _ids(reads.take_unconfirmed(revision=1, now=0.0)) == [13, 15, 16]
-    assert not _has_unserved(reads)
+    assert reads.count == 8
+    assert (reads.served(applied=1), reads.has_more) == ([13, 15, 1, 2, 4, 5, 16, 6], False)
     assert _is_empty(reads)
+
+
+def test_one_turn_serves_at_most_a_chunk_of_reads() -> None:
+    reads = _reads()
+    for number in range(CHUNK_KEYS + 1):
+        reads.on_read(_read(number, Consistency.LOCAL))
+    assert (len(reads.served()), reads.has_more) == (CHUNK_KEYS, True)
+    assert (reads.served(), reads.has_more) == ([CHUNK_KEYS], False)
 
 
 def test_round_is_not_started_if_all_its_clients_left() -> None:
@@ -213,13 +233,13 @@ def test_round_is_not_started_if_all_its_clients_left() -> None:
     assert not reads.wants_round()
     assert _is_empty(reads)
     reads.on_read(_read(2, Consistency.BOUNDED, max_stale_seconds=5.0))
-    assert reads.take_unconfirmed(revision=1, now=0.0) == []  # it waits for a round now
+    assert reads.served(revision=1, now=0.0) == []  # it waits for a round now
     reads.cancel(2)
     assert not reads.wants_round()
 
 
 def test_the_barrier_asks_for_a_round_of_its_own_until_it_is_confirmed() -> None:
-    reads = Reads(_no_answer, first_context=1, retry_ticks=3, count_max=10)
+    reads = Served()
     assert reads.wants_round()
     reads.abandon_round(reads.start_round(0.0))
     assert reads.wants_round()
@@ -235,7 +255,7 @@ def test_a_round_that_the_core_drops_is_asked_again_after_a_tick() -> None:
     context = reads.start_round(0.0)
     reads.drop_round(context + 50)  # another one: no effect
     reads.drop_round(context)
-    assert list(reads.waiting) == [1]
+    assert _ids(reads.waiting) == [1]
     assert not reads.wants_round()
     reads.tick()
     assert reads.wants_round()
@@ -247,34 +267,34 @@ def test_age_counts_from_the_start_of_an_applied_round() -> None:
     reads.on_read(_read(1))
     context = reads.start_round(2.0)
     reads.confirm(context, index=10)
-    reads.take_ready(applied=9, revision=1)
+    reads.served(applied=9, revision=1)
     assert reads.age_seconds(3.0) is None
-    reads.take_ready(applied=10, revision=1)
+    reads.served(applied=10, revision=1)
     assert reads.age_seconds(3.5) == 1.5
 
 
 def test_a_bounded_read_beyond_its_bound_becomes_linearizable() -> None:
     reads = _reads()
     reads.on_read(_read(1, Consistency.BOUNDED, max_stale_seconds=5.0))
-    assert reads.take_unconfirmed(revision=1, now=0.0) == []  # nothing is known yet
+    assert reads.served(revision=1, now=0.0) == []  # nothing is known yet
     reads.confirm(reads.start_round(1.0), index=10)
-    assert _ids(reads.take_ready(applied=10, revision=1)) == [1]
+    assert reads.served(applied=10, revision=1) == [1]
 
     reads.on_read(_read(2, Consistency.BOUNDED, max_stale_seconds=5.0))
-    assert _ids(reads.take_unconfirmed(revision=1, now=6.0)) == [2]
+    assert reads.served(revision=1, now=6.0) == [2]
     reads.on_read(_read(3, Consistency.BOUNDED, max_stale_seconds=5.0))
-    assert reads.take_unconfirmed(revision=1, now=6.1) == []
-    assert list(reads.waiting) == [3]
+    assert reads.served(revision=1, now=6.1) == []
+    assert _ids(reads.waiting) == [3]
 
 
 def test_a_bounded_read_waits_for_its_revision_as_long_as_its_bound_holds() -> None:
     reads = _reads()
     reads.confirm(reads.start_round(0.0), index=1)
-    reads.take_ready(applied=1, revision=1)
+    reads.served(applied=1, revision=1)
     reads.on_read(_read(1, Consistency.BOUNDED, min_revision=7, max_stale_seconds=5.0))
-    assert reads.take_unconfirmed(revision=6, now=4.0) == []
+    assert reads.served(revision=6, now=4.0) == []
     assert not reads.wants_round()
-    assert reads.take_unconfirmed(revision=6, now=5.1) == []
+    assert reads.served(revision=6, now=5.1) == []
     assert reads.wants_round()
 
 
@@ -284,9 +304,9 @@ def test_expiry_distinguishes_a_lagging_store_from_a_missing_leader() -> None:
     reads.confirm(reads.start_round(0.0), index=10)
     reads.on_read(_read(2, Consistency.LOCAL, min_revision=9, deadline=1.0))
     reads.on_read(_read(3, deadline=1.0))
-    assert _ids(reads._expire_unconfirmed(2.0)) == [3]
-    assert sorted(_ids(reads._expire_lagging(2.0))) == [1, 2]
-    assert _count(reads) == 0
+    late = FailureCode.DEADLINE
+    assert reads.expired(2.0) == {1: late, 2: late, 3: FailureCode.NO_LEADER}
+    assert reads.count == 0
 
 
 class Reading:
@@ -295,9 +315,7 @@ class Reading:
     def __init__(self, count_max=10):
         self.results = {}
         self.store = Store(MemoryEngine())
-        self.reads = Reads(
-            self.results.__setitem__, first_context=1, retry_ticks=3, count_max=count_max
-        )
+        self.reads = Reads(self.results.__setitem__, first_context=1, count_max=count_max)
 
     def code(self, number):
         result = self.results[number]

@@ -6,10 +6,11 @@ from typing import Any
 
 import msgspec
 
+from raftkv.node.cluster.reports import ROLE_CHANGES_MAX, Reports
 from raftkv.node.events import PollMembers
 from raftkv.node.messages import PeerMessage, Report, ReportRequest
-from raftkv.node.reports import POLL_SECONDS_MIN, ROLE_CHANGES_MAX, Reports
 from raftkv.node.status import cluster_of
+from raftkv.node.tuning import SLOW_TICK_SECONDS
 from raftkv.raft import Role
 from tests.node.test_stalls_and_slices import Alone
 
@@ -29,9 +30,7 @@ def raft_of(number: int, progress: Mapping[int, int] | None = None, last: int = 
         durable_index=last - 1,
         commit_index=last - 2,
         applied_index=last - 3,
-        conf_state=SimpleNamespace(
-            members=[SimpleNamespace(id=each) for each in (LEADER, FOLLOWER, SLOW)]
-        ),
+        conf_state=SimpleNamespace(ids=(LEADER, FOLLOWER, SLOW)),
         progress={each: SimpleNamespace(match=match) for each, match in (progress or {}).items()},
     )
 
@@ -58,7 +57,7 @@ class Members:
             if isinstance(message, ReportRequest | Report):
                 self.reports[peer].received(number, message, self.rafts[peer], STORE, self.now)
 
-        return Reports(send, lambda: None)
+        return Reports(send, lambda: None, lambda: 0)
 
     def seen_by(self, number: int, member: int) -> dict[str, Any] | None:
         found = self.reports[number].of(member, self.rafts[number], STORE, self.now)
@@ -124,7 +123,7 @@ def test_concurrent_polls_send_one_request() -> None:
     for _ in range(10):
         members.poll(SLOW)
     assert len(members.sent) == 4  # two requests, two reports
-    members.now += POLL_SECONDS_MIN
+    members.now += SLOW_TICK_SECONDS
     members.poll(SLOW)
     assert len(members.sent) == 8
 
@@ -142,7 +141,7 @@ def test_silent_member_ages_and_a_removed_one_is_dropped() -> None:
     assert members.reports[FOLLOWER].unanswered_seconds(SLOW, members.now) == 4.0
     assert members.reports[FOLLOWER].unanswered_seconds(LEADER, members.now) == 0.0
     raft = members.rafts[FOLLOWER]
-    raft.conf_state.members = [each for each in raft.conf_state.members if each.id != SLOW]
+    raft.conf_state.ids = (LEADER, FOLLOWER)
     members.now += 1.0
     members.poll(FOLLOWER)
     assert members.seen_by(FOLLOWER, SLOW) is None
@@ -183,7 +182,7 @@ def test_a_node_remembers_its_last_elections() -> None:
     assert report is not None
     assert (report.role, report.term) == ("leader", changes[-1].term)
 
-    reports = Reports(lambda *_: None, lambda: None)
+    reports = Reports(lambda *_: None, lambda: None, lambda: 0)
     raft = raft_of(FOLLOWER)
     for term in range(ROLE_CHANGES_MAX + 5):
         raft.term = term

@@ -4,8 +4,8 @@ import pytest
 
 from raftkv.kv.commands import Put
 from raftkv.kv.engine import Table
-from raftkv.node import scrubber
 from raftkv.node.events import SnapshotRequest, Stop
+from raftkv.node.replica import scrubber
 from raftkv.storage.disk import run_task
 from raftkv.storage.layout import SNAPSHOTS
 from raftkv.storage.recovery import open_storage

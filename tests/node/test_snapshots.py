@@ -6,7 +6,6 @@ from functools import partial
 import pytest
 
 from raftkv.kv.commands import Put, encode_command
-from raftkv.node import snapshots as snapshots_module
 from raftkv.node.events import (
     BackupChunk,
     BackupEndRequest,
@@ -20,7 +19,9 @@ from raftkv.node.events import (
     WriteRequest,
 )
 from raftkv.node.messages import Failure, FailureCode
-from raftkv.node.snapshots import BACKUPS_MAX, IDLE_SECONDS, REFUSED_SECONDS, Snapshots
+from raftkv.node.snapshots import lifecycle as snapshots_module
+from raftkv.node.snapshots.lifecycle import BACKUPS_MAX, IDLE_SECONDS, Snapshots
+from raftkv.node.tuning import REQUEST_SECONDS
 from raftkv.raft import Input, InstallSnapshot
 from raftkv.storage.disk import Lane
 from raftkv.storage.layout import SNAPSHOTS, WAL
@@ -187,8 +188,8 @@ def test_an_installation_survives_a_crash_at_any_moment(moment_ms: int) -> None:
 
 def test_transfer_resumes_where_it_was_interrupted(monkeypatch: pytest.MonkeyPatch) -> None:
     script = Script(4, 3, NEVER)
-    monkeypatch.setattr("raftkv.node.snapshot_transfer.CHUNK_BYTES", 4096)
-    monkeypatch.setattr("raftkv.node.snapshot_transfer.WINDOW_BYTES", 8192)
+    monkeypatch.setattr("raftkv.node.snapshots.transfer.CHUNK_BYTES", 4096)
+    monkeypatch.setattr("raftkv.node.snapshots.transfer.WINDOW_BYTES", 8192)
     machines = script.cluster.machines
     leader = script.elected(machines)
     follower = next(m for m in machines if m is not leader)
@@ -345,7 +346,7 @@ def test_follower_with_a_full_disk_is_retried_with_backoff() -> None:
     script.until(lambda: first.is_ended, "a refusal")
     began = script.world.now
     script.until(lambda: bool(snapshots_of(leader).sending), "the next offer")
-    assert script.world.now - began >= REFUSED_SECONDS
+    assert script.world.now - began >= REQUEST_SECONDS
     disk.capacity_bytes = None
     script.until(lambda: converged(script, machines), "all to be alike")
 
@@ -353,7 +354,7 @@ def test_follower_with_a_full_disk_is_retried_with_backoff() -> None:
 def test_follower_gets_its_snapshot_once_the_leader_has_disk_space(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("raftkv.node.snapshots.RETRY_SECONDS", 2.0)
+    monkeypatch.setattr("raftkv.node.snapshots.lifecycle.RETRY_SECONDS", 2.0)
     script = Script(10, 3, NEVER)
     leader, _ = leave_behind(script)
     machines = script.cluster.machines

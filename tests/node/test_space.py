@@ -1,17 +1,16 @@
-"""Nodes on small volumes: the quota in force, snapshots in time, and giving space back."""
+"""Nodes on small volumes: a minority without room, snapshots in time, and giving space back."""
 
 from contextlib import suppress
 from dataclasses import replace
-from functools import partial
 from itertools import count
-from unittest.mock import patch
 
 import pytest
 
 from raftkv.kv.commands import LEVEL_3, Compact, Delete, DeleteRange, Put, Txn, encode_command
 from raftkv.kv.store import Store
-from raftkv.node import budget
 from raftkv.node.events import (
+    BackupRequest,
+    ConfigChangeRequest,
     Defragmented,
     DefragmentRequest,
     SnapshotRequest,
@@ -20,12 +19,14 @@ from raftkv.node.events import (
     WriteRequest,
 )
 from raftkv.node.messages import Failure, FailureCode
-from raftkv.raft import AddLearner
+from raftkv.node.space import budget
+from raftkv.node.status import alarms_of, cluster_of, problems_of, status_of
+from raftkv.raft import AddLearner, PromoteLearner
 from raftkv.storage.disk import Pread, Run
 from tests.kv.support import dump
 from tests.node.test_large_commands import Stepped
 from tests.node.test_stalls_and_slices import SETTINGS
-from tests.simulation.cluster import Climate, Cluster, member_of
+from tests.simulation.cluster import Climate, member_of
 from tests.simulation.engines import LmdbEngines
 from tests.simulation.network import Weather
 from tests.simulation.scenarios import Script
@@ -38,11 +39,10 @@ VOLUME_BYTES = 32 * MIB
 class OnVolumes(Script):
     """A cluster at the current command level, with real stores on small volumes."""
 
-    def __init__(self, directory, size, climate=None):
-        with patch(
-            "tests.simulation.scenarios.Cluster", partial(Cluster, lmdb_directory=directory)
-        ):
-            super().__init__(1, size, climate or Climate(Weather()))
+    def __init__(self, directory, size, climate=None, spare=0):
+        super().__init__(
+            1, size, climate or Climate(Weather()), spare=spare, lmdb_directory=directory
+        )
         self.cluster.probes_members = True
         self.volumes = Volumes(self.cluster, VOLUME_BYTES)
         self.first = self.elected(self.voters)
@@ -73,7 +73,7 @@ class OnVolumes(Script):
         self.world.run_until(self.world.now + seconds)
 
     def close(self):
-        for machine in self.voters:
+        for machine in self.cluster.machines:
             machine.engines._close()
 
 
@@ -86,15 +86,15 @@ def store(machine):
 
 
 def problems(machine):
-    return [each.code for each in node(machine).space.problems(store(machine).logical_bytes)]
+    return [each.code for each in problems_of(node(machine))]
 
 
 @pytest.fixture
 def start(tmp_path):
     started = []
 
-    def start(size=1, climate=None):
-        started.append(OnVolumes(tmp_path, size, climate))
+    def start(size=1, climate=None, spare=0):
+        started.append(OnVolumes(tmp_path, size, climate, spare))
         return started[-1]
 
     yield start
@@ -117,8 +117,9 @@ def test_writes_stop_before_the_volume_is_full_and_the_rest_continues(start, siz
     (machine,) = script.voters
     script.fill(*sizes)
     assert VOLUME_BYTES / 6 < store(machine).engine.used_bytes() < VOLUME_BYTES / 4
-    assert store(machine).logical_bytes > 0.9 * node(machine).space.quota_bytes
-    assert problems(machine) == ["DiskNearlyFull"]
+    assert store(machine).logical_bytes > 0.9 * node(machine).writes.quota.verdict.limit_bytes
+    script.wait(1.0)
+    assert problems(machine) == ["DiskFull"]
     assert isinstance(script.call(machine, lambda rid, _: SnapshotRequest(rid)), SnapshotTaken)
     script.delete_all()
     assert any(script.put(0, *sizes) for _ in range(5)), "each attempt waits for the sweep"
@@ -133,52 +134,127 @@ def test_the_log_stays_within_the_volume_whatever_its_setting_is(start):
 
 
 @pytest.mark.long
-def test_the_smallest_volume_decides_until_it_is_enlarged(start):
+@pytest.mark.parametrize("role", ["leader", "follower"])
+@pytest.mark.parametrize("delay_seconds", [0.0, 0.07])  # shifts the measurements of the volume
+def test_a_small_volume_stops_only_its_member_until_it_is_enlarged(start, role, delay_seconds):
     script = start(3)
-    small = script.followers[0]
+    script.wait(delay_seconds)
+    small = script.first if role == "leader" else script.followers[0]
+    script.first = script.followers[1]  # where the client writes
     script.volumes.size_bytes = dict.fromkeys(script.voters, 32 * VOLUME_BYTES)
     script.volumes.size_bytes[small] = VOLUME_BYTES
-    written = script.fill()
-    assert store(small).engine.used_bytes() < VOLUME_BYTES / 4
-    script.volumes.size_bytes[small] *= 2
-    script.wait(1.0)
-    assert script.put(written)
+    for number in range(170):
+        assert script.put(number, 16, 99_000)
+    script.wait(4.0)
+    assert (problems(small)[0], problems(script.first)) == ("DiskFull", [])
+    assert script.leader() is not small
+    script.volumes.size_bytes[small] *= 32
+    script.until(lambda: store(small).key_count == 170 and not problems(small), "recovery")
+    assert store(small).compacted_revision == 0
 
 
-def test_a_follower_with_a_full_volume_stops_writes_only_while_it_runs(start):
+@pytest.mark.parametrize("role", ["leader", "follower"])
+def test_a_member_with_a_full_volume_fails_alone_and_says_why(start, role):
     script = start(3)
-    full = script.followers[0]
+    full = script.first if role == "leader" else script.followers[0]
+    script.first = script.followers[1]
     assert script.put(0)
-    script.volumes.foreign_bytes[full] = script.volumes.measured(full).free_bytes - MIB
+    script.volumes.fill(full)
     script.wait(0.3)
-    assert not script.put(1)
-    script.wait(5.0)
-    assert [problems(each) for each in (script.first, *script.followers)] == [
-        ["DiskFull"],
-        ["DiskFull"],
-        [],
-    ]
+    assert script.put(0)
+    script.wait(4.0)
+    assert script.put(0)
+    leader = node(script.leader())
+    assert {each: problems(each) for each in script.voters if problems(each)} == {
+        full: ["DiskFull"]
+    }
+    cluster = cluster_of(leader, script.world.now)
+    (unhealthy,) = [member for member in cluster.members if not member.healthy]
+    assert unhealthy.problem.startswith(f"the volume of {full.name} is full")
+    assert (cluster.fault_tolerance, alarms_of(leader)) == (0, ())
+    assert store(full).revision < leader.core.store.revision
+    script.volumes.free(full)
+    script.until(lambda: store(full).revision == leader.core.store.revision, "it to catch up")
+    script.until(lambda: status_of(node(full), script.world.now).healthy, "its health")
+    assert store(full).compacted_revision == 0
+
+
+def test_without_room_for_a_majority_writes_are_refused_and_the_alarm_ends_with_its_cause(start):
+    script = start(3)
+    assert script.put(0)
+    assert script.put(0)
+    for machine in script.followers:
+        script.volumes.fill(machine)
+    script.wait(6.0)
+    refusal = script.apply(Put(b"k", b"v"))
+    assert all(each.name in refusal.detail for each in script.followers)
+    assert "delete keys" not in refusal.detail, "that would not help"
+    full_ids = tuple(sorted(each.member_id for each in script.followers))
+    for machine in script.voters:
+        assert (problems(machine), alarms_of(node(machine))) == (["DiskFull"], full_ids)
     assert not isinstance(script.apply(DeleteRange(b"k", b"l", 1000)), Failure)
-    script.cluster.kill(full)
-    script.wait(3.1)
+    assert store(script.first).compacted_revision == 0, "history is not what takes the space"
+    for machine in script.followers:
+        script.volumes.free(machine)
+    script.wait(1.0)
+    assert not any(problems(each) or alarms_of(node(each)) for each in script.voters)
     assert script.put(1)
 
 
-def test_a_nearly_full_learner_takes_no_entries_until_its_snapshot_is_complete():
-    script = Script(1, 3, spare=1)
-    leader, (learner,) = script.elected(script.voters), script.spares
-    script.change(leader, AddLearner(member_of(learner)))
-    script.until(lambda: store(learner).applied_index == store(leader).applied_index, "the log")
-    node(learner).snapshots.is_creating = True
-    script.cluster.deliver(learner, learner.process, VolumeMeasured(100 * MIB, MIB, 99 * MIB))
-    script.world.run_until(script.world.now + 0.1)
-    last_index, data = script.raft(learner).last_index, encode_command(Put(b"k", b"v"))
-    script.call(leader, lambda request, until: WriteRequest(request, data, until))
-    script.world.run_until(script.world.now + 2.0)
-    assert script.raft(learner).last_index == last_index
-    assert script.raft(learner).leader_id == script.raft(leader).id
-    node(learner).snapshots.is_creating = False
-    script.until(lambda: store(learner).key_count == 1, "the learner to catch up")
+def test_a_learner_without_room_for_the_data_is_not_promoted(start):
+    script = start(3, spare=1)
+    (learner,) = script.spares
+    script.volumes.size_bytes[learner] = 6 * MIB
+    script.wait(5.5)  # until it has forgotten the larger volume
+    for number in range(8):
+        assert script.put(number)
+    script.change(script.first, AddLearner(member_of(learner), promote_when_caught_up=True))
+    script.wait(5.0)
+    change = PromoteLearner(learner.member_id)
+    refusal = script.call(
+        script.first, lambda request, until: ConfigChangeRequest(request, change, None, until)
+    )
+    assert "volume" in refusal.detail
+    members = cluster_of(node(script.first), script.world.now).members
+    assert ["volume" in member.problem for member in members if not member.voter] == [True]
+    script.volumes.size_bytes[learner] = VOLUME_BYTES
+    script.until(lambda: script.raft(learner).is_voter, "its promotion")
+
+
+def test_a_small_volume_does_not_lower_the_default_quota(start):
+    script = start(3)
+    for machine in script.voters:
+        settings = replace(node(machine).settings, quota_follows_volume=True)
+        node(machine).space._settings = node(machine).supervisor._settings = settings
+    script.volumes.size_bytes[script.followers[0]] = 1024 * MIB
+    script.wait(0.5)
+    assert node(script.first).space.quota_bytes == MIB
+    assert all(script.put(number) for number in range(15))
+
+
+def test_a_backup_download_does_not_lower_the_capacity(sparse):
+    alone, _ = sparse
+    alone.handle(BackupRequest(100))
+    alone.settle()
+    downloaded_bytes = alone.replies[100].snapshot.size_bytes
+    alone.write(101, Delete(b"k0"))
+    alone.handle(SnapshotRequest(102))
+    alone.settle()
+    # The removed file is neither free space nor among the node's files.
+    alone.handle(VolumeMeasured(100 * MIB, 90 * MIB - downloaded_bytes, 10 * MIB))
+    assert max(alone.node.space._usable) == 100 * MIB
+
+
+@pytest.mark.long
+def test_a_fragmented_store_is_rewritten_instead_of_refusing_writes(start):
+    script = start()
+    written = script.fill(16, 200)
+    for number in range(written):
+        keys = [(b"k%05d/%03d" % (number, each)).ljust(16) for each in range(128) if each % 2]
+        script.apply(Txn((), tuple(map(Delete, keys)), (), 1000, 0))
+    script.wait(10.0)
+    accepted = sum(script.put(written + number, 16, 200) for number in range(written // 3))
+    assert accepted == written // 3
 
 
 @pytest.mark.long
@@ -210,7 +286,7 @@ def test_the_default_quota_follows_a_grown_volume():
     for total_bytes, quota_bytes in ((1024 * MIB, 206 * MIB), (2048 * MIB, 462 * MIB)):
         alone.handle(VolumeMeasured(total_bytes, total_bytes, 0))
         alone.tick()
-        assert alone.node.writes.quota.limit_bytes == quota_bytes
+        assert alone.node.writes.quota.quota_bytes == quota_bytes
 
 
 @pytest.mark.parametrize("mebibytes", [256, 1024, 2048, 100_000])
@@ -222,8 +298,8 @@ def test_the_documented_sizing_rule_holds(mebibytes):
 
 def test_the_quota_is_reached_when_the_pages_fill_their_share():
     share_bytes = 1000 * MIB
-    assert budget.fitting_quota_bytes(share_bytes, share_bytes, 300 * MIB) == 300 * MIB
-    halfway = budget.fitting_quota_bytes(share_bytes, share_bytes // 2, 150 * MIB)
+    assert budget.capacity_bytes(share_bytes, share_bytes, 300 * MIB) == 300 * MIB
+    halfway = budget.capacity_bytes(share_bytes, share_bytes // 2, 150 * MIB)
     assert halfway == pytest.approx(300 * MIB, rel=0.02)
 
 
@@ -315,8 +391,8 @@ def test_a_crash_while_switching_files_leaves_a_whole_store_or_none(
 
 def test_a_small_store_is_rewritten_in_the_last_free_space(sparse):
     alone, _ = sparse
-    alone.handle(VolumeMeasured(100 * MIB, SETTINGS.segment_bytes, 99 * MIB))
     for _ in range(20):
+        alone.handle(VolumeMeasured(100 * MIB, SETTINGS.segment_bytes, 99 * MIB))
         alone.tick()
     assert alone.store.engine.size_bytes() < MIB
     assert alone.node.snapshots.made_count == 1

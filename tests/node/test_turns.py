@@ -6,6 +6,7 @@ import pytest
 from typing_extensions import override
 
 from raftkv.kv.commands import Put, encode_command, join_batch
+from raftkv.node.cluster.outbox import CommitNotices
 from raftkv.node.events import (
     Consistency,
     Continue,
@@ -22,7 +23,6 @@ from raftkv.node.events import (
     WriteRequest,
 )
 from raftkv.node.messages import ForwardReplies, PeerFrame
-from raftkv.node.outbox import CommitNotices
 from raftkv.node.status import status_of
 from raftkv.raft import (
     Append,
@@ -101,6 +101,21 @@ class Follower(Empty):
 
     def acknowledged(self) -> list[int]:
         return [message.match for message in self.sent if isinstance(message, AppendResp)]
+
+
+def test_idle_follower_sleeps_until_just_before_its_election_timeout() -> None:
+    node = Follower()
+    node.entry(2, commit=2)
+    node.settle()
+    assert node.raft.idle_ticks() == 0  # the entry is applied at the next tick
+    node.handle(Tick())
+    node.go_on()
+    assert node.node.idle_ticks() == 0  # it has not caught up, so it repeats its read index
+    node.raft.role.reads.clear()
+    while count := node.raft.idle_ticks():
+        node.handle(Tick(count=count))
+        assert node.raft.leader_id == LEADER
+    assert node.raft.election_elapsed_ticks == node.raft.config.election_ticks - 1
 
 
 def test_follower_without_readers_applies_at_a_tick() -> None:

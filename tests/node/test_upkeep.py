@@ -11,11 +11,9 @@ from raftkv.kv.commands import (
     DeleteRange,
     EnableEtcd,
     EtcdCompact,
-    EtcdSweep,
     Expire,
     GrantLease,
     Put,
-    RaiseLevel,
     Stamp,
     Sweep,
     decode_command,
@@ -23,9 +21,9 @@ from raftkv.kv.commands import (
     join_batch,
 )
 from raftkv.kv.store import Store
-from raftkv.node.quota import Quota
+from raftkv.node.cluster.upkeep import IN_FLIGHT_MAX, Housekeeping, Upkeep
 from raftkv.node.settings import NodeSettings
-from raftkv.node.upkeep import IN_FLIGHT_MAX, Housekeeping, Upkeep
+from raftkv.node.space.retention import Retention
 from raftkv.raft import Entry, EntryType
 from tests.kv.memory_engine import MemoryEngine
 
@@ -40,7 +38,7 @@ class Leader:
         settings = NodeSettings(
             "n1", "n1:1", "http://n1", "test", history_keep_ms=history_keep_ms, **changes
         )
-        self.upkeep = Upkeep(settings, Quota(settings))
+        self.upkeep = Upkeep(settings, Retention(settings))
         self.store = Store(MemoryEngine())
         self.now = 0.0
         self.term = 1
@@ -70,7 +68,7 @@ class Leader:
         """Propose and apply the due commands, tick by tick."""
         for _ in range(round(seconds / TICK)):
             housekeeping = self.turn(TICK)
-            if not housekeeping.is_empty:
+            if housekeeping.commands:
                 self.upkeep.proposed(housekeeping, self.store.applied_index + 1)
                 self.apply(*[decode_command(command) for command in housekeeping.commands])
 
@@ -103,8 +101,22 @@ def test_a_lease_ends_by_a_proposed_expire_and_never_early() -> None:
     leader.apply(GrantLease(LEASE_TTL_MS, 10))
     leader.pass_time(LEASE_TTL_MS / 1000)
     assert leader.store.lease_count == 1
-    leader.pass_time(0.6)  # an idle stamp later
+    leader.pass_time(4 * TICK)
     assert leader.store.lease_count == 0
+
+
+def test_a_long_lease_causes_few_entries_and_delays_no_short_one() -> None:
+    leader = Leader()
+    leader.apply(GrantLease(86_400_000, 10))
+    leader.pass_time(45)
+    assert leader.store.applied_index == 2
+    housekeeping = leader.turn(has_batch=True)
+    leader.upkeep.proposed(housekeeping, 3)
+    leader.apply(*map(decode_command, housekeeping.commands), GrantLease(LEASE_TTL_MS, 10))
+    leader.pass_time(LEASE_TTL_MS / 1000)
+    assert leader.store.lease_count == 2
+    leader.pass_time(4 * TICK)
+    assert leader.store.lease_count == 1
 
 
 def test_a_new_leader_counts_from_its_election() -> None:
@@ -163,7 +175,7 @@ def test_compacted_history_is_swept_incrementally() -> None:
 
 def test_retention_holds_for_any_number_of_revisions() -> None:
     leader = Leader(history_keep_ms=600_000)
-    leader.store._meta = structs.replace(leader.store._meta, revision=50_000_000)
+    leader.store._publish(structs.replace(leader.store._meta, revision=50_000_000))
     assert leader.commands() == []
 
 
@@ -218,15 +230,25 @@ def test_write_that_waits_for_space_triggers_compaction() -> None:
     leader.pass_time(1.2)
     assert leader.store.compacted_revision == 0
     retention = leader.upkeep.retention
-    retention.free_space(leader.store, 50_000)
+    retention.wanted_bytes = 50_000
+    leader.pass_time(TICK)
+    retention.wanted_bytes = 0  # the write fits now
     leader.pass_time(0.2)
     assert leader.store.compacted_revision == 2
-    retention.free_space(leader.store, 70_000)
+    retention.wanted_bytes = 70_000
     leader.pass_time(0.2)
     assert leader.store.logical_bytes < 21_000
-    retention.free_space(leader.store, 90_000)
+    retention.wanted_bytes = 90_000
     assert leader.commands() == [], "there is nothing to forget"
     assert retention.early_compaction_count == 2
+
+
+def test_history_stays_if_it_is_not_what_takes_the_space():
+    leader = Leader(quota_bytes=100_000)
+    leader.apply(Put(b"large", bytes(80_000)), *[Put(b"k", bytes(100))] * 5)
+    leader.upkeep.retention.limit_bytes = 50_000  # what the volumes can hold
+    leader.pass_time(3)
+    assert leader.store.compacted_revision == 0
 
 
 def test_early_compaction_spares_the_changes_of_the_last_second():
@@ -243,7 +265,7 @@ def test_early_compaction_spares_the_changes_of_the_last_second():
 def test_deleting_all_keys_frees_a_full_store_without_another_write(is_automatic):
     leader = Leader(quota_bytes=100_000, compacts_for_space=is_automatic)
     leader.apply(EnableEtcd(), *(Put(b"%d" % number, bytes(100)) for number in range(650)))
-    leader.upkeep.retention.free_space(leader.store, 10_000)
+    leader.upkeep.retention.wanted_bytes = 10_000
     leader.pass_time(2)
     leader.apply(DeleteRange(b"", None, 1000))
     if not is_automatic:
@@ -251,16 +273,6 @@ def test_deleting_all_keys_frees_a_full_store_without_another_write(is_automatic
     leader.pass_time(2)
     assert leader.store.logical_bytes == 0
     assert not leader.store.has_old_values
-
-
-def test_last_sweep_of_a_full_store_has_fewer_records_if_keys_are_long():
-    leader = Leader(quota_bytes=100_000, compacts_for_space=False)
-    leader.apply(EnableEtcd(), RaiseLevel(2))
-    leader.apply(*(Put(bytes([number]) * 5000, b"") for number in range(9)))
-    leader.apply(DeleteRange(b"", None, 1000))
-    leader.apply(EtcdCompact(leader.store.revision), EtcdSweep(1000))
-    due = [command for _ in range(100) for command in leader.commands(TICK)]
-    assert {command for command in due if not isinstance(command, Stamp)} == {Sweep(20)}
 
 
 def test_nearly_full_store_keeps_some_history() -> None:
@@ -274,3 +286,11 @@ def test_nearly_full_store_keeps_some_history() -> None:
         kept.append(leader.store.revision - leader.store.compacted_revision)
         assert leader.store.logical_bytes < 100_000
     assert min(kept[100:]) >= 5
+
+
+def test_a_feature_is_not_enabled_again_before_the_next_tick() -> None:
+    leader = Leader()
+    leader.upkeep.new_commands = (EnableEtcd(),)
+    leader.pass_time(TICK)
+    assert leader.store.etcd_enabled
+    assert leader.upkeep.collect(leader, leader.store, leader.now, has_batch=False).commands == ()

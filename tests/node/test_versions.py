@@ -7,9 +7,10 @@ from types import SimpleNamespace
 import pytest
 
 from raftkv.kv.commands import COMMAND_LEVEL, EnableEtcd, RaiseLevel
+from raftkv.node.cluster.reports import Reports
+from raftkv.node.cluster.versions import SNAPSHOT_FORMATS, Versions
 from raftkv.node.events import HoldUpgrade, PollMembers, Tick
 from raftkv.node.messages import Report, ReportRequest
-from raftkv.node.versions import SNAPSHOT_FORMATS, Versions
 from raftkv.raft import Role
 from raftkv.storage import upgrade_files
 from raftkv.storage.disk import Close, DiskError, Mkdir, Pwrite, Unlink, run_task
@@ -42,7 +43,8 @@ class Member:
         if release != CURRENT and recovered.upgrade_progress is not None:
             run_task(self.disk, self._remove_progress())
         tasks = SimpleNamespace(start=lambda task, done: done(run_task(self.disk, task)))
-        self.versions = Versions(period, tasks, self._send)
+        self.reports = Reports(self._send, lambda: None, lambda: 0)
+        self.versions = Versions(period, tasks, self.reports, self._send)
         self.versions.recovered(recovered)
         run_task(self.disk, write_identity(Identity(recovered.identity.member_id, "cluster")))
 
@@ -75,6 +77,7 @@ class Member:
             CURRENT: (request.poll_id, COMMAND_LEVEL, other.versions.own_report()),
         }[other.release]
         report = Report("follower", 1, 1, 1, 1, 1, 1, (), *fields)
+        self.reports._received[receiver] = now, report
         self.versions.received(receiver, report, self.core.raft, now)
 
     def status(self):
@@ -109,7 +112,7 @@ class Cluster:
             each_tick()
             for member in self.members:
                 if member.is_up and member.release == CURRENT:
-                    member.versions.tick(member.core, self.now)
+                    member.versions.slow_tick(member.core, self.now)
                     due = member.versions.due(member.core, self.now)
                     if member.id == self.leader and RaiseLevel(COMMAND_LEVEL) in due:
                         self.command_level = COMMAND_LEVEL

@@ -3,7 +3,7 @@
 import pytest
 
 from raftkv.kv.commands import Compact, Put, Sweep, encode_command, join_batch
-from raftkv.node.events import PeerUp, Reply, Tick, WriteRequest
+from raftkv.node.events import AwaitWatches, HistoryCompacted, PeerUp, Reply, Tick, WriteRequest
 from raftkv.node.messages import ForwardWrites
 from raftkv.raft import Append, Entry, EntryType
 from tests.node.test_joining import LEADER
@@ -38,8 +38,8 @@ def test_slowed_follower_holds_its_writes():
 
 
 def test_sweep_waits_until_watches_have_read_the_compacted_changes():
-    node, unread = watched(), {2}
-    node.node.applying.is_being_read = lambda revision, _: revision in unread
+    node = watched()
+    node.handle(AwaitWatches(1.0))
     commands = Put(b"k", b"1"), Put(b"k", b"2"), Compact(2), Sweep(100)
     entries = tuple(
         Entry(1, index, EntryType.NORMAL, join_batch([encode_command(command)]))
@@ -50,21 +50,19 @@ def test_sweep_waits_until_watches_have_read_the_compacted_changes():
     for _ in range(3):
         node.handle(Tick(is_watched=True))
     assert node.raft.applied_index == 4
-    unread.clear()
-    node.go_on()
+    node.handle(AwaitWatches(0.0))
     assert node.raft.applied_index == 5
 
 
-@pytest.mark.parametrize(
-    ("is_live", "seconds", "revision"),
-    [(False, 0.9, 1), (False, 1.0, 2), (True, 4.9, 1), (True, 5.1, 2)],
-)
-def test_entries_wait_for_watches_only_for_a_limited_time(is_live, seconds, revision):
+@pytest.mark.parametrize(("seconds", "revision"), [(4.9, 1), (5.1, 2)])
+def test_entries_wait_for_watches_only_for_a_limited_time(seconds, revision):
     alone = Alone()
-    alone.node.applying.is_being_read = lambda _, is_live_only: is_live or not is_live_only
-    for request in write(1), WriteRequest(2, encode_command(Compact(1)), 100.0), write(3):
+    for request in write(1), WriteRequest(2, encode_command(Compact(1)), 100.0):
         alone.handle(request)
         alone.settle()
+    assert alone.effects.count(HistoryCompacted(1)) == 1
+    alone.handle(AwaitWatches(5.0), write(3))
+    alone.settle()
     alone.now += seconds
     alone.handle(Tick())
     assert alone.node.core.store.revision == revision

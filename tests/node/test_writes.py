@@ -4,8 +4,10 @@ from types import SimpleNamespace
 from typing import Any
 
 import msgspec
+import pytest
 
 from raftkv.kv.commands import (
+    SHORT_KEY_BYTES_MAX,
     Command,
     Compact,
     Delete,
@@ -31,9 +33,9 @@ from raftkv.node.messages import (
     PeerMessage,
     RequestId,
 )
+from raftkv.node.requests.writes import Writes
 from raftkv.node.settings import NodeSettings
-from raftkv.node.writes import Writes
-from raftkv.raft import Entry, EntryType, NodeId, Role
+from raftkv.raft import ConfState, Entry, EntryType, NodeId, Role
 from raftkv.raft.messages import EntryId
 from tests.kv.memory_engine import MemoryEngine
 
@@ -46,6 +48,7 @@ class FakeRaft:
 
     role = SimpleNamespace(kind=Role.FOLLOWER)
     leader_id: NodeId | None = LEADER
+    term = 1
 
 
 class Harness:
@@ -57,12 +60,13 @@ class Harness:
         self.sent: list[tuple[NodeId, PeerMessage]] = []
         self.raft: Any = FakeRaft()
         self.store = Store(MemoryEngine())
-        self.now = 0.0
+        self.now, self.is_caught_up = 0.0, True
         self.writes = Writes(
             settings,
             incarnation=99,
             respond=self._respond,
             send=lambda peer, message: self.sent.append((peer, message)),
+            is_caught_up=lambda: self.is_caught_up,
         )
         self.writes.pending.peer_up(LEADER)
 
@@ -174,7 +178,6 @@ class Taking(FakeRaft):
     """A leader whose log takes everything, and applies nothing."""
 
     role = SimpleNamespace(kind=Role.LEADER)
-    term = 1
     log = SimpleNamespace(first_index=1, last_index=0, term_of=lambda _: 1)
 
     def __init__(self) -> None:
@@ -265,10 +268,48 @@ def test_forwarded_write_waits_for_space_on_the_follower_and_frees_the_connectio
     assert leader.raft.commands() == [KeepLeaseAlive(1)]
     assert not follower.results
     follower.reply(3, encode_outcome(Written(1, 1)))
-    leader.writes.quota.limit_bytes = 1000
+    leader.writes.quota.quota_bytes = 1000
+    leader.writes.quota.update(leader.store, ConfState(), LEADER, {}, 1.0)
     follower.writes.retry_parked(1.0, follower.store)
     exchange()
     assert leader.raft.commands()[-1] == Put(b"k", b"v")
+
+
+def test_a_followers_client_gets_the_leaders_reason():
+    leader, follower = Harness(quota_bytes=0), Harness()
+    leader.raft = Taking()
+    follower.write(1)
+    leader.writes.on_forward(FOLLOWER, follower.sent.pop()[1], 0.0, is_leader=True)
+    leader.offer()
+    leader.writes.replies.flush(lambda _, m: follower.writes.on_forward_replies(LEADER, m))
+    assert follower.results[1].detail.startswith("the store has reached its quota of 0 bytes")
+
+
+@pytest.mark.parametrize(
+    ("is_caught_up", "code"), [(True, FailureCode.INVALID), (False, FailureCode.NO_LEADER)]
+)
+def test_only_a_member_that_knows_the_level_calls_a_long_key_invalid(is_caught_up, code):
+    node = Harness()
+    node.is_caught_up = is_caught_up
+    node.write(1, encode_command(Put(bytes(SHORT_KEY_BYTES_MAX + 1), b"v")))
+    assert (node.writes.waits_for, node.forwarded()) == ("upgrade", [])
+    node.writes.retry_parked(4.9, node.store)
+    assert node.code(1) is code
+
+
+def test_a_held_write_has_a_reason():
+    node = Harness(forwarded_bytes_max=1)
+    node.raft.leader_id = None
+    node.write(1)
+    assert node.writes.waits_for == "leader"
+    node.raft.leader_id = LEADER
+    node.offer()
+    assert node.writes.waits_for is None
+    node.write(2)
+    assert node.writes.waits_for == "replication"
+    leader = _full_leader()
+    leader.write(1)
+    assert leader.writes.waits_for == "space"
 
 
 def test_the_previous_release_decodes_replies_about_space():
@@ -276,7 +317,7 @@ def test_the_previous_release_decodes_replies_about_space():
         incarnation: int
         replies: tuple[tuple[int, bytes | int | None], ...]
 
-    data = msgspec.msgpack.encode(ForwardReplies(1, ((2, 10),), may_fit_later=True))
+    data = msgspec.msgpack.encode(ForwardReplies(1, ((2, 10),), may_fit_later=True, reason="r"))
     assert msgspec.msgpack.decode(data, type=Released) == Released(1, ((2, 10),))
 
 

@@ -62,8 +62,13 @@ class Forked:
         return _NUMBER.unpack(data)[0]
 
 
-def start(arguments: Sequence[str], output: BinaryIO, errors: BinaryIO) -> Forked:
+def start(
+    arguments: Sequence[str], output: BinaryIO, errors: BinaryIO
+) -> Forked | subprocess.Popen[bytes]:
     """Run `raftkv` with ``arguments``, redirecting its output to the given files."""
+    if sys.platform != "linux":  # macOS has no SOCK_SEQPACKET for local sockets
+        command = [sys.executable, "-m", "raftkv", *arguments]
+        return subprocess.Popen(command, stdout=output, stderr=errors)
     status_fd, report_fd = os.pipe()
     try:
         request = json.dumps([["raftkv", *arguments], dict(os.environ), str(Path.cwd())]).encode()
@@ -80,7 +85,8 @@ def _nursery() -> socket.socket:
     with theirs:
         number = theirs.fileno()
         command = [sys.executable, "-m", __name__, str(number)]
-        process = subprocess.Popen(command, pass_fds=[number])
+        # The test that is running may have changed the working directory.
+        process = subprocess.Popen(command, pass_fds=[number], cwd=Path(__file__).parents[2])
 
     def end() -> None:
         ours.close()

@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.long, pytest.mark.process]
 # It also logs each snapshot that it installs.
 SHORT_MEMORY = """
 from raftkv.__main__ import main
-from raftkv.node.snapshots import Snapshots
+from raftkv.node.snapshots.lifecycle import Snapshots
 from raftkv.server import settings
 settings.log_bytes_max = lambda _: 64 << 10
 install = Snapshots.install

@@ -288,6 +288,8 @@ async def until_n1_leads(first_port: int) -> None:
                             return None
                 async with session.get(f"{urls[0]}/v1/status") as response:
                     status = await response.json()
+                if status["upgrade"]["state"] != "finalized":  # or `raftkv status` reports that
+                    return None
                 if status["role"] != "leader":
                     expected = {"target": status["member_id"]}
                     async with session.post(f"{urls[0]}/v1/cluster/leader", json=expected):
@@ -368,6 +370,14 @@ async def test_the_curl_lines_of_the_readme_work(shell: Shell) -> None:
             assert json.loads(output[0])["key"] == "greeting", line
         else:
             assert output == ["hello"], line
+
+
+@pytest.mark.long
+async def test_the_python_example_of_the_readme_works(shell: Shell) -> None:
+    await until_n1_leads(shell.port)
+    (code,) = re.findall(r"^```python\n(.*?)^```", README.read_text(), re.MULTILINE | re.DOTALL)
+    command = f"{sys.executable} -c '{code}'"
+    assert shell.run([Example(0, command, [])]) == [["b'hello'"]]
 
 
 def rewritten(page: str, pairs: list[tuple[Example, list[str]]]) -> str:

@@ -12,7 +12,7 @@ from raftkv.client import Client, RequestFailedError
 from raftkv.kv.commands import COMMAND_LEVEL
 from tests.process.cluster import COMMAND, Cluster, wait_until
 from tests.process.test_rolling_upgrade import assert_same_state, released_cluster
-from tests.releases import LATEST, RELEASES
+from tests.releases import LATEST_TO_FINALIZE, RELEASES
 
 pytestmark = pytest.mark.process
 
@@ -87,8 +87,11 @@ async def load(cluster):
 @pytest.mark.parametrize(
     "release",
     [
-        pytest.param(each, marks=pytest.mark.long if each is LATEST else pytest.mark.slow)
+        pytest.param(
+            each, marks=pytest.mark.long if each is LATEST_TO_FINALIZE else pytest.mark.slow
+        )
         for each in RELEASES
+        if each.level < COMMAND_LEVEL
     ],
     ids=str,
 )
@@ -137,8 +140,28 @@ async def test_upgrade_hold_roll_back_upgrade_and_finalize_under_load(tmp_path, 
 
 
 @pytest.mark.long
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize(
+    "release", [each for each in RELEASES if each.level == COMMAND_LEVEL], ids=str
+)
+async def test_a_release_of_the_same_level_can_return_at_any_time(tmp_path, release):
+    async with released_cluster(release, tmp_path) as cluster, load(cluster):
+        released = cluster.nodes[0].command
+        first, second, third = cluster.nodes
+        await wait_for_state(cluster, "finalized")
+        await roll(cluster, COMMAND)
+        await wait_for_state(cluster, "finalized")
+        async with Client(cluster.urls, timeout_seconds=30) as client:
+            for node in cluster.nodes:
+                await client.snapshot(node.url)
+        await restart(cluster, first, released, "--rebuild")
+        for node in (second, third):
+            await restart(cluster, node, released)
+
+
+@pytest.mark.long
 async def test_an_upgrade_is_finalized_after_the_period_unless_it_is_held(tmp_path):
-    async with released_cluster(LATEST, tmp_path, count=1) as cluster:
+    async with released_cluster(LATEST_TO_FINALIZE, tmp_path, count=1) as cluster:
         (node,) = cluster.nodes
         await restart(cluster, node, COMMAND)
         assert "held by `raftkv upgrade hold`" in await raftkv(node, "upgrade", "hold")

@@ -73,19 +73,22 @@ class Volume:
     def fill(self, leave_bytes: int) -> None:
         """Fill the volume with an unrelated file, leaving ``leave_bytes`` free."""
         assert self.free_bytes > leave_bytes + _STEP_BYTES, f"only {self.free_bytes} bytes are free"
-        with self._filler.open("wb") as filler:
-            taken = self.free_bytes - leave_bytes
-            while taken > 0:
+        self.take(self.free_bytes - leave_bytes)
+        assert self.free_bytes <= leave_bytes + 4 * _STEP_BYTES
+
+    def take(self, size_bytes: int) -> None:
+        """Enlarge the unrelated file by ``size_bytes``, or by as much as fits."""
+        with self._filler.open("ab") as filler:
+            while size_bytes > 0:
                 # The file's extent map needs blocks too.
                 with contextlib.suppress(OSError):
-                    os.posix_fallocate(filler.fileno(), 0, taken)
+                    os.posix_fallocate(filler.fileno(), filler.tell(), size_bytes)
                     break
-                taken -= _STEP_BYTES
-        assert self.free_bytes <= leave_bytes + 4 * _STEP_BYTES
+                size_bytes -= _STEP_BYTES
 
     def free(self) -> None:
         """Delete the filler file."""
-        self._filler.unlink()
+        self._filler.unlink(missing_ok=True)
 
     def stall(self) -> None:
         """Make the disk hang until `resume`."""

@@ -1,7 +1,7 @@
-"""Which reads a round confirms, and when ReadIndex requests time out."""
+"""Which reads a round confirms, and when ReadIndex requests are repeated."""
 
 from raftkv.demo.cluster import ELECTION_TICKS, bootstrapped_cluster
-from raftkv.raft import Heartbeat, HeartbeatResp, RawNode, ReadIndexResp
+from raftkv.raft import Heartbeat, HeartbeatResp, RawNode, ReadIndex, ReadIndexResp
 
 
 def _leader() -> RawNode:
@@ -59,16 +59,18 @@ def test_read_index_request_is_confirmed_once() -> None:
     assert [read.context for read in follower.ready().read_states] == [4]
 
 
-def test_each_read_index_request_times_out_separately() -> None:
+def test_each_read_index_request_is_repeated_separately() -> None:
     follower = _follower()
-    dropped = []
-    for tick in range(2 * ELECTION_TICKS):
+    sent = []
+    for tick in range(ELECTION_TICKS + 3):
         if tick in (0, 2):
             follower.read_index(tick)
         follower.tick()
         follower.step(Heartbeat(1, 2, follower.term, 1, 0, 0))
-        dropped += [(tick + 1, context) for context in follower.ready().reads_dropped]
-    assert dropped == [(ELECTION_TICKS, 0), (ELECTION_TICKS + 2, 2)]
+        ready = follower.ready()
+        assert ready.reads_dropped == []
+        sent += [(tick + 1, each.context) for each in ready.messages if type(each) is ReadIndex]
+    assert sent == [(1, 0), (3, 2), (ELECTION_TICKS, 0), (ELECTION_TICKS + 2, 2)]
 
 
 def test_read_index_requests_are_dropped_when_the_leader_changes() -> None:

@@ -8,6 +8,7 @@ import msgspec
 
 from raftkv.node.events import Effect, Event
 from raftkv.node.settings import NodeSettings
+from raftkv.node.space.quota import Quota
 from raftkv.node.status import ClusterStatus, State, Status
 from raftkv.raft import Positions
 from raftkv.raft.messages import Member
@@ -71,9 +72,12 @@ class FakeNode:
     identity: FakeIdentity | None = field(default_factory=FakeIdentity)
     turns: list[list[Event]] = field(default_factory=list)
     patient: Sequence[Event] = ()
+    sleeps: int = 0
     is_closed: bool = False
     applying: SimpleNamespace = field(default_factory=SimpleNamespace)
     core: None = None  # as during recovery
+    health = SimpleNamespace(problem=None)
+    writes = SimpleNamespace(quota=Quota(NodeSettings("n1", "n1:1", "http://n1", "0")))
     settings: NodeSettings = field(
         default_factory=lambda: NodeSettings("n1", "n1:1", "http://n1", "0")
     )
@@ -87,6 +91,9 @@ class FakeNode:
 
     def may_wait(self, event: Event) -> bool:
         return event in self.patient
+
+    def idle_ticks(self) -> int:
+        return self.sleeps
 
     def positions(self) -> Positions | None:
         return None

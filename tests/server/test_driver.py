@@ -422,6 +422,20 @@ async def test_ticks_come_at_their_interval(setting: Setting) -> None:
     assert len(setting.metrics.event_loop_lag_seconds) >= 20
 
 
+async def test_idle_node_gets_its_ticks_together_and_before_any_input(setting: Setting) -> None:
+    node = FakeNode(sleeps=4)
+    driver = setting.driver(node, tick_seconds=0.005)
+    await driver.start()
+    await until("it has slept", lambda: [tick.count for tick in node.events(Tick)][-2:] == [4, 4])
+    threading.Event().wait(0.1)  # a pause of the process counts no further than the planned sleep
+    node.sleeps, request = 0, reading(driver)
+    driver.submit(request, lambda _: None)
+    await until("the request arrives", lambda: request in node.events(ReadRequest))
+    turn = next(turn for turn in node.turns if request in turn)
+    assert (turn[0].count, turn[1:]) == (4, [request])
+    await until("it is awake", lambda: [tick.count for tick in node.events(Tick)][-2:] == [1, 1])
+
+
 async def test_a_late_tick_counts_once(setting: Setting) -> None:
     node = FakeNode()
     driver = setting.driver(node, tick_seconds=0.05)

@@ -63,7 +63,7 @@ async def echo(port: int, **options: Any) -> bytes:
 def no_descriptor_left() -> Iterator[None]:
     """Use up this process's file descriptors until the block ends."""
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
-    highest = max(int(each.name) for each in Path("/proc/self/fd").iterdir())
+    highest = max(int(each.name) for each in Path("/dev/fd").iterdir())
     filling = []
     resource.setrlimit(resource.RLIMIT_NOFILE, (highest + 1, limits[1]))
     try:
@@ -326,3 +326,15 @@ async def test_a_wildcard_stands_for_both_families(host, has_ipv6, monkeypatch) 
     (await listen(Address(host, 7400), lambda _: None)).close()
     families = [socket.AF_INET, socket.AF_INET6] if has_ipv6 else [socket.AF_INET]
     assert bound == [(family, ("", 7400)) for family in families]
+
+
+async def test_an_idle_connection_is_probed_within_half_a_minute() -> None:
+    protocol = Echo()
+    async with echoing(lambda _: protocol) as found:
+        with socket.create_connection(("127.0.0.1", found.port)):
+            await until("the connection", lambda: hasattr(protocol, "transport"))
+            sock = protocol.transport.get_extra_info("socket")
+            idle = getattr(socket, "TCP_KEEPIDLE", None) or socket.TCP_KEEPALIVE
+            assert sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+            assert sock.getsockopt(socket.IPPROTO_TCP, idle) < 30
+            protocol.transport.close()

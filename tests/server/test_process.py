@@ -75,8 +75,7 @@ def test_a_thread_waits_half_a_millisecond_for_the_interpreter(
 def test_startup_objects_are_frozen(
     said: dict[str, Any],
 ) -> None:
-    assert said["frozen_before"] == 0
-    assert said["frozen"] > 10_000
+    assert said["frozen"] > said["frozen_before"] > 10_000  # first the modules, then the node
     assert not said["recovered_is_watched"]
     # Later objects are still collected, but rarely.
     assert said["fresh_is_watched"]

@@ -3,6 +3,8 @@
 A failing seed prints the invariant, the end of its trace and the command that replays it.
 """
 
+import ast
+import shlex
 import time
 from collections import Counter
 from concurrent.futures import ProcessPoolExecutor
@@ -15,8 +17,7 @@ from tests.simulation.run import LENGTHS, run_or_explain
 
 # A campaign of at least this many standard seeds must take every rare path.
 ALL_REACHED_SEEDS = 200
-# Seeds that are a multiple of this also check progress under load. It is odd, so that they are
-# limited by the quota and by the volume in turn.
+# Seeds that are a multiple of this also check progress under load.
 PROGRESS_EVERY = 9
 
 
@@ -30,10 +31,18 @@ PROGRESS_EVERY = 9
     show_default=True,
     help="standard: at least 60 virtual seconds, 3 crashes and 500 operations.",
 )
-@click.option("--copies", is_flag=True, help="Duplicate disks in every seed, not only in some.")
+@click.option(
+    "--option",
+    "options",
+    multiple=True,
+    metavar="NAME=VALUE",
+    help="Choose a feature of options.py for all seeds, such as copies=True or size=5.",
+)
 @click.option("--jobs", default=2, show_default=True, help="Processes.")
-def main(seeds: int, first: int, length: str, copies: bool, jobs: int) -> None:
+def main(seeds: int, first: int, length: str, options: tuple[str, ...], jobs: int) -> None:
     """Run whole nodes in virtual time under faults, and check every invariant."""
+    pairs = (option.split("=", 1) for option in options)
+    chosen = {name: ast.literal_eval(value) for name, value in pairs}
     began = time.monotonic()
     reached: Counter[str] = Counter()
     failed: set[int] = set()
@@ -44,7 +53,7 @@ def main(seeds: int, first: int, length: str, copies: bool, jobs: int) -> None:
         numbers = range(first, first + seeds)
         for seed, result in zip(
             numbers,
-            pool.map(run_or_explain, numbers, [length] * seeds, [copies] * seeds),
+            pool.map(run_or_explain, numbers, [length] * seeds, [chosen] * seeds),
             strict=True,
         ):
             if isinstance(result, str):
@@ -52,7 +61,7 @@ def main(seeds: int, first: int, length: str, copies: bool, jobs: int) -> None:
                 click.echo(result)
                 click.echo(
                     f"replay: python -m tests.simulation --seeds 1 --first {seed} --length {length}"
-                    + " --copies" * copies
+                    + "".join(f" --option {shlex.quote(option)}" for option in options)
                 )
                 continue
             reached.update(result.reached)

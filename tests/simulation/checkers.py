@@ -5,7 +5,7 @@ A failure names the invariant that it broke. The first five are those of the pap
 - election safety: a term has at most one leader; a node votes once per term, even across restarts.
 - leader append-only: a leader never drops an entry.
 - log matching: an index and term identify the same entry and predecessor on every node.
-- leader completeness: a new leader has every entry that was ever committed.
+- leader completeness: a new leader has every entry that was committed in an earlier term.
 - state machine safety: nodes apply only what is committed, and agree after the same index.
 - linearizability: what clients saw is linearizable, and responses match the model (`oracle`).
 - durability: what a node reported as durable is there after a restart.
@@ -28,7 +28,7 @@ count the rare paths in the consensus core, so that a campaign can prove that it
 from collections import Counter
 
 from raftkv.node.events import Effect, Send
-from raftkv.node.opening import Core
+from raftkv.node.replica.opening import Core
 from raftkv.raft.messages import (
     AppendResp,
     ConfState,
@@ -81,6 +81,7 @@ class Invariants:
         # For log matching.
         self._entries: dict[tuple[Index, Term], tuple[Term | None, EntryType, bytes]] = {}
         self._committed: dict[Index, Term] = {}  # for leader completeness
+        self._committed_by: dict[Term, Index] = {}  # the highest commit index seen in each term
         self._applied: dict[Index, bytes] = {}  # chain hash after each index
         self._seen_last: dict[NodeId, tuple[Index, Term]] = {}  # how far its log is checked
         self._acknowledged: dict[NodeId, tuple[Index, Term]] = {}  # reported as durable
@@ -143,6 +144,8 @@ class Invariants:
             )
         if machine.harm is not None and machine.harm.is_fatal:
             raise InvariantError(f"damage: {machine.name} started with damage: {machine.harm.what}")
+        if self._votes.get((raft.id, raft.term), raft.vote) != raft.vote:
+            raise InvariantError(f"election safety: {machine.name} forgot its vote in a restart")
         if raft.term < self._terms.get(raft.id, 0):
             raise InvariantError(
                 f"rising terms: {machine.name} came back in term {raft.term} "
@@ -280,8 +283,10 @@ class Invariants:
             )
 
     def _check_completeness(self, raft: RawNode) -> None:
+        # A paused candidate may count its votes after a later term has committed more.
+        known = max((i for term, i in self._committed_by.items() if term <= raft.term), default=0)
         for index, term in self._committed.items():
-            if index >= raft.first_index and (
+            if raft.first_index <= index <= known and (
                 index > raft.last_index or raft.term_of(index) != term
             ):
                 raise InvariantError(
@@ -324,6 +329,7 @@ class Invariants:
 
     def _check_committed(self, raft: RawNode) -> None:
         index = raft.commit_index
+        self._committed_by[raft.term] = max(index, self._committed_by.get(raft.term, 0))
         while index >= raft.first_index and index not in self._committed:
             term = raft.term_of(index)
             assert term is not None

@@ -37,7 +37,7 @@ from raftkv.node.events import (
 )
 from raftkv.node.messages import RequestId
 from raftkv.node.node import Node
-from raftkv.node.opening import Core
+from raftkv.node.replica.opening import Core
 from raftkv.node.settings import NodeSettings
 from raftkv.raft import Ready
 from raftkv.raft.messages import Entry, Member, NodeId
@@ -49,9 +49,8 @@ from tests.simulation.engines import SimulatedEngines, make_engines
 from tests.simulation.network import Network, Weather
 from tests.simulation.old_formats import older_version
 from tests.simulation.page_cache import SimulatedPageCache
+from tests.simulation.streams import Streams
 from tests.simulation.world import World
-
-MIXED_EVERY = 7  # one seed in this many mixes versions
 
 
 @dataclass(frozen=True)
@@ -72,6 +71,8 @@ class Climate:
     quota_bytes: int = 2 << 30
     turn_seconds_max: float = 0.0003  # delay between an input and the turn that processes it
     loses_pages: bool = False  # whether stores turn cold
+    mixes_versions: bool = False  # whether a process may start with an older version
+    has_streams: bool = False  # whether the network is `Streams`, which ignores the weather
 
 
 class SimulatedNode(Node):
@@ -143,10 +144,11 @@ class Cluster:
         self._page_cache = SimulatedPageCache(world.seed, loses_pages=climate.loses_pages)
         self._lmdb_directory = lmdb_directory
         self.climate = climate
-        self.network = Network(world, climate.weather)
+        self.network = Streams(world) if climate.has_streams else Network(world, climate.weather)
         self.machines = [self._make_machine(number) for number in range(size)]
         # Called after every turn of a node, with the effects it returned.
         self.on_turn: Callable[[Machine, list[Effect]], None] = lambda _machine, _effects: None
+        self.complete_tick: Callable[[Machine, Tick], Tick] = lambda _machine, tick: tick
         # Called after every effect within a turn. Returns whether it killed the process.
         self.on_effect: Callable[[Machine], bool] = lambda _machine: False
         self.on_role_changed: Callable[[Machine], None] = lambda _machine: None
@@ -160,10 +162,7 @@ class Cluster:
         self.reached: Counter[str] = Counter()  # rare paths inside the nodes
         self._request_id = 0
         self._wipe_count = 0
-        # Some seeds upgrade and downgrade machines between two versions. This uses a separate
-        # generator, so that other seeds are unaffected.
-        is_mixed = world.seed % MIXED_EVERY == MIXED_EVERY - 2
-        self._versions = Random(world.seed + 17) if is_mixed else None
+        self._versions = Random(world.seed + 17) if climate.mixes_versions else None
         # Once etcd's API is used or requested, no machine is downgraded any more.
         self.is_etcd_wanted = False
         # Whether nodes probe each other, and raise the command level once all support it.
@@ -364,6 +363,7 @@ class Cluster:
         if not inbox or not any(isinstance(event, Tick) for event in inbox):
             # A late tick counts once.
             tick = Tick(machine is self.machines[0], self.may_probe(process))
+            tick = self.complete_tick(machine, tick)
             residency = self._page_cache.tick(machine.name, process.node)
             self.deliver(machine, process, msgspec.structs.replace(tick, residency=residency))
         self.world.after(machine.tick_seconds, partial(self._tick, machine, process))
@@ -379,8 +379,8 @@ class Cluster:
                 pass  # affects only this node
             case Send(frame=frame) if machine.is_copy:
                 self.network.send_from_copy(frame, process.life)
-            case Send(frame=frame):
-                self.network.send(frame)
+            case Send(channel=channel, frame=frame):
+                self.network.send(frame, channel)
             case Prefetch(number=number):
                 self.reached["prefetch"] += 1
                 done = partial(self.deliver, machine, process, Prefetched(number))
@@ -407,7 +407,7 @@ class Cluster:
                 process.stopped = reason
                 self.on_stopped(machine, reason)
             case PeersChanged() | Advanced() | UsersKnown():
-                pass  # the network connects all nodes, and there are no watchers
+                pass  # the network connects all nodes, and `on_turn` passes effects to the hubs
 
     def _tell_commit_soon(self, machine: Machine, process: Process, seconds: float) -> None:
         process.commit_timers += 1

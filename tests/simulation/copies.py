@@ -13,25 +13,27 @@ from raftkv.raft.roles import Role
 from tests.simulation.cluster import Cluster, Machine
 from tests.simulation.engines import make_engines
 
-EVERY = 5  # one seed in this many has copies
 COPIES_MAX = 3
-SECONDS = (3.0, 25.0)  # between copies
+SECONDS = (1.0, 15.0)  # between copies
+CHECK_SECONDS = 0.1
 
 
 class Copies:
-    """Starts the copies. It has its own random generator, so other seeds are unaffected."""
-
-    def __init__(self, cluster: Cluster, *, always: bool) -> None:
+    def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._random = Random(cluster.world.seed + 19)
-        self._is_on = always or cluster.world.seed % EVERY == 1
         self._machines: list[Machine] = []
         self.is_over = False
         self.reached: Counter[str] = Counter()
 
     def start(self) -> None:
-        if self._is_on and len(self._cluster.machines) > 1:
+        if len(self._cluster.machines) > 1:
             self._cluster.world.after(self._random.uniform(*SECONDS), self._copy)
+            self._keep_checking()
+
+    def _keep_checking(self) -> None:
+        self.check()
+        self._cluster.world.after(CHECK_SECONDS, self._keep_checking)
 
     def _copy(self) -> None:
         if self.is_over:

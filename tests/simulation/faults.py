@@ -32,8 +32,18 @@ PLACES = ("wal", "snapshots", "identity", "no identity file")
 class Faults:
     """All faults of a run."""
 
-    def __init__(self, cluster: Cluster, invariants: Invariants, *, can_replace: bool) -> None:
-        """``can_replace`` says whether an administrator replaces members that lose their disks."""
+    def __init__(
+        self,
+        cluster: Cluster,
+        invariants: Invariants,
+        *,
+        can_replace: bool,
+        only: tuple[str, ...] | None = None,
+    ) -> None:
+        """``can_replace`` says whether an administrator replaces members that lose their disks.
+
+        ``only`` chooses the kinds of faults by the names of their methods, such as "lose_power".
+        """
         self.cluster, self.world = cluster, cluster.world
         self.invariants = invariants
         self.reached: Counter[str] = Counter()
@@ -70,6 +80,11 @@ class Faults:
         # Crashes within a turn, after sending and writing but before applying.
         self._turn_random = Random(cluster.world.seed + 11)
         self._turn_crash = self._turn_random.choice((0.0, 0.0, 0.001))
+        if only is not None:
+            named = {kind.__name__.removeprefix("_"): kind for kind in (*crashes, *others)}
+            self._kinds = [named[name] for name in only]
+            self._pause_seconds_max = 1.0
+            self._election_crash = self._fragile_leaders = self._recovery_crash = 0.0
         cluster.on_effect = self._crash_amid_a_turn
         cluster.on_role_changed = self._crash_around_election
         cluster.on_stopped = self._on_stopped

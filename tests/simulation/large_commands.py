@@ -3,8 +3,6 @@
 With a tiny ``chunk_keys``, any command on several keys is paused. A pause lasts only a few turns,
 so random reads and faults rarely fall inside one. This module aims them there. It also runs a
 client whose commands are rolled back, exceed the limits on keys, or have deferred results.
-
-It uses its own random generator, and does nothing in seeds below `FIRST_SEED`.
 """
 
 from collections import Counter
@@ -30,7 +28,6 @@ from raftkv.kv.commands import (
 )
 from raftkv.kv.outcomes import Branched, Deferred, Removed, TxnFailed, Written
 from raftkv.kv.ranges import Page, Range
-from raftkv.kv.slice import CHUNK_KEYS
 from raftkv.kv.store import Store
 from raftkv.node.events import (
     Consistency,
@@ -50,18 +47,12 @@ from raftkv.node.messages import Failure, RequestId
 from tests.simulation.cluster import Cluster, Machine
 from tests.simulation.oracle import Oracle
 
-FIRST_SEED = 60  # lower seeds are recorded in tests, and must not change
 PROBES_FROM_SECONDS = 3.0  # so that the log has entries of both levels
 TIMEOUT_SECONDS = 1.0
 # Transactions delete the range of the first keys, and write the others. No key changes twice.
 DELETED = (b"y/0", b"y/4")
 KEYS = [b"y/%d" % number for number in range(6)]
 LONG_KEY = b"y/1" + b"." * 600
-
-
-def chunk_keys_of(seed: int) -> int:
-    """Return a tiny chunk size for two seeds in three."""
-    return CHUNK_KEYS if seed < FIRST_SEED else (1, 2, CHUNK_KEYS)[seed % 3]
 
 
 class LargeCommands:
@@ -78,13 +69,10 @@ class LargeCommands:
         self._changes: list[tuple[ChangesAfter, Changes]] = []
         self._leases: list[tuple[GetLease, LeaseFound]] = []
 
-    def start(self) -> None:
-        seed = self._world.seed
-        if seed < FIRST_SEED:
-            return
+    def start(self, *, raises_level: bool) -> None:
         self.is_done = False
         self._pause()
-        if seed % 4 < 2:
+        if raises_level:
             self._world.after(PROBES_FROM_SECONDS, self._start_probes)
 
     def _start_probes(self) -> None:

@@ -1,10 +1,11 @@
 """Deliberate bugs that the simulation must find, to prove that its checkers can fail.
 
 Each mutant is the real code with one rule broken, as a hasty change might break it. `make mutants`
-runs seeds of standard length until every mutant is killed, and prints the seed that killed it. None
-may survive 200 seeds.
+runs seeds until every mutant is killed, and prints the seed that killed it. None may survive 200
+seeds of standard length.
 """
 
+import re
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor, as_completed
 from contextlib import AbstractContextManager, contextmanager
@@ -23,19 +24,20 @@ from raftkv.kv.outcomes import Applied, EtcdRefused, LockGrant
 from raftkv.kv.records import META_KEY, PAUSED_KEY, current_rev_key, decode_meta, encode_meta
 from raftkv.kv.slice import Slice, WriteBuffer
 from raftkv.kv.store import _IN_ONE_STEP, AppliedEntry, Store
-from raftkv.node import reads, snapshots
-from raftkv.node.admin import AdminRequests, _RunningChange
-from raftkv.node.authorization import UserTracker
-from raftkv.node.disk_tasks import DiskTasks
-from raftkv.node.events import DiskDone, ReadRequest
-from raftkv.node.log_time import LogClock
+from raftkv.node.cluster.log_time import LogClock
+from raftkv.node.cluster.versions import Versions
+from raftkv.node.events import DiskDone
 from raftkv.node.messages import ConfigChanged
 from raftkv.node.node import Node
-from raftkv.node.opening import Core
-from raftkv.node.pending import Origin
-from raftkv.node.reads import Reads
-from raftkv.node.versions import Versions
-from raftkv.node.writes import Writes
+from raftkv.node.replica.disk_tasks import DiskTasks
+from raftkv.node.replica.opening import Core
+from raftkv.node.requests import reads
+from raftkv.node.requests.admin import AdminRequests, _RunningChange
+from raftkv.node.requests.authorization import UserTracker
+from raftkv.node.requests.pending import Origin
+from raftkv.node.requests.reads import Reads
+from raftkv.node.requests.writes import Writes
+from raftkv.node.snapshots import lifecycle as snapshots
 from raftkv.raft import reading, replication
 from raftkv.raft.configuration import Quorum
 from raftkv.raft.durability import Write
@@ -236,12 +238,8 @@ def forwarded_write_sent_again() -> Iterator[None]:
 @contextmanager
 def read_before_it_is_applied() -> Iterator[None]:
     """A confirmed read is served immediately, whatever this node has applied."""
-    original = Reads.take_ready
-
-    def take_ready(self: Reads, _applied: Index, revision: int) -> list[ReadRequest]:
-        return original(self, 1 << 62, revision)
-
-    with patch.object(Reads, "take_ready", take_ready):
+    original = Reads._release_rounds
+    with patch.object(Reads, "_release_rounds", lambda self, _: original(self, 1 << 62)):
         yield
 
 
@@ -469,7 +467,7 @@ def range_sees_an_incomplete_revision() -> Iterator[None]:
 @contextmanager
 def lease_read_while_paused() -> Iterator[None]:
     """Reads of leases do not wait for a paused entry."""
-    with patch.object(Reads, "_postpone", lambda _self, ready, _queue: ready):
+    with patch.object(reads, "_VERSIONED", object):
         yield
 
 
@@ -505,7 +503,7 @@ def level_before_all_support_it() -> Iterator[None]:
     """A leader raises the command level as soon as any member supports it."""
 
     def can_finalize(self: Versions, _raft: RawNode, _now: float) -> bool:
-        return any(report.command_level >= 2 for _, report in self._reports.values())
+        return any(report.command_level >= 2 for _, report in self._reports._received.values())
 
     with patch.object(Versions, "_can_finalize", can_finalize):
         yield
@@ -568,19 +566,37 @@ MUTANTS: dict[str, Mutant] = {
 
 
 def hunt(
-    mutant: Mutant, seeds_max: int = SEEDS_MAX, first_seed: int = 1, length: Length = STANDARD
+    mutant: Mutant,
+    seeds_max: int = SEEDS_MAX,
+    first_seed: int = 1,
+    length: Length = STANDARD,
+    **chosen: object,
 ) -> str | None:
     """Return the failure of the first seed that finds the bug, or None if it survives."""
-    with mutant():
-        for seed in range(first_seed, first_seed + seeds_max):
-            try:
-                run(seed, length)
-            except InvariantError as error:
-                # Not found by a checker: the mutant refers to code that no longer exists.
-                if isinstance(error.__cause__, AttributeError | TypeError):
-                    raise
-                return str(error).splitlines()[0]
+    for seed in range(first_seed, first_seed + seeds_max):
+        try:
+            with mutant():
+                run(seed, length, **chosen)
+        except InvariantError as error:
+            # Not found by a checker: the mutant refers to code that no longer exists.
+            if isinstance(error.__cause__, AttributeError | TypeError):
+                raise
+            run(seed, length, **chosen)  # the failure must be the mutant's
+            return str(error).splitlines()[0]
     return None
+
+
+def assert_broken(check: Callable[[int], object], violation: str = "", seeds_max: int = 20) -> None:
+    """Assert that ``check`` fails for some seed, with a message that matches ``violation``."""
+    others = []
+    for seed in range(1, seeds_max + 1):
+        try:
+            check(seed)
+        except InvariantError as error:
+            if re.search(violation, str(error)):
+                return
+            others.append(str(error))
+    raise AssertionError(f"{seeds_max} seeds found no {violation!r}, only {others}")
 
 
 def _hunt_named(name: str, first: int, length: str) -> str | None:

@@ -18,7 +18,14 @@ from functools import partial
 import msgspec
 
 from raftkv.node.events import Event, FrameReceived, PeerDown, PeerUp
-from raftkv.node.messages import AdminReply, ForwardAdmin, ForwardReplies, ForwardWrites, PeerFrame
+from raftkv.node.messages import (
+    AdminReply,
+    Channel,
+    ForwardAdmin,
+    ForwardReplies,
+    ForwardWrites,
+    PeerFrame,
+)
 from raftkv.raft.messages import NodeId
 from raftkv.server.peers.address_book import AddressBook, Caller
 from tests.simulation.world import World
@@ -166,7 +173,7 @@ class Network:
         self._slow = None
         self.cut(set())
 
-    def send(self, frame: PeerFrame) -> None:
+    def send(self, frame: PeerFrame, _channel: Channel) -> None:
         """Schedule a frame's delivery, or drop it."""
         link = (frame.sender, frame.receiver)
         generation = self._links.get(link)

@@ -14,9 +14,9 @@ import msgspec
 
 from raftkv.kv import store
 from raftkv.kv.commands import Command, EnableEtcd, EtcdCommand, EtcdSweep, RaiseLevel, decode_batch
-from raftkv.node import reports
+from raftkv.node.cluster import reports
+from raftkv.node.cluster.versions import Versions
 from raftkv.node.messages import ReportRequest
-from raftkv.node.versions import Versions
 from raftkv.raft import ConfState
 from raftkv.raft import messages as raft_messages
 from raftkv.storage import wal as wal_records
@@ -74,6 +74,7 @@ def older_version() -> Iterator[None]:
     with (
         patch.object(store, "decode_batch", _decode_batch),
         patch.object(reports.Reports, "received", _received_by_older),
+        patch.object(reports.Reports, "announce", lambda *_: None),
         patch.object(reports, "COMMAND_LEVEL", 0),
         patch.object(Versions, "due", lambda *_: ()),
         patch.object(raft_messages, "_conf_state_encoder", OlderEncoder()),

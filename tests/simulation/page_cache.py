@@ -1,40 +1,11 @@
-"""A page cache that turns cold and warm at random, on some seeds."""
+"""A page cache that turns cold and warm at random, and the budget for applying entries."""
 
+from functools import partial
 from random import Random
 
-from raftkv.kv.engine import TimeLimit
+from raftkv.kv.budget import Budget
 from raftkv.kv.prefetch import Residency
-
-
-def loses_pages(seed):
-    """Seeds below 60 are recorded in tests, and must not change."""
-    return seed > 60 and seed % 5 == 3
-
-
-class RandomTimeLimit(TimeLimit):
-    """Each check finds the limit exceeded with the probability ``chance``."""
-
-    def __init__(self, rng, chance):
-        self._rng, self._chance = rng, chance
-        self._is_exceeded = False
-
-    def start(self):
-        self._is_exceeded = False
-
-    def is_exceeded(self):
-        self._is_exceeded = self._is_exceeded or self._rng.random() < self._chance
-        return self._is_exceeded
-
-
-class _WriteTimeLimit(RandomTimeLimit):
-    """Limits only the writes of a memory engine, because the checkers read whole ranges at once."""
-
-    def __init__(self, rng, engine):
-        super().__init__(rng, 0.2)
-        self._engine = engine
-
-    def is_exceeded(self):
-        return getattr(self._engine, "is_writing", False) and super().is_exceeded()
+from raftkv.kv.store import Store
 
 
 def run_fetch(fetch, reader):
@@ -52,14 +23,25 @@ class SimulatedPageCache:
         self._residencies = {}  # by the name of the machine
 
     def tick(self, name, node):
-        """Return the residency for a node's next tick, and limit the time of a cold engine."""
+        """Return the residency for a node's next tick, and give its store a budget."""
+        if node.core is not None:
+            node.core.store.apply = partial(self._apply, node.core.store)
         if not self._loses_pages or node.core is None:
             return Residency.WARM
         if self._rng.random() < 0.05:
             self._residencies[name] = self._rng.choice(list(Residency))
-        engine = node.core.store.engine
-        engine.time_limit = _WriteTimeLimit(self._rng, engine)
         return self._residencies.get(name, Residency.COLD)
+
+    def _apply(self, store, entries, **options):
+        """Reads keep their larger budget, because the checkers read whole ranges at once."""
+        steps = store.chunk_keys
+        if self._loses_pages:
+            steps = min(steps, self._rng.randrange(10))
+        of_reads, store.engine.budget = store.engine.budget, Budget(steps, overdraft=1)
+        try:
+            return Store.apply(store, entries, **options)
+        finally:
+            store.engine.budget = of_reads
 
     def prefetch_seconds(self):
         return self._rng.uniform(0.0001, 0.01)

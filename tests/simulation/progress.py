@@ -13,20 +13,18 @@ rules hold all the time:
 """
 
 from collections import Counter
-from collections.abc import Callable, Generator
 from random import Random
 
 from raftkv.kv import commands as c
 from raftkv.kv.changes import Changes, ChangesAfter
 from raftkv.kv.outcomes import Deleted, LeaseGranted, Written
-from raftkv.kv.store import Store
-from raftkv.node.events import Consistency, GetLease, PollMembers, ReadRequest, Stale, WriteRequest
+from raftkv.node.events import GetLease, PollMembers
 from raftkv.node.messages import Failure, FailureCode
 from tests.simulation.checkers import InvariantError
 from tests.simulation.cluster import Climate, Machine
+from tests.simulation.load import Client, Load, require, store_of
 from tests.simulation.network import Weather
 from tests.simulation.run import BROKEN
-from tests.simulation.scenarios import Script
 from tests.simulation.volumes import Volumes
 
 STALL_SECONDS = 1.0
@@ -34,7 +32,6 @@ LARGE_SECONDS = 8.0  # how long large commands follow each other
 RUN_SECONDS = 24.0
 VOLUME_BYTES = 8 << 20
 COMPARED_KEYS = 120
-TIMEOUT_SECONDS = 5.0
 TTL_SECONDS = 0.5  # often shorter than the delay behind the large commands
 
 # The bounds. `delay` is the longest time that a renewal has taken in the run.
@@ -44,13 +41,13 @@ RESUME_SECONDS = 8.0
 WATCH_SECONDS = 2.0
 CATCH_UP_SECONDS = 8.0
 
-# A client yields the seconds to sleep, or a machine and a command or query, and gets the result.
-Client = Generator[float | tuple[Machine, object], object, None]
 
+def check_progress(seed: int, limit: str | None = None) -> Counter[str]:
+    """Run one seed, and return what happened how often. Raise `InvariantError` on a violation.
 
-def check_progress(seed: int) -> Counter[str]:
-    """Run one seed, and return what happened how often. Raise `InvariantError` on a violation."""
-    return _Run(seed).run()
+    ``limit`` says what the writers fill: the configured "quota" or the "volume".
+    """
+    return _Run(seed, limit or Random(f"limit {seed}").choice(("quota", "volume"))).run()
 
 
 def explain_progress(seed: int) -> str | None:
@@ -62,95 +59,52 @@ def explain_progress(seed: int) -> str | None:
     return None
 
 
-def _require(condition: bool, message: str) -> None:
-    if not condition:
-        raise InvariantError(f"progress: {message}")
-
-
-class _Run(Script):
-    def __init__(self, seed: int) -> None:
-        random = self.random = Random(seed)
-        # Odd seeds are limited by the configured quota, and even ones by the volume.
-        self.value_bytes = random.choice((2000, 9000)) if seed % 2 else 30_000
+class _Run(Load):
+    def __init__(self, seed: int, limit: str) -> None:
+        random = Random(seed)
+        self.value_bytes = random.choice((2000, 9000)) if limit == "quota" else 30_000
         climate = Climate(
             Weather(delay_max_seconds=random.choice((0.001, 0.005))),
             snapshot_bytes_min=1 << 17,
             log_bytes_max=1 << 16,
             chunk_keys=random.choice((1, 2, 4)),
-            quota_bytes=60 * self.value_bytes if seed % 2 else 1 << 30,
+            quota_bytes=60 * self.value_bytes if limit == "quota" else 1 << 30,
             turn_seconds_max=0.008,
         )
-        super().__init__(seed, 3, climate)
+        super().__init__(random, seed, climate)
         Volumes(self.cluster, VOLUME_BYTES)
-        self.cluster.on_stopped = lambda machine, why: _require(False, f"{machine.name}: {why}")
-        self.cluster.probes_members = self.cluster.is_etcd_wanted = True
-        for machine in self.voters:
-            machine.process.is_older = False
+        self.finalize()
         leader = self.elected(self.voters)
-        self.until(lambda: _store(leader).command_level == c.COMMAND_LEVEL, "the command level")
         self.cluster.deliver(leader, leader.process, PollMembers(wants_etcd=True))
-        self.until(lambda: all(_store(m).etcd_enabled for m in self.voters), "etcd's API")
+        self.until(lambda: all(store_of(m).etcd_enabled for m in self.voters), "etcd's API")
         self.absentee = random.choice([machine for machine in self.voters if machine is not leader])
         self.steady = [machine for machine in self.voters if machine is not self.absentee]
-        self.reached: Counter[str] = Counter()
         self.delay = 0.0
         self.is_full = False
         self.written_revision = 0
-        self.running_checks = 0
 
     def run(self) -> Counter[str]:
-        self._start(self._prepare(), is_check=True)
-        while self.running_checks:
-            self.world.step()
+        self.start(self._prepare(), is_check=True)
+        self.run_checks()
         self.began = self.world.now + 2 * STALL_SECONDS
         stops = [self.random.uniform(0, seconds) for seconds in (2, LARGE_SECONDS, RUN_SECONDS - 8)]
         for number, seconds in enumerate((*stops, RUN_SECONDS, RUN_SECONDS)):
-            self._start(self._holder(number + 1, seconds), is_check=True)
+            self.start(self._holder(number + 1, seconds), is_check=True)
         self._stall_disks()
         for number in range(3):
-            self._start(self._writer(number))
-            self._start(self._large_commands())
+            self.start(self._writer(number))
+            self.start(self._large_commands())
         for machine in self.steady:
-            self._start(self._watcher(machine))
-        self._start(self._janitor(), is_check=True)
-        self._start(self._absence(), is_check=True)
-        while self.running_checks:
-            self.world.step()
-        _require(self.reached["full store emptied"] > 0, "the store never became full")
+            self.start(self._watcher(machine))
+        self.start(self._janitor(), is_check=True)
+        self.start(self._absence(), is_check=True)
+        self.run_checks()
+        require(self.reached["full store emptied"] > 0, "the store never became full")
         return self.reached
 
     @property
     def age(self) -> float:
         return self.world.now - self.began
-
-    def _start(self, client: Client, *, is_check: bool = False) -> None:
-        """Run a client. The run lasts until all clients with ``is_check`` have ended."""
-        self.running_checks += is_check
-
-        def resume(result: object = None) -> None:
-            try:
-                step = client.send(result)
-            except StopIteration:
-                self.running_checks -= is_check
-                return
-            if isinstance(step, tuple):
-                self._send(*step, resume)
-            else:
-                self.world.after(step, resume)
-
-        resume()
-
-    def _send(self, machine: Machine, what: object, responded: Callable[[object], None]) -> None:
-        deadline = self.world.now + TIMEOUT_SECONDS
-        if isinstance(what, ChangesAfter | GetLease):
-            self.cluster.request(
-                machine,
-                lambda rid: ReadRequest(rid, what, Consistency.LOCAL, 0, deadline),
-                lambda result: responded(result.found if isinstance(result, Stale) else result),
-            )
-        else:
-            data = c.encode_command(what)
-            self.cluster.request(machine, lambda rid: WriteRequest(rid, data, deadline), responded)
 
     def _any(self) -> Machine:
         return self.random.choice(self.steady)
@@ -188,7 +142,7 @@ class _Run(Script):
                 self.written_revision = max(self.written_revision, result.revision)
             else:
                 is_quota = isinstance(result, Failure) and result.code is FailureCode.QUOTA
-                _require(is_quota, f"refusal: a write ended with {result}")
+                require(is_quota, f"refusal: a write ended with {result}")
                 self.is_full = True
             yield self.random.uniform(0.0, 0.03 if isinstance(result, Written) else 0.2)
 
@@ -202,13 +156,13 @@ class _Run(Script):
             yield TTL_SECONDS / 3
             sent_at = self.age
             result = yield machine, c.KeepLeaseAlive(lease_id)
-            _require(isinstance(result, LeaseGranted), f"renewal: it ended with {result}")
+            require(isinstance(result, LeaseGranted), f"renewal: it ended with {result}")
             self.delay = max(self.delay, self.age - sent_at)
-            _require(self.delay < RENEWAL_SECONDS, f"renewal: it took {self.delay:.1f} s")
+            require(self.delay < RENEWAL_SECONDS, f"renewal: it took {self.delay:.1f} s")
         died_at = self.age
         while (yield machine, GetLease(lease_id)).lease is not None:
             late = self.age - died_at - TTL_SECONDS
-            _require(late < EXPIRY_SECONDS + 4 * self.delay, f"expiry: it is {late:.1f} s late")
+            require(late < EXPIRY_SECONDS + 4 * self.delay, f"expiry: it is {late:.1f} s late")
             yield 0.1
         self.reached["lease expired under load"] += 1
 
@@ -219,26 +173,26 @@ class _Run(Script):
                 continue
             yield self.random.uniform(0.0, 2.0)
             result = yield self._any(), c.DeleteRange(b"data/", b"data0", 0)
-            _require(isinstance(result, Deleted), f"freed space: the delete ended with {result}")
+            require(isinstance(result, Deleted), f"freed space: the delete ended with {result}")
             deleted_at = self.age
             while self.written_revision <= result.revision:
-                _require(self.age - deleted_at < RESUME_SECONDS, "freed space: no write succeeds")
+                require(self.age - deleted_at < RESUME_SECONDS, "freed space: no write succeeds")
                 yield 0.1
             self.is_full = False
             self.reached["full store emptied"] += 1
 
     def _watcher(self, machine: Machine) -> Client:
-        revision = _store(machine).revision
+        revision = store_of(machine).revision
         while True:
             goal, since = self.written_revision, self.age
-            while revision < max(goal, _store(machine).revision):
+            while revision < max(goal, store_of(machine).revision):
                 query = ChangesAfter(revision, may_start_compacted=True)
                 page = yield machine, query
-                _require(isinstance(page, Changes), f"watchers: a read ended with {page}")
+                require(isinstance(page, Changes), f"watchers: a read ended with {page}")
                 revision = page.revision
                 if revision >= goal:
                     break
-                _require(self.age - since < WATCH_SECONDS, "watchers: one has fallen behind")
+                require(self.age - since < WATCH_SECONDS, "watchers: one has fallen behind")
             yield self.random.uniform(0.0, 0.5)
 
     def _absence(self) -> Client:
@@ -247,18 +201,14 @@ class _Run(Script):
         self.cluster.kill(self.absentee)
         yield self.random.uniform(1.0, 3.0)
         while self.raft(self.leader() or self.steady[0]).log.base.index <= last_index:
-            _require(self.age < 2 * RUN_SECONDS, "the leader keeps its whole log in memory")
+            require(self.age < 2 * RUN_SECONDS, "the leader keeps its whole log in memory")
             yield 0.1
         self.cluster.start(self.absentee)
         returned_at = self.age
         while True:
-            goal = max(_store(machine).applied_index for machine in self.steady)
+            goal = max(store_of(machine).applied_index for machine in self.steady)
             yield 0.25
-            if self.absentee.is_started and _store(self.absentee).applied_index >= goal:
+            if self.absentee.is_started and store_of(self.absentee).applied_index >= goal:
                 break
-            _require(self.age - returned_at < CATCH_UP_SECONDS, "catching up: a member lags")
+            require(self.age - returned_at < CATCH_UP_SECONDS, "catching up: a member lags")
         self.reached["member caught up under load"] += 1
-
-
-def _store(machine: Machine) -> Store:
-    return machine.process.node.core.store

@@ -64,6 +64,7 @@ RARE: Final = frozenset(
         "read of a user served",
         "write of a deleted user refused",
         "thin pipe",
+        "volume filled",
         "voter that leaves reaches all others alone",
         # inside the nodes
         "command level raised",

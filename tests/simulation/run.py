@@ -18,7 +18,7 @@ import msgspec
 
 from raftkv.kv.store import Store, StoreError
 from raftkv.node.events import Bootstrapped, Effect, Result
-from raftkv.node.opening import Core
+from raftkv.node.replica.opening import Core
 from raftkv.raft.roles import Role
 from raftkv.storage.disk import DiskError
 from raftkv.storage.errors import StorageError
@@ -29,12 +29,13 @@ from tests.simulation.cluster import Climate, Cluster, Machine
 from tests.simulation.copies import Copies
 from tests.simulation.faults import Faults
 from tests.simulation.followers import Followers
-from tests.simulation.large_commands import LargeCommands, chunk_keys_of
+from tests.simulation.large_commands import LargeCommands
 from tests.simulation.network import Weather
-from tests.simulation.page_cache import loses_pages
+from tests.simulation.options import Options, draw_options
 from tests.simulation.sessions import Sessions, check_tables
 from tests.simulation.tenants import Tenants
-from tests.simulation.volumes import request_rewrites
+from tests.simulation.volumes import fill_volumes, request_rewrites
+from tests.simulation.watchers import Watchers
 from tests.simulation.workload import Clients
 from tests.simulation.world import World
 
@@ -42,7 +43,7 @@ CLIENTS = 4
 SESSIONS = 2
 FOLLOWERS = 3
 ANALYSTS = 2
-LMDB_EVERY = 10  # seeds that are a multiple of this use the real LMDB adapter
+SEEDS_MAX = 100  # in a search for a rare path or a mutant's bug
 HEAL_SECONDS_MAX = 60.0
 LEADER_SECONDS_MAX = 10.0  # about ten election timeouts on the slowest clock
 STABLE_SECONDS = 2.0
@@ -95,16 +96,17 @@ class Report:
     reached: Counter[str] = field(default_factory=Counter)
 
 
-def run(seed: int, length: Length = STANDARD, *, copies: bool = False) -> Report:
+def run(seed: int, length: Length = STANDARD, **chosen: object) -> Report:
     """Run one seed. On a violation, raise `InvariantError` with the end of the trace.
 
-    ``copies`` enables duplicated disks regardless of the seed.
+    ``chosen`` overrides the `Options` that the seed draws.
     """
+    options = draw_options(seed, **chosen)
     world = World(seed)
     with tempfile.TemporaryDirectory(prefix="raftkv-simulation-") as directory:
-        lmdb_directory = Path(directory) if seed % LMDB_EVERY == 0 else None
+        lmdb_directory = Path(directory) if options.lmdb else None
         try:
-            return _Run(world, length, lmdb_directory, copies=copies).run()
+            return _Run(world, length, options, lmdb_directory).run()
         except BROKEN as error:
             tail = "\n".join(world.recent[-50:])
             said = str(error) if isinstance(error, AssertionError) else repr(error)
@@ -115,54 +117,65 @@ def run(seed: int, length: Length = STANDARD, *, copies: bool = False) -> Report
             raise InvariantError(message) from error
 
 
-def run_or_explain(seed: int, length: str, copies: bool) -> Report | str:
+def run_until_reached(*paths: str, first_seed: int = 1, **chosen: object) -> None:
+    """Run short seeds, which must all pass, until they have taken each of the rare ``paths``."""
+    missing = set(paths)
+    for seed in range(first_seed, first_seed + SEEDS_MAX):
+        missing -= set(+run(seed, SHORT, **chosen).reached)
+        if not missing:
+            return
+    raise AssertionError(f"{SEEDS_MAX} seeds never reached {sorted(missing)}")
+
+
+def run_or_explain(seed: int, length: str, chosen: dict[str, object]) -> Report | str:
     """Return a seed's report, or a description of its failure."""
     try:
-        return run(seed, LENGTHS[length], copies=copies)
+        return run(seed, LENGTHS[length], **chosen)
     except InvariantError as error:
         return str(error)
 
 
 class _Run:
     def __init__(
-        self, world: World, length: Length, lmdb_directory: Path | None, *, copies: bool
+        self, world: World, length: Length, options: Options, lmdb_directory: Path | None
     ) -> None:
         self.world = world
         self.length = length
         self.reached: Counter[str] = Counter()
-        rng = world.rng
-        size = rng.choices((1, 2, 3, 5), (5, 5, 70, 20))[0]
-        # Some seeds change the membership, and use two additional machines.
-        self.has_changes = size > 1 and world.seed % 2 == 1
+        self.options = options
+        size = options.size
+        self.has_changes = size > 1 and options.changes_members
         spare = 2 if self.has_changes else 0
         self.cluster = Cluster(world, size + spare, self._draw_climate(), lmdb_directory)
         self.founders = self.cluster.machines[:size]
         self.administrator = Administrator(self.cluster)
-        # Lost members are replaced. In some seeds, that is the only membership change.
-        self.administrator.repairs_only = rng.random() < 0.2
+        self.administrator.repairs_only = options.repairs_only
         self.invariants = Invariants(self.cluster)
         oracle = self.oracle = self.invariants.oracle
-        self.clients = Clients(self.cluster, oracle, CLIENTS)
+        self.clients = Clients(self.cluster, oracle, CLIENTS, uses_etcd=options.etcd)
         self.sessions = Sessions(self.cluster, oracle, SESSIONS)
         self.analysts = Analysts(self.cluster, oracle, ANALYSTS)
         self.followers = Followers(self.cluster, oracle, FOLLOWERS)
+        self.watchers = Watchers(self.cluster, oracle)
         self.tenants = Tenants(self.cluster, oracle)
-        self.faults = Faults(self.cluster, self.invariants, can_replace=self.has_changes)
-        self.copies = Copies(self.cluster, always=copies)
+        self.faults = Faults(
+            self.cluster, self.invariants, can_replace=self.has_changes, only=options.faults
+        )
+        self.copies = Copies(self.cluster)
         self.large_commands = LargeCommands(self.cluster, oracle)
         self.cluster.on_turn = self._after_turn
         if lmdb_directory is not None:
             self.reached["LMDB"] += 1
 
     def _draw_climate(self) -> Climate:
-        rng = self.world.rng
-        rough = self.world.chance(0.5)
+        rng, options = self.world.rng, self.options
+        rough = options.faults is None and self.world.chance(0.5)
         weather = Weather(
             loss=rng.uniform(0.0, rng.choice((0.1, 0.3))) if rough else 0.0,
             duplicate=rng.uniform(0.0, rng.choice((0.2, 0.5))) if self.world.chance(0.5) else 0.0,
             delay_max_seconds=rng.choice((0.001, 0.005, 0.03, 0.1)),
             clog=rng.uniform(0.0, 0.02) if rough else 0.0,
-            ancient=rng.choice((0.0, 0.0, 0.01, 0.1)),
+            ancient=options.ancient,
         )
         return Climate(
             weather,
@@ -171,16 +184,18 @@ class _Run:
             tick_skew=rng.choice((0.0, 0.1, 0.5)),
             clock_skew=rng.choice((0.0, 0.001, 0.1)),
             append_bytes_max=rng.choice((1, 1 << 20)),
-            snapshot_bytes_min=rng.choice((1 << 12, 1 << 14, 1 << 40)),
-            log_bytes_max=rng.choice((1 << 8, 1 << 12, 1 << 40)),
-            chunk_keys=chunk_keys_of(self.world.seed),
-            loses_pages=loses_pages(self.world.seed),
+            snapshot_bytes_min=options.snapshot_bytes_min,
+            log_bytes_max=options.log_bytes_max,
+            chunk_keys=options.chunk_keys,
+            loses_pages=options.cold_store,
+            mixes_versions=options.mixes_versions,
         )
 
     def _after_turn(self, machine: Machine, effects: list[Effect]) -> None:
         self.invariants.after_turn(machine, effects)
         self.faults.after_turn(machine, effects)
         self.large_commands.after_turn(machine)
+        self.watchers.after_turn(machine, effects)
 
     # ---- phases -----------------------------------------------------------------------------
 
@@ -193,10 +208,16 @@ class _Run:
             self.administrator.start()
         self.followers.start()
         self.faults.start()
-        self.copies.start()
-        self.tenants.start()
-        self.large_commands.start()
-        if self.world.seed >= 100 and self.world.seed % 4 < 2:
+        if self.options.copies:
+            self.copies.start()
+        if self.options.watches:
+            self.watchers.start()
+        if self.options.users:
+            self.tenants.start()
+        self.large_commands.start(raises_level=self.options.raises_level)
+        if self.options.fills_volumes:
+            fill_volumes(self.cluster, self.length.seconds)
+        if self.options.rewrites:
             request_rewrites(self.cluster, self.length.seconds)
         self.world.after(CHECKPOINT_SECONDS, self._checkpoint)
         self.world.run_until(self.length.seconds)
@@ -206,6 +227,7 @@ class _Run:
         check_history(self.clients.history)
         self.oracle.check()
         self.large_commands.check()
+        self.watchers.check()
         for store in self._stores():
             self.sessions.check(store)
             self.followers.check(store)
@@ -244,6 +266,7 @@ class _Run:
                 self.analysts.reached,
                 self.followers.reached,
                 self.copies.reached,
+                self.watchers.reached,
                 self.tenants.reached,
                 self.large_commands.reached,
             ),
@@ -311,7 +334,7 @@ class _Run:
         self.clients.is_stopping = self.sessions.is_stopping = True
         self.administrator.is_stopping = self.analysts.is_stopping = True
         self.copies.is_over = self.tenants.is_stopping = True
-        self.large_commands.is_stopping = True
+        self.large_commands.is_stopping = self.watchers.is_healed = True
         self.faults.end()
         self._until(
             lambda: any(core.raft.role.kind is Role.LEADER for core in self._members()),
@@ -338,7 +361,9 @@ class _Run:
         # Wait for both together, because a lease may expire while waiting for either.
         self._until(
             lambda: (
-                self.followers.have_reached(self._stores()[0].revision) and self._is_converged()
+                self.followers.have_reached(self._stores()[0].revision)
+                and self.watchers.have_reached(self._stores()[0].revision)
+                and self._is_converged()
             ),
             "all replicas to agree again, and all watchers to catch up",
         )

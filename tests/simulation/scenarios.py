@@ -5,6 +5,7 @@ Each is a short script on the same simulated cluster, checked by the same invari
 
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 
 from raftkv.kv.commands import (
     COMMAND_LEVEL,
@@ -53,13 +54,19 @@ class Script:
     """A bootstrapped, fault-free cluster, and the steps that scripts are made of."""
 
     def __init__(
-        self, seed: int, size: int, climate: Climate | None = None, *, spare: int = 0
+        self,
+        seed: int,
+        size: int,
+        climate: Climate | None = None,
+        *,
+        spare: int = 0,
+        lmdb_directory: Path | None = None,
     ) -> None:
         """Also start ``spare`` machines that belong to no cluster."""
         self.world = World(seed)
         # Send every entry separately, so that a script can stop between two entries.
         climate = climate or Climate(Weather(), append_bytes_max=1)
-        self.cluster = Cluster(self.world, size + spare, climate)
+        self.cluster = Cluster(self.world, size + spare, climate, lmdb_directory)
         self.voters, self.spares = self.cluster.machines[:size], self.cluster.machines[size:]
         self.invariants = Invariants(self.cluster)
         for machine in self.cluster.machines:
@@ -322,6 +329,21 @@ def two_majorities(seed: int) -> None:
     assert not any(script.raft(machine).conf_state.is_joint for machine in voters)
 
 
+def leader_with_only_learners(seed: int) -> None:
+    """Learners do not make up for missing voters."""
+    script = Script(seed, size=3, spare=2)
+    leader = script.elected(script.voters)
+    for spare in script.spares:
+        assert isinstance(script.change(leader, AddLearner(member_of(spare))), ConfigChanged)
+    raft = script.raft(leader)
+    script.only_links([leader, *script.spares], [m for m in script.voters if m is not leader])
+    index = raft.last_index + 1
+    script.write(leader)
+    script.world.run_until(script.world.now + 1.0)
+    if raft.commit_index >= index:
+        raise InvariantError(f"seed {seed}: a leader committed with learners alone")
+
+
 def change_that_is_lost(seed: int) -> None:
     """A membership change that only its leader has is never confirmed."""
     script = Script(seed, size=3, spare=1)
@@ -515,6 +537,7 @@ SCENARIOS: dict[str, Callable[[int], None]] = {
     "change_that_is_lost": change_that_is_lost,
     "crash_amid_an_entry": crash_amid_an_entry,
     "figure_8": figure_8,
+    "leader_with_only_learners": leader_with_only_learners,
     "learner_that_was_away": learner_that_was_away,
     "lease_across_an_election": lease_across_an_election,
     "member_of_an_older_version": member_of_an_older_version,

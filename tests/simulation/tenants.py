@@ -18,7 +18,6 @@ from tests.simulation.oracle import Oracle
 
 NAMES = ("ann", "bob", "anonymous")
 PREFIX = b"tenant/"
-EVERY = 7  # one seed in this many has tenants; the others draw no random numbers for them
 TIMEOUT_SECONDS = 3.0
 
 
@@ -44,9 +43,8 @@ class Tenants:
         self._count = 0
 
     def start(self) -> None:
-        if self._world.seed % EVERY == 0:
-            self._oracle.on_command = self._committed
-            self._next()
+        self._oracle.on_command = self._committed
+        self._next()
 
     def _next(self) -> None:
         if self.is_stopping:

@@ -21,7 +21,7 @@ from raftkv.kv.ranges import Page, Range
 from raftkv.kv.store import Store
 from raftkv.node.events import Get, ReadResult
 from raftkv.node.messages import Failure, FailureCode
-from raftkv.node.opening import Core
+from raftkv.node.replica.opening import Core
 from raftkv.raft.messages import AppendResp, Entry, EntryType, NodeId, VoteResp
 from raftkv.raft.rawnode import RawNode
 from tests.kv.memory_engine import MemoryEngine
@@ -227,7 +227,7 @@ def test_different_entry_with_a_known_id_is_rejected() -> None:
     with pytest.raises(InvariantError, match="log matching:"):
         script.inspect(machine)
     leader = script.raft(script.elected(script.voters))
-    invariants._committed[leader.last_index] = 99
+    invariants._committed[leader.commit_index] = 99
     with pytest.raises(InvariantError, match="leader completeness:"):
         invariants._check_completeness(leader)
 

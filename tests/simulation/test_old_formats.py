@@ -6,7 +6,7 @@ from raftkv.raft import ConfState
 from raftkv.raft.messages import EntryId, HardState, decode_conf_state, encode_conf_state
 from raftkv.storage.wal import SegmentStart, decode_record, encode_record
 from tests.simulation.old_formats import older_version
-from tests.simulation.run import SHORT, run
+from tests.simulation.run import run_until_reached
 
 
 def test_shorter_array_decodes_to_the_same_value() -> None:
@@ -30,6 +30,4 @@ def test_non_default_fields_are_never_omitted() -> None:
 
 @pytest.mark.long
 def test_nodes_are_upgraded_and_downgraded_between_versions() -> None:
-    reached = run(5, SHORT).reached
-    assert reached["rolled up"]
-    assert reached["rolled down"]
+    run_until_reached("rolled up", "rolled down", mixes_versions=True, etcd=True)

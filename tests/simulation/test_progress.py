@@ -1,26 +1,28 @@
 """Progress under load, and a deliberately injected bug for each of its rules."""
 
+from functools import partial
 from unittest.mock import patch
 
 import pytest
 
 from raftkv.kv.commands import KeepLeaseAlive, Sweep
-from raftkv.node import quota, retention, writes
-from raftkv.node.log_time import Delays
-from raftkv.node.pending import NO_LEADER
-from raftkv.node.retention import Retention
-from raftkv.node.snapshots import Snapshots
-from raftkv.node.space import Space
-from raftkv.node.upkeep import Upkeep
-from tests.simulation.checkers import InvariantError
+from raftkv.node.cluster.log_time import Delays
+from raftkv.node.cluster.upkeep import Upkeep
+from raftkv.node.requests.pending import NO_LEADER
+from raftkv.node.requests.writes import Writes
+from raftkv.node.snapshots.lifecycle import Snapshots
+from raftkv.node.space import quota, retention
+from raftkv.node.space.housekeeping import Space
+from raftkv.node.space.retention import Retention
+from tests.simulation.mutants import assert_broken
 from tests.simulation.progress import check_progress
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
 
-@pytest.mark.parametrize("seed", [1, 2, 432])  # in 432, the follower refuses a snapshot
-def test_cluster_makes_progress_under_load(seed):
-    reached = check_progress(seed)
+@pytest.mark.parametrize(("seed", "limit"), [(1, "quota"), (2, "volume"), (3, "volume")])
+def test_cluster_makes_progress_under_load(seed, limit):
+    reached = check_progress(seed, limit)
     assert reached["lease expired under load"] == 5
     assert reached["member caught up under load"]
 
@@ -47,7 +49,9 @@ def renewals_wait_for_space():
 
 
 def full_store_blames_the_leader():
-    return patch.object(writes, "_refusal", lambda _: NO_LEADER)
+    return patch.object(
+        Writes, "_refuse", lambda self, write, *_, **__: self._settle(write, NO_LEADER)
+    )
 
 
 def volume_is_ignored():
@@ -73,18 +77,18 @@ def lagging_member_is_ignored():
 
 
 @pytest.mark.parametrize(
-    ("mutant", "seed", "violation"),
+    ("mutant", "limit", "violation"),
     [
-        (time_stands_still_while_paused, 1, "expiry"),
-        (delays_excuse_nothing, 2, "renewal"),
-        (renewals_wait_for_space, 1, "renewal"),
-        (full_store_blames_the_leader, 1, "refusal"),
-        (volume_is_ignored, 2, "filled its volume|No space"),
-        (compacted_revision_is_never_swept, 1, "freed space"),
-        (compaction_overtakes_watchers, 1, "watchers"),
-        (lagging_member_is_ignored, 1, "catching up"),
+        (time_stands_still_while_paused, "quota", "expiry"),
+        (delays_excuse_nothing, "volume", "renewal"),
+        (renewals_wait_for_space, "quota", "renewal"),
+        (full_store_blames_the_leader, "quota", "refusal"),
+        (volume_is_ignored, "volume", "filled its volume|No space"),
+        (compacted_revision_is_never_swept, "quota", "freed space"),
+        (compaction_overtakes_watchers, "quota", "watchers"),
+        (lagging_member_is_ignored, "quota", "catching up"),
     ],
 )
-def test_mutant_breaks_its_rule(mutant, seed, violation):
-    with mutant(), pytest.raises(InvariantError, match=violation):
-        check_progress(seed)
+def test_mutant_breaks_its_rule(mutant, limit, violation):
+    with mutant():
+        assert_broken(partial(check_progress, limit=limit), violation)

@@ -1,4 +1,4 @@
-"""A fixed sample of the simulation. `make simulate` and `make mutants` run far more seeds."""
+"""A sample of the simulation. `make simulate` and `make mutants` run far more seeds."""
 
 import os
 import subprocess
@@ -6,10 +6,9 @@ import sys
 
 import pytest
 
-from tests.simulation.checkers import InvariantError
-from tests.simulation.mutants import MUTANTS, hunt
+from tests.simulation.mutants import MUTANTS, assert_broken, hunt
 from tests.simulation.rare import RARE, never_reached
-from tests.simulation.run import SHORT, STANDARD, run
+from tests.simulation.run import SEEDS_MAX, SHORT, STANDARD, run, run_until_reached
 from tests.simulation.scenarios import SCENARIOS
 
 
@@ -18,44 +17,53 @@ def sample(values, quick):
     return [pytest.param(each, marks=() if each in quick else pytest.mark.long) for each in values]
 
 
+def run_until_busy(first_seed, length, **chosen):
+    """Return the report of the first seed with enough activity. Some allow almost no progress."""
+    for seed in range(first_seed, first_seed + 10):
+        report = run(seed, length, **chosen)
+        assert report.virtual_seconds >= length.seconds
+        if report.crashes >= length.crashes and report.operations >= length.operations:
+            return report
+    raise AssertionError("ten seeds in a row made almost no progress")
+
+
+@pytest.mark.long
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("seed", sample(range(2, 8), quick=()))
+@pytest.mark.parametrize("seed", range(100, 700, 100))
 def test_standard_seed_holds_every_invariant(seed: int) -> None:
-    report = run(seed)
-    assert report.virtual_seconds >= STANDARD.seconds
-    assert report.crashes >= STANDARD.crashes
-    assert report.operations >= STANDARD.operations
+    report = run_until_busy(seed, STANDARD)
     # A run in which nothing happens proves nothing.
     assert len(RARE) - len(never_reached(report.reached)) >= 12
 
 
-# Seed 10 uses LMDB, and seed 14 has users and mixes versions.
-@pytest.mark.parametrize("seed", sample(range(10, 20), quick=(10, 11, 14)))
+@pytest.mark.parametrize("seed", sample(range(10, 80, 10), quick=(10,)))
 def test_short_seed_holds_every_invariant(seed: int) -> None:
-    report = run(seed, SHORT)
-    assert report.virtual_seconds >= SHORT.seconds
-    assert report.crashes >= SHORT.crashes
-    assert report.operations >= SHORT.operations
+    run_until_busy(seed, SHORT)
+
+
+FEATURES = {
+    "lmdb": ["LMDB"],
+    "users": ["read of a user served", "write of a deleted user refused"],
+    "etcd": ["write by etcd's API"],
+    "cold_store": ["prefetch"],
+    "copies": ["copy of a member that is up", "copy of a member that is down"],
+    "fills_volumes": ["volume filled"],
+    "rewrites": ["store rewritten"],
+    "raises_level": ["command level raised"],
+}
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("feature", sample(FEATURES, quick=("lmdb", "users", "cold_store")))
+def test_feature_holds_every_invariant(feature: str) -> None:
+    run_until_reached(*FEATURES[feature], **{feature: True}, faults=("kill", "partition"))
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", range(20, 26))
-def test_duplicated_disk_violates_no_invariant(seed: int) -> None:
-    report = run(seed, SHORT, copies=True)
-    assert report.crashes >= SHORT.crashes
-
-
-@pytest.mark.parametrize("seed", sample((63, 68, 73), quick=(63,)))
-def test_seed_with_a_cold_store_holds_every_invariant(seed: int) -> None:
-    assert run(seed, SHORT).reached["prefetch"] > 0
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("seed", [60, 81, 84, 88])
-def test_seed_with_paused_entries_holds_every_invariant(seed: int) -> None:
-    reached = run(seed, SHORT).reached
-    assert reached["read amid an entry"]
-    assert reached["command level raised"]
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("chunk_keys", [1, 2])
+def test_paused_entries_hold_every_invariant(chunk_keys: int) -> None:
+    run_until_reached("read amid an entry", "crash amid an entry", chunk_keys=chunk_keys)
 
 
 @pytest.mark.parametrize("name", SCENARIOS)
@@ -64,36 +72,44 @@ def test_scenario(name: str, seed: int) -> None:
     SCENARIOS[name](seed)
 
 
-# A short seed that kills each mutant. Changing the simulation, or the timing of a node's actions,
-# can make a seed stale. The failing test then prints the command that finds a new one.
-FOUND_BY = {
-    "acknowledged_before_fsync": 1,
-    "applied_before_it_is_committed": 1,
-    "applied_index_outside_the_transaction": 1,
-    "copy_is_heard": 51,
-    "configuration_applied_twice": 9,
-    "damage_cut_as_a_torn_tail": 2,
-    "failed_sync_taken_for_done": 20,
-    "fence_without_a_lock": 3,
-    "follower_authorizes_by_its_own_users": 14,
-    "read_authorized_on_arrival": 21,
-    "write_overtakes_a_change_of_users": 7,
-    "forwarded_write_sent_again": 1,
-    "last_change_of_users_wins": 3,
-    "late_append_truncates": 3,
-    "learner_counts_in_the_quorum": 27,
-    "lock_outlives_its_lease": 1,
-    "log_time_runs_ahead": 1,
-    "read_before_it_is_applied": 3,
-    "retry_done_again": 1,
-    "snapshot_without_idempotency_records": 1,
-    "snapshot_without_the_configuration": 1,
-    "stale_read": 5,
-    "store_trusted_after_a_failed_sync": 6,
-    "tokens_repeat_after_a_snapshot": 1,
-    "vote_not_persisted": 1,
-    "watch_resumes_one_late": 1,
-    "watch_skips_overwritten_versions": 3,
+# For each mutant, options with which at least every fourth short seed kills it. So the search is
+# short, and ends within its bound whatever changes the timing of the nodes.
+EVERY_HUNT = {"size": 3, "lmdb": False, "fills_volumes": False, "cold_store": True, "chunk_keys": 2}
+EVERY_HUNT |= {"watches": False}
+SNAPSHOTS = {"snapshot_bytes_min": 1 << 12, "log_bytes_max": 1 << 8, "faults": ("lose_power",)}
+NO_SNAPSHOTS = {"snapshot_bytes_min": 1 << 40, "log_bytes_max": 1 << 40}
+MEMBERS = {"changes_members": True, "repairs_only": False}
+USERS = {"users": True, "faults": ("kill", "clog", "slow_member")}
+FOUND_WITH = {
+    "acknowledged_before_fsync": {"faults": ("lose_power", "slow_disk")},
+    "applied_before_it_is_committed": {},
+    "applied_index_outside_the_transaction": {"faults": ("kill",)},
+    "copy_is_heard": {"copies": True, "changes_members": False, "faults": ("kill",)},
+    "configuration_applied_twice": MEMBERS
+    | NO_SNAPSHOTS
+    | {"faults": ("lose_power", "slow_member")},
+    "damage_cut_as_a_torn_tail": {"faults": ("rot",)},
+    "failed_sync_taken_for_done": NO_SNAPSHOTS
+    | {"faults": ("fail_a_sync", "lose_power"), "users": True},
+    "fence_without_a_lock": {"faults": ("kill", "pause")},
+    "follower_authorizes_by_its_own_users": USERS,
+    "read_authorized_on_arrival": USERS,
+    "write_overtakes_a_change_of_users": USERS,
+    "forwarded_write_sent_again": {"faults": ("kill", "partition")},
+    "last_change_of_users_wins": {"etcd": True, "mixes_versions": False, "faults": ("kill",)},
+    "late_append_truncates": {"ancient": 0.1, "faults": ("kill", "clog")} | NO_SNAPSHOTS,
+    "lock_outlives_its_lease": {"faults": ("kill", "pause")},
+    "log_time_runs_ahead": {"faults": ("kill",)},
+    "read_before_it_is_applied": {"faults": ("kill", "slow_disk")},
+    "retry_done_again": {"faults": ("kill", "partition")},
+    "snapshot_without_idempotency_records": SNAPSHOTS,
+    "snapshot_without_the_configuration": SNAPSHOTS,
+    "stale_read": {"faults": ("sleep_alone", "sleep_alone", "kill")},
+    "store_trusted_after_a_failed_sync": {"faults": ("fail_a_sync", "kill")},
+    "tokens_repeat_after_a_snapshot": SNAPSHOTS,
+    "vote_not_persisted": {"faults": ("kill",)},
+    "watch_resumes_one_late": {},
+    "watch_skips_overwritten_versions": {"faults": ("kill",)},
 }
 
 
@@ -104,6 +120,7 @@ FOUND_IN_A_SCENARIO = {
     "joint_quorum_is_ignored": "two_majorities",
     "etcd_before_all_know_it": "member_of_an_older_version",
     "follower_read_skips_the_round": "paused_minority",
+    "learner_counts_in_the_quorum": "leader_with_only_learners",
     "lease_ends_early_after_an_election": "lease_across_an_election",
     "lease_read_while_paused": "read_amid_an_entry",
     "level_before_all_support_it": "older_member_holds_the_level",
@@ -116,25 +133,21 @@ FOUND_IN_A_SCENARIO = {
 
 
 def test_every_mutant_is_tested() -> None:
-    assert {*FOUND_BY, *FOUND_IN_A_SCENARIO} == set(MUTANTS)
+    assert {*FOUND_WITH, *FOUND_IN_A_SCENARIO} == set(MUTANTS)
 
 
 @pytest.mark.long
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("name", FOUND_BY)
+@pytest.mark.parametrize("name", FOUND_WITH)
 def test_mutant_is_killed(name: str) -> None:
-    seed = FOUND_BY[name]
-    assert hunt(MUTANTS[name], 1, seed, SHORT) is not None, (
-        f"seed {seed} no longer kills {name}. Find a new seed for FOUND_BY with: "
-        f"python -m tests.simulation.mutants --length short --only {name}"
-    )
+    assert hunt(MUTANTS[name], SEEDS_MAX, 1, SHORT, **EVERY_HUNT | FOUND_WITH[name])
 
 
 @pytest.mark.parametrize(("name", "scenario"), FOUND_IN_A_SCENARIO.items())
 def test_mutant_is_killed_by_a_scenario(name: str, scenario: str) -> None:
     """A scripted scenario needs no luck to trigger the bug."""
-    with MUTANTS[name](), pytest.raises(InvariantError):
-        SCENARIOS[scenario](1)
+    with MUTANTS[name]():
+        assert_broken(SCENARIOS[scenario])
 
 
 @pytest.mark.long

@@ -54,7 +54,7 @@ ETCD_FROM_SECONDS = 4.0  # in seeds in which some clients use etcd's API
 class Clients:
     """All clients of a run, and their combined history."""
 
-    def __init__(self, cluster: Cluster, oracle: Oracle, count: int) -> None:
+    def __init__(self, cluster: Cluster, oracle: Oracle, count: int, *, uses_etcd: bool) -> None:
         self._cluster = cluster
         self.oracle = oracle
         self._world = cluster.world
@@ -64,9 +64,6 @@ class Clients:
         self._count = count
         self._last_revision: dict[str, int] = {}
         self._values_made = 0
-        # These seeds include all that mix versions. A separate generator keeps other seeds
-        # unaffected.
-        uses_etcd = self._world.seed % 7 in (3, 5)
         self._etcd = Random(self._world.seed + 19) if uses_etcd else None
 
     def start(self) -> None:

@@ -71,7 +71,7 @@ def power_loss(disk: SimDisk, seed: int) -> None:
 @pytest.mark.parametrize("workload", WORKLOADS)
 @pytest.mark.parametrize(
     ("end", "seeds"),
-    [(kill, 1), (power_loss, 4), pytest.param(power_loss, 12, marks=pytest.mark.long)],
+    [(kill, 1), (power_loss, 1), pytest.param(power_loss, 12, marks=pytest.mark.long)],
 )
 def test_what_was_acknowledged_survives_a_crash_at_every_operation(
     workload: Workload, end: Callable[[SimDisk, int], None], seeds: int

@@ -315,7 +315,8 @@ def test_a_failed_sync_is_reported_once_and_not_repeated(
     disk = OsDisk(str(tmp_path))
     (handle,) = disk.perform((Open("f", create=True),))
     assert isinstance(handle, int)
-    monkeypatch.setattr(os, "fdatasync", fdatasync)
+    monkeypatch.setattr(os, "fdatasync", fdatasync, raising=False)
+    monkeypatch.delattr("fcntl.F_FULLFSYNC", raising=False)  # macOS uses this instead
     with pytest.raises(DiskError, match="fdatasync failed: Input/output error") as raised:
         disk.perform((Pwrite(handle, 0, [b"x"]), Fdatasync(handle), Truncate(handle, 0)))
     assert raised.value.errno == errno.EIO

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftkv import pacing
-from raftkv.pacing import STEP_BYTES, Pacer
+from raftkv.pacing import STEP_BYTES, DiskPacer
 
 
 @pytest.fixture
@@ -35,7 +35,7 @@ def clock(monkeypatch):
     ],
 )
 def test_share_of_the_disk_depends_on_the_log(clock, log_rate, step_seconds, is_urgent, share):
-    pacer = Pacer(lambda: int(log_rate * clock.now))
+    pacer = DiskPacer(lambda: int(log_rate * clock.now))
     for _ in range(2000):
         with pacer.step(is_urgent=is_urgent):
             clock.now += step_seconds
@@ -43,14 +43,14 @@ def test_share_of_the_disk_depends_on_the_log(clock, log_rate, step_seconds, is_
 
 
 def test_nothing_pauses_while_writes_wait_for_space(clock):
-    pacer = Pacer(lambda: int(100_000 * clock.now), lambda: True)
+    pacer = DiskPacer(lambda: int(100_000 * clock.now), lambda: True)
     with pacer.step():
         clock.now = 1.0
     assert clock.now == 1.0
 
 
 def test_computing_is_not_taken_for_disk_time(clock):
-    pacer = Pacer(lambda: int(100_000 * clock.now))
+    pacer = DiskPacer(lambda: int(100_000 * clock.now))
     with pacer.step():
         clock.now = clock.cpu = 1.0
     assert clock.now == 1.0
@@ -61,7 +61,9 @@ def test_a_copy_reaches_the_disk_in_aligned_steps(tmp_path, monkeypatch):
     monkeypatch.setattr(pacing, "write_out", lambda _, *step: steps.append(step))
     content = os.urandom(2 * STEP_BYTES)
     with (tmp_path / "f").open("wb") as file:
-        assert Pacer().copy(lambda pipe: pipe.write(content), file.fileno(), 100) == len(content)
+        assert DiskPacer().copy(lambda pipe: pipe.write(content), file.fileno(), 100) == len(
+            content
+        )
     assert (tmp_path / "f").read_bytes() == bytes(100) + content
     assert steps == [(100, STEP_BYTES - 100), (STEP_BYTES, STEP_BYTES), (2 * STEP_BYTES, 100)]
 
@@ -72,13 +74,13 @@ def test_a_copy_reports_the_disks_error_instead_of_a_broken_pipe(tmp_path, monke
 
     monkeypatch.setattr(pacing, "write_out", fail)
     with (tmp_path / "f").open("wb") as file, pytest.raises(OSError, match="No space left"):
-        Pacer().copy(lambda pipe: pipe.write(bytes(8 << 20)), file.fileno(), 0)
+        DiskPacer().copy(lambda pipe: pipe.write(bytes(8 << 20)), file.fileno(), 0)
 
 
 def test_a_running_copy_does_not_keep_the_process_from_exiting(tmp_path):
     before, started = set(threading.enumerate()), []
     with (tmp_path / "f").open("wb") as file:
-        Pacer().copy(
+        DiskPacer().copy(
             lambda _: started.extend(set(threading.enumerate()) - before), file.fileno(), 0
         )
     assert [thread.daemon for thread in started] == [True]

@@ -519,3 +519,8 @@ def test_snapshot_can_be_created_and_received_concurrently(disk: SimDisk, sent: 
     run_task(disk, receiver.write(50_000, sent.content[50_000:]))
     assert run_task(disk, receiver.finish()) == sent.info
     assert run_task(disk, verify_snapshot(NAME)) == sent.info
+
+
+def test_the_trailer_ends_with_a_standard_crc32c() -> None:
+    trailer = encode_trailer(12345, bytes(range(224, 256)))
+    assert int.from_bytes(trailer[-4:], "little") == google_crc32c.value(trailer[:-4])

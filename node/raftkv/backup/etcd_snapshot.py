@@ -102,18 +102,19 @@ class _Importer:
 
     def copy_leases(self) -> Meta:
         """Write the leases, and return the store's totals."""
+        # Compaction may have removed the records of the last revisions. etcd starts at 1.
+        revision = max(self._revision, self._compacted, 1)
         leases = iter(self._ttls.items())
         while batch := list(islice(leases, _BATCH_RECORDS)):
             with self._engine.write() as writer:
                 for lease, ttl_ms in batch:
                     count = self._key_counts[lease]
-                    _check_lease(lease)
+                    _check_lease(lease, revision)
                     record = records.encode_lease(Lease(ttl_ms, ttl_ms, _LEASE_KEYS_MAX, count))
                     self._put(writer, Table.LEASE, records.encode_number(lease), record)
                     self._put(writer, Table.DEADLINE, records.deadline_key(ttl_ms, lease), b"")
         return Meta(
-            # Compaction may have removed the records of the last revisions. etcd starts at 1.
-            revision=max(self._revision, self._compacted, 1),
+            revision=revision,
             compacted_revision=self._oldest_complete,
             key_count=self._key_count,
             logical_bytes=self._logical_bytes,
@@ -203,9 +204,14 @@ def _clear_lease(writer: EngineWriter, key: bytes) -> None:
     writer.put(Table.REV, at, records.encode_stored(key, value, *metadata))
 
 
-def _check_lease(lease: int) -> None:
+def _check_lease(lease: int, revision: int) -> None:
+    """Refuse an ID that the new cluster could issue again.
+
+    The ID of an HTTP lease is the revision that created it, so those that `raftkv to-etcd` wrote
+    are at most the snapshot's ``revision``.
+    """
     name = f"lease {lease - ETCD_LEASE:x}"
-    if lease < NEGATIVE_LEASE_MIN:
+    if revision < lease < NEGATIVE_LEASE_MIN:
         raise ValueError(f"{name} has an ID that is reserved for leases of the HTTP API")
 
 

@@ -23,20 +23,23 @@ from typing import BinaryIO, Final
 
 import msgspec
 
+from raftkv import __version__
 from raftkv.backup import etcd_files, etcd_snapshot
 from raftkv.backup.times import now_ms
 from raftkv.fsync import sync_directory, sync_file
 from raftkv.kv import restoring
 from raftkv.kv.archive import MAGIC, Segment, read_segments
-from raftkv.kv.engine import Engine, EngineCopy, StoreError
+from raftkv.kv.commands import COMMAND_LEVEL
+from raftkv.kv.engine import Engine, EngineCopy, StoreError, Table
 from raftkv.kv.environment import EngineFactory
 from raftkv.kv.ranges import Range, read_range
+from raftkv.kv.records import LEVEL_KEY
 from raftkv.kv.store import Store
 from raftkv.lmdb_store.environment import LmdbEngineFactory
-from raftkv.node.bootstrap import initial_configuration
-from raftkv.node.opening import open_store
+from raftkv.node.cluster.bootstrap import initial_configuration
+from raftkv.node.cluster.versions import SNAPSHOT_FORMATS
+from raftkv.node.replica.opening import open_store
 from raftkv.node.settings import NodeSettings
-from raftkv.node.versions import SNAPSHOT_FORMATS
 from raftkv.raft.messages import EntryId, HardState, Member, NodeId
 from raftkv.storage.disk import (
     Close,
@@ -84,6 +87,7 @@ _FIRST_ENTRY: Final = EntryId(1, 1)
 _CHUNK_BYTES: Final = 1 << 20
 _ETCD_BLOCK_BYTES: Final = 512
 _ETCD_DIGEST_BYTES: Final = 32
+_TOO_NEW: Final = f"which raftkv {__version__} does not know: use the cluster's release or later"
 
 #: What a restore raises, besides `ValueError` for input that is not a backup.
 RESTORE_ERRORS: Final = (StorageError, SnapshotRefusedError, StoreError, DiskError, OSError)
@@ -225,6 +229,10 @@ def restore(
     engine, parent_id = loader(disk, engines)
     if parent_id == cluster_id:
         raise StorageError(f"the data is from cluster {cluster_id}: choose a different cluster ID")
+    with engine.read() as reader:
+        level = int.from_bytes(reader.get(Table.META, LEVEL_KEY) or b"")
+    if level > COMMAND_LEVEL:
+        raise StoreError(f"the data has command level {level}, {_TOO_NEW}")
     origin = restoring.read_origin(engine)
     restoring.restore(
         engine,
@@ -262,6 +270,7 @@ def load_backup(
     info: SnapshotInfo, chunks: Iterable[bytes], disk: Disk, engines: EngineFactory
 ) -> tuple[Engine, str]:
     """Verify a backup and load it. Binding the first two arguments yields a `Loader`."""
+    _check_format(info.meta)
     receiver = SnapshotReceiver(info)
     run_task(disk, receiver.start())
     for chunk in chunks:
@@ -272,6 +281,12 @@ def load_backup(
     run_task(disk, load(info.name, install))
     disk.perform((Unlink(f"{SNAPSHOTS}/{info.name}"),))
     return install.finish(), info.meta.cluster_id
+
+
+def _check_format(meta: SnapshotMeta) -> None:
+    """Refuse a backup of a later release. Each command level has its own format number."""
+    if meta.record_format not in (0, *SNAPSHOT_FORMATS.values()):
+        raise StoreError(f"the backup has format {meta.record_format}, {_TOO_NEW}")
 
 
 def _load_etcd(
@@ -483,6 +498,7 @@ def verify_file(source: BinaryIO, data: Path) -> None:
                 shutil.rmtree(data / _TRIAL)
             return
         info, checksum = read_info(source), Checksum()
+        _check_format(info.meta)
         for chunk in _chunks(source, info.size_bytes, lambda _: None):
             checksum.update(chunk)
         checksum.verify()

@@ -64,8 +64,8 @@ def _acknowledged_bytes() -> int:
 
 
 def _counters(connection: socket.socket) -> tuple[int, int]:
-    if sys.platform != "linux":
-        raise OSError("only Linux has these counters")
-    info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
-    acknowledged, waiting = _TCP_INFO.unpack(info)
-    return acknowledged, waiting
+    if sys.platform == "linux":
+        info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+        acknowledged, waiting = _TCP_INFO.unpack(info)
+        return acknowledged, waiting
+    raise OSError("only Linux has these counters")

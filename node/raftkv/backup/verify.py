@@ -7,10 +7,10 @@ import shutil
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from importlib.metadata import version
 from pathlib import Path
 from typing import BinaryIO, Final
 
+from raftkv import __version__
 from raftkv.backup.errors import BackupError
 from raftkv.backup.folder import private
 from raftkv.backup.repository import Manifest, Repository
@@ -98,7 +98,7 @@ def _verify(repository: Repository, path: str, scratch: Path, progress: Progress
         cluster_id=info.meta.cluster_id,
         revision=info.meta.revision,
         keys=keys,
-        version=version("raftkv"),
+        version=__version__,
         verified_at=format_time(now_ms(), "seconds"),
         ancestors=() if origin is None else origin.ancestors,
         restored_ms=None if origin is None else origin.restored_ms,

@@ -54,7 +54,7 @@ effects, which replicas compare to detect that they have diverged.
 A PAUSED COMMAND
 
 Deleting a million keys takes seconds, and must still be atomic. Such a command is a generator that
-yields after each chunk of keys. When the slice has done enough work (`work`), the store keeps the
+yields after each chunk of keys. When the turn's time is used up (`budget`), the store keeps the
 generator, writes what it has so far, and lets the node send heartbeats and serve reads:
 
                   tables                         META                      readers see
@@ -76,7 +76,8 @@ TIME AND LIMITS
 
 Whatever could differ between replicas is decided by the leader and written into the log. Time
 advances by `Stamp` commands, and a lease ends by an `Expire` that is checked again when it is
-applied (`leases`). The quota is enforced before a write is proposed (`raftkv.node.quota`). For the
-same reason, a released command never changes its behavior: during an upgrade, two releases apply
-the same log. New behavior needs a new command, or a new command level (`commands.RaiseLevel`).
+applied (`leases`). The quota is enforced before a write is proposed (`raftkv.node.space.quota`).
+For the same reason, a released command never changes its behavior: during an upgrade, two releases
+apply the same log. New behavior needs a new command, or a new command level
+(`commands.RaiseLevel`).
 """

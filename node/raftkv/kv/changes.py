@@ -25,15 +25,8 @@ from raftkv.kv.history import (
     previous_item,
 )
 from raftkv.kv.outcomes import Item
-from raftkv.kv.records import (
-    decode_item,
-    decode_key,
-    rev_key,
-    revision_of,
-)
+from raftkv.kv.records import decode_item, decode_key, rev_key, revision_of
 
-# A record that is only scanned costs this fraction of one that is returned.
-_SCANS_PER_CHANGE: Final = 4
 #: The next change is looked up for at most this many ranges, with this many versions in all.
 LOOKED_UP_RANGES_MAX: Final = 64
 _LOOKED_UP_VERSIONS_MAX: Final = 256
@@ -49,7 +42,7 @@ class ChangesAfter(msgspec.Struct, frozen=True):
     revision: int
     start: bytes = b""
     end: bytes | None = None
-    # The size of a page. Previous values count as records, and skipped records count for less.
+    # The size of a page. Previous values count as records. Skipped records count only as bytes.
     records_max: int = 500
     bytes_max: int = 1 << 20
     with_previous: bool | Callable[[bytes], bool] = False  # for all keys, or for some
@@ -106,15 +99,14 @@ def read_changes(engine: Engine, store_revision: int, query: ChangesAfter) -> Ch
     """
     found: list[KeyChange] = []
     positions: list[bytes] = []
-    records_left = query.records_max * _SCANS_PER_CHANGE
-    bytes_left = query.bytes_max * _SCANS_PER_CHANGE
+    records_left, bytes_left = query.records_max, query.bytes_max
     start, end = query.start, query.end
     selects_key, with_previous = query.selects_key, query.with_previous
     revision = store_revision if query.resume is None else query.revision + 1
     scanned, stop = query.resume or rev_key(query.revision + 1, 0), rev_key(revision + 1, 0)
     if query.last is not None:
         stop = min(stop, query.last + b"\0")
-    resume, has_scanned, is_late = None, False, engine.time_limit.is_exceeded
+    resume, has_scanned, is_spent = None, False, engine.budget.is_spent
     with engine.read() as reader:
         if query.may_start_compacted:
             check_changes_available(reader, query.revision)
@@ -124,23 +116,21 @@ def read_changes(engine: Engine, store_revision: int, query: ChangesAfter) -> Ch
             ranges = query.ranges or ((start, end),)
             scanned = min(first_change(reader, ranges, scanned, _LOOKED_UP_VERSIONS_MAX), stop)
         for at, record in reader.scan(Table.REV, scanned, stop):
-            if records_left <= 0 or bytes_left <= 0 or (has_scanned and is_late()):
+            if records_left <= 0 or bytes_left <= 0 or (has_scanned and is_spent()):
                 is_inside = revision_of(at) == revision_of(scanned)
                 if query.may_split or not is_inside:
                     revision, resume = revision_of(at) - 1, at if is_inside else None
                     break
             scanned, key, has_scanned = at, decode_key(record), True
+            bytes_left -= len(record)
             if key < start or (end is not None and key >= end) or not selects_key(key):
-                records_left -= 1
-                bytes_left -= len(record)
                 continue
-            records_left -= _SCANS_PER_CHANGE
-            bytes_left -= _SCANS_PER_CHANGE * len(record)
+            records_left -= 1
             before = None
             if with_previous is True or (with_previous and with_previous(key)):
                 before = previous_item(reader, at, record)
-                records_left -= _SCANS_PER_CHANGE
-                bytes_left -= 0 if before is None else _SCANS_PER_CHANGE * len(before.value)
+                records_left -= 1
+                bytes_left -= 0 if before is None else len(before.value)
             found.append(KeyChange(key, revision_of(at), decode_item(at, record), before))
             positions.append(at)
     return Changes(tuple(found), revision, store_revision, resume, tuple(positions))

@@ -382,7 +382,7 @@ COMMAND_LEVEL: Final = 3
 LEVEL_3: Final = 3
 #: The level from which keys may be long, and a command may touch any number of them.
 LEVEL_WITHOUT_LIMITS: Final = 2
-#: The longest key that released versions can decode.
+#: The longest key that release 0.1 can decode.
 SHORT_KEY_BYTES_MAX: Final = 511
 
 KeyCommand = Put | Delete | Append | Increment
@@ -499,6 +499,7 @@ def decode_batch(data: bytes) -> tuple[Command, ...]:
     return _BATCH_DECODER.decode(data)
 
 
+_TAG_AT: Final = 1  # in an encoded command, after the one-byte header of a msgpack fixarray
 #: The limit on a batch's total effort (`effort_of`). A single command may exceed it.
 EFFORT_MAX: Final = 256
 # A command that may touch thousands of keys gets its own batch. A short command that may read or
@@ -513,13 +514,9 @@ def _tag(kind: type[msgspec.Struct]) -> int:
     return tag
 
 
-def _tag_of(command: bytes) -> int:
-    return command[1]  # after the one-byte header of a msgpack fixarray
-
-
 def is_once(command: bytes) -> bool:
     """Return whether an encoded command is a `Once`, without decoding it."""
-    return _tag_of(command) in _ONCE_TAGS
+    return command[_TAG_AT] in _ONCE_TAGS
 
 
 def is_change_of_users(command: bytes) -> bool:
@@ -559,12 +556,20 @@ _WRAPPERS: Final = (_tag(Fenced), *_ONCE_TAGS)
 _ETCD_TXN_TAG: Final = _tag(EtcdTxn)
 
 
+_RENEWAL_TAGS: Final = (_tag(KeepLeaseAlive), _tag(KeepLockAlive))
+
+
+def is_renewal(command: bytes) -> bool:
+    """Return whether an encoded command only renews a lease or a lock."""
+    return command[_TAG_AT] in _RENEWAL_TAGS
+
+
 def effort_of(command: bytes) -> int:
     """Estimate the event-loop time that an encoded command needs. Writing one key costs 1.
 
     Batches are limited by effort, so that small writes do not wait for a large one in their entry.
     """
-    tag = _tag_of(command)
+    tag = command[_TAG_AT]
     if tag == _ETCD_TXN_TAG:
         txn = decode_command(command)
         assert isinstance(txn, EtcdTxn)

@@ -24,16 +24,13 @@ from raftkv.kv.records import (
     rev_key_last,
     revision_of,
 )
-from raftkv.kv.slice import Slice
+from raftkv.kv.slice import Slice, Steps
 
 # Record bytes that one sweep scans. This affects the state, so all versions must agree on it.
 _SWEEP_BYTES_MAX: Final = 4 << 20
 
 #: What a change costs in the history besides the old value, for its entries in the tables.
 CHANGE_BYTES_MIN: Final = 256
-# One step of a `HistoryMeasurement` takes well under a millisecond.
-_MEASURED_CHANGES_MAX: Final = 64
-_MEASURED_BYTES_MAX: Final = 1 << 20
 
 _COMPACTED_KEY: Final = b"compacted"
 _SWEPT_KEY: Final = b"swept"
@@ -49,13 +46,13 @@ def compact(slice_: Slice, command: Compact) -> Compacted | NotYetReached:
     return Compacted(slice_.revision, slice_.compacted_revision)
 
 
-def sweep(slice_: Slice, command: Sweep | EtcdSweep) -> Applied:
+def sweep(slice_: Slice, command: Sweep | EtcdSweep) -> Steps[Applied]:
     """Remove expired and compacted records, up to the command's limit."""
     last_revision = slice_.compacted_revision
     if isinstance(command, EtcdSweep):
         last_revision -= 1
-    count = remove_expired(slice_, command.records_max)
-    count += _sweep_history(slice_, last_revision, command.records_max - count)
+    count = yield from remove_expired(slice_, command.records_max)
+    count += yield from _sweep_history(slice_, last_revision, command.records_max - count)
     return Applied(slice_.revision, count)
 
 
@@ -65,20 +62,18 @@ def swept_revision(swept: bytes) -> int:
     return revision if swept == rev_key_last(revision) else max(revision - 1, 0)
 
 
-def _sweep_history(slice_: Slice, last_revision: int, records_max: int) -> int:
+def _sweep_history(slice_: Slice, last_revision: int, records_max: int) -> Steps[int]:
     if swept_revision(slice_.swept) >= last_revision or records_max <= 0:
         return 0
     last = rev_key_last(last_revision)
-    reader = slice_.write()
     size_bytes = count = 0
-    swept = visited = last
-    records = reader.scan(Table.REV, slice_.swept + b"\0", last + b"\0")
-    for number, (at, record) in enumerate(records):
+    for number, (at, record) in enumerate(
+        slice_.scan(Table.REV, slice_.swept + b"\0", last + b"\0")
+    ):
         if number == records_max or size_bytes >= _SWEEP_BYTES_MAX:
-            swept = visited
             break
         size_bytes += len(record)
-        visited = at
+        reader = slice_.buffer.writer
         table, entry = table_of_predecessor(record), history_key(decode_key(record), at)
         if table is not None and (superseded := reader.get(table, entry)) is not None:
             before = current_rev_key(superseded)
@@ -90,8 +85,11 @@ def _sweep_history(slice_: Slice, last_revision: int, records_max: int) -> int:
         if table is Table.DELETED:
             slice_.remove_record(at, record)
             count += 1
-    slice_.swept = swept
-    slice_.effects.note(Table.META, _SWEPT_KEY, swept)
+        slice_.swept = at  # during a pause, this tells watches which changes are gone
+        yield
+    else:
+        slice_.swept = last
+    slice_.effects.note(Table.META, _SWEPT_KEY, slice_.swept)
     return count
 
 
@@ -110,17 +108,45 @@ class HistoryMeasurement:
 
         Otherwise return the first revision whose changes fit, or 0 if all do.
         """
-        step_bytes = 0
-        with engine.read() as reader:
+        with engine.budget, engine.read() as reader:
             start = rev_key(compacted_revision, 0)
             changes = reader.scan(Table.REV, start, max(start, self._before), reverse=True)
-            for number, (at, record) in enumerate(changes):
-                if number == _MEASURED_CHANGES_MAX or step_bytes >= _MEASURED_BYTES_MAX:
-                    return None
+            for at, record in changes:
                 previous = previous_item(reader, at, record)
                 size_bytes = 0 if previous is None else len(previous.key) + len(previous.value)
-                self._before, step_bytes = at, step_bytes + len(record) + size_bytes
+                self._before = at
                 self._bytes_left -= CHANGE_BYTES_MIN + size_bytes
                 if self._bytes_left < 0:
                     return revision_of(at) + 1
+                if engine.budget.is_spent():
+                    return None
         return 0
+
+
+class OldValues:
+    """Adds up, in steps, what compacting all history would free. ``size_bytes`` is the sum so far.
+
+    The arguments record the state of the store at the start.
+    """
+
+    def __init__(self, revision: int = -1, swept_revision: int = -1) -> None:
+        self.revision, self.swept_revision = revision, swept_revision
+        self.size_bytes = 0
+        self._left = {Table.DELETED: b"", Table.REPLACED: b""}  # where each table continues
+
+    @property
+    def is_complete(self) -> bool:
+        return not self._left
+
+    def advance(self, engine: Engine) -> None:
+        with engine.budget, engine.read() as reader:
+            for table, start in list(self._left.items()):
+                for entry, version in reader.scan(table, start, None):
+                    if entry != start and engine.budget.is_spent():
+                        self._left[table] = entry
+                        return
+                    before = current_rev_key(version)
+                    self.size_bytes += len(before) + len(record_at(reader, before))
+                    # A deletion also has a tombstone, which is about as long as its entry.
+                    self.size_bytes += len(version) + len(entry) * (1 + (table is Table.DELETED))
+                del self._left[table]

@@ -4,9 +4,8 @@
 that they behave alike. Keys are not empty, may have any length, and sort bytewise. An engine knows
 nothing about commands or revisions; `raftkv.kv.records` defines what its bytes mean.
 
-Calls are synchronous and short, because entries are applied on the event loop in slices of about
-two milliseconds. In a separate thread, each call would wait longer for the GIL than it takes to
-run.
+Calls are synchronous and short, because entries are applied on the event loop in slices of a few
+milliseconds. In a separate thread, each call would wait longer for the GIL than it takes to run.
 
 An engine syncs only when it is closed. The write-ahead log is the source of truth, and the engine's
 content is discarded after a power loss. It commits periodically, and only whole writes, so after a
@@ -14,10 +13,12 @@ process crash it holds the state after some earlier slice, which may end inside 
 `EngineError` during apply stops the node, which would otherwise diverge from its peers.
 """
 
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import AbstractContextManager
 from enum import IntEnum
 from typing import BinaryIO, Final, NamedTuple, Protocol
+
+from raftkv.kv.budget import Budget
 
 KEY_BYTES_MAX: Final = 8192  # the limit on clients' keys
 APPENDED_KEY_BYTES_MAX: Final = 510
@@ -66,24 +67,6 @@ class Chunk(NamedTuple):
     resume: bytes | None
 
 
-class TimeLimit:
-    """Ends a turn's work early if it waits for the disk. This default never does.
-
-    Counts bound the work of a turn, but not its time: any record may be on a page that is not in
-    memory. The limit affects only how work is split among turns, never a result.
-    """
-
-    def start(self) -> None:
-        """Start timing the next unit of work."""
-
-    def is_exceeded(self) -> bool:
-        """Return whether the work should continue in a later turn. It stays so until `start`."""
-        return False
-
-
-NO_TIME_LIMIT: Final = TimeLimit()
-
-
 class EngineReader(Protocol):
     """A view of everything written so far, committed or not. Reads may raise `DamagedError`."""
 
@@ -104,8 +87,7 @@ class EngineReader(Protocol):
     ) -> Chunk:
         """Return up to ``limit`` pairs, faster than `scan`. Use it only if the values are small.
 
-        The chunk is shorter if the keys are long or the engine's `TimeLimit` is exceeded, but it is
-        empty only if the range is.
+        The chunk is shorter if the budget is overdrawn, but it is empty only if the range is.
         """
         ...
 
@@ -176,7 +158,7 @@ class EngineCopy(Protocol):
 class Engine(Protocol):
     """An open store. After an `EngineError` it may only be closed."""
 
-    time_limit: TimeLimit
+    budget: Budget
 
     def write(self) -> AbstractContextManager[EngineWriter]:
         """Open an atomic write, which is committed when it ends or with a later write.
@@ -194,7 +176,7 @@ class Engine(Protocol):
         """Commit and pin the state, to be copied while writes continue.
 
         The caller must limit the number of open copies. ``in_format_3`` makes the copy readable by
-        released versions, and requires a store below command level 2.
+        release 0.1, and requires a store below command level 2.
         """
         ...
 
@@ -217,19 +199,15 @@ def end_of_prefix(prefix: bytes) -> bytes | None:
     return stripped[:-1] + bytes((stripped[-1] + 1,)) if stripped else None
 
 
-def cost_of_key(key: bytes) -> int:
-    """Return how many short keys take as long to read or write as ``key``."""
-    return 1 + len(key) // 512 * 4
-
-
-def chunk_of(pairs: Iterator[Pair], limit: int, *, reverse: bool) -> Chunk:
+def chunk_of(
+    pairs: Iterator[Pair], limit: int, *, reverse: bool, is_late: Callable[[], bool] = bool
+) -> Chunk:
     """Implement `EngineReader.chunk` with a scan."""
     keys: list[bytes] = []
     values: list[bytes] = []
     for key, value in pairs:
-        if limit <= 0:
+        if len(keys) >= limit or (keys and is_late()):
             return Chunk(keys, values, keys[-1] if reverse else key)
         keys.append(key)
         values.append(value)
-        limit -= cost_of_key(key)
     return Chunk(keys, values, None)

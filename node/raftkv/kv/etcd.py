@@ -6,7 +6,7 @@ consume no revision and may have client-chosen IDs; and compacting to a revision
 compacted is an error.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from itertools import islice
 from math import inf
 from operator import attrgetter
@@ -14,7 +14,6 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from raftkv.kv import work
 from raftkv.kv.commands import (
     ETCD_LEASE,
     SINGLE_KEY,
@@ -63,7 +62,7 @@ from raftkv.kv.records import (
     decode_number,
     encode_number,
 )
-from raftkv.kv.slice import TIME_MS_MAX, Slice, Steps
+from raftkv.kv.slice import FIRST_CHUNK_KEYS, TIME_MS_MAX, Slice, Steps
 from raftkv.kv.txn import compares, number_of
 from raftkv.kv.users import Users
 
@@ -202,6 +201,8 @@ class Transaction:
                 succeeded = yield from self._holds_in_range(compare)
             if not succeeded:
                 break
+            if compare.target is Target.VALUE:
+                yield
         self._path.append(succeeded)
         for op in branch.success if succeeded else branch.failure:
             self._op_count += 1
@@ -222,14 +223,11 @@ class Transaction:
         return not is_empty or self._holds(None, compare)
 
     def _holds(self, current: Current | None, compare: EtcdCompare) -> bool:
-        slice_, target, operand = self._slice, compare.target, compare.value
-        slice_.work += 1
+        target, operand = compare.target, compare.value
         if target is Target.VALUE:
             if current is None or not isinstance(operand, bytes):
                 return False
-            value = slice_.value(current)
-            slice_.work += len(value) // work.COMPARED_BYTES
-            return compares(value, compare.comparison, operand)
+            return compares(self._slice.value(current), compare.comparison, operand)
         if not isinstance(operand, int):
             return False
         return compares(number_of(current, target), compare.comparison, operand)
@@ -245,23 +243,23 @@ class Transaction:
                 yield
             match op:
                 case EtcdPut():
-                    results.append(self._put(op))
+                    results.append((yield from self._put(op)))
                 case EtcdRange():
-                    results.append(self._read(op))
+                    results.append((yield from self._read(op)))
                 case EtcdDelete():
                     results.append((yield from self._delete(op)))
                 case EtcdBranch():
                     results.append((yield from self._execute(op)))
         return Branched(self._slice.revision, succeeded, tuple(results))
 
-    def _put(self, op: EtcdPut) -> Written | Returned | Deferred:
+    def _put(self, op: EtcdPut) -> Steps[Written | Returned | Deferred]:
         slice_, key = self._slice, op.key
         current = slice_.look_up(key)
         if current is None and (op.value is None or op.lease is None):
             raise TxnAbortedError(EtcdReason.KEY_NOT_FOUND)
-        previous = (
-            self._unless_too_large(self._gather, key, SINGLE_KEY) if op.with_previous else None
-        )
+        previous = None
+        if op.with_previous:
+            previous = yield from self._unless_too_large(self._gather(key, SINGLE_KEY))
         lease = op.lease
         if lease is None:
             lease = 0 if current is None else current.lease
@@ -286,7 +284,7 @@ class Transaction:
         slice_, sub_revision = self._slice, self._slice.sub_revision
         previous: list[Item] | None = []
         if op.with_previous:
-            previous = self._unless_too_large(self._gather_previous, op)
+            previous = yield from self._unless_too_large(self._gather_previous(op))
         if op.end != SINGLE_KEY:
             count = yield from slice_.remove_range(op.start, op.end)
         elif (current := slice_.look_up(op.start)) is not None:
@@ -297,16 +295,15 @@ class Transaction:
         removed = Removed(slice_.revision, count, tuple(previous or ()))
         return self._defer(self._revision, sub_revision, removed) if previous is None else removed
 
-    def _read(self, op: EtcdRange) -> Selected | Deferred:
+    def _read(self, op: EtcdRange) -> Steps[Selected | Deferred]:
         slice_ = self._slice
-        slice_.work += 1
         if op.revision > self._revision:
             raise TxnAbortedError(EtcdReason.FUTURE_REVISION)
         # As in etcd, a negative revision means "current" until the first compaction.
         if op.revision and op.revision < (slice_.compacted_revision or -1):
             raise TxnAbortedError(EtcdReason.COMPACTED)
         if op.revision <= 0:
-            found = self._unless_too_large(self._gather_selected, op)
+            found = yield from self._unless_too_large(self._gather_selected(op))
             point = self._revision, slice_.sub_revision
         else:
             found = self._gather_past(op)
@@ -325,22 +322,24 @@ class Transaction:
 
     # ---- gathering results within the limits ------------------------------------------------
 
-    def _unless_too_large(self, gather: Callable[..., T], *arguments: object) -> T | None:
-        """Call ``gather``. Return None if the result is too large, and so must be deferred."""
+    def _unless_too_large(self, gathering: Steps[T]) -> Steps[T | None]:
+        """Return what is gathered, or None if it is too large, and so must be deferred."""
         try:
-            return gather(*arguments)
+            return (yield from gathering)
         except TooLargeError:
             self._scans_left = 0  # so that each further attempt fails immediately
             return None
 
-    def _gather_previous(self, op: EtcdDelete) -> list[Item]:
+    def _gather_previous(self, op: EtcdDelete) -> Steps[list[Item]]:
         self._count(op.start, op.end)
-        return self._gather(op.start, op.end)
+        return (yield from self._gather(op.start, op.end))
 
-    def _gather_selected(self, op: EtcdRange) -> tuple[list[Item], int]:
+    def _gather_selected(self, op: EtcdRange) -> Steps[tuple[list[Item], int]]:
         """Return the items that `select` needs, and the number of keys in the range."""
         count = self._count(op.start, op.end)
-        return [] if op.count_only else self._gather(op.start, op.end, items_needed(op)), count
+        if op.count_only:
+            return [], count
+        return (yield from self._gather(op.start, op.end, items_needed(op))), count
 
     def _count(self, start: bytes, end: bytes | None, count_max: int | None = None) -> int:
         """Return the number of keys in a range, and charge them to the limit on scans."""
@@ -353,15 +352,19 @@ class Transaction:
         self._scans_left -= count
         return count
 
-    def _gather(self, start: bytes, end: bytes | None, count_max: int | None = None) -> list[Item]:
+    def _gather(
+        self, start: bytes, end: bytes | None, count_max: int | None = None
+    ) -> Steps[list[Item]]:
         """Return the first items of a range, and charge them to the limit on bytes."""
-        found: Iterator[Item]
         if end == SINGLE_KEY:
-            found = filter(None, [self._slice.item(start)])
-        else:
-            reader = self._slice.write()
-            found = (item_of(reader, version) for _, version in reader.scan(Table.CUR, start, end))
-        return [self._charge(item) for item in islice(found, count_max)]
+            item = self._slice.item(start)
+            return [] if item is None else [self._charge(item)]
+        items = []
+        for _, version in islice(self._slice.scan(Table.CUR, start, end), count_max):
+            items.append(self._charge(item_of(self._slice.buffer.writer, version)))
+            if not len(items) % FIRST_CHUNK_KEYS:
+                yield
+        return items
 
     def _charge(self, item: Item) -> Item:
         self._bytes_left -= len(item.key) + len(item.value)

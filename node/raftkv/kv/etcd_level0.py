@@ -6,7 +6,6 @@ the same transactions must be refused, or replicas would diverge.
 """
 
 import heapq
-from collections.abc import Callable
 from itertools import groupby, islice
 from typing import TypeVar
 
@@ -46,17 +45,17 @@ class LimitedTransaction(Transaction):
     @override
     def _delete(self, op: EtcdDelete) -> Steps[Removed | Deferred]:
         if not op.with_previous:
-            self._gather_previous(op)  # only for its limits
-        return super()._delete(op)
+            yield from self._gather_previous(op)  # only for its limits
+        return (yield from super()._delete(op))
 
     @override
-    def _unless_too_large(self, gather: Callable[..., T], *arguments: object) -> T:
-        return gather(*arguments)
+    def _unless_too_large(self, gathering: Steps[T]) -> Steps[T]:
+        return gathering
 
     @override
-    def _gather_previous(self, op: EtcdDelete) -> list[Item]:
+    def _gather_previous(self, op: EtcdDelete) -> Steps[list[Item]]:
         self._count(op.start, op.end, self._keys_max - self._slice.sub_revision)
-        return self._gather(op.start, op.end) if op.with_previous else []
+        return (yield from self._gather(op.start, op.end)) if op.with_previous else []
 
     @override
     def _prepare_past(self, op: EtcdRange) -> None:

@@ -19,6 +19,7 @@ a retry is recognized if either is unchanged.
 """
 
 from collections.abc import Callable
+from itertools import islice
 
 from msgspec.structs import replace
 
@@ -37,7 +38,7 @@ from raftkv.kv.outcomes import (
     encode_outcome,
 )
 from raftkv.kv.records import OnceRecord, decode_once, encode_number, encode_once
-from raftkv.kv.slice import Slice
+from raftkv.kv.slice import Slice, Steps
 
 
 def find(
@@ -90,19 +91,21 @@ def remember(slice_: Slice, once: Once, outcome: PlainOutcome) -> None:
     slice_.once_count += 1
 
 
-def remove_expired(slice_: Slice, count_max: int) -> int:
+def remove_expired(slice_: Slice, count_max: int) -> Steps[int]:
     """Remove up to ``count_max`` expired records, and return how many were removed."""
     if slice_.once_count == 0 or count_max <= 0:
         return 0
     end = encode_number(slice_.log_time_ms + 1)
-    expired = slice_.scan(Table.ONCE_END, b"", end, count_max)
-    before = slice_.logical_bytes
-    for expiry_key, _ in expired:
+    count = 0
+    for expiry_key, _ in islice(slice_.scan(Table.ONCE_END, b"", end), count_max):
+        before = slice_.logical_bytes
         slice_.set(Table.ONCE, expiry_key[8:], None)
         slice_.set(Table.ONCE_END, expiry_key, None)
-    slice_.once_bytes += slice_.logical_bytes - before
-    slice_.once_count -= len(expired)
-    return len(expired)
+        slice_.once_bytes += slice_.logical_bytes - before
+        slice_.once_count -= 1
+        count += 1
+        yield
+    return count
 
 
 def _without_values(outcome: PlainOutcome) -> Outcome:

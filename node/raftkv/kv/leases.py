@@ -7,12 +7,11 @@ renews it.
 
 import heapq
 from collections.abc import Iterator
-from itertools import chain, islice
+from itertools import islice
 from typing import Final
 
-from raftkv.kv import work
 from raftkv.kv.commands import NEGATIVE_LEASE_MIN, Expire, GrantLease, KeepLeaseAlive, RevokeLease
-from raftkv.kv.engine import Table, cost_of_key
+from raftkv.kv.engine import Table
 from raftkv.kv.locks import pass_on
 from raftkv.kv.outcomes import LeaseForbidden, LeaseGranted, LeaseNotFound, LeaseRevoked
 from raftkv.kv.records import attached_range
@@ -46,8 +45,8 @@ def revoke(
     if prefix:
         if record.lock and not record.lock.startswith(prefix):
             return LeaseForbidden(slice_.revision)
-        for keys in _attached(slice_, command.lease):
-            if not all(key.startswith(prefix) for key in keys):
+        for key in _attached(slice_, command.lease):
+            if not key.startswith(prefix):
                 return LeaseForbidden(slice_.revision)
             yield
     return (yield from end(slice_, command.lease))
@@ -66,16 +65,15 @@ def end(slice_: Slice, lease: int) -> Steps[LeaseRevoked]:
     record = slice_.lease(lease)
     assert record is not None, "the lease to end must exist"
     slice_.drop_lease(lease, record)
-    attached = _attached(slice_, lease) if record.key_count else iter(())
+    keys = _attached(slice_, lease) if record.key_count else iter(())
     if lease < NEGATIVE_LEASE_MIN:
-        yield from _remove(slice_, chain.from_iterable(attached), lease)
+        yield from _remove(slice_, keys, lease)
     else:
         # Watchers see the deletions in key order, as in etcd. To bound memory, a larger lease is
         # sorted in parts.
-        keys = chain.from_iterable(attached)
         for _ in range(0, record.key_count, _SORTED_KEYS):
-            part, runs = islice(keys, _SORTED_KEYS), []
-            while run := sorted(islice(part, slice_.chunk_keys)):
+            part, runs, sizes = islice(keys, _SORTED_KEYS), [], slice_.chunk_sizes()
+            while run := sorted(islice(part, next(sizes))):
                 runs.append(run)
                 yield
             yield from _remove(slice_, heapq.merge(*runs), lease)
@@ -84,16 +82,15 @@ def end(slice_: Slice, lease: int) -> Steps[LeaseRevoked]:
     return LeaseRevoked(slice_.revision, record.key_count)
 
 
-def _attached(slice_: Slice, lease: int) -> Iterator[list[bytes]]:
-    """Yield the keys of a lease in chunks, least recently written first."""
+def _attached(slice_: Slice, lease: int) -> Iterator[bytes]:
+    """Yield the keys of a lease, least recently written first."""
     for _, keys in slice_.chunks(Table.ATTACHED, *attached_range(lease)):
-        slice_.work += 1 + len(keys) // work.LISTED_KEYS
-        slice_.work += sum(map(len, keys)) // work.LISTED_KEY_BYTES
-        yield keys
+        yield from keys
 
 
 def _remove(slice_: Slice, keys: Iterator[bytes], lease: int) -> Steps[None]:
-    while chunk := _take(keys, slice_.chunk_keys):
+    sizes = slice_.chunk_sizes()
+    while chunk := list(islice(keys, next(sizes))):
         get = slice_.write().get
         cur_records = [
             cur_record for key in chunk if (cur_record := get(Table.CUR, key)) is not None
@@ -101,14 +98,3 @@ def _remove(slice_: Slice, keys: Iterator[bytes], lease: int) -> Steps[None]:
         assert len(cur_records) == len(chunk), "ATTACHED refers to a key that does not exist"
         slice_.remove_all(chunk, cur_records, ended_lease=lease)
         yield
-
-
-def _take(keys: Iterator[bytes], count: int) -> list[bytes]:
-    """Take ``count`` keys, or fewer if they are long."""
-    taken = []
-    for key in keys:
-        taken.append(key)
-        count -= cost_of_key(key)
-        if count <= 0:
-            break
-    return taken

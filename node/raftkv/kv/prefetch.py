@@ -32,6 +32,8 @@ T = TypeVar("T")
 #: Reads some records, and yields the fetches that depend on them. Those run in parallel.
 Fetch: TypeAlias = Callable[[EngineReader], Iterable["Fetch"]]
 
+#: Work continues without its prefetch after this long, so a hung disk is still noticed.
+FETCH_SECONDS_MAX: Final = 3.0
 _GROUP_RECORDS: Final = 8  # read by one thread, one after the other
 # A command on more keys reads the others on the event loop, in turns that are bounded by time.
 _COMMAND_KEYS_MAX: Final = 4096

@@ -1,7 +1,7 @@
 """Range reads at one revision, a bounded page at a time.
 
 A cursor pins a revision and a key, never a transaction. Each page is a separate read, and scans at
-most ``scan_max`` keys, or fewer if it has to wait for the disk, so it is fast whatever the range's
+most ``scan_max`` keys, or fewer if it overdraws the budget, so it is fast whatever the range's
 size. The caller continues at `Page.resume`, even if the revision has been compacted in the meantime
 (`raftkv.kv.pins`).
 """
@@ -13,11 +13,12 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from raftkv.kv.engine import Chunk, Engine, EngineReader, Table, TimeLimit, end_of_prefix
+from raftkv.kv.budget import Budget
+from raftkv.kv.engine import Chunk, Engine, EngineReader, Table, end_of_prefix
 from raftkv.kv.history import check_not_compacted, count_at, item_before, versions_before
 from raftkv.kv.outcomes import Item
 from raftkv.kv.pins import Pins
-from raftkv.kv.records import PAUSED_KEY, REV_HEADER_BYTES, current_rev_key, decode_items, rev_key
+from raftkv.kv.records import PAUSED_KEY, REV_HEADER_BYTES, current_rev_keys, decode_items, rev_key
 
 __all__ = ["COUNTED_KEYS", "GetEach", "Page", "Range", "end_of_prefix", "read_each", "read_range"]
 
@@ -27,7 +28,7 @@ COUNTED_KEYS: Final = 8000
 _GROUPED_KEYS: Final = 4
 # The keys to read at a time if some of them may not have existed at the revision.
 _PAST_KEYS_MIN: Final = 16
-_VALUES_PER_CHECK: Final = 8  # of the time limit
+_VALUES_PER_CHECK: Final = 8  # of the budget
 
 
 class Range(msgspec.Struct, frozen=True):
@@ -92,7 +93,7 @@ def read_range(engine: Engine, store_revision: int, query: Range, pins: Pins | N
             check_not_compacted(reader, revision)
         source = pins.reader_at(reader, revision) if query.is_continued else reader
         is_past = revision < store_revision or reader.get(Table.META, PAUSED_KEY) is not None
-        page = _PageReader(source, query, revision, engine.time_limit, is_past=is_past).read()
+        page = _PageReader(source, query, revision, engine.budget, is_past=is_past).read()
     if page.resume is not None:
         pins.pin(revision)
     return page
@@ -109,7 +110,7 @@ def read_each(engine: Engine, query: GetEach, pins: Pins) -> Page:
             assert item is not None, "the range has changed at a fixed revision"
             items.append(item)
             bytes_left -= len(item.value)
-            if bytes_left < 0 or engine.time_limit.is_exceeded():
+            if bytes_left < 0 or engine.budget.is_overdrawn():
                 break
     return Page(query.revision, tuple(items), count=len(items))
 
@@ -118,16 +119,10 @@ class _PageReader:
     """Collects one page of a range."""
 
     def __init__(
-        self,
-        reader: EngineReader,
-        query: Range,
-        revision: int,
-        time_limit: TimeLimit,
-        *,
-        is_past: bool,
+        self, reader: EngineReader, query: Range, revision: int, budget: Budget, *, is_past: bool
     ) -> None:
         self._reader = reader
-        self._is_late = time_limit.is_exceeded
+        self._is_late = budget.is_overdrawn
         self._query = query
         self._revision = revision
         self._is_past = is_past
@@ -240,7 +235,7 @@ class _PageReader:
     def _take_values(self, keys: list[bytes], cur_records: list[bytes]) -> int:
         get, table, values = self._reader.get, Table.REV, self._values
         bytes_left, count_before = self._bytes_left, len(values)
-        for key, at in zip(keys, map(current_rev_key, cur_records), strict=False):
+        for key, at in zip(keys, current_rev_keys(cur_records), strict=False):
             record = get(table, at)
             assert record is not None, "a version refers to a record missing from REV"
             size = len(record) - REV_HEADER_BYTES

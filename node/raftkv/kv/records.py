@@ -15,7 +15,7 @@ import msgspec
 from raftkv.kv.outcomes import Item
 
 FORMAT: Final = 4
-#: The format of released versions (`raftkv.lmdb_store.format3`).
+#: The format of release 0.1 (`raftkv.lmdb_store.format3`).
 OLD_FORMAT: Final = 3
 
 META_KEY: Final = b"state"
@@ -66,7 +66,7 @@ _HAS_LONG_COUNT: Final = 2  # the key count does not fit in 16 bits, and follows
 
 
 class Meta(msgspec.Struct, frozen=True, gc=False):
-    """The ``state`` record in META, which summarizes the whole state machine."""
+    """The ``state`` record in META, which summarizes the state and is equal on all replicas."""
 
     applied_index: int = 0  # the last entry whose effects are in the tables
     revision: int = 0  # assigned to the last command that changed something
@@ -77,7 +77,7 @@ class Meta(msgspec.Struct, frozen=True, gc=False):
     log_time_ms: int = 0  # advanced by entries only
     compacted_revision: int = 0  # the oldest readable revision, or 0 if never compacted
     swept: bytes = bytes(REV_KEY_BYTES)  # the sweep has processed REV up to this key
-    lease_count: int = 0
+    lease_count: int = 0  # including those of locks and of single keys
     lock_count: int = 0  # locks that are held
     once_count: int = 0  # idempotency records
     once_bytes: int = 0  # their size, which is included in logical_bytes
@@ -103,6 +103,11 @@ def rev_key(revision: int, sub_revision: int) -> bytes:
     if sub_revision > _SHORT_SUB_REVISION_MAX:
         return _LONG_REV_KEY.pack(revision, _SHORT_SUB_REVISION_MAX, sub_revision)
     return _REV_KEY.pack(revision, sub_revision)
+
+
+def rev_keys(revision: int, sub_revisions: range) -> list[bytes]:
+    encode = rev_key if sub_revisions.stop > _SHORT_SUB_REVISION_MAX else _REV_KEY.pack
+    return [encode(revision, number) for number in sub_revisions]
 
 
 def rev_key_last(revision: int) -> bytes:
@@ -138,6 +143,10 @@ def decode_current(data: bytes) -> Current:
 def current_rev_key(data: bytes) -> bytes:
     """Extract `Current.rev_key` from an encoded CUR record. A plain read needs nothing else."""
     return data[:REV_KEY_BYTES] + data[_CUR_BYTES:]
+
+
+def current_rev_keys(records: list[bytes]) -> list[bytes]:
+    return [data[:REV_KEY_BYTES] + data[_CUR_BYTES:] for data in records]
 
 
 def current_create_revision(data: bytes) -> int:

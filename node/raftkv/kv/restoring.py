@@ -43,6 +43,7 @@ from raftkv.kv.records import (
     encode_number,
 )
 from raftkv.kv.slice import Slice
+from raftkv.kv.store import SLICE_BYTES_MAX
 
 #: The minimum increase over a backup's revision when the clock cannot be used. Earlier releases
 #: always added exactly this.
@@ -171,7 +172,7 @@ def _replay(engine: Engine, meta: Meta, segment: Segment) -> Meta:
     while pending:
         with engine.write() as writer:
             slice_ = Slice(writer, meta)
-            while pending and slice_.work < _BATCH_RECORDS:
+            while pending and slice_.logical_bytes - meta.logical_bytes < SLICE_BYTES_MAX:
                 _replay_revision(slice_, pending.pop(), ttls)
             slice_.write()
             meta = slice_.meta(meta.applied_index, meta.chain_hash)

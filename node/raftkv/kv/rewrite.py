@@ -17,16 +17,9 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final
 
-from raftkv.kv.engine import (
-    APPENDED_KEY_BYTES_MAX,
-    Engine,
-    EngineWriter,
-    Pair,
-    Table,
-    cost_of_key,
-)
+from raftkv.kv.engine import APPENDED_KEY_BYTES_MAX, Engine, EngineWriter, Pair, Table
 
-# The limits of one step, which takes about two milliseconds.
+# The most that one step copies, which sets the pace of a rewrite that nobody waits for.
 _STEP_RECORDS: Final = 1024
 _STEP_BYTES: Final = 512 << 10
 _END: Final = max(Table) + 1
@@ -39,7 +32,8 @@ class Rewrite:
         self.target = target
         self._source = source
         self._position: tuple[int, bytes] = (min(Table), b"")  # where the next step starts
-        self._added_steps = 0.0  # how much work the writes have added since the last step
+        # What writes may add to the part that is not copied yet: half of what the last step copied.
+        self._allowed_bytes = 0
 
     @property
     def is_complete(self) -> bool:
@@ -48,29 +42,23 @@ class Rewrite:
     @property
     def is_falling_behind(self) -> bool:
         """Whether the next step is needed now, or the source would grow faster than its copy."""
-        return self._added_steps > 1 / 2
+        return self._allowed_bytes < 0 and not self.is_complete
 
     def step(self, records_max: int = _STEP_RECORDS) -> None:
         """Copy the next records. Raise `DamagedError` if one of them is damaged."""
         table, start = Table(self._position[0]), self._position[1]
         self._position = min((each for each in Table if each > table), default=_END), b""
-        added_steps, self._added_steps = self._added_steps, 0.0
-        time_limit = self._source.time_limit
-        time_limit.start()
         pairs: list[Pair] = []
-        records_left, bytes_left = records_max, _STEP_BYTES
-        with self._source.read() as reader:
+        size_bytes, budget = 0, self._source.budget
+        with budget, self._source.read() as reader:
             for key, value in reader.scan(table, start, None):
-                if records_left <= 0 or bytes_left <= 0:
+                is_full = len(pairs) == records_max or size_bytes >= _STEP_BYTES
+                if is_full or (pairs and budget.is_spent()):
                     self._position = (table, key)
                     break
-                if pairs and time_limit.is_exceeded():
-                    # Too little was copied to make up for the writes.
-                    self._position, self._added_steps = (table, key), added_steps
-                    break
                 pairs.append((key, value))
-                records_left -= cost_of_key(key)
-                bytes_left -= len(value)
+                size_bytes += len(key) + len(value)
+        self._allowed_bytes = min(self._allowed_bytes, 0) + size_bytes // 2
         with self.target.write() as writer:
             can_append = all(len(key) <= APPENDED_KEY_BYTES_MAX for key, _ in pairs)
             (writer.append if can_append else writer.putmulti)(table, pairs)
@@ -81,7 +69,7 @@ class Rewrite:
         with self._source.write() as source, self.target.write() as target:
             mirror = _Mirror(source, target, self._position)
             yield mirror
-        self._added_steps += mirror.added_steps
+        self._allowed_bytes -= mirror.added_bytes
 
 
 class _Mirror:
@@ -92,7 +80,7 @@ class _Mirror:
     ) -> None:
         self.get, self.scan = source.get, source.scan
         self.chunk, self.skim = source.chunk, source.skim
-        self.added_steps = 0.0
+        self.added_bytes = 0
         self._source = source
         self._target = target
         self._position = position
@@ -119,5 +107,5 @@ class _Mirror:
             if (table, key) < self._position:
                 copied.append((key, value))
             else:
-                self.added_steps += max(cost_of_key(key) / _STEP_RECORDS, len(value) / _STEP_BYTES)
+                self.added_bytes += len(key) + len(value)
         return copied

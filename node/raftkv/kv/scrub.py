@@ -2,10 +2,10 @@
 
 from typing import Final
 
-from raftkv.kv.engine import NO_TIME_LIMIT, EngineReader, Table, TimeLimit
+from raftkv.kv.budget import Budget
+from raftkv.kv.engine import EngineReader, Table
 
-# The limits of one step, which takes about a millisecond if its pages are in memory.
-_STEP_RECORDS: Final = 1024
+# The most that one step reads, which sets the pace for large values.
 _STEP_BYTES: Final = 192 << 10
 _SMALL_VALUES: Final = (Table.CUR, Table.REPLACED, Table.DELETED, Table.DEADLINE, Table.ONCE_END)
 
@@ -17,20 +17,14 @@ class Scrub:
         self._tables = tuple(Table)  # immutable, so that a copy can step ahead
         self._start = b""
 
-    def step(
-        self,
-        reader: EngineReader,
-        records_max: int = _STEP_RECORDS,
-        time_limit: TimeLimit = NO_TIME_LIMIT,
-    ) -> bool:
+    def step(self, reader: EngineReader, records_max: int, budget: Budget) -> bool:
         """Verify the next records, and return whether the pass is complete.
 
         Raises:
             DamagedError: A record is damaged.
         """
-        time_limit.start()
         while self._tables:
-            resume = _verify(reader, self._tables[-1], self._start, records_max, time_limit)
+            resume = _verify(reader, self._tables[-1], self._start, records_max, budget)
             self._start = resume or b""
             if resume is not None:
                 return False
@@ -39,7 +33,7 @@ class Scrub:
 
 
 def _verify(
-    reader: EngineReader, table: Table, start: bytes, records_max: int, time_limit: TimeLimit
+    reader: EngineReader, table: Table, start: bytes, records_max: int, budget: Budget
 ) -> bytes | None:
     """Verify records from ``start``, and return the key to resume at, if any."""
     if table in _SMALL_VALUES:
@@ -47,6 +41,6 @@ def _verify(
     bytes_left = _STEP_BYTES
     for count, (key, value) in enumerate(reader.scan(table, start, None), start=1):
         bytes_left -= len(value)
-        if count == records_max or bytes_left <= 0 or time_limit.is_exceeded():
+        if count == records_max or bytes_left <= 0 or budget.is_spent():
             return key + b"\0"
     return None

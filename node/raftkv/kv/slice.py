@@ -13,14 +13,13 @@ import struct
 from collections import defaultdict
 from collections.abc import Generator, Iterator
 from hashlib import blake2b
-from itertools import chain, islice
+from itertools import chain
 from operator import attrgetter
 from typing import Final, TypeVar, cast
 
 import msgspec
 from google_crc32c import extend as crc32c
 
-from raftkv.kv import work
 from raftkv.kv.commands import LEVEL_WITHOUT_LIMITS, NEGATIVE_LEASE_MIN
 from raftkv.kv.engine import EngineWriter, Pair, Table
 from raftkv.kv.outcomes import Item, LockGrant, Written
@@ -44,6 +43,7 @@ from raftkv.kv.records import (
     encode_tombstone,
     history_key,
     rev_key,
+    rev_keys,
 )
 from raftkv.kv.users import NO_USERS, Users
 from raftkv.raft.messages import Entry
@@ -54,8 +54,10 @@ Steps = Generator[None, None, T]
 
 _SECOND_LEASE_SHIFT: Final = 46
 TIME_MS_MAX: Final = 2**63 - 1
-#: The keys that a large command handles between two chances to pause: about two milliseconds.
-CHUNK_KEYS: Final = 512
+#: The keys that take about two milliseconds if their pages are in memory ...
+CHUNK_KEYS: Final = 256
+#: ... and the keys to risk in one step if each may have to wait for the disk.
+FIRST_CHUNK_KEYS: Final = 16
 
 # The attributes that `Slice.roll_back` restores.
 _SAVED: Final = (
@@ -110,8 +112,8 @@ class Slice:
         self.grants: list[LockGrant] = []
         #: The last revision that a client of etcd's API has compacted, or 0.
         self.client_compaction = 0
-        #: The work done so far, in the units of `raftkv.kv.work`.
-        self.work = 0
+        self.command_count = 0
+        self.pause_count = 0
         # State of the current command:
         self._has_revision = False  # whether it has been assigned a revision
         self.sub_revision = 0  # of its next change, which is also the number of its changes
@@ -132,6 +134,7 @@ class Slice:
 
     def start_command(self) -> None:
         """Start a command, whose changes will share a new revision."""
+        self.command_count += 1
         self._has_revision = False
         self.sub_revision = 0
         self._leases_created = 0
@@ -155,17 +158,13 @@ class Slice:
     def release(self) -> Steps[None]:
         """Keep the changes since the savepoint."""
         self._savepoint = None
-        for size_bytes in self.buffer.end_savepoint(keeps_changes=True):
-            self.work += 1 + size_bytes // work.COPIED_BYTES
-            yield
+        return self.buffer.end_savepoint(keeps_changes=True)
 
     def roll_back(self) -> Steps[None]:
         """Undo the changes since the savepoint."""
         assert self._savepoint is not None, "there is no savepoint"
         (saved, mark), self._savepoint = self._savepoint, None
-        for size_bytes in self.buffer.end_savepoint(keeps_changes=False):
-            self.work += size_bytes // work.UNDONE_BYTES
-            yield
+        yield from self.buffer.end_savepoint(keeps_changes=False)
         for name, value in zip(_SAVED, saved, strict=True):
             setattr(self, name, value)
         self.effects.rewind(mark)
@@ -207,7 +206,6 @@ class Slice:
         record = changes[Table.REV][at] = encode_stored(key, value, create_revision, version, lease)
         self.effects.records += at, record
         self.sub_revision += 1
-        self.work += 1 + len(record) // work.COPIED_BYTES
         self.logical_bytes += len(at) + len(record)
         if lease or (current is not None and current.lease):
             self._move(key, current, at, lease)
@@ -223,7 +221,7 @@ class Slice:
         """Remove ``keys``, given their encoded CUR records. ``ended_lease`` no longer exists."""
         changes = self.buffer.changes
         revision, first = self.take_revision(), self.sub_revision
-        positions = [rev_key(revision, number) for number in range(first, first + len(keys))]
+        positions = rev_keys(revision, range(first, first + len(keys)))
         tombstones = dict(zip(positions, map(encode_tombstone, keys), strict=True))
         changes[Table.REV].update(tombstones)
         changes[Table.DELETED].update(
@@ -234,7 +232,6 @@ class Slice:
         records = b"".join(chain.from_iterable(tombstones.items()))
         self.effects.records.append(records)
         self.sub_revision += len(keys)
-        self.work += len(keys) + len(records) // work.TOMBSTONE_BYTES
         self.key_count -= len(keys)
         self.logical_bytes += len(records)
         leases = current_leases(cur_records)
@@ -252,15 +249,39 @@ class Slice:
 
     # ---- ranges -----------------------------------------------------------------------------
 
+    def chunk_sizes(self) -> Iterator[int]:
+        """Yield the size of each next chunk. It doubles until the entry is paused, then shrinks.
+
+        So chunks stay small if their keys are long or not in memory, without any estimate of that.
+        """
+        size = FIRST_CHUNK_KEYS
+        while True:
+            size, pause_count = min(size, self.chunk_keys), self.pause_count
+            yield size
+            size = 2 * size if self.pause_count == pause_count else max(size // 4, FIRST_CHUNK_KEYS)
+
     def chunks(
         self, table: Table, start: bytes, end: bytes | None
     ) -> Iterator[tuple[list[bytes], list[bytes]]]:
         """Yield the keys and values of a range in chunks. The caller may write or pause between."""
         resume: bytes | None = start
+        sizes = self.chunk_sizes()
         while resume is not None:
-            keys, values, resume = self.write().chunk(table, resume, end, self.chunk_keys)
+            keys, values, resume = self.write().chunk(table, resume, end, next(sizes))
             if keys:
                 yield keys, values
+
+    def scan(self, table: Table, start: bytes, end: bytes | None) -> Iterator[Pair]:
+        """Yield the pairs of a range. The caller may pause between them, but must not `write`."""
+        while True:
+            pause_count = self.pause_count
+            for key, value in self.write().scan(table, start, end):
+                yield key, value
+                if self.pause_count != pause_count:  # the engine's iterator is no longer valid
+                    start = key + b"\0"
+                    break
+            else:
+                return
 
     def count(self, start: bytes, end: bytes | None, count_max: int) -> int:
         """Return the number of keys in a range, or a number above ``count_max`` if it has more."""
@@ -376,16 +397,11 @@ class Slice:
             self.logical_bytes += len(key) + len(value)
         self.effects.note(table, key, value)
 
-    def scan(self, table: Table, start: bytes, end: bytes | None, count_max: int) -> list[Pair]:
-        """Return the first pairs in a range of a side table."""
-        return list(islice(self.write().scan(table, start, end), count_max))
-
     # ---- the history ------------------------------------------------------------------------
 
     def remove_record(self, at: bytes, record: bytes) -> None:
         """Remove a record from REV. This cannot be rolled back."""
         self._replace(Table.REV, at, record, None)
-        self.work += work.UNITS_PER_SWEPT_RECORD + len(record) // work.COPIED_BYTES
 
     def remove_history(self, table: Table, entry: bytes) -> None:
         """Remove an entry of REPLACED or DELETED. This cannot be rolled back."""
@@ -461,23 +477,20 @@ class WriteBuffer:
         self.flush()
         self._undo_count = 0
 
-    def end_savepoint(self, *, keeps_changes: bool) -> Iterator[int]:
-        """Keep or undo the changes since the savepoint, one flush at a time.
-
-        Each step leaves the tables consistent, and yields the bytes of undo data that it handled.
-        """
+    def end_savepoint(self, *, keeps_changes: bool) -> Steps[None]:
+        """Keep or undo the changes since the savepoint, one flush at a time."""
         count, self._undo_count = self._undo_count, None
         assert count is not None, "there is no savepoint"
         if not keeps_changes:
             self.changes.clear()
         for number in reversed(range(count)):
             key = encode_number(number)
-            record = self.writer.get(Table.UNDO, key)
-            assert record is not None, "every flush has an undo record"
             if not keeps_changes:
+                record = self.writer.get(Table.UNDO, key)
+                assert record is not None, "every flush has an undo record"
                 self._write(_UNDO_DECODER.decode(record))
             self.writer.delete(Table.UNDO, (key,))
-            yield len(record)
+            yield
 
     def _undo_record(self) -> bytes:
         get = self.writer.get

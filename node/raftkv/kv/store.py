@@ -16,9 +16,8 @@ Source: Raft paper 5.3 (apply in log order), thesis 5.1 (memory or disk state ma
 """
 
 from collections.abc import Callable, Iterable, Sequence
-from enum import Enum, auto
 from itertools import islice
-from typing import Any, Final, Literal, TypeVar, cast
+from typing import Any, Final, cast
 
 import msgspec
 
@@ -86,7 +85,6 @@ from raftkv.kv.records import (
     current_rev_key,
     decode_hashes,
     decode_item,
-    decode_key,
     decode_lease,
     decode_meta,
     decode_number,
@@ -97,34 +95,27 @@ from raftkv.kv.records import (
     revision_of,
 )
 from raftkv.kv.rewrite import Rewrite
-from raftkv.kv.slice import CHUNK_KEYS, Slice, Steps
+from raftkv.kv.slice import CHUNK_KEYS, FIRST_CHUNK_KEYS, Slice, Steps
 from raftkv.kv.txn import transact
 from raftkv.kv.users import NO_USERS, Users, decode_users, encode_users
 from raftkv.raft.messages import Entry, EntryType
 
 __all__ = ["AppliedEntry", "ApplyError", "RevisionCompacted", "Store", "StoreError"]
 
-T = TypeVar("T")
 # The result is one outcome per command, or None for an entry without a batch.
 _EntrySteps = Steps[tuple[Outcome, ...] | None]
 
 #: The chain hash is saved at multiples of this index, for comparison with peers.
 HASH_INTERVAL: Final = 1024
 _HASHES_KEPT: Final = 8
-# A slice ends after the entry that exceeds these limits, which allow a few milliseconds of work.
+#: A slice ends after the entry that exceeds this, which bounds its memory.
 SLICE_BYTES_MAX: Final = 2 << 20
-SLICE_WORK_MAX: Final = 512
 #: Stop adding leases to one expiry batch at this many keys. A single lease may have more.
 KEYS_EXPIRED_TOGETHER: Final = 1000
-#: Records that one `Sweep` may scan: few enough for one turn of the event loop.
+#: Records that one `Sweep` may scan: few enough that it is rarely paused.
 SWEEP_RECORDS: Final = 200
-# This many bytes of a key take as long to sweep as one record with a short key.
-_SWEPT_KEY_BYTES: Final = 512
-# The work after which a read-only transaction gives up, because it cannot be paused.
-_READ_WORK_MAX: Final = 2048
-_COMMANDS_PER_CHECK: Final = 4  # of the time limit
-# The size of a chunk if each of its keys may have to wait for the disk.
-_COLD_CHUNK_KEYS: Final = 16
+# The steps after which a read-only transaction gives up, because it cannot be paused.
+_READ_STEPS_MAX: Final = 2048
 
 _ENCODER: Final = msgspec.msgpack.Encoder()
 _LOG_TIME_KEY: Final = b"log_time"
@@ -152,7 +143,7 @@ class Store:
         self.engine = engine
         #: While the store is being copied to a new engine, writes go through this.
         self.rewrite: Rewrite | None = None
-        #: An entry is paused after working on more than this many keys.
+        #: The most keys that a large command handles between two chances to pause.
         self.chunk_keys = chunk_keys
         self.pins = Pins()
         self._paused: tuple[Slice, _EntrySteps] | None = None
@@ -163,22 +154,29 @@ class Store:
             self.command_level = int.from_bytes(reader.get(Table.META, LEVEL_KEY) or b"")
             data = reader.get(Table.META, META_KEY)
             hashes = reader.get(Table.META, HASHES_KEY)
-            self._etcd_enabled = reader.get(Table.META, ETCD_KEY) is not None
+            #: Whether etcd's API is enabled, which requires that all members support it.
+            self.etcd_enabled = reader.get(Table.META, ETCD_KEY) is not None
             users = reader.get(Table.META, USERS_KEY)
             #: The members with a raised NOSPACE alarm.
             self.alarms = etcd.decode_alarms(reader.get(Table.META, ALARMS_KEY) or b"")
-        self._meta = Meta() if data is None else decode_meta(data)
+        self._publish(Meta() if data is None else decode_meta(data))
         #: The last revision that a client of etcd's API may have compacted, as opposed to the
         #: leader. The tables do not record that, so all earlier compactions count.
-        self.client_compaction = self._meta.compacted_revision
-        self._hashes = () if hashes is None else decode_hashes(hashes)
+        self.client_compaction = self.compacted_revision
+        #: Index and chain hash at the last multiples of `HASH_INTERVAL`, ascending.
+        self.hashes = () if hashes is None else decode_hashes(hashes)
         #: Users, roles and permissions of etcd's API.
         self.users: Users = NO_USERS if users is None else decode_users(users)
 
-    @property
-    def applied_index(self) -> int:
-        """The last entry whose effects are in the store, or 0."""
-        return self._meta.applied_index
+    def _publish(self, meta: Meta) -> None:
+        """Make a state visible. `Meta` explains these attributes, which others only read."""
+        self._meta = meta
+        self.applied_index, self.chain_hash = meta.applied_index, meta.chain_hash
+        self.revision, self.log_time_ms = meta.revision, meta.log_time_ms
+        self.compacted_revision, self.swept_position = meta.compacted_revision, meta.swept
+        self.key_count, self.logical_bytes = meta.key_count, meta.logical_bytes
+        self.lease_count, self.lock_count = meta.lease_count, meta.lock_count
+        self.once_count, self.once_bytes = meta.once_count, meta.once_bytes
 
     @property
     def is_paused(self) -> bool:
@@ -189,57 +187,20 @@ class Store:
         return self._paused is not None
 
     @property
-    def revision(self) -> int:
-        """The revision of the last command that changed something, or 0."""
-        return self._meta.revision
-
-    @property
-    def chain_hash(self) -> bytes:
-        """A 32-byte hash of everything applied, equal on all replicas at the same index."""
-        return self._meta.chain_hash
-
-    @property
-    def key_count(self) -> int:
-        return self._meta.key_count
-
-    @property
-    def logical_bytes(self) -> int:
-        """The size that the quota applies to, which is the same on all replicas.
-
-        It covers keys with their history, leases, locks and idempotency records.
-        """
-        return self._meta.logical_bytes
-
-    @property
-    def log_time_ms(self) -> int:
-        """The log time: milliseconds that have passed according to the entries."""
-        return self._meta.log_time_ms
-
-    @property
-    def compacted_revision(self) -> int:
-        """The oldest readable revision, or 0 if the store was never compacted."""
-        return self._meta.compacted_revision
-
-    @property
-    def swept_position(self) -> bytes:
-        """The last change that a sweep has passed."""
-        return self._meta.swept
-
-    @property
     def swept_revision(self) -> int:
         """The last revision whose changes no longer keep any old value in the store."""
-        return compaction.swept_revision(self._meta.swept)
+        return compaction.swept_revision(self.swept_position)
 
     @property
     def is_swept(self) -> bool:
         """Whether all compacted history has been removed."""
         kept = 1 if self._sweep_command() is EtcdSweep else 0
-        return self.swept_revision >= self._meta.compacted_revision - kept
+        return self.swept_revision >= self.compacted_revision - kept
 
     def _sweep_command(self) -> type[Sweep | EtcdSweep]:
         """`EtcdSweep` keeps the compacted revision, unless a `Sweep` has started to remove it."""
-        is_started = revision_of(self._meta.swept) == self._meta.compacted_revision > 0
-        return EtcdSweep if self._etcd_enabled and not is_started else Sweep
+        is_started = revision_of(self.swept_position) == self.compacted_revision > 0
+        return EtcdSweep if self.etcd_enabled and not is_started else Sweep
 
     @property
     def has_old_values(self) -> bool:
@@ -249,39 +210,18 @@ class Store:
             return any(reader.chunk(table, b"", None, 1).keys for table in tables)
 
     @property
-    def lease_count(self) -> int:
-        """The number of leases, including those of locks and of single keys."""
-        return self._meta.lease_count
-
-    @property
-    def lock_count(self) -> int:
-        return self._meta.lock_count
-
-    @property
-    def once_count(self) -> int:
-        """The number of idempotency records."""
-        return self._meta.once_count
-
-    @property
-    def once_bytes(self) -> int:
-        """Bytes of the idempotency records, which are part of `logical_bytes`."""
-        return self._meta.once_bytes
-
-    @property
-    def hashes(self) -> tuple[tuple[int, bytes], ...]:
-        """Index and chain hash at the last multiples of `HASH_INTERVAL`, ascending."""
-        return self._hashes
-
-    @property
-    def etcd_enabled(self) -> bool:
-        """Whether etcd's API is enabled, which requires that all members support it."""
-        return self._etcd_enabled
-
-    @property
     def is_time_needed(self) -> bool:
         """Whether anything can expire, so that the leader must advance log time."""
         # A lock with waiters is held, so it has a lease.
-        return self._meta.lease_count > 0 or self._meta.once_count > 0
+        return self.lease_count > 0 or self.once_count > 0
+
+    def next_expiry_ms(self) -> int:
+        """Return the log time at which something ends next. Requires `is_time_needed`."""
+        with self.engine.read() as reader:
+            firsts = (
+                islice(reader.scan(t, b"", None), 1) for t in (Table.DEADLINE, Table.ONCE_END)
+            )
+            return min(decode_number(key) for first in firsts for key, _ in first)
 
     def due(
         self, now_ms: int, limit: int, spares: Callable[[int, int], bool] = lambda *_: False
@@ -296,10 +236,8 @@ class Store:
             return []
         end = encode_number(now_ms + 1)
         commands: list[LeaderCommand] = []
-        if needs_sweep:
-            commands.append(self._sweep_command()(self.sweep_records()))
         with self.engine.read() as reader:
-            if not needs_sweep and next(reader.scan(Table.ONCE_END, b"", end), None) is not None:
+            if needs_sweep or next(reader.scan(Table.ONCE_END, b"", end), None) is not None:
                 commands.append(self._sweep_command()(SWEEP_RECORDS))
             ended = islice(reader.scan(Table.DEADLINE, b"", end), limit - len(commands))
             key_count = 0
@@ -314,67 +252,53 @@ class Store:
                     key_count += lease.key_count
         return commands
 
-    def sweep_records(self) -> int:
-        """Return the records of the next sweep: fewer if keys are long, since it cannot pause."""
-        with self.engine.read() as reader:
-            _, record = next(reader.scan(Table.REV, self._meta.swept + b"\0", None), (b"", b""))
-        return SWEEP_RECORDS // (1 + len(decode_key(record)) // _SWEPT_KEY_BYTES)
-
     def apply(
-        self, entries: Sequence[Entry], *, stops_at_compaction: bool = False, is_warm: bool = True
+        self, entries: Sequence[Entry], *, stops_at_compaction: bool = False
     ) -> list[AppliedEntry]:
         """Apply a slice of consecutive entries, starting right after `applied_index`.
 
         All effects become visible together with the applied index, revision, hash and counts, in
         one write of the engine. Because this runs on the event loop, it stops after the entry that
-        exceeds the slice limits, or within a large one. The result has one element per completed
-        entry. Call it again with the remaining entries. With ``stops_at_compaction``, it also stops
-        after an entry that compacts, so that watches can read the history before it is swept.
-
-        It also stops, between two commands or chunks, when the engine's time limit is exceeded.
-        Unless the store ``is_warm``, the chunks are small.
+        spends the engine's budget, or within one that overdraws it. The result has one element per
+        completed entry. Call it again with the remaining entries. With ``stops_at_compaction``, it
+        also stops after an entry that compacts, so that watches can read the history before it is
+        swept.
 
         Raises:
             ApplyError: An entry cannot be decoded.
         """
         if not entries:
             return []
-        self.engine.time_limit.start()
-        is_late = self.engine.time_limit.is_exceeded
         applied: list[AppliedEntry] = []
-        index, chain_hash = self._meta.applied_index, self._meta.chain_hash
-        hashes, size_bytes, was_paused = self._hashes, 0, self._paused is not None
-        compacted_revision, written_work = self._meta.compacted_revision, 0
-        with (self.rewrite or self.engine).write() as writer:
+        index, chain_hash = self.applied_index, self.chain_hash
+        hashes, size_bytes, was_paused = self.hashes, 0, self._paused is not None
+        compacted_revision, budget = self.compacted_revision, self.engine.budget
+        must_pause = budget.is_spent if was_paused else budget.is_overdrawn
+        with budget, (self.rewrite or self.engine).write() as writer:
             slice_, steps = self._paused or (self._start_slice(writer, self.command_level), None)
-            slice_.buffer.writer, slice_.work = writer, 0
-            slice_.chunk_keys = (
-                self.chunk_keys if is_warm else min(self.chunk_keys, _COLD_CHUNK_KEYS)
-            )
+            slice_.buffer.writer = writer
             for entry in entries:
                 assert entry.index == index + 1, f"{entry.index} is applied as entry {index + 1}"
-                if steps is None:
-                    slice_.effects.is_folded = not slice_.has_key_limits
-                    steps = _start_entry(slice_, entry, is_late)
-                outcomes = _run(slice_, steps, self.chunk_keys, is_late)
-                if outcomes is _PAUSED:
+                steps = steps or _execute(slice_, entry)
+                try:
+                    next(steps)
+                    while not must_pause():
+                        next(steps)
+                except StopIteration as done:
+                    steps, outcomes = None, done.value
+                else:
+                    slice_.pause_count += 1
                     break
                 encoded = b"" if outcomes is None else _ENCODER.encode(outcomes)
                 index, chain_hash = index + 1, slice_.effects.link(chain_hash, entry, encoded)
                 applied.append(AppliedEntry(index, entry.term, outcomes, tuple(slice_.grants)))
                 slice_.grants.clear()
-                steps = None
                 if index % HASH_INTERVAL == 0:
                     hashes = (*hashes, (index, chain_hash))[-_HASHES_KEPT:]
                 size_bytes += len(entry.data) + len(encoded)
                 # Some reads and all snapshots wait for a store that is not paused. They would
                 # starve if the next large entry started in the slice that ends a paused one.
-                if was_paused or size_bytes > SLICE_BYTES_MAX or slice_.work > SLICE_WORK_MAX:
-                    break
-                if not is_warm and slice_.work - written_work >= slice_.chunk_keys:
-                    slice_.write()  # modifying a page may also wait for the disk
-                    written_work = slice_.work
-                if is_late():
+                if was_paused or size_bytes > SLICE_BYTES_MAX or budget.is_spent():
                     break
                 if stops_at_compaction and slice_.compacted_revision != compacted_revision:
                     break
@@ -384,8 +308,8 @@ class Store:
                 meta = msgspec.structs.replace(
                     meta,
                     revision=slice_.complete_revision,
-                    key_count=self._meta.key_count,
-                    logical_bytes=self._meta.logical_bytes,
+                    key_count=self.key_count,
+                    logical_bytes=self.logical_bytes,
                 )
                 writer.put(Table.META, PAUSED_KEY, b"1")
             elif was_paused:
@@ -393,8 +317,9 @@ class Store:
             self._write_meta(writer, slice_, meta, hashes)
         # Update the cached state only now, because ending the write can fail too.
         self._paused = None if steps is None else (slice_, steps)
-        self._meta, self._hashes, self.alarms = meta, hashes, slice_.alarms
-        self._etcd_enabled, self.users = slice_.etcd_enabled, slice_.users
+        self._publish(meta)
+        self.hashes, self.alarms = hashes, slice_.alarms
+        self.etcd_enabled, self.users = slice_.etcd_enabled, slice_.users
         self.command_level = slice_.command_level
         self.client_compaction = slice_.client_compaction or self.client_compaction
         return applied
@@ -403,7 +328,7 @@ class Store:
         return Slice(
             writer,
             self._meta,
-            etcd_enabled=self._etcd_enabled,
+            etcd_enabled=self.etcd_enabled,
             users=self.users,
             alarms=self.alarms,
             command_level=command_level,
@@ -415,9 +340,9 @@ class Store:
         self, writer: EngineWriter, slice_: Slice, meta: Meta, hashes: tuple[tuple[int, bytes], ...]
     ) -> None:
         writer.put(Table.META, META_KEY, encode_meta(meta))
-        if hashes is not self._hashes:
+        if hashes is not self.hashes:
             writer.put(Table.META, HASHES_KEY, encode_hashes(hashes))
-        if slice_.etcd_enabled and not self._etcd_enabled:
+        if slice_.etcd_enabled and not self.etcd_enabled:
             writer.put(Table.META, ETCD_KEY, b"1")
         if slice_.users is not self.users:
             writer.put(Table.META, USERS_KEY, encode_users(slice_.users))
@@ -429,17 +354,22 @@ class Store:
     def read_txn(self, txn: EtcdTxn) -> Branched | EtcdRefused:
         """Evaluate a transaction that is read-only in every branch, in one step.
 
-        One that compares too many keys for that is refused, and must go through the log.
+        One that takes too long for that is refused, and must go through the log.
         """
         assert self._paused is None, "a paused store has no consistent current state"
         with self.engine.read() as reader:
             # The cast is safe because a read-only transaction never writes. Nor does it reach other
             # members, so their command level does not matter.
             slice_ = self._start_slice(cast("EngineWriter", reader), COMMAND_LEVEL)
-            outcome = _run(slice_, etcd.Transaction(slice_, txn).run(), _READ_WORK_MAX)
-        if outcome is _PAUSED:
-            return EtcdRefused(self.revision, EtcdReason.TOO_MANY_KEYS)
-        return outcome
+            steps = etcd.Transaction(slice_, txn).run()
+            try:
+                for _ in range(_READ_STEPS_MAX):
+                    next(steps)
+                    if self.engine.budget.is_overdrawn():
+                        break
+            except StopIteration as done:
+                return cast("Branched | EtcdRefused", done.value)
+        return EtcdRefused(self.revision, EtcdReason.TOO_MANY_KEYS)
 
     def get(self, key: bytes) -> Item | None:
         with self.engine.read() as reader:
@@ -449,10 +379,10 @@ class Store:
         """Return the current items under ``keys``, in one read of the engine.
 
         The result stops after the item whose value takes the total beyond ``bytes_max``, or
-        that exceeds the time limit.
+        that spends the budget.
         """
         items: list[Item | None] = []
-        is_late = self.engine.time_limit.is_exceeded
+        is_spent = self.engine.budget.is_spent
         known: dict[bytes, Item | None] = {}  # many requests may be for the same key
         with self.engine.read() as reader:
             for key in keys:
@@ -460,7 +390,7 @@ class Store:
                 items.append(item)
                 if item is not None:
                     bytes_max -= len(item.value)
-                if bytes_max < 0 or is_late():
+                if bytes_max < 0 or is_spent():
                     break
         return items
 
@@ -485,54 +415,23 @@ class Store:
 # ---- running an entry's commands ------------------------------------------------------------
 
 
-class _Run(Enum):
-    PAUSED = auto()  # the steps have not reached their result yet
-
-
-_PAUSED: Final = _Run.PAUSED  # a global is faster to look up than a member of an enum
-
-
-def _start_entry(slice_: Slice, entry: Entry, is_late: Callable[[], bool]) -> _EntrySteps:
-    """Return the steps that apply the commands of an entry."""
+def _execute(slice_: Slice, entry: Entry) -> _EntrySteps:
+    """Apply the commands of one entry. The changes of each share one revision."""
+    slice_.effects.is_folded = not slice_.has_key_limits
     if entry.type != EntryType.NORMAL:
-        return _no_commands()
+        return None
     try:
-        return _execute(slice_, decode_batch(entry.data), is_late)
+        commands = decode_batch(entry.data)
     except ValueError as error:
         raise ApplyError(f"entry {entry.index} cannot be decoded: {error}") from error
-
-
-def _no_commands() -> Steps[None]:
-    yield from ()
-
-
-def _run(
-    slice_: Slice, steps: Steps[T], work_max: int, is_late: Callable[[], bool] = bool
-) -> T | Literal[_Run.PAUSED]:
-    """Return the result of ``steps``, unless they exceed ``work_max`` or the time first."""
-    work_max += slice_.work
-    try:
-        while slice_.work <= work_max:
-            next(steps)
-            if is_late():
-                break
-    except StopIteration as done:
-        return cast("T", done.value)
-    return _PAUSED
-
-
-def _execute(
-    slice_: Slice, commands: Iterable[Command], is_late: Callable[[], bool]
-) -> Steps[tuple[Outcome, ...]]:
-    """Apply the commands of one entry. The changes of each share one revision."""
     outcomes: list[Outcome] = []
     for command in commands:
         slice_.start_command()
-        if not len(outcomes) % _COMMANDS_PER_CHECK and outcomes:
-            if not len(outcomes) % slice_.chunk_keys:
-                slice_.write()  # modifying a page may also wait for the disk
-            if is_late():
-                yield
+        ends_chunk = not slice_.command_count % FIRST_CHUNK_KEYS
+        if ends_chunk:
+            slice_.write()  # modifying a page may wait for the disk, which the budget must see
+        if outcomes and (ends_chunk or type(command) is not Put):  # a put reads no value
+            yield
         if (do := _IN_ONE_STEP.get(type(command))) is not None:
             outcomes.append(do(slice_, command))
         elif isinstance(command, Once):
@@ -567,6 +466,8 @@ def _do(slice_: Slice, command: Command) -> Steps[PlainOutcome]:
             return (yield from leases.expire(slice_, command))
         case ReleaseLock() | LeaveLock():
             return (yield from _release(slice_, command))
+        case Sweep() | EtcdSweep():
+            return (yield from compaction.sweep(slice_, command))
         case Fenced():
             if not locks.is_held(slice_, command.name, command.token):
                 return LockLost(slice_.revision)
@@ -612,8 +513,6 @@ _IN_ONE_STEP: Final[dict[type, Callable[[Slice, Any], PlainOutcome]]] = {
     KeepLockAlive: locks.keep_alive,
     Stamp: _stamp,
     Compact: compaction.compact,
-    Sweep: compaction.sweep,
-    EtcdSweep: compaction.sweep,
     RaiseLevel: _raise_level,
     EnableEtcd: etcd.enable_etcd_api,
     EtcdGrant: etcd.grant,

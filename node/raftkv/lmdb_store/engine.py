@@ -19,20 +19,19 @@ from typing import BinaryIO, Final
 
 import lmdb
 
+from raftkv.kv.budget import Budget
 from raftkv.kv.copies import encode_preamble
 from raftkv.kv.engine import (
-    NO_TIME_LIMIT,
     CopyReads,
     DamagedError,
     EngineCopy,
     EngineError,
     EngineReader,
     EngineWriter,
-    TimeLimit,
 )
 from raftkv.kv.records import FORMAT, OLD_FORMAT
 from raftkv.lmdb_store.format3 import downgraded
-from raftkv.lmdb_store.pages import verify_copy
+from raftkv.lmdb_store.pages import LIB_VERSION, verify_copy
 from raftkv.lmdb_store.tables import DATABASES, LmdbTables
 
 # This reserves address space, not memory or disk space: the file grows on demand.
@@ -163,7 +162,7 @@ class LmdbEngine:
 
     def __init__(self, path: str, *, map_bytes: int = MAP_BYTES_DEFAULT) -> None:
         self.path = path  # updated by the code that renames the directory
-        self.time_limit: TimeLimit = NO_TIME_LIMIT
+        self.budget = Budget()
         self._other_threads = _OtherThreads()
         try:
             self.env = lmdb.open(
@@ -175,6 +174,7 @@ class LmdbEngine:
                 metasync=False,
                 writemap=False,
                 readahead=False,
+                lib_version=LIB_VERSION,
             )
         except lmdb.Error as error:
             raise EngineError(f"LMDB in {path}: {error}") from error
@@ -189,8 +189,8 @@ class LmdbEngine:
         self._is_open = True
         self._open_transaction()
 
-    def limit_time(self, time_limit: TimeLimit) -> None:
-        self.time_limit = time_limit
+    def set_budget(self, budget: Budget) -> None:
+        self.budget = budget
         self.commit()  # the next transaction uses it
 
     def read(self) -> AbstractContextManager[EngineReader]:
@@ -235,7 +235,7 @@ class LmdbEngine:
                 with self._other_threads.excluded():
                     self.env.set_mapsize(self.map_bytes)
             self._txn = self.env.begin(write=True)
-            self._transaction = LmdbTables(self._txn, self.databases, self.time_limit)
+            self._transaction = LmdbTables(self._txn, self.databases, self.budget)
         except lmdb.Error as error:
             raise EngineError(f"LMDB: {error}") from error
 
@@ -315,7 +315,9 @@ def check_copied(path: str, size_bytes: int) -> None:
     page.
     """
     try:
-        with lmdb.open(path, subdir=False, readonly=True, lock=False, create=False) as env:
+        with lmdb.open(
+            path, subdir=False, readonly=True, lock=False, create=False, lib_version=LIB_VERSION
+        ) as env:
             expected_bytes: int = (env.info()["last_pgno"] + 1) * env.stat()["psize"]
     except lmdb.Error as error:
         raise EngineError(f"LMDB in {path}: {error}") from error

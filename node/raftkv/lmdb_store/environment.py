@@ -37,7 +37,7 @@ from raftkv.lmdb_store.engine import MAP_BYTES_DEFAULT, NAME, LmdbEngine, check_
 from raftkv.lmdb_store.format3 import upgrade
 from raftkv.lmdb_store.page_cache import PageCache
 from raftkv.lmdb_store.write_back import WriteBack
-from raftkv.pacing import Pacer
+from raftkv.pacing import DiskPacer
 
 _DATA_FILE: Final = "data.mdb"
 _OLD_DATA_FILE: Final = "format3.mdb"
@@ -96,7 +96,7 @@ class Files:
                     data = data[copy.write(data) :]
         return size - left
 
-    def watch(self, path: Path, pacer: Pacer | None) -> WriteBack:
+    def watch(self, path: Path, pacer: DiskPacer | None) -> WriteBack:
         return WriteBack(path, pacer)
 
     def boot_id(self) -> str:

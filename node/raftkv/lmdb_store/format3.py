@@ -1,4 +1,4 @@
-"""Conversion between the current record format and format 3, which released versions use.
+"""Conversion between the current record format and format 3, which release 0.1 uses.
 
 Format 3 has no checksums and no long keys. In place of REPLACED and DELETED, its dup-sorted
 database ``hist`` maps each key to the REV keys of its superseded records and its tombstones. All
@@ -19,6 +19,7 @@ import lmdb
 
 from raftkv.kv import records
 from raftkv.kv.engine import Engine, EngineError, EngineReader, Pair, Table
+from raftkv.lmdb_store.pages import LIB_VERSION
 
 _Handle: TypeAlias = Any  # of LMDB, whose type hints allow for buffers that are not used here
 
@@ -36,7 +37,12 @@ def upgrade(path: str, engine: Engine) -> None:
     """Fill an empty engine from the format 3 data file at ``path``."""
     try:
         with lmdb.open(
-            path, subdir=False, readonly=True, lock=False, max_dbs=_DATABASE_COUNT
+            path,
+            subdir=False,
+            readonly=True,
+            lock=False,
+            max_dbs=_DATABASE_COUNT,
+            lib_version=LIB_VERSION,
         ) as env:
             databases = {table: env.open_db(_name(table), create=False) for table in _SAME_TABLES}
             history = env.open_db(_HISTORY, dupsort=True, create=False)
@@ -79,7 +85,13 @@ def downgraded(reader: EngineReader, directory: str, map_bytes: int) -> Iterator
     os.close(descriptor)
     try:
         env = lmdb.open(
-            path, map_size=map_bytes, subdir=False, lock=False, sync=False, max_dbs=_DATABASE_COUNT
+            path,
+            map_size=map_bytes,
+            subdir=False,
+            lock=False,
+            sync=False,
+            max_dbs=_DATABASE_COUNT,
+            lib_version=LIB_VERSION,
         )
     finally:
         os.unlink(path)  # noqa: PTH108 - so that a crash leaves nothing behind

@@ -6,34 +6,36 @@ millisecond or more on a cloud volume. There are three defenses:
 1. *Warming.* A thread reads the whole file sequentially at startup, and again if pages were
    evicted, unless the file is larger than the memory.
 2. *Prefetching.* While page faults show that the store is cold, the node has threads read the
-   records of each request before the loop does (`raftkv.node.prefetches`).
-3. *A time limit.* Pages can be evicted at any moment, so work on the loop that does run into page
-   faults is cut short, and continues in the next turn.
+   records of each request before the loop does (`raftkv.node.replica.prefetches`).
+3. *The budget.* Pages can be evicted at any moment, so work on the loop that does run into page
+   faults is cut short, and continues in the next turn (`raftkv.kv.budget`).
 """
 
 import itertools
 import logging
 import os
 import resource
+import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from math import inf
 from pathlib import Path
 from queue import PriorityQueue
-from time import monotonic
+from time import monotonic, thread_time
 from typing import Final
 
 from typing_extensions import override
 
-from raftkv.kv.engine import TimeLimit
-from raftkv.kv.prefetch import Fetch, Residency, Urgency
+from raftkv.kv.budget import OVERDRAFT, Budget
+from raftkv.kv.prefetch import FETCH_SECONDS_MAX, Fetch, Residency, Urgency
 from raftkv.lmdb_store.engine import LmdbEngine
-from raftkv.pacing import STEP_BYTES, Pacer
+from raftkv.pacing import STEP_BYTES, DiskPacer
 
 _LOG: Final = logging.getLogger(__name__)
 
-_TURN_SECONDS: Final = 0.005  # for each of: applying, reading, the scrub
+_BUDGET_SECONDS: Final = 0.003
 
 # Each tick keeps this share of the page faults so far, and the store is cold above a threshold. So
 # it becomes cold after a burst of five faults or ten per second, and warm a second or two later.
@@ -55,7 +57,6 @@ _READ_AHEAD_BYTES: Final = 8 * STEP_BYTES
 # is delayed a little more, so that a long read does not hold up the short ones.
 _DELAY_SECONDS: Final = {Urgency.APPLY: 0.0, Urgency.READ: 0.5, Urgency.SCRUB: 1.0}
 _SIBLING_DELAY_SECONDS: Final = 0.002
-_JOB_SECONDS_MAX: Final = 3.0  # the node has stopped waiting by then
 
 _OF_THREAD: Final = getattr(resource, "RUSAGE_THREAD", resource.RUSAGE_SELF)  # Linux only
 
@@ -65,12 +66,15 @@ def _page_faults(who: int = _OF_THREAD) -> int:
     return resource.getrusage(who).ru_majflt
 
 
-class FaultTimeLimit(TimeLimit):
-    """Exceeded only if there were page faults, so a busy CPU does not change how work is split."""
+class ClockBudget(Budget):
+    """Measures the time in which the event loop works or waits for the disk.
+
+    Waiting for a CPU does not count, so a busy machine does not pause ordinary entries. Waiting for
+    the disk allows no overdraft, because threads can do that instead.
+    """
 
     def __init__(self) -> None:
-        self._ends_at = 0.0
-        self._is_exceeded = False
+        self._started_at = self._cpu_started_at = inf
         self._faults_before = _page_faults()
 
     def take_faults(self) -> int:
@@ -79,18 +83,32 @@ class FaultTimeLimit(TimeLimit):
         return self._faults_before - before
 
     @override
-    def start(self) -> None:
-        self._ends_at, self._is_exceeded = monotonic() + _TURN_SECONDS, False
+    def __enter__(self) -> None:
+        self._started_at, self._cpu_started_at = monotonic(), thread_time()
 
     @override
-    def is_exceeded(self) -> bool:
-        if monotonic() < self._ends_at:
-            return False
-        if not self._is_exceeded:
-            self._is_exceeded = _page_faults() > self._faults_before
-            if not self._is_exceeded:
-                self.start()
-        return self._is_exceeded
+    def __exit__(self, *_: object) -> None:
+        self._started_at = inf
+
+    @override
+    def is_spent(self) -> bool:
+        return monotonic() - self._started_at > _BUDGET_SECONDS and self._has_used(1)
+
+    @override
+    def is_overdrawn(self) -> bool:
+        return monotonic() - self._started_at > _BUDGET_SECONDS and self._has_used(OVERDRAFT)
+
+    @override
+    def has_waited_for_disk(self) -> bool:
+        return _page_faults() > self._faults_before  # since the last tick
+
+    def _has_used(self, budgets: int) -> bool:
+        """Make the system calls that are too slow for every check."""
+        if self.has_waited_for_disk():
+            return True
+        seconds = thread_time() - self._cpu_started_at
+        self._started_at = monotonic() - seconds
+        return seconds > budgets * _BUDGET_SECONDS
 
 
 @dataclass(slots=True)
@@ -109,8 +127,8 @@ class PageCache:
     ``memory_bytes`` is the size of the largest store that is worth warming.
     """
 
-    def __init__(self, memory_bytes: int, pacer: Pacer) -> None:
-        self.time_limit = FaultTimeLimit()
+    def __init__(self, memory_bytes: int, pacer: DiskPacer) -> None:
+        self.budget = ClockBudget()
         self.pacer = pacer
         self._memory_bytes = memory_bytes
         self._store: tuple[Path, LmdbEngine] | None = None
@@ -126,14 +144,14 @@ class PageCache:
 
     def attach(self, path: Path, engine: LmdbEngine) -> None:
         """Start to serve the store whose data file is ``path``, instead of any previous one."""
-        engine.limit_time(self.time_limit)
+        engine.set_budget(self.budget)
         self._store = path, engine
         self._start_warming()
 
     def replace(self, engine: LmdbEngine) -> None:
         """Serve a store that was just written, and so is warm. It will move to the same path."""
         assert self._store is not None, "there is no store to replace"
-        engine.limit_time(self.time_limit)
+        engine.set_budget(self.budget)
         self._store = self._store[0], engine
 
     @property
@@ -143,7 +161,7 @@ class PageCache:
 
     def residency(self) -> Residency:
         """Classify the store by the recent page faults. Call this once per tick."""
-        now, faults = monotonic(), self.time_limit.take_faults()
+        now, faults = monotonic(), self.budget.take_faults()
         with self._lock:
             self._faults = self._faults * _FAULTS_KEPT + faults
         if faults:
@@ -198,7 +216,7 @@ class PageCache:
             for _ in range(_THREADS):
                 threading.Thread(target=self._run, name="prefetch", daemon=True).start()
         now = monotonic()
-        job = _Job(urgency, done, ends_at=now + _JOB_SECONDS_MAX)
+        job = _Job(urgency, done, ends_at=now + FETCH_SECONDS_MAX)
         self._queue.put((now + _DELAY_SECONDS[urgency], self._next_number(), job, fetch))
 
     def _run(self) -> None:
@@ -232,17 +250,17 @@ class PageCache:
         return []
 
 
-def _read_file(descriptor: int, size_bytes: int, pacer: Pacer | None) -> None:
+def _read_file(descriptor: int, size_bytes: int, pacer: DiskPacer | None) -> None:
     """Read a file into the page cache: one step at a time with a ``pacer``, else at full speed."""
     buffer, requested = bytearray(STEP_BYTES), 0
     ahead_bytes = STEP_BYTES if pacer else _READ_AHEAD_BYTES
     # The kernel's own read-ahead depends on the device's settings, and is often too short.
-    can_advise = hasattr(os, "posix_fadvise")
-    if can_advise:
+    if sys.platform == "linux":
         os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_RANDOM)
     for offset in range(0, size_bytes, STEP_BYTES):
-        with (pacer or Pacer()).step():
-            while can_advise and requested < min(offset + ahead_bytes, size_bytes):
-                os.posix_fadvise(descriptor, requested, STEP_BYTES, os.POSIX_FADV_WILLNEED)
+        with (pacer or DiskPacer()).step():
+            while requested < min(offset + ahead_bytes, size_bytes):
+                if sys.platform == "linux":
+                    os.posix_fadvise(descriptor, requested, STEP_BYTES, os.POSIX_FADV_WILLNEED)
                 requested += STEP_BYTES
             os.preadv(descriptor, [buffer], offset)

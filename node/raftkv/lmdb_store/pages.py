@@ -25,6 +25,9 @@ from google_crc32c import value as crc32c
 from raftkv.kv.copies import PREAMBLE_BYTES
 from raftkv.kv.engine import CopyReads, DamagedError
 
+#: py-lmdb bundles LMDB 0.9 and 1.0, whose files differ. Every environment is opened with this one.
+LIB_VERSION: Final = 0
+
 _META_PAGES: Final = 2
 _PAGE: Final = struct.Struct("<8x2xHI")
 _NODE: Final = struct.Struct("<IHH")

@@ -24,17 +24,8 @@ from typing import Any, Final, TypeAlias
 import lmdb
 from google_crc32c import value as crc32c
 
-from raftkv.kv.engine import (
-    NO_TIME_LIMIT,
-    Chunk,
-    DamagedError,
-    EngineError,
-    Pair,
-    Table,
-    TimeLimit,
-    chunk_of,
-    end_of_prefix,
-)
+from raftkv.kv.budget import Budget
+from raftkv.kv.engine import Chunk, DamagedError, EngineError, Pair, Table, chunk_of, end_of_prefix
 
 # The number of the database for the remainders of long keys. Stored keys contain a hash of it.
 _LONG: Final = 12
@@ -58,12 +49,12 @@ _PAGE_BYTES: Final = 4096
 class LmdbTables:
     """An `EngineWriter`, or an `EngineReader` if the transaction is read-only."""
 
-    __slots__ = ("_databases", "_has_long_keys", "_time_limit", "_txn", "written_bytes")
+    __slots__ = ("_databases", "_has_long_keys", "_is_late", "_txn", "written_bytes")
 
     def __init__(
-        self, txn: lmdb.Transaction, databases: Sequence[Any], time_limit: TimeLimit = NO_TIME_LIMIT
+        self, txn: lmdb.Transaction, databases: Sequence[Any], budget: Budget | None = None
     ) -> None:
-        self._time_limit = time_limit
+        self._is_late = (budget or Budget()).is_overdrawn
         self._txn: Any = txn  # its type hints allow for buffers, which are not used here
         self._databases = databases
         self._has_long_keys: bool = txn.cursor(databases[_LONG]).first()
@@ -98,7 +89,8 @@ class LmdbTables:
             chunk = self._chunk(table, start, end, limit, is_reverse=reverse)
             if not (self._has_long_keys and _has_link(chunk.keys)):
                 return chunk
-        return chunk_of(self.scan(table, start, end, reverse=reverse), limit, reverse=reverse)
+        pairs = self.scan(table, start, end, reverse=reverse)
+        return chunk_of(pairs, limit, reverse=reverse, is_late=self._is_late)
 
     def skim(
         self, table: Table, start: bytes, end: bytes | None, limit: int
@@ -116,7 +108,7 @@ class LmdbTables:
                 break
             found += values[:-1]
             start = key
-            if self._time_limit.is_exceeded():
+            if self._is_late():
                 return found, start
         _, values, resume = self.chunk(table, start, end, min(limit - len(found), _BATCH_MAX))
         return found + values, resume
@@ -172,7 +164,7 @@ class LmdbTables:
         size = _FIRST_BATCH
         while len(keys) <= limit and not (keys and is_beyond(keys[-1])):
             count = len(keys)
-            if count > 1 and self._time_limit.is_exceeded():
+            if count > 1 and self._is_late():
                 limit = count - 1
                 break
             keys += islice(next_keys, min(size, limit + 1 - count))

@@ -18,7 +18,7 @@ from raftkv.pacing import (
     STEP_BYTES,
     WAIT_BEFORE,
     WRITE_ERRORS,
-    Pacer,
+    DiskPacer,
     load_sync_file_range,
     write_out,
 )
@@ -43,8 +43,8 @@ class WriteBack:
     The kernel reports an error to every open descriptor, or to the next one opened if none saw it.
     """
 
-    def __init__(self, path: Path, pacer: Pacer | None = None) -> None:
-        self._pacer = pacer or Pacer()
+    def __init__(self, path: Path, pacer: DiskPacer | None = None) -> None:
+        self._pacer = pacer or DiskPacer()
         self._path = path
         self._descriptor = os.open(path, os.O_RDONLY)
         self._closed = threading.Event()

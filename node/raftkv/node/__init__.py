@@ -61,9 +61,18 @@ What the client may be promised depends on how far the write has come (`pending`
 
 WORK THAT NO CLIENT REQUESTS
 
-Ticks also drive the maintenance of a node. The leader proposes the commands that advance time,
-expire leases and compact the history (`upkeep`), and finalizes upgrades (`versions`). Each node
-keeps itself within its volume (`space`), takes snapshots (`snapshots`) and verifies its records
-(`scrubber`). Long work is done in a disk task, or in short steps between which other turns run.
-The effect `Continue` asks the host for the next turn, even if no event arrives.
+The leader proposes the commands that advance time, expire leases and compact the history
+(`upkeep`), and each node verifies its records (`scrubber`). Five times a second, a *slow tick*
+follows upgrades (`versions`), and renews the verdicts on space and health (`supervisor`), which the
+members exchange in their `reports`. Long work, such as a snapshot, is done in a disk task or in
+short steps. The effect `Continue` asks the host for the next turn, even if no event arrives.
+
+WHAT THE NODE DELIBERATELY DOES NOT DO
+
+- It does not slow the majority down for a minority. The cost: a slow or full member fails, and the
+  cluster has no spare voter until someone repairs it.
+- It does not look for the best leader, and replaces only one that fails. A slow one stays.
+- It does not repeat a write whose outcome is unknown. That takes the client's idempotency key.
+- It does not share throughput fairly among clients. Only renewals and small writes overtake.
+- It does not repair a damaged log from its peers. That member must be replaced.
 """

@@ -17,8 +17,8 @@ from raftkv.kv.outcomes import Branched, EtcdRefused, Item, Outcome
 from raftkv.kv.prefetch import Fetch, Residency, Urgency
 from raftkv.kv.ranges import GetEach, Page, Range
 from raftkv.kv.users import Users
-from raftkv.node.authorization import Authorize
 from raftkv.node.messages import Channel, ConfigChanged, Failure, PeerFrame, RequestId, Transferred
+from raftkv.node.requests.authorization import Authorize
 from raftkv.raft.configuration import ConfigChange
 from raftkv.raft.messages import Index, Member, NodeId
 from raftkv.storage.disk import DiskError, DiskOps, DiskResult, Lane
@@ -347,13 +347,13 @@ class DrainRequest(Request[Drained], frozen=True):
 
 
 class PollMembers(msgspec.Struct, frozen=True):
-    """Ask the members for their reports (`raftkv.node.reports`). This gets no `Reply`."""
+    """Ask the members for their reports (`raftkv.node.cluster.reports`). This gets no `Reply`."""
 
     wants_etcd: bool = False  # also ask the leader to enable etcd's API
 
 
 class HoldUpgrade(msgspec.Struct, frozen=True):
-    """Suspend or resume automatic finalizing (`raftkv.node.versions`). This gets no `Reply`."""
+    """Suspend or resume automatic finalizing (`cluster.versions`). This gets no `Reply`."""
 
     is_held: bool
 
@@ -374,10 +374,17 @@ class Tick(msgspec.Struct, frozen=True):
 
     #: Whether this node has watchers, which need each change without delay.
     is_watched: bool = False
-    probes_members: bool = False  # follow the members' releases (`Versions.tick`)
+    probes_members: bool = False  # follow the members' releases (`Versions.slow_tick`)
     #: Whether changes are made faster than this node can send them to its watchers.
     slows_writes: bool = False
     residency: Residency = Residency.WARM  # how much of the store is in memory
+    count: int = 1  # the intervals that an idle node has slept through (`Node.idle_ticks`)
+
+
+class AwaitWatches(msgspec.Struct, frozen=True):
+    """Apply nothing for ``seconds`` after the last compaction. This replaces any earlier value."""
+
+    seconds: float
 
 
 class VolumeMeasured(msgspec.Struct, frozen=True):
@@ -428,6 +435,7 @@ class Prefetched(msgspec.Struct, frozen=True):
 Event = (
     Tick
     | CommitTimerExpired
+    | AwaitWatches
     | VolumeMeasured
     | FrameReceived
     | IdAssigned
@@ -490,6 +498,12 @@ class Advanced(msgspec.Struct, frozen=True):
     revision: int
 
 
+class HistoryCompacted(msgspec.Struct, frozen=True):
+    """The next turn may sweep the changes up to ``revision``, unless it gets `AwaitWatches`."""
+
+    revision: int
+
+
 class UsersKnown(msgspec.Struct, frozen=True):
     """The current user table, reported at startup and after every change."""
 
@@ -536,6 +550,7 @@ Effect = (
     | PeersChanged
     | RoleChanged
     | Advanced
+    | HistoryCompacted
     | UsersKnown
     | Diverged
     | Stop

@@ -1,13 +1,15 @@
 """The messages that nodes exchange besides Raft's own, and the frames that carry both.
 
-`raftkv.node.outbox` batches them and `raftkv.server.peers.connection` encodes them. The tags are
-part of the protocol (docs/peer-protocol.md).
+`raftkv.node.cluster.outbox` batches them and `raftkv.server.peers.connection` encodes them. The
+tags are part of the protocol (docs/peer-protocol.md).
 """
 
 from enum import IntEnum
+from typing import Final
 
 import msgspec
 
+from raftkv.node.space.verdict import Verdict, Volume
 from raftkv.raft.messages import Index, Message, NodeId, Term
 from raftkv.storage.snapshots import SnapshotInfo
 from raftkv.storage.upgrade_files import Progress
@@ -74,11 +76,11 @@ class ForwardWrites(msgspec.Struct, frozen=True, array_like=True, tag=101):
 
     incarnation: int
     writes: tuple[tuple[RequestId, bytes], ...]
-    users_revision: int = 0  # the user table's revision at authorization (`node/authorization.py`)
+    users_revision: int = 0  # the user table's revision at authorization
 
 
 class ForwardAdmin(msgspec.Struct, frozen=True, array_like=True, tag=103):
-    """An admin request forwarded to the leader (`raftkv.node.admin`).
+    """An admin request forwarded to the leader (`raftkv.node.requests.admin`).
 
     ``change`` is an encoded `ConfigChange`, which applies only to the configuration at
     ``config_index`` if that is set. An empty ``change`` requests a leadership transfer to
@@ -105,10 +107,11 @@ class ForwardReplies(msgspec.Struct, frozen=True, array_like=True, omit_defaults
     # Whether the writes that are rejected with QUOTA may fit soon, so that the sender should let
     # them wait for space. Earlier versions ignore this field.
     may_fit_later: bool = False
+    reason: str = ""  # why they are rejected; empty in earlier versions
 
 
 class StateHash(msgspec.Struct, frozen=True, array_like=True, tag=105):
-    """The sender's chain hash after ``index``, for comparison (`raftkv.node.reports`)."""
+    """The sender's chain hash after ``index``, for comparison (`replica.hash_check`)."""
 
     index: Index
     chain_hash: bytes
@@ -116,7 +119,7 @@ class StateHash(msgspec.Struct, frozen=True, array_like=True, tag=105):
 
 
 class ReportRequest(msgspec.Struct, frozen=True, array_like=True, tag=106):
-    """A request for the receiver's `Report` (`raftkv.node.reports`)."""
+    """A request for the receiver's `Report` (`raftkv.node.cluster.reports`)."""
 
     wants_etcd: bool = False  # if set, ask the leader to enable etcd's API instead
     poll_id: int = 1  # echoed in the report
@@ -124,10 +127,21 @@ class ReportRequest(msgspec.Struct, frozen=True, array_like=True, tag=106):
 
 
 class UpgradeReport(msgspec.Struct, frozen=True, array_like=True):
-    """A member's part in the upgrade to its command level (`raftkv.node.versions`)."""
+    """A member's part in the upgrade to its command level (`raftkv.node.cluster.versions`)."""
 
     progress: Progress
     remaining_seconds: float | None  # of its waiting period; None if it holds the upgrade
+
+
+class Condition(msgspec.Struct, frozen=True, array_like=True):
+    """What the other members must know about the sender. The default says that all is well."""
+
+    volume: Volume = Volume()
+    problem: str = ""  # why it is not healthy (`raftkv.node.cluster.health`)
+    verdict: Verdict | None = None  # from a leader that does not accept all writes
+
+
+ALL_IS_WELL: Final = Condition()
 
 
 class Report(msgspec.Struct, frozen=True, array_like=True, tag=107):
@@ -145,10 +159,12 @@ class Report(msgspec.Struct, frozen=True, array_like=True, tag=107):
     poll_id: int = 0
     command_level: int = 0  # see `raftkv.kv.commands.COMMAND_LEVEL`
     upgrade: UpgradeReport | None = None  # None before level 3
+    condition: Condition | None = None  # None before release 0.4
+    quota_bytes: int = 0  # as configured, or the default for its volume; 0 before release 0.4
 
 
 class SpaceReport(msgspec.Struct, frozen=True, array_like=True, tag=121):
-    """The state of a follower's volume (`raftkv.node.space_reports`). Needs command level 3."""
+    """The state of a follower's volume, as release 0.3 reports it instead of a `Condition`."""
 
     quota_bytes: int | None  # the largest quota that the volume allows, if it has been measured
     is_short: bool  # writes that need space must wait
@@ -156,7 +172,7 @@ class SpaceReport(msgspec.Struct, frozen=True, array_like=True, tag=121):
 
 
 class SpaceTurn(msgspec.Struct, frozen=True, array_like=True, tag=122):
-    """The leader's permission to start the snapshot or the rewrite."""
+    """The leader's permission for a follower of release 0.3 to start the snapshot or rewrite."""
 
 
 class SnapshotOffer(msgspec.Struct, frozen=True, array_like=True, tag=111):
@@ -228,6 +244,6 @@ class PeerFrame(msgspec.Struct, frozen=True, array_like=True):
 class Channel(IntEnum):
     """The socket that a frame uses. Separate sockets keep heartbeats from queuing behind data."""
 
-    BULK = 0  # appends, forwarded writes and their responses
-    CONTROL = 1  # heartbeats, votes, reads, transfer
+    BULK = 0  # appends, forwarded writes and large responses to them
+    CONTROL = 1  # heartbeats, votes, reads, transfer, small responses to forwarded writes
     SNAPSHOT = 2  # chunks of snapshots and their acknowledgments

@@ -13,18 +13,22 @@ Only messages that promise durability wait for the WAL write. Any failure that c
 produces a `Stop` effect: the process exits, and the next one recovers from the disk.
 """
 
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
+from math import inf
 
 from raftkv.kv.engine import DamagedError
 from raftkv.kv.environment import EngineFactory
 from raftkv.kv.store import Store, StoreError
 from raftkv.kv.users import Users
-from raftkv.node.admin import AdminRequests, HandOver
-from raftkv.node.applying import Applying
-from raftkv.node.bootstrap import Joining
-from raftkv.node.disk_tasks import DiskTasks, WalWrites
+from raftkv.node.cluster.bootstrap import Joining
+from raftkv.node.cluster.outbox import CommitNotices, Outbox, RoundTrips
+from raftkv.node.cluster.reports import Reports
+from raftkv.node.cluster.supervisor import Supervisor
+from raftkv.node.cluster.versions import Versions
 from raftkv.node.events import (
     Advanced,
+    AwaitWatches,
     BackupEndRequest,
     BackupReadRequest,
     BackupRequest,
@@ -41,6 +45,7 @@ from raftkv.node.events import (
     Event,
     FinalizeUpgrade,
     FrameReceived,
+    HistoryCompacted,
     HoldUpgrade,
     IdAssigned,
     LockRequest,
@@ -79,19 +84,22 @@ from raftkv.node.messages import (
     SpaceTurn,
     StateHash,
 )
-from raftkv.node.opening import Core, open_store
-from raftkv.node.outbox import CommitNotices, Outbox, RoundTrips
-from raftkv.node.pending import NO_CLUSTER, NO_LEADER
-from raftkv.node.prefetches import Prefetches
-from raftkv.node.reads import Reads
-from raftkv.node.reclaiming import Reclaiming
-from raftkv.node.reports import HashCheck, Reports
-from raftkv.node.scrubber import Scrubber
+from raftkv.node.replica.applying import Applying
+from raftkv.node.replica.disk_tasks import DiskTasks, WalWrites
+from raftkv.node.replica.hash_check import HashCheck
+from raftkv.node.replica.opening import Core, open_store
+from raftkv.node.replica.prefetches import Prefetches
+from raftkv.node.replica.scrubber import Scrubber
+from raftkv.node.requests.admin import AdminRequests, HandOver
+from raftkv.node.requests.pending import NO_CLUSTER, NO_LEADER
+from raftkv.node.requests.reads import Reads
+from raftkv.node.requests.writes import Writes
 from raftkv.node.settings import NodeSettings
-from raftkv.node.snapshots import Snapshots
-from raftkv.node.space import Space
-from raftkv.node.versions import Versions
-from raftkv.node.writes import Writes
+from raftkv.node.snapshots.lifecycle import Snapshots
+from raftkv.node.space.housekeeping import Space
+from raftkv.node.space.reclaiming import Reclaiming
+from raftkv.node.tuning import IDLE_SECONDS, SLOW_TICK_SECONDS
+from raftkv.node.waits import Wait
 from raftkv.raft import (
     Append,
     AppendResp,
@@ -120,9 +128,10 @@ class Node:
     __slots__ = (
         "_commit_notices", "_disk", "_effects", "_engine_factory", "_handlers", "_is_tick_taken",
         "_joining", "_now", "_outbox", "_prefetches", "_reported_revision", "_reported_users",
-        "_rng", "_scrubber", "_submissions", "_wal_writes", "admin", "applying", "core",
-        "frames_dropped", "hand_over", "hash_check", "is_stopped", "leader_seen_at", "reads",
-        "reports", "round_trips", "settings", "snapshots", "space", "versions", "writes",
+        "_rng", "_scrubber", "_slow_tick_at", "_submissions", "_wal_writes", "admin", "applying",
+        "core", "frames_dropped", "hand_over", "hash_check", "health", "is_stopped",
+        "leader_seen_at", "reads", "reports", "round_trips", "settings", "snapshots", "space",
+        "supervisor", "versions", "waited_seconds", "writes",
     )  # fmt: skip
 
     def __init__(self, settings: NodeSettings, engine_factory: EngineFactory, rng: Rng) -> None:
@@ -134,7 +143,7 @@ class Node:
         self._effects: list[Effect] = []
         self._submissions: list[SubmitDisk] = []
         self._outbox = Outbox()
-        self._disk = DiskTasks(self._submit)
+        self._disk = DiskTasks(self._submissions.append)
         self._wal_writes = WalWrites(self._disk, self._clock)
         self.snapshots = Snapshots(
             settings,
@@ -146,13 +155,8 @@ class Node:
             respond=self._reply,
             send=self._send,
         )
-        self.space = Space(
-            settings,
-            self.snapshots,
-            Reclaiming(self._disk, engine_factory),
-            respond=self._reply,
-            send=self._send,
-        )
+        reclaiming = Reclaiming(self._disk, engine_factory)
+        self.space = Space(settings, self.snapshots, reclaiming, self._reply)
         # Public attributes are read by `raftkv.node.status`, and written only by this class.
         self.core: Core | None = None
         incarnation = rng.getrandbits(48)
@@ -160,24 +164,39 @@ class Node:
         self.reads = Reads(
             self._reply,
             first_context=rng.getrandbits(48),
-            retry_ticks=settings.election_ticks,
             count_max=settings.pending_requests_max,
             knows_users=self.knows_users,
             prefetches=self._prefetches,
         )
         self.writes = Writes(
-            settings, incarnation=incarnation, respond=self._reply, send=self._send
+            settings,
+            incarnation=incarnation,
+            respond=self._reply,
+            send=self._send,
+            is_caught_up=lambda: self.reads.is_caught_up,
         )
+        self.reports: Reports = Reports(
+            self._send,
+            lambda: self.versions.own_report(),  # noqa: PLW0108 - it does not exist yet
+            lambda: self.space.quota_bytes,
+        )
+        self.versions: Versions = Versions(
+            settings.finalize_after_seconds, self._disk, self.reports, self._send
+        )
+        self.supervisor = Supervisor(
+            settings, self.space, self.writes.quota, self.snapshots, self.reports
+        )
+        self.health = self.supervisor.health
         self.admin = AdminRequests(
             settings,
             incarnation=incarnation,
             respond=self._reply,
             send=self._send,
             users_in_force=self._users_in_force,
+            obstacle_to_voting=self._obstacle_to_voting,
+            unfit_to_lead=lambda: self.health.unfit_to_lead(self._now),
         )
         self.hash_check = HashCheck(self._send, self._emit)
-        self.versions = Versions(settings.finalize_after_seconds, self._disk, self._send)
-        self.reports = Reports(self._send, self.versions.own_report)
         self._joining = Joining(self._disk, self._reply)
         self._scrubber = Scrubber(
             settings.tick_seconds, self.snapshots.verify_newest, self._prefetches
@@ -191,16 +210,20 @@ class Node:
         self._reported_revision = 0  # last reported in `Advanced`
         self._reported_users: Users | None = None
         self._is_tick_taken = False  # whether this turn has already processed a tick
+        self._slow_tick_at = -inf  # when the next one is due
+        #: For how long writes have waited, by stage and reason: ("propose", "space").
+        self.waited_seconds: defaultdict[tuple[str, str], float] = defaultdict(float)
         self.leader_seen_at: float | None = None
         self.is_stopped = False
         self._handlers: dict[type, Callable[..., None]] = {
             Tick: self._on_tick,
             CommitTimerExpired: self._on_commit_timer,
+            AwaitWatches: self.applying.await_watches,
             FrameReceived: self._on_frame,
             IdAssigned: self._on_id_assigned,
             PeerUp: self._on_peer_up,
             PeerDown: self._on_peer_down,
-            DiskDone: self._on_disk_done,
+            DiskDone: self._disk.complete,
             Prefetched: self._prefetches.on_done,
             WriteRequest: self.writes.on_write,
             LockRequest: self.writes.on_lock,
@@ -229,10 +252,6 @@ class Node:
         return None if self.core is None else self.core.identity
 
     @property
-    def term(self) -> int:
-        return 0 if self.core is None else self.core.raft.term
-
-    @property
     def etcd_enabled(self) -> bool:
         """Whether this node accepts commands of etcd's API."""
         return self.core is not None and self.core.store.etcd_enabled
@@ -253,6 +272,11 @@ class Node:
         if self.writes.user_tracker.has_pending(core.raft, core.store, is_strict=is_leader):
             return None
         return core.store.users
+
+    def _obstacle_to_voting(self, learner: NodeId) -> tuple[str, bool]:
+        assert self.core is not None
+        self.reports.ask(learner, self._now, SLOW_TICK_SECONDS / 2)
+        return self.health.obstacle_to_voting(self.core, learner, self._now)
 
     def start(self, now: float) -> list[Effect]:
         """Start recovery. Call this once, before anything else."""
@@ -327,6 +351,21 @@ class Node:
                 and self.core.raft.can_defer_write_completion()
             )
         return type(event) is FrameReceived and _is_idle_ack(self.core, event.frame)
+
+    def idle_ticks(self) -> int:
+        """Return how many ticks the host may sleep through, or 0 if anything waits for ticks.
+
+        The host starts its next turn with one `Tick` for those that have passed, and asks again.
+        """
+        core, writes = self.core, self.writes
+        if core is None or self.reads.count or self.reads.needs_barrier or len(self.admin):
+            return 0
+        if writes.pending.has_any or writes.locks or self._disk:
+            return 0
+        if core.store.rewrite is not None or self.hand_over.is_draining:
+            return 0
+        ticks_max = int(IDLE_SECONDS / self.settings.tick_seconds)
+        return min(core.raft.idle_ticks(), ticks_max + (core.raft.role.kind is not Role.LEADER))
 
     def positions(self) -> Positions | None:
         """Return the log's indexes for metrics. This is cheap enough to call on every turn."""
@@ -408,35 +447,43 @@ class Node:
         if core is None:
             self._expire_requests()
             return
-        core.raft.tick()
-        self._prefetches.tick(tick.residency)
+        for _ in range(tick.count):
+            core.raft.tick()
+        self._prefetches.tick(tick.residency, self._now)
         self.reads.tick()
-        core.store.pins.tick(self._now)
         self.writes.tick(self._now, is_draining=self.hand_over.is_draining)
         self.writes.retry_parked(self._now, core.store)
-        self._check_versions(core, probes=tick.probes_members)
-        self._scrubber.tick(core.store)
-        self.admin.tick(core.raft)
-        self.hash_check.tick(core.store, core.raft.leader_id, core.raft.id)
+        self.admin.pending.tick()
+        self._scrubber.tick(core.store, tick.count)
         if core.raft.leader_id is not None:
             self.leader_seen_at = self._now
         self._expire_requests()
         self._is_tick_taken = True
-        if core.identity.cluster_id is not None:
-            self.snapshots.tick(core)
-            self.space.tick(core, self._now)
-            self.applying.is_held = self.space.holds_entries
-            quota = self.writes.quota
-            quota.limit_bytes, quota.is_short = self.space.quota_bytes, self.space.is_short
-        if self.hand_over.is_draining:
-            self._hand_over(core)
+        if self._now >= self._slow_tick_at:
+            self._on_slow_tick(core, probes_members=tick.probes_members)
+        elif self.space.needs_check(core):
+            self.supervisor.check(core, self._now)
+        self.applying.is_held = not self.supervisor.applies_entries
+        self.snapshots.tick(core)
+        if core.raft.role.kind is Role.LEADER:
+            self.writes.upkeep.new_commands = self.versions.due(core, self._now)
+            self.admin.promote_learners(core.raft)
+            if self.hand_over.is_draining or self.health.must_hand_over:
+                self._hand_over(core)
+        if wait := self.writes.waits_for:
+            self.waited_seconds["propose", wait] += self.settings.tick_seconds
+        if wait := self.applying.waits_for(core.store, self._now):
+            self.waited_seconds["apply", wait] += self.settings.tick_seconds
 
-    def _check_versions(self, core: Core, *, probes: bool) -> None:
-        """Allow new commands once all members support them."""
-        if probes:
-            self.versions.tick(core, self._now)
-        self.writes.upkeep.new_commands = self.versions.due(core, self._now)
-        self.writes.admit_long_keys(self._now, core.store.command_level)
+    def _on_slow_tick(self, core: Core, *, probes_members: bool) -> None:
+        now = self._now
+        self._slow_tick_at = now + SLOW_TICK_SECONDS - self.settings.tick_seconds / 2
+        core.store.pins.tick(now)
+        self.hash_check.slow_tick(core.store, core.raft.leader_id, core.raft.id, now)
+        if probes_members:
+            self.versions.slow_tick(core, now)
+        if core.identity.cluster_id is not None:
+            self.supervisor.slow_tick(core, now)
 
     def _on_commit_timer(self, _: CommitTimerExpired) -> None:
         for message in self._commit_notices.take_all():
@@ -456,7 +503,7 @@ class Node:
             and not self._joining.is_in_progress
             and any(isinstance(message, Append | SnapshotOffer) for message in frame.messages)
         ):
-            self._joining.adopt(core, frame, self._step_all)
+            self._joining.adopt(core, frame.cluster_id, lambda _: self._step_all(core, frame))
         else:
             self.frames_dropped += 1
 
@@ -475,24 +522,33 @@ class Node:
                 self.writes.on_forward_replies(frame.sender, message)
             elif isinstance(message, StateHash):
                 self.hash_check.received(core.store, frame.sender, message)
-            elif isinstance(message, ReportRequest | Report):
-                self.versions.received(frame.sender, message, core.raft, self._now)
-                if isinstance(message, Report):
-                    self.snapshots.catch_up.on_report(core.raft, frame.sender, message)
-                self.reports.received(frame.sender, message, core.raft, core.store, self._now)
-            elif isinstance(message, SpaceReport | SpaceTurn):
-                self.space.on_report(frame.sender, message, self._now)
+            elif isinstance(message, ReportRequest | Report | SpaceReport):
+                self._on_report(core, frame.sender, message)
             elif isinstance(message, ForwardAdmin):
                 self.admin.on_forward(frame.sender, message, core.raft, self._now)
             elif isinstance(message, AdminReply):
                 self.admin.on_reply(frame.sender, message)
-            else:
+            elif not isinstance(message, SpaceTurn):  # only release 0.3 waits for that
                 self.snapshots.on_message(core, frame.sender, message)
 
+    def _on_report(
+        self, core: Core, sender: NodeId, message: ReportRequest | Report | SpaceReport
+    ) -> None:
+        if not isinstance(message, SpaceReport):
+            self.versions.received(sender, message, core.raft, self._now)
+        if isinstance(message, Report):
+            self.snapshots.catch_up.on_report(core.raft, sender, message)
+        elif core.raft.is_learner:
+            self.supervisor.check(core, self._now)  # its promotion depends on this report
+        before = self.reports.condition(sender, self._now)
+        self.reports.received(sender, message, core.raft, core.store, self._now)
+        if self.reports.condition(sender, self._now) != before:
+            self.supervisor.check(core, self._now)
+
     def _step(self, core: Core, message: Message) -> None:
-        if isinstance(message, TimeoutNow) and not self.hand_over.takes_leadership:
+        if isinstance(message, TimeoutNow) and (self.hand_over.is_draining or self.health.problem):
             return  # the sender will try another voter, or remain leader
-        if self.space.ignores_entries and type(message) is Append and message.entries:
+        if not self.supervisor.takes_entries and type(message) is Append:
             return
         self.round_trips.received(message, self._now)
         core.raft.step(message)
@@ -530,9 +586,6 @@ class Node:
     def _on_volume_measured(self, volume: VolumeMeasured) -> None:
         if self.core is not None:
             self.space.on_measured(self.core, volume)
-
-    def _on_disk_done(self, event: DiskDone) -> None:
-        self._disk.complete(event)
 
     def _on_poll_members(self, event: PollMembers) -> None:
         if self.core is not None:
@@ -574,8 +627,8 @@ class Node:
         # Applying entries or starting a snapshot calls the core, which may produce another `Ready`.
         has_entries = self.applying.has_any
         core_has_input = has_entries or bool(ready and ready.snapshots_needed)
-        if has_entries:
-            self.applying.slice(core, self._now)
+        if has_entries and self.applying.slice(core, self._now):
+            self._effects.append(HistoryCompacted(core.store.compacted_revision))
         if core.store.revision > self._reported_revision:
             self._reported_revision = core.store.revision
             self._effects.append(Advanced(self._reported_revision))
@@ -584,6 +637,8 @@ class Node:
             self._effects.append(UsersKnown(self._reported_users))
         has_reads = reads.count > 0 or not reads.is_caught_up
         are_reads_left = has_reads and reads.serve(core.store, self._now)
+        if writes.quota.verdict is not self.supervisor.announced_verdict:
+            self.supervisor.announce(core, self._now)  # before a follower's client is refused
         if writes.replies.waiting:
             writes.replies.flush(self._send)
         # Delay the next read round by a turn, so that the clients served now can join it.
@@ -591,8 +646,8 @@ class Node:
         if not has_next:
             core_has_input = self._offer_reads(core) or core_has_input
         has_work = self.applying.can_continue or are_reads_left or has_next
-        if writes.awaits_users and self._users_in_force() is not None:
-            writes.awaits_users, has_work = False, True
+        if writes.held_for is Wait.USERS and self._users_in_force() is not None:
+            writes.held_for, has_work = None, True
         if writes.upkeep.wants_turn:
             writes.upkeep.wants_turn, has_work = False, True
         if has_work or (core_has_input and core.raft.has_ready()):
@@ -674,15 +729,12 @@ class Node:
             self._hand_over(core)
 
     def _hand_over(self, core: Core) -> None:
-        self.hand_over.run(core.raft, self._now, self.settings.election_ticks)
+        self.hand_over.run(core.raft, self._now, self.health.unfit_to_lead(self._now))
 
     # ---- helpers ----------------------------------------------------------------------------
 
     def _clock(self) -> float:
         return self._now
-
-    def _submit(self, submission: SubmitDisk) -> None:
-        self._submissions.append(submission)
 
     def _reply(self, request_id: RequestId, result: Result) -> None:
         self._effects.append(Reply(request_id, result))
@@ -696,10 +748,7 @@ class Node:
         notice = None if is_reply else self._commit_notices.take(receiver)
         # Another Append carries the same commit index, which makes the notice redundant.
         if notice is not None and type(message) is not Append:
-            self._put(receiver, notice)
-        self._put(receiver, message)
-
-    def _put(self, receiver: NodeId, message: PeerMessage) -> None:
+            self._outbox.add(receiver, notice)
         self.round_trips.sent(message, self._now)
         self._outbox.add(receiver, message)
 
@@ -708,6 +757,7 @@ class Node:
         if raft.leader_id is not None:
             self.leader_seen_at = self._now
         self.reports.role_changed(raft, self._now)
+        self._slow_tick_at = -inf
         self._effects.append(RoleChanged(str(raft.role.kind), raft.term, raft.leader_id))
 
     def _peers_changed(self, core: Core) -> None:

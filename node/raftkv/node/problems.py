@@ -21,6 +21,8 @@ class ProblemCode(StrEnum):
     NO_SPACE_ALARM = "NoSpaceAlarm"
     DISK_FULL = "DiskFull"
     DISK_NEARLY_FULL = "DiskNearlyFull"
+    LAGGING = "Lagging"
+    COMMIT_STALLED = "CommitStalled"
     SNAPSHOT_FAILED = "SnapshotFailed"
     STATE_DIVERGED = "StateDiverged"
     CERTIFICATE_REJECTED = "CertificateRejected"

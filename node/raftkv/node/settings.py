@@ -50,7 +50,7 @@ class NodeSettings:
     # Whether history is compacted early when the store is nearly full.
     compacts_for_space: bool = True
     # A snapshot is due once the log has grown by this much, and by half the last snapshot's size.
-    # A small volume lowers it (`raftkv.node.budget`).
+    # A small volume lowers it (`raftkv.node.space.budget`).
     snapshot_bytes_min: int = 64 << 20
 
     # How long a commit notification usually waits for another message to the same follower.
@@ -70,7 +70,7 @@ class NodeSettings:
     disk_stall_exit_seconds: float = 20.0
 
     # How much applied log stays in memory for slightly lagging followers. A follower that is
-    # further behind gets a snapshot.
+    # further behind gets the log on disk or a snapshot. It also limits the unapplied entries.
     log_bytes_max: int = LOG_BYTES_MAX
     # Disk space that must remain free for the log when a snapshot is created or received.
     snapshot_keep_free_bytes: int = 128 << 20

@@ -6,9 +6,10 @@ from functools import partial
 
 import msgspec
 
+from raftkv.node.cluster.reports import MemberReport, RoleChange, role_of
 from raftkv.node.node import Node
 from raftkv.node.problems import NodeProblem, ProblemCode, Severity
-from raftkv.node.reports import MemberReport, RoleChange
+from raftkv.node.space.verdict import Level, Room
 from raftkv.raft import ConfState, Member, NodeId, Role
 
 
@@ -35,11 +36,12 @@ class MemberStatus(msgspec.Struct, frozen=True):
     lag_entries: int | None  # the leader's last index minus match_index
     last_contact_seconds: float | None  # since the member last responded to this leader
     rtt_seconds: float | None  # measured in the last quorum round
-    healthy: bool | None  # responded within an election timeout
+    healthy: bool | None  # it responds and makes progress (`raftkv.node.cluster.health`)
     # Whether its state differed from this node's at the same index, so that one of them is wrong.
     diverged: bool = False
     report: MemberReport | None = None  # None if it has not reported since polling started
     unanswered_seconds: float = 0.0  # how long its report has been outstanding
+    problem: str = ""  # why it is not healthy, or why a learner cannot be promoted
 
 
 class Unstarted(msgspec.Struct, frozen=True):
@@ -85,7 +87,7 @@ class Status(msgspec.Struct, frozen=True):
     logical_bytes: int = 0  # the size that the quota applies to
     compacted_revision: int = 0  # the oldest readable revision, or 0 if never compacted
     log_time_ms: int = 0
-    quota_bytes: int = 0  # the configured quota, or less if the volume cannot hold that much
+    quota_bytes: int = 0  # the configured quota, or the default for the volume
     users_revision: int = 1  # counts the changes to the users and roles of etcd's API
     # Since this process started:
     idempotency_hits: int = 0  # responses that replayed an earlier outcome
@@ -100,6 +102,16 @@ class Status(msgspec.Struct, frozen=True):
     # The highest commit index that this process has seen. If it is beyond ``last_log_index``, this
     # node lacks entries that clients may have seen committed.
     known_commit_index: int = 0
+    healthy: bool = True  # whether it makes progress; if not, `problems` has the reason
+
+
+class Vitals(msgspec.Struct, frozen=True):
+    """The figures that only the metrics show."""
+
+    lag_seconds: float = 0.0
+    volume_bytes: int | None = None
+    free_bytes: int | None = None
+    waited_seconds: dict[tuple[str, str], float] = {}  # see `raftkv.node.waits`
 
 
 class ClusterStatus(msgspec.Struct, frozen=True):
@@ -136,7 +148,7 @@ def status_of(node: Node, now: float) -> Status:
         member_id=core.identity.member_id,
         cluster_id=core.identity.cluster_id,
         state=_state(node),
-        role="learner" if raft.is_learner else str(raft.role.kind),
+        role=role_of(raft),
         term=raft.term,
         leader=raft.leader_id,
         leader_name=_name_of(raft.conf_state, raft.leader_id),
@@ -163,7 +175,7 @@ def status_of(node: Node, now: float) -> Status:
         compacted_revision=store.compacted_revision,
         log_time_ms=store.log_time_ms,
         users_revision=store.users.revision,
-        quota_bytes=node.space.quota_bytes,
+        quota_bytes=node.writes.quota.quota_bytes,
         idempotency_hits=node.writes.replayed_count,
         early_compactions=node.writes.upkeep.retention.early_compaction_count,
         hash_mismatches=node.hash_check.mismatch_count,
@@ -173,24 +185,44 @@ def status_of(node: Node, now: float) -> Status:
         snapshot_error=snapshots.last_refusal,
         last_log_term=raft.last_term,
         known_commit_index=max(raft.commit_index, raft.leader_commit),
+        healthy=node.health.problem is None,
     )
+
+
+def vitals_of(node: Node) -> Vitals:
+    volume = node.space.measured
+    if volume is None:
+        return Vitals(node.health.lag_seconds, None, None, node.waited_seconds)
+    return Vitals(
+        node.health.lag_seconds, volume.total_bytes, volume.free_bytes, node.waited_seconds
+    )
+
+
+def alarms_of(node: Node) -> tuple[NodeId, ...]:
+    """Return the members with etcd's NOSPACE alarm: raised by hand, or by the verdict on space."""
+    if node.core is None:
+        return ()
+    verdict, raised = node.writes.quota.verdict, node.core.store.alarms
+    if verdict.level is not Level.REFUSED or verdict.code == ProblemCode.NO_SPACE_ALARM:
+        return raised
+    return tuple(sorted({*raised, *(verdict.members or (node.core.raft.id,))}))
 
 
 def problems_of(node: Node) -> Iterator[NodeProblem]:
     """Yield what is wrong with the node's store. The server adds the problems of its files."""
     if node.core is None:
         return
-    store, quota = node.core.store, node.writes.quota
-    if store.alarms:
-        message = "writes are refused until the NOSPACE alarm is cleared: `etcdctl alarm disarm`"
-        yield NodeProblem(ProblemCode.NO_SPACE_ALARM, Severity.ERROR, message)
-    elif not store.is_paused and quota.is_exhausted(store):
+    verdict, space, problem = node.writes.quota.verdict, node.space, node.health.problem
+    if problem is not None:
+        yield problem
+    if verdict.level is Level.REFUSED:
+        yield NodeProblem(verdict.code, Severity.ERROR, f"writes are refused: {verdict.reason}")
+    elif problem is None and (space.is_nearly_full or space.volume.room >= Room.SHORT):
         message = (
-            f"writes are refused, because the store has reached its quota of {quota.limit_bytes} "
-            "bytes: delete keys, compact the history, or raise the quota and enlarge the volume"
+            f"the volume of {node.settings.name} is nearly full: "
+            "enlarge it, remove other files from it, or delete keys"
         )
-        yield NodeProblem(ProblemCode.QUOTA_EXCEEDED, Severity.ERROR, message)
-    yield from node.space.problems(store.logical_bytes)
+        yield NodeProblem(ProblemCode.DISK_NEARLY_FULL, Severity.WARNING, message)
     if node.snapshots.last_refusal:
         message = f"the last snapshot failed: {node.snapshots.last_refusal}"
         yield NodeProblem(ProblemCode.SNAPSHOT_FAILED, Severity.WARNING, message)
@@ -287,13 +319,17 @@ def _member(node: Node, member: Member, now: float) -> MemberStatus:
     if is_self:
         match: int | None = raft.durable_index
         contact: float | None = 0.0
-        healthy: bool | None = True
     elif progress is not None:
         match = progress.match
         contact = progress.silent_ticks * tick_seconds
-        healthy = progress.silent_ticks <= node.settings.election_ticks
     else:
-        match = contact = healthy = None
+        match = contact = None
+    is_known = is_self or progress is not None
+    problem = node.health.problem_of(raft, member.id, now) if is_known else ""
+    healthy = not problem if is_known else None
+    if progress is not None and not is_self and member.id in raft.conf_state.learners:
+        obstacle, is_final = node.health.obstacle_to_voting(core, member.id, now)
+        problem = obstacle if is_final else problem or obstacle
     is_voter = member.id in raft.conf_state.voters or member.id in raft.conf_state.voters_outgoing
     role = "leader" if member.id == raft.leader_id else "follower" if is_voter else "learner"
     return MemberStatus(
@@ -308,6 +344,7 @@ def _member(node: Node, member: Member, now: float) -> MemberStatus:
         last_contact_seconds=contact,
         rtt_seconds=None if progress is None else node.round_trips.seconds.get(member.id),
         healthy=healthy,
+        problem=problem,
         diverged=node.hash_check.differs_from(member.id),
         unanswered_seconds=node.reports.unanswered_seconds(member.id, now),
         report=node.reports.of(member.id, raft, core.store, now),

@@ -51,15 +51,12 @@ class Configurations:
     in effect at the log's base.
     """
 
-    __slots__ = ("_history",)
+    __slots__ = ("_history", "latest")
 
     def __init__(self, index: Index, conf: ConfState) -> None:
         """Start with ``conf``, which came from entry ``index`` and is in effect at the base."""
         self._history: list[tuple[Index, ConfState]] = [(index, conf)]
-
-    @property
-    def latest(self) -> ConfState:
-        return self._history[-1][1]
+        self.latest = conf
 
     @property
     def latest_index(self) -> Index:
@@ -85,12 +82,14 @@ class Configurations:
         """Record the configurations among newly appended entries."""
         for entry in entries:
             if entry.type is EntryType.CONFIG:
-                self._history.append((entry.index, decode_conf_state(entry.data)))
+                self.latest = decode_conf_state(entry.data)
+                self._history.append((entry.index, self.latest))
 
     def truncate(self, first: Index) -> None:
         """Drop the configurations from index ``first`` on, but never the one at the base."""
         while len(self._history) > 1 and self._history[-1][0] >= first:
             self._history.pop()
+        self.latest = self._history[-1][1]
 
     def compact(self, base: Index) -> None:
         """Drop the configurations that precede the one in effect at ``base``."""
@@ -211,8 +210,8 @@ class RaftLog:
 
     def entries(self, first: Index, end: Index) -> tuple[Entry, ...]:
         """Return the entries in the half-open range [``first``, ``end``)."""
-        assert self.first_index <= first <= end <= self.last_index + 1
         offset = self.base.index + 1
+        assert offset <= first <= end <= self.last_index + 1
         return tuple(self._entries[first - offset : end - offset])
 
     def entries_within(self, first: Index, last: Index, bytes_max: int) -> tuple[Entry, ...]:
@@ -286,12 +285,16 @@ class RaftLog:
         self.base = EntryId(term, index)
         self._configurations.compact(index)
 
+    @property
+    def memory_bytes(self) -> int:
+        return self.data_bytes + len(self._entries) * ENTRY_MEMORY_BYTES
+
     def trim(self, bytes_max: int) -> Index:
         """Return the index to `compact` to so that the log fits in ``bytes_max``, if possible.
 
         Return the base's index if little would be freed, because compacting copies the remainder.
         """
-        excess = self.data_bytes + len(self._entries) * ENTRY_MEMORY_BYTES - bytes_max
+        excess = self.memory_bytes - bytes_max
         index = self.base.index
         if excess > bytes_max // 8:
             last = min(self.applied, self.durable)

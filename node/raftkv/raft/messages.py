@@ -209,12 +209,14 @@ class Heartbeat(_Message, frozen=True, tag=7):
 
     ``commit`` never exceeds what the receiver is known to hold. ``round`` numbers the leader's read
     rounds within its term. Echoing it confirms leadership for the reads that arrived before the
-    round started (thesis 6.4).
+    round started (thesis 6.4). ``applied`` plays no part in consensus: it lets a follower that
+    gets heartbeats but no entries see that it is falling behind.
     """
 
     session: Index
     commit: Index
     round: int
+    applied: Index = 0  # the leader's applied index; absent before release 0.4
 
 
 class HeartbeatResp(_Message, frozen=True, tag=8):
@@ -304,7 +306,7 @@ def is_plausible(message: Input, receiver: NodeId) -> bool:
         case InstallSnapshot():
             return _is_plausible_snapshot(message)
         case Heartbeat():
-            return message.term > 0 and _are_indexes(message.commit)
+            return message.term > 0 and _are_indexes(message.commit, message.applied)
         case ReadIndexResp():
             return message.index is None or _are_indexes(message.index)
         case VoteResp() | PreVoteResp() | HeartbeatResp() | TimeoutNow() | ReadIndex():

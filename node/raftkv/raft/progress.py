@@ -94,7 +94,7 @@ class Progress:
     snapshot_index: Index | None = None
     snapshot_ticks: int = 0
     _is_probe_sent: bool = field(default=False, init=False)  # PROBE: an Append is in flight
-    _is_nudge_due: bool = field(default=False, init=False)  # an empty Append is to be sent
+    is_nudge_due: bool = field(default=False, init=False)  # send an Append, even an empty one
     _match_at_beat: Index = field(default=0, init=False)  # ``match`` at the last heartbeat
 
     @property
@@ -112,14 +112,9 @@ class Progress:
         self.has_responded = True
         self.silent_ticks = 0
 
-    @property
-    def is_nudge_due(self) -> bool:
-        """Whether an empty Append must be sent if there is no other Append to send."""
-        return self._is_nudge_due
-
     def sent(self, last: Index, commit: Index) -> None:
         """Record a sent Append that ends at ``last`` (``next - 1`` if empty) with ``commit``."""
-        self._is_nudge_due = False
+        self.is_nudge_due = False
         self.commit_sent = max(self.commit_sent, min(commit, last))
         if self.state is ProgressState.PROBE:
             self._is_probe_sent = True
@@ -141,7 +136,7 @@ class Progress:
         if self.state is ProgressState.PROBE:
             self.state = ProgressState.REPLICATE
             self.next = match + 1
-            self._is_nudge_due = False
+            self.is_nudge_due = False
         else:
             self.next = max(self.next, match + 1)
             self.inflights.free_to(match)
@@ -186,7 +181,7 @@ class Progress:
         self.next = next_index
         self.inflights.clear()
         self._is_probe_sent = False
-        self._is_nudge_due = False
+        self.is_nudge_due = False
         self.snapshot_index = None
 
     def become_snapshot(self) -> None:
@@ -195,7 +190,7 @@ class Progress:
         self.state = ProgressState.SNAPSHOT
         self.inflights.clear()
         self._is_probe_sent = False
-        self._is_nudge_due = False
+        self.is_nudge_due = False
         self.snapshot_index = None
 
     def snapshot_sent(self, index: Index) -> None:
@@ -223,8 +218,8 @@ class Progress:
     def heartbeat_interval_passed(self) -> bool:
         """Return whether the peer needs a nudge: it made no progress since the last call."""
         if self.state is ProgressState.PROBE:
-            self._is_nudge_due = self._is_probe_sent
+            self.is_nudge_due = self._is_probe_sent
         else:  # in SNAPSHOT the window is empty
-            self._is_nudge_due = len(self.inflights) > 0 and self.match == self._match_at_beat
+            self.is_nudge_due = len(self.inflights) > 0 and self.match == self._match_at_beat
         self._match_at_beat = self.match
-        return self._is_nudge_due
+        return self.is_nudge_due

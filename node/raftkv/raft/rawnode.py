@@ -174,9 +174,32 @@ class RawNode(RaftState):
                 assert_never(self.role)
         self._check()
 
+    def idle_ticks(self) -> int:
+        """Return how many ticks the host may deliver together, before any other input.
+
+        None of them but the last sends a message, and none changes the role. It is 0 unless the log
+        is fully applied and replicated, and there is a leader.
+        """
+        role, log, config = self.role, self.log, self.config
+        if log.applied < log.last_index:
+            return 0
+        if isinstance(role, Follower) and role.leader_id is not None and not role.reads:
+            # One more than a heartbeat interval, so that the next heartbeat comes first.
+            ticks, silent_ticks = config.heartbeat_ticks + 1, self.election_elapsed_ticks
+        elif isinstance(role, Leader) and role.transfer is None and not role.reads.in_flight:
+            ticks, silent_ticks = config.heartbeat_ticks - role.heartbeat_elapsed_ticks, 0
+            for peer in role.peers:
+                progress = role.progress[peer]
+                if progress.match < log.last_index or progress.leaves_at is not None:
+                    return 0
+                silent_ticks = max(silent_ticks, progress.silent_ticks)
+        else:
+            return 0
+        return max(0, min(ticks, config.election_ticks - 1 - silent_ticks))
+
     def _tick_election(self) -> None:
         self.election_elapsed_ticks += 1
-        if self.election_elapsed_ticks < self.election_timeout_ticks:
+        if self.election_elapsed_ticks < self.election_timeout_ticks * (1 + 3 * self.is_reluctant):
             return
         if self.may_campaign:
             election.campaign(self)
@@ -225,7 +248,7 @@ class RawNode(RaftState):
         """
         if not is_plausible(message, self.id):
             self.dropped_messages += 1
-        elif self.log.is_empty and isinstance(message, PreVote | Vote):
+        elif isinstance(message, PreVote | Vote) and self.log.is_empty:
             pass  # an empty node may have lost its disk, so a vote could be its second in this term
         elif message.term == self.term or self._compare_terms(message):
             commit = self.log.commit
@@ -359,12 +382,17 @@ class RawNode(RaftState):
         """
         return membership.learners_to_promote(self)
 
+    def has_caught_up(self, peer: NodeId) -> bool:
+        """Return whether this node leads, and ``peer`` is near enough to its log's end to vote."""
+        role = self.role
+        return isinstance(role, Leader) and peer in membership.member_health(self, role).caught_up
+
     def read_index(self, context: int) -> None:
         """Request the index at which a read that arrived before this call is linearizable.
 
-        A later Ready has either a ReadState or ``context`` in ``reads_dropped``. On a follower this
-        can take an election timeout. ``context`` must be unique in the cluster, even across
-        retries, so that an old response cannot be mistaken for a new one.
+        A later Ready has either a ReadState or ``context`` in ``reads_dropped``. A follower repeats
+        its request until the leader responds or changes. ``context`` must be unique in the cluster,
+        even across retries, so that an old response cannot be mistaken for a new one.
 
         Raises:
             ReadDropped: No leader is known.
@@ -425,6 +453,12 @@ class RawNode(RaftState):
             return
         leader.transfer = Transfer(target)
         replication.continue_transfer(self, leader)
+        self._check()
+
+    def resign(self) -> None:
+        """Stop leading without a transfer, so that the others elect a leader."""
+        assert isinstance(self.role, Leader), "only a leader resigns"
+        self.become_follower(self.term, None)
         self._check()
 
     def campaign(self) -> None:

@@ -47,13 +47,15 @@ def read_index(raft: RaftState, context: int) -> None:
 
 
 def tick(raft: RaftState, follower: Follower) -> None:
-    """Drop the requests that the leader has not responded to within an election timeout."""
+    """Repeat the requests that have had no response for an election timeout.
+
+    They keep their context, so the response to any copy counts, however far away the leader is.
+    """
     waited = follower.reads
-    for context in list(waited):
+    for context in waited:
         waited[context] += 1
         if waited[context] >= raft.config.election_ticks:
-            del waited[context]
-            raft.reads_dropped.append(context)
+            read_index(raft, context)
 
 
 def on_read_index(raft: RaftState, request: ReadIndex) -> None:
@@ -77,7 +79,7 @@ def on_read_index_resp(raft: RaftState, response: ReadIndexResp) -> None:
     if not isinstance(follower, Follower) or follower.leader_id != response.sender:
         return
     if follower.reads.pop(response.context, None) is None:
-        return  # already timed out
+        return  # a duplicate, or requested from an earlier leader
     if response.index is None:
         raft.reads_dropped.append(response.context)
     else:

@@ -57,7 +57,8 @@ def _send_heartbeat(raft: RaftState, leader: Leader, peer: NodeId) -> None:
     progress = leader.progress[peer]
     # Cap the commit index at ``match``: beyond it, the peer's log may still differ from this one.
     commit = min(progress.match, raft.log.commit)
-    raft.send(Heartbeat(raft.id, peer, raft.term, progress.session, commit, leader.reads.number))
+    number, applied = leader.reads.number, raft.log.applied
+    raft.send(Heartbeat(raft.id, peer, raft.term, progress.session, commit, number, applied))
 
 
 def _replicate(raft: RaftState, peer: NodeId, progress: Progress) -> None:
@@ -155,7 +156,7 @@ def on_append_resp(raft: RaftState, response: AppendResp) -> None:
         leader.needs_flush = True
         if response.match > log.commit:
             raft.advance_commit(leader)
-        if raft.role is leader:
+        if raft.role is leader and leader.transfer is not None:
             continue_transfer(raft, leader)
 
 
@@ -265,6 +266,7 @@ def on_heartbeat(raft: RaftState, message: Heartbeat) -> None:
         f"this node acknowledged its log up to {message.commit} and holds {raft.log.last_index}"
     )
     raft.commit_to(message.commit)
+    raft.leader_applied = message.applied
     raft.send(HeartbeatResp(raft.id, message.sender, raft.term, message.session, message.round))
 
 

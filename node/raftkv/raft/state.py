@@ -93,6 +93,9 @@ class RaftState:
         # The highest commit index seen in an Append since startup. It may be beyond the local log,
         # unlike the commit index in a heartbeat.
         self.leader_commit: Index = 0
+        self.leader_applied: Index = 0  # according to the last heartbeat
+        # Set by a host that would be a poor leader: it campaigns only if no other node has won.
+        self.is_reluctant = False
         self.durability = DurabilityQueue(hard_state)
         self.messages: list[Message] = []  # ready to send
         self.read_states: list[ReadState] = []  # confirmed reads of this host

@@ -58,7 +58,7 @@ class ApiServer(HttpServer):
         if availability is Availability.NO_LONGER:
             transport.close()
         else:
-            is_held = availability is Availability.NOT_YET
+            is_held = availability is not Availability.SERVING
             self._grpc_server().take_over(transport, data, is_held=is_held)
 
     def _on_availability(self, availability: Availability) -> None:
@@ -66,7 +66,7 @@ class ApiServer(HttpServer):
             return
         if availability is Availability.SERVING:
             self._grpc.release()
-        elif availability is Availability.NO_LONGER:
+        elif availability is not Availability.NOT_YET:
             self._grpc.end_streams()
             if self._gateway is not None:
                 self._gateway.end_streams()

@@ -23,7 +23,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 from raftkv.kv.prefetch import Residency
 from raftkv.kv.users import Users
 from raftkv.lmdb_store.page_cache import PageCache
-from raftkv.node.authorization import Authorize
+from raftkv.node.cluster.versions import UpgradeStatus
 from raftkv.node.events import (
     Advanced,
     CancelRequest,
@@ -36,6 +36,7 @@ from raftkv.node.events import (
     Drained,
     DrainRequest,
     Event,
+    HistoryCompacted,
     LockRequest,
     PeersChanged,
     Prefetch,
@@ -58,8 +59,18 @@ from raftkv.node.events import (
 from raftkv.node.messages import Failure, FailureCode, RequestId
 from raftkv.node.node import Node
 from raftkv.node.problems import NodeProblem
-from raftkv.node.status import ClusterStatus, Status, cluster_of, problems_of, status_of
-from raftkv.node.versions import UpgradeStatus
+from raftkv.node.requests.authorization import Authorize
+from raftkv.node.space.verdict import Level
+from raftkv.node.status import (
+    ClusterStatus,
+    Status,
+    Vitals,
+    alarms_of,
+    cluster_of,
+    problems_of,
+    status_of,
+    vitals_of,
+)
 from raftkv.raft.messages import NodeId
 from raftkv.server.disk_lanes import DiskLanes
 from raftkv.server.metrics import Metrics
@@ -75,7 +86,7 @@ _LOG: Final = logging.getLogger(__name__)
 ResultT = TypeVar("ResultT")
 
 #: A callback that receives the result of a request, exactly once.
-Done = Callable[[Result], None]
+Done = Callable[[Result], object]
 Work = Callable[[], None]
 
 # Rejected under overload. Admin requests are always accepted.
@@ -88,6 +99,7 @@ _INTERRUPTED: Final = Failure(
 _OVERLOADED: Final = Failure(FailureCode.OVERLOADED, "too many requests are in flight on this node")
 _STOPPED: Final = Failure(FailureCode.STOPPED, "the node is stopping")
 
+_TIMER_SECONDS: Final = 0.001  # uvloop's timers may fire this much early
 # The liveness probe fails when a disk operation takes this long.
 STUCK_SECONDS: Final = 30.0
 # The limit for a snapshot operation, whose duration grows with the state.
@@ -118,11 +130,37 @@ class Driver:
     """
 
     __slots__ = (
-        "_after_turn", "_commit_due_at", "_commit_timer", "_disk", "_events", "_is_closing",
-        "_log_times", "_logged_level", "_loop", "_metrics", "_node", "_page_cache", "_pending",
-        "_pending_requests_max", "_perform", "_tick_due_at", "_tick_seconds", "_tick_timer",
-        "draining_since", "is_being_read", "is_repairable", "is_watched", "next_id", "on_revision",
-        "on_users", "slows_writes", "stopped", "transport", "turns", "users",
+        "_after_turn",
+        "_commit_due_at",
+        "_commit_timer",
+        "_disk",
+        "_events",
+        "_idle_ticks",
+        "_is_closing",
+        "_log_times",
+        "_logged",
+        "_loop",
+        "_metrics",
+        "_node",
+        "_page_cache",
+        "_pending",
+        "_pending_requests_max",
+        "_perform",
+        "_tick_due_at",
+        "_tick_seconds",
+        "_tick_timer",
+        "draining_since",
+        "is_repairable",
+        "is_watched",
+        "next_id",
+        "on_compaction",
+        "on_revision",
+        "on_users",
+        "slows_writes",
+        "stopped",
+        "transport",
+        "turns",
+        "users",
     )  # fmt: skip
 
     def __init__(
@@ -163,10 +201,11 @@ class Driver:
         self.next_id: Callable[[], RequestId] = count(1).__next__
         self._tick_due_at = 0.0
         self._tick_timer: asyncio.TimerHandle | None = None
+        self._idle_ticks = 0  # that the timer sleeps through, from `_tick_due_at` on
         self._commit_timer: asyncio.TimerHandle | None = None
         self._commit_due_at = 0.0
         self._is_closing = False
-        self._logged_level = 0
+        self._logged = (0, 0), True, Level.OPEN
         #: Loop time at which the current drain started.
         self.draining_since: float | None = None
         #: Resolves to the reason when the node cannot continue.
@@ -183,9 +222,8 @@ class Driver:
         self.is_watched: Callable[[], bool] = lambda: False
         #: Returns whether the watchers need the writers to slow down. Set by the hub.
         self.slows_writes: Callable[[], bool] = lambda: False
-        #: See `Applying.is_being_read`. Set by the hub.
-        self.is_being_read: Callable[[int, bool], bool] = lambda *_: False
-        node.applying.is_being_read = lambda *args: self.is_being_read(*args)  # noqa: PLW0108
+        #: Called with the revision of each compaction. Set by the hub.
+        self.on_compaction: Callable[[int], None] = lambda _: None
         # Called after each turn while `_until` waits.
         self._after_turn: Callable[[], None] | None = None
         self._perform: dict[type, Callable[[Any], None]] = {
@@ -196,6 +234,7 @@ class Driver:
             PeersChanged: self._on_peers_changed,
             RoleChanged: on_role,
             Advanced: self._on_advanced,
+            HistoryCompacted: lambda compacted: self.on_compaction(compacted.revision),
             UsersKnown: self._on_users_known,
             Diverged: self._on_diverged,
             Stop: self._on_stop,
@@ -336,6 +375,9 @@ class Driver:
     def problems(self) -> tuple[NodeProblem, ...]:
         return tuple(problems_of(self._node))
 
+    def vitals(self) -> Vitals:
+        return vitals_of(self._node)
+
     def cluster(self) -> ClusterStatus:
         """Return the configuration and the status of its members."""
         return cluster_of(self._node, self._loop.time())
@@ -357,12 +399,12 @@ class Driver:
 
     @property
     def term(self) -> int:
-        return self._node.term
+        return 0 if self._node.core is None else self._node.core.raft.term
 
     @property
     def etcd_enabled(self) -> bool:
         """Whether the cluster accepts the commands of etcd's API."""
-        return self._node.etcd_enabled
+        return self._node.core is not None and self._node.core.store.etcd_enabled
 
     def knows_users(self) -> bool:
         """Return whether `users` is up to date, as far as local state can show."""
@@ -374,6 +416,14 @@ class Driver:
         return self._node.reads.is_caught_up
 
     @property
+    def is_lagging(self) -> bool:
+        """Whether this node follows a leader, but does not keep up with it."""
+        if self._node.health.problem is None:
+            return False
+        status = self.status()
+        return status.leader not in (None, status.member_id)
+
+    @property
     def is_warming(self) -> bool:
         """Whether the store is still being read into memory after the start."""
         return self._page_cache is not None and self._page_cache.is_warming
@@ -382,6 +432,10 @@ class Driver:
     def is_removed(self) -> bool:
         """Whether this node knows that it is no longer a member."""
         return self._node.core is not None and self._node.core.raft.is_removed
+
+    @property
+    def has_unstarted_members(self) -> bool:
+        return self._node.core is not None and bool(self._node.core.raft.conf_state.reservations)
 
     @property
     def compacted_revision(self) -> int:
@@ -405,8 +459,11 @@ class Driver:
 
     @property
     def alarms(self) -> tuple[int, ...]:
-        """The members with a raised NOSPACE alarm."""
+        """The members with a NOSPACE alarm that was raised by hand."""
         return () if self._node.core is None else self._node.core.store.alarms
+
+    def all_alarms(self) -> tuple[int, ...]:
+        return alarms_of(self._node)
 
     def upgrade(self) -> UpgradeStatus | None:
         """Return the state of the upgrade, or None until the node has its cluster's state."""
@@ -452,8 +509,12 @@ class Driver:
             return
         events, self._events = self._events, []
         try:
+            if self._idle_ticks:
+                events[:0] = self._slept_ticks()
             for effect in self._node.handle(events, self._loop.time()):
                 self._perform[type(effect)](effect)
+            if self._idle_ticks or (events and type(events[-1]) is Tick):
+                self._sleep(self._node.idle_ticks())
         except Exception as error:  # noqa: BLE001 - the only place that stops the process
             # The turn was only partly processed, so continuing could violate a safety guarantee.
             _LOG.critical("internal error in the node", exc_info=True)
@@ -530,25 +591,67 @@ class Driver:
     def _on_tick_timer(self) -> None:
         now = self._loop.time()
         self._metrics.event_loop_lag_seconds.observe(max(0.0, now - self._tick_due_at))
-        if self.command_level != self._logged_level:
-            self._logged_level = self.command_level
-            _LOG.info("the cluster's data is at level %d", self.command_level)
-        # Missed ticks are not replayed, because a pause of this process is no evidence that the
-        # leader failed. A tick that is less than one interval late does not shift the schedule.
-        next_due_at = self._tick_due_at + self._tick_seconds
-        self._tick_due_at = next_due_at if next_due_at > now else now + self._tick_seconds
+        tick = self._take_ticks(1, now)
         self._tick_timer = self._loop.call_at(self._tick_due_at, self._on_tick_timer)
         # After a stall, the heartbeats waiting in the sockets must be handled before a tick that
         # could start an election. libuv may run timers before polling sockets, and asyncio runs
         # queued callbacks first. With either loop, a nested call_soon runs after a full poll.
+        self._loop.call_soon(self._loop.call_soon, self.post, tick)
+
+    def _sleep(self, ticks: int) -> None:
+        """Let the timer sleep through ``ticks``, or fire for each tick if that is 0."""
+        if (ticks or self._idle_ticks) and self._tick_timer is not None and not self._is_closing:
+            self._tick_timer.cancel()
+            at = self._tick_due_at + max(ticks - 1, 0) * self._tick_seconds
+            wake = partial(self._on_idle_timer, at) if ticks else self._on_tick_timer
+            self._tick_timer = self._loop.call_at(at, wake)
+        self._idle_ticks = 0 if self._is_closing else ticks
+
+    def _on_idle_timer(self, due_at: float) -> None:
+        self._metrics.event_loop_lag_seconds.observe(max(0.0, self._loop.time() - due_at))
+        self.turns.request()
+
+    def _slept_ticks(self) -> list[Event]:
+        """Return the ticks that an idle node has slept through. They cannot start an election."""
+        now = self._loop.time() + _TIMER_SECONDS
+        count = min(int((now - self._tick_due_at) // self._tick_seconds) + 1, self._idle_ticks)
+        return [self._take_ticks(count, now)] if count > 0 else []
+
+    def _take_ticks(self, count: int, now: float) -> Tick:
+        node = self._node
+        news = self.command_level, node.writes.quota.retention.early_compaction_count
+        if (news, node.health.problem is None, node.writes.quota.verdict.level) != self._logged:
+            self._log_news(*news)
+        # Missed ticks are not replayed, because a pause of this process is no evidence that the
+        # leader failed. A tick that is less than one interval late does not shift the schedule.
+        next_due_at = self._tick_due_at + count * self._tick_seconds
+        self._tick_due_at = next_due_at if next_due_at > now else now + self._tick_seconds
         residency = Residency.WARM if self._page_cache is None else self._page_cache.residency()
-        tick = Tick(
+        return Tick(
             self.is_watched(),
             probes_members=True,
             slows_writes=self.slows_writes(),
             residency=residency,
+            count=count,
         )
-        self._loop.call_soon(self._loop.call_soon, self.post, tick)
+
+    def _log_news(self, level: int, early_compactions: int) -> None:
+        (old_level, old_compactions), was_healthy, old_space = self._logged
+        problem, verdict = self._node.health.problem, self._node.writes.quota.verdict
+        self._logged = (level, early_compactions), problem is None, verdict.level
+        if level != old_level:
+            _LOG.info("the cluster's data is at level %d", level)
+        if early_compactions != old_compactions:
+            message = "history was compacted before its retention time to free space, up to %d"
+            _LOG.warning(message, self.compacted_revision)
+        if was_healthy and problem is not None:
+            _LOG.warning("%s: %s", problem.code, problem.message)
+        elif problem is None and not was_healthy:
+            _LOG.info("this member is healthy again")
+        if verdict.level is Level.REFUSED and old_space is not Level.REFUSED:
+            _LOG.warning("writes are refused: %s", verdict.reason)
+        elif verdict.level is not Level.REFUSED and old_space is Level.REFUSED:
+            _LOG.info("writes are no longer refused")
 
 
 class Turns:

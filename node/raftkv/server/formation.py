@@ -193,8 +193,10 @@ async def admit_reserved(node: Driver) -> None:
     logged: set[str | None] = set()
     while True:
         await asyncio.sleep(PROBE_INTERVAL_SECONDS)
+        if not node.has_unstarted_members:
+            continue
         cluster, own = node.cluster(), node.identity
-        if cluster.unstarted and own is not None and cluster.leader == own.member_id:
+        if own is not None and cluster.leader == own.member_id:
             attempts = (_admit(node, own, each) for each in cluster.unstarted)
             reasons = set(await asyncio.gather(*attempts))
             for reason in filter(None, reasons - logged):

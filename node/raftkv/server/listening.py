@@ -17,6 +17,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from raftkv.server.addresses import Address
+from raftkv.server.sockets import keep_alive
 from raftkv.server.tls.contexts import (
     HANDSHAKE_SECONDS_MAX,
     SHUTDOWN_SECONDS_MAX,
@@ -119,6 +120,7 @@ class ListeningSockets:
 
     async def _open(self, connection: socket.socket, protocol: asyncio.Protocol) -> None:
         connection.setblocking(False)
+        keep_alive(connection)
         options: dict[str, Any] = {}
         tls = self._tls
         # The TLS context reports failed handshakes itself.

@@ -1,69 +1,59 @@
 """Log formatting: text or JSON, always on standard error.
 
+    2026-01-31T10:00:00.384494Z [info     ] leader in term 2, led by n1 node=n1 role=leader term=2
+
 Modules use the standard `logging` package. The node's name, term and role are added to every line
 here, so that the logs of several nodes can be merged.
 """
 
+import json
 import logging
 import sys
+from dataclasses import asdict, dataclass
+from datetime import UTC, datetime
 from typing import Final
 
-import structlog
-from structlog.typing import EventDict, WrappedLogger
+from typing_extensions import override
 
 LEVELS: Final = ("debug", "info", "warning", "error")
 FORMATS: Final = ("text", "json")
 
+_COLORS: Final = {"warning": "\x1b[33m", "error": "\x1b[31m", "critical": "\x1b[31m"}
 
+
+@dataclass
 class LogContext:
     """The fields added to every line. The process updates them when the role changes."""
 
-    def __init__(self, node: str) -> None:
-        self.node = node
-        self.term = 0
-        self.role = "starting"
-
-    def __call__(self, _logger: WrappedLogger, _method: str, event: EventDict) -> EventDict:
-        """Add the fields, as a structlog processor."""
-        event["node"] = self.node
-        event["term"] = self.term
-        event["role"] = self.role
-        return event
+    node: str
+    term: int = 0
+    role: str = "starting"
 
 
-def _escape(_logger: WrappedLogger, _method: str, event: EventDict) -> EventDict:
-    """Escape control characters, so that untrusted text cannot forge lines or affect a terminal."""
-    message = str(event["event"])
-    event["event"] = "".join(char if char.isprintable() else ascii(char)[1:-1] for char in message)
-    return event
+class _Formatter(logging.Formatter):
+    def __init__(self, context: LogContext, *, is_json: bool) -> None:
+        super().__init__()
+        self._context = context
+        self._is_json = is_json
+        self._colors = _COLORS if sys.stderr.isatty() else {}
+
+    @override
+    def format(self, record: logging.LogRecord) -> str:
+        message, level, context = record.getMessage(), record.levelname.lower(), self._context
+        time = datetime.fromtimestamp(record.created, UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
+        traceback = self.formatException(record.exc_info) if record.exc_info else ""
+        if self._is_json:
+            fields = {"event": message, "level": level, "timestamp": time, **asdict(context)}
+            return json.dumps(fields | {"exception": traceback} if traceback else fields)
+        # Escape control characters, so that untrusted text cannot forge lines or affect a terminal.
+        message = "".join(char if char.isprintable() else ascii(char)[1:-1] for char in message)
+        label = f"{self._colors[level]}{level:9}\x1b[0m" if level in self._colors else f"{level:9}"
+        line = f"{time} [{label}] {message} node={context.node} role={context.role}"
+        return f"{line} term={context.term}\n{traceback}".rstrip("\n")
 
 
 def configure_logging(context: LogContext, log_format: str, level: str) -> None:
     """Send all log lines of this process to standard error, in one of the `FORMATS`."""
-    stamp = structlog.processors.TimeStamper(fmt="iso", utc=True)
-    renderers: list[structlog.typing.Processor] = [
-        structlog.stdlib.ProcessorFormatter.remove_processors_meta
-    ]
-    if log_format == "json":
-        renderers += [
-            structlog.processors.format_exc_info,
-            structlog.processors.JSONRenderer(),
-        ]
-    else:
-        renderers.append(_escape)
-        renderers.append(
-            structlog.dev.ConsoleRenderer(
-                colors=sys.stderr.isatty(),
-                pad_event_to=0,
-                # The default formatter would print local variables, including clients' values.
-                exception_formatter=structlog.dev.plain_traceback,
-            )
-        )
     handler = logging.StreamHandler(sys.stderr)
-    handler.setFormatter(
-        structlog.stdlib.ProcessorFormatter(
-            processors=renderers,
-            foreign_pre_chain=[structlog.stdlib.add_log_level, stamp, context],
-        )
-    )
+    handler.setFormatter(_Formatter(context, is_json=log_format == "json"))
     logging.basicConfig(handlers=[handler], level=level.upper(), force=True)

@@ -18,16 +18,16 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
-from importlib.metadata import version
 from pathlib import Path
 from typing import Final
 
+from raftkv import __version__
 from raftkv.backup import restore
 from raftkv.lmdb_store.environment import LmdbEngineFactory
 from raftkv.lmdb_store.page_cache import PageCache
 from raftkv.node.events import RoleChanged
 from raftkv.node.node import Node
-from raftkv.pacing import Pacer
+from raftkv.pacing import DiskPacer
 from raftkv.raft.messages import NodeId
 from raftkv.server.addresses import Address
 from raftkv.server.api.plain_clients import PlainClients
@@ -95,12 +95,14 @@ class StartError(Exception):
 
 def run(settings: ServerSettings) -> int:
     """Run a node until it shuts down, and return the exit code. Raises StartError."""
+    gc.freeze()  # the modules, which `raftkv.__main__` imported without garbage collection
+    gc.enable()
     context = LogContext(settings.name)
     configure_logging(context, settings.log_format, settings.log_level)
     sys.setswitchinterval(SWITCH_INTERVAL_SECONDS)
     try:
         refuse_later_levels(path.name for path in (settings.data / WAL).glob("*"))
-        restore.finish_pending(settings.data, settings.node_settings(version("raftkv")))
+        restore.finish_pending(settings.data, settings.node_settings(__version__))
     except DataTooNewError as error:
         raise StartError(str(error), ExitReason.DATA_TOO_NEW) from None
     except restore.RESTORE_ERRORS as error:
@@ -137,16 +139,15 @@ class NodeProcess:
         self._settings = settings
         self._context = context
         self._rng = random.SystemRandom()
-        node_version = version("raftkv")
-        self._metrics = Metrics(node_version)
+        self._metrics = Metrics(__version__)
         self._open_files = raise_open_files()
-        pacer = Pacer(
+        pacer = DiskPacer(
             lambda: 0 if node.core is None else node.core.wal.bytes_written,
             lambda: node.space.is_tight,
         )
         page_cache = PageCache(cache_bytes(memory_bytes()), pacer)
         self._disk = OsDisk(str(settings.data), DescriptorWait(), pacer)
-        node_settings = settings.node_settings(node_version)
+        node_settings = settings.node_settings(__version__)
         self._engines = engine_factory = LmdbEngineFactory(
             str(settings.data / "store"),
             None if settings.runtime_dir is None else str(settings.runtime_dir),
@@ -455,8 +456,9 @@ class NodeProcess:
     def _tune_gc(self) -> None:
         """Exclude startup objects from garbage collection, and measure its pauses.
 
-        Freezing once is enough, because the store is in LMDB and even a new snapshot adds few
-        objects. Freezing again would leak the entries and requests that are alive at that moment.
+        Freezing at the start is enough, because the store is in LMDB and even a new snapshot adds
+        few objects. Freezing later would leak the entries and requests that are alive at that
+        moment.
         """
         gc.collect()
         gc.freeze()

@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from raftkv.node import budget
 from raftkv.node.settings import NodeSettings
+from raftkv.node.space import budget
 from raftkv.quantities import parse_bytes, parse_seconds
 from raftkv.server.addresses import Address, parse_address
 from raftkv.server.api.settings import ETCD_VALUE_BYTES_DEFAULT, TXN_OPS_DEFAULT, ApiSettings
@@ -230,7 +230,7 @@ class ServerSettings:
             ),
             quota_follows_volume=self.quota_bytes is None,
             segment_bytes=budget.segment_bytes(total_bytes),
-            snapshot_keep_free_bytes=budget.keep_free_bytes(total_bytes),
+            snapshot_keep_free_bytes=budget.margin_bytes(total_bytes),
             history_keep_ms=self.history_keep_ms,
             history_budget_bytes=self.history_budget_bytes,
             compacts_for_space=self.history_keep_ms > 0,

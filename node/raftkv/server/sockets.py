@@ -1,8 +1,19 @@
-"""Helpers for client transports, shared by HTTP and gRPC."""
+"""Socket options and properties of connections, shared by HTTP, gRPC and the peer protocol."""
 
 import asyncio
 import socket
-from typing import Any
+from contextlib import suppress
+from typing import Any, Final
+
+# NAT gateways and load balancers forget a connection after as little as 30 s without a packet. A
+# client that responds to no probe is dropped after 165 s. One that is dropped during a partition is
+# not told, so a shorter time would leave more watches hanging.
+_KEEPALIVE_OPTIONS: Final = {
+    "TCP_KEEPIDLE": 15,
+    "TCP_KEEPALIVE": 15,  # the same option on macOS
+    "TCP_KEEPINTVL": 6,
+    "TCP_KEEPCNT": 25,
+}
 
 
 def is_plain(transport: asyncio.BaseTransport | None) -> bool:
@@ -20,17 +31,25 @@ def common_name(transport: asyncio.BaseTransport | None) -> str | None:
     return next((value for name, value in reversed(names) if name == "commonName"), None)
 
 
-def keep_alive(transport: asyncio.BaseTransport) -> None:
-    """Enable TCP keepalive, which detects dead clients on idle connections."""
-    sock: Any = transport.get_extra_info("socket")
-    if sock is not None:
+def keep_alive(sock: socket.socket) -> None:
+    """Have the kernel probe an idle connection, which keeps it open and detects a dead client."""
+    with suppress(OSError):  # on macOS, if the client has already reset the connection
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        for name, value in _KEEPALIVE_OPTIONS.items():
+            if hasattr(socket, name):
+                sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+
+
+def send_immediately(transport: asyncio.BaseTransport) -> None:
+    """Disable Nagle's algorithm."""
+    transport.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
 
 def limit_unread(transport: asyncio.BaseTransport, seconds: float) -> None:
-    """Have the kernel close the connection if the client reads nothing for ``seconds``.
+    """Have the kernel close the connection if the other end takes no data for ``seconds``.
 
     This covers data in asyncio's buffer and in the kernel, even while the connection is closing.
+    It also cuts the keepalive probes short. 0 removes the limit.
     Where the option is missing (macOS), flow control still bounds the memory.
     """
     sock: Any = transport.get_extra_info("socket")

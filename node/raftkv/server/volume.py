@@ -1,8 +1,8 @@
 """The data volume: measuring it, keeping a reserve on it, and detecting unsafe file systems.
 
-`raftkv.node.space` keeps the node's own files within the volume, but other files can still fill it.
-For that case the node keeps a file that only occupies space, and removes it when nothing else is
-left. The node can then start, serve reads and deletes, and report the problem.
+`raftkv.node.space.housekeeping` keeps the node's own files within the volume, but other files can
+still fill it. For that case the node keeps a file that only occupies space, and removes it when
+nothing else is left. The node can then start, serve reads and deletes, and report the problem.
 """
 
 import contextlib
@@ -14,8 +14,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from raftkv.node import budget
 from raftkv.node.events import VolumeMeasured
+from raftkv.node.space import budget
 from raftkv.storage.layout import IDENTITY, SNAPSHOTS, TEMPORARY_SUFFIX, WAL
 
 _LOG: Final = logging.getLogger(__name__)
@@ -39,7 +39,7 @@ def make_room_to_start(data: Path) -> None:
     with contextlib.suppress(OSError):  # recovery reports a disk that does not work
         segments = sorted((data / WAL).glob("*"))[-2:]  # the last may be temporary
         needed_bytes = (
-            max((path.stat().st_size for path in segments), default=0) + budget.MARGIN_BYTES
+            max((path.stat().st_size for path in segments), default=0) + budget.COMMIT_BYTES
         )
         unfinished = [*data.glob(f"{SNAPSHOTS}/*{TEMPORARY_SUFFIX}"), data / "store" / "env.new"]
         # The store goes last, because it takes time to rebuild from the snapshot and the log.
@@ -60,6 +60,7 @@ class VolumeMonitor:
         self._data = data
         self._reserve = data / _RESERVE
         self._segment_bytes = segment_bytes
+        self._last: VolumeMeasured | None = None
         self._closed = threading.Event()
 
     def start(self, report: Callable[[VolumeMeasured], object]) -> None:
@@ -70,19 +71,22 @@ class VolumeMonitor:
         self._closed.set()
 
     def measure(self) -> VolumeMeasured:
-        volume = shutil.disk_usage(self._data)
+        volume, last = shutil.disk_usage(self._data), self._last
+        if last is not None and (last.total_bytes, last.free_bytes) == (volume.total, volume.free):
+            return last  # no file has grown or shrunk
         own_bytes = sum(_tree_bytes(self._data / name) for name in (WAL, SNAPSHOTS, "store"))
         with contextlib.suppress(FileNotFoundError):
             own_bytes += self._reserve.stat().st_blocks * _BLOCK_BYTES
-        return VolumeMeasured(volume.total, volume.free, own_bytes)
+        self._last = VolumeMeasured(volume.total, volume.free, own_bytes)
+        return self._last
 
     def adjust_reserve(self, volume: VolumeMeasured) -> None:
         reserve_bytes = budget.reserve_bytes(self._segment_bytes)
         exists = self._reserve.exists()
-        if exists and volume.free_bytes < self._segment_bytes + budget.MARGIN_BYTES:
+        if exists and volume.free_bytes < self._segment_bytes + budget.COMMIT_BYTES:
             _LOG.warning("the volume is full: removing %s to keep running", self._reserve)
             self._reserve.unlink()
-        elif not exists and volume.free_bytes > 2 * reserve_bytes + budget.keep_free_bytes(
+        elif not exists and volume.free_bytes > 2 * reserve_bytes + budget.margin_bytes(
             volume.total_bytes
         ):
             descriptor = os.open(self._reserve, os.O_WRONLY | os.O_CREAT, 0o600)

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from raftkv.fsync import sync_data, sync_directory
-from raftkv.pacing import Pacer
+from raftkv.pacing import DiskPacer
 from raftkv.storage.disk import (
     NO_DESCRIPTOR,
     Allocate,
@@ -84,13 +84,14 @@ class KernelSync(Protocol):
 def open_kernel_sync(handle: Handle) -> KernelSync | None:
     """Return a `KernelSync` if a blocking test sync of ``handle`` succeeds, else None."""
     # caio sets this module to None if its first system call was rejected.
-    if sys.platform != "linux" or linux_aio is None:
-        return None
-    try:
-        sync = LinuxKernelSync()
-    except SystemError:  # io_setup was refused, or there are no contexts left
-        return None
-    return sync if sync.is_supported_for(handle) else None
+    if sys.platform == "linux" and linux_aio is not None:
+        try:
+            sync = LinuxKernelSync()
+        except SystemError:  # io_setup was refused, or there are no contexts left
+            return None
+        if sync.is_supported_for(handle):
+            return sync
+    return None
 
 
 if sys.platform == "linux":
@@ -177,7 +178,7 @@ class OsDisk:
         self,
         root: str,
         pause: Callable[[DiskError], None] | None = None,
-        pacer: Pacer | None = None,
+        pacer: DiskPacer | None = None,
     ) -> None:
         """Use ``pause`` to wait between attempts when file descriptors have run out.
 
@@ -186,7 +187,7 @@ class OsDisk:
         """
         self._root = Path(root)
         self._pause = pause
-        self._pacer = pacer or Pacer()
+        self._pacer = pacer or DiskPacer()
         self._lock_fd: int | None = None
 
     def lock(self) -> None:
@@ -264,7 +265,7 @@ class OsDisk:
                 flags |= os.O_CREAT * create | os.O_EXCL * exclusive
                 return os.open(self._root / path, flags, _FILE_MODE)
             case Close(handle, evicts):
-                if evicts and hasattr(os, "posix_fadvise"):  # not on macOS
+                if sys.platform == "linux" and evicts:
                     os.posix_fadvise(handle, 0, 0, os.POSIX_FADV_DONTNEED)
                 os.close(handle)
             case Allocate(handle, size):

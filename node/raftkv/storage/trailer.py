@@ -7,8 +7,6 @@ import hashlib
 import struct
 from typing import Final
 
-import google_crc32c
-
 #: The header size: whole pages, with space for a configuration with 1,024 removed members.
 HEADER_BYTES: Final = 64 << 10
 _MAGIC: Final = b"RKT\x01"
@@ -18,9 +16,19 @@ TRAILER_BYTES: Final = _FIELDS.size + _CRC.size
 DIGEST_BYTES: Final = 32
 
 
+def _crc32c(data: bytes) -> int:
+    """Fast enough for 44 bytes, and spares clients a C library that has no wheels for Alpine."""
+    crc = 0xFFFFFFFF
+    for byte in data:
+        crc ^= byte
+        for _ in range(8):
+            crc = crc >> 1 ^ (0x82F63B78 if crc & 1 else 0)
+    return crc ^ 0xFFFFFFFF
+
+
 def encode_trailer(blob_bytes: int, digest: bytes) -> bytes:
     fields = _FIELDS.pack(_MAGIC, blob_bytes, digest)
-    return fields + _CRC.pack(google_crc32c.value(fields))
+    return fields + _CRC.pack(_crc32c(fields))
 
 
 def decode_trailer(block: bytes, blob_bytes: int) -> bytes:
@@ -29,7 +37,7 @@ def decode_trailer(block: bytes, blob_bytes: int) -> bytes:
         raise ValueError("the file is truncated: its trailer is incomplete")
     magic, written_blob_bytes, digest = _FIELDS.unpack_from(block)
     (crc,) = _CRC.unpack_from(block, _FIELDS.size)
-    if google_crc32c.value(block[: _FIELDS.size]) != crc or magic != _MAGIC:
+    if _crc32c(block[: _FIELDS.size]) != crc or magic != _MAGIC:
         raise ValueError("the trailer's checksum does not match")
     if written_blob_bytes != blob_bytes:
         raise ValueError("header and trailer belong to different snapshots")

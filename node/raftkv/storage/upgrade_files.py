@@ -1,4 +1,4 @@
-"""Two files that record a member's part in an upgrade (see `raftkv.node.versions`).
+"""Two files that record a member's part in an upgrade (see `raftkv.node.cluster.versions`).
 
 Both are in the log's directory, because of what earlier releases do there when they start:
 

@@ -5,6 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from raftkv.node.events import Consistency
+from raftkv.node.messages import Failure, FailureCode
 from raftkv.server import removal
 from raftkv.server.api.settings import ApiSettings
 from raftkv.server.etcd import gateway
@@ -73,10 +75,40 @@ async def test_clients_are_sent_elsewhere(state):
         for path in ("kv/range", "watch"):
             response = await post(served, path, {})
             assert (response.status, b"server stopped" in response.body) == (503, True)
-        async with served.watches.poll(b"k") as changed:
-            served.watches._checks.request()
-            assert await changed == 0
+        with served.watches.poll(b"k", None, served.driver.revision) as change:
+            served.watches.check_soon()
+            assert await change is None
         assert (await served.ask("GET", "/v1/status")).status == 200
+
+
+async def test_lagging_member_takes_no_etcd_clients_until_it_has_caught_up():
+    async with etcd() as client:
+        served, watching = client.served, Watching(client)
+        await watching.create(key=b"k")
+        client.driver.is_lagging = True
+        with pytest.raises(RpcError, match="server stopped"):
+            await watching.next()
+        await until(client.lost.done)
+        async with connected(served.port) as later:
+            putting = asyncio.create_task(later.put(b"k"))
+            assert (await post(served, "maintenance/status", {})).status == 200
+            assert (await post(served, "watch", {})).status == 503
+            assert later.h2.remote_settings.header_table_size > 0, "there was no handshake"
+            client.driver.is_lagging = False
+            await putting
+
+
+async def test_unhealthy_member_ends_http_watches_and_confirms_no_progress():
+    async with serving(FakeDriver()) as served:
+        driver = served.driver
+        with served.watches.poll(b"k", None, driver.revision) as change:
+            driver.change(healthy=False)
+            served.watches.check_soon()
+            assert await change is None
+        driver.reads.clear()
+        driver.failure = Failure(FailureCode.NO_LEADER, "it cannot catch up")
+        response = await served.ask("GET", f"/v1/watch?key=k&from={driver.revision}")
+        assert (response.status, driver.reads[0][1]) == (503, Consistency.LINEARIZABLE)
 
 
 @pytest.mark.parametrize(

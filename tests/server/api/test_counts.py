@@ -16,8 +16,8 @@ from raftkv.kv.commands import (
     encode_command,
 )
 from raftkv.kv.ranges import Range, read_range
-from raftkv.server.api.counts import Counts
 from raftkv.server.api.problems import DEADLINE, Refused
+from tests.server.api.test_watches import service_of
 from tests.server.http.fake_driver import FakeDriver
 
 
@@ -36,7 +36,7 @@ def filled() -> FakeDriver:
     return driver
 
 
-async def total(counts: Counts, driver: FakeDriver, scan: Range, seconds: float = 60) -> int:
+async def total(counts, driver: FakeDriver, scan: Range, seconds: float = 60) -> int:
     page = read_range(driver.store.engine, driver.store.revision, scan)
     return await counts.total(scan, page, page.count, seconds)
 
@@ -53,7 +53,7 @@ def a_command(rng: random.Random, revision: int) -> Command:
 @pytest.mark.parametrize("seed", range(5))
 async def test_counts_follow_changes_and_compactions(seed: int) -> None:
     rng, driver = random.Random(seed), filled()
-    counts, store = Counts(driver), driver.store
+    counts, store = service_of(driver).counts, driver.store
     keys_at = {}
     for _ in range(100):
         for _ in range(rng.choice((0, 1, 3))):
@@ -69,7 +69,7 @@ async def test_counts_follow_changes_and_compactions(seed: int) -> None:
 
 async def test_a_range_is_counted_once_for_all_pages_and_nearby_revisions() -> None:
     driver = filled()
-    counts = Counts(driver)
+    counts = service_of(driver).counts
     assert await total(counts, driver, Range(limit=10, is_packed=True)) == 1000
     driver.queries.clear()
     assert await total(counts, driver, Range(key(18) + b"\0", limit=10, is_packed=True)) == 990
@@ -81,7 +81,7 @@ async def test_a_range_is_counted_once_for_all_pages_and_nearby_revisions() -> N
 
 async def test_a_range_is_counted_again_after_large_writes() -> None:
     driver = filled()
-    counts = Counts(driver)
+    counts = service_of(driver).counts
     await total(counts, driver, Range(end=b"a", limit=10))
     for _ in range(30):
         apply(driver, Put(b"other", bytes(1 << 20)))
@@ -93,5 +93,5 @@ async def test_a_range_is_counted_again_after_large_writes() -> None:
 async def test_a_count_ends_at_its_deadline() -> None:
     driver = filled()
     with pytest.raises(Refused) as raised:
-        await total(Counts(driver), driver, Range(limit=10), seconds=0)
+        await total(service_of(driver).counts, driver, Range(limit=10), seconds=0)
     assert raised.value.problem.kind is DEADLINE

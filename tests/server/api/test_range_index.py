@@ -33,4 +33,4 @@ def test_only_nesting_adds_layers():
         index.add(b"%03d/" % number, b"%03d0" % number, ("prefix", number))
         index.add(b"%03d/key" % number, b"%03d/key\0" % number, ("key", number))
         index.add(b"%03d" % number, b"%03d" % (number + 50), ("window", number))
-    assert index.depth == 3
+    assert len(index._layers) == 3

@@ -4,6 +4,7 @@ import asyncio
 import json
 import random
 import re
+from contextlib import AsyncExitStack
 from typing import NamedTuple
 
 import pytest
@@ -24,10 +25,12 @@ from raftkv.kv.commands import (
 from raftkv.kv.ranges import end_of_prefix
 from raftkv.node.events import Found, ReadRequest, Stale
 from raftkv.node.messages import Failure, FailureCode
-from raftkv.server.api import backlogs, feeds, watches
-from raftkv.server.api.feeds import Backlog, EncodedEvent, Subscription, Watch
+from raftkv.server.api import feeds, watches
+from raftkv.server.api import hub as hubs
+from raftkv.server.api.feeds import EncodedEvent, Subscription
 from raftkv.server.api.service import Service
 from raftkv.server.api.settings import ApiSettings
+from raftkv.server.api.watches import Backlog, StreamedWatch
 from raftkv.server.http.calls import Listener, Request
 from raftkv.server.http.events import encoder_of
 from raftkv.server.http.routes import Api
@@ -204,14 +207,13 @@ def _small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(feeds, "PAGE_RECORDS_MAX", 2)
     monkeypatch.setattr(feeds, "BATCH_BYTES_MAX", 300)
     monkeypatch.setattr(feeds, "_BUSY_EVENTS", 2)
-    monkeypatch.setattr(watches, "SPLIT_SECONDS", 0.0)
-    monkeypatch.setattr(watches, "SLICE_SECONDS", 0.0)
-    monkeypatch.setattr(watches, "BATCH_REVISIONS_MIN", 3)
-    monkeypatch.setattr(watches, "SHARED_REVISIONS_MAX", 10)
-    monkeypatch.setattr(watches, "GATHERED_REVISIONS_MIN", 40)
-    monkeypatch.setattr(backlogs, "UNREAD_BYTES_MAX", 300)
-    monkeypatch.setattr(watches, "_PAUSE_SECONDS_MAX", 0.0)
-    monkeypatch.setattr(watches, "_RETRY_SECONDS", 0.0)
+    monkeypatch.setattr(hubs, "SPLIT_SECONDS", 0.0)
+    monkeypatch.setattr(hubs, "SLICE_SECONDS", 0.0)
+    monkeypatch.setattr(hubs, "BATCH_REVISIONS_MIN", 3)
+    monkeypatch.setattr(hubs, "SHARED_REVISIONS_MAX", 10)
+    monkeypatch.setattr(watches, "UNREAD_BYTES_MAX", 300)
+    monkeypatch.setattr(hubs, "_PAUSE_SECONDS_MAX", 0.0)
+    monkeypatch.setattr(hubs, "RETRY_SECONDS", 0.0)
 
 
 @pytest.mark.long
@@ -237,7 +239,8 @@ async def test_watches_continue_after_a_gap_while_long_polls_overlap() -> None:
     """A snapshot replaced the feed's next changes, and a long poll is always open."""
     driver = FakeDriver()
     service = service_of(driver)
-    async with service.watches.poll(b"a") as looking, asyncio.timeout(5):
+    async with asyncio.timeout(5), AsyncExitStack() as stack:
+        looking = stack.enter_context(service.watches.poll(b"a", b"a\0", driver.revision))
         gap = (encode_command(Put(b"b", b"%d" % number)) for number in range(9))
         driver.apply(*gap, encode_command(Compact(driver.revision + 9)), encode_command(Sweep(99)))
         assert await looking  # anything may have happened
@@ -270,11 +273,12 @@ class Plain:
         return b"".join(event.body for event in events)
 
 
-class Recorded(Watch):
+class Recorded(StreamedWatch):
     """A watch whose client stops reading after some of the messages."""
 
     def __init__(self, subscription, after, rng=None, backlog=None):
-        super().__init__(subscription, after, backlog or Backlog(), progress_seconds=0.0)
+        super().__init__(subscription, after, progress_seconds=0.0)
+        self.backlog = backlog
         self.start, self.events, self.oldest = after, [], None
         self.promised = after  # no later event may be at or before this revision
         self._rng, self._is_reading = rng, True
@@ -315,7 +319,7 @@ async def run_against_model(seed):
     rng, driver, encoder = random.Random(seed), SlowDriver(), Plain()
     driver.rng = rng
     hub, history, followed = service_of(driver).watches, [], []
-    backlogs = [Backlog(), Backlog()]
+    backlogs = [Backlog(hub), Backlog(hub)]
     for _ in range(80):
         before = driver.revision
         driver.apply(*(encode_command(a_command(rng)) for _ in range(rng.choice((0, 1, 4)))))
@@ -350,7 +354,7 @@ async def run_against_model(seed):
         if watch.oldest is not None:
             assert watch.revision < watch.oldest <= driver.store.compacted_revision
         hub.remove(watch)
-    await hub._task
+    await until(lambda: hub._is_idle)
     assert not hub._live.topics
 
 
@@ -388,9 +392,9 @@ def write_busy_keys(driver, revisions):
 @pytest.mark.parametrize("resumes", [False, True])
 async def test_quiet_watch_does_not_wait_for_a_busy_one(monkeypatch, resumes):
     monkeypatch.setattr(feeds, "PAGE_RECORDS_MAX", 20)
-    monkeypatch.setattr(watches, "SPLIT_SECONDS", 0.0)
-    monkeypatch.setattr(watches, "OVERLOAD_SECONDS", 1000.0)
-    monkeypatch.setattr(watches, "SLICE_SECONDS", 0.0)
+    monkeypatch.setattr(hubs, "SPLIT_SECONDS", 0.0)
+    monkeypatch.setattr(hubs, "OVERLOAD_SECONDS", 1000.0)
+    monkeypatch.setattr(hubs, "SLICE_SECONDS", 0.0)
     driver, encoder = FakeDriver(), Plain()
     hub = service_of(driver).watches
     busy = Recorded(Subscription(b"busy/", b"busy0", encoder), 100)
@@ -415,15 +419,17 @@ async def test_quiet_watch_does_not_wait_for_a_busy_one(monkeypatch, resumes):
 @pytest.mark.parametrize("is_client_slow", [False, True])
 async def test_writers_are_slowed_for_the_hub_but_not_for_a_client(monkeypatch, is_client_slow):
     monkeypatch.setattr(feeds, "PAGE_RECORDS_MAX", 2)
-    monkeypatch.setattr(watches, "OVERLOAD_SECONDS", 0.0)
-    monkeypatch.setattr(watches, "SLICE_SECONDS", 0.0)
+    monkeypatch.setattr(hubs, "OVERLOAD_SECONDS", 0.0)
+    monkeypatch.setattr(hubs, "SLICE_SECONDS", 0.0)
     driver = FakeDriver()
     hub = service_of(driver).watches
-    watch = Recorded(Subscription(b"busy/", b"busy0", Plain()), 100)
+    watch = Recorded(Subscription(b"busy/", b"busy0", Plain()), 100, backlog=Backlog(hub))
     hub.add(watch)
     await until(lambda: watch.feed)
     if is_client_slow:
         watch._is_reading, watch.drain = False, asyncio.Event().wait
+        write_busy_keys(driver, 1)
+        await until(lambda: hub.states[watch] is hubs.State.HELD)
     for _ in range(50):
         write_busy_keys(driver, 1)
         await asyncio.sleep(0)

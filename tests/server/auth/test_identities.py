@@ -109,6 +109,15 @@ async def test_a_retry_applies_once_through_a_node_that_does_not_name_the_caller
         assert await increment(behind, None) == "replayed"
 
 
+async def test_member_that_is_catching_up_does_not_mix_up_the_keys_of_callers():
+    driver = FakeDriver()
+    driver.change(caught_up=False)
+    async with serving(driver, tokens=tokens_for(ann=b"a/")) as served:
+        assert await increment(served, "ann") == "uninitialised"
+        finalize(driver)
+        assert await increment(served, "ann") == "applied"
+
+
 async def test_two_callers_with_one_idempotency_key_do_not_share_a_lock():
     async with serving(finalize(FakeDriver()), tokens=tokens_for(ann=b"a/", bob=b"")) as served:
         statuses = []

@@ -7,7 +7,9 @@ import pytest
 
 from raftkv.kv.commands import ChangeUsers, Put, RevokeLease, encode_command
 from raftkv.kv.users import Permission
-from raftkv.server.auth.access import Caller, prefix_to_revoke
+from raftkv.node.messages import FailureCode
+from raftkv.server.api.problems import Refused
+from raftkv.server.auth.access import Caller, WriteKey, prefix_to_revoke
 from raftkv.server.auth.callers import Callers
 from raftkv.server.etcd import rpc_pb2 as rpc
 from raftkv.server.http.calls import ADMIN, CLIENT
@@ -185,3 +187,19 @@ async def test_fast_path_authorizes_a_certificate_once_users_are_enabled(
     reset(served.driver)
     served.driver.unapplied = ENABLE
     assert (await served.ask("PUT", "/v1/kv/app/key", body=b"2")).status == status
+
+
+def test_node_checks_a_request_again_if_the_users_changed_or_it_was_denied():
+    driver, callers = FakeDriver(), Callers()
+    reset(driver, ENABLE)
+    callers.set_users(before := driver.users)
+    allowed, denied = Caller(), Caller()
+    for caller in allowed, denied:
+        callers.attach(caller, [WRITER], None)
+    allowed.must_be_allowed(WriteKey(b"app/key"))
+    with pytest.raises(Refused):
+        denied.must_be_allowed(WriteKey(b"foreign"))
+    assert allowed.authorize(before) is None
+    assert denied.authorize(before).code is FailureCode.FORBIDDEN
+    reset(driver, ENABLE, ChangeUsers(2, True, {}, {"writer": ()}))
+    assert allowed.authorize(driver.users).code is FailureCode.FORBIDDEN

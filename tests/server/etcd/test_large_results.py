@@ -10,7 +10,7 @@ from raftkv.kv.commands import Compact, Put, RaiseLevel, Sweep, encode_command
 from raftkv.kv.outcomes import Item
 from raftkv.kv.ranges import Packed
 from raftkv.kv.records import encode_current, rev_key
-from raftkv.node import reads
+from raftkv.node.requests import reads
 from raftkv.server.api.counts import Counts
 from raftkv.server.etcd import keys, ranges
 from raftkv.server.etcd import rpc_pb2 as rpc

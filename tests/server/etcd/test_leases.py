@@ -121,9 +121,12 @@ async def test_keepalives_are_batched_with_backpressure(client, monkeypatch):
     numbers = [GREATEST - count % 600 for count in range(12_000)]
     await grant(client, 60, GREATEST)
     gate = client.driver.gate = asyncio.Event()
-    stream = keepalives(client, numbers)
-    stream.end()
+    stream = keepalives(client, numbers[:6000])
     await until(lambda: client.driver.waiting == leases._BATCH_MAX * leases._BATCHES_MAX)
+    await until(lambda: client.h2.remote_settings.initial_window_size == 65535)
+    for number in numbers[6000:]:
+        stream.send(LeaseKeepAliveRequest(ID=number))
+    stream.end()
     for _ in range(3):  # round trips, in which window updates would have arrived
         await client.call("Maintenance/Status", StatusRequest())
     assert stream.unsent

@@ -128,8 +128,8 @@ async def test_alarms_are_raised_listed_and_cleared(client):
         await alarms(client, "ACTIVATE", alarm="CORRUPT")
 
 
-async def test_rejected_write_shows_as_an_alarm_until_space_is_freed(client):
-    client.driver.change(logical_bytes=90, quota_bytes=100)
+async def test_a_full_store_shows_as_an_alarm_until_space_is_freed(client):
+    client.driver.change(logical_bytes=100, quota_bytes=100)
     client.driver.outcomes.append(Failure(FailureCode.QUOTA, "full"))
     with pytest.raises(RpcError, match="database space exceeded"):
         await client.put(b"k")

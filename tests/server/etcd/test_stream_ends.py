@@ -9,7 +9,6 @@ import pytest
 from raftkv.kv.commands import ChangeUsers, Put, encode_command
 from raftkv.kv.users import Permission
 from raftkv.node.messages import Failure, FailureCode
-from raftkv.server.api import watch_checks
 from raftkv.server.api.problems import Refused, problem_of
 from raftkv.server.api.settings import ApiSettings
 from raftkv.server.auth.access import Caller
@@ -76,7 +75,7 @@ async def test_client_that_must_log_in_again_resumes_before_the_events_it_missed
     reset(client.driver, ENABLE)
     watching = Watching(client, token=token_of("reader"))
     for _ in range(20):
-        await watching.create(key=KEY)
+        await watching.create(key=KEY, progress_notify=True)
     client.driver.apply_put(b"elsewhere")
     revision = client.driver.revision
     await until(lambda: client.served.watches.live_revision == revision)
@@ -111,14 +110,15 @@ async def test_each_new_watch_checks_that_the_token_has_not_expired(is_go_client
 
 
 async def test_periodic_check_covers_a_bounded_number_of_idle_watches(client, monkeypatch):
-    monkeypatch.setattr(watch_checks, "CHECKED_WATCHES_MAX", 3)
+    monkeypatch.setattr("raftkv.server.api.hub.CHECKED_WATCHES_MAX", 3)
     watching, hub, checked = Watching(client), client.served.watches, []
+    hub._has_check_timer = True  # so only this test starts checks
     for _ in range(7):
         await watching.create(key=b"k")
     monkeypatch.setattr(Caller, "recheck", lambda caller: checked.append(id(caller)))
     for count in (3, 6, 7):
-        hub._checks.on_users()
-        await hub._checks.run(client.driver.status(), hub._pacer)
+        hub.check_soon()
+        await until(lambda: hub._is_idle)
         assert len(set(checked)) == count
 
 

@@ -1,11 +1,14 @@
 """The Watch service."""
 
+import asyncio
+
 import pytest
 
 from raftkv.kv.commands import Compact, EnableEtcd, EtcdSweep, Put, Sweep, encode_command
 from raftkv.kv.outcomes import Written
+from raftkv.node.events import AwaitWatches
 from raftkv.node.messages import Failure, FailureCode
-from raftkv.server.api import backlogs, feeds, watches
+from raftkv.server.api import feeds, watches
 from raftkv.server.api.settings import ApiSettings
 from raftkv.server.etcd import service
 from raftkv.server.etcd import watch as module
@@ -272,17 +275,26 @@ async def test_a_drain_ends_streams(client):
         await watching.next()
 
 
-async def test_a_drain_tells_each_watch_where_to_resume(client):
+@pytest.mark.parametrize(
+    ("compacted", "notified"), [(0, [3]), (1, [3]), (2, [0, 3]), (3, [0, 3]), (4, [0, 3, 4])]
+)
+async def test_a_drain_sends_progress_only_if_it_is_needed_or_requested(
+    client, compacted, notified
+):
     watching = Watching(client)
     for key in (b"quiet", b"busy"):
         await watching.create(key=key)
     await watching.create(key=b"future", start_revision=9)
-    for _ in range(3):
-        await client.put(b"busy")
+    await watching.create(key=b"quiet", progress_notify=True)
+    await watching.create(key=b"once")
+    for key in (b"once", b"busy", b"busy"):
+        await client.put(key)
     await watching.events(3)
+    client.driver.change(compacted_revision=compacted)
     client.served.server.end_watches()
-    last = await watching.next()
-    assert (last.watch_id, last.header.revision, len(last.events)) == (0, 4, 0)
+    for watch_id in notified:
+        last = await watching.next()
+        assert (last.watch_id, last.header.revision, len(last.events)) == (watch_id, 4, 0)
     with pytest.raises(RpcError, match="etcdserver: server stopped"):
         await watching.next()
 
@@ -294,14 +306,24 @@ async def test_watch_gets_the_changes_that_are_compacted_before_it_reads_them(cl
     for _ in range(3):
         client.driver.apply_put(b"k")
     client.driver.apply(encode_command(Compact(4)))
-    assert client.driver.is_being_read(4)
-    assert client.driver.is_being_read(4, True)
+    assert client.driver.awaited == [AwaitWatches(5.0)]
     assert [event[3] for event in await watching.events(3)] == [2, 3, 4]
-    assert not client.driver.is_being_read(4)
-    assert not client.driver.is_being_read(4, True)
+    await until(lambda: client.driver.awaited == [AwaitWatches(5.0), AwaitWatches(0.0)])
     # A new watch is refused, as in etcd.
     await watching.create(key=b"k", start_revision=3)
     assert (await watching.next()).compact_revision == 4
+
+
+async def test_node_waits_less_for_a_watch_that_catches_up(client):
+    for _ in range(3):
+        await client.put(b"k")
+    client.driver.gate = asyncio.Event()
+    watching = Watching(client)
+    await watching.create(key=b"k", start_revision=2)
+    client.driver.apply(encode_command(Compact(4)))
+    client.driver.gate.set()
+    assert len(await watching.events(3)) == 3
+    await until(lambda: client.driver.awaited == [AwaitWatches(1.0), AwaitWatches(0.0)])
 
 
 async def test_watch_from_a_swept_revision_is_told_the_next_one(client):
@@ -385,7 +407,7 @@ async def test_watch_waits_at_a_starting_node(client, monkeypatch):
 
 async def test_historical_events_carry_the_current_revision(client, monkeypatch):
     monkeypatch.setattr(feeds, "PAGE_RECORDS_MAX", 2)
-    monkeypatch.setattr(watches, "BATCH_REVISIONS_MIN", 1)
+    monkeypatch.setattr("raftkv.server.api.hub.BATCH_REVISIONS_MIN", 1)
     for _ in range(5):
         last = await client.put(b"k")
     watching = Watching(client)
@@ -426,7 +448,7 @@ async def fill(client, count, size):
 
 
 def stream_of(client):
-    return next(iter(client.served.watches._watches))._stream
+    return next(iter(client.served.watches.states))._stream
 
 
 @pytest.mark.usefixtures("_small_batches")
@@ -444,13 +466,13 @@ async def test_large_revision_is_streamed_as_one_response(client, is_live, fragm
     if not is_live:
         await watching.create(**create, start_revision=revision)
     stream = stream_of(client)
-    await until(lambda: stream.call.unsent_bytes > backlogs.UNREAD_BYTES_MAX)
+    await until(lambda: stream.call.unsent_bytes > watches.UNREAD_BYTES_MAX)
     # Neither a reply nor the events of another watch may interrupt the response.
     watching.ask(key=b"other")
     await until(lambda: client.served.watches.count == 2)
     client.driver.apply_put(b"other")
     client.driver.apply_put(b"p/new")
-    assert stream.call.unsent_bytes < backlogs.UNREAD_BYTES_MAX + 300_000
+    assert stream.call.unsent_bytes < watches.UNREAD_BYTES_MAX + 300_000
     window.open()
     parts = [await watching.next()]
     while parts[-1].fragment:
@@ -474,7 +496,7 @@ async def test_compaction_inside_a_response_resets_the_stream(client):
     await watching.create(key=b"p/", range_end=b"p0", prev_kv=True)
     await client.delete(b"p/", b"p0")
     window, stream = Window(client), stream_of(client)
-    await until(lambda: stream.call.unsent_bytes > backlogs.UNREAD_BYTES_MAX)
+    await until(lambda: stream.call.unsent_bytes > watches.UNREAD_BYTES_MAX)
     client.driver.apply_put(b"k")
     client.driver.apply(encode_command(Compact(client.driver.revision)), encode_command(Sweep(999)))
     window.open()
@@ -503,7 +525,7 @@ async def test_slow_reader_falls_behind_and_catches_up(client):
     window, stream = Window(client), stream_of(client)
     client.driver.apply(*(encode_command(Put(b"p/", bytes(20_000))) for _ in range(50)))
     await until(lambda: client.served.watches.live_revision == client.driver.revision)
-    assert stream.call.unsent_bytes < backlogs.UNREAD_BYTES_MAX + 400_000
+    assert stream.call.unsent_bytes < watches.UNREAD_BYTES_MAX + 400_000
     window.open()
     events = await watching.events(150)
     for number in range(3):

@@ -131,7 +131,7 @@ WHOLE = frame(1, 5, 1, BLOCK)
         ([OPEN, frame(8, 0, 1, b"\0\0\0\0")], None, ErrorCode.PROTOCOL_ERROR),
         ([OPEN, frame(0, 8, 1, b"\5abc")], ErrorCode.PROTOCOL_ERROR, None),
         (
-            [frame(1, 4, 1, block(*headers("/x")))] + [frame(0, 0, 1, bytes(16384))] * 4,
+            [frame(1, 4, 1, block(*headers("/x")))] + [frame(0, 0, 1, bytes(16384))] * 132,
             None,
             ErrorCode.FLOW_CONTROL_ERROR,
         ),

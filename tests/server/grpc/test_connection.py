@@ -4,6 +4,7 @@ import asyncio
 import gzip
 import struct
 
+import hyperframe.frame
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -244,6 +245,36 @@ async def test_responses_continue_after_a_half_close():
     client.exchange()
     assert client.messages(stream) == [b"late"]
     assert stream not in client.ended
+
+
+async def test_a_request_of_any_size_needs_no_window_update(client):
+    for _ in range(3):
+        stream = client.call(ECHO, is_last=False)
+        data = message(bytes(MESSAGE_BYTES_MAX))
+        assert client.h2.local_flow_control_window(stream) >= len(data)
+        client.send(stream, data)
+        assert client.status(stream) == (0, "")
+
+
+async def test_a_client_that_ignores_the_narrower_windows_gets_no_more_window(client):
+    start = message(bytes(MESSAGE_BYTES_MAX))[:16384]
+    client.h2._frame_dispatch_table[hyperframe.frame.SettingsFrame] = lambda _: ([], [])
+    for _ in range((4 << 20) // len(start)):
+        client.call(HOLD, start, is_last=False)
+    assert client.h2.outbound_flow_control_window == 0
+
+
+async def test_a_quiet_connection_outlasts_a_partition(client, monkeypatch):
+    """The limit on unread data would also end it after a few lost keepalive probes."""
+    limits = []
+    monkeypatch.setattr(connection, "limit_unread", lambda _, seconds: limits.append(seconds))
+    stream = client.call(EACH, message(b"a"), is_last=False)
+    for now in (1e9, 1e9 + 29, 1e9 + 31):
+        assert limits == []
+        client.server.connection.expire(now)
+    client.send(stream, message(b"b"), is_last=False)
+    client.server.connection.expire(1e9 + 32)
+    assert limits == [0, 30]
 
 
 async def test_paused_stream_gets_no_window():

@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 
+from raftkv.kv.budget import Budget
 from raftkv.kv.commands import (
     Command,
     EnableEtcd,
@@ -20,9 +21,9 @@ from raftkv.kv.engine import Table
 from raftkv.kv.outcomes import Item, Outcome
 from raftkv.kv.records import META_KEY, Meta, encode_meta
 from raftkv.kv.store import Store
-from raftkv.node import reads
-from raftkv.node.authorization import refusal_of
+from raftkv.node.cluster.versions import UpgradeState, UpgradeStatus
 from raftkv.node.events import (
+    AwaitWatches,
     BackupChunk,
     BackupEndRequest,
     BackupOpened,
@@ -52,8 +53,9 @@ from raftkv.node.events import (
     WriteRequest,
 )
 from raftkv.node.messages import ConfigChanged, Failure, RequestId, Transferred
-from raftkv.node.status import ClusterStatus, MemberStatus, State, Status
-from raftkv.node.versions import UpgradeState, UpgradeStatus
+from raftkv.node.requests import reads
+from raftkv.node.requests.authorization import refusal_of
+from raftkv.node.status import ClusterStatus, MemberStatus, State, Status, Vitals
 from raftkv.raft.configuration import ConfigChange
 from raftkv.raft.messages import Entry, EntryType, Member, NodeId
 from raftkv.server.driver import Done, Driver, Turns
@@ -116,6 +118,7 @@ def store_at(revision: int) -> Store:
     engine = MemoryEngine()
     with engine.write() as writer:
         writer.put(Table.META, META_KEY, encode_meta(Meta(revision=revision)))
+    engine.set_budget(Budget(1024))
     return Store(engine)
 
 
@@ -150,6 +153,7 @@ class FakeDriver:
     backup_bytes: bytes = bytes(range(256)) * 4000
     backups: int = 0
     on_users: list = field(default_factory=list)
+    awaited: list[AwaitWatches] = field(default_factory=list)
     backups_ended: int = 0
     piece_failure: Failure | None = None
     knows_etcd: bool = True  # and so do all members
@@ -158,6 +162,7 @@ class FakeDriver:
     is_last_sweep_due: bool = False
     client_compaction: int = 0
     is_warming: bool = False
+    is_lagging: bool = False
     unapplied: Command | None = None  # a change of the users; applied before the next request
     last_id: int = 0
     begun: dict[RequestId, asyncio.Task[Result]] = field(default_factory=dict)
@@ -166,6 +171,7 @@ class FakeDriver:
 
     def __post_init__(self) -> None:
         self.on_revision: Callable[[int], None] = lambda _: None
+        self.on_compaction: Callable[[int], None] = lambda _: None
 
     @cached_property
     def turns(self) -> Turns:
@@ -190,12 +196,14 @@ class FakeDriver:
         """Apply encoded commands as one entry."""
         index = self.store.applied_index + 1
         entry = Entry(1, index, EntryType.NORMAL, join_batch(commands))
-        before, users = self.revision, self.users
+        before, users, compacted = self.revision, self.users, self.store.compacted_revision
         while not (done := self.store.apply([entry])):
             assert self.store.is_paused
         (applied,) = done
         for notify in self.on_users if self.users is not users else ():
             notify(self.users)
+        if self.store.compacted_revision > compacted:
+            self.on_compaction(self.store.compacted_revision)
         if self.revision > before:
             self.on_revision(self.revision)
         return list(applied.outcomes or ())
@@ -310,6 +318,13 @@ class FakeDriver:
     def command_level(self) -> int:
         return self.store.command_level
 
+    def all_alarms(self):
+        is_full = 0 < self.state.quota_bytes <= self.state.logical_bytes
+        return self.store.alarms or (self.state.member_id,) * is_full
+
+    def vitals(self):
+        return Vitals()
+
     def problems(self) -> tuple:
         return ()
 
@@ -331,6 +346,8 @@ class FakeDriver:
             self.upgrade_status = UpgradeStatus(UpgradeState.FINALIZED, 3, 3, False)
         if isinstance(event, PollMembers) and event.wants_etcd and self.knows_etcd:
             self.apply(encode_command(EnableEtcd()))
+        if isinstance(event, AwaitWatches):
+            self.awaited.append(event)
         if isinstance(event, BackupEndRequest):
             assert event.handle == 7
             self.backups_ended += 1
@@ -353,7 +370,7 @@ class FakeDriver:
         await self._wait()
         if self.failure is not None:
             return self.failure
-        found = self.finds.get(type(query)) or reads.run_query(self.store, query)
+        found = self.finds.get(type(query)) or reads.run_queries(self.store, [query])[0]
         is_here = consistency is Consistency.LOCAL or not self.is_asked
         if consistency is Consistency.LINEARIZABLE or not is_here or isinstance(found, Failure):
             return found

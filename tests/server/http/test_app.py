@@ -5,6 +5,7 @@ import json
 
 import pytest
 
+from raftkv.node.events import Consistency
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.node.status import State
 from raftkv.server.http.calls import Listener
@@ -60,6 +61,30 @@ async def test_a_request_for_another_cluster_is_421(served: Served) -> None:
     right = await served.ask("PUT", "/v1/kv/a", body=b"", headers={"X-RaftKV-Cluster": "c1"})
     assert right.status == 201
     assert len(served.driver.commands) == 1
+
+
+async def test_node_without_a_cluster_does_not_call_itself_the_wrong_one(served, monkeypatch):
+    served.driver.change(cluster_id=None)
+
+    async def codes():
+        headers = {"X-RaftKV-Cluster": "c1"}
+        targets = (("PUT", "/v1/kv/a"), ("POST", "/v1/maintenance/snapshot"))
+        return [(await served.ask(*each, headers=headers)).code() for each in targets]
+
+    assert await codes() == ["uninitialised", "wrong_cluster"]
+    monkeypatch.setattr(FakeDriver, "identity", None)  # still reading its disk
+    assert await codes() == ["uninitialised", "uninitialised"]
+
+
+@pytest.mark.parametrize("target", ["/v1/kv/a?", "/v1/kv?prefix=a&"])
+async def test_local_read_asks_the_leader_before_it_rejects_a_revision(served, target):
+    driver = served.driver
+    target += f"consistency=local&revision={driver.revision + 1}"
+    assert (await served.ask("GET", target)).code() == "future_revision"
+    driver.failure = Failure(FailureCode.NO_LEADER, "no leader")
+    driver.reads.clear()
+    assert (await served.ask("GET", target)).status == 503
+    assert [read[1] for read in driver.reads] == [Consistency.LINEARIZABLE]
 
 
 async def test_every_key_response_has_the_revision(served: Served) -> None:
@@ -182,6 +207,7 @@ async def test_with_an_admin_listener_clients_cannot_change_the_cluster() -> Non
         ({"seconds_since_leader": None}, "knew a leader within 10 s"),
         ({"seconds_since_leader": 10.1}, "knew a leader within 10 s"),
         ({"seconds_since_leader": 9.9}, None),
+        ({"healthy": False}, "makes progress"),
         ({"state": State.DRAINING}, "not draining"),
     ],
 )
@@ -189,7 +215,7 @@ async def test_readiness(served: Served, changes: dict[str, object], failing: st
     served.driver.change(**changes)
     answer = await served.ask("GET", "/readyz")
     verbose = (await served.ask("GET", "/readyz?verbose")).body.decode().splitlines()
-    assert len(verbose) == 6
+    assert len(verbose) == 7
     if failing is None:
         assert (answer.status, answer.body) == (200, b"ok\n")
         assert all(line.startswith("[+] ") for line in verbose)

@@ -10,7 +10,7 @@ from raftkv.kv.commands import Command, Compact, Delete, Put, Sweep, encode_comm
 from raftkv.node.events import Consistency
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.node.status import State
-from raftkv.server.api import watch_checks
+from raftkv.server.api import watches
 from raftkv.server.api.settings import ApiSettings
 from raftkv.server.api.watches import WatchHub
 from tests.server.http.harness import Answer, Served, serving, until
@@ -20,7 +20,7 @@ BOTH_LOOPS = True
 
 @pytest.fixture(autouse=True)
 def _look_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watch_checks, "CHECK_SECONDS", 0.02)
+    monkeypatch.setattr(watches, "CHECK_SECONDS", 0.02)
 
 
 def change(served: Served, *commands: Command) -> None:

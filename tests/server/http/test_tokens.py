@@ -14,7 +14,7 @@ from multidict import CIMultiDict
 
 from raftkv.kv.commands import AcquireLock, GrantLease, Put, RevokeLease, encode_command
 from raftkv.node.events import GetLease, LeaseFound, LeaseInfo
-from raftkv.server.api import watch_checks
+from raftkv.server.api import watches
 from raftkv.server.api.problems import Refused
 from raftkv.server.api.service import Service
 from raftkv.server.api.settings import ApiSettings
@@ -320,7 +320,7 @@ async def test_handler_without_an_authorization_check_fails_closed(
     monkeypatch.setattr(keys, "ReadKey", lambda _: None)
     monkeypatch.setattr(Request, "must_be_allowed", lambda *_: None)
     async with guarded(tokens) as served:
-        answer = await ask(served, CALLS[0], "Bearer boss")
+        answer = await ask(served, CALLS[3], "Bearer boss")  # not on the fast path
     assert (answer.status, answer.code()) == (500, "internal")
     assert b"secret" not in answer.body
 
@@ -328,7 +328,7 @@ async def test_handler_without_an_authorization_check_fails_closed(
 async def test_watch_ends_when_its_token_is_revoked(
     tokens: Tokens, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(watch_checks, "CHECK_SECONDS", 0.01)
+    monkeypatch.setattr(watches, "CHECK_SECONDS", 0.01)
     async with guarded(tokens) as served, served.connect() as revoked, served.connect() as kept:
         for raw, name in ((revoked, "reader"), (kept, "writer")):
             head = f"GET /v1/watch?prefix=app/ HTTP/1.1\r\nAuthorization: Bearer {name}\r\n"

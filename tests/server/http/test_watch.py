@@ -13,7 +13,7 @@ from raftkv.kv.commands import Command, Compact, Delete, DeleteRange, Put, Txn, 
 from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.node.status import State
-from raftkv.server.api import feeds, watch_checks
+from raftkv.server.api import feeds, watches
 from raftkv.server.api.settings import ApiSettings
 from raftkv.server.http import watch as watch_calls
 from raftkv.server.http.events import epoch_of
@@ -27,7 +27,7 @@ EPOCH = epoch_of("c1")
 
 @pytest.fixture(autouse=True)
 def _look_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watch_checks, "CHECK_SECONDS", 0.02)
+    monkeypatch.setattr(watches, "CHECK_SECONDS", 0.02)
 
 
 @dataclass(frozen=True)
@@ -382,9 +382,7 @@ async def test_disconnected_client_is_removed(served: Served) -> None:
         hub = served.watches
         assert hub.count == 1
     await until(lambda: hub.count == 0)
-    feed = hub._task
-    assert feed is not None
-    await until(feed.done)
+    await until(lambda: hub._is_idle and not hub._has_check_timer)
     # The next client is served normally.
     async with watching(served) as events:
         await events.next()

@@ -209,40 +209,6 @@ async def test_links_come_back_after_the_peer_restarted(start: StartHost) -> Non
     await until("the frame", lambda: again.node.frames() == [heartbeat(2)])
 
 
-async def test_peer_name_is_resolved_on_every_attempt(
-    start: StartHost, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A pod comes back under its name with another IP."""
-    left, right = await start(1), await start(2)
-    loop = asyncio.get_running_loop()
-    connect_for_real = loop.create_connection
-    names: list[str] = []
-
-    async def create_connection(
-        factory: Callable[[], asyncio.Protocol], host: str, _port: int, **_tls: object
-    ) -> object:
-        names.append(host)
-        port = 1 if len(names) < 5 else right.address.port
-        return await connect_for_real(factory, "127.0.0.1", port)
-
-    proxy = LoopProxy(loop, create_connection)
-    monkeypatch.setattr(asyncio, "get_running_loop", lambda: proxy)
-    left.transport.set_peers("c1", [Member(2, "n2", "n2.peers.ns.svc:7401", "")])
-    await until("up", lambda: left.node.links() == [PeerUp(2)])
-    assert set(names) == {"n2.peers.ns.svc"}
-
-
-class LoopProxy:
-    """The running loop with another `create_connection`; uvloop's cannot be patched."""
-
-    def __init__(self, loop: asyncio.AbstractEventLoop, create_connection: object) -> None:
-        self._loop = loop
-        self.create_connection = create_connection
-
-    def __getattr__(self, name: str) -> object:
-        return getattr(self._loop, name)
-
-
 async def test_removed_peers_are_disconnected_and_moved_ones_reconnected(
     start: StartHost,
 ) -> None:
@@ -465,6 +431,39 @@ async def test_sweeps_send_keepalives(start: StartHost) -> None:
     assert right.node.events == []
 
 
+async def test_a_link_is_closed_when_its_receipts_stop(start: StartHost) -> None:
+    """The kernel of a frozen process, or a proxy, still acknowledges the keepalives."""
+    left, right = await start(1), await start(2)
+    await connect(left, right)
+    right.transport._sweep_timer.cancel()
+    links = [link.connection for link in left.transport._peers[2].links.values()]
+    for _ in range(2 * peer_connection.SILENT_SWEEPS_MAX):
+        left.transport._sweep()
+        await until("heard", lambda: all(c._silent_sweeps == 0 for c in right.transport._incoming))
+        for connection in right.transport._incoming:
+            connection.sweep()
+        await until("receipts", lambda: all(link._silent_sweeps == 0 for link in links))
+    assert left.node.links() == [PeerUp(2)]
+    for _ in range(peer_connection.SILENT_SWEEPS_MAX + 1):
+        left.transport._sweep()
+    await until("down", lambda: PeerDown(2) in left.node.links())
+
+
+async def test_a_peer_that_sends_no_receipts_gets_everything_and_stays_up(
+    start: StartHost, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(transport.Incoming, "_send_receipt", lambda _: None)  # as before 0.4
+    left, right = await start(1), await start(2)
+    await connect(left, right)
+    for _ in range(2 * peer_connection.SILENT_SWEEPS_MAX):
+        left.transport._sweep()
+    entry = Entry(1, 1, EntryType.NORMAL, bytes(1 << 20))
+    frame = PeerFrame("c1", 1, 2, (Append(1, 2, 1, 0, 0, 0, 0, (entry,)),))
+    left.transport.send(Channel.BULK, frame)
+    await until("the frame", lambda: right.node.frames() == [frame])
+    assert left.node.links() == [PeerUp(2)]
+
+
 # ---- probes ---------------------------------------------------------------------------------
 
 
@@ -491,7 +490,7 @@ async def test_probe_of_another_protocol_fails_clearly(start: StartHost) -> None
     server.close()
 
 
-async def test_nodelay_and_keepalive_options_are_set(start: StartHost) -> None:
+async def test_nodelay_and_timeout_options_are_set(start: StartHost) -> None:
     left, right = await start(1), await start(2)
     await connect(left, right)
     link = left.transport._peers[2].links[Channel.CONTROL].connection
@@ -504,7 +503,8 @@ async def test_nodelay_and_keepalive_options_are_set(start: StartHost) -> None:
     for connection in (link, incoming):
         sock = connection._transport.get_extra_info("socket")
         assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
-        assert sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+    if hasattr(socket, "TCP_USER_TIMEOUT"):
+        sock = link._transport.get_extra_info("socket")
         assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == 3000
 
 
@@ -512,7 +512,7 @@ async def test_connecting_to_a_silent_peer_times_out(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The kernel still accepts connections for a suspended process."""
-    monkeypatch.setattr(peer_connection, "CONNECT_SECONDS_MAX", 0.05)
+    monkeypatch.setattr(peer_connection, "OPENING_SECONDS_MAX", 0.05)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         port = silent.getsockname()[1]
         with pytest.raises(TimeoutError, match=r"within 0\.05 s"):

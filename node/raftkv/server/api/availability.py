@@ -8,12 +8,16 @@ at a readiness probe. A node that cannot serve must therefore not accept one:
     starting, catching up  is held               waits, then no leader   continue
     warming its store      is held               waits, then no leader   continue
     serving, draining      is served             is served               continue
+    unhealthy follower     is held               is served               end, and are resumed
     removed, stopping      is closed             "server stopped"        end, and are resumed
 
 A held connection gets no HTTP/2 handshake, so its client uses other members, or continues as soon
 as this one is ready. A draining node serves until its listeners close, because a load balancer may
 still route to it. So does a member without a leader, once it has given up waiting for one: like a
 partitioned member of etcd, it still has its status and local reads to offer.
+
+A follower that makes no progress (`raftkv.node.cluster.health`) also closes the gRPC connections
+that it has. Its reads would time out and its watches be late, and the leader can do better.
 
 Probes, metrics and the HTTP API are not affected. Their clients understand a 503.
 """
@@ -23,6 +27,7 @@ from collections.abc import Callable
 from enum import Enum, auto
 from typing import Final
 
+from raftkv.node.tuning import SLOW_TICK_SECONDS
 from raftkv.server.api.settings import ApiSettings
 from raftkv.server.driver import Driver
 
@@ -32,6 +37,7 @@ POLL_SECONDS: Final = 0.05
 class Availability(Enum):
     NOT_YET = auto()
     SERVING = auto()
+    LAGGING = auto()
     NO_LONGER = auto()
 
 
@@ -43,7 +49,7 @@ def availability_of(driver: Driver, settings: ApiSettings) -> Availability:
     # Before it has caught up, a node knows its users only once it has stopped waiting for a leader.
     if not (driver.is_caught_up or driver.knows_users()):
         return Availability.NOT_YET
-    return Availability.SERVING
+    return Availability.LAGGING if driver.is_lagging else Availability.SERVING
 
 
 class AvailabilityMonitor:
@@ -63,7 +69,8 @@ class AvailabilityMonitor:
         if self._is_closed:
             return Availability.NO_LONGER
         if self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(POLL_SECONDS, self._poll)
+            seconds = SLOW_TICK_SECONDS if self._last is Availability.SERVING else POLL_SECONDS
+            self._timer = asyncio.get_running_loop().call_later(seconds, self._poll)
         current = availability_of(self._driver, self._settings)
         if current is not self._last:
             self._last = current

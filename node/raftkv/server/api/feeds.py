@@ -1,16 +1,14 @@
-"""Watches, and the feeds that match them with changes. `raftkv.server.api.watches` runs them.
+"""Watches, and the feeds that match them with changes. `raftkv.server.api.hub` runs them.
 
 A `Feed` is one pass over the history, and the watches that share it. Equal subscriptions form a
 `Topic`, and topics are indexed by range. A change therefore costs one lookup, and one encoding for
 each format that is needed. Each protocol supplies an `Encoder` and a subclass of `Watch`.
 """
 
-import asyncio
 from abc import ABC, abstractmethod
-from collections import deque
-from collections.abc import AsyncIterator, Callable, Sequence
-from dataclasses import dataclass, field
-from typing import Final, NamedTuple, Protocol
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import ClassVar, Final, NamedTuple
 
 from raftkv.kv.changes import LOOKED_UP_RANGES_MAX, ChangesAfter, KeyChange
 from raftkv.server.api.problems import Refused
@@ -26,7 +24,6 @@ _REFERENCE_BYTES: Final = 8
 # A topic is busy if it has this many events or bytes in a batch: a noticeable part of a page.
 _BUSY_EVENTS: Final = 8
 _BUSY_BYTES: Final = 32 << 10
-_LAYERS_PER_RECORD: Final = 16  # searching this many layers of an index costs as much as a record
 
 
 class EncodedEvent(NamedTuple):
@@ -36,14 +33,18 @@ class EncodedEvent(NamedTuple):
     body: bytes
 
 
-class Encoder(Protocol):
-    """The event format of a protocol. Watches that share an instance share encoded bytes."""
+class Encoder:
+    """The event format of a protocol. Watches that share an instance share encoded bytes.
 
-    def encode(self, change: KeyChange, *, with_previous: bool) -> EncodedEvent: ...
+    This base class encodes nothing, for long polls.
+    """
+
+    def encode(self, change: KeyChange, *, with_previous: bool) -> EncodedEvent:
+        return EncodedEvent(change.revision, b"")
 
     def join(self, events: Sequence[EncodedEvent]) -> bytes:
         """Join events, which are in ascending order and cover whole revisions."""
-        ...
+        return b"".join([event.body for event in events])
 
 
 class Subscription(NamedTuple):
@@ -51,7 +52,7 @@ class Subscription(NamedTuple):
 
     start: bytes
     end: bytes | None
-    encoder: Encoder
+    encoder: Encoder = Encoder()
     with_previous: bool = False
     wants_puts: bool = True
     wants_deletes: bool = True
@@ -59,10 +60,6 @@ class Subscription(NamedTuple):
     def wants(self, change: KeyChange) -> bool:
         """Return whether a change in the range passes the filters."""
         return self.wants_deletes if change.item is None else self.wants_puts
-
-
-#: Reads the events of a `Span` page by page. It can be called more than once.
-Pages = Callable[[], AsyncIterator[list[EncodedEvent]]]
 
 
 class Span(NamedTuple):
@@ -74,48 +71,20 @@ class Span(NamedTuple):
     store_revision: int
 
 
-@dataclass(slots=True)
-class Backlog:
-    """The watches of one connection that wait for their client to read."""
-
-    #: Each with the `Span` to send, or with the size of the events that it could not take.
-    waiting: "deque[tuple[Watch, Span | int]]" = field(default_factory=deque)
-    task: asyncio.Task[None] | None = None
-
-    def cancel(self) -> None:
-        self.waiting.clear()
-        if self.task is not None:
-            self.task.cancel()
-
-
+@dataclass(slots=True, eq=False)
 class Watch(ABC):
     """A subscriber. Its methods translate for its protocol, and only the hub calls them."""
 
-    __slots__ = (
-        "after", "backlog", "checked", "feed", "is_busy", "progress_at", "progress_seconds",
-        "subscription",
-    )  # fmt: skip
+    #: Whether a live watch that is not ready may catch up later. If not, it gets `on_too_slow`.
+    may_fall_behind: ClassVar[bool] = True
 
-    #: Whether a live watch that is not ready may catch up later. If not, it is aborted.
-    may_fall_behind = True
-
-    def __init__(
-        self,
-        subscription: Subscription,
-        revision: int,
-        backlog: Backlog,
-        progress_seconds: float | None = None,
-    ) -> None:
-        self.subscription = subscription
-        self.backlog = backlog
-        self.feed: Feed | None = None
-        #: The events up to this revision are not needed, or were sent. See also `revision`.
-        self.after = revision
-        #: Set from when its events have held up a feed until it has caught up.
-        self.is_busy = False
-        self.progress_seconds = progress_seconds
-        self.progress_at = 0.0  # the loop time from which `progress_seconds` is counted
-        self.checked = -1  # the hub's count of permission changes at the last `check`
+    subscription: Subscription
+    after: int  # the events up to this revision are not needed, or were sent; see also `revision`
+    progress_seconds: float | None = None
+    progress_at: float = 0.0  # the hub's time from which `progress_seconds` is counted
+    feed: "Feed | None" = None
+    is_busy: bool = False  # set from when its events have held up a feed until it has caught up
+    checked: int = -1  # the hub's count of permission changes at the last `check`
 
     @property
     def revision(self) -> int:
@@ -127,16 +96,13 @@ class Watch(ABC):
         """Whether the client has read enough to be sent more."""
         return True
 
-    async def drain(self) -> None:  # noqa: B027 - optional
-        """Wait until the watch is ready."""
-
     @abstractmethod
     def send(self, events: Sequence[EncodedEvent], joined: bytes, revision: int) -> None:
         """Send whole revisions without waiting. ``revision`` is at least that of the last."""
 
     @abstractmethod
-    async def send_pages(self, pages: Pages, revision: int) -> None:
-        """Like `send`, for events of any size, with flow control."""
+    def on_held(self, pending: Span | int) -> None:
+        """Call `Hub.release` once the client has been sent a `Span`, or can take so many bytes."""
 
     def send_progress(self) -> None:  # noqa: B027 - optional
         """Report `revision`, because `progress_seconds` have passed."""
@@ -148,8 +114,11 @@ class Watch(ABC):
         """End the watch, because `check` failed."""
         self.abort()
 
+    def on_too_slow(self) -> None:
+        self.abort()
+
     def on_unavailable(self) -> None:  # noqa: B027 - optional
-        """Send the client to another node, because this one is stopping or isolated."""
+        """Send the client to another node, because this one is stopping or out of date."""
 
     @abstractmethod
     def on_compacted(self, oldest_revision: int) -> None:
@@ -189,7 +158,7 @@ class Matches:
 
 
 class Behind(NamedTuple):
-    """The loop time at which a feed fell behind the store, and where both were then."""
+    """The time at which a feed fell behind the store, and where both were then."""
 
     since: float
     feed_revision: int
@@ -213,7 +182,6 @@ class Feed:
         #: The revision and position at which an incomplete batch continues. No watch may join it.
         self.cursor: tuple[int, bytes | None] | None = None
         self._batch_bytes = 0
-        self._has_lost_watches = False
         self._index: RangeIndex[Topic] = RangeIndex()
         self._with_previous: RangeIndex[Topic] = RangeIndex()
 
@@ -234,7 +202,6 @@ class Feed:
 
     def remove(self, watch: Watch) -> None:
         watch.after, watch.feed = watch.revision, None
-        self._has_lost_watches = True
         subscription = watch.subscription
         topic = self.topics[subscription]
         del topic.watches[watch]
@@ -243,12 +210,6 @@ class Feed:
             self._index.remove(subscription.start, subscription.end, topic)
             if subscription.with_previous:
                 self._with_previous.remove(subscription.start, subscription.end, topic)
-
-    def skip_to_oldest_watch(self) -> None:
-        """Move forward to the watch that is furthest behind, if those before it have left."""
-        if self._has_lost_watches:
-            self._has_lost_watches = False
-            self.revision = max(self.revision, min(watch.after for watch in self.watches()))
 
     @property
     def is_full(self) -> bool:
@@ -268,10 +229,9 @@ class Feed:
         """Return the query that starts or continues the batch, of ``scale`` times the size."""
         revision, resume = self.cursor or (self.revision, None)
         subscriptions = self.topics if len(self.topics) <= LOOKED_UP_RANGES_MAX else ()
-        records = max(1, PAGE_RECORDS_MAX // (1 + self._index.depth // _LAYERS_PER_RECORD))
         return ChangesAfter(
             revision,
-            records_max=scale * records,
+            records_max=scale * PAGE_RECORDS_MAX,
             bytes_max=scale * PAGE_BYTES_MAX,
             with_previous=False if self.is_full else self._with_previous.covers,
             may_start_compacted=True,

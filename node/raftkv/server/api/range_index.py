@@ -21,11 +21,6 @@ class RangeIndex(Generic[T]):
     def __init__(self) -> None:
         self._layers: list[tuple[list[bytes], list[bytes], list[T]]] = []
 
-    @property
-    def depth(self) -> int:
-        """The number of layers, to which the cost of a lookup is proportional."""
-        return len(self._layers)
-
     def add(self, start: bytes, end: bytes | None, value: T) -> None:
         end = _AFTER_ALL_KEYS if end is None else end
         for starts, ends, values in self._layers:

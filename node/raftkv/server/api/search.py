@@ -9,8 +9,7 @@ from typing import Final, NamedTuple
 
 from raftkv.kv.outcomes import Item
 from raftkv.kv.ranges import Page, Range
-from raftkv.node.messages import Failure, FailureCode
-from raftkv.server.api.problems import Refused, problem_of
+from raftkv.server.api.problems import DEADLINE, Refused
 from raftkv.server.api.service import Service
 from raftkv.server.pacing import Pacer
 
@@ -112,6 +111,5 @@ class Search:
 
     async def _yield(self, deadline: float) -> None:
         if time.monotonic() > deadline:
-            failure = Failure(FailureCode.DEADLINE, "the deadline passed during the search")
-            raise Refused.because(problem_of(failure))
+            raise Refused(DEADLINE, "the deadline passed during the search")
         await self._pacer.pace()

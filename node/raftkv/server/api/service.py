@@ -34,6 +34,7 @@ from raftkv.node.events import (
     BackupRequest,
     Consistency,
     Found,
+    Get,
     GetLease,
     LeaseFound,
     LockRequest,
@@ -41,6 +42,7 @@ from raftkv.node.events import (
     Stale,
 )
 from raftkv.node.messages import Failure, FailureCode
+from raftkv.node.problems import NodeProblem, ProblemCode, Severity
 from raftkv.node.status import ClusterStatus, State
 from raftkv.server.api.counts import Counts
 from raftkv.server.api.problems import (
@@ -55,8 +57,7 @@ from raftkv.server.api.problems import (
     problem_of_outcome,
 )
 from raftkv.server.api.settings import ApiSettings
-from raftkv.server.api.watch_checks import is_isolated
-from raftkv.server.api.watches import WatchHub
+from raftkv.server.api.watches import WatchHub, is_isolated
 from raftkv.server.auth.access import (
     NODE,
     Caller,
@@ -127,13 +128,11 @@ class Service:
         self.driver = driver
         self.settings = settings
         self.metrics = metrics
-        self.counts = Counts(driver)
+        self.counts = Counts(driver, self.next_page)
         self.started_at = time.monotonic()
         #: The newest revision that this listener has acknowledged to a writer. On a follower, it
         #: can be ahead of the store.
         self.acknowledged_revision = 0
-        #: The store's size when the quota last rejected a write from this listener.
-        self.full_at_bytes: int | None = None
         self._rechecks: set[Callable[[], None]] = set()
         driver.on_users.append(self._recheck_waiting)
 
@@ -147,14 +146,13 @@ class Service:
         """The store's current revision."""
         return self.driver.status().revision
 
-    def alarms(self) -> tuple[int, ...]:
-        """Return the members with a NOSPACE alarm, including this one if its store is full."""
-        status = self.driver.status()
-        if self.full_at_bytes is not None and status.logical_bytes < self.full_at_bytes:
-            self.full_at_bytes = None
-        if self.full_at_bytes is not None or 0 < status.quota_bytes <= status.logical_bytes:
-            return tuple(sorted({*self.driver.alarms, status.member_id}))
-        return self.driver.alarms
+    def problems(self) -> tuple[list[NodeProblem], list[NodeProblem]]:
+        """Return the problems of the node, and those of the process and its files."""
+        of_process = [
+            NodeProblem(ProblemCode.INSECURE_LISTENER, Severity.WARNING, warning)
+            for warning in self.settings.warnings
+        ]
+        return list(self.driver.problems()), [*of_process, *self.settings.file_problems()]
 
     def cluster_for(self, caller: Caller) -> ClusterStatus:
         """Return the configuration, with client URLs that ``caller`` can use safely.
@@ -211,8 +209,6 @@ class Service:
         """Interpret the node's reply to a write, and count it. Raise Refused if it failed."""
         if isinstance(reply, Failure):
             self.metrics.count_failed_write(is_refusal=reply.code not in _OUTAGES)
-            if reply.code is FailureCode.QUOTA and not self.driver.alarms:
-                self.full_at_bytes = self.driver.status().logical_bytes
             raise Refused.because(problem_of(reply))
         if isinstance(reply, Written):  # the common case
             self.record_write(reply.revision)
@@ -246,6 +242,15 @@ class Service:
         reply = await self.driver.ask(self.driver.read_request(query, how, caller.authorize))
         return reading(reply, how.consistency, kind)
 
+    async def read_at_revision(
+        self, query: Get | Range, how: HowToRead, kind: type[FoundT], caller: Caller
+    ) -> Reading[FoundT]:
+        """Like `read`, but ask the leader before calling the query's revision a future one."""
+        may_be_ahead = query.revision > how.min_revision and query.revision > self.revision
+        if may_be_ahead and how.consistency is not Consistency.LINEARIZABLE:
+            await self.barrier(how.timeout_seconds)
+        return await self.read(query, how, kind, caller)
+
     async def barrier(
         self, timeout_seconds: float = TIMEOUT_SECONDS_DEFAULT, caller: Caller = NODE
     ) -> int:
@@ -259,8 +264,7 @@ class Service:
         A local read is enough, because it is pinned to the page's revision.
         """
         if seconds <= 0:
-            late = Failure(FailureCode.DEADLINE, "the deadline passed while reading the range")
-            raise Refused.because(problem_of(late))
+            raise Refused(DEADLINE, "the deadline passed while reading the range")
         assert page.resume is not None, "the range has no further page"
         chunk = resumed(first, page.revision, page.resume, limit)
         local = HowToRead(Consistency.LOCAL, page.revision, seconds)

@@ -20,8 +20,8 @@ from raftkv.kv import commands
 from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.kv.ranges import end_of_prefix
 from raftkv.kv.users import Users
-from raftkv.node.authorization import Authorize
 from raftkv.node.messages import Failure, FailureCode
+from raftkv.node.requests.authorization import Authorize
 from raftkv.server.api.problems import FORBIDDEN, UNAUTHENTICATED, ApiProblem, Refused
 
 
@@ -44,12 +44,6 @@ class Grant:
     prefix: bytes = b""
     within: tuple[bytes, bytes | None] | None = None
     write_only: bool = False
-
-    def covers_key(self, role: AccessRole, key: bytes) -> bool:
-        """Return whether the grant allows ``role`` on ``key``."""
-        if self.within is not None:
-            return self.covers(role, key, key + b"\0")
-        return self.role >= role and key.startswith(self.prefix)
 
     def covers(self, role: AccessRole, start: bytes, end: bytes | None) -> bool:
         """Return whether the grant allows ``role`` on all of [start, end), even if it is empty."""
@@ -178,14 +172,8 @@ class Caller:
     accesses: tuple[Access, ...] = ()
     #: The scheme for the member URLs that this caller is given; None leaves them as advertised.
     scheme: str | None = None
-
-    def bind(self, identify: Identify) -> None:
-        """Set the credentials and discard earlier checks."""
-        principal = identify()
-        self.identify, self.who, self.user = identify, principal.name, principal.user
-        is_accepted = principal.problem is None and principal.name is not None
-        self.is_exempt = is_accepted and principal.user is None
-        self.is_allowed, self.accesses = False, ()
+    #: The users that `accesses` were checked against. The node repeats that only if they changed.
+    checked_users: Users | None = None
 
     def fork(self) -> "Caller":
         """Return a caller with the same credentials, for one operation of a stream."""
@@ -206,7 +194,9 @@ class Caller:
         """Raise Refused unless all ``accesses`` are allowed. Keep them for later checks."""
         if self.identify is not None:
             self.accesses += accesses
-            self._check(accesses)
+            if (problem := _problem_of(self.identify(), accesses)) is not None:
+                self.checked_users = None
+                raise Refused.because(problem)
             self.is_allowed = True
 
     def allow_if_missing(self, *details: str) -> bool:
@@ -217,12 +207,8 @@ class Caller:
 
     def recheck(self) -> None:
         """Raise Refused if any previously allowed access is no longer allowed."""
-        self._check(self.accesses)
-
-    def _check(self, accesses: Iterable[Access]) -> None:
-        grants = self.grants()
-        if grants is not EVERYTHING and not all(allows(grants, access) for access in accesses):
-            raise Refused.because(_DENIED)
+        if self.identify is not None and (problem := _problem_of(self.identify(), self.accesses)):
+            raise Refused.because(problem)
 
     @property
     def first_key(self) -> bytes | None:
@@ -241,13 +227,12 @@ class Caller:
     def _authorize(self, users: Users) -> Failure | None:
         if self.identify is None:
             return _authorize_anonymous(users)
+        if users is self.checked_users:
+            return None
         principal = self.identify(users)
         self.who = principal.name or self.who
-        problem = principal.problem
-        if problem is None:
-            if all(allows(principal.grants, access) for access in self.accesses):
-                return None
-            problem = _DENIED
+        if (problem := _problem_of(principal, self.accesses)) is None:
+            return None
         code = FailureCode.FORBIDDEN if problem.kind is FORBIDDEN else FailureCode.UNAUTHENTICATED
         return Failure(code, problem.detail)
 
@@ -364,12 +349,27 @@ def _before(key: bytes) -> bytes:
     return bytes((*front, byte - 1)) + b"\xff" * (KEY_BYTES_MAX - len(key))
 
 
+def _problem_of(principal: Principal, accesses: Iterable[Access]) -> ApiProblem | None:
+    """Return why ``principal`` is denied one of ``accesses``, or None."""
+    if principal.problem is None and principal.grants is not EVERYTHING:
+        for access in accesses:
+            if not allows(principal.grants, access):
+                return _DENIED
+    return principal.problem
+
+
 def _has(grants: Iterable[Grant], role: AccessRole) -> bool:
     return any(grant.role >= role for grant in grants)
 
 
 def _covers_key(grants: Iterable[Grant], role: AccessRole, key: bytes) -> bool:
-    return any(grant.covers_key(role, key) for grant in grants)
+    for grant in grants:
+        if grant.role < role or (grant.write_only and role is AccessRole.READ):
+            continue
+        first, last = grant.within or (grant.prefix, None)
+        if key.startswith(grant.prefix) and first <= key and (last is None or key < last):
+            return True
+    return False
 
 
 def _covers_keys(grants: Sequence[Grant], role: AccessRole, keys: Iterable[bytes]) -> bool:

@@ -8,6 +8,7 @@ import re
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
+from math import inf
 from typing import Final
 
 from raftkv.kv.users import NO_USERS, Users
@@ -48,11 +49,12 @@ class Callers:
         self._is_admin_port = is_admin_port
         self._token_ttl_seconds = token_ttl_seconds
         self._clock = clock
-        #: The users in this node's store. They may be out of date: see `raftkv.node.authorization`.
+        #: The users in this node's store. They may be out of date: see
+        #: `raftkv.node.requests.authorization`.
         self.users = NO_USERS
-        # Verified tokens with their issue times, and users by name. Valid for `_cached_for`.
+        # Users by name, and by Authorization line with its expiry. Valid for `_cached_for`.
         self._cached_for = NO_USERS
-        self._by_token: dict[str, tuple[Principal, int | None]] = {}
+        self._by_line: dict[str, tuple[Principal, float]] = {}
         self._by_name: dict[str, Principal] = {}
         #: Whether the listener currently requires no credentials.
         self.is_open = False
@@ -76,7 +78,13 @@ class Callers:
 
     def attach(self, caller: Caller, lines: Sequence[str], common_name: str | None) -> None:
         """Give ``caller`` its credentials: Authorization ``lines`` and a certificate's name."""
-        caller.bind(partial(self.identify, lines, common_name, self._clock()))
+        caller.identify = partial(self.identify, lines, common_name, self._clock())
+        principal = caller.identify()
+        caller.who, caller.user = principal.name, principal.user
+        is_accepted = principal.problem is None
+        caller.is_exempt = is_accepted and principal.name is not None and principal.user is None
+        caller.is_allowed, caller.accesses = False, ()
+        caller.checked_users = self.users if is_accepted else None
 
     def identify(
         self,
@@ -90,6 +98,10 @@ class Callers:
         Expiry is checked at ``arrived_at`` only, so a stream outlives a user's token, as in etcd.
         """
         users = users or self.users
+        if users is self._cached_for and len(lines) == 1 and lines[0] in self._by_line:
+            user, expires_at = self._by_line[lines[0]]
+            if arrived_at <= expires_at:
+                return user
         if not (users.auth_enabled or self._needs_token()):
             return _ANYONE
         if not lines:
@@ -100,8 +112,10 @@ class Callers:
         if len(lines) > 1 or match is None or len(match[1]) > TOKEN_BYTES_MAX:
             return unauthenticated("Authorization must be given once, with one bearer token")
         token = match[1]
-        if users.auth_enabled and (user := self._user_of_token(users, token, arrived_at)):
-            return user
+        if users.auth_enabled and (
+            found := self._user_of_token(users, lines[0], token, arrived_at)
+        ):
+            return found
         if self._tokens is not None:
             return self._tokens.identify(token, is_admin_port=self._is_admin_port)
         return unauthenticated("the token is not valid", name_of_token(token))
@@ -120,18 +134,16 @@ class Callers:
             return self._user(users, common_name)
         return listed
 
-    def _user_of_token(self, users: Users, token: str, now: float) -> Principal | None:
-        self._check_cache(users)
-        known = self._by_token.get(token)
-        if known is None:
-            verified = verify_token(users, token)
-            if verified is None:
-                return self._user_of_jwt(users, token, now)
-            known = self._by_token[token] = self._user(users, verified.name), verified.issued_at_ms
-        user, issued_at_ms = known
-        ttl = self._token_ttl_seconds
-        if ttl is not None and (issued_at_ms is None or now > issued_at_ms / 1000 + ttl):
+    def _user_of_token(self, users: Users, line: str, token: str, now: float) -> Principal | None:
+        verified = verify_token(users, token)
+        if verified is None:
+            return self._user_of_jwt(users, token, now)
+        user, ttl = self._user(users, verified.name), self._token_ttl_seconds
+        issued_at = -inf if verified.issued_at_ms is None else verified.issued_at_ms / 1000
+        expires_at = inf if ttl is None else issued_at + ttl
+        if now > expires_at:
             return unauthenticated("the token has expired: log in again", user.name)
+        self._by_line[line] = user, expires_at
         return user
 
     def _user_of_jwt(self, users: Users, token: str, now: float) -> Principal | None:
@@ -147,11 +159,8 @@ class Callers:
         return user
 
     def _user(self, users: Users, name: str) -> Principal:
-        self._check_cache(users)
+        if users is not self._cached_for or len(self._by_line) + len(self._by_name) > _CACHED_MAX:
+            self._cached_for, self._by_line, self._by_name = users, {}, {}
         if name not in self._by_name:
             self._by_name[name] = Principal(f"user {name}", grants_of(users, name), user=name)
         return self._by_name[name]
-
-    def _check_cache(self, users: Users) -> None:
-        if users is not self._cached_for or len(self._by_token) + len(self._by_name) > _CACHED_MAX:
-            self._cached_for, self._by_token, self._by_name = users, {}, {}

@@ -107,7 +107,7 @@ def grants_of(users: Users, name: str) -> tuple[Grant, ...]:
         Grant(AccessRole.WRITE, within=each, write_only=True)
         for each in _merge_ranges(p for p in permissions if p.writes)
     )
-    return (_BASE_GRANT, *reads, *writes)
+    return (*reads, *writes, _BASE_GRANT)
 
 
 def _merge_ranges(permissions: Iterable[Permission]) -> list[tuple[bytes, bytes | None]]:

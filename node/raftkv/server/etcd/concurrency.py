@@ -11,7 +11,7 @@ from itertools import groupby
 from operator import attrgetter
 from typing import Any, Final, TypeVar
 
-from raftkv.kv.changes import Changes, ChangesAfter, KeyChange
+from raftkv.kv.changes import ChangesAfter, KeyChange
 from raftkv.kv.commands import (
     Comparison,
     EtcdBranch,
@@ -184,15 +184,10 @@ class Concurrency:
 
         This ends only if the changes have been compacted.
         """
-        service, end = self._etcd.service, end_of_prefix(prefix)
-
-        async def read(query: ChangesAfter) -> Changes:
-            how = HowToRead(Consistency.LOCAL, query.revision, TIMEOUT_SECONDS)
-            return (await service.read(query, how, Changes, NODE)).found
-
-        hub = service.watches
+        hub, end = self._etcd.service.watches, end_of_prefix(prefix)
         while True:
-            unchanged_until = await hub.wait_for_change(prefix, end, revision)
+            with hub.poll(prefix, end, revision) as change:
+                unchanged_until = await change
             if unchanged_until is None:  # as in etcd, the stream outlasts the loss of a leader
                 await asyncio.sleep(_RETRY_SECONDS)
             query = ChangesAfter(
@@ -200,7 +195,7 @@ class Concurrency:
             )
             is_inside = False  # whether the last page ended inside a revision
             try:
-                async for page in change_pages(read, query, hub.store_revision):
+                async for page in change_pages(hub.driver, query, hub.store_revision):
                     for number, changes in groupby(page.changes, attrgetter("revision")):
                         yield list(changes), number if number <= page.revision else 0
                     if is_inside and page.resume is None and not page.changes:
@@ -317,14 +312,14 @@ class Concurrency:
 
     async def _wait_until_deleted(self, item: Item) -> None:
         """Wait until a key has been deleted, even if it was created again."""
-        service = self._etcd.service
+        service, hub = self._etcd.service, self._etcd.service.watches
         while True:
-            async with service.watches.poll(item.key) as changed:
+            with hub.poll(item.key, item.key + b"\0", hub.store_revision) as change:
                 how = HowToRead(Consistency.LOCAL, item.create_revision, TIMEOUT_SECONDS)
                 found = (await service.read(Get(item.key), how, ReadResult, NODE)).found.item
                 if found is None or found.create_revision != item.create_revision:
                     return
-                if await changed == 0:
+                if await change is None:
                     raise EtcdError(errors.STOPPED)
 
     async def _transact(self, branch: EtcdBranch, caller: Caller) -> Branched:

@@ -56,9 +56,9 @@ class _JsonCall(Call):
 
     def __init__(self, path: str, method: Method, request: Request) -> None:
         needs_leader = request.headers.get("Grpc-Metadata-Hasleader") == "true"
-        super().__init__(
-            RequestHeaders(path, method, 200, None, _credentials(request), needs_leader, None)
-        )
+        headers = RequestHeaders(path, method, 200, None, _credentials(request), needs_leader, None)
+        timeout_seconds = parse_timeout(request.headers.get("Grpc-Timeout", ""))
+        super().__init__(headers._replace(timeout_seconds=timeout_seconds))
         self.rpc: Rpc = RPCS[path]
         self.method = method
         self.status: tuple[int, str] = (Code.OK, "")
@@ -219,7 +219,7 @@ class Gateway:
             raise EtcdError(RpcStatus(Code.INVALID_ARGUMENT, text))
         deadline = asyncio.get_running_loop().time() + seconds
         availability = await self._availability.wait(min(seconds, TIMEOUT_SECONDS))
-        if availability is not Availability.SERVING:
+        if availability not in (Availability.SERVING, Availability.LAGGING):
             is_starting = availability is Availability.NOT_YET
             raise EtcdError(errors.NO_LEADER if is_starting else errors.STOPPED)
         return deadline
@@ -255,7 +255,7 @@ class Gateway:
         call = _JsonCall(path, self._methods[path], request)
         if call.method.is_stream:
             self._streams.add(call)
-            if self._availability.current() is Availability.NO_LONGER:  # since the body was read
+            if self._availability.current() in (Availability.LAGGING, Availability.NO_LONGER):
                 call.end(*errors.STOPPED)
         if deadline < inf:
             call.expire_after(deadline - asyncio.get_running_loop().time())

@@ -113,9 +113,6 @@ _RESPONSE_FIELDS: Final = {EtcdRange: 1, EtcdPut: 2, EtcdDelete: 3, EtcdBranch: 
 _WRITES: Final = frozenset({EtcdPut, EtcdDelete})
 _COUNT_ONE: Final = RangeResponse(count=1).SerializeToString()
 
-_LINEARIZABLE: Final = HowToRead(timeout_seconds=TIMEOUT_SECONDS)
-_LOCAL: Final = HowToRead(Consistency.LOCAL, timeout_seconds=TIMEOUT_SECONDS)
-
 
 class Keys:
     def __init__(self, etcd: EtcdService) -> None:
@@ -128,13 +125,17 @@ class Keys:
 
     # ---- reads ------------------------------------------------------------------------------
 
+    def _how(self, call: Call, is_serializable: bool) -> HowToRead:
+        consistency = Consistency.LOCAL if is_serializable else Consistency.LINEARIZABLE
+        return HowToRead(consistency, 0, self._etcd.timeout_of(call))
+
     def range(self, call: Call, caller: Caller, message: bytes) -> None:
         query, is_serializable = parse_range(message)
         if query.revision < 0 or query.is_descending is False:
             query = simplified(query)
         if caller.identify is not None:
             caller.must_be_allowed(_reads(query.start, query.end))
-        how = _LOCAL if is_serializable else _LINEARIZABLE
+        how = self._how(call, is_serializable)
         if query.end != b"" or needs_full_scan(query):
             call.run(self._respond_with_range(call, query, how, caller))
             return
@@ -192,7 +193,7 @@ class Keys:
             raise EtcdError(errors.STREAM_SORT)
         if needs_full_scan(query):
             raise EtcdError(errors.STREAM_FILTER)
-        send = partial(self._send_chunks, call, query, _LOCAL if is_serializable else _LINEARIZABLE)
+        send = partial(self._send_chunks, call, query, self._how(call, is_serializable))
         call.run(self._service.retry_if_outdated(send))
 
     async def _send_chunks(self, call: Call, query: EtcdRange, how: HowToRead) -> None:
@@ -245,7 +246,7 @@ class Keys:
             self._start_write(call, caller, branch, self._txn_of(branch, _SCANS_MAX), respond)
         else:
             caller.must_be_allowed(*_accesses(branch))
-            how = _LOCAL if _is_serializable(request) else _LINEARIZABLE
+            how = self._how(call, _is_serializable(request))
             call.run(self._read_only_txn(call, branch, how, caller))
 
     def _txn_of(self, branch: EtcdBranch, scans_max: int, *, is_local: bool = False) -> EtcdTxn:

@@ -58,7 +58,7 @@ class Maintenance:
         caller.must_be_allowed(AnyRole())
         status = self._driver.status()
         problems = [] if status.leader else ["etcdserver: no leader"]
-        problems += [f"memberID:{member} alarm:NOSPACE" for member in self._etcd.service.alarms()]
+        problems += [f"memberID:{member} alarm:NOSPACE" for member in self._driver.all_alarms()]
         # Tools compare `dbSize` with the quota, so it is the size that the quota applies to.
         size_bytes = max(status.logical_bytes, _PAGE_BYTES)
         return StatusResponse(
@@ -89,7 +89,7 @@ class Maintenance:
         elif request.alarm in (NONE, NOSPACE):
             if self._driver.status().leader is not None:  # without a leader, report local state
                 await service.barrier(TIMEOUT_SECONDS, caller)
-            members = service.alarms()
+            members = self._driver.all_alarms()
         alarms = [AlarmMember(memberID=member, alarm=NOSPACE) for member in members]
         return AlarmResponse(header=self._etcd.header(service.revision), alarms=alarms)
 
@@ -107,9 +107,9 @@ class Maintenance:
             await etcd.wait_for_new_commands()
             await etcd.write(SetAlarm(member, is_raised=True), Applied, caller)
             return True
-        if request.action != AlarmRequest.DEACTIVATE or member not in service.alarms():
+        if request.action != AlarmRequest.DEACTIVATE or member not in self._driver.all_alarms():
             return False
-        service.full_at_bytes = None
+        # The alarm of a full store or volume ends by itself, together with its cause.
         if member in self._driver.alarms:  # implies that all members support the command
             await etcd.write(SetAlarm(member, is_raised=False), Applied, caller)
         return True
@@ -219,6 +219,6 @@ class Maintenance:
         status = HealthCheckResponse.SERVING
         if service:
             status = HealthCheckResponse.SERVICE_UNKNOWN
-        elif self._driver.status().leader is None:
+        elif (node := self._driver.status()).leader is None or not node.healthy:
             status = HealthCheckResponse.NOT_SERVING
         return HealthCheckResponse(status=status).SerializeToString()

@@ -6,6 +6,7 @@ To add a method, add its messages to `rpc.proto`, a handler to its service, and 
 from collections.abc import Callable, Iterator
 from enum import Enum, auto
 from functools import cache, partial
+from time import perf_counter
 from types import MethodType
 from typing import Any, Final, NamedTuple
 
@@ -221,7 +222,8 @@ def create_grpc_server(
             handled[call.headers.path, code, call.headers.api_version] += 1
         if method is None or not method.is_stream:
             path = "(none)" if method is None else call.headers.path
-            metrics.observe_request(path, "gRPC", HTTP_STATUS.get(code, 400), call.seconds)
+            seconds = perf_counter() - call.started_at
+            metrics.observe_request(path, "gRPC", HTTP_STATUS.get(code, 400), seconds)
 
     def open_calls() -> Iterator[tuple[str, str]]:
         for connection in server.connections:

@@ -50,10 +50,12 @@ async def probe(service: Service, request: Request) -> Response:
 
 async def _health(service: Service, excluded_alarms: list[str], *, is_local: bool) -> str:
     """Return etcd's message for why the node is unhealthy, or an empty string."""
-    if service.alarms() and "NOSPACE" not in excluded_alarms:
+    if service.driver.all_alarms() and "NOSPACE" not in excluded_alarms:
         return "ALARM NOSPACE"
     if not is_local and service.driver.status().leader is None:
         return "RAFT NO LEADER"
+    if not is_local and not service.driver.status().healthy:
+        return f"RANGE ERROR:{service.driver.problems()[0].message}"
     failure = await _check(service, "serializable_read" if is_local else "linearizable_read")
     return failure and f"RANGE ERROR:{failure}"
 

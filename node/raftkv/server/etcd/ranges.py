@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from raftkv.kv.commands import EtcdRange, SortBy
-from raftkv.kv.etcd import SORT_KEYS, filtered, has_filter, items_needed
+from raftkv.kv.etcd import SORT_KEYS, filtered, has_filter, items_needed, select
 from raftkv.kv.outcomes import Deferred, Item
 from raftkv.kv.ranges import COUNTED_KEYS, GetEach, Packed, Page, Range
 from raftkv.node.events import Consistency
@@ -131,7 +131,10 @@ class Ranges:
 
         Most values may not be in the result, so beyond the first page they are read afterward.
         """
-        if first.resume is not None and query.sort_by is not SortBy.VALUE:
+        if first.resume is None:
+            found, has_more = select(first.items, query)
+            return Selection(first.revision, [encode_items(number, found)], first.count, has_more)
+        if query.sort_by is not SortBy.VALUE:
             scan = replace(scan, with_values=False, scan_max=_PAGE_KEYS_SORTED)
         order, is_reverse = SORT_KEYS[query.sort_by], bool(query.is_descending)
         kept = query.limit + 1 if query.limit else None

@@ -8,6 +8,7 @@ import asyncio
 import hashlib
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
+from contextvars import ContextVar
 from functools import lru_cache, partial
 from typing import Any, Final, TypeVar, cast
 
@@ -29,7 +30,8 @@ from raftkv.server.etcd.errors import EtcdError, status_of_reason
 from raftkv.server.etcd.rpc_pb2 import ResponseHeader
 from raftkv.server.etcd.stream_ends import LOG_IN_AGAIN
 from raftkv.server.etcd.wire import field
-from raftkv.server.grpc.call import Call, Code
+from raftkv.server.grpc.call import PATIENCE_SECONDS, Call, Code
+from raftkv.storage.identity import Identity
 
 Request = TypeVar("Request", bound=Message)
 Expected = TypeVar("Expected", bound=PlainOutcome)
@@ -41,6 +43,10 @@ Handler = Callable[[Call, bytes], None]
 AsyncHandler = Callable[[Caller, Request], Awaitable[Message]]
 
 TIMEOUT_SECONDS: Final = LINEARIZABLE.timeout_seconds
+# The node's deadline is this much later than the client's, so that the latter ends the call.
+_MARGIN_SECONDS: Final = 0.1
+# The call that the current task serves, if it has an `AsyncHandler`.
+_CALL: Final[ContextVar[Call | None]] = ContextVar("call", default=None)
 _POLL_SECONDS: Final = 0.1
 #: A stream that requires a leader ends after this long without one: about three elections.
 _LEADERLESS_SECONDS_MAX: Final = 3.0
@@ -63,6 +69,15 @@ def cluster_number(cluster_id: str) -> int:
     return int.from_bytes(hashlib.sha256(cluster_id.encode()).digest()[:8], "big")
 
 
+def _header(identity: Identity | None, revision: int, term: int) -> ResponseHeader:
+    return ResponseHeader(
+        cluster_id=cluster_number((identity and identity.cluster_id) or ""),
+        member_id=0 if identity is None else identity.member_id,
+        revision=revision,
+        raft_term=term,
+    )
+
+
 class EtcdService:
     def __init__(
         self, service: Service, callers: Callers, audit: Audit | None, *, is_admin_port: bool
@@ -79,24 +94,14 @@ class EtcdService:
 
     def header(self, revision: int) -> ResponseHeader:
         """Return a response header with the store's ``revision``."""
-        identity = self.driver.identity
-        return ResponseHeader(
-            cluster_id=cluster_number((identity and identity.cluster_id) or ""),
-            member_id=0 if identity is None else identity.member_id,
-            revision=revision,
-            raft_term=self.driver.term,
-        )
+        return _header(self.driver.identity, revision, self.driver.term)
 
     def header_field(self, revision: int) -> bytes:
         """Return `header` encoded as field 1, to which the other encoded fields can be appended."""
-        driver = self.driver
-        key = revision, driver.term, driver.identity
-        last, encoded = self._last_header
-        if key != last:
-            header = self.header(revision).SerializeToString()
-            encoded = field(1, header)
-            self._last_header = key, encoded
-        return encoded
+        key = self.driver.identity, revision, self.driver.term
+        if key != self._last_header[0]:
+            self._last_header = key, field(1, _header(*key).SerializeToString())
+        return self._last_header[1]
 
     def caller(self, call: Call) -> Caller:
         """Return the caller. Invalid credentials are rejected by its first access check."""
@@ -174,6 +179,7 @@ class EtcdService:
         """Wrap a handler that runs in a task. If ``is_gated``, wait for the API to be enabled."""
 
         async def attempt(call: Call, request: Request) -> None:
+            _CALL.set(call)
             caller = await self.admit(call, is_gated=is_gated)
             response = await handler(caller, request)
             _assert_authorized(caller)
@@ -248,8 +254,8 @@ class EtcdService:
         """Wait until the cluster has enabled etcd's API, and ask the leader to enable it.
 
         This happens once in a cluster's life, for its first etcd client. Older nodes cannot apply
-        the API's commands, so the leader polls all members (`raftkv.node.versions`) before it
-        proposes `EnableEtcd`. A starting node also waits here until it has opened its store.
+        the API's commands, so the leader polls all members (`raftkv.node.cluster.versions`) before
+        it proposes `EnableEtcd`. A starting node also waits here until it has opened its store.
 
         ``waits_for_leader`` suppresses the "no leader" error, on which etcd's Go client closes its
         watches permanently.
@@ -282,10 +288,25 @@ class EtcdService:
 
     # ---- commands ---------------------------------------------------------------------------
 
+    def timeout_of(self, call: Call) -> float:
+        """Return how long the node may take for the read or write of ``call``.
+
+        That is until the client's deadline. But a node without a leader does not use up a long one,
+        because the client could try another node instead.
+        """
+        seconds = call.timeout_seconds
+        if seconds is None:
+            return PATIENCE_SECONDS
+        call.why_give_up = self._time_out_without_leader
+        return seconds + _MARGIN_SECONDS
+
+    def _time_out_without_leader(self) -> tuple[int, str] | None:
+        return errors.TIMED_OUT if self.driver.status().leader is None else None
+
     def start_write(self, call: Call, command: Command, respond: Respond, caller: Caller) -> None:
         """Propose ``command``, then send the response that ``respond`` builds from its outcome."""
         request = self.driver.write_request(
-            encode_command(command), TIMEOUT_SECONDS, caller.authorize
+            encode_command(command), self.timeout_of(call), caller.authorize
         )
         call.on_cancel = partial(self.driver.cancel, request.id)
         self.driver.submit(request, partial(self._on_write, call, respond))
@@ -305,7 +326,11 @@ class EtcdService:
 
     async def write(self, command: Command, kind: type[Expected], caller: Caller) -> Expected:
         """Propose ``command`` and return its outcome, which is of type ``kind`` on success."""
-        outcome = (await self.service.write(command, TIMEOUT_SECONDS, caller)).outcome
+        call = _CALL.get()
+        seconds = TIMEOUT_SECONDS if call is None else self.timeout_of(call)
+        outcome = (await self.service.write(command, seconds, caller)).outcome
+        if call is not None:
+            call.why_give_up = None  # a lock may now wait for as long as its client does
         if isinstance(outcome, EtcdRefused):
             raise EtcdError(status_of_reason(outcome.reason))
         assert isinstance(outcome, kind)

@@ -30,7 +30,7 @@ class StreamEnd(NamedTuple):
 _RETRIED, _FINAL = True, False
 
 STREAM_ENDS: Final = (
-    StreamEnd(*errors.STOPPED, _RETRIED, "the node is stopping, or was removed"),
+    StreamEnd(*errors.STOPPED, _RETRIED, "the node is stopping or lagging, or was removed"),
     StreamEnd(*LOG_IN_AGAIN, _RETRIED, "the token was revoked or has expired; auth was enabled"),
     StreamEnd(*OVERLOADED, _RETRIED, "the node or the leader is overloaded"),
     StreamEnd(*errors.TIMED_OUT, _RETRIED, "a renewal or a read did not finish in time"),

@@ -15,9 +15,9 @@ from typing import Final
 from typing_extensions import override
 
 from raftkv.kv.changes import KeyChange
-from raftkv.server.api.backlogs import UNREAD_BYTES_MAX
-from raftkv.server.api.feeds import Backlog, EncodedEvent, Pages, Subscription, Watch
+from raftkv.server.api.feeds import EncodedEvent, Encoder, Subscription
 from raftkv.server.api.problems import UNAUTHENTICATED, Refused
+from raftkv.server.api.watches import UNREAD_BYTES_MAX, Backlog, Pages, StreamedWatch
 from raftkv.server.auth.access import Caller, ReadKey, ReadRange
 from raftkv.server.etcd import errors
 from raftkv.server.etcd.errors import status_of_problem
@@ -48,7 +48,7 @@ _MOD_REVISION: Final = varint(3 << 3)  # the tag of that field in a KeyValue
 _FRAGMENT: Final = WatchResponse(fragment=True).SerializeToString()
 
 
-class _Encoder:
+class _Encoder(Encoder):
     """Encodes changes as `WatchResponse.events`.
 
     The changes at the ``compacted`` revision get no previous values. The store may still have them,
@@ -58,6 +58,7 @@ class _Encoder:
     def __init__(self, compacted: int) -> None:
         self._compacted = compacted
 
+    @override
     def encode(self, change: KeyChange, *, with_previous: bool) -> EncodedEvent:
         if change.item is None:
             deleted = field(1, change.key) + _MOD_REVISION + varint(change.revision)
@@ -67,9 +68,6 @@ class _Encoder:
         if with_previous and change.previous is not None and change.revision != self._compacted:
             event += encode_items(3, (change.previous,))
         return EncodedEvent(change.revision, field(11, event))
-
-    def join(self, events: Sequence[EncodedEvent]) -> bytes:
-        return b"".join([event.body for event in events])
 
 
 _ENCODER: Final = _Encoder(0)
@@ -95,10 +93,10 @@ def _cancel_reason(refused: Refused) -> str:
     return f"rpc error: code = {code.name.title().replace('_', '')} desc = {text}"
 
 
-class _Watch(Watch):
+class _Watch(StreamedWatch):
     """One of the watches of a stream."""
 
-    __slots__ = ("_allows_fragments", "_caller", "_id_field", "_resumes_after", "_stream", "id")
+    __slots__ = ("_allows_fragments", "_caller", "_id_field", "_resumes_at", "_stream", "id")
 
     def __init__(
         self,
@@ -109,15 +107,15 @@ class _Watch(Watch):
         caller: Caller,
     ) -> None:
         seconds = stream.etcd.service.settings.etcd_progress_seconds
-        super().__init__(
-            subscription, revision, stream.backlog, seconds if request.progress_notify else None
-        )
+        super().__init__(subscription, revision, seconds if request.progress_notify else None)
+        self.backlog = stream.backlog
         self.id = request.watch_id or stream.allocate_id()
         self._id_field = WatchResponse(watch_id=self.id).SerializeToString()
         self._allows_fragments = request.fragment
         self._stream = stream
         self._caller = caller
-        self._resumes_after = revision  # where the client would continue on a new stream
+        # The start revision that etcd's Go client would ask for on a new stream.
+        self._resumes_at = request.start_revision or revision
 
     @property
     @override
@@ -137,9 +135,9 @@ class _Watch(Watch):
             for fragment in fragments:
                 stream.send(b"".join((header, _FRAGMENT, fragment, self._id_field)))
         stream.send(b"".join((header, joined, self._id_field)))
-        self._resumes_after = events[-1].revision
+        self._resumes_at = events[-1].revision + 1
         if self.progress_seconds is not None:
-            self.progress_at = asyncio.get_running_loop().time()
+            self.progress_at = stream.hub.clock()
 
     @override
     async def send_pages(self, pages: Pages, revision: int) -> None:
@@ -158,6 +156,7 @@ class _Watch(Watch):
                     call.send(header + _FRAGMENT + held.pop(0))
                 await call.drain()
             call.send(header + held[0])
+        self._resumes_at = events[-1].revision + 1
 
     async def _send_whole(self, header: bytes, pages: Pages) -> None:
         stream, call = self._stream, self._stream.call
@@ -175,6 +174,7 @@ class _Watch(Watch):
             async for events in pages():
                 call.send_part(_ENCODER.join(events))
                 await call.drain()
+        self._resumes_at = events[-1].revision + 1
 
     @override
     def send_progress(self) -> None:
@@ -182,9 +182,14 @@ class _Watch(Watch):
             self._stream.reply(self.revision, self.id)
 
     def send_last_progress(self) -> None:
-        """Send the revision to resume from, since the last event may have been compacted."""
-        if self.revision > self._resumes_after:
-            self._resumes_after = self.revision
+        """Send the revision to resume from, if the client's own has been compacted.
+
+        etcd sends a response without events only on request, and programs that read the first event
+        of every response crash on one. So other watches get it only if they asked for progress.
+        """
+        is_compacted = self._resumes_at < self._stream.etcd.driver.compacted_revision
+        if (is_compacted or self.progress_seconds) and self.revision >= self._resumes_at:
+            self._resumes_at = self.revision + 1
             self._stream.reply(self.revision, self.id)
 
     @override
@@ -219,7 +224,7 @@ class WatchStream:
         self.hub = etcd.service.watches
         self.call = call
         self.caller = etcd.caller(call)
-        self.backlog = Backlog()
+        self.backlog = Backlog(self.hub)
         #: Requests that cannot be served yet, each with the node's revision when it arrived.
         self.waiting: deque[tuple[WatchRequest, int | None]] = deque()
         self._watches: dict[int, _Watch] = {}

@@ -18,6 +18,8 @@ _LOG: Final = logging.getLogger(__name__)
 
 # A producer that calls `Call.drain` stays at most this far ahead of the client.
 _UNSENT_BYTES_MAX: Final = 1 << 20
+#: How long a call without a deadline waits for the cluster, as in etcd with its defaults.
+PATIENCE_SECONDS: Final = 7.0
 
 
 class Code(IntEnum):
@@ -65,7 +67,7 @@ class Call(ABC):
     __slots__ = (
         "_drained", "_tasks", "caller", "failure", "headers", "is_half_closed", "is_over",
         "is_paused", "on_cancel", "on_failure", "on_half_close", "on_stop", "state",
-        "unsent_bytes",
+        "unsent_bytes", "why_give_up",
     )  # fmt: skip
 
     def __init__(self, headers: RequestHeaders[Method]) -> None:
@@ -80,6 +82,8 @@ class Call(ABC):
         self.on_failure: Callable[[Call, BaseException], bool] | None = None
         #: Called by `stop` with the status. It sends the last messages, and then ends the call.
         self.on_stop: Callable[[int, str], None] | None = None
+        #: Called periodically before a distant deadline. It may return a status to end the call.
+        self.why_give_up: Callable[[], tuple[int, str] | None] | None = None
         self.is_half_closed = False  # the client has finished sending
         self.is_paused = False
         #: For the audit log: who made the call, and the status that its handler raised.
@@ -89,6 +93,11 @@ class Call(ABC):
         self.unsent_bytes = 0  # response bytes that are waiting for the client
         self._tasks: set[asyncio.Task[None]] = set()
         self._drained: asyncio.Event | None = None
+
+    @property
+    def timeout_seconds(self) -> float | None:
+        """The time that the client has allowed for the call, if it has set a deadline."""
+        return self.headers.timeout_seconds
 
     @property
     @abstractmethod
@@ -190,9 +199,14 @@ class Call(ABC):
         self.run(self._expire(seconds))
 
     async def _expire(self, seconds: float) -> None:
-        await asyncio.sleep(seconds)
+        status = None
+        while seconds > 0 and status is None:
+            await asyncio.sleep(min(seconds, PATIENCE_SECONDS))
+            seconds -= PATIENCE_SECONDS
+            if seconds > 0 and self.why_give_up is not None:
+                status = self.why_give_up()
         if not self.is_over:
-            self.end(Code.DEADLINE_EXCEEDED, "context deadline exceeded")
+            self.end(*status or (Code.DEADLINE_EXCEEDED, "context deadline exceeded"))
             self.cancel_tasks()
             if self.on_cancel is not None:
                 self.on_cancel()

@@ -44,7 +44,7 @@ from raftkv.server.grpc.frames import (
 from raftkv.server.grpc.headers import CompressionError, HeaderCache, MalformedError
 from raftkv.server.grpc.stream import GrpcCall, IncomingMessages
 from raftkv.server.metrics.etcd import Traffic
-from raftkv.server.sockets import common_name, is_plain, keep_alive, limit_unread
+from raftkv.server.sockets import common_name, is_plain, limit_unread
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -77,12 +77,13 @@ class GrpcConnection(asyncio.Protocol):
     __slots__ = (
         "__dict__",  # for the cached properties
         "_abandoned", "_buffer", "_calls", "_calls_max", "_connections", "_ended",
-        "_frame_bytes_max", "_handlers", "_has_progress", "_has_settings", "_header_cache",
-        "_idle_since", "_input", "_is_blocked", "_is_closing", "_is_flush_due", "_is_held",
-        "_is_input_due", "_is_reading", "_last_stream", "_loop", "_new_calls", "_open_block",
-        "_opened_at", "_out", "_out_bytes", "_pongs", "_progress_at", "_receive_window",
-        "_send_window", "_sending_pongs", "_settings", "_traffic", "_transport", "_turn_ends_at",
-        "_turns", "_undelivered", "_waiting", "incoming", "initial_send_window",
+        "_frame_bytes_max", "_handlers", "_has_progress", "_has_settings", "_has_written",
+        "_header_cache", "_idle_since", "_input", "_is_blocked", "_is_closing", "_is_flush_due",
+        "_is_held", "_is_input_due", "_is_quiet", "_is_reading", "_last_stream", "_loop",
+        "_new_calls", "_open_block", "_opened_at", "_out", "_out_bytes", "_pongs", "_progress_at",
+        "_receive_window", "_send_window", "_sending_pongs", "_settings", "_traffic", "_transport",
+        "_turn_ends_at", "_turns", "_unacknowledged_windows", "_undelivered", "_waiting",
+        "_written_at", "incoming", "initial_receive_window", "initial_send_window",
         "message_bytes_max", "observe",
     )  # fmt: skip
 
@@ -111,6 +112,9 @@ class GrpcConnection(asyncio.Protocol):
         self.initial_send_window = INITIAL_WINDOW
         self.message_bytes_max = settings.etcd_request_bytes_max
         self.incoming = IncomingMessages()
+        # Any request fits, so that none waits a round trip for its window. See `narrow_windows`.
+        self.initial_receive_window = min(WINDOW_MAX, self.message_bytes_max + INITIAL_WINDOW)
+        self._unacknowledged_windows: deque[int] = deque()  # one for each SETTINGS frame
         self._calls_max = settings.watchers_max + CALLS_MAX
         self._transport: asyncio.Transport | None = None
         self._loop = asyncio.get_running_loop()
@@ -144,7 +148,8 @@ class GrpcConnection(asyncio.Protocol):
         self._opened_at = self._idle_since = perf_counter()
         # Whether request data has arrived since the last `expire`, and when it last arrived.
         self._has_progress = False
-        self._progress_at = self._opened_at
+        self._progress_at = self._written_at = self._opened_at
+        self._has_written = self._is_quiet = False
         self._handlers: dict[int, Callable[[int, int, bytes], None]] = {
             FrameType.DATA: self._on_data,
             FrameType.HEADERS: self._on_headers,
@@ -245,7 +250,6 @@ class GrpcConnection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)  # uvloop does not subclass it
         self._connections.add(self)
-        keep_alive(transport)
         limit_unread(transport, self._settings.unread_seconds_max)
         if not self._is_held:
             self._send_settings()
@@ -254,11 +258,38 @@ class GrpcConnection(asyncio.Protocol):
         settings = {
             Setting.HEADER_TABLE_SIZE: 0,
             Setting.MAX_CONCURRENT_STREAMS: self._calls_max,
+            Setting.INITIAL_WINDOW_SIZE: self.initial_receive_window,
             Setting.MAX_HEADER_LIST_SIZE: 16 << 10,
         }
+        self._unacknowledged_windows.append(self.initial_receive_window)
         payload = b"".join(_SETTING.pack(name, value) for name, value in settings.items())
         self.write(frame(FrameType.SETTINGS, 0, 0, payload))
         self.write(frame(FrameType.WINDOW_UPDATE, 0, 0, NUMBER.pack(_WINDOW - INITIAL_WINDOW)))
+
+    def narrow_windows(self) -> None:
+        """Make every stream ask for more than 64 KiB, because this client makes us hold too much.
+
+        The connection's window stays closed until the client has acknowledged that.
+        """
+        if INITIAL_WINDOW not in (self.initial_receive_window, *self._unacknowledged_windows):
+            self._unacknowledged_windows.append(INITIAL_WINDOW)
+            payload = _SETTING.pack(Setting.INITIAL_WINDOW_SIZE, INITIAL_WINDOW)
+            self.write(frame(FrameType.SETTINGS, 0, 0, payload))
+
+    def _on_settings_acknowledged(self) -> None:
+        windows = self._unacknowledged_windows
+        if windows and (change := windows.popleft() - self.initial_receive_window):
+            self.initial_receive_window += change
+            for call in list(self._calls.values()):
+                call.receive_window += change
+                call.open_window()
+            self._open_window()
+
+    def _open_window(self) -> None:
+        if self._receive_window < _WINDOW and INITIAL_WINDOW not in self._unacknowledged_windows:
+            more = NUMBER.pack(_WINDOW - self._receive_window)
+            self._receive_window = _WINDOW
+            self.write(frame(FrameType.WINDOW_UPDATE, 0, 0, more))
 
     @override
     def connection_lost(self, exc: Exception | None) -> None:
@@ -377,15 +408,13 @@ class GrpcConnection(asyncio.Protocol):
         if self._receive_window < 0:
             raise Http2Error(ErrorCode.FLOW_CONTROL_ERROR, "connection window exceeded")
         if self._receive_window < _WINDOW // 2:
-            more = NUMBER.pack(_WINDOW - self._receive_window)
-            self._receive_window = _WINDOW
-            self.write(frame(FrameType.WINDOW_UPDATE, 0, 0, more))
+            self._open_window()
         call = self._calls.get(stream)
         if call is None or call.is_half_closed:
             self._on_late_data(stream)
             return
         call.receive_window -= size
-        if call.receive_window < 0:
+        if call.receive_window < 0 < size:
             raise Http2Error(ErrorCode.FLOW_CONTROL_ERROR, "stream window exceeded", stream)
         if flags & PADDED:
             payload = _unpadded(payload)
@@ -515,6 +544,7 @@ class GrpcConnection(asyncio.Protocol):
         if len(payload) % _SETTING.size or (flags & ACK and payload):
             raise Http2Error(ErrorCode.FRAME_SIZE_ERROR, "invalid SETTINGS length")
         if flags & ACK:
+            self._on_settings_acknowledged()
             return
         self._has_settings = True
         for name, value in _SETTING.iter_unpack(payload):
@@ -643,6 +673,7 @@ class GrpcConnection(asyncio.Protocol):
     def expire(self, now: float) -> None:
         """Enforce the timeouts. Called about once a second."""
         settings = self._settings
+        self._limit_unread(now)
         # Only stalls time out, so slow links work. Time during which we do not read is not a stall.
         if self._has_progress or self._is_blocked:
             self._has_progress, self._progress_at = False, now
@@ -665,6 +696,17 @@ class GrpcConnection(asyncio.Protocol):
                 code = Code.UNAVAILABLE if is_stream else Code.DEADLINE_EXCEEDED
                 call.end(code, "timed out receiving the request")
 
+    def _limit_unread(self, now: float) -> None:
+        """Lift the limit while nothing is sent, or a short partition would end a quiet watch."""
+        if self._has_written or self._is_blocked:
+            self._has_written, self._written_at = False, now
+        seconds = self._settings.unread_seconds_max
+        is_quiet = now - self._written_at > seconds
+        transport = self._transport
+        if is_quiet != self._is_quiet and transport is not None and not transport.is_closing():
+            self._is_quiet = is_quiet
+            limit_unread(transport, 0 if is_quiet else seconds)
+
     # ---- sending ----------------------------------------------------------------------------
 
     def write(self, raw: bytes) -> None:
@@ -685,6 +727,7 @@ class GrpcConnection(asyncio.Protocol):
         if self._out and self._transport is not None:
             self._transport.write(b"".join(self._out))
             self._traffic.sent_bytes += self._out_bytes
+            self._has_written = True
         self._out.clear()
         self._out_bytes = 0
         if self._waiting:

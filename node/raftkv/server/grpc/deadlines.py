@@ -1,6 +1,6 @@
 """Enforces `grpc-timeout` without a timer for each call.
 
-Nearly every call ends within milliseconds, and parsing its timeout and setting a timer would cost
+Nearly every call ends within milliseconds, and setting a timer for its timeout would cost nearly
 as much as serving it. So one timer scans the new calls of all connections, and only those that are
 still open get a timer of their own. A shorter timeout than the scan's interval ends a call late.
 """
@@ -9,7 +9,6 @@ import asyncio
 from time import perf_counter
 from typing import Final
 
-from raftkv.server.grpc.headers import timeout_in
 from raftkv.server.grpc.stream import GrpcCall
 
 _SCAN_SECONDS: Final = 0.025
@@ -38,9 +37,7 @@ class NewCalls:
                 break
             if (age := now - call.started_at) >= _SCAN_SECONDS:
                 self._scanned_stream = max(self._scanned_stream, call.stream)
-                seconds = call.headers.timeout_seconds
-                if seconds is None:
-                    seconds = timeout_in(call.header_block)
+                seconds = call.timeout_seconds
                 if seconds is not None and not call.is_over:
                     call.expire_after(seconds - age)
             elif not self.is_scheduled:

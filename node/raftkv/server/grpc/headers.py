@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from typing import Final, Generic, NamedTuple, TypeVar
 
 import hpack
+from hpack.huffman_constants import REQUEST_CODES, REQUEST_CODES_LENGTH
 
 #: The decoded size, including 32 bytes per header (RFC 9113, section 6.5.2).
 HEADERS_BYTES_MAX: Final = 16 << 10
@@ -52,6 +53,7 @@ class RequestHeaders(NamedTuple, Generic[Method]):
     api_version: str = "unknown"  # of etcd's Go client; other values would be unbounded as labels
     #: None if there is no timeout, or if the headers come from the cache: see `timeout_in`.
     timeout_seconds: float | None = None
+    has_timeout: bool = False
 
 
 class HeaderCache(Generic[Method]):
@@ -128,6 +130,7 @@ class HeaderCache(Generic[Method]):
             encoding=named.get("grpc-encoding") or "identity",
             api_version=version if _API_VERSION.fullmatch(version) else "unknown",
             timeout_seconds=parse_timeout(named.get("grpc-timeout", "")),
+            has_timeout="grpc-timeout" in named,
         )
 
 
@@ -171,6 +174,12 @@ _TIMEOUT_NAMES: Final = (
     hpack.Encoder().encode([(_TIMEOUT, b"")], huffman=True)[1:-1],
     _string(_TIMEOUT),
 )
+# The Huffman codes of a timeout's characters, as strings of bits. hpack's decoder is much slower.
+_CHARACTERS: Final = {
+    f"{REQUEST_CODES[ord(each)]:0{REQUEST_CODES_LENGTH[ord(each)]}b}": each
+    for each in ("0123456789" + "".join(_UNIT_SECONDS))
+}
+_CODE: Final = re.compile("|".join(_CHARACTERS))
 
 
 def _without_timeout(block: bytes) -> bytes:
@@ -190,10 +199,13 @@ def timeout_in(block: bytes) -> float | None:
     size = len(block) - len(_without_timeout(block))
     if not size:
         return None
-    value_at = next(block.find(name) + len(name) for name in _TIMEOUT_NAMES if name in block)
-    try:
-        header = b"\0" + _string(_TIMEOUT) + block[value_at : value_at + size]
-        ((_, value),) = hpack.Decoder().decode(header, raw=True)
-    except hpack.HPACKError:
+    name = _TIMEOUT_NAMES[_TIMEOUT_NAMES[0] not in block]
+    at = block.find(name) + len(name)  # the value's length, whose top bit means Huffman coding
+    value = block[at + 1 : at + size]
+    if block[at] < 128:
+        return parse_timeout(value.decode("latin-1"))
+    bits = f"{int.from_bytes(value):0{8 * len(value)}b}"
+    codes = _CODE.findall(bits)
+    if bits != "".join(codes).ljust(len(bits), "1"):  # the padding consists of ones
         return None
-    return parse_timeout(bytes(value).decode("latin-1"))
+    return parse_timeout("".join(map(_CHARACTERS.__getitem__, codes)))

@@ -23,7 +23,7 @@ from raftkv.server.grpc.frames import (
     Http2Error,
     frame,
 )
-from raftkv.server.grpc.headers import RequestHeaders, literal
+from raftkv.server.grpc.headers import RequestHeaders, literal, timeout_in
 
 _PREFIX: Final = struct.Struct(">BL")  # compression flag and length of a message
 _PREFIX_BYTES: Final = 5
@@ -52,16 +52,23 @@ class IncomingMessages:
     """Bounds the memory that the incomplete request messages of one connection hold.
 
     A message may fill its stream's initial window. For more it needs a reservation, and its sender
-    is blocked by flow control until there is space.
+    is blocked by flow control until there is space. That window is wide at first, and is narrowed
+    once the incomplete messages exceed the limit on reservations.
     """
 
     COUNT_MAX = 1000
     RESERVED_BYTES_MAX = 32 << 20
 
     def __init__(self) -> None:
-        self.calls: set[GrpcCall] = set()  # calls with an incomplete message
+        self.calls: dict[GrpcCall, int] = {}  # calls with an incomplete message, and its size
+        self.size_bytes = 0  # of all those messages, once they are complete
         self.blocked: dict[GrpcCall, int] = {}  # the sizes they need, in order of arrival
         self._reserved: dict[GrpcCall, int] = {}
+
+    def expect(self, call: "GrpcCall", size: int) -> None:
+        """Record that ``call`` has begun a message of ``size`` bytes."""
+        self.size_bytes += size - self.calls.get(call, 0)
+        self.calls[call] = size
 
     def reserve(self, call: "GrpcCall", size: int) -> None:
         """Call ``call.grant(size)`` as soon as there is space."""
@@ -70,7 +77,7 @@ class IncomingMessages:
 
     def release(self, call: "GrpcCall") -> None:
         """Free everything that ``call`` holds or waits for."""
-        self.calls.discard(call)
+        self.size_bytes -= self.calls.pop(call, 0)
         if self._reserved.pop(call, 0) or self.blocked.pop(call, 0):
             self._unblock()
 
@@ -88,6 +95,7 @@ class Connection(Protocol):
     """The part of `GrpcConnection` that its streams use."""
 
     initial_send_window: int
+    initial_receive_window: int
     message_bytes_max: int
     incoming: "IncomingMessages"
     observe: "Callable[[GrpcCall, int], None]"
@@ -99,6 +107,7 @@ class Connection(Protocol):
     @property
     def scheme(self) -> str | None: ...
     def write(self, raw: bytes) -> None: ...
+    def narrow_windows(self) -> None: ...
     def try_reserve_window(self, call: "GrpcCall", size: int) -> bool: ...
     def send_later(self, call: "GrpcCall") -> None: ...
     def remove(self, call: "GrpcCall") -> None: ...
@@ -124,18 +133,21 @@ class GrpcCall(Call):
         self.send_window = connection.initial_send_window
         self.started_at = perf_counter()
         self.buffer = bytearray()  # received bytes that are not yet a whole message
-        self.receive_window = INITIAL_WINDOW
+        self.receive_window = connection.initial_receive_window
         self.unsent: deque[tuple[FrameType, int, memoryview]] = deque()
         self._is_buffering = False  # whether the call is registered in `IncomingMessages`
         self._received = 0
         self._message_started_at = 0.0
         self._headers_sent = False
 
-    @property
-    def seconds(self) -> float:
-        return perf_counter() - self.started_at
-
     # ---- `Call` -----------------------------------------------------------------------------
+
+    @property
+    @override
+    def timeout_seconds(self) -> float | None:
+        headers = self.headers
+        is_cached = headers.has_timeout and headers.timeout_seconds is None
+        return timeout_in(self.header_block) if is_cached else headers.timeout_seconds
 
     @property
     @override
@@ -227,10 +239,15 @@ class GrpcCall(Call):
         self.connection.reset(self.stream, ErrorCode.INTERNAL_ERROR)
 
     @override
+    def pause(self) -> None:
+        super().pause()
+        self.connection.narrow_windows()
+
+    @override
     def resume(self) -> None:
         self.is_paused = False
         self._message_started_at = perf_counter()
-        self._open_window()
+        self.open_window()
 
     @override
     def cancelled(self) -> None:
@@ -268,7 +285,7 @@ class GrpcCall(Call):
         if is_last and not self.is_over:
             self._on_half_close(method)
         else:
-            self._open_window()
+            self.open_window()
 
     def _is_message(self, data: bytes) -> bool:
         """Return whether ``data`` is exactly one uncompressed message."""
@@ -330,20 +347,22 @@ class GrpcCall(Call):
         elif self.on_half_close is not None:
             self.on_half_close()
 
-    def _open_window(self) -> None:
+    def open_window(self) -> None:
         """Let the client finish the current message, and send more after it."""
         if self.is_half_closed or self.is_over or self.is_paused:
             return
         buffer, incoming = self.buffer, self.connection.incoming
         missing = 0
+        if len(buffer) >= _PREFIX_BYTES:
+            missing = _PREFIX_BYTES + _PREFIX.unpack_from(buffer)[1] - len(buffer)
         if buffer:
             if not self._is_buffering and len(incoming.calls) >= incoming.COUNT_MAX:
                 self._refuse_stream()
                 return
             self._is_buffering = True
-            incoming.calls.add(self)
-        if len(buffer) >= _PREFIX_BYTES:
-            missing = _PREFIX_BYTES + _PREFIX.unpack_from(buffer)[1] - len(buffer)
+            incoming.expect(self, len(buffer) + missing)
+            if incoming.size_bytes > incoming.RESERVED_BYTES_MAX:
+                self.connection.narrow_windows()
         if missing > max(self.receive_window, INITIAL_WINDOW):
             incoming.reserve(self, missing)
         elif self.receive_window < max(missing, INITIAL_WINDOW // 2):

@@ -16,9 +16,10 @@ from functools import cache
 from typing import Final
 
 import msgspec
+from typing_extensions import override
 
 from raftkv.kv.changes import KeyChange
-from raftkv.server.api.feeds import EncodedEvent
+from raftkv.server.api.feeds import EncodedEvent, Encoder
 from raftkv.server.http.bodies import ItemBody, item_body, text_of
 from raftkv.server.http.calls import encode
 
@@ -51,13 +52,14 @@ def encoder_of(cluster_id: str) -> "EventEncoder":
     return EventEncoder(epoch_of(cluster_id))
 
 
-class EventEncoder:
-    """The `feeds.Encoder` for HTTP. Its event ids carry one epoch."""
+class EventEncoder(Encoder):
+    """Encodes Server-Sent Events. Its event ids carry one epoch."""
 
     def __init__(self, epoch: str) -> None:
         self.epoch = epoch
         self._id = b"id: " + epoch.encode("ascii") + b":%d\n\n"
 
+    @override
     def encode(self, change: KeyChange, *, with_previous: bool) -> EncodedEvent:
         """Encode one change, without an id: only the last event of a revision has one."""
         prev: ItemBody | msgspec.UnsetType | None = msgspec.UNSET
@@ -72,6 +74,7 @@ class EventEncoder:
             data = b'%b,"prev":%b}' % (data[:-1], encode(prev))
         return EncodedEvent(change.revision, b"event: put\ndata: " + data + b"\n")
 
+    @override
     def join(self, events: Sequence[EncodedEvent], following: int = 0) -> bytes:
         """Join events, given the revision of the ``following`` event if there is one."""
         revisions = [*(event.revision for event in events), following]

@@ -139,7 +139,8 @@ async def read_key(service: Service, request: Request) -> Response:
     if parsed.wait_seconds is not None:
         async with service.until_revoked(request):
             return await _wait_for_change(service, request, parsed, parsed.wait_seconds)
-    found = await service.read(Get(parsed.key, parsed.revision), parsed.how, ReadResult, request)
+    query = Get(parsed.key, parsed.revision)
+    found = await service.read_at_revision(query, parsed.how, ReadResult, request)
     return read_response(parsed, found)
 
 
@@ -221,21 +222,22 @@ async def _wait_for_change(
     The first read has the requested consistency. Later reads are local: any change that they find
     was committed after the first read, so they give the same guarantee.
     """
-    service.watches.check_capacity()
+    hub = service.watches
+    hub.check_capacity()
     loop = asyncio.get_running_loop()
     deadline = loop.time() + wait_seconds
     how = parsed.how
     while True:
         # Subscribe before reading, so that no change is lost in between.
-        async with service.watches.poll(parsed.key) as changed:
+        with hub.poll(parsed.key, parsed.key + b"\0", hub.store_revision) as change:
             reading = await service.read(LastChange(parsed.key), how, LastChanged, request)
             if how is not parsed.how and parsed.how.consistency is Consistency.LINEARIZABLE:
                 reading = Reading(reading.found, Consistency.LINEARIZABLE)
             request.recheck()
             if _has_changed(parsed, reading):
                 return _change_response(parsed, reading)
-            # 0 means that the node is stopping, None a timeout.
-            if not await _within(changed, deadline - loop.time()):
+            await asyncio.wait((change,), timeout=max(0.0, deadline - loop.time()))
+            if not change.done() or change.result() is None:  # None: the node cannot serve
                 break
         how = parsed.how._replace(consistency=Consistency.LOCAL, min_revision=0)
     if parsed.if_none_match is not None:
@@ -272,15 +274,6 @@ def _change_response(parsed: Read, reading: Reading[LastChanged]) -> Response:
     if found.item is None and found.changed_at:
         response.headers["X-RaftKV-Mod-Revision"] = str(found.changed_at)
     return response
-
-
-async def _within(changed: asyncio.Future[int], seconds: float) -> int | None:
-    """Return the future's result, or None on timeout."""
-    try:
-        async with asyncio.timeout(max(0.0, seconds)):
-            return await changed
-    except TimeoutError:
-        return None
 
 
 # ---- writing --------------------------------------------------------------------------------

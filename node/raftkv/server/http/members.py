@@ -10,7 +10,7 @@ from typing import Annotated, Final, Literal
 import msgspec
 
 from raftkv.node.events import BootstrapRequest, ConfigChangeRequest, PollMembers, TransferRequest
-from raftkv.node.problems import NodeProblem, ProblemCode, Severity
+from raftkv.node.problems import Severity
 from raftkv.node.status import ClusterStatus, MemberStatus, Status
 from raftkv.raft.configuration import (
     AddLearner,
@@ -66,13 +66,9 @@ def _status_body(service: Service, status: Status) -> dict[str, object]:
     body["member_id"] = hex_id(status.member_id)
     body["leader"] = _hex_or_none(status.leader)
     body["uptime_seconds"] = round(time.monotonic() - service.started_at, 3)
-    of_process = [
-        NodeProblem(ProblemCode.INSECURE_LISTENER, Severity.WARNING, warning)
-        for warning in settings.warnings
-    ]
-    of_process += settings.file_problems()
+    of_node, of_process = service.problems()
     body["warnings"] = [problem.message for problem in of_process]
-    problems = (*service.driver.problems(), *of_process)
+    problems = (*of_node, *of_process)
     body["problems"] = sorted(problems, key=lambda each: each.severity is not Severity.ERROR)
     body["upgrade"] = upgrade_status(service)
     body["insecure_listeners"] = settings.insecure_listeners

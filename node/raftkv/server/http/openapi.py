@@ -116,7 +116,8 @@ _HEADERS: Final[dict[str, tuple[Json, str]]] = {
         "only if the key has none of these tags; `*` on a write: only if the key does not exist",
     ),
     "Last-Event-ID": (_TEXT, "the id of the last event received"),
-    "X-RaftKV-Cluster": (_TEXT, "fail with 421 if the node is not in this cluster"),
+    "X-RaftKV-Cluster": (_TEXT, "fail with 421 if the node is in another cluster"),
+    "X-RaftKV-Heartbeat": (_TEXT, "`true`: send a comment every second, and echo this header"),
     "X-RaftKV-Fence": (
         {"type": "string", "pattern": "^[^:]+.*:[1-9][0-9]*$"},
         "`<name>:<token>`: only if this token still holds the lock",
@@ -162,18 +163,16 @@ _ALL_PROBLEMS: Final = (
     problems.MALFORMED, problems.BAD_PARAMETER, problems.BAD_HEADER, problems.UNAUTHENTICATED,
     problems.FORBIDDEN, problems.FOREIGN_HOST, problems.UNKNOWN_PATH, problems.METHOD_NOT_ALLOWED,
     problems.TARGET_TOO_LONG, problems.WRONG_CLUSTER, problems.HEAD_TOO_LARGE,
-    problems.OVERLOADED, problems.INTERNAL, problems.TOKEN_UNCHECKED,
+    problems.OVERLOADED, problems.INTERNAL, problems.TOKEN_UNCHECKED, problems.UNINITIALISED,
 )  # fmt: skip
 _BODY_PROBLEMS: Final = (
     problems.BAD_BODY, problems.FOREIGN_ORIGIN, problems.BODY_TIMEOUT, problems.TOO_LARGE,
     problems.CONTENT_ENCODING, problems.EXPECTATION_FAILED,
 )  # fmt: skip
-_READ_PROBLEMS: Final = (
-    problems.NO_LEADER, problems.UNINITIALISED, problems.STOPPING, problems.DEADLINE,
-)  # fmt: skip
+_READ_PROBLEMS: Final = (problems.NO_LEADER, problems.STOPPING, problems.DEADLINE)
 _WRITE_PROBLEMS: Final = (
     problems.LOCK_LOST, problems.IDEMPOTENCY_MISMATCH, problems.IDEMPOTENCY_FULL,
-    problems.NO_LEADER, problems.UNINITIALISED, problems.STOPPING, problems.UNKNOWN,
+    problems.NO_LEADER, problems.STOPPING, problems.UNKNOWN,
 )  # fmt: skip
 
 

@@ -1,5 +1,6 @@
 """Health checks and metrics: `/livez`, `/readyz`, `/metrics`."""
 
+from itertools import chain
 from typing import Final
 from urllib.parse import unquote_plus
 
@@ -9,6 +10,7 @@ from raftkv.node.status import State, Status
 from raftkv.server.api.problems import BAD_PARAMETER, Refused
 from raftkv.server.api.service import Service
 from raftkv.server.auth.access import AnyRole
+from raftkv.server.driver import Driver
 from raftkv.server.http import parameters as take
 from raftkv.server.http.calls import ANY, TEXT, Request, Response, Route
 
@@ -29,9 +31,9 @@ async def readyz(service: Service, request: Request) -> Response:
     query, excluded = _split_excluded(request.query)
     verbose = take.parse_query(query, ("verbose",)).get("verbose")
     is_verbose = verbose == "" or take.flag("verbose", verbose)
-    checks = (*readiness(service.driver.status()), ("store is warm", not service.driver.is_warming))
+    checks = _checks(service.driver)
     if "linearizable_read" in excluded:  # etcd's name for the checks that need a quorum
-        excluded |= {"caught up", "knew a leader within 10 s"}
+        excluded |= {"caught up", "makes progress", "knew a leader within 10 s"}
     checks = tuple(check for check in checks if check[0] not in excluded)
     is_ready = all(passed for _, passed in checks)
     if is_ready and not is_verbose:
@@ -50,6 +52,10 @@ def _split_excluded(query: str) -> tuple[str, set[str]]:
     return "&".join(part for part in parts if not part.startswith("exclude=")), excluded
 
 
+def _checks(driver: Driver) -> tuple[tuple[str, bool], ...]:
+    return (*readiness(driver.status()), ("store is warm", not driver.is_warming))
+
+
 def readiness(status: Status) -> tuple[tuple[str, bool], ...]:
     """Return the name and result of each readiness check."""
     seen = status.seconds_since_leader
@@ -59,6 +65,7 @@ def readiness(status: Status) -> tuple[tuple[str, bool], ...]:
         ("a member", not status.removed),
         ("caught up", status.caught_up),
         ("knew a leader within 10 s", seen is not None and seen <= LEADER_SEEN_SECONDS_MAX),
+        ("makes progress", status.healthy),
         ("not draining", status.state is not State.DRAINING),
     )
 
@@ -68,6 +75,9 @@ async def scrape(service: Service, request: Request) -> Response:
     request.must_be_allowed(AnyRole())
     take.parse_query(request.query, ())
     driver = service.driver
+    is_ready = all(passed for _, passed in _checks(driver))
+    problems = chain(*service.problems())
+    service.metrics.health.sample(driver.vitals(), problems, driver.upgrade(), is_ready=is_ready)
     body = service.metrics.render(driver.status(), driver.cluster())
     return Response(200, {"Content-Type": CONTENT_TYPE_LATEST}, body)
 

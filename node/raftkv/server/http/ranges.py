@@ -138,7 +138,7 @@ async def read_range(service: Service, request: Request) -> Response:
     first, how = parsed.first, parsed.how
     request.must_be_allowed(ReadRange(first.start, first.end))
     deadline = time.monotonic() + how.timeout_seconds
-    reading = await service.read(first, how, kv.Page, request)
+    reading = await service.read_at_revision(first, how, kv.Page, request)
     page = reading.found
     if parsed.as_lines:
         lines = None if request.method == "HEAD" else _lines(service, parsed, page, request.recheck)

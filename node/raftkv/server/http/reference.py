@@ -34,7 +34,7 @@ _ON_EVERY_CALL: Final = """\
 
 | header | |
 |---|---|
-| `X-RaftKV-Cluster` (request) | fail with 421 if the node is not in this cluster |
+| `X-RaftKV-Cluster` (request) | fail with 421 if the node is in another cluster |
 | `X-RaftKV-Node` (response) | the node that responded |
 | `X-RaftKV-Revision` (response) | the revision of the store; not on probes and metrics |
 

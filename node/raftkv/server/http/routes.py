@@ -12,6 +12,7 @@ from typing import Final
 
 from multidict import istr
 
+from raftkv.kv.commands import LEVEL_3
 from raftkv.server.api.problems import (
     CONTENT_ENCODING,
     FOREIGN_HOST,
@@ -19,6 +20,7 @@ from raftkv.server.api.problems import (
     METHOD_NOT_ALLOWED,
     OVERLOADED,
     UNAUTHENTICATED,
+    UNINITIALISED,
     UNKNOWN_PATH,
     WRONG_CLUSTER,
     ApiProblem,
@@ -59,7 +61,6 @@ from raftkv.server.http.calls import (
     Route,
     problem_response,
 )
-from raftkv.server.http.openapi import document
 
 
 async def describe(_service: Service, request: Request) -> Response:
@@ -70,6 +71,8 @@ async def describe(_service: Service, request: Request) -> Response:
 
 @cache
 def _document() -> bytes:
+    from raftkv.server.http.openapi import document  # noqa: PLC0415 - rarely needed
+
     return document(ROUTES)
 
 
@@ -102,6 +105,7 @@ _READS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
 # An istr is already case-folded, which makes header lookups cheaper.
 _AUTHORIZATION: Final = istr("Authorization")
 _CLUSTER: Final = istr("X-RaftKV-Cluster")
+_IDEMPOTENCY_KEY: Final = istr("Idempotency-Key")
 _CONTENT_ENCODING: Final = istr("Content-Encoding")
 _HOST: Final = istr("Host")
 _ORIGIN: Final = istr("Origin")
@@ -216,19 +220,32 @@ class Api:
             if route.listener is ADMIN:
                 request.must_be_allowed(Admin())
             if is_write and request.who is not None:
-                request.command_level = self.service.driver.command_level
+                request.command_level = self._command_level(request)
         else:
             request.is_public = not self.callers.is_open
         if not route.is_bootstrap:
-            self._check_cluster(request)
+            self._check_cluster(request, route)
         return route
 
-    def _check_cluster(self, request: Request) -> None:
+    def _command_level(self, request: Request) -> int:
+        """Return the command level, which decides whether idempotency keys are kept per caller."""
+        driver = self.service.driver
+        level = driver.command_level
+        if level < LEVEL_3 and not driver.is_caught_up and request.headers.get(_IDEMPOTENCY_KEY):
+            # With too low a level, a retry could find the record of another caller.
+            raise Refused(UNINITIALISED, "this node is catching up with its cluster")
+        return level
+
+    def _check_cluster(self, request: Request, route: Route) -> None:
         """Raise Refused if X-RaftKV-Cluster names a different cluster."""
         headers = request.headers
         if headers.get(_CLUSTER) is None:
             return
-        own = self.service.driver.status().cluster_id
+        driver = self.service.driver
+        own = driver.status().cluster_id
+        # A starting node has not read its identity, and an empty one may be about to join.
+        if own is None and (driver.identity is None or route.listener is not ADMIN):
+            raise Refused(UNINITIALISED, "this node is starting, or is not in a cluster yet")
         if any(cluster_id != own for cluster_id in headers.getall(_CLUSTER)):
             cluster = "another cluster" if request.is_public else f"cluster {own}"
             state = f"belongs to {cluster}" if own else "is not in a cluster yet"

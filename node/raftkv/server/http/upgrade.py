@@ -1,4 +1,4 @@
-"""Holding and finalizing an upgrade: `/v1/upgrade`. `raftkv.node.versions` has the rules."""
+"""Holding and finalizing an upgrade: `/v1/upgrade`. See `raftkv.node.cluster.versions`."""
 
 import asyncio
 import time
@@ -7,8 +7,8 @@ from typing import Final
 
 import msgspec
 
+from raftkv.node.cluster.versions import UpgradeStatus
 from raftkv.node.events import FinalizeUpgrade, HoldUpgrade
-from raftkv.node.versions import UpgradeStatus
 from raftkv.server.api import problems as p
 from raftkv.server.api.problems import Refused
 from raftkv.server.api.service import Service

@@ -19,10 +19,10 @@ from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.kv.ranges import end_of_prefix
 from raftkv.node.events import Consistency
 from raftkv.server.api import problems as p
-from raftkv.server.api.backlogs import UNREAD_BYTES_MAX
-from raftkv.server.api.feeds import Backlog, EncodedEvent, Pages, Subscription, Watch
+from raftkv.server.api.feeds import EncodedEvent, Subscription
 from raftkv.server.api.problems import BAD_HEADER, BAD_KEY, BAD_PARAMETER, ApiProblem, Refused
 from raftkv.server.api.service import Service
+from raftkv.server.api.watches import UNREAD_BYTES_MAX, Backlog, Pages, StreamedWatch
 from raftkv.server.auth.access import NODE, ReadKey, ReadRange
 from raftkv.server.driver import HowToRead
 from raftkv.server.http import parameters as take
@@ -45,6 +45,8 @@ from raftkv.server.http.events import EventEncoder, encoder_of
 _PAUSE_SECONDS: Final = 1.0
 
 _LAST_EVENT_ID: Final = istr("Last-Event-ID")
+_HEARTBEAT: Final = "X-RaftKV-Heartbeat"
+_HEARTBEAT_SECONDS: Final = 1.0
 _PATH: Final = "/v1/watch"
 _PARAMETERS: Final = ("prefix", "key", "from", "prev", "timeout")
 _BYTES: Final = frozenset({"prefix", "key"})  # may hold arbitrary bytes
@@ -149,19 +151,21 @@ async def watch(service: Service, request: Request) -> Response:
     if request.method == "HEAD":
         return Response(200, _headers(start))
 
+    heartbeat = {_HEARTBEAT: "true"} if request.headers.get(istr(_HEARTBEAT)) == "true" else {}
+
     async def serve(connection: LiveConnection) -> None:
         connection.write(encoder.progress(start))
         stream = _Stream(service, request, parsed, connection, encoder=encoder, revision=start)
         service.watches.add(stream)
         try:
-            await stream.ended.wait()
+            await (stream.send_heartbeats() if heartbeat else stream.ended.wait())
         finally:
             stream.end()
 
-    return Response(200, _headers(start), live=serve)
+    return Response(200, _headers(start) | heartbeat, live=serve)
 
 
-class _Stream(Watch):
+class _Stream(StreamedWatch):
     """A watch that has a connection of its own."""
 
     may_fall_behind = False  # the client resumes with Last-Event-ID
@@ -177,17 +181,28 @@ class _Stream(Watch):
         revision: int,
     ) -> None:
         subscription = Subscription(parsed.key, parsed.end, encoder, parsed.with_previous)
-        super().__init__(subscription, revision, Backlog(), service.settings.watch_progress_seconds)
+        super().__init__(subscription, revision, service.settings.watch_progress_seconds)
+        self.backlog = Backlog(service.watches)
         self.ended = asyncio.Event()
-        self._hub = service.watches
+        self._service = service
         self._request = request
         self._encoder = encoder
         self._connection = connection
 
+    async def send_heartbeats(self) -> None:
+        """Send a comment every second, until the stream ends."""
+        while not self.ended.is_set():
+            try:
+                async with asyncio.timeout(_HEARTBEAT_SECONDS):
+                    await self.ended.wait()
+            except TimeoutError:
+                if not self._connection.unread_bytes and not self.ended.is_set():
+                    self._connection.write(b":\n\n")
+
     def end(self, final_event: bytes = b"") -> None:
         if not self.ended.is_set():
             self.ended.set()
-            self._hub.remove(self)
+            self._service.watches.remove(self)
             self.backlog.cancel()
             self._connection.write(final_event)
 
@@ -225,6 +240,11 @@ class _Stream(Watch):
     @override
     def on_refused(self, refused: Refused) -> None:
         self.end()
+
+    @override
+    def on_too_slow(self) -> None:
+        self._service.metrics.watches_cut.inc()
+        self.abort()
 
     @override
     def on_unavailable(self) -> None:
@@ -309,7 +329,7 @@ ROUTES: Final = (
         "stream changes as Server-Sent Events",
         {200: {EVENTS: "text"}},
         query=_PARAMETERS,
-        headers=("Last-Event-ID",),
+        headers=("Last-Event-ID", _HEARTBEAT),
         problems=(
             BAD_KEY,
             p.FUTURE_REVISION,

@@ -19,6 +19,7 @@ from raftkv.node.status import ClusterStatus, State, Status
 from raftkv.raft.messages import NodeId
 from raftkv.server.metrics.collectors import REQUEST_SECONDS, Histogram, RequestMetrics, Tally
 from raftkv.server.metrics.etcd import EtcdMetrics, with_integers
+from raftkv.server.metrics.health import HealthMetrics
 
 # The buckets range from a cached write to a disk so slow that the leader steps down.
 _DISK_SECONDS: Final = (
@@ -39,8 +40,8 @@ class Metrics:
         "_reload_failing", "_reloads", "_roles", "_states", "_tls_handshakes_failed", "_watchers",
         "apply_seconds", "audit_lines_lost", "commit_seconds", "connections_evicted",
         "connections_refused", "etcd", "event_loop_lag_seconds", "gc_pause_seconds",
-        "leader_changes", "observe_request", "proposals_committed", "proposals_failed", "registry",
-        "wal_fsync_seconds", "wal_queue_seconds", "watch_lag_seconds", "watches_cut",
+        "health", "leader_changes", "observe_request", "proposals_committed", "proposals_failed",
+        "registry", "wal_fsync_seconds", "wal_queue_seconds", "watch_lag_seconds", "watches_cut",
     )  # fmt: skip
 
     def __init__(self, version: str = "") -> None:
@@ -48,6 +49,8 @@ class Metrics:
         disable_created_metrics()  # type: ignore[no-untyped-call]
         self.registry = registry = CollectorRegistry()
         self.etcd = EtcdMetrics()
+        self.health = HealthMetrics()
+        registry.register(self.health)
 
         def counter(name: str, text: str, *labels: str) -> Counter:
             return Counter(name, text, labels, registry=registry)

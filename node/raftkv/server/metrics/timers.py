@@ -78,7 +78,7 @@ class TimedEngine:
         self.size_bytes: Callable[[], int] = engine.size_bytes
         self.used_bytes: Callable[[], int] = engine.used_bytes
         self.close: Callable[[], None] = engine.close
-        self.time_limit = engine.time_limit
+        self.budget = engine.budget
 
     def write(self) -> AbstractContextManager[EngineWriter]:
         return _TimedWrite(self.engine.write(), self._observe)

@@ -8,7 +8,8 @@ connection:
                body (MessagePack, ``length`` bytes)
 
 All integers are little-endian. The first frame is an `Opening`, which gets a `Reply`; `PeerFrame`s
-follow. The connecting end sends empty frames as keepalives.
+follow. The connecting end sends empty frames as keepalives. The other end sends receipts, whose
+body is the number of bytes that it has received (`raftkv.server.peers.flow`).
 
 A wrong first byte, length, checksum or structure closes the connection, and the reason is counted.
 The length has its own checksum, because a flipped bit would make the receiver wait an hour for
@@ -17,11 +18,11 @@ lost.
 """
 
 import asyncio
-import socket
 import ssl
 import struct
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from enum import StrEnum
+from functools import partial
 from typing import Any, Final, cast
 
 import google_crc32c
@@ -31,6 +32,9 @@ from typing_extensions import override
 from raftkv.node.messages import PeerFrame
 from raftkv.raft.messages import NodeId
 from raftkv.server.addresses import parse_address
+from raftkv.server.peers.flow import Flow, Part
+from raftkv.server.peers.resolver import connect
+from raftkv.server.sockets import limit_unread, send_immediately
 from raftkv.server.tls.contexts import PeerTls, describe
 
 PROTOCOL_VERSION: Final = 2
@@ -88,6 +92,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag=1):
     channel: int  # a `Channel`
     incarnation: int = 0  # see `address_book`; 0 from versions that do not send it
     disk_id: NodeId = 0  # the receiver's `Member.disk_id`
+    wants_receipts: bool = False
 
 
 class Probe(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -132,22 +137,20 @@ Reply = Welcome | Refusal | ProbeReply
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_frame = msgspec.msgpack.Decoder(PeerFrame).decode
+_decode_returned = msgspec.msgpack.Decoder(PeerFrame | int).decode
 _opening_decoder: Final[msgspec.msgpack.Decoder[Opening]] = msgspec.msgpack.Decoder(Opening)
 _reply_decoder: Final[msgspec.msgpack.Decoder[Reply]] = msgspec.msgpack.Decoder(Reply)
 
 
-def encode(value: PeerFrame | Opening | Reply) -> tuple[bytes, bytes]:
+def encode(value: PeerFrame | Opening | Reply | int) -> tuple[bytes, bytes]:
     """Return a frame's header and body, separately so that a large body is not copied."""
     body = _encode(value)
-    return _header_of(body), body
-
-
-def _header_of(body: bytes) -> bytes:
     length = _LENGTH.pack(len(body))
-    return length + _CHECKSUMS.pack(google_crc32c.value(length), google_crc32c.value(body))
+    return length + _CHECKSUMS.pack(google_crc32c.value(length), google_crc32c.value(body)), body
 
 
-KEEPALIVE_FRAME: Final = _header_of(b"")
+# The header of an empty body, whose checksum is 0.
+KEEPALIVE_FRAME: Final = _LENGTH.pack(0) + _CHECKSUMS.pack(google_crc32c.value(_LENGTH.pack(0)), 0)
 
 
 def decode_opening(body: bytes) -> Opening:
@@ -241,7 +244,9 @@ class FrameReader:
 #: A verified certificate, as returned by `ssl.SSLSocket.getpeercert`.
 Certificate = Mapping[str, Any]
 
-CONNECT_SECONDS_MAX: Final = 2.0
+# The TLS handshake and the opening take up to three round trips.
+OPENING_SECONDS_MAX: Final = 5.0
+# Reconnecting after a partition is faster than waiting for TCP's exponential backoff.
 UNACKNOWLEDGED_SECONDS_MAX: Final = 3.0
 # A connection that receives nothing for this many sweeps of `PeerTransport` is dead.
 SILENT_SWEEPS_MAX: Final = 5
@@ -252,20 +257,22 @@ async def open_outgoing(
     opening: Opening,
     received: Callable[[PeerFrame, int], None] | None = None,
     tls: PeerTls | None = None,
+    loaded: set[Flow] | None = None,
 ) -> "Outgoing":
     """Connect and send ``opening``. Raises OSError, ProtocolError or ValueError.
 
     ``received`` gets each frame that comes back, and its size. With ``tls``, the peer's
-    certificate must match the host of ``peer_url``.
+    certificate must match the host of ``peer_url``. For ``loaded``, see `Flow`.
     """
+    create = partial(Outgoing, opening, received, set() if loaded is None else loaded)
     if tls is None or not tls.encrypts:
-        return await _open(peer_url, opening, received, None)
+        return await _open(peer_url, create, None)
     try:
-        connection = await _open(peer_url, opening, received, tls.client)
+        connection = await _open(peer_url, create, tls.client)
     except HungUpError:
         if not tls.may_be_plain(peer_url):
             raise
-        return await _open(peer_url, opening, received, None)
+        return await _open(peer_url, create, None)
     tls.require_tls(peer_url)
     return connection
 
@@ -275,31 +282,24 @@ class HungUpError(ConnectionResetError):
 
 
 async def _open(
-    peer_url: str,
-    opening: Opening,
-    received: Callable[[PeerFrame, int], None] | None,
-    tls: ssl.SSLContext | None,
+    peer_url: str, create: Callable[[], "Outgoing"], tls: ssl.SSLContext | None
 ) -> "Outgoing":
     address = parse_address(peer_url)
     loop = asyncio.get_running_loop()
     connection: Outgoing | None = None
+    sock = await connect(address)
     try:
-        # The timeout includes name resolution.
-        async with asyncio.timeout(CONNECT_SECONDS_MAX):
+        async with asyncio.timeout(OPENING_SECONDS_MAX):
             _, connection = await loop.create_connection(
-                lambda: Outgoing(opening, received),
-                address.host,
-                address.port,
-                ssl=tls,
-                server_hostname=None if tls is None else address.host,
+                create, sock=sock, ssl=tls, server_hostname=None if tls is None else address.host
             )
-            connection.write((PREAMBLE, *encode(opening)))
+            connection.write((PREAMBLE, *encode(connection.opening)))
             reply = await connection.reply
     except BaseException as error:
         if connection is not None:
             connection.abort()
         if isinstance(error, TimeoutError):
-            raise TimeoutError(f"no reply within {CONNECT_SECONDS_MAX:g} s") from None
+            raise TimeoutError(f"no reply within {OPENING_SECONDS_MAX:g} s") from None
         if isinstance(error, ssl.SSLError):
             raise ConnectionError(f"TLS: {describe(error)}") from None
         was_reset = isinstance(error, ConnectionError) and not isinstance(
@@ -333,15 +333,17 @@ class Connection(asyncio.Protocol):
     def __init__(self, reader: FrameReader) -> None:
         self._reader = reader
         self._transport: asyncio.Transport
+        self._silent_sweeps = 0
 
     @override
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # uvloop's transports do not subclass asyncio's.
         self._transport = cast("asyncio.Transport", transport)
-        _set_socket_options(transport.get_extra_info("socket"))
+        send_immediately(transport)
 
-    def write(self, parts: Iterable[bytes]) -> None:
-        self._transport.writelines(parts)
+    def write(self, parts: Sequence[Part]) -> None:
+        if not self._transport.is_closing():
+            self._transport.writelines(parts)
 
     def send(self, frame: PeerFrame, queue_bytes_max: int) -> int:
         """Send ``frame`` and return its size, or 0 if the queue exceeds ``queue_bytes_max``."""
@@ -367,17 +369,42 @@ class Connection(asyncio.Protocol):
 class Outgoing(Connection):
     """The connecting end: sends the opening and then frames, and receives replies."""
 
-    def __init__(self, opening: Opening, received: Callable[[PeerFrame, int], None] | None) -> None:
+    def __init__(
+        self, opening: Opening, received: Callable[[PeerFrame, int], None] | None, loaded: set[Flow]
+    ) -> None:
         super().__init__(FrameReader(expects_preamble=False))
-        self._opening = opening
+        self.opening = opening
         self._received = received
         loop = asyncio.get_running_loop()
         self.reply: asyncio.Future[Reply] = loop.create_future()
         self.opening_reply: Reply | None = None
         self.ended: asyncio.Future[None] = loop.create_future()
+        self._flow = Flow(super().write, loop.time, loaded)
+
+    @override
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        super().connection_made(transport)
+        limit_unread(transport, UNACKNOWLEDGED_SECONDS_MAX)
+
+    @override
+    def write(self, parts: Sequence[Part]) -> None:
+        self._flow.send(parts, sum(map(len, parts)))
+
+    @override
+    def queued_bytes(self) -> int:
+        return self._flow.backlog_bytes + self._transport.get_write_buffer_size()
+
+    def sweep(self) -> None:
+        """Send a keepalive, or close the connection if the receipts have stopped."""
+        self._silent_sweeps += 1
+        if self._silent_sweeps > SILENT_SWEEPS_MAX and self._flow.has_receipts:
+            self.abort()
+        elif not self.queued_bytes():
+            self.write((KEEPALIVE_FRAME,))
 
     @override
     def data_received(self, data: bytes) -> None:
+        self._silent_sweeps = 0
         try:
             for body in self._reader.feed(data):
                 if self.reply.done():
@@ -395,7 +422,13 @@ class Outgoing(Connection):
         self.reply.set_result(reply)
 
     def _on_frame(self, body: bytes) -> None:
-        frame, opening = decode_peer_frame(body), self._opening
+        try:
+            frame, opening = _decode_returned(body), self.opening
+        except ValueError:
+            raise ProtocolError(RejectReason.MALFORMED) from None
+        if isinstance(frame, int):
+            self._flow.on_receipt(frame)
+            return
         if self._received is None or not isinstance(opening, Hello):
             raise ProtocolError(RejectReason.MALFORMED)
         if (frame.sender, frame.receiver) != (opening.receiver, opening.sender):
@@ -404,24 +437,9 @@ class Outgoing(Connection):
 
     @override
     def connection_lost(self, exc: Exception | None) -> None:
+        self._flow.close()
         if not self.reply.done():
             self.reply.set_exception(exc or ConnectionResetError("the peer disconnected"))
             self.reply.exception()  # mark it retrieved: the waiter may have been canceled
         if not self.ended.done():
             self.ended.set_result(None)
-
-
-def _set_socket_options(sock: socket.socket) -> None:
-    """Disable Nagle's algorithm and detect dead peers within seconds, where supported."""
-    options = [
-        (socket.IPPROTO_TCP, "TCP_NODELAY", 1),
-        (socket.SOL_SOCKET, "SO_KEEPALIVE", 1),
-        (socket.IPPROTO_TCP, "TCP_KEEPIDLE", 2),
-        (socket.IPPROTO_TCP, "TCP_KEEPINTVL", 1),
-        (socket.IPPROTO_TCP, "TCP_KEEPCNT", 3),
-        (socket.IPPROTO_TCP, "TCP_USER_TIMEOUT", int(UNACKNOWLEDGED_SECONDS_MAX * 1000)),
-    ]
-    for level, name, value in options:
-        option = getattr(socket, name, None)
-        if option is not None:
-            sock.setsockopt(level, option, value)

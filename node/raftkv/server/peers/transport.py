@@ -4,13 +4,11 @@ The transport owns every peer socket and runs on the event loop. The driver call
 `set_peers`, and receives `FrameReceived`, `PeerUp` and `PeerDown` events. Frames are opaque here.
 
 A node opens three connections to each peer in its configuration, one per `Channel`, and sends on
-those. It replies to unknown senders on their own connection. Every attempt to connect resolves the
-peer's name again, and attempts are at most half a second apart. Delivery is only as reliable as one
-TCP connection; Raft retransmits what matters.
+those. It replies to unknown senders on their own connection. Attempts to connect are at most half a
+second apart. Delivery is only as reliable as one TCP connection; Raft retransmits what matters.
 
-Dead or half-open connections are detected in three ways: sent data stays unacknowledged
-(TCP_USER_TIMEOUT), the peer's kernel is gone (TCP keepalive), or the sender's keepalive frames
-stop.
+Both ends of a connection send something every second, and close it after a few seconds of silence.
+That also detects a frozen process, and a dead peer behind a proxy.
 """
 
 import asyncio
@@ -32,7 +30,6 @@ from raftkv.server.peers.address_book import AddressBook, Caller
 from raftkv.server.peers.connection import (
     BODY_BYTES_MAX,
     HEADER_BYTES,
-    KEEPALIVE_FRAME,
     SILENT_SWEEPS_MAX,
     Certificate,
     Connection,
@@ -52,6 +49,7 @@ from raftkv.server.peers.connection import (
     encode,
     open_outgoing,
 )
+from raftkv.server.peers.flow import RECEIPT_BYTES, Flow
 from raftkv.server.tls.contexts import PeerTls, names_host
 from raftkv.storage.identity import Identity
 
@@ -105,6 +103,7 @@ class PeerTransport:
         self._logged_at: dict[RejectReason, float] = {}
         #: Frames not sent because the peer was not connected or its queue was full.
         self.frames_dropped = 0
+        self.loaded_flows: set[Flow] = set()
 
     async def listen(
         self, address: Address, reply_to_probe: Callable[[NodeId], ProbeReply | None]
@@ -331,9 +330,10 @@ class PeerTransport:
         self._sweep_timer = self._loop.call_later(SWEEP_SECONDS, self._sweep)
         for peer in self._peers.values():
             for link in peer.links.values():
-                link.send_keepalive()
+                if link.connection is not None:
+                    link.connection.sweep()
         for connection in list(self._incoming):
-            connection.count_silence()
+            connection.sweep()
 
     def retry_seconds(self, failures: int) -> float:
         """Return the backoff before the next attempt to connect."""
@@ -347,7 +347,7 @@ class Incoming(Connection):
     def __init__(self, owner: "PeerTransport") -> None:
         super().__init__(FrameReader(expects_preamble=True))
         self._owner = owner
-        self._silent_sweeps = 0
+        self._received_bytes = 0
         self._is_closed = False
         self.hello: Hello | None = None  # once it is accepted
         self._is_waiting = False  # accepted, but paused until `confirm`
@@ -362,6 +362,9 @@ class Incoming(Connection):
     @override
     def data_received(self, data: bytes) -> None:
         self._silent_sweeps = 0
+        self._received_bytes += len(data)
+        if self._received_bytes % RECEIPT_BYTES < len(data):
+            self._send_receipt()
         try:
             for body in self._reader.feed(data):
                 if self._is_closed:
@@ -377,12 +380,16 @@ class Incoming(Connection):
     def connection_lost(self, exc: Exception | None) -> None:
         self._owner.closed(self)
 
-    def count_silence(self) -> None:
-        """Record one idle check, and close the connection after too many in a row."""
+    def _send_receipt(self) -> None:
+        if self.hello is not None and self.hello.wants_receipts:
+            self.write(encode(self._received_bytes))
+
+    def sweep(self) -> None:
+        """Send a receipt as a keepalive, or close the connection if it has been silent too long."""
         self._silent_sweeps += 1
         if self._silent_sweeps <= SILENT_SWEEPS_MAX:
-            return
-        if self._is_waiting:
+            self._send_receipt()
+        elif self._is_waiting:
             self.reject(RejectReason.UNCONFIRMED, "the claimed member's address is unreachable")
         else:
             self.reject(RejectReason.SILENT, "no keepalive received")
@@ -415,6 +422,7 @@ class Incoming(Connection):
         self._reader.body_bytes_max = BODY_BYTES_MAX
         # Reply before the sender is confirmed: both ends may be waiting for each other's reply.
         self.write(encode(Welcome(self._owner.incarnation)))
+        self._send_receipt()
         self._owner.accepted(self, opening)
 
     def _on_frame(self, hello: Hello, body: bytes) -> None:
@@ -445,17 +453,12 @@ class _Peer:
         self.changed_at = 0.0  # when ``is_up`` last changed
         self.last_failure = ""  # the last connection error since the peer was up
         self._cluster_id = cluster_id
-        self.links = {
-            channel: _Link(
-                transport,
-                self,
-                channel,
-                Hello(
-                    cluster_id, own_id, member.id, channel, transport.incarnation, member.disk_id
-                ),
-            )
+        incarnation, disk_id = transport.incarnation, member.disk_id
+        hellos = (
+            Hello(cluster_id, own_id, member.id, channel, incarnation, disk_id, wants_receipts=True)
             for channel in Channel
-        }
+        )
+        self.links = {hello.channel: _Link(transport, self, hello) for hello in hellos}
 
     def is_changed(self, cluster_id: str, member: Member) -> bool:
         """Return whether the links must be replaced to reach ``member``."""
@@ -476,22 +479,15 @@ class _Peer:
 class _Link:
     """One outgoing connection, which reconnects whenever it breaks."""
 
-    def __init__(
-        self, transport: PeerTransport, peer: _Peer, channel: Channel, hello: Hello
-    ) -> None:
+    def __init__(self, transport: PeerTransport, peer: _Peer, hello: Hello) -> None:
         self._owner = transport
         self._peer = peer
         self._hello = hello
         self.connection: Outgoing | None = None  # while it is up
         self._retry_now = asyncio.Event()
         self._task = asyncio.get_running_loop().create_task(
-            self._keep_connected(), name=f"link to {peer.member.name} {channel.name.lower()}"
+            self._keep_connected(), name=f"link to {peer.member.name} on channel {hello.channel}"
         )
-
-    def send_keepalive(self) -> None:
-        connection = self.connection
-        if connection is not None and not connection.queued_bytes():
-            connection.write((KEEPALIVE_FRAME,))
 
     def retry_now(self) -> None:
         """Skip the backoff, because the peer is known to be up."""
@@ -509,6 +505,7 @@ class _Link:
                     self._hello,
                     self._owner.received,
                     self._owner.tls,
+                    self._owner.loaded_flows,
                 )
             except (OSError, ProtocolError, ValueError) as error:
                 self._peer.log_failure(str(error) or type(error).__name__)

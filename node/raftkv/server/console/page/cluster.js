@@ -30,7 +30,7 @@ export function showCluster(sample) {
   recordEvents(sample, members);
   last = { cluster, members, name: status.name };
   showTiles(cluster, status, members);
-  showChange(cluster, members);
+  showChange(cluster, members, status);
   showMembers(members, cluster, status);
   showLanes(members, at);
   showEvents(status);
@@ -151,7 +151,7 @@ export function startScraping() {
   scrape();
 }
 
-function showChange(cluster, members) {
+function showChange(cluster, members, status) {
   const names = (ids) => ids.map((id) => members.find((member) => member.id === id)?.name ?? id).sort().join(", ");
   const texts = [];
   if (cluster.joint) {
@@ -163,6 +163,13 @@ function showChange(cluster, members) {
   }
   for (const member of members.filter((each) => each.diverged)) {
     texts.push(`${member.name} has diverged from the other replicas. Manual action is required; see docs/state-machine.md.`);
+  }
+  for (const member of members.filter((each) => each.problem)) {
+    texts.push(`${member.name} is ${member.isUnhealthy ? "unhealthy" : "not promoted"}: ${member.problem}`);
+  }
+  for (const { message } of (status.problems ?? []).filter((each) => each.severity === "error")) texts.push(`${status.name}: ${message}`);
+  if (status.upgrade?.state === "pending") {
+    texts.push(`An upgrade is pending: members can return to release ${status.upgrade.rollback_to} until ${status.upgrade.finalizes_at}.`);
   }
   const box = byId("change");
   box.hidden = !texts.length;

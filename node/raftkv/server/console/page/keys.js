@@ -5,6 +5,7 @@ import { SLASH, decode, encode, folderOf, fromJson, hex, percent, same, startsWi
 import { byId, clock, confirmed, count, el, label, plural, preview, setChildren, setText, sync } from "./dom.js";
 import { Editor } from "./editor.js";
 import { fromLine, toLine } from "./field.js";
+import { restoreFolder } from "./history.js";
 import { router } from "./router.js";
 import { watch } from "./watch.js";
 
@@ -84,7 +85,9 @@ class Keys {
     const isSame = this.isShown && match === this.#match && isFlat === this.#isFlat && same(prefix, this.#prefix);
     this.isShown = route.view === "keys";
     if (!this.isShown) return this.#start();
-    if (!same(prefix, this.#prefix)) [this.#feed, this.#limit, byId("folder-notice").hidden] = [[], PAGE, true];
+    if (!same(prefix, this.#prefix)) [this.#feed, this.#limit] = [[], PAGE];
+    // The offer to undo outlasts a move to another folder, since the deleted one is now empty.
+    if (!same(prefix, this.#prefix) && !byId("undo-delete")) byId("folder-notice").hidden = true;
     [this.#prefix, this.#isFlat, this.#match] = [prefix, isFlat, match];
     byId("in-values").checked = inValues;
     if (decode(fromLine(byId("search").value)) !== search) byId("search").value = toLine(encode(search));
@@ -188,20 +191,40 @@ class Keys {
   async #deleteFolder(prefix) {
     const path = `v1/kv?prefix=${percent(prefix)}`;
     const countKeys = async () => (await api.json(`${path}&count_only=true`)).count;
-    let [message, isSent] = [null, false];
+    let isSent = false;
     try {
       let [shown, total] = [null, await countKeys()];
       while (total !== shown) {
-        const text = `${shown === null ? "" : "The folder has changed. "}This deletes ${plural(total, "key")} under ${label(prefix)}, including subfolders. They can only be restored one by one, while the history lasts.`;
+        const text = `${shown === null ? "" : "The folder has changed. "}This deletes ${plural(total, "key")} under ${label(prefix)}, including subfolders. You can undo this while the history lasts.`;
         if (!(await confirmed("Delete this folder?", text, `Delete ${plural(total, "key")}`))) return;
         [shown, total] = [total, await countKeys()];
       }
       isSent = true;
-      message = `Deleted ${plural((await api.json(path, { method: "DELETE" })).deleted, "key")}.`;
+      const { deleted, revision } = await api.json(path, { method: "DELETE" });
+      this.#notify(`Deleted ${plural(deleted, "key")} under ${label(prefix)}.`, deleted && (() => this.#undo(prefix, revision)));
     } catch (error) {
-      message = `${isSent && error.outcome !== "not_committed" ? "It is unknown whether the folder was deleted" : "Not deleted"}: ${errorText(error)}.`;
+      this.#notify(`${isSent && error.outcome !== "not_committed" ? "It is unknown whether the folder was deleted" : "Not deleted"}: ${errorText(error)}.`);
     }
-    setText(byId("folder-notice"), message);
+  }
+
+  async #undo(prefix, revision) {
+    this.#notify(`Restoring ${label(prefix)}…`);
+    try {
+      const { restored, kept, expired } = await restoreFolder(prefix, revision);
+      this.#notify([
+        `Restored ${plural(restored, "key")} under ${label(prefix)}.`,
+        kept && `Kept the current value of ${plural(kept, "key")}.`,
+        expired && `Skipped ${plural(expired, "key")} whose lease has ended.`,
+      ].filter(Boolean).join(" "));
+    } catch (error) {
+      const isCompacted = error.status === 410;
+      this.#notify(`Could not restore all keys under ${label(prefix)}: ${errorText(error)}.`, !isCompacted && (() => this.#undo(prefix, revision)));
+    }
+  }
+
+  /** Show the outcome of a change to a folder, with a button if there is an `undo`. */
+  #notify(message, undo = null) {
+    setChildren(byId("folder-notice"), `${message} `, ...(undo ? [el("button", { id: "undo-delete", onclick: undo }, "Undo")] : []));
     byId("folder-notice").hidden = false;
     this.load();
   }

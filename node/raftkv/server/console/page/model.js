@@ -25,7 +25,9 @@ export function membersOf(cluster) {
     const waiting = member.unanswered_seconds;
     // A deposed leader has probably failed, so it gets less time.
     const wasLeader = report?.role === "leader" && member.id !== cluster.leader;
-    const isSilent = member.healthy === false || waiting > (wasLeader ? SILENT_SECONDS / 2 : SILENT_SECONDS);
+    // An unhealthy member may still respond, for example if its disk is full.
+    const responds = Boolean(member.problem) && (member.last_contact_seconds ?? Infinity) <= SILENT_SECONDS;
+    const isSilent = (member.healthy === false && !responds) || waiting > (wasLeader ? SILENT_SECONDS / 2 : SILENT_SECONDS);
     // A member holds everything up to its commit index, even if a new leader does not know yet.
     const held = match === null && !report ? null : Math.max(match ?? 0, report?.commit_index ?? 0);
     return {
@@ -38,6 +40,8 @@ export function membersOf(cluster) {
       isJoining: cluster.joint && cluster.voters.includes(member.id) && !cluster.voters_outgoing.includes(member.id),
       promotes: cluster.auto_promote.includes(member.id),
       diverged: member.diverged,
+      isUnhealthy: member.healthy === false,
+      problem: member.problem ?? "",
       term: report?.term ?? null,
       last: report?.last_log_index ?? null,
       durable: report?.durable_index ?? null,
@@ -63,10 +67,10 @@ function roleOf(member, cluster) {
 
 /** Return how many more voters may fail; in a joint configuration, the smaller number. */
 export function tolerance(cluster, members) {
-  const silent = new Set(members.filter((member) => member.role === "silent").map((member) => member.id));
+  const failed = new Set(members.filter((member) => member.role === "silent" || member.isUnhealthy).map((member) => member.id));
   const halves = [cluster.voters, cluster.voters_outgoing].filter((half) => half.length);
   if (!halves.length) return null;
-  return Math.min(...halves.map((half) => half.filter((id) => !silent.has(id)).length - (Math.floor(half.length / 2) + 1)));
+  return Math.min(...halves.map((half) => half.filter((id) => !failed.has(id)).length - (Math.floor(half.length / 2) + 1)));
 }
 
 export function describeRoleChange(change, name) {

@@ -20,12 +20,13 @@ from raftkv.server.http.fast.exchange import Exchange, Exchanges, log_bug
 from raftkv.server.http.fast.headers import (
     END,
     HEAD_BYTES_MAX,
+    Block,
     HeaderParser,
     match_line,
     may_be_recognized,
 )
 from raftkv.server.http.routes import Api
-from raftkv.server.sockets import common_name, is_plain, keep_alive, limit_unread
+from raftkv.server.sockets import common_name, is_plain, limit_unread
 
 # Concurrent reads per connection, unless the responses are large.
 PIPELINED_MAX = 32
@@ -40,10 +41,29 @@ _CLOSE_POLL_SECONDS: Final = 0.02
 
 class FastConnection(asyncio.Protocol):
     __slots__ = (
-        "_arrived", "_awaiting", "_body", "_buffer", "_certified", "_deadline", "_header_chunks",
+        "_arrived",
+        "_awaiting",
+        "_body",
+        "_buffer",
+        "_certified",
+        "_deadline",
+        "_header_chunks",
         "_idle_since",
-        "_is_blocked", "_is_ended", "_is_paused", "_missing", "_must_hand_over", "_opened_at",
-        "_out", "_peer", "_pipelined_max", "_plain", "_queue", "_server", "_transport",
+        "_is_blocked",
+        "_is_ended",
+        "_is_paused",
+        "_last_block",
+        "_last_verdict",
+        "_missing",
+        "_must_hand_over",
+        "_opened_at",
+        "_out",
+        "_peer",
+        "_pipelined_max",
+        "_plain",
+        "_queue",
+        "_server",
+        "_transport",
     )  # fmt: skip
 
     def __init__(self, server: "FastServer") -> None:
@@ -58,6 +78,9 @@ class FastConnection(asyncio.Protocol):
         self._peer: object = None  # the client's socket address
         self._certified: str | None = None  # the common name of the client's certificate
         self._header_chunks = 0
+        # Headers with credentials are remembered only by the connection that sent them.
+        self._last_block = b""
+        self._last_verdict: Block | None = None
         self._pipelined_max = PIPELINED_MAX
         self._deadline: float | None = None  # loop time, for headers, a body or closing
         self._opened_at = self._idle_since = perf_counter()
@@ -117,7 +140,6 @@ class FastConnection(asyncio.Protocol):
         self._certified, self._peer = common_name(transport), transport.get_extra_info("peername")
         if server.settings.plain_clients is not None:
             self._plain = server.settings.plain_clients.find(transport)
-        keep_alive(transport)
         limit_unread(transport, server.settings.unread_seconds_max)
         self._expect_within(server.settings.header_seconds_max)
 
@@ -182,14 +204,8 @@ class FastConnection(asyncio.Protocol):
             line = match_line(data, position)
             after_line = position if line is None else line.end()
             headers_end = data.find(END, max(position, after_line - 2))
-            if (
-                line is None
-                and not self.has_requested
-                and data.startswith(self._server.preface[:size])
-            ):
-                if size < len(self._server.preface):
-                    break
-                self._start_http2(data[len(self._server.preface) :])
+            if line is None and not self.has_requested and data.startswith(server.preface[:size]):
+                self._start_http2(data)
                 return
             if line is None or headers_end < 0:
                 if headers_end < 0 and self._should_wait(data[position:]):
@@ -197,8 +213,10 @@ class FastConnection(asyncio.Protocol):
                 self._hand_over(data[position:])
                 return
             block = data[after_line : headers_end + 2]
-            verdict = server.known_blocks.get(block) or server.parse(block)
-            body_at = headers_end + 4
+            if block != self._last_block:
+                self._last_block = block
+                self._last_verdict = server.known_blocks.get(block) or server.parse(block)
+            verdict, body_at = self._last_verdict, headers_end + 4
             exchange = None
             if verdict is not None and body_at - position <= HEAD_BYTES_MAX:
                 exchange = server.exchanges.create(self.completed, line, verdict, self._certified)
@@ -392,13 +410,16 @@ class FastConnection(asyncio.Protocol):
     # ---- handing over -----------------------------------------------------------------------
 
     def _start_http2(self, data: bytes) -> None:
-        """Hand the connection to the gRPC server. ``data`` follows the HTTP/2 preface."""
+        """Hand the connection to the gRPC server, once ``data`` has the whole HTTP/2 preface."""
+        if len(data) < len(self._server.preface):
+            self._keep(data)
+            return
         transport = self._transport
         assert transport is not None
         self._buffer = b""
         self._transport = None
         self._server.remove(self)
-        self._server.start_http2(transport, data)
+        self._server.start_http2(transport, data[len(self._server.preface) :])
 
     def _hand_over(self, remainder: bytes) -> None:
         """Hand the connection and ``remainder`` to aiohttp, once all responses are sent."""

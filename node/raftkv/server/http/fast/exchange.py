@@ -94,15 +94,11 @@ class Exchange:
 
     def _submit(self, driver: Driver, request: ReadRequest | WriteRequest) -> None:
         self.request_id = request.id
-        driver.submit(request, self.on_result)
+        driver.submit(request, partial(self.completed, self))
 
     def respond(self, service: Service, result: Result) -> Response:
         """Build the response from the node's result. Raises Refused."""
         raise NotImplementedError
-
-    def on_result(self, result: Result) -> None:
-        """Receive the result from the driver."""
-        self.completed(self, result)
 
 
 #: Called with the node's result.
@@ -226,37 +222,28 @@ class Exchanges:
         Return None if the request is not served here, or would be rejected.
         """
         method, target = line.groups()
+        is_read = method == b"GET" and block.is_plain_read
+        is_put = method == b"PUT" and block.is_plain_write
         if (
-            self._api.callers.is_open
-            and target.startswith(_KEYS)
-            and b"?" not in target
-            and b"%" not in target
+            not ((is_read or is_put) and target.startswith(_KEYS))
+            or b"?" in target
+            or b"%" in target
         ):
-            key = target[len(_KEYS) :]
-            if len(key) > KEY_BYTES_MAX:
+            return self._any(completed, method.decode(), target.decode(), block, certified)
+        key, callers = target[len(_KEYS) :], self._api.callers
+        if len(key) > KEY_BYTES_MAX or block.body_bytes > (self._value_bytes_max if is_put else 0):
+            return None
+        kind, label, access = (PlainPut, _PUT, WriteKey) if is_put else (PlainRead, _GET, ReadKey)
+        exchange = kind(completed, label, key, block.body_bytes, perf_counter())
+        # Credentials matter on an open listener too, because users may be enabled in the meantime.
+        if block.credentials or certified is not None or not callers.is_open:
+            exchange.caller = Caller()
+            callers.attach(exchange.caller, block.credentials, certified)
+            try:
+                exchange.caller.must_be_allowed(access(key))
+            except Refused:
                 return None
-            if method == b"GET" and block.is_plain_read:
-                if block.body_bytes:
-                    return None
-                read = PlainRead(completed, _GET, key, 0, perf_counter())
-                if certified is not None:
-                    read.caller = self._certified(certified, ReadKey(key))
-                return read
-            if method == b"PUT" and block.is_plain_write:
-                if block.body_bytes > self._value_bytes_max:
-                    return None
-                put = PlainPut(completed, _PUT, key, block.body_bytes, perf_counter())
-                if certified is not None:
-                    put.caller = self._certified(certified, WriteKey(key))
-                return put
-        return self._any(
-            completed, method.decode("ascii"), target.decode("ascii"), block, certified
-        )
-
-    def _certified(self, common_name: str, access: ReadKey | WriteKey) -> Caller:
-        """Return a caller that the node can authorize if users are enabled in the meantime."""
-        identify = partial(self._api.callers.identify, (), common_name, 0.0)
-        return Caller(identify=identify, accesses=(access,))
+        return exchange
 
     def _any(
         self, completed: Completed, method: str, target: str, block: Block, certified: str | None
@@ -267,7 +254,7 @@ class Exchanges:
             route = self._api.admit(request)
             if route.handler is read_key:
                 parsed = prepare_read(request)
-                if block.body_bytes or parsed.wait_seconds is not None:
+                if block.body_bytes or parsed.wait_seconds is not None or parsed.revision:
                     return None
                 if not _is_allowed(request):
                     return None

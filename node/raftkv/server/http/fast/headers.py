@@ -54,10 +54,9 @@ _NOT_OURS: Final = frozenset(
         "upgrade",
     }
 )
-# Headers that change the meaning of a request. Both paths ignore all others.
+# Headers that change the meaning of a request. Both paths ignore all others, except credentials.
 _MEANT: Final = frozenset(
     {
-        "authorization",
         "idempotency-key",
         "if-match",
         "if-none-match",
@@ -89,7 +88,8 @@ class Block(NamedTuple):
 
     headers: Headers
     body_bytes: int
-    #: Whether no header changes the meaning of a read, or of a write.
+    credentials: tuple[str, ...]  # the Authorization header, if there is one
+    #: Whether no other header changes the meaning of a read, or of a write.
     is_plain_read: bool
     is_plain_write: bool
 
@@ -140,9 +140,9 @@ class HeaderParser:
             check_headers(headers, is_write=is_plain, must_be_local=self._must_be_local)
         except Refused:
             return None
-        return Block(
-            headers, int(length), is_plain and headers.get("Accept", "*/*") == "*/*", is_plain
-        )
+        credentials = tuple(headers.getall("Authorization", ()))
+        is_plain_read = is_plain and headers.get("Accept", "*/*") == "*/*"
+        return Block(headers, int(length), credentials, is_plain_read, is_plain)
 
 
 def may_be_recognized(start: bytes) -> bool:

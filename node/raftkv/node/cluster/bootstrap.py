@@ -1,0 +1,119 @@
+"""Bootstrapping a new cluster, and joining an existing one."""
+
+from collections.abc import Callable
+
+import msgspec
+
+from raftkv.node.events import Bootstrapped, BootstrapRequest, IdAssigned, Result
+from raftkv.node.messages import Failure, FailureCode, RequestId
+from raftkv.node.replica.disk_tasks import DiskTasks
+from raftkv.node.replica.opening import Core
+from raftkv.raft.messages import ConfState, Member
+from raftkv.storage.disk import DiskTask
+from raftkv.storage.identity import Identity, adopt_cluster
+
+# A member's replication session is the index of the entry that added it, here 1@1.
+_BOOTSTRAP_INDEX = 1
+
+
+def initial_configuration(members: tuple[Member, ...]) -> ConfState:
+    """Return a cluster's initial configuration, in which all ``members`` are voters."""
+    voters = tuple(sorted(member.id for member in members))
+    return ConfState(
+        voters=voters,
+        members=tuple(sorted(members, key=lambda member: member.id)),
+        sessions=tuple((voter, _BOOTSTRAP_INDEX) for voter in voters),
+    )
+
+
+def check_bootstrap(
+    identity: Identity, cluster_id: str, members: tuple[Member, ...]
+) -> Bootstrapped | Failure | None:
+    """Return the response to a bootstrap request, or None if it should be carried out.
+
+    Repeating a successful request succeeds again. Any other request to a member is refused.
+    """
+    ids = [member.id for member in members]
+    if not cluster_id or not members:
+        return Failure(FailureCode.INVALID, "a cluster needs an id and at least one member")
+    if len(set(ids)) != len(ids) or 0 in ids:
+        return Failure(FailureCode.INVALID, "the member ids are not distinct non-zero ids")
+    if len({member.name for member in members}) != len(members):
+        return Failure(FailureCode.INVALID, "the member names are not distinct")
+    if identity.member_id not in ids:
+        detail = f"this node's id {identity.member_id:016x} is not in the list"
+        return Failure(FailureCode.INVALID, detail)
+    if identity.cluster_id is None:
+        return None
+    if identity.cluster_id != cluster_id:
+        detail = f"this node already belongs to cluster {identity.cluster_id}"
+        return Failure(FailureCode.CONFLICT, detail)
+    if identity.founding not in (None, initial_configuration(members)):
+        detail = "this node bootstrapped the cluster with a different member list"
+        return Failure(FailureCode.CONFLICT, detail)
+    return Bootstrapped(cluster_id, repeated=True)
+
+
+class Joining:
+    """Binds a node to a cluster, by bootstrap or by joining.
+
+    Either way the cluster id is on disk before the node responds to anything. A node that lost it
+    in a crash might bootstrap or join a second cluster.
+    """
+
+    def __init__(self, disk: DiskTasks, respond: Callable[[RequestId, Result], None]) -> None:
+        self._disk = disk
+        self._respond = respond
+        # True while the identity file is being rewritten. Until then the node is in no cluster.
+        self.is_in_progress = False
+        self.bootstraps: list[BootstrapRequest] = []  # waiting for the first entry's fsync
+
+    def bootstrap(
+        self,
+        core: "Core | None",
+        request: BootstrapRequest,
+        on_bootstrapped: Callable[[Core], None],
+    ) -> None:
+        """Handle a bootstrap request, and call ``on_bootstrapped`` once the core has started."""
+        if core is None or self.is_in_progress:
+            self._respond(request.id, Failure(FailureCode.UNINITIALISED, "the node is starting"))
+            return
+        response = check_bootstrap(core.identity, request.cluster_id, request.members)
+        if response is not None:
+            self._respond(request.id, response)
+            return
+        conf = initial_configuration(request.members)
+        self.bootstraps.append(request)
+
+        def start_core(core: Core) -> None:
+            core.raft.bootstrap(conf)
+            on_bootstrapped(core)
+
+        self._join(core, adopt_cluster(core.identity, request.cluster_id, conf), start_core)
+
+    def durable(self, core: Core) -> None:
+        """Respond to the bootstrap requests once the first entry is on disk."""
+        if self.bootstraps and core.raft.durable_index >= 1:
+            for request in self.bootstraps:
+                self._respond(request.id, Bootstrapped(request.cluster_id, repeated=False))
+            self.bootstraps.clear()
+
+    def take_id(self, core: Core, assigned: IdAssigned, on_joined: Callable[[Core], None]) -> None:
+        """Join a cluster under the id that it reserved, if this node is still in none."""
+        own = core.identity
+        if self.is_in_progress or own.cluster_id is not None or assigned.disk_id != own.disk_id:
+            return
+        renamed = msgspec.structs.replace(own, member_id=assigned.member_id, first_id=own.disk_id)
+        self._join(core, adopt_cluster(renamed, assigned.cluster_id, None), on_joined)
+
+    def adopt(self, core: Core, cluster_id: str, on_joined: Callable[[Core], None]) -> None:
+        """Join the cluster that sent a frame addressed to this node's random id."""
+        self._join(core, adopt_cluster(core.identity, cluster_id, None), on_joined)
+
+    def _join(self, core: Core, saving: DiskTask[Identity], done: Callable[[Core], None]) -> None:
+        def saved(identity: Identity) -> None:
+            self.is_in_progress, core.identity = False, identity
+            done(core)
+
+        self.is_in_progress = True
+        self._disk.start(saving, saved)

@@ -1,0 +1,163 @@
+"""The commands that the leader proposes automatically: log time, expiry and compaction.
+
+They go at the front of a batch of client commands, or alone if there is none: a `Stamp` to advance
+log time, `Compact` as `raftkv.node.space.retention` decides, and `Sweep` and `Expire` for whatever
+the store reports as due. The state machine checks each one again, so one that is late, duplicated
+or from a deposed leader is harmless. This module only limits their number, and avoids proposing one
+again while it is in flight.
+"""
+
+from collections import deque
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from raftkv.kv.commands import (
+    Compact,
+    EnableEtcd,
+    LeaderCommand,
+    RaiseLevel,
+    Stamp,
+    encode_command,
+)
+from raftkv.kv.store import Store
+from raftkv.node.cluster.log_time import Delays, LogClock
+from raftkv.node.settings import NodeSettings
+from raftkv.node.space.retention import Retention
+from raftkv.raft import RawNode
+from raftkv.raft.messages import Index
+
+# Interval between stamps when there are no writes, and only while something can expire.
+IDLE_STAMP_SECONDS: Final = 0.5
+# While the next expiry is far away, the interval is this share of the time until then, up to a
+# limit. A change of leader loses that much time, and remaining times read that much too high.
+_IDLE_STAMP_SHARE: Final = 0.001
+_IDLE_STAMP_SECONDS_MAX: Final = 30.0
+# The same while the store is paused, when the stamps also measure how long entries are delayed.
+_PAUSED_STAMP_SECONDS: Final = 0.1
+# Limit on commands in flight. `Store.due` separately limits the keys that expire in one turn.
+IN_FLIGHT_MAX: Final = 64
+
+
+class Housekeeping(msgspec.Struct, frozen=True):
+    """Encoded leader commands to put at the front of an entry."""
+
+    commands: tuple[bytes, ...] = ()
+    stamp_ms: int = 0
+    names: tuple[bytes, ...] = ()  # the commands that must not be repeated while in flight
+
+
+NO_HOUSEKEEPING: Final = Housekeeping()
+
+
+class Upkeep:
+    """Decides which leader commands are due."""
+
+    def __init__(self, settings: NodeSettings, retention: Retention) -> None:
+        self.retention = retention
+        self._delays = Delays()
+        self._clock = LogClock(self._delays)
+        self._now = 0.0
+        self._tick_seconds = settings.tick_seconds
+        # Log time lags the leader's clock by the unstamped time. An entry without a stamp may start
+        # a lease during that lag, so expiry is delayed by this margin.
+        self._margin_ms = int(settings.tick_seconds * 1000) + 1
+        self._stamps: deque[tuple[Index, float]] = deque()  # in flight, and when they were proposed
+        self._paused: tuple[Index, float] | None = None  # the last paused entry, and since when
+        self._in_flight: dict[bytes, Index] = {}
+        self.is_check_due = False
+        #: A command has been applied, and the next sweep or expiry should not wait for a tick.
+        self.wants_turn = False
+        #: The commands that enable new features, if `raftkv.node.cluster.versions` allows them now.
+        self.new_commands: tuple[RaiseLevel | EnableEtcd, ...] = ()
+
+    def tick(self, now: float) -> None:
+        """Schedule a check for due commands."""
+        self._now = now
+        self.is_check_due = True
+
+    def applied(self, store: Store) -> None:
+        """Clear the in-flight commands that have been applied. Call this after every slice."""
+        if self._in_flight:
+            index = store.applied_index
+            done = [name for name, at in self._in_flight.items() if at <= index]
+            for name in done:
+                del self._in_flight[name]
+            if done:
+                self.is_check_due = self.wants_turn = True
+        if store.is_paused:
+            # A follower notes this delay too, because it may be the next leader.
+            if self._paused is None or self._paused[0] != store.applied_index:
+                self._paused = store.applied_index, self._now
+            self._delays.note(self._now - self._paused[1], self._now)
+        self.retention.applied(store)
+
+    def collect(self, raft: RawNode, store: Store, now: float, *, has_batch: bool) -> Housekeeping:
+        """Return the commands to propose now. They count as in flight only after `proposed`.
+
+        A leader must call this on every tick. ``has_batch`` means that client commands are being
+        proposed anyway.
+        """
+        self._now = now
+        if self._clock.lead(raft.term, now):
+            self._in_flight.clear()
+            self._stamps.clear()
+            self.is_check_due = True
+        commands: list[bytes] = []
+        names: tuple[bytes, ...] = ()
+        if self.is_check_due:
+            self.is_check_due = False
+            names = tuple(encode_command(command) for command in self._due(store))
+            commands += names
+        unstamped_seconds = self._clock.unstamped_seconds
+        is_stamp_due = unstamped_seconds >= self._tick_seconds and (
+            has_batch
+            or bool(commands)
+            or (store.is_time_needed and unstamped_seconds >= self._idle_stamp_seconds(store))
+        )
+        stamp_ms = self._clock.unstamped_ms if is_stamp_due else 0
+        if stamp_ms:
+            commands.insert(0, encode_command(Stamp(stamp_ms)))
+        return Housekeeping(tuple(commands), stamp_ms, names) if commands else NO_HOUSEKEEPING
+
+    def proposed(self, housekeeping: Housekeeping, index: Index) -> None:
+        """Record that the commands are in this leader's entry at ``index``."""
+        if housekeeping.stamp_ms:
+            self._clock.stamped(housekeeping.stamp_ms)
+            self._stamps.append((index, self._now))
+        for name in housekeeping.names:
+            self._in_flight[name] = index
+
+    def dropped(self, housekeeping: Housekeeping) -> None:
+        """Schedule another check, because the core has dropped the proposal."""
+        self.is_check_due = self.is_check_due or bool(housekeeping.names)
+
+    def _idle_stamp_seconds(self, store: Store) -> float:
+        """Return after how much unstamped time a stamp gets an entry of its own."""
+        if store.is_paused:
+            return _PAUSED_STAMP_SECONDS
+        left_seconds = (store.next_expiry_ms() + self._margin_ms - store.log_time_ms) / 1000
+        if 0 < left_seconds < IDLE_STAMP_SECONDS and not self._stamps:
+            return left_seconds
+        share = min(left_seconds * _IDLE_STAMP_SHARE, _IDLE_STAMP_SECONDS_MAX)
+        return max(IDLE_STAMP_SECONDS, share)
+
+    def _due(self, store: Store) -> list[Compact | LeaderCommand]:
+        due: list[Compact | LeaderCommand] = [*self.new_commands]
+        self.new_commands = ()  # the next tick sets them again if they are still needed
+        if (compaction := self.retention.due(store, self._now)) is not None:
+            due.append(compaction)
+        self._measure_delay(store)
+        spares = partial(self._delays.spares, self._now)
+        due += store.due(max(0, store.log_time_ms - self._margin_ms), IN_FLIGHT_MAX, spares)
+        free_slots = IN_FLIGHT_MAX - len(self._in_flight)
+        return [c for c in due if encode_command(c) not in self._in_flight][:free_slots]
+
+    def _measure_delay(self, store: Store) -> None:
+        """Note how long the oldest stamp has waited. A renewal next to it has waited as long."""
+        stamps = self._stamps
+        if stamps:
+            self._delays.note(self._now - stamps[0][1], self._now)
+        while stamps and stamps[0][0] <= store.applied_index:
+            stamps.popleft()

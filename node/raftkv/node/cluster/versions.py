@@ -1,0 +1,320 @@
+"""Upgrades: which release each member runs, and when the cluster starts to use what is new.
+
+The store has a *command level*, which says what may be logged, stored and sent. A node behaves like
+the release of its store's level, so it can serve alongside that release and be replaced by it.
+*Finalizing* an upgrade raises the level, and ends the way back:
+
+    upgrading    some member is silent, or runs an earlier release
+    pending      all members run this release, and the waiting period is counting down
+    held         the same, but an administrator has suspended automatic finalizing
+    finalized    the leader has committed `RaiseLevel`
+
+Before that entry, the log cannot hold anything about the upgrade, because earlier releases could
+not apply it. So each member keeps its own `Progress` in a file, and the members probe each other
+for it once a second. A member counts the time in which it runs and knows a leader, and starts from
+zero whenever it hears from an earlier release. The leader finalizes once *every* member has just
+reported that its own period is over. A restart, an election or a wrong wall clock therefore cannot
+shorten the period, and a hold that only one member knows of is enough.
+
+etcd's API is older than the levels, and has its own switch. The first client of that API makes the
+leader propose `EnableEtcd`, if all members support it.
+"""
+
+from collections.abc import Callable
+from enum import StrEnum
+from math import inf
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from raftkv.kv.commands import COMMAND_LEVEL, LEVEL_3, LEVEL_WITHOUT_LIMITS, EnableEtcd, RaiseLevel
+from raftkv.kv.records import FORMAT, OLD_FORMAT
+from raftkv.node.cluster.reports import Reports
+from raftkv.node.events import HoldUpgrade
+from raftkv.node.messages import PeerMessage, Report, ReportRequest, UpgradeReport
+from raftkv.node.replica.disk_tasks import DiskTasks
+from raftkv.node.replica.opening import Core
+from raftkv.node.tuning import (
+    REPORT_SECONDS,
+    REQUEST_SECONDS,
+    RETRY_SECONDS,
+    SLOW_TICK_SECONDS,
+    STALE_SECONDS,
+)
+from raftkv.raft import Member, NodeId, RawNode, Role
+from raftkv.storage.recovery import Recovered
+from raftkv.storage.upgrade_files import Progress, mark_finalized, write_progress
+
+#: The oldest release that can read the data at each earlier level.
+_OLDEST_RELEASES: Final = {0: "0.1", LEVEL_WITHOUT_LIMITS: "0.2"}
+#: The format that a snapshot's header names at each level. Format 5 has the records of format 4,
+#: and only makes release 0.2 refuse the snapshot.
+SNAPSHOT_FORMATS: Final = {0: OLD_FORMAT, LEVEL_WITHOUT_LIMITS: FORMAT, LEVEL_3: 5}
+
+# An older report cannot justify finalizing, because that member may have been rolled back since.
+_FRESH_SECONDS: Final = 1.5 * REPORT_SECONDS
+# A restart loses the time since the last save: at most 30 s, and a twentieth of the period.
+_SAVES_PER_PERIOD: Final = 20
+
+
+class UpgradeState(StrEnum):
+    UPGRADING = "upgrading"
+    PENDING = "pending"
+    HELD = "held"
+    FINALIZED = "finalized"
+
+
+class UpgradeStatus(msgspec.Struct, frozen=True):
+    """The state of the cluster's upgrade to this node's release."""
+
+    state: UpgradeState
+    level: int  # the cluster's command level
+    supported_level: int  # the highest level of this node's release
+    rollback_possible: bool
+    rollback_to: str | None = None  # the oldest release that can read the data
+    held: bool = False  # by a command; a hold by flag shows only in ``state``
+    finalizes_in_seconds: float | None = None  # None unless pending
+    finalizes_at: str | None = None  # RFC 3339; set by the server, which has a wall clock
+    waiting_for: tuple[str, ...] = ()  # the members that are silent or run an earlier release
+
+
+class Versions:
+    """Follows the members' releases, and decides when the leader enables new commands."""
+
+    def __init__(
+        self,
+        period_seconds: float | None,
+        disk: DiskTasks,
+        reports: Reports,
+        send: Callable[[NodeId, PeerMessage], None],
+    ) -> None:
+        """``period_seconds`` is the waiting period, or None to finalize only on request."""
+        self._period_seconds = period_seconds
+        self._disk = disk
+        self._send = send
+        self._progress = Progress()
+        self._saved: Progress | None = None
+        self._is_marked = False  # the data directory records that the upgrade is finalized
+        self._is_writing = False
+        self._write_not_before = -inf
+        self._ticked_at: float | None = None
+        self._reports = reports
+        self._finalize_requested_at = -inf
+        self._etcd_requested_at = -inf
+        self._etcd_first_requested_at = -inf
+
+    def recovered(self, recovered: Recovered) -> None:
+        """Continue from the files in the data directory."""
+        self._saved, self._is_marked = recovered.upgrade_progress, recovered.is_finalized
+        is_empty = recovered.identity.cluster_id is None
+        self._progress = self._saved or Progress(waited_seconds=None if is_empty else 0.0)
+
+    def slow_tick(self, core: Core, now: float) -> None:
+        """Count the waiting period, save it, and probe the members that are due."""
+        # A long gap between two ticks means that the process was suspended, and does not count.
+        elapsed = 0.0 if self._ticked_at is None else now - self._ticked_at
+        self._ticked_at = now
+        if not _is_finalized(core):
+            waited = self._progress.waited_seconds
+            if waited is None and core.identity.founding is not None:
+                self._progress = replace(self._progress, waited_seconds=0.0, is_new_cluster=True)
+            elif waited is not None and core.raft.leader_id and elapsed <= REQUEST_SECONDS:
+                self._progress = replace(self._progress, waited_seconds=waited + elapsed)
+        if not (self._is_writing or self._is_marked) and now >= self._write_not_before:
+            self._write_files(core, now)
+        if not (_is_finalized(core) and core.store.etcd_enabled):
+            self._probe(core.raft, now, REPORT_SECONDS)
+
+    # ---- the other members ------------------------------------------------------------------
+
+    def _probe(self, raft: RawNode, now: float, pause_seconds: float) -> None:
+        for member in _others(raft):
+            is_known = self._reports.latest(member.id, now, inf) is not None
+            self._reports.ask(member.id, now, pause_seconds if is_known else SLOW_TICK_SECONDS / 2)
+
+    def own_report(self) -> UpgradeReport:
+        return UpgradeReport(self._progress, self._remaining_seconds())
+
+    def received(
+        self, sender: NodeId, message: ReportRequest | Report, raft: RawNode, now: float
+    ) -> None:
+        """Take a member's report, or a request that it forwarded."""
+        if all(member.id != sender for member in raft.conf_state.members):
+            return
+        if isinstance(message, Report):
+            self._merge(message)
+        elif raft.role.kind is Role.LEADER:
+            if message.wants_etcd:
+                self.request_etcd(raft, now)
+            if message.wants_finalize:
+                self.request_finalize(raft, now)
+
+    def _merge(self, report: Report) -> None:
+        own = self._progress
+        if report.command_level < COMMAND_LEVEL:
+            predates_etcd = own.predates_etcd or not _supports_etcd(report)
+            self._progress = Progress(0.0, False, own.hold_changes, predates_etcd)
+        elif report.command_level == COMMAND_LEVEL and report.upgrade is not None:
+            other = report.upgrade.progress
+            # A new member takes over the count, or replacing members could postpone it forever.
+            self._progress = replace(
+                other if own.waited_seconds is None else own,
+                hold_changes=max(own.hold_changes, other.hold_changes),
+                predates_etcd=own.predates_etcd or other.predates_etcd,
+            )
+
+    def _upgraded(self, member: NodeId, now: float, age_max: float) -> UpgradeReport | None:
+        """Return the member's report if it is recent, and from this release or a later one."""
+        report = self._reports.latest(member, now, age_max)
+        if report is None or report.command_level < COMMAND_LEVEL:
+            return None
+        return report.upgrade
+
+    # ---- requests ---------------------------------------------------------------------------
+
+    def on_hold(self, event: HoldUpgrade) -> None:
+        if self._progress.is_held != event.is_held:
+            self._progress = replace(self._progress, hold_changes=self._progress.hold_changes + 1)
+
+    def is_hold_saved(self) -> bool:
+        """Return whether the last `HoldUpgrade` would survive a restart of this node."""
+        return self._saved is not None and self._saved.hold_changes == self._progress.hold_changes
+
+    def is_hold_shared(self, raft: RawNode, now: float) -> bool:
+        """Return whether all other members have just reported the same hold as this one."""
+        reports = (self._upgraded(member.id, now, _FRESH_SECONDS) for member in _others(raft))
+        count = self._progress.hold_changes
+        return all(each is not None and each.progress.hold_changes == count for each in reports)
+
+    def request_finalize(self, raft: RawNode, now: float) -> None:
+        """Ask the leader to finalize, despite the period and holds. The caller repeats this."""
+        if raft.role.kind is Role.LEADER:
+            self._finalize_requested_at = now
+        elif raft.leader_id is not None:
+            self._send(raft.leader_id, ReportRequest(wants_finalize=True))
+
+    def request_etcd(self, raft: RawNode, now: float) -> None:
+        """Ask the leader to enable etcd's API. The caller repeats this."""
+        if raft.role.kind is Role.LEADER:
+            is_first = now - self._etcd_requested_at > REPORT_SECONDS
+            if is_first:
+                self._etcd_first_requested_at = now
+            self._etcd_requested_at = now
+            self._probe(raft, now, 0.0 if is_first else SLOW_TICK_SECONDS)
+        elif raft.leader_id is not None:
+            self._send(raft.leader_id, ReportRequest(wants_etcd=True))
+
+    # ---- decisions --------------------------------------------------------------------------
+
+    def due(self, core: Core, now: float) -> tuple[RaiseLevel | EnableEtcd, ...]:
+        """Return the commands that this node should propose if it is the leader."""
+        due: tuple[RaiseLevel | EnableEtcd, ...] = ()
+        if not _is_finalized(core) and self._can_finalize(core.raft, now):
+            due += (RaiseLevel(COMMAND_LEVEL),)
+        if not core.store.etcd_enabled and self._can_enable_etcd(core, now):
+            due += (EnableEtcd(),)
+        return due
+
+    def _can_finalize(self, raft: RawNode, now: float) -> bool:
+        if self._ticked_at is None:
+            return False
+        reports = [self._upgraded(member.id, now, _FRESH_SECONDS) for member in _others(raft)]
+        upgraded = [report for report in reports if report is not None]
+        if len(upgraded) < len(reports):
+            return False
+        is_requested = now - self._finalize_requested_at <= REPORT_SECONDS
+        return is_requested or self._seconds_until_finalized(upgraded) == 0
+
+    def _can_enable_etcd(self, core: Core, now: float) -> bool:
+        if now - self._etcd_requested_at > REPORT_SECONDS:
+            return False
+        # The first release and the second have the same level, and only the second knows the API.
+        may_be_first = core.store.command_level < LEVEL_WITHOUT_LIMITS
+        if may_be_first and (self._progress.predates_etcd or self._remaining_seconds() is None):
+            return False
+        # Members get half a second to confirm their support. One may be down when the first client
+        # arrives, so after that its last report counts.
+        waited_seconds = now - self._etcd_first_requested_at
+        age_max = inf if waited_seconds >= REPORT_SECONDS / 2 else waited_seconds
+        reports = (self._reports.latest(member.id, now, age_max) for member in _others(core.raft))
+        return all(each is not None and _supports_etcd(each) for each in reports)
+
+    def _remaining_seconds(self) -> float | None:
+        """Return how much longer this member wants to wait, or None if it holds the upgrade."""
+        progress = self._progress
+        if progress.is_new_cluster:
+            return 0.0
+        if progress.is_held or self._period_seconds is None:
+            return None
+        return max(0.0, self._period_seconds - (progress.waited_seconds or 0.0))
+
+    def _seconds_until_finalized(self, others: list[UpgradeReport]) -> float | None:
+        remaining = [self._remaining_seconds(), *(each.remaining_seconds for each in others)]
+        return None if None in remaining else max(each or 0.0 for each in remaining)
+
+    def status(self, core: Core, now: float) -> UpgradeStatus:
+        level = core.store.command_level
+        if _is_finalized(core):
+            return UpgradeStatus(UpgradeState.FINALIZED, level, COMMAND_LEVEL, False)
+        reports = {
+            member.name: self._upgraded(member.id, now, STALE_SECONDS)
+            for member in _others(core.raft)
+        }
+        waiting_for = tuple(sorted(name for name, report in reports.items() if report is None))
+        seconds = None
+        if waiting_for:
+            state = UpgradeState.UPGRADING
+        else:
+            seconds = self._seconds_until_finalized([each for each in reports.values() if each])
+            state = UpgradeState.HELD if seconds is None else UpgradeState.PENDING
+        return UpgradeStatus(
+            state,
+            level,
+            COMMAND_LEVEL,
+            rollback_possible=True,
+            rollback_to=_OLDEST_RELEASES[level],
+            held=self._progress.is_held,
+            finalizes_in_seconds=None if seconds is None else round(seconds, 1),
+            waiting_for=waiting_for,
+        )
+
+    # ---- files ------------------------------------------------------------------------------
+
+    def _write_files(self, core: Core, now: float) -> None:
+        progress, is_finalized = self._progress, _is_finalized(core)
+        if not (is_finalized or self._is_save_due()):
+            return
+
+        def written(has_space: bool) -> None:
+            self._is_writing = False
+            if not has_space:
+                self._write_not_before = now + REQUEST_SECONDS
+            elif is_finalized:
+                self._is_marked = True
+            else:
+                self._saved = progress
+
+        self._is_writing = True
+        self._disk.start(mark_finalized() if is_finalized else write_progress(progress), written)
+
+    def _is_save_due(self) -> bool:
+        progress, saved = self._progress, self._saved
+        if saved is None or saved.waited_seconds is None or progress.waited_seconds is None:
+            return progress != saved
+        if replace(progress, waited_seconds=saved.waited_seconds) != saved:
+            return True
+        step = min(RETRY_SECONDS, (self._period_seconds or inf) / _SAVES_PER_PERIOD)
+        return not 0 <= progress.waited_seconds - saved.waited_seconds < step
+
+
+def _is_finalized(core: Core) -> bool:
+    return core.store.command_level >= COMMAND_LEVEL
+
+
+def _others(raft: RawNode) -> list[Member]:
+    return [member for member in raft.conf_state.members if member.id != raft.id]
+
+
+def _supports_etcd(report: Report) -> bool:
+    return report.poll_id != 0

@@ -1,0 +1,133 @@
+"""Drives disk tasks (`raftkv.storage.disk`): each step becomes an effect, each result an event.
+
+A failed operation is thrown into its task. Whatever the task then raises propagates to the caller
+of `complete`, unless the task was started with a handler for refusals.
+"""
+
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, TypeVar
+
+from raftkv.node.events import DiskDone, SubmitDisk
+from raftkv.storage.disk import DiskError, DiskResult, DiskTask, Lane, Run
+from raftkv.storage.errors import SnapshotRefusedError, StorageError
+
+T = TypeVar("T")
+
+# Errors that the node may survive. A `DiskError` is always fatal.
+Refusal = SnapshotRefusedError | StorageError
+
+
+@dataclass(slots=True)
+class _Running:
+    task: DiskTask[Any]
+    done: Callable[[Any], None]
+    lane: Lane
+    refused: Callable[[Refusal], None] | None
+
+
+class DiskTasks:
+    """The running tasks, keyed by the submission that each is waiting for."""
+
+    def __init__(self, submit: Callable[[SubmitDisk], None]) -> None:
+        self._submit = submit
+        self._running: dict[int, _Running] = {}
+        self._last_submission = 0
+
+    def __len__(self) -> int:
+        return len(self._running)
+
+    def start(
+        self,
+        task: DiskTask[T],
+        done: Callable[[T], None],
+        *,
+        lane: Lane = Lane.WAL,
+        refused: Callable[[Refusal], None] | None = None,
+    ) -> None:
+        """Run ``task`` up to its first operation, and call ``done`` with its result when it ends.
+
+        If it raises a `Refusal`, call ``refused`` instead, if given. Any other exception propagates
+        from `start` or `complete`.
+        """
+        self._resume(_Running(task, done, lane, refused), None)
+
+    def run_in_bulk(
+        self, function: Callable[[], None], done: Callable[[], None] = lambda: None
+    ) -> None:
+        """Call a ``function`` that waits for the disk in the bulk lane, and then call ``done``."""
+
+        def task() -> DiskTask[None]:
+            yield (Run(function),)
+
+        self.start(task(), lambda _: done(), lane=Lane.BULK)
+
+    def complete(self, event: DiskDone) -> None:
+        """Resume the task that waited for this submission.
+
+        The task's exceptions, notably `DiskError`, propagate to the caller, which stops the node.
+        """
+        self._resume(self._running.pop(event.submission), event.results)
+
+    def _resume(self, running: _Running, results: list[DiskResult] | DiskError | None) -> None:
+        try:
+            if results is None:
+                ops = next(running.task)
+            elif isinstance(results, DiskError):
+                ops = running.task.throw(results)
+            else:
+                ops = running.task.send(results)
+        except StopIteration as stop:
+            running.done(stop.value)
+            return
+        except (SnapshotRefusedError, StorageError) as refusal:
+            if running.refused is None:
+                raise
+            running.refused(refusal)
+            return
+        self._last_submission += 1
+        self._running[self._last_submission] = running
+        self._submit(SubmitDisk(self._last_submission, ops, running.lane))
+
+
+class WalWrites:
+    """Serializes the tasks on the write-ahead log.
+
+    The core has at most one write in flight, but the node may record a snapshot at any time, so
+    later tasks queue here. The running task is timed, because a leader with a stalled disk must
+    transfer leadership.
+    """
+
+    def __init__(self, disk: DiskTasks, clock: Callable[[], float]) -> None:
+        self._disk = disk
+        self._clock = clock
+        self._waiting: deque[tuple[Callable[[], DiskTask[Any]], Callable[[Any], None]]] = deque()
+        # When the running task started, or None if the log is idle.
+        self.started_at: float | None = None
+
+    @property
+    def has_waiting(self) -> bool:
+        """Whether another task is queued behind the running one."""
+        return bool(self._waiting)
+
+    def run(self, make_task: Callable[[], DiskTask[T]], done: Callable[[T], None]) -> None:
+        """Run a task once the log is idle. ``done`` may queue another.
+
+        The task is created only then, because it may depend on where the log ends.
+        """
+        self._waiting.append((make_task, done))
+        self._next()
+
+    def _next(self) -> None:
+        if self.started_at is not None or not self._waiting:
+            return
+        make_task, done = self._waiting.popleft()
+        self.started_at = self._clock()
+
+        def ended(result: Any) -> None:  # noqa: ANN401 - the type depends on the task
+            self.started_at = None
+            done(result)
+            self._next()
+
+        self._disk.start(make_task(), ended)

@@ -1,0 +1,1 @@
+"""Tracks each client request from its arrival until it has a response."""

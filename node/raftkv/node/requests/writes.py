@@ -1,0 +1,494 @@
+"""Client writes from arrival to response: admission, batching, forwarding and deadlines.
+
+A write's state determines what its client may be promised after a failure
+(`raftkv.node.requests.pending`). Every request that is not canceled gets exactly one response.
+
+The leader batches all held writes into one entry, up to the batch limits. Other nodes forward them.
+
+`Writes._gate` says why all of them must wait, if so. A single write that cannot be accepted yet,
+because it needs space or a finalized upgrade, is parked on the node that has its client, and
+offered again from time to time. It occupies neither the leader nor the connection to it, so no
+other write waits behind it.
+"""
+
+from collections.abc import Callable
+from math import inf
+
+from raftkv.kv.commands import (
+    LEVEL_WITHOUT_LIMITS,
+    SHORT_KEY_BYTES_MAX,
+    LeaderCommand,
+    decode_command,
+    has_long_key,
+    is_change_of_users,
+    join_batch,
+)
+from raftkv.kv.listing import find_lock
+from raftkv.kv.outcomes import Replayed, decode_outcome, encode_outcome
+from raftkv.kv.records import Lock
+from raftkv.kv.store import AppliedEntry, Store
+from raftkv.kv.users import NO_USERS
+from raftkv.node.cluster.upkeep import NO_HOUSEKEEPING, Housekeeping, Upkeep
+from raftkv.node.events import LockRequest, Result, WriteRequest
+from raftkv.node.messages import (
+    Failure,
+    FailureCode,
+    ForwardReplies,
+    ForwardWrites,
+    PeerMessage,
+    RequestId,
+)
+from raftkv.node.requests.authorization import UserTracker, refusal_of
+from raftkv.node.requests.lock_waits import LockWaits
+from raftkv.node.requests.pending import (
+    FULL,
+    NO_LEADER,
+    Origin,
+    PendingWrite,
+    PendingWrites,
+    ReplyBuffer,
+)
+from raftkv.node.requests.throttle import Throttle
+from raftkv.node.settings import NodeSettings
+from raftkv.node.space.quota import Quota
+from raftkv.node.space.verdict import UNSPECIFIED
+from raftkv.node.tuning import REQUEST_SECONDS, RETRY_SECONDS, SLOW_TICK_SECONDS
+from raftkv.node.waits import Wait
+from raftkv.raft import NodeId, ProposalDropped, RawNode, Role
+from raftkv.raft.messages import Index
+
+# A restarted node that hears from no leader for this many election timeouts assumes there is none.
+_GRACE_ELECTIONS = 5
+# Writes that are slowed for the sake of watchers are passed on at this interval. Parked writes are
+# offered again at the same interval, and on every tick while the store shrinks.
+_PAUSE_SECONDS = SLOW_TICK_SECONDS / 2
+
+_REFUSALS = {
+    FailureCode.OVERLOADED: "too many requests are in flight on the leader",
+    FailureCode.QUOTA: UNSPECIFIED,
+    FailureCode.IDEMPOTENCY_FULL: (
+        "the limit on idempotency records is reached: retry when some have expired"
+    ),
+}
+_LINK_BROKE = Failure(
+    FailureCode.UNKNOWN, "the connection to the leader broke after the write was sent to it"
+)
+_SKIPPED = Failure(FailureCode.UNKNOWN, "a snapshot replaced the log entry that held the write")
+_LATE = Failure(FailureCode.UNKNOWN, "the deadline passed while the write was being replicated")
+_LONG_KEY = Failure(
+    FailureCode.INVALID,
+    f"keys are limited to {SHORT_KEY_BYTES_MAX} bytes until every member has been upgraded, "
+    "and the upgrade is finalized",
+)
+_CATCHING_UP = Failure(
+    FailureCode.NO_LEADER, "this node does not know yet whether the cluster accepts long keys"
+)
+_BACKLOG = Failure(
+    FailureCode.OVERLOADED, "earlier writes used all that the cluster could replicate in time"
+)
+_GARBLED = Failure(FailureCode.UNKNOWN, "this node cannot decode the leader's response")
+
+
+class Writes:
+    """All pending writes and lock requests of one node."""
+
+    def __init__(
+        self,
+        settings: NodeSettings,
+        *,
+        incarnation: int,
+        respond: Callable[[RequestId, Result], None],
+        send: Callable[[NodeId, PeerMessage], None],
+        is_caught_up: Callable[[], bool],
+    ) -> None:
+        self.pending = PendingWrites()
+        self.throttle = Throttle(self.pending)
+        self.quota = Quota(settings)
+        self.upkeep = Upkeep(settings, self.quota.retention)
+        self.user_tracker = UserTracker(_GRACE_ELECTIONS * settings.election_ticks)
+        #: Why the last `offer` has left writes held.
+        self.held_for: Wait | None = None
+        #: Whether this node's watchers need the writers to slow down.
+        self.is_slowed = False
+        self._released_at = -inf  # when slowed writes were last passed on
+        self.locks = LockWaits(respond, self._write_own)
+        self.replies = ReplyBuffer()
+        self.replayed_count = 0  # responses replayed from an idempotency record
+        self._settings = settings
+        self._incarnation = incarnation
+        self._respond = respond
+        self._send = send
+        self._is_caught_up = is_caught_up
+        # When parked writes were last offered again, and the store's size and level at that time.
+        self._retried = -inf, 0, 0
+        self._last_own_id = 0
+        self._now = 0.0  # the time of the current turn
+
+    def __len__(self) -> int:
+        return len(self.pending) + len(self.locks)
+
+    @property
+    def waits_for(self) -> Wait | None:
+        """Why writes are waiting before the log, if any are."""
+        pending = self.pending
+        if pending.held_count and self.held_for:
+            return self.held_for
+        if not pending.parked:
+            return None
+        is_long = pending.parked[0].refusal in (_LONG_KEY, _CATCHING_UP)
+        return Wait.UPGRADE if is_long else Wait.SPACE
+
+    # ---- events -----------------------------------------------------------------------------
+
+    def on_write(self, request: WriteRequest) -> None:
+        if self._is_full():
+            self._respond(request.id, FULL)
+        else:
+            self.pending.hold(
+                PendingWrite(request.id, request.command, request.deadline, None, request.authorize)
+            )
+
+    def on_lock(self, request: LockRequest) -> None:
+        if self._is_full() or len(self.locks) >= self._settings.pending_requests_max:
+            self._respond(request.id, FULL)
+            return
+        then = self.locks.ask(request)
+        self.pending.hold(
+            PendingWrite(
+                request.id, request.command, request.deadline, None, request.authorize, then=then
+            )
+        )
+
+    def on_cancel(self, request: RequestId) -> None:
+        is_dropped = self.pending.cancel(request)
+        self.locks.cancel(request, is_dropped=is_dropped)
+
+    def on_peer_down(self, peer: NodeId) -> None:
+        """Fail the writes forwarded to this peer, whose outcome is now unknown."""
+        for write in self._finished(self.pending.lose_peer(peer)):
+            self._settle(write, _LINK_BROKE)
+
+    def on_forward(
+        self, sender: NodeId, message: ForwardWrites, now: float, *, is_leader: bool
+    ) -> None:
+        """Accept the writes that a follower has forwarded, or return them if not the leader."""
+        for request_id, command in message.writes:
+            origin = Origin(sender, message.incarnation, request_id, message.users_revision)
+            if not is_leader:
+                self.replies.add(origin, None)
+            elif not _is_command(command):
+                self.replies.add(origin, FailureCode.INVALID)
+            elif self._is_full():
+                # A failure code rather than None, which would make the sender retry immediately.
+                self.replies.add(origin, FailureCode.OVERLOADED)
+            else:
+                deadline = now + RETRY_SECONDS  # then it is returned to its sender
+                self.pending.hold(PendingWrite(request_id, command, deadline, origin))
+
+    def on_forward_replies(self, sender: NodeId, message: ForwardReplies) -> None:
+        """Handle the leader's responses to forwarded writes."""
+        if message.incarnation != self._incarnation:
+            return
+        for request_id, reply in message.replies:
+            write = self.pending.take_forwarded(sender, request_id, is_returned=reply is None)
+            if write is None:
+                continue
+            self._finished([write])
+            if reply is None:
+                self._hold_again(write)
+            elif reply == FailureCode.QUOTA:
+                refusal = Failure(FailureCode.QUOTA, message.reason or UNSPECIFIED)
+                self._refuse(write, refusal, may_wait=message.may_fit_later)
+            else:
+                self._settle(write, _decode_reply(reply))
+
+    def tick(self, now: float, *, is_draining: bool = False) -> None:
+        """Allow returned writes to be retried, and time out lock waiters.
+
+        A draining node ends all lock waits, because they would outlive it and leave orphaned places
+        in the queue.
+        """
+        self.pending.tick()
+        self._now = now
+        self.locks.expire(inf if is_draining else now)
+        self.upkeep.tick(now)
+        self.user_tracker.tick()
+
+    def retry_parked(self, now: float, store: Store) -> None:
+        """Offer a batch of the parked writes again. Call this on every tick."""
+        pending, settings = self.pending, self._settings
+        if not pending.parked:
+            return
+        # Give up early: if a retry were in flight at the deadline, its outcome would be unknown.
+        for write in pending.expire_parked(now + 2.5 * _PAUSE_SECONDS):
+            assert write.refusal is not None
+            self._settle(write, write.refusal)
+        at, size_bytes, level = self._retried
+        may_pass = store.logical_bytes < size_bytes or store.command_level > level
+        if may_pass or now - at >= _PAUSE_SECONDS:
+            self._retried = now, store.logical_bytes, store.command_level
+            for write in pending.unpark(settings.batch_commands_max, settings.batch_bytes_max):
+                self._hold_again(write)
+
+    def expire(self, now: float, no_leader: Failure, *, is_paused: bool = False) -> None:
+        """Fail the writes whose deadline has passed, with ``no_leader`` if they were never sent.
+
+        While the store ``is_paused``, a large write that may be the cause is given more time,
+        because the leader may need longer for it than this node.
+        """
+        if is_paused:
+            self.pending.extend_large(now + REQUEST_SECONDS)
+        for write in self.pending.expire_held(now):
+            if write.origin is None:
+                self._settle(write, _BACKLOG if self.throttle.is_holding else no_leader)
+            else:
+                self.replies.add(write.origin, None)
+        for write in self.pending.expire_sent(now):
+            self._finished([write])
+            self._settle(write, _LATE)
+            write.cancelled = True
+
+    # ---- once per turn ----------------------------------------------------------------------
+
+    def offer(self, raft: RawNode, store: Store, now: float) -> None:
+        """Propose the held writes if this node is the leader, and forward them otherwise."""
+        self._now = now
+        self.throttle.is_holding = False
+        if raft.term != self.throttle.term:
+            self.throttle = Throttle(self.pending, raft.term)
+        is_leader, pending = raft.role.kind is Role.LEADER, self.pending
+        if not is_leader and pending.held_count:
+            for write in pending.drop_foreign_held():
+                self._hold_again(write)
+        wait = self._gate(raft, store) if pending.held_count else None
+        has_batch = pending.held_count > 0 and wait is None
+        housekeeping = NO_HOUSEKEEPING
+        if is_leader:
+            housekeeping = self.upkeep.collect(raft, store, now, has_batch=has_batch)
+        if not has_batch and housekeeping is not NO_HOUSEKEEPING:
+            self._propose(raft, store, housekeeping, [])
+        while pending.held_count and wait is None:
+            batch = self._take_authorized(store)
+            if not batch and self.throttle.is_holding:
+                wait = Wait.REPLICATION
+            if not is_leader:
+                self._forward(raft, store, batch)
+            elif not self._propose(raft, store, housekeeping, batch):
+                wait = Wait.LEADER if raft.transferee else Wait.REPLICATION
+            housekeeping = NO_HOUSEKEEPING
+            if pending.held_count and wait is None:
+                wait = self._gate(raft, store)
+        self.held_for = wait
+        if self.is_slowed and now - self._released_at >= _PAUSE_SECONDS:
+            self._released_at = now
+
+    def _gate(self, raft: RawNode, store: Store) -> Wait | None:
+        """Return why no held write may be passed on now. They are known not to be committed."""
+        if self.is_slowed and self._now - self._released_at < _PAUSE_SECONDS:
+            return Wait.WATCHERS
+        if raft.role.kind is Role.LEADER:
+            tracker = self.user_tracker
+            is_changing = raft.term != tracker.settled_term and tracker.has_pending(raft, store)
+            return Wait.USERS if is_changing else None
+        if self.pending.forward_target(raft.leader_id) is None:
+            return Wait.LEADER
+        is_busy = self.pending.forwarded_bytes >= self._settings.forwarded_bytes_max
+        return Wait.REPLICATION if is_busy else None
+
+    def settle_entry(self, entry: AppliedEntry) -> None:
+        """Resolve the writes that were proposed at this entry's index, in whichever term."""
+        if entry.grants:
+            self.locks.granted(entry.grants)
+        proposal, lost = self.pending.applied(entry.index, entry.term)
+        for write in self._finished(lost):
+            self._hold_again(write)
+        if proposal is None:
+            return
+        assert entry.outcomes is not None, "this entry was proposed with commands"
+        outcomes = entry.outcomes[proposal.own_count :] if proposal.own_count else entry.outcomes
+        for write, outcome in zip(self._finished(proposal.writes), outcomes, strict=True):
+            if write.origin is None:
+                self._settle(write, outcome)
+            else:
+                self.replies.add(write.origin, encode_outcome(outcome))
+
+    def skip_to(self, index: Index) -> None:
+        """Fail the writes up to ``index`` with an unknown outcome: a snapshot replaced them."""
+        for write in self._finished(self.pending.skip_to(index)):
+            if write.origin is None:
+                self._settle(write, _SKIPPED)
+            else:
+                self.replies.add(write.origin, FailureCode.UNKNOWN)
+
+    def installed(self, store: Store) -> None:
+        """Reconcile the lock waiters with a store that was restored from a snapshot."""
+
+        def find(name: bytes) -> Lock | None:
+            held = find_lock(store.engine, name)
+            return None if held is None else held.lock
+
+        self.locks.reconcile(store.revision, find)
+
+    # ---- helpers ----------------------------------------------------------------------------
+
+    def _forward(self, raft: RawNode, store: Store, batch: list[PendingWrite]) -> None:
+        if batch and (leader := raft.leader_id) is not None:
+            self.pending.sent(leader, batch)
+            self.throttle.sent(batch, self._now)
+            commands = tuple((write.id, write.command) for write in batch)
+            self._send(leader, ForwardWrites(self._incarnation, commands, store.users.revision))
+
+    def _propose(
+        self, raft: RawNode, store: Store, housekeeping: Housekeeping, batch: list[PendingWrite]
+    ) -> bool:
+        """Propose an entry of leader commands and writes. Return False if the core drops it."""
+        batch = self._admit(store, batch) if batch else []
+        commands = [write.command for write in batch]
+        size_bytes = sum(map(len, commands))
+        commands[:0] = housekeeping.commands
+        if not commands:
+            return True
+        try:
+            entry = raft.propose(join_batch(commands))
+        except ProposalDropped:
+            # Transferring, bootstrapping or overloaded: the writes stay held until their deadline.
+            self.pending.put_back(batch)
+            self.upkeep.dropped(housekeeping)
+            return False
+        self.pending.propose(entry, batch, len(housekeeping.commands), size_bytes)
+        self.throttle.sent(batch, self._now)
+        self.upkeep.proposed(housekeeping, entry.index)
+        # `ChangeUsers` never shares a batch with another write: see `effort_of`.
+        if len(batch) == 1 and is_change_of_users(batch[0].command):
+            self.user_tracker.settled_term = None
+        return True
+
+    def _admit(self, store: Store, batch: list[PendingWrite]) -> list[PendingWrite]:
+        """Return the writes of a batch that the quota admits. Park or reject the others."""
+        # An upper bound on the batch's size: only a single command can exceed the limit.
+        most_bytes = max(self._settings.batch_bytes_max, len(batch[0].command))
+        quota, proposed_bytes = self.quota, self.pending.proposed_bytes
+        if quota.is_open(store, proposed_bytes + most_bytes):
+            return batch
+        admitted: list[PendingWrite] = []
+        for write in batch:
+            size_bytes = len(write.command)
+            code = quota.refuse(store, proposed_bytes + size_bytes, write.command)
+            if code is None:
+                admitted.append(write)
+                proposed_bytes += size_bytes
+                continue
+            may_wait, refusal = False, _refusal(code)
+            if code is FailureCode.QUOTA:
+                may_wait = quota.may_fit_later(store, size_bytes)
+                refusal = Failure(code, quota.verdict.reason)
+            if write.origin is None:
+                self._refuse(write, refusal, may_wait=may_wait)
+            else:
+                self.replies.add(write.origin, code)
+                self.replies.may_fit_later |= may_wait
+                self.replies.reason = quota.verdict.reason
+        return admitted
+
+    def _refuse(self, write: PendingWrite, refusal: Failure, *, may_wait: bool) -> None:
+        """Fail a local write, or park it. Parked writes have half the limits of held ones."""
+        pending, settings = self.pending, self._settings
+        if (
+            may_wait
+            and len(pending.parked) < settings.pending_requests_max // 2
+            and pending.parked_bytes < settings.pending_bytes_max // 2
+        ):
+            write.refusal = refusal
+            pending.park(write)
+        else:
+            self._settle(write, refusal)
+
+    def _write_own(self, command: bytes, then: Callable[[Result], None]) -> None:
+        """Submit a command on this node's own behalf."""
+        self._last_own_id -= 1  # client ids are positive
+        deadline = self._now + REQUEST_SECONDS
+        self.pending.hold(PendingWrite(self._last_own_id, command, deadline, then=then))
+
+    def _take_authorized(self, store: Store) -> list[PendingWrite]:
+        """Take the next batch, and return the writes in it that the users and the level allow."""
+        settings, users = self._settings, store.users
+        batch = self.throttle.take_batch(settings.batch_commands_max, settings.batch_bytes_max)
+        takes_long_keys = store.command_level >= LEVEL_WITHOUT_LIMITS
+        if users is NO_USERS and takes_long_keys:
+            return batch
+        allowed = []
+        for write in batch:
+            if not takes_long_keys and write.origin is None and _has_long_key(write.command):
+                # A new cluster raises its level within moments, and a new member catches up.
+                failure = _LONG_KEY if self._is_caught_up() else _CATCHING_UP
+                self._refuse(write, failure, may_wait=True)
+            elif users is NO_USERS:
+                allowed.append(write)
+            elif write.origin is not None and write.origin.is_outdated(users):
+                self._hold_again(write)
+            elif (refusal := refusal_of(write.authorize, users)) is not None:
+                self._settle(write, refusal)
+            else:
+                allowed.append(write)
+        return allowed
+
+    def _finished(self, writes: list[PendingWrite]) -> list[PendingWrite]:
+        """Return ``writes``, after passing their allowance on to the held ones."""
+        self.throttle.finished(writes, self._now)
+        self.upkeep.wants_turn |= self.throttle.is_holding and bool(writes)
+        return writes
+
+    def _is_full(self) -> bool:
+        writes = self.pending
+        return (
+            writes.held_count + len(writes.forwarded) >= self._settings.pending_requests_max
+            or writes.held_bytes >= self._settings.pending_bytes_max
+        )
+
+    def _hold_again(self, write: PendingWrite) -> None:
+        """Retry a write that is known not to have taken effect, or return it to its sender."""
+        if write.origin is not None:
+            self.replies.add(write.origin, None)
+        elif not write.cancelled:
+            self.pending.hold(write)
+        elif write.then is not None:
+            write.then(NO_LEADER)
+
+    def _settle(self, write: PendingWrite, result: Result) -> None:
+        is_awaited = self.pending.settle(write)
+        if type(result) is Replayed:
+            self.replayed_count += 1
+        if write.then is not None:
+            write.then(result)
+        elif is_awaited:
+            self._respond(write.id, result)
+
+
+def _decode_reply(reply: bytes | int) -> Result:
+    """Decode the leader's response. If that fails, the outcome is unknown."""
+    try:
+        if isinstance(reply, int):
+            return _refusal(FailureCode(reply))
+        return decode_outcome(reply)
+    except ValueError:
+        return _GARBLED
+
+
+def _refusal(code: FailureCode) -> Failure:
+    return Failure(code, _REFUSALS.get(code, "refused by the leader"))
+
+
+def _has_long_key(data: bytes) -> bool:
+    """Return whether a command has a key that a member of release 0.1 cannot decode."""
+    return len(data) > SHORT_KEY_BYTES_MAX and has_long_key(decode_command(data))
+
+
+def _is_command(data: bytes) -> bool:
+    """Return whether ``data`` is a valid client command.
+
+    An undecodable command in the log would stop every replica.
+    """
+    try:
+        return not isinstance(decode_command(data), LeaderCommand)
+    except ValueError:
+        return False

@@ -1,0 +1,1 @@
+"""Snapshots, and the two ways in which a follower that is far behind catches up."""

@@ -1,0 +1,171 @@
+"""Which writes the leader accepts when the store is nearly full.
+
+To keep replicas identical, the store enforces only limits carried in the entries. The verdict on
+space (`raftkv.node.space.verdict`) is therefore enforced here, before proposing. Its limit applies
+to the store's replicated byte count plus the unapplied proposals. Commands that free space
+(deletes, revocations, compaction) are always admitted, and so are keepalives and releases. Commands
+are not decoded while there is space.
+"""
+
+from typing import Final
+
+from raftkv.kv import idempotency
+from raftkv.kv.commands import (
+    AcquireLock,
+    Append,
+    Command,
+    EtcdBranch,
+    EtcdGrant,
+    EtcdGrantNegative,
+    EtcdPut,
+    EtcdTxn,
+    Fenced,
+    GrantLease,
+    Increment,
+    Once,
+    Put,
+    ReturnPrevious,
+    Txn,
+    decode_command,
+    is_once,
+)
+from raftkv.kv.store import Store
+from raftkv.node.messages import FailureCode
+from raftkv.node.problems import ProblemCode
+from raftkv.node.settings import NodeSettings
+from raftkv.node.space.retention import Retention
+from raftkv.node.space.verdict import Level, Usage, Verdict, Volume, verdict_of
+from raftkv.raft import ConfState, NodeId
+
+_SMALL_WRITE_BYTES: Final = 256
+
+
+class Quota:
+    """The limits on the store's size and on its idempotency records."""
+
+    def __init__(self, settings: NodeSettings) -> None:
+        self.quota_bytes = settings.quota_bytes
+        self.retention = Retention(settings)
+        self._once_count_max = settings.once_count_max
+        self._once_bytes_max = settings.once_bytes_max
+        self._voters: tuple[ConfState, NodeId, dict[NodeId, Volume]] = ConfState(), 0, {}
+        self._wanted_bytes = _SMALL_WRITE_BYTES  # the last write that did not fit, until it would
+        self._open_at: float | None = None
+        self._now = 0.0
+        self.verdict: Verdict = verdict_of(Usage(self.quota_bytes, 0), *self._voters)
+
+    def update(
+        self,
+        store: Store,
+        conf: ConfState,
+        leader: NodeId,
+        volumes: dict[NodeId, Volume],
+        now: float,
+    ) -> None:
+        """Renew the verdict, given the volumes of the voters that respond to ``leader``."""
+        self._voters, self._now = (conf, leader, volumes), now
+        self._judge(store)
+
+    def follow(self, store: Store, announced: Verdict | None) -> None:
+        """Adopt the leader's verdict. It announces none while it accepts all writes."""
+        self._voters, self._open_at = (ConfState(), 0, {}), None
+        usage = Usage(self.quota_bytes, 0, has_alarm=bool(store.alarms))
+        is_outdated = announced and announced.code == ProblemCode.NO_SPACE_ALARM
+        self.verdict = (
+            announced if announced and not is_outdated else verdict_of(usage, *self._voters)
+        )
+        self.retention.limit_bytes = self.verdict.limit_bytes
+
+    def is_open(self, store: Store, proposed_bytes: int) -> bool:
+        """Return whether every command is admitted. ``proposed_bytes`` includes the new one."""
+        return (
+            store.logical_bytes + proposed_bytes <= self.verdict.limit_bytes
+            and self.verdict.level is Level.OPEN
+            and not store.alarms
+            and store.once_count < self._once_count_max
+            and store.once_bytes < self._once_bytes_max
+        )
+
+    def refuse(self, store: Store, proposed_bytes: int, data: bytes) -> FailureCode | None:
+        """Return why a command is rejected, or None. Needed only if `is_open` returns False."""
+        verdict = self.verdict
+        fits = store.logical_bytes + self._wanted_bytes <= verdict.limit_bytes
+        has_alarm_changed = bool(store.alarms) != (verdict.code == ProblemCode.NO_SPACE_ALARM)
+        if has_alarm_changed or (fits and verdict.level is not Level.OPEN):
+            self._judge(store)  # a client must not see the alarm after its write was accepted
+        has_space = store.logical_bytes + proposed_bytes <= self.verdict.limit_bytes
+        has_space = has_space and not store.alarms
+        if has_space and not is_once(data):
+            return None
+        command = decode_command(data)
+        if isinstance(command, Once) and self._is_once_refused(store, command):
+            return FailureCode.IDEMPOTENCY_FULL
+        if has_space or not _needs_space(command):
+            return None
+        if len(data) <= self.verdict.limit_bytes < store.logical_bytes + len(data):
+            self._wanted_bytes = max(_SMALL_WRITE_BYTES, len(data))
+            self._judge(store)
+        return FailureCode.QUOTA
+
+    def may_fit_later(self, store: Store, size_bytes: int) -> bool:
+        """Return whether a refused write may fit soon, without any client freeing space."""
+        verdict = self.verdict
+        if verdict.is_making_room or size_bytes > verdict.limit_bytes:
+            return verdict.is_making_room and size_bytes <= self.quota_bytes
+        # If it would fit alone, the obstacle is proposed writes. They may turn values into history.
+        missing_bytes = store.logical_bytes + size_bytes - verdict.limit_bytes
+        return missing_bytes <= 0 or self.retention.may_free(store, missing_bytes)
+
+    def _judge(self, store: Store) -> None:
+        retention, logical_bytes = self.retention, store.logical_bytes
+        usage = Usage(
+            self.quota_bytes, logical_bytes, self._wanted_bytes, False, bool(store.alarms)
+        )
+        verdict = verdict_of(usage, *self._voters)
+        missing_bytes = logical_bytes + self._wanted_bytes - verdict.limit_bytes
+        retention.limit_bytes, retention.wanted_bytes = verdict.limit_bytes, self._wanted_bytes
+        if verdict.level is Level.OPEN or self._open_at is None:
+            self._open_at = self._now
+        if verdict.level is Level.OPEN:
+            self._wanted_bytes = _SMALL_WRITE_BYTES
+        else:
+            usage = usage._replace(
+                can_compact=store.is_paused or retention.may_free(store, missing_bytes),
+                waited_seconds=self._now - self._open_at,
+            )
+            # A write that is larger than all the stored data says nothing about the others.
+            if self._wanted_bytes > max(logical_bytes, _SMALL_WRITE_BYTES):
+                usage = usage._replace(wanted_bytes=_SMALL_WRITE_BYTES)
+            verdict = verdict_of(usage, *self._voters)
+        self.verdict = verdict
+
+    def _is_once_refused(self, store: Store, once: Once) -> bool:
+        """Return whether a new record would exceed the limits. Retries are always admitted."""
+        if store.once_count < self._once_count_max and store.once_bytes < self._once_bytes_max:
+            return False
+        with store.engine.read() as reader:
+            return idempotency.find(reader.get, once)[1] is None
+
+
+def _needs_space(command: Command) -> bool:
+    match command:
+        case Put() | Append() | Increment() | GrantLease() | AcquireLock():
+            return True
+        case EtcdGrant() | EtcdGrantNegative():
+            return True
+        case EtcdTxn():
+            return _puts_any(command.branch)
+        case Once() | Fenced() | ReturnPrevious():
+            return _needs_space(command.command)
+        case Txn():
+            ops = (*command.success, *command.failure)
+            return any(isinstance(op, Put | Append | Increment) for op in ops)
+        case _:
+            return False
+
+
+def _puts_any(branch: EtcdBranch) -> bool:
+    return any(
+        isinstance(op, EtcdPut) or (isinstance(op, EtcdBranch) and _puts_any(op))
+        for op in (*branch.success, *branch.failure)
+    )

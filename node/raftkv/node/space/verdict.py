@@ -1,0 +1,147 @@
+"""The one decision about space: whether writes that need it are accepted and, if not, why.
+
+Each member judges its own volume (`volume_of`), by how much its files may still grow before its
+next snapshot would not fit. That is measured in margins (`raftkv.node.space.budget`):
+
+    room    may grow by       the member
+    AMPLE   a margin or more  takes turns with the others for snapshots and rewrites
+    TIGHT   less than one     starts them at once, and keeps no log for lagging followers
+    SHORT   less than half    no longer counts as having room
+    FULL    nothing           takes no more entries and hands over leadership: it has failed
+
+The leader combines the voters' volumes with the quota (`verdict_of`). What a majority can hold
+counts, so a minority never stops the others:
+
+    level     writes that need space
+    OPEN      are accepted up to `Verdict.limit_bytes`
+    WAITING   wait, because a compaction, a snapshot or a rewrite is making room
+    REFUSED   fail; the problem in the status, etcd's alarm and the 507 all give the reason
+
+Deletes and renewals are accepted at every level. They need a majority too, so if no majority has
+room, FULL members keep taking entries.
+"""
+
+from collections.abc import Mapping
+from enum import IntEnum
+from typing import Final, NamedTuple
+
+import msgspec
+
+from raftkv.node.problems import ProblemCode
+from raftkv.node.tuning import UNHEALTHY_SECONDS
+from raftkv.raft import ConfState, NodeId
+from raftkv.raft.configuration import Quorum
+
+
+class Room(IntEnum):
+    AMPLE = 0
+    TIGHT = 1
+    SHORT = 2
+    FULL = 3
+
+
+class Chore(IntEnum):
+    """The state of a member's next snapshot or rewrite."""
+
+    NONE = 0
+    DUE = 1
+    RUNNING = 2
+
+
+class Level(IntEnum):
+    OPEN = 0
+    WAITING = 1
+    REFUSED = 2
+
+
+class Volume(msgspec.Struct, frozen=True, array_like=True):
+    """What a member reports about its volume. The default says that nothing is near a limit."""
+
+    room: Room = Room.AMPLE
+    capacity_bytes: int | None = None  # the logical size that it can hold, if that is near
+    chore: Chore = Chore.NONE
+
+    def holds(self, logical_bytes: int) -> bool:
+        fits = self.capacity_bytes is None or logical_bytes <= self.capacity_bytes
+        return fits and self.room < Room.SHORT
+
+
+class Verdict(msgspec.Struct, frozen=True, array_like=True):
+    level: Level
+    limit_bytes: int  # the largest `Store.logical_bytes` that a write may cause
+    code: str  # the `ProblemCode` of that limit
+    reason: str  # what a refused client is told
+    members: tuple[NodeId, ...] = ()  # those whose volumes set the limit
+    is_making_room: bool = False  # whether a snapshot or a rewrite may raise it
+
+
+class Usage(NamedTuple):
+    """The state of the store, which is the same on all members."""
+
+    quota_bytes: int
+    logical_bytes: int
+    wanted_bytes: int = 0  # the size of a write that is to fit
+    can_compact: bool = False  # whether history may take the space that this write lacks
+    has_alarm: bool = False
+    waited_seconds: float = 0.0  # since the level was last OPEN
+
+
+_ALARM: Final = "the NOSPACE alarm is raised: clear it with `etcdctl alarm disarm`"
+#: For a refusal by a leader that gives no reason, as in earlier releases.
+UNSPECIFIED: Final = "the quota or a volume is full, or an alarm is raised"
+
+
+def volume_of(spare_bytes: float, margin_bytes: int, capacity_bytes: int, usage: Usage) -> Volume:
+    """Judge a volume on which the files may grow by ``spare_bytes``."""
+    room = Room(sum(spare_bytes < limit for limit in (margin_bytes, margin_bytes // 2, 0)))
+    is_near = capacity_bytes < min(usage.quota_bytes, 2 * (usage.logical_bytes + margin_bytes))
+    return Volume(room, capacity_bytes if is_near else None)
+
+
+def verdict_of(
+    usage: Usage, conf: ConfState, leader: NodeId, volumes: Mapping[NodeId, Volume]
+) -> Verdict:
+    """Judge the cluster. ``volumes`` has the voters that respond to ``leader``."""
+    limit_bytes, members = _limit(usage.quota_bytes, Quorum.of(conf), leader, volumes)
+    is_short = any(volumes[member].room >= Room.SHORT for member in members)
+    is_making_room = is_short or any(volumes[member].chore for member in members)
+    if usage.has_alarm:
+        return Verdict(Level.REFUSED, 0, ProblemCode.NO_SPACE_ALARM, _ALARM, members)
+    if usage.logical_bytes + usage.wanted_bytes <= limit_bytes:
+        level = Level.OPEN
+    elif (is_making_room or usage.can_compact) and usage.waited_seconds < UNHEALTHY_SECONDS:
+        level = Level.WAITING
+    else:
+        level = Level.REFUSED
+    if not members:
+        reason = (
+            f"the store has reached its quota of {limit_bytes} bytes: "
+            "delete keys, compact the history, or raise the quota and enlarge the volumes"
+        )
+        return Verdict(level, limit_bytes, ProblemCode.QUOTA_EXCEEDED, reason)
+    names = " and ".join(sorted(member.name for member in conf.members if member.id in members))
+    reason = f"there is no room on the volume of {names}: enlarge it, or remove other files from it"
+    if any(volumes[member].capacity_bytes != 0 for member in members):
+        reason += ", or delete keys"
+    return Verdict(level, limit_bytes, ProblemCode.DISK_FULL, reason, members, is_making_room)
+
+
+def _limit(
+    quota_bytes: int, quorum: Quorum, leader: NodeId, volumes: Mapping[NodeId, Volume]
+) -> tuple[int, tuple[NodeId, ...]]:
+    """Return the limit on the store's size, and the members whose volumes cause it."""
+    short = tuple(member for member, volume in volumes.items() if volume.room >= Room.SHORT)
+    if short and not quorum.is_reached(lambda voter: voter in volumes and voter not in short):
+        return 0, short
+    if volumes.get(leader, Volume()).room is Room.FULL:
+        return 0, (leader,)  # until it has handed over
+    capacities = {
+        member: volume.capacity_bytes
+        for member, volume in volumes.items()
+        if volume.capacity_bytes is not None
+    }
+    # A silent voter lowers no capacity, or a restart would end history to fit a minority's volume.
+    limit_bytes = quorum.agreed_value(lambda voter: capacities.get(voter, quota_bytes))
+    if not capacities or limit_bytes >= quota_bytes:
+        return quota_bytes, ()
+    return limit_bytes, tuple(member for member, size in capacities.items() if size <= limit_bytes)

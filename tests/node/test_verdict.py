@@ -1,0 +1,59 @@
+"""The verdict on space, row by row. Member 1 leads."""
+
+import pytest
+
+from raftkv.node.space.verdict import Chore, Level, Room, Usage, Volume, verdict_of, volume_of
+from raftkv.raft import ConfState, Member
+
+CONF = ConfState(
+    voters=(1, 2, 3), members=tuple(Member(each, f"n{each}", "", "") for each in (1, 2, 3))
+)
+WELL, FULL, SMALL = Volume(), Volume(Room.FULL, 0), Volume(Room.AMPLE, 400)
+REWRITING = Volume(Room.AMPLE, 400, Chore.RUNNING)
+SILENT = None
+HALF, AT_QUOTA = Usage(1000, 500, 10), Usage(1000, 1000, 10)
+LATER = HALF._replace(waited_seconds=6.0)
+
+
+@pytest.mark.parametrize(
+    ("usage", "volumes", "level", "limit_bytes", "members"),
+    [
+        (HALF, (WELL, WELL, WELL), Level.OPEN, 1000, ()),
+        (HALF, (WELL, WELL, FULL), Level.OPEN, 1000, ()),
+        (HALF, (WELL, WELL, SMALL), Level.OPEN, 1000, ()),
+        (HALF, (SMALL, WELL, WELL), Level.OPEN, 1000, ()),
+        (HALF, (WELL, SILENT, SMALL), Level.OPEN, 1000, ()),
+        (HALF, (FULL, WELL, WELL), Level.WAITING, 0, (1,)),
+        (HALF, (WELL, FULL, FULL), Level.WAITING, 0, (2, 3)),
+        (LATER, (WELL, FULL, FULL), Level.REFUSED, 0, (2, 3)),
+        (LATER, (WELL, SILENT, FULL), Level.REFUSED, 0, (3,)),
+        (HALF, (WELL, SMALL, SMALL), Level.REFUSED, 400, (2, 3)),
+        (HALF, (WELL, SMALL, REWRITING), Level.WAITING, 400, (2, 3)),
+        (AT_QUOTA, (WELL, WELL, FULL), Level.REFUSED, 1000, ()),
+        (AT_QUOTA._replace(can_compact=True), (WELL, WELL, WELL), Level.WAITING, 1000, ()),
+        (HALF._replace(has_alarm=True), (WELL, WELL, WELL), Level.REFUSED, 0, ()),
+    ],
+)
+def test_what_a_majority_can_hold_decides(usage, volumes, level, limit_bytes, members):
+    responding = {number: each for number, each in enumerate(volumes, 1) if each is not SILENT}
+    verdict = verdict_of(usage, CONF, 1, responding)
+    assert (verdict.level, verdict.limit_bytes, verdict.members) == (level, limit_bytes, members)
+
+
+@pytest.mark.parametrize(
+    ("volume", "remedy"),
+    [(FULL, "remove other files from it"), (SMALL, "remove other files from it, or delete keys")],
+)
+def test_the_reason_names_the_members_and_a_remedy_that_works(volume, remedy):
+    reason = verdict_of(LATER, CONF, 1, {1: WELL, 2: volume, 3: volume}).reason
+    assert reason == f"there is no room on the volume of n2 and n3: enlarge it, or {remedy}"
+
+
+def test_room_is_measured_in_margins():
+    rooms = [volume_of(spare, 100, 5000, HALF).room for spare in (100, 99, 49, -1)]
+    assert rooms == [Room.AMPLE, Room.TIGHT, Room.SHORT, Room.FULL]
+
+
+def test_a_volume_that_is_far_from_its_capacity_has_nothing_to_report():
+    assert volume_of(1000, 100, 5000, HALF) == Volume()
+    assert volume_of(1000, 100, 900, HALF).capacity_bytes == 900
