@@ -1,34 +1,18 @@
-"""A service registry: running instances are listed, and dead ones expire.
+"""A service registry: each instance registers the address it is given, and prints all of them.
 
-A dead instance stays listed for up to ten seconds, and a live one is dropped if it is cut off from
-the cluster for longer. Callers should therefore fail over to another instance.
+A dead instance stays listed for up to ten seconds, and a live one is dropped while it is cut off
+from the cluster for longer. Callers should therefore fail over to another instance.
 """
 
-import logging
-import time
-from collections.abc import Callable
+import sys
 
-from raftkv.client import ClientError, SyncClient
-
-TTL_SECONDS = 10.0
+from raftkv.client import Item, SyncClient
 
 
-def register(
-    client: SyncClient, service: str, address: str, is_running: Callable[[], bool]
-) -> None:
-    """Keep ``address`` registered while ``is_running()``. Call this in a separate thread."""
-    while is_running():
-        try:
-            with client.lease(TTL_SECONDS) as lease:
-                client.put(f"services/{service}/{address}", "", lease=lease.id)
-                while is_running() and not lease.lost.wait(1):
-                    pass
-        except ClientError as error:  # a lost lease or an outage
-            logging.getLogger(__name__).warning("registering again: %s", error)
-            time.sleep(1)
+def show(_old: dict[bytes, Item], new: dict[bytes, Item]) -> None:
+    print(*sorted(item.text for item in new.values()), flush=True)
 
 
-def instances(client: SyncClient, service: str) -> list[str]:
-    """Return the registered addresses. Use `client.cache` to avoid a request per lookup."""
-    prefix = f"services/{service}/"
-    return [item.key.decode().removeprefix(prefix) for item in client.range(prefix)]
+client, address = SyncClient(), sys.argv[1]
+with client.cache("web/", on_change=show), client.register(f"web/{address}", address):
+    sys.stdin.read()  # serve until the input ends

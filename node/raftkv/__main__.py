@@ -1,10 +1,11 @@
 """Entry point of `raftkv` and `python -m raftkv`.
 
 Imports are deferred. In a container, `raftkv node` is PID 1, which ignores signals that have no
-handler. Importing takes half a second, and a pod deleted during that time would hang for its whole
-grace period.
+handler. Importing takes seconds under a CPU limit, and a pod deleted during that time would hang
+for its whole grace period.
 """
 
+import gc
 import os
 import signal
 import sys
@@ -14,6 +15,7 @@ from types import FrameType
 def main() -> None:
     if sys.argv[1:2] == ["node"]:
         signal.signal(signal.SIGTERM, _exit_early)
+        gc.disable()  # until the imports are done, because they create almost no garbage
     from raftkv.cli.main import main as command_line  # noqa: PLC0415 - install the handler first
     from raftkv.cli.streams import guard_streams  # noqa: PLC0415
 

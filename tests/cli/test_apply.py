@@ -33,6 +33,7 @@ VALUE = st.sampled_from(["", "null", "[1,2]", " a\r\n", r"\\x", "é # '"])
 )
 @example(items={"app-eu/a": "1", "app/": "", "app/b/": ""}, prefix="app", strip=[])
 @example(items={"app/app/a": "1"}, prefix="app", strip=["--strip-prefix"])
+@example(items={"app/.keep/": "", "app/.keep/app": ""}, prefix="app", strip=[])
 def test_applying_a_fresh_export_changes_nothing(driver, file_format, items, prefix, strip):
     raftkv("del", "--all")
     store(driver, {key.encode(): value.encode() for key, value in items.items()})
@@ -159,3 +160,35 @@ def test_consul_folder_keys_do_not_block_a_folder_export(driver, tmp_path):
     assert raftkv("apply", "-", "--prefix", "app/", "--prune", stdin=dump).exit_code == 0
     assert raftkv("export", "app", "--to", f"{tmp_path}/out/").exit_code == 0
     assert (tmp_path / "out/db/port").read_text() == "1"
+
+
+@pytest.mark.parametrize("command", [["apply"], ["apply", "--dry-run"], ["import"]], ids=" ".join)
+@pytest.mark.parametrize("name", ["local.env", "build/out", "notes~"])
+def test_stored_key_of_an_ignored_file_is_never_left_out_of_date(driver, tmp_path, command, name):
+    def run(*options):
+        return raftkv(*command, tmp_path, "--prefix", "app", *options)
+
+    make_files(tmp_path, {".gitignore": "*.env\nbuild/", "port": "80", name: "old"})
+    assert raftkv("apply", tmp_path, "--prefix", "app", "--no-ignore").exit_code == 0
+    before = stored(driver)
+    assert set(before) == {b"app/.gitignore", b"app/port", f"app/{name}".encode()}
+    assert run().exit_code == 0
+
+    make_files(tmp_path, {"port": "81", name: "new"})
+    refused = run()
+    assert (refused.exit_code, stored(driver)) == (1, before)
+    assert f"'app/{name}' out of date" in refused.stderr
+    assert "--no-ignore" in refused.stderr
+    assert run("--exclude", name).exit_code == 0
+    assert stored(driver)[f"app/{name}".encode()] == b"old"
+    assert run("--no-ignore").exit_code == 0
+    assert stored(driver)[f"app/{name}".encode()] == (b"old" if "--dry-run" in command else b"new")
+
+
+def test_key_removed_from_an_ignored_tree_is_out_of_date_only_with_prune(driver, tmp_path):
+    store(driver, {b"app/db/port": b"1", b"app/local/a": b"1", b"app/local/gone": b"1"})
+    files = {"db.yaml": "port: 1", "local.yaml": "a: 1", "local2/x.yaml": "a: !vault x"}
+    make_files(tmp_path, {".gitignore": "local*", **files})
+    command = ("apply", tmp_path, "--format", "yaml", "--prefix", "app")
+    assert raftkv(*command).exit_code == 0
+    assert "'app/local/gone' out of date" in raftkv(*command, "--prune").stderr

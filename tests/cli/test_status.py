@@ -8,6 +8,7 @@ from click.testing import CliRunner, Result
 
 from raftkv.cli import common
 from raftkv.cli.main import main
+from raftkv.client import Client
 from raftkv.server.api.settings import ApiSettings
 from tests.addresses import REFUSED
 from tests.cli.conftest import in_a_thread
@@ -36,7 +37,8 @@ def test_warnings_go_to_standard_error() -> None:
     settings = ApiSettings("n1", warnings=(warning,))
     with in_a_thread(lambda: serving(settings=settings)) as served:
         result = status("--endpoint", f"http://127.0.0.1:{served.port}")
-    assert result.stderr == f"Warning: n1: {warning}\n"
+    first, upgrade = result.stderr.splitlines()
+    assert (first, upgrade.partition(": ")[0]) == (f"Warning: n1: {warning}", "Upgrade")
     assert len(result.stdout.splitlines()) == 1
 
 
@@ -68,3 +70,31 @@ def test_exits_with_1_if_no_node_responds() -> None:
     result = status("--endpoint", REFUSED)
     assert result.exit_code == 1
     assert result.stderr == f"Error: cannot connect to {REFUSED}: connection refused\n"
+
+
+def test_unhealthy_members_and_a_pending_upgrade_are_listed(driver, monkeypatch):
+    upgrade = {"state": "pending", "rollback_to": "0.3", "finalizes_at": "2030-01-02T00:00:00Z"}
+    members = [
+        {"name": "n1", "healthy": True, "problem": ""},
+        {"name": "n2", "healthy": False, "problem": "its volume is full"},
+        {"name": "n3", "healthy": False},  # as a leader of 0.3 reports it
+        {"name": "n4", "healthy": True, "problem": "its release is too old"},
+    ]
+    fetch_status = Client.status
+
+    async def upgraded(*arguments):
+        return await fetch_status(*arguments) | {"upgrade": upgrade}
+
+    async def cluster(*_):
+        return {"members": members}
+
+    monkeypatch.setattr(Client, "status", upgraded)
+    monkeypatch.setattr(Client, "cluster", cluster)
+    result = status()
+    assert len(result.stdout.splitlines()) == 1
+    assert result.stderr.splitlines() == [
+        "Warning: n2 is unhealthy: its volume is full",
+        "Warning: n3 is unhealthy: it is not responding",
+        "Warning: n4 is not promoted: its release is too old",
+        "Upgrade: pending: members can return to release 0.3 until 2030-01-02T00:00:00Z",
+    ]

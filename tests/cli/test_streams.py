@@ -12,6 +12,7 @@ from tests.server.http.fake_driver import FakeDriver
 
 RAFTKV = f"{sys.executable} -m raftkv"
 NO_SPACE = "cannot write to standard output: no space left on device"
+needs_dev_full = pytest.mark.skipif(sys.platform != "linux", reason="needs /dev/full")
 
 
 def shell(script: str, **environment: str) -> subprocess.CompletedProcess[bytes]:
@@ -48,11 +49,13 @@ def test_unencodable_characters_are_escaped(driver: FakeDriver) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("command", ["get k", "get k -o json", "ls -o table", "status", "--help"])
+@needs_dev_full
 def test_full_disk_is_a_one_line_error(driver: FakeDriver, command: str) -> None:
     driver.apply(encode_command(Put(b"k", b"v")))
     assert outcome(shell(f"raftkv {command} > /dev/full")) == (1, [f"Error: {NO_SPACE}"])
 
 
+@needs_dev_full
 def test_successful_write_is_reported_despite_an_output_error(driver: FakeDriver) -> None:
     done = shell("raftkv put k v > /dev/full")
     assert outcome(done) == (1, [f"Error: the operation succeeded, but raftkv {NO_SPACE}"])
@@ -91,6 +94,7 @@ def test_pipe_closed_early_is_not_an_error(driver: FakeDriver) -> None:
     assert (len(done.stdout.splitlines()), done.stderr) == (2, b"")
 
 
+@needs_dev_full
 def test_exit_code_survives_an_unwritable_stderr(driver: FakeDriver) -> None:
     for nowhere in ("2>/dev/full", "2>&-"):
         assert shell(f"raftkv get absent {nowhere}").returncode == 3

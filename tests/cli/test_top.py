@@ -281,3 +281,11 @@ def test_unreachable_cluster_exits_with_1() -> None:
     done = CliRunner().invoke(main, ["top", "--endpoint", REFUSED])
     assert done.exit_code == 1
     assert REFUSED in done.output
+
+
+def test_unhealthy_member_that_responds_shows_its_cause_and_counts_as_failed() -> None:
+    view = cluster()
+    view["members"][0] |= {"healthy": False, "problem": "disk full", "last_contact_seconds": 0.1}
+    rows = rows_of(view)
+    assert [row.role != "silent" for row in rows if row.note == "disk full"] == [True]
+    assert "3 of 3 responding · fault tolerance 0" in summary_of(view, rows).text

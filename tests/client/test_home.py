@@ -50,6 +50,8 @@ CALLS: dict[str, Callable[[Client], Any]] = {
     "release_lock": lambda c: c.release_lock("jobs", 1),
     "get_lock": lambda c: c.get_lock("jobs"),
     "list_locks": lambda c: c.list_locks(),
+    "register": lambda c: c.register("k"),
+    "election": lambda c: c.election("k").leader(),
     "status": lambda c: c.status(),
     "cluster": lambda c: c.cluster(),
     "members": lambda c: c.members(),

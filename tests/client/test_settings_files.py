@@ -196,3 +196,29 @@ def test_upper_case_names_of_an_env_file(model):
     assert (value.count, value.pool, value.types) == (3, Pool(2), {"Html": "x"})
     value, unknown = parse_settings(model, {"COUNT": b"1", "count": b"2"})
     assert (value.count, unknown) == (2, {"COUNT"})
+
+
+@pytest.mark.parametrize("decorate", [dataclass, pydantic.dataclasses.dataclass])
+@pytest.mark.parametrize(
+    ("annotation", "default", "text", "expected"),
+    [
+        (Pool, Pool(7), "\n  # size: 2", Pool(7)),
+        (Pool | None, Pool(7), "\n  # size: 2", None),
+        (dict[str, int], {"b": 1}, "\n  # c: 2", {"b": 1}),
+        (dict[str, Pool], {}, "\n  b:\n    # size: 2", {"b": Pool()}),
+        (dict[str, list[str]], {}, "\n  b:\n    # - x", {"b": []}),
+        (list[str], ["x"], "\n  # - y", []),
+        (list[dict[str, Pool]], [], "\n  - b:\n      # size: 2", [{"b": Pool()}]),
+    ],
+    ids=str,
+)
+def test_section_whose_lines_are_commented_out(decorate, annotation, default, text, expected):
+    members = {"__annotations__": {"a": annotation}, "a": field(default_factory=lambda: default)}
+    assert read(decorate(type("Model", (), members)), f"a:{text}").a == expected
+
+
+@pytest.mark.parametrize("model", [Plain, Validated])
+def test_key_of_an_empty_section_that_was_not_pruned_is_ignored(model):
+    stored = {"pool": b"", "pool/size": b"2", "types": b"", "types/a": b"x"}
+    value, unknown = parse_settings(model, stored)
+    assert (value.pool, value.types, unknown) == (Pool(2), {"a": "x"}, set())

@@ -22,6 +22,8 @@ from raftkv.client import (
     Client,
     ConditionFailedError,
     DamagedBackupError,
+    Lease,
+    Lock,
     LockLostError,
     OutcomeUnknownError,
     RequestFailedError,
@@ -101,8 +103,8 @@ PAIRS = [
     (sync.Watch, sync.SyncWatch),
     (sync.Cache, sync.SyncCache),
     (sync.LiveSettings, sync.SyncLiveSettings),
-    (sync.Lease, sync.SyncLease),
-    (sync.Lock, sync.SyncLock),
+    (Lease, sync.SyncLease),
+    (Lock, sync.SyncLock),
     (sync.Backup, sync.SyncBackup),
 ]
 

@@ -140,8 +140,8 @@ def test_explicit_endpoints_do_not_get_the_environments_token(server, monkeypatc
 )
 @pytest.mark.parametrize("fail_fast", [False, True])
 async def test_lock_waiter_outlives_an_outage(fault, fail_fast, monkeypatch, caplog):
-    monkeypatch.setattr("raftkv.client.locks._WAIT_SECONDS_MAX", 0.05)
-    monkeypatch.setattr("raftkv.client.locks._RETRY_SECONDS", 0.01)
+    monkeypatch.setattr("raftkv.client.lock_queue._WAIT_SECONDS_MAX", 0.05)
+    monkeypatch.setattr("raftkv.client.lock_queue._RETRY_SECONDS", 0.01)
     async with (
         contract_server() as server,
         Client(server.url, timeout_seconds=0.1, fail_fast=fail_fast) as client,

@@ -9,14 +9,14 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
 import pytest
 
-from raftkv.client import ClientError, ConditionFailedError, SyncClient, SyncLock
+from raftkv.client import ClientError, SyncClient, SyncTerm
 
 pytestmark = pytest.mark.process
 
@@ -140,52 +140,36 @@ async def test_fastapi() -> None:
 # ---- recipes -------------------------------------------------------------------------------
 
 
-def test_leader_election(client: SyncClient, other: SyncClient) -> None:
-    """There is one leader at a time, and a deposed leader's writes are fenced."""
-    lead = example("leader_election").lead
-    leaders: list[SyncLock] = []
-    may_finish = threading.Event()
-
-    def work(lock: SyncLock) -> None:
-        leaders.append(lock)
-        may_finish.wait(20)
-
-    threads = [started(lead, each, "mail", work) for each in (client, other)]
-    until(lambda: leaders)
-    until(lambda: client.get_lock("leader/mail").waiters)
-    (first,) = leaders
-    client.release_lock(first.name, first.token)  # as if it had been paused for too long
-    until(lambda: len(leaders) == 2)
-    assert leaders[1].token > first.token
-    with pytest.raises(ConditionFailedError):
-        client.put("mail/sent", "1", fence=first.fence)
-    client.put("mail/sent", "1", fence=leaders[1].fence)
-    may_finish.set()
-    for thread in threads:
-        thread.join(20)
-        assert not thread.is_alive()
+@contextmanager
+def running(name: str, *arguments: str) -> Iterator[subprocess.Popen[str]]:
+    command = [sys.executable, str(EXAMPLES / f"{name}.py"), *arguments]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as it:
+        try:
+            yield it
+        finally:
+            it.kill()
 
 
 @pytest.mark.long
-def test_service_registry(client: SyncClient, other: SyncClient) -> None:
-    """A running instance registers again after losing its lease; a stopped one is removed."""
-    registry = example("service_registry")
-    running = {"a:80", "b:80"}
-    threads = [
-        started(registry.register, each, "web", address, lambda a=address: a in running)
-        for each, address in ((client, "a:80"), (other, "b:80"))
-    ]
-    until(lambda: registry.instances(client, "web") == ["a:80", "b:80"])
-    running.remove("a:80")
-    until(lambda: registry.instances(client, "web") == ["b:80"])
-    (lease,) = client.list_leases()
-    client.revoke_lease(lease.id)
-    until(lambda: not registry.instances(client, "web"))
-    until(lambda: registry.instances(client, "web") == ["b:80"])
-    running.clear()
-    for thread in threads:
-        thread.join(20)
-        assert not thread.is_alive()
+def test_leader_election(client: SyncClient) -> None:
+    with client.election("leader/ticks").observe() as leaders, running("leader_election") as first:
+        assert leaders.get(60).text.endswith(f":{first.pid}")
+        with running("leader_election") as second:
+            until(lambda: client.get("ticks") and client.get_lock("leader/ticks").waiters)
+            first.terminate()
+            assert first.wait(30) == 143
+            assert leaders.get(60).text.endswith(f":{second.pid}")
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("client")
+def test_service_registry() -> None:
+    with running("service_registry", "a:80") as first:
+        assert first.stdout.readline() == "a:80\n"
+        with running("service_registry", "b:80") as second:
+            assert first.stdout.readline() == "a:80 b:80\n"
+            second.stdin.close()
+            assert first.stdout.readline() == "a:80\n"
 
 
 def test_cached_settings(client: SyncClient, other: SyncClient) -> None:
@@ -237,25 +221,23 @@ def test_work_queue(client: SyncClient, other: SyncClient) -> None:
 @pytest.mark.long
 def test_every_recipe_survives_an_outage(raftkv_cluster, monkeypatch, caplog) -> None:
     """The majority stays down until each recipe has seen a whole call fail."""
-    monkeypatch.setattr("raftkv.client.locks._WAIT_SECONDS_MAX", 0.3)
-    queue, registry = example("work_queue"), example("service_registry")
-    for recipe in (queue, registry, example("leader_election")):
-        monkeypatch.setattr(recipe, "TTL_SECONDS", 2.0)
+    monkeypatch.setattr("raftkv.client.lock_queue._WAIT_SECONDS_MAX", 0.3)
+    queue = example("work_queue")
+    monkeypatch.setattr(queue, "TTL_SECONDS", 2.0)
     client, admin = raftkv_cluster.client(timeout_seconds=0.5), raftkv_cluster.client()
     finished = threading.Event()
     tokens: list[int] = []
     done: list[str] = []
 
-    def lead(lock: SyncLock) -> None:
-        tokens.append(lock.token)
+    def lead(term: SyncTerm) -> None:
+        tokens.append(term.token)
         while not finished.wait(0.05):
-            client.increment("ticks", fence=lock.fence)
+            client.increment("ticks", fence=term.fence)
 
-    leaders = [started(example("leader_election").lead, client, "cron", lead) for _ in range(2)]
-    others = [
-        worker(client, done),
-        started(registry.register, client, "web", "a:80", lambda: not finished.is_set()),
-    ]
+    election = client.election("leader/cron")
+    leaders = [started(lambda: election.run(lead, ttl_seconds=2)) for _ in range(2)]
+    others = [worker(client, done)]
+    registration = client.register("services/a", ttl_seconds=2).open()
     cache = client.cache("settings/").open()
     settings = example("cached_settings").Settings(cache)
     until(lambda: tokens and admin.get_lock("leader/cron").waiters and admin.count("services/"))
@@ -264,7 +246,7 @@ def test_every_recipe_survives_an_outage(raftkv_cluster, monkeypatch, caplog) ->
         node.stop()
     with pytest.raises(ClientError):
         example("counter").count(client, "a")
-    for warning in ("no longer the leader", "still waiting", "retrying", "registering again"):
+    for warning in ("no longer the leader", "still waiting", "retrying", "will be retried"):
         until(lambda warning=warning: warning in caplog.text)
     assert settings.get("colour", "blue") == "blue"
     raftkv_cluster.nodes[0].start()
@@ -274,9 +256,9 @@ def test_every_recipe_survives_an_outage(raftkv_cluster, monkeypatch, caplog) ->
     queue.add(admin, "mail", "after")
     admin.put("settings/colour", "red")
     until(lambda: "after" in done and settings.get("colour", "blue") == "red")
-    until(lambda: registry.instances(admin, "web") == ["a:80"])
+    until(lambda: registration.is_registered and admin.count("services/") == 1)
     finished.set()
-    until(lambda: not any(thread.is_alive() for thread in [*leaders, others[1]]))
+    until(lambda: not any(thread.is_alive() for thread in leaders))
     assert len(tokens) >= 3  # both led again after the first term was interrupted
     queue.add(admin, "mail", "stop")
     until(lambda: not others[0].is_alive())
@@ -285,7 +267,7 @@ def test_every_recipe_survives_an_outage(raftkv_cluster, monkeypatch, caplog) ->
 @pytest.mark.long
 def test_lock_command_waits_through_an_outage(raftkv_server, raftkv_client) -> None:
     held = raftkv_client.acquire_lock("jobs", 600, owner="other")
-    program = "import raftkv.client.locks as locks, raftkv.__main__ as cli\n"
+    program = "import raftkv.client.lock_queue as locks, raftkv.__main__ as cli\n"
     program += "locks._WAIT_SECONDS_MAX = 1; cli.main()"
     command = [
         sys.executable,

@@ -56,6 +56,7 @@ def apply_command(
     file_format: Format | None,
     key_form: KeyForm | None,
     exclude: tuple[str, ...],
+    no_ignore: bool,
     prune: bool,
     max_deletes: int | None,
     force: bool,
@@ -87,6 +88,7 @@ def apply_command(
 
     async def check(client: Client, plan: Plan) -> None:
         await check_value_limit(client, plan.largest)
+        await plans.check_ignored_files(client, records, prune=prune)
         _check_plan(plan, max_deletes=max_deletes, force=force, atomic=atomic)
 
     async def preview(client: Client) -> Plan:
@@ -112,6 +114,7 @@ def apply_command(
             file_format=file_format,
             key_form=key_form,
             exclude=exclude,
+            no_ignore=no_ignore,
         ) as records,
         written.reporting_failure(),
     ):

@@ -78,6 +78,8 @@ def _row(member: Json, cluster: Json, newest: int) -> Row:
         notes += ["joining"] if is_new and not is_old else ["leaving"] if is_old > is_new else []
     if member.get("diverged"):
         notes.append("STATE DIFFERS")
+    if member.get("problem"):
+        notes.append(member["problem"])
     return Row(
         name=member["name"],
         role=_role(member, cluster),
@@ -93,10 +95,25 @@ def _row(member: Json, cluster: Json, newest: int) -> Row:
     )
 
 
+def cause_of(member: Json) -> str:
+    """Return why a member is unhealthy or is not promoted, or "" if neither is known to hold."""
+    problem: str = member.get("problem", "")
+    return problem or ("it is not responding" if _is_silent(member) else "")
+
+
+def _is_silent(member: Json) -> bool:
+    # An unhealthy member may still respond, for example if its disk is full.
+    contact_seconds = member.get("last_contact_seconds")
+    responds = contact_seconds is not None and contact_seconds <= SILENT_SECONDS
+    if member["healthy"] is False and not (responds and member.get("problem")):
+        return True
+    return bool(member.get("unanswered_seconds", 0.0) > SILENT_SECONDS)
+
+
 def _role(member: Json, cluster: Json) -> str:
     report = member.get("report")
     waiting_seconds = member.get("unanswered_seconds", 0.0)
-    if member["healthy"] is False or waiting_seconds > SILENT_SECONDS:
+    if _is_silent(member):
         return "silent"
     if member["id"] == cluster["leader"]:
         return "leader"
@@ -111,10 +128,11 @@ def _role(member: Json, cluster: Json) -> str:
 
 def summary_of(cluster: Json, rows: Sequence[Row]) -> Summary:
     silent = {row.name for row in rows if row.role == "silent"}
+    failed = silent | {each["name"] for each in cluster["members"] if each["healthy"] is False}
     names = {member["id"]: member["name"] for member in cluster["members"]}
     halves = [half for half in (cluster["voters"], cluster["voters_outgoing"]) if half]
     spare = min(
-        (sum(names.get(each) not in silent for each in half) - len(half) // 2 - 1)
+        (sum(names.get(each) not in failed for each in half) - len(half) // 2 - 1)
         for half in halves
     ) if halves else -1  # fmt: skip
     leader = cluster["leader_name"]

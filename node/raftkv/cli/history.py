@@ -1,4 +1,4 @@
-"""`raftkv history` and `undelete`: the earlier versions of a key."""
+"""`raftkv history` and `undelete`: the earlier versions of a key or folder."""
 
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress
@@ -10,6 +10,7 @@ from raftkv.cli.common import AbsentError, ConditionError, Session, bytes_of, cl
 from raftkv.cli.keys import fence_option
 from raftkv.cli.printing import item_fields, print_listing, print_note, print_outcome, text_fields
 from raftkv.cli.quantity_types import duration
+from raftkv.cli.undelete_folder import undelete_folder
 from raftkv.client import NO_LEASE, Client, CompactedError, Fence, Item, Written
 
 # The values that one command holds in memory.
@@ -71,14 +72,40 @@ def history_command(session: Session, *, key: str, limit: int) -> None:
 @click.command("undelete")
 @click.argument("key")
 @click.option("--ttl", type=duration(), help="Expire the key after this time, such as 30s.")
+@click.option(
+    "--revision",
+    type=click.IntRange(min=1),
+    help="For a folder, undo the delete at this revision.  [default: the latest delete]",
+)
 @fence_option
 @client_options
-def undelete_command(session: Session, *, key: str, ttl: float | None, fence: Fence | None) -> None:
+def undelete_command(
+    session: Session, *, key: str, ttl: float | None, revision: int | None, fence: Fence | None
+) -> None:
     """Recreate a deleted or expired KEY with its last value, without its former lease.
 
-    Exits with 3 if the history does not hold that value, and with 4 if the key exists.
+    If KEY ends in a slash, recreate the keys that the latest delete removed from that folder. Keys
+    that exist again keep their new values. A leased key returns only if its lease still exists, or
+    with --ttl. Searching the history can take 10 s.
+
+    Exits with 3 if the history does not hold the values, and with 4 if the keys exist.
     """
     name = bytes_of(key)
+
+    async def is_lone_key(client: Client) -> bool:
+        """Return whether a name such as `a/` was a key that was deleted by itself."""
+        with suppress(CompactedError):
+            latest = await _latest(client, name)
+            if latest is not None and latest.item is None:
+                before = await client.count(name, revision=latest.revision - 1)
+                return before - await client.count(name, revision=latest.revision) <= 1
+        return False
+
+    if key.endswith("/") and (revision is not None or not session.run(is_lone_key)):
+        undelete_folder(session, key, revision=revision, ttl=ttl, fence=fence)
+        return
+    if revision is not None:
+        raise click.UsageError("--revision requires a folder: a KEY that ends in a slash")
 
     async def call(client: Client) -> tuple[Item, Written]:
         last = None
@@ -88,7 +115,10 @@ def undelete_command(session: Session, *, key: str, ttl: float | None, fence: Fe
                 raise ConditionError(f"key {key!r} exists; `raftkv history` lists its values")
             last = None if latest is None else await _before(client, name, latest.revision)
         if last is None:
-            raise AbsentError(f"key {key!r} never existed, or its history has been compacted")
+            raise AbsentError(
+                f"key {key!r} never existed, or its history has been compacted;"
+                " to restore a folder, end its name with a slash"
+            )
         return last, await client.put(
             name, last.value, create_only=True, ttl_seconds=ttl, fence=fence
         )

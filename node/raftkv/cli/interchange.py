@@ -19,7 +19,7 @@ from raftkv.cli.keys import fence_option
 from raftkv.cli.printing import print_note, print_outcome, printable
 from raftkv.cli.progress import key_counter
 from raftkv.client import AccessError, Client, Fence, UnreachableError
-from raftkv.interchange import transfer
+from raftkv.interchange import plans, transfer
 from raftkv.interchange.files import open_target, stream_target
 from raftkv.interchange.inputs import KeyForm, as_folder
 from raftkv.interchange.records import Format, format_of_name, quoted
@@ -128,6 +128,7 @@ def import_command(
     file_format: Format | None,
     key_form: KeyForm | None,
     exclude: tuple[str, ...],
+    no_ignore: bool,
     dry_run: bool,
     keep_leased: bool,
     fence: Fence | None,
@@ -148,6 +149,7 @@ def import_command(
     async def call(client: Client) -> None:
         try:
             await transfer.check_value_limit(client, records.largest)
+            await plans.check_ignored_files(client, records, prune=False)
         except (UnreachableError, AccessError) as error:
             if not dry_run:
                 raise
@@ -164,6 +166,7 @@ def import_command(
             file_format=file_format,
             key_form=key_form,
             exclude=exclude,
+            no_ignore=no_ignore,
             keep_leased=keep_leased,
             allow_offline=dry_run,
         ) as records,

@@ -40,6 +40,11 @@ input_options: Final = with_options(
             " the prefix. Can be repeated.",
         ),
         click.option(
+            "--no-ignore",
+            is_flag=True,
+            help="Also read the files of a folder that git ignores, and stray files such as *~.",
+        ),
+        click.option(
             "--keys",
             "key_form",
             type=click.Choice(get_args(KeyForm)),
@@ -76,6 +81,7 @@ def open_input(
     file_format: Format | None,
     key_form: KeyForm | None,
     exclude: tuple[str, ...],
+    no_ignore: bool,
     keep_leased: bool = False,
     allow_offline: bool = False,
 ) -> Iterator[Input]:
@@ -99,9 +105,10 @@ def open_input(
     is_stdin = str(path) == "-"
     if is_stdin and sys.stdin.isatty():
         print_note("Enter the data, then press Ctrl-D on an empty line.")
+    origin = sys.stdin.buffer if is_stdin else path
     with (
         file_errors("standard input" if is_stdin else str(path)),
-        open_source(sys.stdin.buffer if is_stdin else path, file_format, patterns) as source,
+        open_source(origin, file_format, patterns, no_ignore=no_ignore) as source,
     ):
         key_form = key_form or detect_key_form(source, bytes_of(prefix), exists)
         folder = as_folder(bytes_of(prefix))
@@ -118,6 +125,8 @@ def _print_notes(records: Input) -> None:
         more = len(paths) - _LISTED_FILES_MAX
         listed = ", ".join(paths[:_LISTED_FILES_MAX]) + (f" and {more:,} more" if more > 0 else "")
         print_note(f"Note: skipping {listed} ({reason}).")
+    if any(file.is_ignored for file in records.source.skipped_files):
+        print_note("Note: --no-ignore includes ignored and stray files.")
     if records.outside_keys:
         outside = keys_text(records.outside_keys)
         print_note(f"Note: skipping {outside} outside {quoted(records.prefix)}.")

@@ -1,9 +1,6 @@
 """`raftkv lock`: run a command under a lock, and manage locks."""
 
-import asyncio
 import os
-import signal
-from contextlib import suppress
 from typing import Final
 
 import click
@@ -17,6 +14,7 @@ from raftkv.cli.common import (
     bytes_of,
     client_options,
 )
+from raftkv.cli.jobs import run_job
 from raftkv.cli.printing import (
     print_fields,
     print_json,
@@ -26,10 +24,9 @@ from raftkv.cli.printing import (
     text_fields,
 )
 from raftkv.cli.quantity_types import duration
-from raftkv.client import Client, Lock, LockInfo
+from raftkv.client import Client, LockInfo
+from raftkv.client.locks import checked_label, unique_owner
 
-# Delay between SIGTERM and SIGKILL when the lock is lost.
-_GRACE_SECONDS: Final = 1.0
 _HEADER: Final = ("lock", "token", "owner", "remaining (s)", "waiting")
 
 
@@ -52,8 +49,10 @@ _ttl = click.option(
 )
 _owner = click.option(
     "--owner",
-    help="Name of the holder; acquiring again under the same name succeeds.  [default: random]",
+    help="Identity of the holder. Everyone with the same owner holds the lock together, so prefer"
+    " --label.  [default: unique, with the host and process]",
 )
+_label = click.option("--label", help="Description of the holder, shown by `raftkv lock list`.")
 
 
 @click.group("lock", cls=LockGroup)
@@ -78,6 +77,7 @@ def lock_group() -> None:
     help="How long to wait for the lock before exiting with 4.  [default: no limit]",
 )
 @_ttl
+@_label
 @_owner
 @client_options
 def run_command(
@@ -87,6 +87,7 @@ def run_command(
     command: tuple[str, ...],
     wait: float | None,
     ttl: float,
+    label: str | None,
     owner: str | None,
 ) -> None:
     """Run COMMAND while holding the lock NAME, and exit with its exit code.
@@ -94,18 +95,26 @@ def run_command(
     RAFTKV_LOCK_NAME, RAFTKV_LOCK_TOKEN and RAFTKV_FENCE are set in its environment. RAFTKV_FENCE
     makes `raftkv put`, `append`, `incr`, `del` and `txn` fail once the lock is lost.
 
-    If the lock is lost because it could not be renewed within its TTL, COMMAND receives SIGTERM,
-    then SIGKILL after 1 s. Only fenced writes are safe: a paused command may resume after another
-    client has acquired the lock.
+    COMMAND runs in its own process group, which receives the signals sent to this process and ends
+    before the lock is released: processes that outlive COMMAND get SIGTERM, then SIGKILL after
+    10 s. If the lock is lost, the whole group gets SIGTERM, then SIGKILL after 1 s. Only fenced
+    writes are safe: a paused command may resume after another client has acquired the lock.
     """
 
     async def call(client: Client) -> int:
         async with client.lock(
-            name, ttl, wait_seconds=wait, owner=owner, cancel_on_loss=False
+            name, ttl, wait_seconds=wait, label=label, owner=owner, cancel_on_loss=False
         ) as lock:
-            code = await _run(lock, command)
-        if lock.is_lost:
+            environment = os.environ | {
+                "RAFTKV_LOCK_NAME": lock.name,
+                "RAFTKV_LOCK_TOKEN": str(lock.token),
+                "RAFTKV_FENCE": f"{lock.name}:{lock.token}",
+            }
+            code = await run_job(command, environment, lock.lost)
+        if code is None:
             raise CommandError(f"the lock {name!r} was lost, and the command was stopped")
+        if lock.is_lost:
+            raise CommandError(f"the lock {name!r} was lost before the command exited with {code}")
         return code
 
     raise SystemExit(session.run(call, prefer_leader=True))
@@ -120,10 +129,11 @@ def run_command(
     help="How long to wait for the lock before exiting with 4.  [default: 0]",
 )
 @_ttl
+@_label
 @_owner
 @client_options
 def acquire_command(
-    session: Session, *, name: str, wait: float, ttl: float, owner: str | None
+    session: Session, *, name: str, wait: float, ttl: float, label: str | None, owner: str | None
 ) -> None:
     """Acquire a lock and print its fencing token; it expires after --ttl unless renewed.
 
@@ -134,7 +144,8 @@ def acquire_command(
     """  # noqa: D301 click needs a literal \b
 
     async def call(client: Client) -> LockInfo:
-        holder = owner or os.urandom(8).hex()
+        checked_label(label, owner)
+        holder = owner or unique_owner(label)
         return await client.acquire_lock(name, ttl, owner=holder, wait_seconds=wait)
 
     lock = session.run(call)
@@ -205,52 +216,6 @@ def show_command(session: Session, *, name: str) -> None:
             print_rows([_row(lock)])
         case OutputFormat.TABLE:
             print_fields(_HEADER, _row(lock))
-
-
-async def _run(lock: Lock, command: tuple[str, ...]) -> int:
-    """Run ``command`` and return its exit code. Terminate it if the lock is lost."""
-    environment = os.environ | {
-        "RAFTKV_LOCK_NAME": lock.name,
-        "RAFTKV_LOCK_TOKEN": str(lock.token),
-        "RAFTKV_FENCE": f"{lock.name}:{lock.token}",
-    }
-    loop = asyncio.get_running_loop()
-    terminated = asyncio.Event()
-    # The terminal sends Ctrl-C to the command too, which decides how to handle it.
-    loop.add_signal_handler(signal.SIGINT, lambda: None)
-    loop.add_signal_handler(signal.SIGTERM, terminated.set)
-    try:
-        process = await asyncio.create_subprocess_exec(*command, env=environment)
-    except OSError as error:
-        reason = os.strerror(error.errno or 0).lower()
-        raise CommandError(f"cannot run {command[0]!r}: {reason}") from None
-    forwarding = asyncio.create_task(_forward_sigterm(terminated, process))
-    exited = asyncio.create_task(process.wait())
-    lost = asyncio.create_task(lock.lost.wait())
-    try:
-        await asyncio.wait({exited, lost}, return_when=asyncio.FIRST_COMPLETED)
-        if not exited.done():
-            _signal(process, signal.SIGTERM)
-            await asyncio.wait({exited}, timeout=_GRACE_SECONDS)
-            _signal(process, signal.SIGKILL)
-            await exited
-    finally:
-        lost.cancel()
-        forwarding.cancel()
-    code = exited.result()
-    return code if code >= 0 else 128 - code
-
-
-async def _forward_sigterm(terminated: asyncio.Event, process: asyncio.subprocess.Process) -> None:
-    while True:
-        await terminated.wait()
-        terminated.clear()
-        _signal(process, signal.SIGTERM)
-
-
-def _signal(process: asyncio.subprocess.Process, number: signal.Signals) -> None:
-    with suppress(ProcessLookupError):
-        process.send_signal(number)
 
 
 def _fields(lock: LockInfo) -> dict[str, object]:

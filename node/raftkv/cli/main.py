@@ -13,6 +13,7 @@ from typing import Final
 import click
 from typing_extensions import override
 
+from raftkv import __version__
 from raftkv.cli.escaping import escape
 from raftkv.cli.guesses import Forgiving, hints
 
@@ -166,7 +167,7 @@ class SectionedGroup(Forgiving):
     help=_HELP,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 96},
 )
-@click.version_option(package_name="raftkv", prog_name="raftkv")
+@click.version_option(__version__, prog_name="raftkv")
 def main() -> None:
     # Client commands do not configure logging, so the library's warnings go to this handler.
     if logging.lastResort is not None:

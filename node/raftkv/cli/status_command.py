@@ -1,12 +1,15 @@
 """`raftkv status`: the state that each node reports."""
 
 import asyncio
+from contextlib import suppress
 from typing import Final, cast
 
 import click
 
+from raftkv.cli.cluster_view import cause_of
 from raftkv.cli.common import CommandError, OutputFormat, Session, client_options
 from raftkv.cli.printing import one_line, print_fields, print_json, print_rows, print_table
+from raftkv.cli.upgrade import describe
 from raftkv.client import Client, ClientError
 from raftkv.client.model import JsonObject
 
@@ -28,15 +31,20 @@ _COLUMNS: Final = {
 def status_command(session: Session) -> None:
     """Show the role, term, leader and log positions of each node.
 
+    Problems, unhealthy members and an upgrade that is not finalized are listed on standard error.
     Exits with 1 if no node responds.
     """
 
-    async def call(client: Client) -> list[JsonObject]:
-        return await asyncio.gather(
+    async def call(client: Client) -> tuple[list[JsonObject], list[JsonObject]]:
+        statuses = await asyncio.gather(
             *(_fetch_status(client, index) for index in range(len(client.endpoints)))
         )
+        if session.form is not OutputFormat.JSON and any(each.get("leader") for each in statuses):
+            with suppress(ClientError):  # the statuses are worth showing without it
+                return statuses, await _fetch_members(client, statuses)
+        return statuses, []
 
-    statuses = session.run(call)
+    statuses, members = session.run(call)
     header = ("endpoint", *_COLUMNS.values())
     rows = [(status["endpoint"], *(status.get(name) for name in _COLUMNS)) for status in statuses]
     match session.form:
@@ -51,11 +59,35 @@ def status_command(session: Session) -> None:
         case OutputFormat.TABLE:
             pass  # the error is raised below
     if session.form is not OutputFormat.JSON:
-        for status in statuses:
-            for severity, message in _problems(status):
-                click.echo(one_line(f"{severity.title()}: {status['name']}: {message}"), err=True)
+        for line in _findings(statuses, members):
+            click.echo(one_line(line), err=True)
     if all("error" in status for status in statuses):
         raise CommandError(f"{statuses[0]['error']}{session.hint()}")
+
+
+def _findings(statuses: list[JsonObject], members: list[JsonObject]) -> list[str]:
+    lines = []
+    explained = set()
+    for status in statuses:
+        for severity, message in _problems(status):
+            lines.append(f"{severity.title()}: {status['name']}: {message}")
+            if severity == "error":
+                explained.add(status["name"])
+    for member in members:
+        if member["name"] not in explained and (cause := cause_of(member)):
+            state = "unhealthy" if member["healthy"] is False else "not promoted"
+            lines.append(f"Warning: {member['name']} is {state}: {cause}")
+    upgrades = [cast("JsonObject", each["upgrade"]) for each in statuses if each.get("upgrade")]
+    if upgrades and upgrades[0]["state"] != "finalized":
+        lines.append(f"Upgrade: {describe(upgrades[0])}")
+    return lines
+
+
+async def _fetch_members(client: Client, statuses: list[JsonObject]) -> list[JsonObject]:
+    """Return the members as the leader sees them, or else as another node does."""
+    answered = [pair for pair in zip(client.endpoints, statuses, strict=True) if "role" in pair[1]]
+    endpoint, _ = max(answered, key=lambda pair: pair[1]["role"] == "leader")
+    return cast("list[JsonObject]", (await client.cluster(endpoint))["members"])
 
 
 def _problems(status: JsonObject) -> list[tuple[str, str]]:

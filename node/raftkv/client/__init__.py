@@ -15,6 +15,7 @@ from raftkv.client.backup import Backup
 from raftkv.client.batch import Batch, Writer
 from raftkv.client.cache import Cache, CacheState
 from raftkv.client.client import Client
+from raftkv.client.elections import Campaign, Election, Observer, Term
 from raftkv.client.errors import (
     AccessError,
     ClientError,
@@ -43,24 +44,33 @@ from raftkv.client.model import (
     Event,
     Fence,
     Item,
+    Leader,
     LeaseInfo,
     LockInfo,
     Member,
     Page,
     Written,
 )
+from raftkv.client.registrations import Registration
 from raftkv.client.settings import LiveSettings
 from raftkv.client.sync import (
     SyncBackup,
     SyncBatch,
     SyncCache,
     SyncClient,
-    SyncLease,
     SyncLiveSettings,
-    SyncLock,
     SyncTxn,
     SyncWatch,
     SyncWriter,
+)
+from raftkv.client.sync_coordination import (
+    SyncCampaign,
+    SyncElection,
+    SyncLease,
+    SyncLock,
+    SyncObserver,
+    SyncRegistration,
+    SyncTerm,
 )
 from raftkv.client.tls import ssl_context
 from raftkv.client.txn import (
@@ -82,6 +92,7 @@ __all__ = [
     "Batch",
     "Cache",
     "CacheState",
+    "Campaign",
     "Change",
     "Client",
     "ClientError",
@@ -92,6 +103,7 @@ __all__ = [
     "DamagedBackupError",
     "DeleteResult",
     "Deleted",
+    "Election",
     "EpochChangedError",
     "Event",
     "Fence",
@@ -99,6 +111,7 @@ __all__ = [
     "HistoryLostError",
     "InvalidSettingsError",
     "Item",
+    "Leader",
     "Lease",
     "LeaseInfo",
     "LeaseLostError",
@@ -109,21 +122,29 @@ __all__ = [
     "LockLostError",
     "Member",
     "NotFoundError",
+    "Observer",
     "OutcomeUnknownError",
     "Page",
     "PutResult",
+    "Registration",
     "RequestFailedError",
     "StaleCacheError",
     "SyncBackup",
     "SyncBatch",
     "SyncCache",
+    "SyncCampaign",
     "SyncClient",
+    "SyncElection",
     "SyncLease",
     "SyncLiveSettings",
     "SyncLock",
+    "SyncObserver",
+    "SyncRegistration",
+    "SyncTerm",
     "SyncTxn",
     "SyncWatch",
     "SyncWriter",
+    "Term",
     "Txn",
     "TxnResult",
     "UnreachableError",

@@ -1,8 +1,9 @@
 """Argument validation. It runs before a request is sent, and each error names the argument."""
 
+import inspect
 import math
 import ssl as ssl_module
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from datetime import timedelta
 from typing import Final, TypeVar
 
@@ -150,6 +151,16 @@ def checked_ssl(value: object) -> ssl_module.SSLContext | bool | None:
             raise TypeError(
                 f"ssl must be an SSLContext from ssl_context(), not {_type_name(value)}"
             )
+
+
+def accepts_arguments(function: Callable[..., object], count: int) -> bool:
+    try:
+        inspect.signature(function).bind(*[None] * count)
+    except TypeError:
+        return False
+    except ValueError:  # some builtins have no signature
+        pass
+    return True
 
 
 def _type_name(value: object) -> str:

@@ -16,6 +16,7 @@ from raftkv.client.model import JsonObject
 from raftkv.client.streams import BrokenStreamError, Streams
 from raftkv.client.transport import InterruptedRequestError, NotSentError, Request
 from raftkv.client.wire import Response, decode
+from raftkv.storage.trailer import Checksum
 
 # The node writes the whole file before it responds, which can take over two minutes for 2 GiB on a
 # slow, busy disk.
@@ -49,9 +50,6 @@ class Backup(LoopBound):
         Raises:
             DamagedBackupError: the download is truncated or corrupt and must be discarded.
         """
-        # Imported lazily: google-crc32c warns on import if its C extension is missing.
-        from raftkv.storage.trailer import Checksum  # noqa: PLC0415
-
         checksum = Checksum()
         try:
             async for chunk in self._response.content.iter_any():

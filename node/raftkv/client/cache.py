@@ -2,13 +2,19 @@
 
 import asyncio
 import copy
+import inspect
 import logging
 from collections.abc import Callable
 from math import inf
 from types import TracebackType
-from typing import Final, Literal, Self
+from typing import Any, Final, Literal, Self
 
-from raftkv.client.arguments import checked_bytes, checked_number, checked_seconds
+from raftkv.client.arguments import (
+    accepts_arguments,
+    checked_bytes,
+    checked_number,
+    checked_seconds,
+)
 from raftkv.client.clock import monotonic
 from raftkv.client.errors import ClientError, HistoryLostError, StaleCacheError
 from raftkv.client.home import Home, LoopBound
@@ -17,6 +23,7 @@ from raftkv.client.ranges import RangeCalls
 from raftkv.client.watch import WatchCalls
 
 CacheState = Literal["closed", "live", "stale"]
+Contents = dict[bytes, Item]
 
 _log: Final = logging.getLogger("raftkv.client")
 
@@ -43,6 +50,7 @@ class Cache(LoopBound):
         find_home: Callable[[], Home],
         *,
         max_stale_seconds: float | None = None,
+        on_change: Callable[[Any, Any], object] | None = None,
     ) -> None:
         super().__init__(find_home)
         self._calls = calls
@@ -50,6 +58,9 @@ class Cache(LoopBound):
         self._max_stale_seconds = max_stale_seconds
         self._items: dict[bytes, Item | None] = {}  # None only while `_apply` runs
         self._follower: asyncio.Task[None] | None = None
+        self._callback = on_change
+        self._notifier: asyncio.Task[None] | None = None
+        self._reported: object = None  # the last snapshot that the callback knows
         self._advanced = asyncio.Event()
         self._loading = asyncio.Lock()
         self._revision = 0
@@ -116,6 +127,7 @@ class Cache(LoopBound):
         self._check_loop()
         if self._is_open:
             raise RuntimeError("the cache is already open")
+        self._notifier = None  # may belong to the parent of a forked process
         try:
             await self._load()
         except ClientError as error:
@@ -132,8 +144,10 @@ class Cache(LoopBound):
         traceback: TracebackType | None,
     ) -> None:
         if self._should_close() and self._follower is not None:
-            self._follower.cancel()
-            await asyncio.wait([self._follower])
+            tasks = [task for task in (self._follower, self._notifier) if task is not None]
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks)
             self._confirmed_at, self._is_resumed = -inf, False
 
     @property
@@ -242,7 +256,39 @@ class Cache(LoopBound):
         self._on_change()
 
     def _on_change(self) -> None:
-        """Hook for subclasses, called when the contents change."""
+        """Called when the contents have changed or were reloaded."""
+        if self._callback is None:
+            return
+        if not (self._is_open or self._is_resumed):
+            self._reported = self._snapshot()
+        elif self._notifier is None or self._notifier.done():
+            self._notifier = asyncio.create_task(self._notify(self._callback))
+
+    def _snapshot(self) -> object:
+        """Return the value to pass to the callback."""
+        return dict(self._items)
+
+    def _differ(self, old: Any, new: Any) -> bool:  # noqa: ANN401 - results of `_snapshot`
+        # A reload changes `Item.revision` even if the keys are the same.
+        return old.keys() != new.keys() or any(
+            (item.mod_revision, item.value) != (new[key].mod_revision, new[key].value)
+            for key, item in old.items()
+            if item is not new[key]
+        )
+
+    async def _notify(self, callback: Callable[[Any, Any], object]) -> None:
+        """Run the callback until it has seen the latest contents.
+
+        This is a separate task, so a slow callback skips versions instead of delaying updates.
+        """
+        while self._differ(old := self._reported, new := self._snapshot()):
+            self._reported = self._snapshot()  # a copy of its own, which the callback cannot modify
+            try:
+                result = callback(old, new)
+                if inspect.isawaitable(result):
+                    await result
+            except Exception:  # noqa: BLE001 - must not stop later callbacks
+                _log.exception("the on_change callback for %s failed", self._name)
 
     def _on_status(self, status: int | ClientError) -> None:
         """Record that the watch is current up to a revision, or why it has failed."""
@@ -268,17 +314,35 @@ class Cache(LoopBound):
 class CacheCalls(RangeCalls, WatchCalls):
     """Cached reads."""
 
-    def cache(self, prefix: Data, *, max_stale_seconds: float | None = None) -> Cache:
+    def cache(
+        self,
+        prefix: Data,
+        *,
+        max_stale_seconds: float | None = None,
+        on_change: Callable[[Contents, Contents], object] | None = None,
+    ) -> Cache:
         """Return an in-memory copy of a prefix that follows its changes.
 
         Args:
             prefix: ``b""`` caches every key.
             max_stale_seconds: make reads raise `StaleCacheError` while the cache is stale and
                 older than this. By default it serves its last contents indefinitely.
+            on_change: called with the old and the new contents, as dicts of items by key, after
+                each change, one call at a time. It may be a coroutine function.
         """
         if max_stale_seconds is not None:
             max_stale_seconds = checked_seconds(
                 "max_stale_seconds", max_stale_seconds, may_be_zero=True
             )
         prefix = checked_bytes("prefix", prefix)
-        return Cache(self, prefix, self._check_loop, max_stale_seconds=max_stale_seconds)
+        if on_change is not None:
+            check_callback(on_change)
+        return Cache(
+            self, prefix, self._check_loop, max_stale_seconds=max_stale_seconds, on_change=on_change
+        )
+
+
+def check_callback(on_change: Callable[..., object]) -> None:
+    """Raise TypeError early if ``on_change`` does not accept two arguments."""
+    if not accepts_arguments(on_change, 2):
+        raise TypeError("on_change must be a function of two arguments: old and new")

@@ -4,6 +4,7 @@ import asyncio
 import ssl as ssl_module
 from collections.abc import Sequence
 from contextlib import suppress
+from math import inf
 from types import TracebackType
 from typing import Final, Self
 
@@ -34,6 +35,8 @@ from raftkv.client.wire import Response, decode, fence_header, parse_endpoint
 
 _DISCOVERY_INTERVAL_SECONDS: Final = 5.0
 _LEADER_TIMEOUT_SECONDS: Final = 2.0
+# How long closing waits for the release of locks and leases whose holders were canceled.
+_CLOSE_SECONDS: Final = 1.5
 
 
 class _MemberBody(msgspec.Struct, frozen=True):
@@ -117,6 +120,7 @@ class Caller:
     async def __aenter__(self) -> Self:
         await self._transport.open()
         self._leader_search = None  # may belong to a previous event loop
+        self._next_search_at = 0.0
         return self
 
     async def __aexit__(
@@ -125,10 +129,15 @@ class Caller:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        if self._leader_search is not None and self._transport.is_left():
-            self._leader_search.cancel()
-            with suppress(asyncio.CancelledError):
-                await self._leader_search
+        try:
+            if self._transport.is_left():
+                if self._leader_search is not None:
+                    self._leader_search.cancel()
+                self._next_search_at = inf
+                await self._check_loop().finish(_CLOSE_SECONDS)
+        except asyncio.CancelledError:
+            await self._transport.close()
+            raise
         await self._transport.close()
 
     @property
@@ -180,7 +189,7 @@ class Caller:
             return
         if self._leader_search is None or self._leader_search.done():
             self._next_search_at = loop.time() + _DISCOVERY_INTERVAL_SECONDS
-            self._leader_search = asyncio.create_task(self._find_leader())
+            self._leader_search = self._check_loop().start(self._find_leader())
 
     async def _find_leader(self) -> None:
         """Discover the leader's address and check that this client can reach it.

@@ -3,18 +3,14 @@
 from raftkv.client.backup import BackupCalls
 from raftkv.client.batch import BatchCalls
 from raftkv.client.cluster import ClusterCalls
-from raftkv.client.keys import KeyCalls
-from raftkv.client.leases import LeaseCalls
-from raftkv.client.locks import LockCalls
+from raftkv.client.elections import ElectionCalls
 from raftkv.client.settings import SettingsCalls
 
 
 class Client(
-    KeyCalls,
     SettingsCalls,
     BatchCalls,
-    LeaseCalls,
-    LockCalls,
+    ElectionCalls,
     ClusterCalls,
     BackupCalls,
 ):

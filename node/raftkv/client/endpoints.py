@@ -56,6 +56,10 @@ class EndpointPool:
         endpoint.failures += 1
         ceiling = min(_BACKOFF_SECONDS_MAX, _BACKOFF_SECONDS * 2 ** min(endpoint.failures, 10))
         endpoint.not_before = now + max(retry_after_seconds, self._random.uniform(0, ceiling))
+        self.avoid(endpoint)
+
+    def avoid(self, endpoint: Endpoint) -> None:
+        """Prefer the next endpoint."""
         if endpoint is self.leader:
             self.leader = None
         if endpoint in self._endpoints:

@@ -2,14 +2,15 @@
 
 import asyncio
 import os
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Coroutine
 from functools import wraps
 from types import TracebackType
-from typing import Concatenate, Final, ParamSpec, Protocol, TypeVar
+from typing import Any, Concatenate, Final, ParamSpec, Protocol, TypeVar
 
 from typing_extensions import override
 
 Yielded = TypeVar("Yielded")
+Result = TypeVar("Result")
 Arguments = ParamSpec("Arguments")
 
 _WRONG_LOOP: Final = (
@@ -28,6 +29,7 @@ class Home:
     def __init__(self) -> None:
         self.loop = asyncio.get_running_loop()
         self._process = os.getpid()
+        self._background: set[asyncio.Task[Any]] = set()
 
     @property
     def is_inherited(self) -> bool:
@@ -50,6 +52,38 @@ class Home:
             return False
         self.check()
         return True
+
+    def start(self, work: Coroutine[Any, Any, Result]) -> asyncio.Task[Result]:
+        """Run ``work`` in a task that survives the cancellation of its caller."""
+        task = self.loop.create_task(work)
+        self._track(task)
+        return task
+
+    def cancel(self, task: asyncio.Task[Any]) -> None:
+        """Cancel ``task`` without waiting for it; `finish` does that."""
+        task.cancel()
+        self._track(task)
+
+    async def finish(self, seconds: float) -> None:
+        """Give the tasks of `start` some time to release what they hold, then cancel them."""
+        deadline = self.loop.time() + seconds
+        try:
+            while self._background and (left := deadline - self.loop.time()) > 0:
+                await asyncio.wait(self._background, timeout=left)
+        finally:
+            for task in self._background:
+                task.cancel()
+        if self._background:
+            await asyncio.wait(self._background, timeout=seconds)
+
+    def _track(self, task: asyncio.Task[Any]) -> None:
+        self._background.add(task)
+        task.add_done_callback(self._forget)
+
+    def _forget(self, task: asyncio.Task[Any]) -> None:
+        self._background.discard(task)
+        if not task.cancelled():
+            task.exception()  # otherwise asyncio logs the error of a task whose caller has left
 
 
 class LoopBound:

@@ -1,14 +1,54 @@
-"""Background renewal of leases and locks."""
+"""Background renewal and release of leases and locks."""
 
 import asyncio
+import logging
 from collections.abc import Awaitable, Callable
+from math import inf
 from types import TracebackType
-from typing import Final, Self
+from typing import Any, Final, Self
 
-from raftkv.client.errors import LeaseLostError, RequestFailedError
+from typing_extensions import override
+
+from raftkv.client.errors import ClientError, LeaseLostError, RequestFailedError
 from raftkv.client.home import Home, LoopBound
 
+#: The longest interval between the attempts to acquire or renew.
+RETRY_SECONDS: Final = 2.0
+
 _RENEWALS_PER_TTL: Final = 3
+# A renewal is due after a third of the TTL, which leaves time for eight attempts.
+_ATTEMPTS_PER_TTL: Final = 12
+_RETRY_SECONDS_MIN: Final = 0.1
+# How long a task that was canceled, or has lost its lock, waits for the cleanup.
+_CLEANUP_SECONDS: Final = 1.0
+_GONE_STATUSES: Final = (404, 412)
+
+_log: Final = logging.getLogger("raftkv.client")
+
+
+def retry_seconds_for(ttl_seconds: float) -> float:
+    return min(RETRY_SECONDS, max(_RETRY_SECONDS_MIN, ttl_seconds / _ATTEMPTS_PER_TTL))
+
+
+class _LostEvent(asyncio.Event):
+    """An event that also counts as set once a deadline has passed, even if the loop is blocked."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.clock: Callable[[], float] = float
+        self.expires_at = inf
+        self._has_expired = False  # stays true even if a renewal succeeds afterwards
+
+    @override
+    def is_set(self) -> bool:
+        if self.clock() >= self.expires_at:
+            self._has_expired = True
+        return self._has_expired or super().is_set()
+
+    @override
+    def clear(self) -> None:
+        super().clear()
+        self._has_expired = False
 
 
 class KeptAlive(LoopBound):
@@ -22,89 +62,111 @@ class KeptAlive(LoopBound):
         """``what`` describes the lease or lock in error messages."""
         super().__init__(find_home)
         self._what = what
-        self._ttl_seconds = 0.0
-        self._renewed_at = 0.0  # when the last successful renewal was sent
         self._renewer: asyncio.Task[None] | None = None
-        self._holder: asyncio.Task[object] | None = None
-        self._cancels = True
+        self._release: Callable[[], Awaitable[object]] | None = None  # set while it is held
+        self._holder: asyncio.Task[object] | None = None  # the task to cancel, if any
+        self._raises = False
+        # A thread cannot be canceled, so the block that stands in for it must not be either.
+        self._is_for_thread = False
+        self._error_type = LeaseLostError
         self._loss: LeaseLostError | None = None
+        self._lost = _LostEvent()
         # Set on loss, for callers that pass cancel_on_loss=False.
-        self.lost = asyncio.Event()
+        self.lost: asyncio.Event = self._lost
 
     @property
     def is_lost(self) -> bool:
-        """Whether the lease or lock is known to be lost."""
+        """Whether a node has reported the loss, or the TTL has passed without a renewal."""
         self._check_process()
-        return self.lost.is_set()
+        return self._lost.is_set()
+
+    @property
+    def _is_held(self) -> bool:
+        """Whether a block is running, even one that has lost the lease or lock."""
+        return self._release is not None and not self._is_inherited
 
     def _start_renewing(
         self,
-        renew: Callable[[], Awaitable[object]],
+        renew: Callable[[float], Awaitable[object]],
+        release: Callable[[], Awaitable[object]],
         *,
         ttl_seconds: float,
         granted_at: float,
         cancels: bool,
         error: type[LeaseLostError],
     ) -> None:
-        self._ttl_seconds = ttl_seconds
-        self._renewed_at = granted_at
-        self._cancels = cancels
-        self._holder = asyncio.current_task()
-        self._renewer = asyncio.create_task(self._renew_forever(renew, error))
+        """``renew`` takes the interval between its attempts."""
+        self._release, self._error_type, self._loss = release, error, None
+        self._lost.clock = asyncio.get_running_loop().time
+        self._lost.expires_at = granted_at + ttl_seconds
+        self._lost.clear()
+        self._raises = cancels
+        self._holder = asyncio.current_task() if cancels and not self._is_for_thread else None
+        self._renewer = asyncio.create_task(self._renew_until_lost(renew, ttl_seconds))
 
-    async def _renew_forever(
-        self, renew: Callable[[], Awaitable[object]], error_type: type[LeaseLostError]
+    async def _renew_until_lost(
+        self, renew: Callable[[float], Awaitable[object]], ttl_seconds: float
     ) -> None:
-        loop = asyncio.get_running_loop()
-        pause = self._ttl_seconds / _RENEWALS_PER_TTL
+        lost, retry_seconds = self._lost, retry_seconds_for(ttl_seconds)
+        pause = ttl_seconds / _RENEWALS_PER_TTL
+        due_at = lost.expires_at - ttl_seconds + pause
         reason = ""
         while True:
-            expires_at = self._renewed_at + self._ttl_seconds
-            left = expires_at - loop.time()
-            if left <= 0:
-                return self._lose(error_type(f"{self._what} could not be kept alive: {reason}"))
-            await asyncio.sleep(min(pause, left))
-            started_at = loop.time()
+            await asyncio.sleep(min(due_at, lost.expires_at) - lost.clock())
+            if lost.is_set():
+                return self._lose(self._not_renewed(reason))
+            started_at = lost.clock()
             try:
-                async with asyncio.timeout_at(expires_at):
-                    await renew()
-                self._renewed_at = started_at
-                pause = self._ttl_seconds / _RENEWALS_PER_TTL
+                async with asyncio.timeout_at(lost.expires_at):
+                    await renew(retry_seconds)
             except TimeoutError:
                 reason = reason or "no node responded in time"
-            except RequestFailedError as error:
-                if error.status in (404, 412):
-                    return self._lose(
-                        error_type(f"{self._what} has expired or was revoked: {error}")
-                    )
-                reason, pause = str(error), self._ttl_seconds / (4 * _RENEWALS_PER_TTL)
             except Exception as error:  # noqa: BLE001 - any failure must end in a renewal or a loss
-                reason, pause = str(error), self._ttl_seconds / (4 * _RENEWALS_PER_TTL)
+                if _is_gone(error):
+                    return self._lose(self._revoked(error))
+                reason, due_at = str(error), lost.clock() + retry_seconds
+            else:
+                if not lost.is_set():
+                    lost.expires_at = started_at + ttl_seconds
+                reason, due_at = "", started_at + pause
+
+    def _not_renewed(self, reason: str = "") -> LeaseLostError:
+        reason = reason or "the process or its event loop was paused for longer than the TTL"
+        return self._error_type(f"{self._what} could not be kept alive: {reason}")
+
+    def _revoked(self, error: Exception) -> LeaseLostError:
+        return self._error_type(f"{self._what} has expired or was revoked: {error}")
 
     def _lose(self, loss: LeaseLostError) -> None:
-        self._loss = loss
-        self.lost.set()
-        if self._cancels and self._holder is not None:
-            self._holder.cancel()
-
-    async def _stop(self) -> None:
-        if self._renewer is not None:
-            self._renewer.cancel()
-            await asyncio.wait([self._renewer])
-            self._renewer = None
-
-    async def _release(self) -> None:
-        """Release the lease or lock. Renewal has already stopped."""
-        raise NotImplementedError
+        if self._loss is None and self._is_held:
+            self._loss = loss
+            self._lost.set()
+            if self._holder is not None:
+                _log.warning("%s", loss)
+                self._holder.cancel()
 
     async def _acquire(self) -> None:
         """Acquire the lease or lock and start renewing it."""
         raise NotImplementedError
 
+    def _on_released(self) -> None:
+        """Hook for subclasses, called when the release has ended in any way."""
+
+    async def _try_release(self, release: Callable[[], Awaitable[object]]) -> LeaseLostError | None:
+        """Release the lease or lock, and return the loss if it was already gone."""
+        try:
+            await release()
+        except ClientError as error:  # it will expire anyway
+            return self._revoked(error) if _is_gone(error) else None
+        return None
+
+    @staticmethod
+    async def _wait_briefly(cleanup: asyncio.Task[Any]) -> None:
+        """Wait for a task of `Home.start`, but do not delay a cancellation during an outage."""
+        await asyncio.wait([cleanup], timeout=_CLEANUP_SECONDS)
+
     async def __aenter__(self) -> Self:
         self._check_loop()
-        self._loss = None  # clear the loss from an earlier block
-        self.lost.clear()
         await self._acquire()
         return self
 
@@ -114,16 +176,37 @@ class KeptAlive(LoopBound):
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        if not self._should_close():
+        if not self._should_close() or self._release is None or self._renewer is None:
             return
-        await self._stop()
-        if self._loss is None:
-            await self._release()
-            return
-        if self._cancels and self._holder is not None:
+        # Nothing is awaited until the release has started, so no cancellation can prevent it.
+        home = self._check_loop()
+        is_canceled = error_type is asyncio.CancelledError
+        if self._loss is not None and self._holder is not None:
             # Replace our own cancellation with the loss error, but let any other one propagate.
-            still_cancelled = self._holder.uncancel()
-            if still_cancelled and error_type is asyncio.CancelledError:
-                return
-            if error_type is asyncio.CancelledError or error_type is None:
-                raise self._loss from error
+            is_canceled = bool(self._holder.uncancel()) and is_canceled
+        loss = self._loss or (self._not_renewed() if self._lost.is_set() else None)
+        home.cancel(self._renewer)
+        self._lost.expires_at = inf
+        # Release even after a loss: a new leader extends all TTLs, so others may still be waiting.
+        releasing = home.start(self._try_release(self._release))
+        releasing.add_done_callback(lambda _: self._on_released())
+        self._release = self._renewer = self._holder = None
+        if loss is not None:
+            self._lost.set()
+        if loss is not None or is_canceled:
+            await self._wait_briefly(releasing)
+        else:
+            try:
+                loss = await asyncio.shield(releasing)
+            except asyncio.CancelledError:
+                await self._wait_briefly(releasing)
+                raise
+            if loss is not None:
+                self._lost.set()
+        has_other_error = is_canceled or error_type not in (None, asyncio.CancelledError)
+        if loss is not None and self._raises and not has_other_error:
+            raise loss from error
+
+
+def _is_gone(error: Exception) -> bool:
+    return isinstance(error, RequestFailedError) and error.status in _GONE_STATUSES

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 
 import msgspec
 from typing_extensions import override
@@ -11,7 +12,7 @@ from raftkv.client.arguments import checked_seconds, checked_text
 from raftkv.client.calls import Caller
 from raftkv.client.errors import ClientError, LeaseLostError, NotFoundError
 from raftkv.client.home import Home
-from raftkv.client.keepalive import KeptAlive
+from raftkv.client.keepalive import RETRY_SECONDS, KeptAlive
 from raftkv.client.model import LeaseInfo
 from raftkv.client.transport import Request
 from raftkv.client.wire import decode, duration, segment, to_bytes
@@ -59,25 +60,38 @@ class Lease(KeptAlive):
         self._calls = calls
         self._requested_ttl = ttl_seconds
         self._cancel_on_loss = cancel_on_loss
+        self._is_granting = False
         self.id = ""
 
     @override
     async def _acquire(self) -> None:
-        granted_at = asyncio.get_running_loop().time()
-        granted = await self._calls.grant_lease(self._requested_ttl)
+        if self._is_granting or self._is_held:
+            raise RuntimeError("the lease is already in use: call lease() once for each block")
+        home = self._check_loop()
+        granted_at = home.loop.time()
+        granting = home.start(self._calls.grant_lease(self._requested_ttl))
+        self._is_granting = True
+        try:
+            # Only the response tells which lease to revoke, so the request must not be canceled.
+            granted = await asyncio.shield(granting)
+        except asyncio.CancelledError:
+            await self._wait_briefly(home.start(self._undo(granting)))
+            raise
+        finally:
+            self._is_granting = False
         self.id = granted.id
         self._start_renewing(
-            lambda: self._calls.keep_lease_alive(granted.id),
+            partial(self._calls._renew_lease, granted.id),  # noqa: SLF001
+            partial(self._calls.revoke_lease, granted.id),
             ttl_seconds=granted.ttl_seconds,
             granted_at=granted_at,
             cancels=self._cancel_on_loss,
             error=LeaseLostError,
         )
 
-    @override
-    async def _release(self) -> None:
+    async def _undo(self, granting: asyncio.Task[LeaseInfo]) -> None:
         with suppress(ClientError):  # it will expire anyway
-            await self._calls.revoke_lease(self.id)
+            await self._calls.revoke_lease((await granting).id)
 
 
 class LeaseCalls(Caller):
@@ -100,10 +114,13 @@ class LeaseCalls(Caller):
 
     async def keep_lease_alive(self, lease: str) -> LeaseInfo:
         """Renew a lease for another TTL; raise `NotFoundError` if it has expired."""
+        return await self._renew_lease(lease, RETRY_SECONDS)
+
+    async def _renew_lease(self, lease: str, retry_seconds: float) -> LeaseInfo:
         path = f"{_path(lease)}/keepalive"
         # Renewal is idempotent and needs no Idempotency-Key.
         response = await self._transport.call(
-            Request("POST", path, has_deadline=True, to_leader=True)
+            Request("POST", path, has_deadline=True, to_leader=True, retry_seconds=retry_seconds)
         )
         return decode(response, _LeaseBody, is_write=True).info()
 

@@ -5,10 +5,12 @@ writes that pass ``fence=lock.fence`` are rejected once the lock is lost.
 """
 
 import asyncio
-import logging
+import os
 import secrets
+import socket
 from collections.abc import Callable
-from contextlib import suppress
+from contextvars import ContextVar
+from functools import partial
 from math import inf
 from typing import Final
 
@@ -16,6 +18,7 @@ import msgspec
 from typing_extensions import override
 
 from raftkv.client.arguments import (
+    ArgumentError,
     checked_bytes,
     checked_number,
     checked_seconds,
@@ -23,26 +26,22 @@ from raftkv.client.arguments import (
     checked_wait,
 )
 from raftkv.client.calls import Caller
-from raftkv.client.errors import (
-    ClientError,
-    ConditionFailedError,
-    LockHeldError,
-    LockLostError,
-    NotFoundError,
-)
+from raftkv.client.errors import ClientError, LockHeldError, LockLostError, NotFoundError
 from raftkv.client.home import Home
-from raftkv.client.keepalive import KeptAlive
+from raftkv.client.keepalive import RETRY_SECONDS, KeptAlive
+from raftkv.client.lock_queue import Waiter
 from raftkv.client.model import Fence, LockInfo
 from raftkv.client.transport import Request
 from raftkv.client.wire import bytes_fields, decode, duration, segment, to_name
 from raftkv.quantities import parse_seconds
 
-# The maximum wait per request. Longer waits repeat the request with the same owner.
-_WAIT_SECONDS_MAX: Final = 30.0
-_RETRY_SECONDS: Final = 0.5
-_WARN_EVERY_SECONDS: Final = 60.0
+# An owner has up to 255 bytes, which must also hold the host, the process and a random part.
+_LABEL_BYTES_MAX: Final = 128
 
-_log: Final = logging.getLogger("raftkv.client")
+# The locks that were entered in this context, each with its task or thread and its token.
+_entered: Final[ContextVar[tuple[tuple["Lock", object, int], ...]]] = ContextVar(
+    "raftkv_locks", default=()
+)
 
 
 class _OwnerBody(msgspec.Struct, frozen=True):
@@ -84,6 +83,8 @@ class Lock(KeptAlive):
 
     Exiting the block releases it. If the lock is lost, the block is canceled and raises
     `LockLostError`. ``token`` increases with each holder; pass ``fence`` to every write.
+
+    Tasks can share one object, like an `asyncio.Lock`. It is not reentrant.
     """
 
     def __init__(
@@ -97,6 +98,7 @@ class Lock(KeptAlive):
         owner: str | None,
         cancel_on_loss: bool,
         fail_fast: bool = False,
+        label: str | None = None,
     ) -> None:
         super().__init__(f"the lock {name!r}", find_home)
         self._calls = calls
@@ -104,8 +106,15 @@ class Lock(KeptAlive):
         self._wait_seconds = wait_seconds
         self._cancel_on_loss = cancel_on_loss
         self._fail_fast = fail_fast
+        self._fixed_owner = owner
+        self._label = label
+        # Held from before the request until after the release. Even a block that has lost the lock
+        # keeps it, so `token` never shows a former holder the token of its successor.
+        self._turn = asyncio.Lock()
+        self._lease = ""
+        self._unused_in: int | None = os.getpid()  # the process in which `owner` is still fresh
         self.name = name
-        self.owner = owner or secrets.token_hex(8)
+        self.owner = owner or unique_owner(label)
         self.token = 0
 
     @property
@@ -115,57 +124,105 @@ class Lock(KeptAlive):
 
     @override
     async def _acquire(self) -> None:
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + (inf if self._wait_seconds is None else self._wait_seconds)
-        # With fail_fast, the first attempt does not queue, so that a wrong address fails promptly.
-        is_probe = self._fail_fast
-        warned_at = -inf
-        while True:
-            wait_seconds = 0.0 if is_probe else min(_WAIT_SECONDS_MAX, deadline - loop.time())
-            try:
-                return await self._attempt(wait_seconds)
-            except LockHeldError:
-                if loop.time() >= deadline - 0.001:
-                    raise
-            except ClientError as error:
-                is_unconnected = is_probe and not error.status
-                if is_unconnected or not error.is_transient or loop.time() >= deadline:
-                    raise
-                if loop.time() - warned_at >= _WARN_EVERY_SECONDS:
-                    warned_at = loop.time()
-                    _log.warning("still waiting for the lock %r: %s", self.name, error)
-                await asyncio.sleep(min(_RETRY_SECONDS, deadline - loop.time()))
-            is_probe = False
-
-    async def _attempt(self, wait_seconds: float) -> None:
-        """Request the lock once. Repeating this is safe, because the owner keeps its token."""
-        loop = asyncio.get_running_loop()
-        sent_at = loop.time()
-        held = await self._calls.acquire_lock(
-            self.name, self._requested_ttl, owner=self.owner, wait_seconds=wait_seconds
-        )
-        token = self.token = held.token
-        if loop.time() - sent_at > held.ttl_seconds / 4:
-            # The TTL started at an unknown time during the wait, so renew to get a known start.
-            sent_at = loop.time()
-            try:
-                await self._calls.keep_lock_alive(self.name, token)
-            except (ConditionFailedError, NotFoundError) as error:
-                raise LockLostError(
-                    f"the lock {self.name!r} expired right after it was granted: {error}"
-                ) from None
+        home, task = self._check_loop(), asyncio.current_task()
+        self._refuse_reentry(task)
+        deadline = home.loop.time() + (inf if self._wait_seconds is None else self._wait_seconds)
+        await self._take_turn(deadline)
+        if not self._fixed_owner and self._unused_in != os.getpid():
+            self.owner = unique_owner(self._label)
+        self._unused_in = None
+        waiter = Waiter(self._calls, home, self.name, self._requested_ttl, self.owner)
+        try:
+            held, granted_at = await waiter.acquire(deadline, fail_fast=self._fail_fast)
+        except BaseException as error:
+            if isinstance(error, GeneratorExit) or not _may_have_left_a_request(error, waiter):
+                self._turn.release()
+                raise
+            withdrawal = home.start(waiter.withdraw())
+            withdrawal.add_done_callback(lambda _: self._turn.release())
+            await self._wait_briefly(withdrawal)
+            raise
+        self.token, self._lease = held.token, held.lease
         self._start_renewing(
-            lambda: self._calls.keep_lock_alive(self.name, token),
+            partial(self._calls._renew_lock, self.name, held.token),  # noqa: SLF001
+            partial(self._calls.release_lock, self.name, held.token),
             ttl_seconds=held.ttl_seconds,
-            granted_at=sent_at,
+            granted_at=granted_at,
             cancels=self._cancel_on_loss,
             error=LockLostError,
         )
+        self._record_entry(task)
 
     @override
-    async def _release(self) -> None:
-        with suppress(ClientError):  # it will expire anyway
-            await self._calls.release_lock(self.name, self.token)
+    def _on_released(self) -> None:
+        self._turn.release()
+
+    async def _take_turn(self, deadline: float) -> None:
+        try:
+            async with asyncio.timeout_at(None if deadline == inf else deadline):
+                await self._turn.acquire()
+        except TimeoutError:
+            detail = f"the lock {self.name!r} is held by another task or thread of this process"
+            raise LockHeldError(detail, status=409, code="lock_held") from None
+
+    def _record_entry(self, holder: object) -> None:
+        _entered.set((*_still_entered(), (self, holder, self.token)))
+
+    def _refuse_reentry(self, holder: object) -> None:
+        """Raise if the task or thread ``holder`` would wait for itself."""
+        for other, other_holder, _ in _still_entered():
+            is_endless = (
+                (other._calls, other.name) == (self._calls, self.name)  # noqa: SLF001
+                and other.owner != self._fixed_owner
+                and self._wait_seconds in (None, inf)
+                and not other.is_lost
+            )
+            if other_holder == holder and (other is self or is_endless):
+                raise RuntimeError(
+                    f"the lock {self.name!r} is not reentrant, and this task or thread already"
+                    " holds it"
+                )
+
+    def _copy_for(self, calls: "LockCalls") -> "Lock":
+        """Return an unused lock with the same arguments, for the client of a forked process."""
+        return calls.lock(
+            self.name,
+            self._requested_ttl,
+            wait_seconds=self._wait_seconds,
+            owner=self._fixed_owner,
+            label=self._label,
+            cancel_on_loss=self._cancel_on_loss,
+        )
+
+
+def _still_entered() -> list[tuple[Lock, object, int]]:
+    return [
+        (lock, holder, token)
+        for lock, holder, token in _entered.get()
+        if lock._is_held and lock.token == token  # noqa: SLF001
+    ]
+
+
+def _may_have_left_a_request(error: BaseException, waiter: Waiter) -> bool:
+    if isinstance(error, ClientError):
+        return waiter.may_be_queued or error.outcome == "unknown"
+    return isinstance(error, asyncio.CancelledError)
+
+
+def unique_owner(label: str | None = None) -> str:
+    """Return an owner for one acquisition, such as "backup@web-0:4711/9f86d081884c7d65"."""
+    process = f"{socket.gethostname()[:64]}:{os.getpid()}/{secrets.token_hex(8)}"
+    return f"{label}@{process}" if label else process
+
+
+def checked_label(label: str | None, owner: str | None) -> str | None:
+    if label is None:
+        return None
+    if owner is not None:
+        raise ArgumentError("pass either a label or an owner, not both")
+    if len(checked_bytes("label", checked_text("label", label))) > _LABEL_BYTES_MAX:
+        raise ArgumentError(f"label must have at most {_LABEL_BYTES_MAX} bytes")
+    return label
 
 
 class LockCalls(Caller):
@@ -177,6 +234,7 @@ class LockCalls(Caller):
         ttl_seconds: float = 10.0,
         *,
         wait_seconds: float | None = None,
+        label: str | None = None,
         owner: str | None = None,
         cancel_on_loss: bool = True,
     ) -> Lock:
@@ -187,9 +245,12 @@ class LockCalls(Caller):
             ttl_seconds: how long the lock outlives this process after a crash.
             wait_seconds: raise `LockHeldError` after this time. By default, wait indefinitely.
                 Waiting continues through an outage.
-            owner: the name shown by `list_locks`, random by default. An owner that already
-                holds the lock acquires it again immediately.
-            cancel_on_loss: cancel the block if the lock is lost. If False, check ``lost``.
+            label: describes the holder in `list_locks`, which also shows its host and process.
+            owner: the holder's identity, unique by default. Everyone who passes the same owner
+                holds the lock together, until the first of them releases it. Use ``label``,
+                unless a restarted process must take over its own lock.
+            cancel_on_loss: cancel the block if the lock is lost. If False, nothing is raised
+                either, so check ``lost``.
         """
         if wait_seconds is not None and wait_seconds != inf:
             wait_seconds = checked_wait("wait_seconds", wait_seconds)
@@ -202,6 +263,7 @@ class LockCalls(Caller):
             owner=None if owner is None else checked_text("owner", owner),
             cancel_on_loss=cancel_on_loss,
             fail_fast=self._fail_fast,
+            label=checked_label(label, owner),
         )
 
     async def acquire_lock(
@@ -224,15 +286,22 @@ class LockCalls(Caller):
             # The owner makes this idempotent, so it needs no Idempotency-Key.
             wait_seconds=wait_seconds,
             has_deadline=True,
-            to_leader=True,
+            # A wait gains nothing from the leader's address, and is not hedged if that is dead.
+            to_leader=not wait_seconds,
+            retry_seconds=None if wait_seconds else RETRY_SECONDS,
         )
         return decode(await self._transport.call(request), _LockBody, is_write=True).info()
 
     async def keep_lock_alive(self, name: str, token: int) -> LockInfo:
         """Renew a lock; raise `ConditionFailedError` or `NotFoundError` if it is lost."""
+        return await self._renew_lock(name, token, RETRY_SECONDS)
+
+    async def _renew_lock(self, name: str, token: int, retry_seconds: float) -> LockInfo:
         path = f"{_path(name)}/keepalive"
         query = {"token": str(checked_number("token", token))}
-        request = Request("POST", path, query, has_deadline=True, to_leader=True)
+        request = Request(
+            "POST", path, query, has_deadline=True, to_leader=True, retry_seconds=retry_seconds
+        )
         return decode(await self._transport.call(request), _LockBody, is_write=True).info()
 
     async def release_lock(self, name: str, token: int) -> None:
@@ -243,7 +312,11 @@ class LockCalls(Caller):
 
     async def get_lock(self, name: str) -> LockInfo | None:
         """Return the lock's holder and waiters, or None if it is free."""
-        response = await self._read(Request("GET", _path(name), has_deadline=True))
+        return await self._get_lock(name, None)
+
+    async def _get_lock(self, name: str, retry_seconds: float | None) -> LockInfo | None:
+        request = Request("GET", _path(name), has_deadline=True, retry_seconds=retry_seconds)
+        response = await self._read(request)
         try:
             return decode(response, _LockBody).info()
         except NotFoundError:

@@ -5,6 +5,7 @@ daemon thread, started by the first call.
 """
 
 import asyncio
+import inspect
 import os
 import sys
 import threading
@@ -16,6 +17,7 @@ from typing import Any, Final, Generic, ParamSpec, TypeVar
 
 from typing_extensions import override
 
+from raftkv.client.cache import Cache
 from raftkv.client.client import Client
 from raftkv.client.clock import monotonic
 from raftkv.client.errors import LeaseLostError
@@ -116,10 +118,13 @@ class LoopThread:
         task = self.submit(lambda: function(*args, **kwargs))
         return self.wait(task, task.outcome)
 
-    def submit(self, start: Callable[[], Coroutine[Any, Any, Result]]) -> "LoopTask[Result]":
+    def submit(
+        self, start: Callable[[], Coroutine[Any, Any, Result]], *, may_block_loop: bool = False
+    ) -> "LoopTask[Result]":
         """Start a coroutine in the loop without waiting for it."""
         self.check_process()
-        if _is_in_a_loop():
+        is_allowed = may_block_loop and self._thread_id != threading.get_native_id()
+        if _is_in_a_loop() and not is_allowed and not _is_importing():
             raise RuntimeError(_IN_A_LOOP)
         task = LoopTask(start, self._opened(), self._tasks)
         try:
@@ -248,6 +253,9 @@ class HeldBlock(Generic[Entered]):
         self._exited = asyncio.Event()
         self._has_failed = False
         self._task: LoopTask[None] | None = None
+        # A cache is opened once per process, and reading it never blocks. That makes it useful to
+        # async applications, whose servers may start or fork them inside an event loop.
+        self._submit = partial(thread.submit, may_block_loop=isinstance(block, Cache))
 
     @property
     def was_interrupted(self) -> bool:
@@ -257,7 +265,7 @@ class HeldBlock(Generic[Entered]):
         return self._entered.done() and self._entered.exception() is None
 
     def enter(self) -> Entered:
-        self._task = self._thread.submit(self._hold)
+        self._task = self._submit(self._hold)
         return self._thread.wait(self._task, self._entered)
 
     def leave(self, *, has_failed: bool) -> None:
@@ -266,7 +274,8 @@ class HeldBlock(Generic[Entered]):
             return
         self._has_failed = has_failed
         try:
-            self._thread.run(self._exit)
+            exiting = self._submit(self._exit)
+            self._thread.wait(exiting, exiting.outcome)
             self._thread.wait(self._task, self._task.outcome)
         except (LeaseLostError, ClosedError):
             if not has_failed:
@@ -304,6 +313,19 @@ def _is_in_a_loop() -> bool:
     except RuntimeError:
         return False
     return True
+
+
+def _is_importing() -> bool:
+    """Return whether the caller is module-level code that the current coroutine is importing.
+
+    uvicorn's workers import the application inside their event loop. An import blocks it anyway.
+    """
+    frame = inspect.currentframe()
+    while frame is not None and not frame.f_code.co_flags & inspect.CO_COROUTINE:
+        if frame.f_code.co_filename == "<frozen importlib._bootstrap>":
+            return True
+        frame = frame.f_back
+    return False
 
 
 async def call_in_thread(

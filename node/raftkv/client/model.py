@@ -132,6 +132,18 @@ class Fence(msgspec.Struct, frozen=True):
     token: int
 
 
+class Leader(msgspec.Struct, frozen=True):
+    """The leader of an election."""
+
+    value: bytes  # what it has published, such as its address
+    token: int  # the fencing token of its term
+
+    @property
+    def text(self) -> str:
+        """The value decoded as UTF-8. Raises UnicodeDecodeError if it is binary."""
+        return self.value.decode()
+
+
 class Member(msgspec.Struct, frozen=True):
     """A cluster member. The optional fields are reported only by the leader."""
 

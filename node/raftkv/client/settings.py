@@ -1,16 +1,13 @@
 """Live settings: a prefix bound to a dataclass or a pydantic model."""
 
-import asyncio
-import inspect
 import logging
 from collections.abc import Callable
-from types import TracebackType
-from typing import Final, Generic, Self, TypeVar
+from typing import Final, Generic, TypeVar
 
 from typing_extensions import override
 
 from raftkv.client.arguments import checked_bytes
-from raftkv.client.cache import Cache, CacheCalls
+from raftkv.client.cache import Cache, CacheCalls, check_callback
 from raftkv.client.errors import ClientError, InvalidSettingsError
 from raftkv.client.model import Data
 from raftkv.client.settings_model import check_model, parse_settings
@@ -36,11 +33,9 @@ class LiveSettings(Cache, Generic[Model]):
         default: Model | None,
         on_change: Callable[[Model, Model], object] | None,
     ) -> None:
-        super().__init__(calls, prefix, calls._check_loop)  # noqa: SLF001
+        super().__init__(calls, prefix, calls._check_loop, on_change=on_change)  # noqa: SLF001
         self._model = model
-        self._value = default
-        self._callback = on_change
-        self._notifier: asyncio.Task[None] | None = None
+        self._reported = self._value = default
         self._validation_error: InvalidSettingsError | None = None
         self._unknown_keys: frozenset[str] = frozenset()
 
@@ -55,24 +50,6 @@ class LiveSettings(Cache, Generic[Model]):
     def validation_error(self) -> InvalidSettingsError | None:
         """Why the stored keys are being ignored, or None if they are valid."""
         return self._validation_error
-
-    @override
-    async def __aenter__(self) -> Self:
-        if not self._is_open:
-            self._notifier = None  # may belong to the parent of a forked process
-        return await super().__aenter__()
-
-    @override
-    async def __aexit__(
-        self,
-        error_type: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
-        await super().__aexit__(error_type, error, traceback)
-        if self._should_close() and self._notifier is not None:
-            self._notifier.cancel()
-            await asyncio.wait([self._notifier])
 
     @override
     def _can_open_despite(self, error: ClientError) -> bool:
@@ -96,25 +73,17 @@ class LiveSettings(Cache, Generic[Model]):
             return
         for key in sorted(unknown_keys - self._unknown_keys):
             _log.warning("%s has no field for %r in %s", self._model.__name__, key, self._name)
-        old, self._value = self._value, new
+        self._value = new
         self._validation_error, self._unknown_keys = None, unknown_keys
-        is_notifying = self._notifier is not None and not self._notifier.done()
-        if (self._is_open or self._is_resumed) and old is not None and not is_notifying:
-            self._notifier = asyncio.create_task(self._notify(old))
+        super()._on_change()
 
-    async def _notify(self, old: Model) -> None:
-        """Run the callback until it has seen the latest value.
+    @override
+    def _snapshot(self) -> object:
+        return self._value
 
-        This is a separate task, so a slow callback skips values instead of delaying updates.
-        """
-        while self._callback is not None and (new := self._value) is not None and new != old:
-            try:
-                result = self._callback(old, new)
-                if inspect.isawaitable(result):
-                    await result
-            except Exception:  # noqa: BLE001 - must not stop later callbacks
-                _log.exception("the on_change callback for %s failed", self._name)
-            old = new
+    @override
+    def _differ(self, old: object, new: object) -> bool:
+        return old is not new and old != new
 
 
 class SettingsCalls(CacheCalls):
@@ -147,13 +116,3 @@ class SettingsCalls(CacheCalls):
         if on_change is not None:
             check_callback(on_change)
         return LiveSettings(self, prefix, model, default=default, on_change=on_change)
-
-
-def check_callback(on_change: Callable[..., object]) -> None:
-    """Raise TypeError early if ``on_change`` does not accept two arguments."""
-    try:
-        inspect.signature(on_change).bind(None, None)
-    except TypeError:
-        raise TypeError("on_change must be a function of two arguments: old and new") from None
-    except ValueError:  # some builtins have no signature
-        pass

@@ -55,11 +55,11 @@ def parse_settings(model: type[Model], stored: _Keys) -> tuple[Model, frozenset[
         ValueError: a key is missing or invalid. The message names it.
     """
     try:
-        return _parse(model, stored, _Reader(converts_numbers=True))
+        return _parse(model, stored, _Reader(converts_text=True))
     except Exception as error:  # noqa: BLE001 - the model's own validators can raise anything
         # A pydantic validator that runs before the conversion may expect text, as from a variable.
         with suppress(Exception):
-            return _parse(model, stored, _Reader(converts_numbers=False))
+            return _parse(model, stored, _Reader(converts_text=False))
         raise ValueError(_describe(error)) from None
 
 
@@ -77,8 +77,8 @@ class _Reader:
     Throughout, ``options`` are the types that a value may have, and ``path`` is its key.
     """
 
-    def __init__(self, *, converts_numbers: bool) -> None:
-        self._converts_numbers = converts_numbers
+    def __init__(self, *, converts_text: bool) -> None:
+        self._converts_text = converts_text
         self.unknown: set[str] = set()
 
     def folder(self, options: list[Annotation], keys: _Keys, path: str, default: object) -> object:
@@ -119,7 +119,7 @@ class _Reader:
             field = matching[0]
             old = next((inherited.pop(each) for each in field.names if each in inherited), ...)
             if old is ...:
-                old = None if "" in child else field.default()
+                old = None if child.get("") else field.default()
             data[known] = self._child(_options_of_all(matching), child, path + name, old)
         if len(models) > 1 and _selects_another_model(data, default):
             return data
@@ -127,8 +127,12 @@ class _Reader:
 
     def _child(self, options: list[Annotation], keys: _Keys, path: str, default: object) -> object:
         """Read a key, which ``keys`` names "", or the folder of the same name."""
-        if "" not in keys:
+        # The empty key of a section without lines stays in the store until it is pruned.
+        is_left_over = len(keys) > 1 and keys.get("") == b"" and any(map(is_mapping, options))
+        if "" not in keys or is_left_over:
             return self.folder(options, keys, f"{path}/", default)
+        if keys == {"": b""} and self._is_section(options):
+            return self._empty_section(options, path, default)
         if len(keys) > 1:
             raise ValueError(f"{path} is set by more than one key")
         if bytes in options:
@@ -138,6 +142,14 @@ class _Reader:
         except ValueError as error:
             raise ValueError(f"{path}: {error}") from None
 
+    def _is_section(self, options: list[Annotation]) -> bool:
+        """Return whether an empty value can only be a section whose lines are all commented out."""
+        return self._converts_text and all(is_mapping(o) or is_sequence(o) for o in options)
+
+    def _empty_section(self, options: list[Annotation], path: str, default: object) -> object:
+        is_folder = any(map(is_mapping, options))
+        return self.folder(options, {}, f"{path}/", default) if is_folder else []
+
     def _text(self, options: list[Annotation], text: str) -> object:
         is_expected = {"[": is_sequence, "{": is_mapping}.get(text.lstrip()[:1])
         if is_expected is not None and (Any in options or any(map(is_expected, options))):
@@ -146,7 +158,7 @@ class _Reader:
             except ValueError:
                 if Any not in options and str not in options:
                     raise
-        return read_scalar(options, text, converts_numbers=self._converts_numbers)
+        return read_scalar(options, text, converts_numbers=self._converts_text)
 
     def _json(self, options: list[Annotation], value: object) -> object:
         """Read a part of a JSON value, in which `apply` quotes whatever is not a JSON literal."""
@@ -155,6 +167,8 @@ class _Reader:
                 return [self._json(element_options(options, at), v) for at, v in enumerate(value)]
             case dict():
                 return {n: self._json(_member_options(options, n), v) for n, v in value.items()}
+            case "" if self._is_section(options):
+                return self._empty_section(options, "", None)
             case None if str not in options:
                 return None
             case _Number() | bool() | None:
@@ -165,7 +179,7 @@ class _Reader:
                 text = value
             case _:
                 return value
-        return read_scalar(options, text, converts_numbers=self._converts_numbers)
+        return read_scalar(options, text, converts_numbers=self._converts_text)
 
 
 def _decode(value: bytes, *, is_text: bool) -> str:

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import AsyncIterable, AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
+from typing import Final
 
 import aiohttp
 
@@ -15,6 +16,10 @@ from raftkv.client.transport import (
     Transport,
 )
 from raftkv.client.wire import Response, failure
+
+# The first attempts to open a stream wait only this long, in case their node is dead.
+_QUICK_SECONDS: Final = 2.0
+_QUICK_RESUMPTIONS: Final = 3
 
 
 class BrokenStreamError(Exception):
@@ -46,6 +51,7 @@ class Streams:
         self._is_endless = is_endless
         self._is_prompt = is_prompt
         self._on_error = on_error
+        self._quick_attempts = 1
         self._deadline: float | None = self._new_deadline()
 
     def _new_deadline(self) -> float:
@@ -53,6 +59,7 @@ class Streams:
 
     def progressed(self) -> None:
         """Reset the deadline, because data has arrived."""
+        self._quick_attempts = _QUICK_RESUMPTIONS if self._is_endless else 1
         self._deadline = None if self._is_endless else self._new_deadline()
 
     def leave(self, why: ClientError) -> None:
@@ -102,11 +109,14 @@ class Streams:
         # Leave time to try another endpoint. If there is only one, let it report its own timeout.
         seconds = transport.timeout_seconds
         seconds = max(seconds / 2, 1.0) if len(transport.pool) > 1 else seconds + 1.0
+        if self._quick_attempts and transport.timeout_seconds > 2 * _QUICK_SECONDS:
+            seconds = _QUICK_SECONDS
         stream = transport.stream(endpoint.url, request, silence_seconds=self._silence_seconds)
         try:
             async with asyncio.timeout(seconds if self._is_prompt else None):
                 return await stack.enter_async_context(stream)
         except TimeoutError:
+            self._quick_attempts = max(0, self._quick_attempts - 1)
             raise InterruptedRequestError("timed out waiting for the response") from None
 
     async def _next_endpoint(self) -> Endpoint:
@@ -128,10 +138,26 @@ class Streams:
     def _failed(self, endpoint: Endpoint, retry_after_seconds: float = 0.0) -> None:
         now = asyncio.get_running_loop().time()
         self._transport.pool.failed(endpoint, now, retry_after_seconds)
+        self._transport.reconnect(endpoint)
 
     def _raise_if_expired(self, error: ClientError) -> None:
         if self._deadline is not None and asyncio.get_running_loop().time() >= self._deadline:
             raise error
+
+
+async def chunks_of(
+    response: aiohttp.ClientResponse, silence_seconds: float | None
+) -> AsyncIterator[bytes]:
+    """Yield a response's body; raise `BrokenStreamError` if it pauses for ``silence_seconds``."""
+    while True:
+        try:
+            async with asyncio.timeout(silence_seconds):
+                chunk = await response.content.readany()
+        except TimeoutError:
+            raise BrokenStreamError("the node has stopped responding") from None
+        if not chunk:
+            return
+        yield chunk
 
 
 async def lines(chunks: AsyncIterable[bytes], line_bytes_max: int) -> AsyncIterator[bytes]:

@@ -63,12 +63,12 @@ def remember_hub(*, is_forked: bool = False) -> None:
         _hub = sys.modules["gevent"].get_hub()
 
 
-def start_callback(function: Callable[[], object]) -> None:
+def start_callback(function: Callable[[], object], *, daemon: bool = False) -> None:
     """Run application code, whose sockets and locks may belong to the application's hub."""
     if _hub is not None and _is_patched():
         _hub.loop.run_callback_threadsafe(sys.modules["gevent"].spawn, function)
     else:
-        start_thread(function, "raftkv-callback", daemon=False)
+        start_thread(function, "raftkv-callback", daemon=daemon)
 
 
 class Outcome(Future[Result]):

@@ -8,6 +8,9 @@ A request is retried only when there is no risk of applying it twice:
   for ten minutes. The key covers the whole request, so every attempt is byte-identical, including
   its `timeout` parameter.
 
+Such a request is also *hedged*: if a node stays silent, another attempt starts on a new connection,
+and the first response counts. The earlier attempt continues, because the node may only be slow.
+
 aiohttp resends PUT and DELETE when a pooled connection breaks; `_never_resend` disables that.
 """
 
@@ -16,17 +19,17 @@ import io
 import os
 import secrets
 import ssl as ssl_module
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from enum import Enum, auto
 from random import Random, SystemRandom
-from typing import Any, Final
+from typing import Final
 
 import aiohttp
 import msgspec
-from typing_extensions import override
 from yarl import URL
 
+from raftkv.client.connections import SMALL_BODY_BYTES, Connector
 from raftkv.client.endpoints import Endpoint, EndpointPool
 from raftkv.client.errors import ClientError, OutcomeUnknownError, UnreachableError
 from raftkv.client.home import Home
@@ -39,6 +42,11 @@ from raftkv.client.wire import Response, duration, failure
 _RESPONSE_GRACE_SECONDS: Final = 1.0
 # An address that drops packets must not consume the time needed to try other endpoints.
 _CONNECT_SECONDS_MAX: Final = 2.0
+# The silence before the second attempt of a call. Later attempts follow after half of that.
+_HEDGE_SECONDS: Final = 2.0
+# Limits on the concurrent attempts of one call, since the cause of the silence may be overload.
+_ATTEMPTS_MAX: Final = 3
+_URGENT_ATTEMPTS_MAX: Final = 8
 # OpenSSL's error reasons when the server responds in plaintext.
 _NO_TLS: Final = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "HTTP_REQUEST")
 _TLS_PROBE_SECONDS: Final = 1.0
@@ -68,6 +76,8 @@ class Request(msgspec.Struct, frozen=True):
     has_deadline: bool = False  # the route accepts ?timeout=
     wait_seconds: float = 0.0  # long-poll time, added to the timeout
     to_leader: bool = False  # sending it to the leader saves a hop
+    # Makes the request urgent: attempts start at least this often, regardless of any backoff.
+    retry_seconds: float | None = None
 
     @property
     def is_write(self) -> bool:
@@ -137,23 +147,6 @@ def _connect_failure(url: URL, error: aiohttp.ClientConnectorError) -> str:
     return os.strerror(code).lower() if code else str(error.os_error)
 
 
-class _Connector(aiohttp.TCPConnector):
-    """A connector that does not close connections inherited through a fork.
-
-    Parent and child share one epoll instance. Closing a connection in the child would unregister
-    the socket, and the parent would never be woken for it again.
-    """
-
-    def __init__(self, home: Home, *, ssl: ssl_module.SSLContext | bool, limit: int) -> None:
-        super().__init__(ssl=ssl, limit=limit)
-        self._home = home
-
-    @override
-    def __del__(self, *modules: Any) -> None:
-        if not self._home.is_inherited:
-            super().__del__(*modules)
-
-
 class Transport:
     """Sends requests with failover between endpoints. Must be opened before use."""
 
@@ -186,6 +179,7 @@ class Transport:
         if cluster_id is not None:
             self._headers["X-RaftKV-Cluster"] = cluster_id
         self._session: aiohttp.ClientSession | None = None
+        self._connector: Connector | None = None
         self._home: Home | None = None
         self._responded: set[URL] = set()  # endpoints that have responded at least once
 
@@ -213,9 +207,9 @@ class Transport:
                 tls = ssl_context()
                 if self._identity is not None:
                     self._identity.trust(tls)
-        connector = _Connector(self._home, ssl=tls, limit=0)
+        self._connector = Connector(self._home, ssl=tls)
         self._session = aiohttp.ClientSession(
-            connector=connector,
+            connector=self._connector,
             auto_decompress=False,
             cookie_jar=aiohttp.DummyCookieJar(),
             headers=self._headers,
@@ -231,7 +225,12 @@ class Transport:
             await session.close()
         else:
             session.detach()
-        self._session = self._home = None
+        self._session = self._connector = self._home = None
+
+    def reconnect(self, endpoint: Endpoint) -> None:
+        """Stop reusing connections: behind a load balancer, a new one may reach another node."""
+        if self._connector is not None:
+            self._connector.discard_idle(endpoint.url)
 
     async def call(self, request: Request, timeout_seconds: float | None = None) -> Response:
         """Send a request, retrying until there is a final response or the deadline passes.
@@ -245,7 +244,12 @@ class Transport:
         return await _Call(self, request, total + request.wait_seconds, self._fail_fast).run()
 
     async def once(
-        self, url: URL, request: Request, seconds: float, patience_seconds: float | None = None
+        self,
+        url: URL,
+        request: Request,
+        seconds: float,
+        patience_seconds: float | None = None,
+        on_headers: Callable[[], None] = lambda: None,
     ) -> Response:
         """Make a single attempt; raise `NotSentError` or `InterruptedRequestError` on failure.
 
@@ -255,6 +259,7 @@ class Transport:
         patience = seconds if patience_seconds is None else min(seconds, patience_seconds)
         total = patience + _RESPONSE_GRACE_SECONDS
         async with self._send(url, request, seconds, aiohttp.ClientTimeout(total=total)) as got:
+            on_headers()
             body = await got.read()
         response = Response(got.status, got.headers.copy(), body)
         self.revision = max(self.revision, response.revision())
@@ -297,7 +302,8 @@ class Transport:
         self.at_home()
         self._guard.check(is_write=request.is_write)
         assert self._session is not None
-        connect_seconds = min(seconds, _CONNECT_SECONDS_MAX) if len(self.pool) > 1 else seconds
+        is_hurried = len(self.pool) > 1 or request.wait_seconds
+        connect_seconds = min(seconds, _CONNECT_SECONDS_MAX) if is_hurried else seconds
         timeout = aiohttp.ClientTimeout(timeout.total, None, timeout.sock_read, connect_seconds)
         try:
             async with self._session.request(
@@ -336,6 +342,7 @@ class _Call:
         self, transport: Transport, request: Request, total_seconds: float, fail_fast: bool
     ) -> None:
         self._transport = transport
+        self._home = transport.at_home()
         self._pool = transport.pool
         self._request = request
         self._fail_fast = fail_fast
@@ -344,41 +351,119 @@ class _Call:
         # Set once an attempt may have taken effect. Only a definite outcome can override it.
         self._unknown: OutcomeUnknownError | None = None
         self._unconnected = 0  # consecutive attempts that could not connect
+        self._attempts: dict[asyncio.Task[Response | ClientError], Endpoint] = {}  # in flight
+        self._is_receiving = False  # a response has begun to arrive
+        self._has_hedged = False
+        # A rejection says nothing about other attempts of the same write, so it waits for them.
+        self._rejection: Response | None = None
 
     async def run(self) -> Response:
-        loop = asyncio.get_running_loop()
-        to_leader = self._request.to_leader
+        try:
+            return await self._run()
+        finally:
+            for attempt in self._attempts:
+                self._home.cancel(attempt)
+
+    async def _run(self) -> Response:
         failed: ClientError | None = None
-        while True:
-            endpoint, wait_seconds = self._pool.pick(loop.time(), for_write=to_leader)
-            is_in_time = loop.time() + wait_seconds < self._deadline
-            if failed is not None and not is_in_time:
+        while self._attempts or self._rejection is None:
+            if not self._attempts and not self._start(is_first=failed is None):
+                assert failed is not None
                 raise self._unknown or failed
-            if wait_seconds and is_in_time:
-                await asyncio.sleep(wait_seconds)
-            outcome = await self._attempt(endpoint)
+            done, _ = await asyncio.wait(
+                self._attempts, timeout=self._hedge_seconds(), return_when=asyncio.FIRST_COMPLETED
+            )
+            if not done:
+                self._hedge()
+                continue
+            attempt = done.pop()
+            del self._attempts[attempt]
+            outcome = attempt.result()
             if isinstance(outcome, Response):
-                return outcome
+                if not self._request.is_write or outcome.status in _APPLIED_STATUSES:
+                    return outcome
+                self._rejection = outcome
+                if self._request.repeat is not Repeat.KEYED:
+                    break
+                continue
             failed = outcome
             if self._request.wait_seconds and not self._unconnected:
                 self._fail_fast = False  # the address is right, so wait out the outage
-            if self._fail_fast and self._unconnected >= len(self._pool) and not self._unknown:
+            is_hopeless = self._unconnected >= len(self._pool) and not self._attempts
+            if self._fail_fast and is_hopeless and not (self._unknown or self._rejection):
                 raise failed
+        if self._unknown is not None:
+            raise self._unknown
+        return self._rejection
 
-    async def _attempt(self, endpoint: Endpoint) -> Response | ClientError:
+    def _start(self, *, is_first: bool = False) -> bool:
+        """Start an attempt on the best endpoint; return False if it is too late for that."""
+        request, now = self._request, asyncio.get_running_loop().time()
+        endpoint, wait_seconds = self._pool.pick(now, for_write=request.to_leader)
+        wait_seconds = min(wait_seconds, request.retry_seconds or wait_seconds)
+        needed_seconds = 0.0
+        if self._has_hedged and request.repeat is Repeat.KEYED:
+            # Giving up before the node does would turn a definite failure into an unknown outcome.
+            needed_seconds = self._attempt_seconds() - _RESPONSE_GRACE_SECONDS / 2
+        is_in_time = now + wait_seconds + needed_seconds < self._deadline
+        if is_in_time or is_first:
+            attempt = self._attempt(endpoint, wait_seconds if is_in_time else 0.0)
+            self._attempts[asyncio.create_task(attempt)] = endpoint
+        return is_in_time or is_first
+
+    def _hedge_seconds(self) -> float | None:
+        """Return how long to wait before starting another attempt, or None to start none."""
+        request = self._request
+        if self._rejection is not None:
+            return None
+        if request.retry_seconds is not None:
+            return request.retry_seconds if len(self._attempts) < _URGENT_ATTEMPTS_MAX else None
+        if (
+            (request.is_write and request.repeat is not Repeat.KEYED)
+            or request.wait_seconds
+            or len(request.body or b"") > SMALL_BODY_BYTES
+            or len(self._attempts) >= _ATTEMPTS_MAX
+        ):
+            return None
+        return _HEDGE_SECONDS / 2 if self._has_hedged else _HEDGE_SECONDS
+
+    def _hedge(self) -> None:
+        silent = next(reversed(self._attempts.values()))
+        is_backing_off = asyncio.get_running_loop().time() < silent.not_before
+        if self._is_receiving or (is_backing_off and self._request.retry_seconds is None):
+            return
+        self._has_hedged = True
+        self._pool.avoid(silent)
+        self._transport.reconnect(silent)
+        self._start()
+
+    def _on_headers(self) -> None:
+        self._is_receiving = True
+
+    def _failed(self, endpoint: Endpoint, response: Response | None = None) -> None:
+        self._is_receiving = False
+        retry_after_seconds = 0.0 if response is None else response.retry_after_seconds()
+        self._pool.failed(endpoint, asyncio.get_running_loop().time(), retry_after_seconds)
+        if response is None or response.status != 429:  # new connections would add to an overload
+            self._transport.reconnect(endpoint)
+
+    async def _attempt(self, endpoint: Endpoint, wait_seconds: float) -> Response | ClientError:
         """Return a final response or a retryable error; raise an error that is not retryable."""
-        request, loop = self._request, asyncio.get_running_loop()
-        left = max(0.001, self._deadline - loop.time())
+        if wait_seconds:
+            await asyncio.sleep(wait_seconds)
+        request = self._request
+        left = max(0.001, self._deadline - asyncio.get_running_loop().time())
         try:
-            seconds = self._attempt_seconds()
-            response = await self._transport.once(endpoint.url, request, seconds, left)
+            response = await self._transport.once(
+                endpoint.url, request, self._attempt_seconds(), left, self._on_headers
+            )
         except NotSentError as error:
             self._unconnected += 1
-            self._pool.failed(endpoint, loop.time())
+            self._failed(endpoint)
             return UnreachableError(f"cannot connect to {error}")
         except InterruptedRequestError as error:
             self._unconnected = 0
-            self._pool.failed(endpoint, loop.time())
+            self._failed(endpoint)
             has_wrong_scheme = isinstance(error, WrongSchemeError)
             context = "" if has_wrong_scheme else f"{endpoint.url.origin()} did not respond: "
             lost = (
@@ -392,10 +477,8 @@ class _Call:
         self._unconnected = 0
         if not self._can_retry(response):
             self._pool.succeeded(endpoint)
-            if self._unknown is not None and response.status not in _APPLIED_STATUSES:
-                raise self._unknown
             return response
-        self._pool.failed(endpoint, loop.time(), response.retry_after_seconds())
+        self._failed(endpoint, response)
         rejection = failure(response, is_write=request.is_write)
         if isinstance(rejection, OutcomeUnknownError):
             return self._record_unknown(rejection)

@@ -4,26 +4,28 @@ A `Watch` reads the server's event stream (docs/http-api.md). If the stream brea
 another endpoint after the last complete revision, using Last-Event-ID, and drops duplicates.
 """
 
-import asyncio
-from collections import deque
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
-from types import TracebackType
-from typing import Final, Literal, Self
+from collections.abc import AsyncGenerator, Callable
+from typing import Final, Literal
 
 import msgspec
+from typing_extensions import override
 
 from raftkv.client.arguments import checked_bytes, checked_number
 from raftkv.client.calls import Caller
 from raftkv.client.errors import ClientError, CompactedError, EpochChangedError, UnreachableError
-from raftkv.client.home import LoopBound, bound_to_loop
+from raftkv.client.feed import Feed
+from raftkv.client.home import bound_to_loop
 from raftkv.client.model import Data, Event, Item
 from raftkv.client.sse import SseEvent, SseParser
-from raftkv.client.streams import BrokenStreamError, Streams, lines
+from raftkv.client.streams import BrokenStreamError, Streams, chunks_of, lines
 from raftkv.client.transport import Request, Transport
 from raftkv.client.wire import ItemBody, decode_line, query_bytes, to_bytes
 
 # The server sends an event or a keepalive at least every 10 s.
 _READ_TIMEOUT_SECONDS: Final = 25.0
+# A node that echoes this header also sends a comment every second.
+_HEARTBEAT: Final = "X-RaftKV-Heartbeat"
+_HEARTBEAT_TIMEOUT_SECONDS: Final = 2.5
 _EVENTS: Final = "text/event-stream"
 # One event per line: two values of up to 16 MiB, which JSON escapes can make six times as long.
 _LINE_BYTES_MAX: Final = 193 << 20
@@ -46,17 +48,17 @@ class _PositionBody(msgspec.Struct, frozen=True):
     oldest_revision: int = 0
 
 
-class Watch(LoopBound):
+class Watch(Feed[Event]):
     """A stream of changes: ``async with client.watch(prefix="a/") as watch``, then iterate.
 
     No change is missed once the block is entered. Iteration yields single events; `groups` yields
-    them by revision. Only one task may iterate at a time.
+    them by revision. It ends when the block exits or any task calls `close`.
     """
 
     def __init__(
         self, transport: Transport, query: dict[str, str], *, from_revision: int | None
     ) -> None:
-        super().__init__(transport.at_home)
+        super().__init__("the watch", transport.at_home)
         self._transport = transport
         self._query = query
         self._from_revision = from_revision
@@ -64,43 +66,9 @@ class Watch(LoopBound):
         self.last_event_id: str | None = None
         # The revision up to which all changes have been received.
         self.revision = from_revision or 0
-        self._groups: AsyncIterator[tuple[Event, ...]] | None = None
-        # The remaining events of a partly consumed group.
-        self._buffered: deque[Event] = deque()
         # Called with `revision` whenever all events up to it have been consumed, including on an
         # idle stream, and with the error whenever reconnecting fails.
         self.on_status: Callable[[int | ClientError], None] = lambda _: None
-
-    async def __aenter__(self) -> Self:
-        """Wait until the server has confirmed the starting revision."""
-        self._check_loop()
-        self._groups = self._follow()
-        await anext(self._groups)  # the initial progress event
-        return self
-
-    async def __aexit__(
-        self,
-        error_type: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
-        if not self._should_close():
-            return
-        groups, self._groups = self._groups, None
-        if groups is not None:
-            await groups.aclose()  # type: ignore[attr-defined]
-
-    def __aiter__(self) -> AsyncIterator[Event]:
-        return self._events()
-
-    @bound_to_loop
-    async def _events(self) -> AsyncGenerator[Event, None]:
-        while self._buffered:
-            yield self._buffered.popleft()
-        async for group in self.groups():
-            self._buffered.extend(group)
-            while self._buffered:
-                yield self._buffered.popleft()
 
     @bound_to_loop
     async def groups(self) -> AsyncGenerator[tuple[Event, ...], None]:
@@ -110,23 +78,11 @@ class Watch(LoopBound):
             CompactedError: the changes since the last event have been compacted.
             EpochChangedError: the store was restored from a backup.
         """
-        if self._groups is None:
-            raise RuntimeError("the watch is not open: use it as an async context manager")
-        while self._groups is not None:
-            groups = self._groups
-            try:
-                group = await anext(groups)
-            except StopAsyncIteration:  # the error has already been raised
-                return
-            except asyncio.CancelledError:
-                # Cancellation ends the generator but not the watch, so resume after the last group.
-                if self._groups is groups:
-                    self._groups = self._follow()
-                raise
-            if group:
-                yield group
+        while group := await self._next_group():
+            yield group
 
-    async def _follow(self) -> AsyncIterator[tuple[Event, ...]]:
+    @override
+    async def _follow(self) -> AsyncGenerator[tuple[Event, ...], None]:
         """Yield groups indefinitely, starting with an empty one for the first progress event."""
         streams = Streams(
             self._transport,
@@ -144,7 +100,8 @@ class Watch(LoopBound):
                 async with streams.open(request) as response:
                     group: list[Event] = []
                     parser = SseParser()
-                    async for line in lines(response.content.iter_any(), _LINE_BYTES_MAX):
+                    silence = _HEARTBEAT_TIMEOUT_SECONDS if _HEARTBEAT in response.headers else None
+                    async for line in lines(chunks_of(response, silence), _LINE_BYTES_MAX):
                         event = parser.feed(line)
                         if event is None:
                             continue
@@ -169,7 +126,7 @@ class Watch(LoopBound):
 
     def _headers(self) -> dict[str, str]:
         # Accepting only text/event-stream would make errors arrive inside the stream.
-        headers = {"Accept": f"{_EVENTS}, application/problem+json"}
+        headers = {"Accept": f"{_EVENTS}, application/problem+json", _HEARTBEAT: "true"}
         if self.last_event_id is not None:
             headers["Last-Event-ID"] = self.last_event_id
         return headers

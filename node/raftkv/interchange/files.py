@@ -45,14 +45,19 @@ _TREES: Final = {
 
 @contextmanager
 def open_source(
-    origin: Path | BinaryIO, file_format: Format | None = None, exclude: Patterns | None = None
+    origin: Path | BinaryIO,
+    file_format: Format | None = None,
+    exclude: Patterns | None = None,
+    *,
+    no_ignore: bool = False,
 ) -> Iterator[Source]:
     """Open a file, folder or stream, detecting the format unless it is given.
 
     The files of a folder that match ``exclude`` are not opened.
     """
     if isinstance(origin, Path) and origin.is_dir():
-        yield open_folder(origin, file_format or Format.DIR, exclude or Patterns(()))
+        included = ("",) if no_ignore else ()
+        yield open_folder(origin, file_format or Format.DIR, exclude or Patterns(()), included)
         return
     if file_format is Format.DIR:
         raise FormatError("the dir format requires a folder")

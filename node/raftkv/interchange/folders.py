@@ -42,20 +42,27 @@ def _is_internal(name: str) -> bool:
     return name.lower() in _INTERNAL or name.startswith("..")
 
 
-def open_folder(root: Path, file_format: Format, exclude: Patterns) -> Source:
-    """Open the files under ``root``: as values, or as trees if the format is YAML or JSON."""
+def open_folder(
+    root: Path, file_format: Format, exclude: Patterns, included: tuple[str, ...] = ()
+) -> Source:
+    """Open the files under ``root``: as values, or as trees if the format is YAML or JSON.
+
+    Stray files and those that git ignores are skipped, unless their path starts with one of
+    ``included``.
+    """
     has_trees = file_format in _TREE_FORMATS
     if not has_trees and file_format is not Format.DIR:
         raise FormatError(f"the {file_format} format requires a file")
-    names, skipped = _list_files(root, exclude, has_trees=has_trees)
+    names, skipped = _list_files(root, exclude, included, has_trees=has_trees)
+    including = partial(open_folder, root, file_format, exclude)
     if not has_trees:
-        return Source(Format.DIR, partial(_read_files, root, names), tuple(skipped))
+        return Source(Format.DIR, partial(_read_files, root, names), tuple(skipped), including)
     values = _read_trees(root, names)
-    return Source(file_format, lambda: starmap(Record, values.items()), tuple(skipped))
+    return Source(file_format, lambda: starmap(Record, values.items()), tuple(skipped), including)
 
 
 def _list_files(
-    root: Path, exclude: Patterns, *, has_trees: bool
+    root: Path, exclude: Patterns, included: tuple[str, ...], *, has_trees: bool
 ) -> tuple[list[str], list[SkippedFile]]:
     """Return the files to read and those to skip. A symbolic link must stay inside the folder."""
     root = root.resolve()
@@ -71,16 +78,14 @@ def _list_files(
             is_folder = path.is_dir() and not path.is_symlink()
             is_tree = has_trees and not is_folder and format_of_name(path) in _TREE_FORMATS
             name = path.relative_to(root).as_posix() + ("/" if is_folder else "")
-            reason = next((why for why, regex in _STRAY.items() if regex.fullmatch(path.name)), "")
+            key = _tree_prefix(name) if is_tree else os.fsencode(name)
+            is_readable = is_folder or is_tree or not has_trees
             if exclude.matches(name):
-                reason = "--exclude"
-            elif ignored.matches(path, is_folder=is_folder):
-                reason = "ignored by git"
-            elif has_trees and not (is_folder or is_tree or reason):
-                reason = "not YAML or JSON"
-            if reason:
-                key = _tree_prefix(name) if is_tree else os.fsencode(name)
-                skipped.append(SkippedFile(name, reason, key))
+                skipped.append(SkippedFile(name, "--exclude", key))
+            elif not name.startswith(included) and (reason := _why_ignored(path, ignored)):
+                skipped.append(SkippedFile(name, reason, key, is_ignored=is_readable))
+            elif not is_readable:
+                skipped.append(SkippedFile(name, "not YAML or JSON", key))
             elif is_folder:
                 pending.append((path, ignored))
             elif not path.is_file():
@@ -90,6 +95,12 @@ def _list_files(
             else:
                 names.append(name)
     return names, skipped
+
+
+def _why_ignored(path: Path, rules: GitIgnore) -> str | None:
+    if rules.matches(path, is_folder=path.is_dir() and not path.is_symlink()):
+        return "ignored by git"
+    return next((why for why, regex in _STRAY.items() if regex.fullmatch(path.name)), None)
 
 
 def _read_files(root: Path, names: list[str]) -> Iterator[Record]:

@@ -84,12 +84,12 @@ class Input:
                 self.outside_keys += 1
             elif self._has_unknown_ttl(record):
                 self.leased_keys.add(record.key)
-            elif not self._is_excluded(record.key):
+            elif not self.is_excluded(record.key):
                 self._count(record)
 
     def __iter__(self) -> Iterator[Record]:
         for record in self._placed():
-            is_skipped = self._has_unknown_ttl(record) or self._is_excluded(record.key)
+            is_skipped = self._has_unknown_ttl(record) or self.is_excluded(record.key)
             if record.key.startswith(self.prefix) and not is_skipped:
                 yield record
 
@@ -100,7 +100,7 @@ class Input:
             stored.key in self.leased_keys
             or name in self._skipped_names
             or name.startswith(self._skipped_folders)
-            or self._is_excluded(stored.key)
+            or self.is_excluded(stored.key)
             or (
                 is_folder_marker(Record(name, stored.value))
                 and not self.source.format.holds_folder_markers
@@ -126,7 +126,7 @@ class Input:
         # Without its TTL, the key of a lock or a registration would never expire.
         return record.is_leased and record.ttl_seconds is None and not self._keep_leased
 
-    def _is_excluded(self, key: bytes) -> bool:
+    def is_excluded(self, key: bytes) -> bool:
         if not self._exclude:
             return False
         return self._exclude.matches(os.fsdecode(key.removeprefix(self.prefix)))

@@ -3,6 +3,7 @@
 from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field
+from hashlib import sha256
 from typing import Final, Literal, NamedTuple
 
 from raftkv.client import (
@@ -18,7 +19,7 @@ from raftkv.client import (
 )
 from raftkv.client.txn import Op
 from raftkv.interchange.inputs import Input
-from raftkv.interchange.records import Format, FormatError, Record, quoted
+from raftkv.interchange.records import KEY_BYTES_MAX, Format, FormatError, Record, quoted
 from raftkv.interchange.transfer import ProgressCallback, batches, put_operation
 
 _APPLY_BYTES_MAX: Final = 256 << 20
@@ -90,6 +91,51 @@ async def plan_apply(client: Client, records: Input, *, prune: bool) -> Plan:
     if len(deletes) > len(desired) - len(missing):  # more than half of the stored keys
         plan.doubt = _doubt(records.prefix, desired, [record.key for record in deletes])
     return plan
+
+
+async def check_ignored_files(client: Client, records: Input, *, prune: bool) -> None:
+    """Raise `FormatError` if skipping an ignored file would leave its stored key out of date.
+
+    An ignored file is only read if the store has a key for it.
+    """
+    stored: dict[bytes, bytes] = {}  # a digest of each value
+    paths = set()
+    for file in records.source.skipped_files:
+        if file.is_ignored:
+            async for item in _stored_items(client, records.prefix + file.key):
+                if not records.is_excluded(item.key):
+                    stored[item.key] = sha256(item.value).digest()
+                    paths.add(file.path)
+    if not stored or records.source.including is None:
+        return
+    for record in records:  # `prod/web.yaml` shares its prefix with an ignored `prod.yaml`
+        stored.pop(record.key, None)
+    outdated = []
+    for record in records.source.including(tuple(paths)).read():
+        key = records.prefix + record.key
+        if key in stored and stored.pop(key) != sha256(record.value).digest():
+            outdated.append(key)
+    if prune:  # a folder's own key, such as Consul's `app/db/`, never has a file
+        outdated += [key for key in stored if not key.endswith(b"/")]
+    if outdated:
+        more = f" and {len(outdated) - 1:,} more" if len(outdated) > 1 else ""
+        raise FormatError(
+            f"skipping ignored files would leave the stored key {quoted(min(outdated))}{more} out"
+            " of date; nothing was changed.\nAdd --no-ignore to store the ignored files, or"
+            " --exclude PATTERN to leave their keys alone."
+        )
+
+
+async def _stored_items(client: Client, key: bytes) -> AsyncIterator[Item]:
+    """Yield the item of a file, or those of a folder, as far as the token may read them."""
+    with suppress(AccessError):
+        if len(key) > KEY_BYTES_MAX:
+            return
+        if key.endswith(b"/"):
+            async for item in client.range(key):
+                yield item
+        elif found := await client.get(key):
+            yield found
 
 
 def _is_unchanged(item: Item, record: Record, file_format: Format) -> bool:

@@ -73,6 +73,7 @@ class SkippedFile(NamedTuple):
     path: str  # relative to the folder; that of a subfolder ends in a slash
     reason: str
     key: bytes  # the key that it would have set, or if it ends in a slash, the prefix of its keys
+    is_ignored: bool = False  # `--no-ignore` would include it
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,6 +83,8 @@ class Source:
     format: Format
     read: Callable[[], Iterable[Record]]  # starts over on each call
     skipped_files: tuple[SkippedFile, ...] = ()
+    #: Opens a folder again, including the ignored files and subfolders with the given paths.
+    including: "Callable[[tuple[str, ...]], Source] | None" = None
 
 
 class RecordWriter(Protocol):

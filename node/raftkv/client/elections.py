@@ -1,0 +1,298 @@
+"""Elections: one of many processes leads at a time.
+
+The leader holds the lock that has the election's name, and the other candidates queue for it. It
+also attaches the key of that name to the lock's lease. The key thus ends with the term, observers
+can watch it, and its lease ID is the fencing token.
+"""
+
+import asyncio
+import inspect
+import logging
+import sys
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from contextlib import AbstractContextManager, asynccontextmanager, suppress
+from functools import partial
+from typing import Final, TypeVar
+
+from typing_extensions import override
+
+from raftkv.client.arguments import (
+    accepts_arguments,
+    checked_bytes,
+    checked_seconds,
+    checked_text,
+    checked_wait,
+)
+from raftkv.client.errors import ClientError, HistoryLostError, LeaseLostError, LockLostError
+from raftkv.client.feed import Feed
+from raftkv.client.locks import Lock, LockCalls, unique_owner
+from raftkv.client.model import NO_LEASE, Data, Fence, Item, Leader
+from raftkv.client.registrations import (
+    RESTART_SECONDS,
+    Background,
+    RegistrationCalls,
+    is_temporary,
+    keep_key,
+)
+from raftkv.client.termination import exit_on_sigterm
+
+Result = TypeVar("Result")
+
+_log: Final = logging.getLogger("raftkv.client")
+
+
+class Term:
+    """One period of leadership. Pass ``fence`` to every write that only the leader may make."""
+
+    def __init__(self, lock: Lock) -> None:
+        self._lock = lock
+        self._ended = asyncio.Event()
+        #: The fencing token, which increases with each term.
+        self.token = lock.token
+        self.fence: Fence = lock.fence
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the leader must stop, because it has lost the lock or is shutting down."""
+        return self._lock.is_lost or self._ended.is_set()
+
+    async def wait(self, timeout_seconds: float | None = None) -> bool:
+        """Wait up to ``timeout_seconds`` for the term to end, and return `is_over`."""
+        if timeout_seconds is not None:
+            timeout_seconds = checked_wait("timeout_seconds", timeout_seconds)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_seconds):
+                await self._ended.wait()
+        return self.is_over
+
+
+class Candidate:
+    """One process's part in an election."""
+
+    def __init__(
+        self, calls: "ElectionCalls", name: str, value: Data | None, ttl_seconds: float
+    ) -> None:
+        self._calls = calls
+        self._name = name
+        self._value = None if value is None else checked_bytes("value", value)
+        self.ttl_seconds = checked_seconds("ttl_seconds", ttl_seconds)
+        self.term: Term | None = None  # the latest one
+
+    @asynccontextmanager
+    async def elected(self) -> AsyncIterator[Term]:
+        """Wait for a term. Like a lock's block, it is canceled and raises after a loss."""
+        home = self._calls._check_loop()  # noqa: SLF001
+        key = checked_bytes("name", self._name)
+        value = self._value
+        if value is None:
+            value = unique_owner().rpartition("/")[0].encode()
+        async with self._calls.lock(self._name, self.ttl_seconds) as lock:
+            published: asyncio.Future[None] = home.loop.create_future()
+            publishing = asyncio.create_task(self._publish(lock, key, value, published))
+            term = Term(lock)
+            try:
+                await published
+                self.term = term
+                yield term
+            finally:
+                term._ended.set()  # noqa: SLF001
+                home.cancel(publishing)
+
+    async def _publish(
+        self, lock: Lock, key: bytes, value: bytes, published: asyncio.Future[None]
+    ) -> None:
+        def on_status(status: bool | ClientError) -> None:
+            if published.done():
+                return
+            if status is True:
+                published.set_result(None)
+            elif isinstance(status, ClientError) and not status.is_transient:
+                published.set_exception(status)
+
+        try:
+            await keep_key(self._calls, key, value, lock._lease, on_status)  # noqa: SLF001
+        except LeaseLostError:
+            lock._lose(LockLostError(f"the lock {lock.name!r} has expired or was revoked"))  # noqa: SLF001
+
+    async def run(self, lead: Callable[[Term], Awaitable[Result]]) -> Result:
+        task = asyncio.current_task()
+        assert task is not None
+        cancellations = task.cancelling()
+        while True:
+            try:
+                async with self.elected() as term:
+                    return await lead(term)
+            except ClientError as error:
+                if task.cancelling() > cancellations:
+                    raise asyncio.CancelledError from error
+                self.raise_unless_temporary(error)
+            await asyncio.sleep(RESTART_SECONDS)
+
+    def raise_unless_temporary(self, error: ClientError) -> None:
+        if not is_temporary(error):
+            raise error
+        _log.warning("no longer the leader of %r, and campaigning again: %s", self._name, error)
+
+
+class Campaign(Background):
+    """A candidacy in the background: ``async with election.campaign(lead) as campaign``."""
+
+    def __init__(
+        self,
+        calls: "ElectionCalls",
+        name: str,
+        candidate: Candidate,
+        lead: Callable[[Term], Awaitable[object]],
+    ) -> None:
+        super().__init__(f"the campaign for {name!r}", calls)
+        self._candidate = candidate
+        self._lead = lead
+
+    @property
+    def is_leader(self) -> bool:
+        """Whether this process leads at the moment."""
+        term = self._candidate.term
+        return term is not None and not term.is_over
+
+    @override
+    async def _run(self) -> None:
+        task = asyncio.current_task()
+        assert task is not None
+        with _exit_loop_on_sigterm():
+            while not task.cancelling():
+                try:
+                    await self._candidate.run(self._lead)
+                except Exception:  # noqa: BLE001 - the caller must keep running
+                    _log.exception("%s has failed", self._what)
+                else:
+                    return
+                if not task.cancelling():
+                    await asyncio.sleep(2 * RESTART_SECONDS)
+
+    @override
+    def _stop(self, task: asyncio.Task[None]) -> None:
+        if self._candidate.term is not None:
+            self._candidate.term._ended.set()  # noqa: SLF001
+        task.cancel()
+
+
+class Observer(Feed[Leader]):
+    """The leaders of an election: ``async with election.observe() as leaders``, then iterate.
+
+    It yields the current leader, if there is one, and then each new one. It continues through
+    outages, after which it may skip leaders whose terms have already ended.
+    """
+
+    def __init__(self, calls: "ElectionCalls", name: str) -> None:
+        super().__init__("the observer", calls._check_loop)  # noqa: SLF001
+        self._calls = calls
+        self._name = name
+
+    @override
+    async def _follow(self) -> AsyncGenerator[tuple[Leader, ...], None]:
+        last = _leader_of(await self._calls.get(self._name))
+        yield () if last is None else (last,)
+        while True:
+            try:
+                # The watch starts first, so it misses nothing that happens after the read.
+                async with self._calls.watch(key=self._name) as watch:
+                    item = await self._calls.get(self._name)
+                    read_at = 0 if item is None else item.revision
+                    while True:
+                        if (leader := _leader_of(item)) is not None and leader != last:
+                            last = leader
+                            yield (leader,)
+                        event = await watch.get()
+                        assert event is not None
+                        item = event.item if event.revision > read_at else None
+            except ClientError as error:
+                if not (error.is_transient or isinstance(error, HistoryLostError)):
+                    raise
+                await asyncio.sleep(RESTART_SECONDS)
+
+
+class Election:
+    """An election, from `Client.election`: take part in it, or find out who leads."""
+
+    def __init__(self, calls: "ElectionCalls", name: str) -> None:
+        self._calls = calls
+        self.name = name
+
+    async def run(
+        self,
+        lead: Callable[[Term], Awaitable[Result]],
+        *,
+        value: Data | None = None,
+        ttl_seconds: float = 10.0,
+    ) -> Result:
+        """Wait to be elected, await ``lead(term)``, hand over, and return its result.
+
+        If the term is lost, ``lead`` is canceled, and called again after the next election. The
+        same happens if it raises a `ClientError` because of an outage or a fenced write. Other
+        exceptions propagate. If SIGTERM has no handler, it raises `SystemExit` meanwhile, so that
+        the next leader need not wait for the TTL.
+
+        Args:
+            lead: a coroutine function that takes the `Term`.
+            value: what to publish while leading, such as an address; "host:pid" by default.
+            ttl_seconds: how long a crashed leader delays its successor.
+        """
+        _check_async(lead)
+        candidate = Candidate(self._calls, self.name, value, ttl_seconds)
+        with _exit_loop_on_sigterm():
+            return await candidate.run(lead)
+
+    def campaign(
+        self,
+        lead: Callable[[Term], Awaitable[object]],
+        *,
+        value: Data | None = None,
+        ttl_seconds: float = 10.0,
+    ) -> Campaign:
+        """Like `run`, but in the background of a ``with`` block, which is never canceled.
+
+        If ``lead`` raises, the error is logged, and the process hands over and campaigns again. If
+        it returns, the campaign ends. Exiting the block cancels it and then hands over.
+        """
+        _check_async(lead)
+        candidate = Candidate(self._calls, self.name, value, ttl_seconds)
+        return Campaign(self._calls, self.name, candidate, lead)
+
+    async def leader(self) -> Leader | None:
+        """Return the current leader, or None."""
+        return _leader_of(await self._calls.get(self.name))
+
+    def observe(self) -> Observer:
+        """Follow the leaders, for the duration of a ``with`` block."""
+        return Observer(self._calls, self.name)
+
+
+class ElectionCalls(RegistrationCalls, LockCalls):
+    """Elections."""
+
+    def election(self, name: str) -> Election:
+        """Return the election that uses the lock and the key ``name``. No request is sent yet."""
+        return Election(self, checked_text("name", name))
+
+
+def check_lead(lead: Callable[..., object]) -> None:
+    if not accepts_arguments(lead, 1):
+        raise TypeError("lead must be a function of one argument: the term")
+
+
+def _check_async(lead: Callable[..., object]) -> None:
+    check_lead(lead)
+    is_plain = inspect.isfunction(lead) and not inspect.iscoroutinefunction(lead)
+    if is_plain and lead.__name__ != "<lambda>" and not hasattr(lead, "__wrapped__"):
+        raise TypeError("lead must be a coroutine function with a Client; or use a SyncClient")
+
+
+def _exit_loop_on_sigterm() -> AbstractContextManager[None]:
+    """Exit between two steps of the event loop. `asyncio.run` then cancels all tasks."""
+    return exit_on_sigterm(partial(asyncio.get_running_loop().call_soon_threadsafe, sys.exit))
+
+
+def _leader_of(item: Item | None) -> Leader | None:
+    if item is None or item.lease == NO_LEASE:
+        return None
+    return Leader(item.value, int(item.lease, 16))

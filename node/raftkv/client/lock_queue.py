@@ -1,0 +1,183 @@
+"""Waiting in a lock's queue.
+
+The queue is replicated, and has one place for each owner. A request that times out or disconnects
+gives up that place, unless a later request of the same owner has taken it over. So the requests of
+a long wait overlap:
+
+    request 1  |---------------- 30 s ----------------|
+    request 2                            |---------------- 30 s ----------------|
+
+A waiting request is silent, and so is a dead node. The waiter therefore also reads the lock
+regularly, and sends a new request if it is missing from the queue. That returns the lock if it was
+granted in the meantime.
+"""
+
+import asyncio
+import logging
+from contextlib import suppress
+from math import inf
+from typing import Final, Protocol
+
+from raftkv.client.errors import (
+    ClientError,
+    ConditionFailedError,
+    LockHeldError,
+    LockLostError,
+    NotFoundError,
+)
+from raftkv.client.home import Home
+from raftkv.client.keepalive import retry_seconds_for
+from raftkv.client.model import LockInfo
+
+_WAIT_SECONDS_MAX: Final = 30.0
+_OVERLAP: Final = 1 / 3
+_CHECK_SECONDS: Final = 1.0
+# A response lists the whole queue, so waiters far from its head check less often.
+_CHECK_SECONDS_PER_PLACE: Final = 0.1
+_RETRY_SECONDS: Final = 0.2
+_WARN_EVERY_SECONDS: Final = 60.0
+
+_log: Final = logging.getLogger("raftkv.client")
+
+Grant = tuple[LockInfo, float]  # a held lock, and a time before its TTL started
+
+
+class _Calls(Protocol):
+    """The part of the client that a waiter uses."""
+
+    async def acquire_lock(
+        self, name: str, ttl_seconds: float, *, owner: str, wait_seconds: float
+    ) -> LockInfo: ...
+
+    async def release_lock(self, name: str, token: int) -> None: ...
+
+    async def _renew_lock(self, name: str, token: int, retry_seconds: float) -> LockInfo: ...
+
+    async def _get_lock(self, name: str, retry_seconds: float | None) -> LockInfo | None: ...
+
+
+class Waiter:
+    """One acquisition of a lock."""
+
+    def __init__(
+        self, calls: _Calls, home: Home, name: str, ttl_seconds: float, owner: str
+    ) -> None:
+        self._calls = calls
+        self._home = home
+        self._now = home.loop.time
+        self._name = name
+        self._ttl_seconds = ttl_seconds
+        self._owner = owner
+        self._retry_seconds = retry_seconds_for(ttl_seconds)
+        self._requests: set[asyncio.Task[Grant]] = set()
+        self._warned_at = -inf
+        # Whether a failed `acquire` may have left this owner in the queue, or holding the lock.
+        self.may_be_queued = False
+
+    async def acquire(self, deadline: float, *, fail_fast: bool) -> Grant:
+        """Wait for the lock, also through an outage, or raise the last error at ``deadline``."""
+        # With fail_fast, the first attempt does not queue, so that a wrong address fails promptly.
+        is_probe = fail_fast
+        try:
+            while True:
+                try:
+                    if is_probe or self._now() >= deadline:
+                        return await self._confirm(await self._request(0.0))
+                    if grant := await self._wait(deadline):
+                        return await self._confirm(grant)
+                    continue
+                except LockHeldError:
+                    self.may_be_queued = bool(self._requests)
+                    if self._now() >= deadline - 0.001:
+                        raise
+                except ClientError as error:
+                    self.may_be_queued |= error.outcome == "unknown"
+                    is_unconnected = is_probe and not error.status
+                    if is_unconnected or not error.is_transient or self._now() >= deadline:
+                        raise
+                    self._warn(error)
+                if not is_probe:
+                    await asyncio.sleep(min(_RETRY_SECONDS, deadline - self._now()))
+                is_probe = False
+        finally:
+            for request in self._requests:
+                self._home.cancel(request)
+
+    async def withdraw(self) -> None:
+        """Leave the queue, or release the lock if it has been granted.
+
+        Disconnecting is not enough, because the grant may already be on its way. A request without
+        a wait settles both cases on any node: it takes over the place and gives it up at once, or
+        it returns the token.
+        """
+        with suppress(ClientError):
+            held, _ = await self._request(0.0)
+            await self._calls.release_lock(self._name, held.token)
+
+    async def _wait(self, deadline: float) -> Grant | None:
+        """Send a waiting request. Return None when it is time for the next one."""
+        wait_seconds = min(_WAIT_SECONDS_MAX, deadline - self._now())
+        latest = asyncio.create_task(self._request(wait_seconds))
+        self._requests.add(latest)
+        if wait_seconds < _WAIT_SECONDS_MAX:
+            ends_at = deadline + _CHECK_SECONDS  # the node should respond first
+        else:
+            ends_at = self._now() + wait_seconds * (1 - _OVERLAP)
+        checking = asyncio.create_task(self._until_missing())
+        try:
+            while not checking.done() and (left := ends_at - self._now()) > 0:
+                await asyncio.wait(
+                    [checking, *self._requests], timeout=left, return_when=asyncio.FIRST_COMPLETED
+                )
+                for request in [each for each in self._requests if each.done()]:
+                    self._requests.remove(request)
+                    # An earlier request fails once the latest has taken over its place.
+                    if request is latest or request.exception() is None:
+                        return request.result()
+        finally:
+            self._home.cancel(checking)
+        self.may_be_queued = True
+        return None
+
+    async def _until_missing(self) -> None:
+        """Return once this owner is seen not to be in the queue."""
+        place = 0
+        while True:
+            await asyncio.sleep(_CHECK_SECONDS + place * _CHECK_SECONDS_PER_PLACE)
+            try:
+                lock = await self._calls._get_lock(self._name, _CHECK_SECONDS / 2)  # noqa: SLF001
+            except ClientError as error:
+                if error.is_transient:
+                    self._warn(error)
+                continue
+            if lock is None or self._owner not in lock.waiters:
+                return
+            place = lock.waiters.index(self._owner)
+
+    async def _request(self, wait_seconds: float) -> Grant:
+        sent_at = self._now()
+        held = await self._calls.acquire_lock(
+            self._name, self._ttl_seconds, owner=self._owner, wait_seconds=wait_seconds
+        )
+        return held, sent_at
+
+    async def _confirm(self, grant: Grant) -> Grant:
+        """Renew a lock whose TTL started at an unknown time during a wait, to get a known start."""
+        held, sent_at = grant
+        self.may_be_queued = True
+        if self._now() - sent_at > held.ttl_seconds / 4:
+            sent_at = self._now()
+            try:
+                await self._calls._renew_lock(self._name, held.token, self._retry_seconds)  # noqa: SLF001
+            except (ConditionFailedError, NotFoundError) as error:
+                raise LockLostError(
+                    f"the lock {self._name!r} expired right after it was granted: {error}"
+                ) from None
+            if self._now() - sent_at >= held.ttl_seconds:
+                raise LockLostError(f"renewing the lock {self._name!r} took longer than its TTL")
+        return held, sent_at
+
+    def _warn(self, error: ClientError) -> None:
+        if self._now() - self._warned_at >= _WARN_EVERY_SECONDS:
+            self._warned_at = self._now()
+            _log.warning("still waiting for the lock %r: %s", self._name, error)

@@ -1,0 +1,199 @@
+"""Registrations: keys that exist for as long as a process runs."""
+
+import asyncio
+import logging
+from collections.abc import Callable
+from math import inf
+from types import TracebackType
+from typing import Final, Self
+
+from typing_extensions import override
+
+from raftkv.client.arguments import checked_bytes, checked_seconds
+from raftkv.client.errors import ClientError, LeaseLostError, NotFoundError
+from raftkv.client.home import LoopBound
+from raftkv.client.keys import KeyCalls
+from raftkv.client.leases import Lease, LeaseCalls
+from raftkv.client.model import NO_LEASE, Data
+from raftkv.client.watch import WatchCalls
+
+#: The pause before a registration or a campaign starts over.
+RESTART_SECONDS: Final = 0.5
+_WARN_EVERY_SECONDS: Final = 60.0
+
+_log: Final = logging.getLogger("raftkv.client")
+
+
+class Background(LoopBound):
+    """Base class of blocks that run `_run` in a task of their own, and never cancel the caller."""
+
+    def __init__(self, what: str, calls: "RegistrationCalls") -> None:
+        """``what`` describes the block in messages."""
+        super().__init__(calls._check_loop)  # noqa: SLF001
+        self._what = what
+        self._task: asyncio.Task[None] | None = None
+
+    async def _run(self) -> None:
+        raise NotImplementedError
+
+    def _stop(self, task: asyncio.Task[None]) -> None:
+        task.cancel()
+
+    async def __aenter__(self) -> Self:
+        home = self._check_loop()
+        if self._task is not None and not self._task.done():
+            raise RuntimeError(f"{self._what} is already open")
+        self._task = home.start(self._run())
+        return self
+
+    async def __aexit__(
+        self,
+        error_type: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        if self._should_close() and self._task is not None:
+            self._stop(self._task)
+            await asyncio.wait([self._task])
+
+
+class Registration(Background):
+    """A key that is kept present: ``async with client.register("services/web/a", address)``.
+
+    It is written again after an outage, an expired lease or a delete, and deleted when the block
+    exits. Entering waits for the first attempt, and raises only if retrying cannot help.
+    """
+
+    def __init__(
+        self, calls: "RegistrationCalls", key: bytes, value: bytes, ttl_seconds: float
+    ) -> None:
+        super().__init__(f"the registration of {key.decode(errors='replace')!r}", calls)
+        self._calls = calls
+        self._key = key
+        self._value = value
+        self._ttl_seconds = ttl_seconds
+        self._lease: Lease | None = None  # set while the key is attached to it
+        self._first_attempt: asyncio.Future[ClientError | None] | None = None
+        self._warned_at = -inf
+
+    @property
+    def is_registered(self) -> bool:
+        """Whether the key is present with this value, as far as the client knows."""
+        self._check_process()
+        lease = self._lease
+        return lease is not None and not lease.is_lost
+
+    @override
+    async def __aenter__(self) -> Self:
+        await super().__aenter__()
+        first_attempt = self._first_attempt = asyncio.get_running_loop().create_future()
+        assert self._task is not None
+        try:
+            await asyncio.wait([first_attempt, self._task], return_when=asyncio.FIRST_COMPLETED)
+            if self._task.done():
+                self._task.result()
+            if (error := first_attempt.result()) is not None and not is_temporary(error):
+                raise error  # noqa: TRY301 - needs the same cleanup as a cancellation
+        except BaseException:
+            await self.__aexit__(None, None, None)
+            raise
+        return self
+
+    @override
+    async def _run(self) -> None:
+        while True:
+            try:
+                await self._register()
+            except ClientError as error:
+                self._report(error)
+            await asyncio.sleep(RESTART_SECONDS)
+
+    async def _register(self) -> None:
+        """Keep the key present for the lifetime of one lease."""
+
+        def on_status(status: bool | ClientError) -> None:
+            if isinstance(status, ClientError):
+                self._report(status)
+                return
+            self._lease = lease if status else None
+            if status:
+                self._report(None)
+
+        async with self._calls.lease(self._ttl_seconds) as lease:
+            try:
+                await keep_key(self._calls, self._key, self._value, lease.id, on_status)
+            finally:
+                self._lease = None
+
+    def _report(self, error: ClientError | None) -> None:
+        if self._first_attempt is not None and not self._first_attempt.done():
+            self._first_attempt.set_result(error)
+            if error is not None and not is_temporary(error):
+                return
+        now = asyncio.get_running_loop().time()
+        if error is None:
+            if self._warned_at > -inf:
+                _log.warning("%s is restored", self._what)
+            self._warned_at = -inf
+        elif now - self._warned_at >= _WARN_EVERY_SECONDS:
+            self._warned_at = now
+            _log.warning("%s has failed, and will be retried: %s", self._what, error)
+
+
+class RegistrationCalls(KeyCalls, LeaseCalls, WatchCalls):
+    """Registrations."""
+
+    def register(self, key: Data, value: Data = b"", *, ttl_seconds: float = 10.0) -> Registration:
+        """Keep ``key`` present for the duration of a ``with`` block, which is never canceled.
+
+        Args:
+            key: should be unique to this process. If several register it, the latest one's value
+                is stored, and another takes over when that one leaves.
+            value: such as the address of this process.
+            ttl_seconds: how long the key outlives this process after a crash.
+        """
+        return Registration(
+            self,
+            checked_bytes("key", key),
+            checked_bytes("value", value),
+            checked_seconds("ttl_seconds", ttl_seconds),
+        )
+
+
+def is_temporary(error: ClientError) -> bool:
+    """Return whether starting over with a new lease or lock can succeed."""
+    return error.is_transient or error.code in ("lock_lost", "lease_not_found")
+
+
+async def keep_key(
+    calls: RegistrationCalls,
+    key: bytes,
+    value: bytes,
+    lease: str,
+    on_status: Callable[[bool | ClientError], None],
+) -> None:
+    """Attach a key to ``lease``, and write it again whenever it is deleted or modified.
+
+    ``on_status`` is told whether the key is in place, and of errors that are being retried.
+
+    Raises:
+        LeaseLostError: the lease is gone. Its end deletes the key, so this is noticed at once.
+    """
+    while True:
+        try:
+            written = await calls.put(key, value, lease=lease)
+            on_status(True)
+            async with calls.watch(key=key, from_revision=written.revision) as watch:
+                async for event in watch:
+                    item = event.item
+                    on_status(item is not None and (item.lease, item.value) == (lease, value))
+                    # Overwriting a key of another lease would start an endless contest.
+                    if item is None or item.lease == NO_LEASE:
+                        break
+                    if item.lease == lease and item.value != value:
+                        break
+        except NotFoundError as error:
+            raise LeaseLostError(f"the lease has expired or was revoked: {error}") from None
+        except ClientError as error:
+            on_status(error)
+            await asyncio.sleep(RESTART_SECONDS)

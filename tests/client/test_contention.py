@@ -1,0 +1,84 @@
+"""Locks and elections keep their promises under faults; see `tests.client.contention`."""
+
+import asyncio
+import os
+from functools import partial
+
+import pytest
+
+from raftkv.client import Lease, Lock, Term
+from raftkv.client.calls import Caller
+from raftkv.client.home import Home
+from raftkv.client.keepalive import KeptAlive, _LostEvent
+from raftkv.client.lock_queue import Waiter
+from raftkv.client.loop_thread import LoopThread
+from tests.client.contention import contend
+
+pytestmark = [pytest.mark.process, pytest.mark.timeout(400)]
+
+FAULTS = ["kill", "freeze", "silence"]
+SEED = int(os.environ.get("CONTENTION_SEED", "1"))
+
+
+@pytest.mark.long
+def test_sample(raftkv_cluster):
+    assert contend(raftkv_cluster, SEED, url_count=1, faults=FAULTS).violations == {}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("url_count", [1, 3])
+def test_full_run(raftkv_cluster, url_count):
+    ledger = contend(raftkv_cluster, SEED + url_count, url_count=url_count, faults=FAULTS * 4)
+    assert ledger.violations == {}
+
+
+async def do_nothing(*_):
+    pass
+
+
+def without_fence(self, request, *, fence=None, write=Caller._write, **options):
+    return write(self, request, **options)
+
+
+async def exit_silently(self, *arguments, leave=KeptAlive.__aexit__):
+    self._raises = False
+    await leave(self, *arguments)
+
+
+async def withdraw_nothing(self):
+    """Take the lock, as a grant that was already on its way does, and forget it."""
+    await self._request(0.0)
+
+
+def leak_task(self, task, cancel=Home.cancel):
+    cancel(self, task)
+    self.leaked = getattr(self, "leaked", None) or self.loop.create_task(asyncio.sleep(600))
+
+
+# By the check that must catch it.
+MUTANTS = {
+    "lock overlap": (_LostEvent, "is_set", asyncio.Event.is_set),  # ignores the clock
+    "election overlap": (Term, "is_over", property(lambda self: self._ended.is_set())),
+    "silent loss": (Lock, "__aexit__", exit_silently),
+    "lock fence": (Caller, "_write", without_fence),
+    "election fence": (Caller, "_write", without_fence),
+    "locks left": (Waiter, "withdraw", withdraw_nothing),
+    "leases left": (Lease, "_undo", do_nothing),
+    "tasks left": (Home, "cancel", leak_task),
+    "threads left": (LoopThread, "close", None),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("check", MUTANTS)
+def test_mutant_is_caught(raftkv_server, monkeypatch, check):
+    owner, name, replacement = MUTANTS[check]
+    unclosed = []
+    with monkeypatch.context() as patch:
+        patch.setattr(owner, name, replacement or (lambda thread: unclosed.append(thread)))  # noqa: PLW0108
+        # Whether a paused holder reaches a given check is a matter of chance.
+        run = partial(contend, raftkv_server, url_count=1, faults=[], cleanup_seconds=2)
+        is_caught = any(check in run(SEED + attempt).violations for attempt in range(5))
+    for thread in unclosed:
+        thread.close()
+    assert is_caught

@@ -1,0 +1,263 @@
+"""A lock means one holder: shared objects, owners, loss, cancellation and the order of waiters."""
+
+import asyncio
+import contextvars
+import os
+import socket
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+
+import pytest
+
+from raftkv.client import ConditionFailedError, LeaseLostError, LockHeldError, LockLostError
+from tests.client.test_sync import run, until
+
+pytestmark = pytest.mark.process
+
+
+@pytest.fixture
+def client(raftkv_server):
+    return raftkv_server.client(timeout_seconds=30)
+
+
+@pytest.fixture
+async def aclient(raftkv_server):
+    async with raftkv_server.async_client(timeout_seconds=30) as opened:
+        yield opened
+
+
+async def eventually(read):
+    async with asyncio.timeout(30):
+        while not (found := await read()):  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+    return found
+
+
+async def queued(client, name, count):
+    async def has_waiters():
+        lock = await client.get_lock(name)
+        return lock is not None and len(lock.waiters) == count
+
+    await eventually(has_waiters)
+
+
+# ---- shared objects -------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("owner", [None, "me"])
+def test_threads_share_a_lock_object(client, owner):
+    lock = client.lock("total", owner=owner)
+    client.put("total", "0")
+
+    def add_one(_):
+        with lock:
+            client.put("total", str(int(client.get("total").text) + 1), fence=lock.fence)
+            return lock.token
+
+    with ThreadPoolExecutor(4) as pool:
+        assert len(set(pool.map(add_one, range(12)))) == 12
+    assert client.get("total").text == "12"
+
+
+async def test_tasks_share_a_lock_object(aclient):
+    lock = aclient.lock("total")
+    await aclient.put("total", "0")
+
+    async def add_one():
+        async with lock:
+            total = int((await aclient.get("total")).text)
+            await aclient.put("total", str(total + 1), fence=lock.fence)
+            return lock.owner
+
+    assert len(set(await asyncio.gather(*(add_one() for _ in range(8))))) == 8
+    assert (await aclient.get("total")).text == "8"
+
+
+def test_thread_that_lost_a_shared_lock_never_sees_the_next_token(client):
+    lock = client.lock("jobs", 1, wait_seconds=0)
+    with ThreadPoolExecutor(1) as pool, suppress(LockLostError), lock:
+        client.release_lock("jobs", lock.token)
+        assert lock.lost.wait(30)
+        assert isinstance(pool.submit(lock.__enter__).exception(), LockHeldError)
+        with pytest.raises(ConditionFailedError):
+            client.put("k", "", fence=lock.fence)
+
+
+def test_reentry_raises_in_a_thread(client):
+    with client.lock("jobs") as lock:
+        for again in (lock, client.lock("jobs")):
+            with pytest.raises(RuntimeError, match="not reentrant"), again:
+                pass
+        assert client.get_lock("jobs").token == lock.token
+
+
+async def test_reentry_raises_in_a_task(aclient):
+    async with aclient.lock("jobs") as lock:
+        for again in (lock, aclient.lock("jobs")):
+            with pytest.raises(RuntimeError, match="not reentrant"):
+                await again.__aenter__()
+        assert (await aclient.get_lock("jobs")).token == lock.token
+
+
+def test_pool_thread_may_enter_for_another_request(client):
+    """FastAPI enters a blocking dependency in any thread of its pool, in a new context."""
+    lock = client.lock("jobs", wait_seconds=0)
+    contextvars.Context().run(lock.__enter__)
+    with pytest.raises(LockHeldError):
+        contextvars.Context().run(lock.__enter__)
+    lock.__exit__(None, None, None)
+    assert client.list_locks() == []
+
+
+async def test_lease_object_serves_one_block_at_a_time(aclient):
+    async with aclient.lease(10) as lease:
+        with pytest.raises(RuntimeError, match="already in use"):
+            await lease.__aenter__()
+
+
+@pytest.mark.long
+def test_module_level_lock_works_after_a_fork(raftkv_server):
+    program = """
+    lock = client.lock("jobs")
+    with lock:
+        child = os.fork()
+        if not child:
+            with lock:
+                print(client.get("state").text, str(os.getpid()) in lock.owner, flush=True)
+            os._exit(0)
+        while not client.get_lock("jobs").waiters:
+            pass
+        client.put("state", "finished")
+    os.wait()
+    """
+    assert run(raftkv_server, program) == (0, "finished True\n", "")
+
+
+# ---- owners ---------------------------------------------------------------------------------
+
+
+def test_label_describes_a_holder_without_sharing_the_lock(client):
+    process = f"{socket.gethostname()}:{os.getpid()}/"
+    with client.lock("plain"), client.lock("jobs", label="backup"):
+        assert client.get_lock("plain").owner.startswith(process)
+        assert client.get_lock("jobs").owner.startswith(f"backup@{process}")
+        with pytest.raises(LockHeldError), client.lock("jobs", label="backup", wait_seconds=0):
+            pass
+    with pytest.raises(ValueError, match="not both"):
+        client.lock("jobs", label="a", owner="b")
+    with pytest.raises(ValueError, match="at most 128 bytes"):
+        client.lock("jobs", label="x" * 129)
+
+
+def test_same_owner_shares_the_lock_and_learns_of_its_release(client):
+    first = client.lock("jobs", owner="me").__enter__()
+    with client.lock("jobs", owner="me") as second:
+        assert second.token == first.token
+    with pytest.raises(LockLostError):
+        first.__exit__(None, None, None)
+
+
+# ---- loss -----------------------------------------------------------------------------------
+
+
+async def test_blocking_beyond_the_ttl_is_a_loss(aclient):
+    lock = await aclient.lock("jobs", 1).__aenter__()
+    until(lambda: lock.is_lost)  # blocks the event loop
+    assert lock.lost.is_set()
+    with pytest.raises(LockLostError, match="paused for longer than the TTL"):
+        await lock.__aexit__(None, None, None)
+    assert asyncio.current_task().cancelling() == 0
+
+
+def test_release_from_outside_raises_at_the_end_of_the_block(client):
+    with pytest.raises(LockLostError), client.lock("jobs", 600) as lock:
+        client.release_lock("jobs", lock.token)
+    assert lock.is_lost
+    with pytest.raises(LeaseLostError), client.lease(600) as lease:
+        client.revoke_lease(lease.id)
+
+
+# ---- cancellation ---------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("kind", ["lock", "contended lock", "lease"])
+@pytest.mark.parametrize("is_repeated", [False, True], ids=["once", "repeatedly"])
+async def test_cancellation_at_any_step_leaves_nothing(raftkv_server, aclient, kind, is_repeated):
+    """Cancel after each number of loop iterations in turn, until the block finishes first."""
+
+    async def hold(client):
+        async with client.lease(600) if kind == "lease" else client.lock("jobs", 600):
+            await asyncio.sleep(0)
+
+    steps = 0
+    while True:
+        async with raftkv_server.async_client(timeout_seconds=30) as client:
+            others = []
+            if kind == "contended lock":
+                held = await aclient.acquire_lock("jobs", 600, owner="other")
+                others.append(asyncio.create_task(aclient.release_lock("jobs", held.token)))
+            task = asyncio.create_task(hold(client))
+            for _ in range(steps):
+                await asyncio.sleep(0)
+                threading.Event().wait(0.0005)  # lets the node work, so the steps stay few
+            has_finished = not task.cancel()
+            while not task.done():
+                await asyncio.sleep(0 if is_repeated else 0.001)
+                if is_repeated:
+                    task.cancel()
+            await asyncio.gather(*others)
+            assert task.cancelled() or task.result() is None
+
+            async def is_clean():
+                return not client._check_loop()._background and not await aclient.list_leases()
+
+            await eventually(is_clean)
+        if has_finished:
+            break
+        steps += 1 + steps // 30
+    assert steps > 5
+
+
+async def test_waiter_that_gives_up_leaves_the_queue(aclient):
+    await aclient.acquire_lock("jobs", 600, owner="other")
+    with pytest.raises(LockHeldError):
+        await aclient.lock("jobs", wait_seconds=0.1).__aenter__()
+    assert (await aclient.get_lock("jobs")).waiters == ()
+
+
+# ---- order ----------------------------------------------------------------------------------
+
+
+@pytest.mark.long
+async def test_waiters_keep_their_places_across_requests(aclient, monkeypatch):
+    monkeypatch.setattr("raftkv.client.lock_queue._WAIT_SECONDS_MAX", 3.0)
+    monkeypatch.setattr("raftkv.client.lock_queue._OVERLAP", 0.9)
+    held = await aclient.acquire_lock("jobs", 600, owner="other")
+    served, tasks, ended = [], [], []
+    acquire = aclient.acquire_lock
+
+    async def counting(*arguments, **options):
+        try:
+            return await acquire(*arguments, **options)
+        finally:
+            ended.append(options["owner"])
+
+    async def wait(number):
+        async with aclient.lock("jobs"):
+            served.append(number)
+
+    monkeypatch.setattr(aclient, "acquire_lock", counting)
+    for number in range(4):
+        tasks.append(asyncio.create_task(wait(number)))
+        await queued(aclient, "jobs", number + 1)
+    order = (await aclient.get_lock("jobs")).waiters
+
+    async def has_outlived_requests():
+        assert (await aclient.get_lock("jobs")).waiters == order
+        return all(ended.count(owner) >= 2 for owner in order)
+
+    await eventually(has_outlived_requests)
+    await aclient.release_lock("jobs", held.token)
+    await asyncio.gather(*tasks)
+    assert served == [0, 1, 2, 3]
