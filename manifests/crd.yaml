@@ -5,7 +5,7 @@ metadata:
   name: raftkvclusters.raftkv.io
   annotations:
     helm.sh/resource-policy: keep
-    raftkv.io/schema: 836e3d6a1e40f79d
+    raftkv.io/schema: a7f1d99e1dc0420a
   labels:
     app.kubernetes.io/name: raftkv-operator
 spec:
@@ -773,12 +773,13 @@ spec:
               override:
                 type: object
                 x-kubernetes-preserve-unknown-fields: true
-                description: 'Patches to the generated objects. Lists of named items are merged, and null
-                  deletes a field.
+                description: 'Patches to the generated objects. Lists of named items are merged.
 
 
-                  A patch that sets a protected field is not applied, and the Degraded condition names
-                  the field.'
+                  The value $delete deletes a field. A patch that sets a protected field is not applied,
+                  and the
+
+                  Degraded condition names the field.'
                 properties:
                   podTemplate:
                     type: object

@@ -1,5 +1,5 @@
 # charts/raftkv-operator with its default values, rendered by `make manifests`.
-# Digest of the chart's sources: 5498c32979131e36d4f776432c47730ac21120e5ae95fff68b786fcd105933bf
+# Digest of the chart's sources: 73714405ea8df2276a85d053b90815d5de8d9b8727062458647f76ed5abe7742
 ---
 apiVersion: v1
 kind: Namespace
@@ -17,7 +17,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 0.3.0
+    app.kubernetes.io/version: 0.4.0
 ---
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
@@ -25,7 +25,7 @@ metadata:
   name: raftkvclusters.raftkv.io
   annotations:
     helm.sh/resource-policy: keep
-    raftkv.io/schema: 836e3d6a1e40f79d
+    raftkv.io/schema: a7f1d99e1dc0420a
   labels:
     app.kubernetes.io/name: raftkv-operator
 spec:
@@ -793,12 +793,13 @@ spec:
               override:
                 type: object
                 x-kubernetes-preserve-unknown-fields: true
-                description: 'Patches to the generated objects. Lists of named items are merged, and null
-                  deletes a field.
+                description: 'Patches to the generated objects. Lists of named items are merged.
 
 
-                  A patch that sets a protected field is not applied, and the Degraded condition names
-                  the field.'
+                  The value $delete deletes a field. A patch that sets a protected field is not applied,
+                  and the
+
+                  Degraded condition names the field.'
                 properties:
                   podTemplate:
                     type: object
@@ -1338,7 +1339,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 0.3.0
+    app.kubernetes.io/version: 0.4.0
     rbac.authorization.k8s.io/aggregate-to-edit: 'true'
     rbac.authorization.k8s.io/aggregate-to-admin: 'true'
 rules:
@@ -1365,7 +1366,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 0.3.0
+    app.kubernetes.io/version: 0.4.0
     rbac.authorization.k8s.io/aggregate-to-view: 'true'
 rules:
 - apiGroups:
@@ -1386,7 +1387,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 0.3.0
+    app.kubernetes.io/version: 0.4.0
 rules:
 - apiGroups:
   - raftkv.io
@@ -1536,7 +1537,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 0.3.0
+    app.kubernetes.io/version: 0.4.0
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
@@ -1555,7 +1556,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 0.3.0
+    app.kubernetes.io/version: 0.4.0
 rules:
 - apiGroups:
   - coordination.k8s.io
@@ -1591,7 +1592,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 0.3.0
+    app.kubernetes.io/version: 0.4.0
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
@@ -1610,7 +1611,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 0.3.0
+    app.kubernetes.io/version: 0.4.0
 spec:
   selector:
     app.kubernetes.io/name: raftkv-operator
@@ -1629,7 +1630,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 0.3.0
+    app.kubernetes.io/version: 0.4.0
 spec:
   replicas: 1
   strategy:
@@ -1644,7 +1645,7 @@ spec:
         app.kubernetes.io/instance: raftkv
         app.kubernetes.io/managed-by: kubectl
         app.kubernetes.io/name: raftkv-operator
-        app.kubernetes.io/version: 0.3.0
+        app.kubernetes.io/version: 0.4.0
     spec:
       serviceAccountName: raftkv-operator
       enableServiceLinks: false

@@ -2,7 +2,19 @@
 
 from typing import Final
 
-from observability.panels import JOB, RATE, Layout, Query, graph, number, timeline
+from observability.overview import NODES, cluster_page
+from observability.panels import (
+    CLIENTS,
+    JOB,
+    NEEDS_NEWER_NODES,
+    RATE,
+    SELECTED,
+    Layout,
+    Query,
+    graph,
+    number,
+    timeline,
+)
 
 _BAD_AT_ZERO: Final = {None: "red", 1.0: "green"}
 _BAD_ABOVE_ZERO: Final = {None: "green", 1.0: "red"}
@@ -13,23 +25,19 @@ _ROLES: Final = {
     "3": ("candidate", "orange"),
     "4": ("leader", "green"),
 }
-_UP: Final = {"0": ("down", "red"), "1": ("up", "green")}
+_UP: Final = {"0": ("down", "red"), "1": ("serving", "green"), "2": ("not serving", "orange")}
 
 
 def cluster() -> Layout:
-    page = Layout(
-        "raftkv-cluster",
-        "RaftKV / Cluster",
-        "Roles, fault tolerance, log positions",
-        ["raftkv_term"],
+    page = cluster_page(
+        "raftkv-cluster", "RaftKV / Cluster", "Roles, fault tolerance, log positions"
     )
     page.row(
         number(
             "Nodes up",
-            "Targets that Prometheus can reach",
+            "Members that Prometheus can reach",
             "none",
-            Query(f"sum(up{JOB})"),
-            thresholds=_BAD_AT_ZERO,
+            Query(f"count({NODES.members_up}) or vector(0)"),
         ),
         number(
             "Leader known",
@@ -38,13 +46,6 @@ def cluster() -> Layout:
             Query(f"min(raftkv_has_leader{JOB})"),
             thresholds=_BAD_AT_ZERO,
             names={"0": ("no", "red"), "1": ("yes", "green")},
-        ),
-        number(
-            "Fault tolerance",
-            "Additional voters that can fail, according to the leader",
-            "none",
-            Query(f"max(raftkv_fault_tolerance{JOB})"),
-            thresholds={None: "red", 0.0: "orange", 1.0: "green"},
         ),
         number("Voters", "In the configuration", "none", Query(f"max(raftkv_voters{JOB})")),
         number("Learners", "In the configuration", "none", Query(f"max(raftkv_learners{JOB})")),
@@ -76,15 +77,17 @@ def cluster() -> Layout:
 def _roles(page: Layout) -> None:
     codes = [("learner", 1), ("pre_candidate", 2), ("candidate", 3), ("leader", 4)]
     roles = " + ".join(
-        f'{code} * max by (instance) (raftkv_role{{job="$job", role="{role}"}})'
+        f'{code} * max by (instance) (raftkv_role{{{SELECTED}, role="{role}"}})'
         for role, code in codes
     )
+    up = f"(up{JOB} == 1 and on (instance) raftkv_term{JOB})"
+    states = f"{NODES.serving} or 2 * {up} or {NODES.down}"
     page.row(
         timeline("Roles", "Role of each node", Query(roles, "{{instance}}"), _ROLES),
         timeline(
             "Targets",
-            "Whether Prometheus can reach each node",
-            Query(f"up{JOB}", "{{instance}}"),
+            "Whether Prometheus can reach each node, and whether it serves clients",
+            Query(f"max by (instance) ({states})", "{{instance}}"),
             _UP,
         ),
     )
@@ -131,6 +134,13 @@ def _log(page: Layout) -> None:
             Query(f"raftkv_commit_index{JOB} - raftkv_applied_index", "{{instance}}"),
         ),
         graph(
+            "Apply lag",
+            "How long ago the oldest entry was committed that a member has not applied",
+            "s",
+            Query(f"raftkv_apply_lag_seconds{JOB}", "{{instance}}"),
+            no_value=NEEDS_NEWER_NODES,
+        ),
+        graph(
             "Peers behind the leader",
             "Replication lag in entries",
             "none",
@@ -167,16 +177,18 @@ def _clients(page: Layout) -> None:
     page.row(
         graph(
             "Requests by method",
-            "Completed HTTP and gRPC requests",
+            "Completed HTTP and gRPC requests, without probes and status polls",
             "reqps",
-            Query(f"sum by (method) (rate(raftkv_http_requests_total{JOB}[{RATE}]))", "{{method}}"),
+            Query(
+                f"sum by (method) (rate(raftkv_http_requests_total{CLIENTS}[{RATE}]))", "{{method}}"
+            ),
             is_stacked=True,
         ),
         graph(
             "Responses by status code",
-            "Completed HTTP and gRPC requests",
+            "Completed HTTP and gRPC requests, without probes and status polls",
             "reqps",
-            Query(f"sum by (code) (rate(raftkv_http_requests_total{JOB}[{RATE}]))", "{{code}}"),
+            Query(f"sum by (code) (rate(raftkv_http_requests_total{CLIENTS}[{RATE}]))", "{{code}}"),
             is_stacked=True,
         ),
         graph(

@@ -37,6 +37,9 @@ p{margin:0;padding:0 14px 8px;color:#8e8ea0;font-size:12px}
 .row{position:absolute;font-size:14px;font-weight:500;padding:5px 4px}
 .stat{position:absolute;inset:26px 0 0 0;display:flex;align-items:center;justify-content:center;
   font-size:30px;font-weight:500}
+.list{flex-wrap:wrap;align-items:stretch;gap:2px;font-size:17px;color:#111217}
+.list b{flex:1 1 auto;display:flex;align-items:center;justify-content:center;padding:0 8px;
+  font-weight:500}
 .legend{position:absolute;left:9px;right:6px;bottom:4px;font-size:11px;line-height:15px;
   max-height:31px;overflow:hidden}
 .legend i{display:inline-block;width:11px;height:3px;margin:0 4px 3px 0;border-radius:1px}
@@ -88,6 +91,8 @@ def _seconds_text(value: float) -> str:
     for factor, suffix in ((1e-6, "µs"), (1e-3, "ms")):
         if 0 < abs(value) < factor * 1000:
             return f"{value / factor:.3g} {suffix}"
+    if value >= 7200:
+        return f"{value / 3600:.3g} h"
     return f"{value:.3g} s" if value < 120 else f"{value / 60:.3g} min"
 
 
@@ -122,7 +127,11 @@ def page_size_px(dashboard: dict[str, Any]) -> tuple[int, int]:
 
 def _panel(panel: dict[str, Any], series: list[Series], span: Span, width: int, tall: int) -> str:
     if panel["type"] == "stat":
-        return _stat(panel, series)
+        current = [item for item in series if item.points[-1][0] > span.end - span.step / 2]
+        is_list = panel["options"].get("textMode") == "name"
+        return _findings(panel, current) if is_list and current else _stat(panel, current)
+    if not series and (text := panel["fieldConfig"]["defaults"].get("noValue")):
+        return f'<div class="stat" style="font-size:14px">{escape(text)}</div>'
     if panel["type"] == "state-timeline":
         return _timeline(panel, series, span, width, tall)
     return _graph(panel, series, span, width, tall)
@@ -138,15 +147,27 @@ def _color(name: str) -> str:
     return _NAMED.get(name, name)
 
 
+def _threshold_color(panel: dict[str, Any], value: float) -> str:
+    steps = (panel["fieldConfig"]["defaults"].get("thresholds") or {}).get("steps", [])
+    reached = [step["color"] for step in steps if step["value"] is None or value >= step["value"]]
+    return _color(reached[-1] if reached else "blue")
+
+
+def _findings(panel: dict[str, Any], series: list[Series]) -> str:
+    cells = (
+        f'<b style="background:{_threshold_color(panel, item.points[-1][1])}">'
+        f"{escape(item.name)}</b>"
+        for item in series
+    )
+    return f'<div class="stat list">{"".join(cells)}</div>'
+
+
 def _stat(panel: dict[str, Any], series: list[Series]) -> str:
     if not series or not series[0].points:
         return '<div class="stat">No data</div>'
     value = series[0].points[-1][1]
     defaults = panel["fieldConfig"]["defaults"]
-    color = "#5794f2"
-    for step in (defaults.get("thresholds") or {}).get("steps", []):
-        if step["value"] is None or value >= step["value"]:
-            color = _color(step["color"])
+    color = _threshold_color(panel, value)
     named = _names(panel).get(f"{value:g}")
     text = number_text(
         round(value) if defaults.get("decimals") == 0 else value, defaults.get("unit", "none")

@@ -2,18 +2,29 @@
 
 from typing import Final
 
-from observability.panels import JOB, RATE, Layout, Query, graph, number, quantile
+from observability.health import labeled
+from observability.overview import cluster_page
+from observability.panels import (
+    CLIENTS,
+    JOB,
+    NEEDS_NEWER_NODES,
+    RATE,
+    SELECTED,
+    Layout,
+    Query,
+    graph,
+    number,
+    quantile,
+)
 
 _BAD_ABOVE_ZERO: Final = {None: "green", 1.0: "red"}
 
 
 def latency() -> Layout:
     """Break down the time of a write: disk queue, fsync, quorum and apply."""
-    page = Layout(
-        "raftkv-latency", "RaftKV / Latency", "Where the time of a write goes", ["raftkv_term"]
-    )
+    page = cluster_page("raftkv-latency", "RaftKV / Latency", "Where the time of a write goes")
     writes = (
-        '{job="$job", method=~"PUT|POST|DELETE|gRPC",'
+        f'{{{SELECTED}, method=~"PUT|POST|DELETE|gRPC",'
         ' route=~"/v1/.*|/etcdserverpb.KV/(Put|DeleteRange|Txn)"}'
     )
     stages = (
@@ -32,7 +43,18 @@ def latency() -> Layout:
         )
         for name, q in (("median", 0.5), ("99th percentile", 0.99))
     ]
-    page.row(*panels)
+    waits = f"sum by (stage, reason) (rate(raftkv_write_wait_seconds_total{JOB}[{RATE}]))"
+    no_waits = labeled(f"0 * max(raftkv_ready{JOB})", "reason", "no waiting")
+    page.row(
+        *panels,
+        graph(
+            "Why writes wait",
+            "Share of the time that members held writes back, before proposing or applying them",
+            "percentunit",
+            Query(f"{waits} > 0 or on () {no_waits}", "{{stage}} {{reason}}"),
+            no_value=NEEDS_NEWER_NODES,
+        ),
+    )
     page.heading("Requests (HTTP and gRPC)")
     http = "raftkv_http_request_seconds"
     page.row(
@@ -40,19 +62,19 @@ def latency() -> Layout:
             "Requests, median",
             "By method",
             "s",
-            Query(quantile(0.5, http, "method", JOB), "{{method}}"),
+            Query(quantile(0.5, http, "method", CLIENTS), "{{method}}"),
         ),
         graph(
             "Requests, 99th percentile",
             "By method",
             "s",
-            Query(quantile(0.99, http, "method", JOB), "{{method}}"),
+            Query(quantile(0.99, http, "method", CLIENTS), "{{method}}"),
         ),
         graph(
             "Requests, 99th percentile by route",
             "Long polls are slow by design",
             "s",
-            Query(quantile(0.99, http, "route, method", JOB), "{{method}} {{route}}"),
+            Query(quantile(0.99, http, "route, method", CLIENTS), "{{method}} {{route}}"),
         ),
     )
     page.heading("Stages by node, 99th percentile")
@@ -111,9 +133,7 @@ def latency() -> Layout:
 
 def storage() -> Layout:
     """Show the store's size, quota usage and log compaction."""
-    page = Layout(
-        "raftkv-storage", "RaftKV / Storage", "Quota, log, snapshots, memory", ["raftkv_term"]
-    )
+    page = cluster_page("raftkv-storage", "RaftKV / Storage", "Quota, log, snapshots, memory")
     share = "raftkv_logical_bytes{0} / raftkv_quota_bytes"
     page.row(
         number(
@@ -173,6 +193,22 @@ def storage() -> Layout:
             Query(share.format(JOB), "{{instance}}"),
             limit=0.9,
         ),
+        graph(
+            "Free space",
+            "On each member's volume",
+            "bytes",
+            Query(f"raftkv_volume_free_bytes{JOB}", "{{instance}}"),
+            no_value=NEEDS_NEWER_NODES,
+        ),
+        graph(
+            "Volume used",
+            "By the node and by anything else on the same volume",
+            "percentunit",
+            Query(f"1 - raftkv_volume_free_bytes{JOB} / raftkv_volume_size_bytes", "{{instance}}"),
+            no_value=NEEDS_NEWER_NODES,
+        ),
+    )
+    page.row(
         graph(
             "Store",
             "Size of the store's file, and of the data in it",
@@ -247,9 +283,7 @@ def storage() -> Layout:
 
 def watches() -> Layout:
     """Show watches and their lag, leases and locks."""
-    page = Layout(
-        "raftkv-watches", "RaftKV / Watches and leases", "Watches, leases, locks", ["raftkv_term"]
-    )
+    page = cluster_page("raftkv-watches", "RaftKV / Watches and leases", "Watches, leases, locks")
     page.row(
         graph(
             "Watches", "Includes long polls", "none", Query(f"raftkv_watchers{JOB}", "{{instance}}")
@@ -283,9 +317,9 @@ def watches() -> Layout:
         ),
     )
     routes = (
-        '{job="$job", route=~"/(v1/(leases|locks|watch)|etcdserverpb.Lease|v3lockpb|v3elect).*"}'
+        f'{{{SELECTED}, route=~"/(v1/(leases|locks|watch)|etcdserverpb.Lease|v3lockpb|v3elect).*"}}'
     )
-    streams = '{job="$job", grpc_type!="unary"}'
+    streams = f'{{{SELECTED}, grpc_type!="unary"}}'
     page.row(
         graph(
             "Requests for watches, leases and locks",

@@ -16,6 +16,8 @@ from grafana_foundation_sdk.cog.builder import Builder
 from grafana_foundation_sdk.models import dashboard as model
 from grafana_foundation_sdk.models.common import (
     BigValueColorMode,
+    BigValueGraphMode,
+    BigValueTextMode,
     GraphTresholdsStyleMode,
     LegendDisplayMode,
     LegendPlacement,
@@ -24,11 +26,20 @@ from grafana_foundation_sdk.models.common import (
     VisibilityMode,
 )
 
+from observability.health import NAME, labeled
+
 DATASOURCE: Final = model.DataSourceRef(type_val="prometheus", uid="${datasource}")
 #: Grafana's range for rates, which covers at least four scrapes.
 RATE: Final = "$__rate_interval"
-#: Selects the displayed cluster. The `job` label identifies clusters (docs/monitoring.md).
-JOB: Final = '{job="$job"}'
+#: Selects the displayed cluster. A variable is empty if the nodes' series lack its label.
+SELECTED: Final = f'job="$job", namespace=~"$namespace", {NAME}=~"$name"'
+JOB: Final = f"{{{SELECTED}}}"
+#: Selects the requests of clients, without probes, scrapes and the polls of the operator.
+CLIENTS: Final = (
+    f'{{{SELECTED}, route!~"/(livez|readyz|health|version|metrics|v1/status|v1/cluster).*"}}'
+)
+#: Shown instead of a metric that nodes of 0.3 lack.
+NEEDS_NEWER_NODES: Final = "Needs nodes of 0.4 or later"
 HEIGHT: Final = 8
 _COLUMNS: Final = 24
 
@@ -70,6 +81,7 @@ def graph(
     is_stacked: bool = False,
     limit: float | None = None,
     minimum: float | None = 0.0,
+    no_value: str | None = None,
 ) -> timeseries.Panel:
     """Build a time series panel. ``limit`` is the threshold of the corresponding alert."""
     panel = (
@@ -91,6 +103,8 @@ def graph(
     )
     if minimum is not None:
         panel = panel.min(minimum)
+    if no_value is not None:
+        panel = panel.no_value(no_value)
     if is_stacked:
         panel = panel.stacking(common.StackingConfig().mode(StackingMode.NORMAL))
     if limit is not None:
@@ -131,8 +145,24 @@ def number(
     return panel
 
 
+def findings(title: str, description: str, expr: str, otherwise: str) -> stat.Panel:
+    """Build a panel that lists the label `text` of each series in red, or else ``otherwise``."""
+    listed = f"0 * count by (text) ({expr}) + 1 or on () {labeled('vector(0)', 'text', otherwise)}"
+    thresholds = {None: "green", 1.0: "red"}
+    return (
+        number(title, description, "none", Query(listed, "{{text}}"), thresholds=thresholds)
+        .text_mode(BigValueTextMode.NAME)
+        .graph_mode(BigValueGraphMode.NONE)
+    )
+
+
 def timeline(
-    title: str, description: str, query: Query, names: Mapping[str, tuple[str, str]]
+    title: str,
+    description: str,
+    query: Query,
+    names: Mapping[str, tuple[str, str]],
+    *,
+    no_value: str | None = None,
 ) -> statetimeline.Panel:
     """Build a state timeline. ``names`` maps values to a label and a color."""
     panel = (
@@ -150,6 +180,8 @@ def timeline(
             .show_legend(True)
         )
     )
+    if no_value is not None:
+        panel = panel.no_value(no_value)
     for target in _targets([query], is_instant=False):
         panel = panel.with_target(target)
     return panel
@@ -172,8 +204,7 @@ def quantile(q: float, metric: str, by: str, where: str) -> str:
 class Layout:
     """Arranges panels on a dashboard, row by row."""
 
-    def __init__(self, uid: str, title: str, description: str, variables: Sequence[str]) -> None:
-        """``variables`` are metrics whose `job` label fills the cluster selector."""
+    def __init__(self, uid: str, title: str, description: str) -> None:
         self._dashboard = (
             Dashboard(title)
             .uid(uid)
@@ -186,17 +217,31 @@ class Layout:
             .tooltip(model.DashboardCursorSync.CROSSHAIR)
             .with_variable(DatasourceVariable("datasource").label("Data source").type("prometheus"))
         )
-        for metric in variables:
-            self._dashboard = self._dashboard.with_variable(
-                QueryVariable("job")
-                .label("Cluster" if metric == "raftkv_term" else "Operator")
-                .datasource(DATASOURCE)
-                .query(f"label_values({metric}, job)")
-                .refresh(model.VariableRefresh.ON_TIME_RANGE_CHANGED)
-                .sort(model.VariableSort.ALPHABETICAL_ASC)
-            )
         self._y = 0
         self._id = 0
+
+    def select_cluster(self) -> None:
+        """Add the variables of `SELECTED`."""
+        self.select("job", "Job", "raftkv_term", "job")
+        self.select("namespace", "Namespace", 'raftkv_term{job="$job"}', "namespace")
+        self.select("name", "Cluster", 'raftkv_term{job="$job", namespace=~"$namespace"}', NAME)
+
+    def select(
+        self, name: str, title: str, series: str, label: str, *, allows_all: bool = False
+    ) -> None:
+        """Add a variable that offers the values of a label."""
+        variable = (
+            QueryVariable(name)
+            .label(title)
+            .datasource(DATASOURCE)
+            .query(f"label_values({series}, {label})")
+            .refresh(model.VariableRefresh.ON_TIME_RANGE_CHANGED)
+            .sort(model.VariableSort.ALPHABETICAL_ASC)
+        )
+        if allows_all:
+            everything = model.VariableOption(text="All", value="$__all")
+            variable = variable.multi(True).include_all(True).all_value(".*").current(everything)
+        self._dashboard = self._dashboard.with_variable(variable)
 
     def heading(self, title: str) -> None:
         """Add a section heading."""
@@ -206,14 +251,18 @@ class Layout:
         self._y += 1
 
     def row(
-        self, *panels: "timeseries.Panel | stat.Panel | statetimeline.Panel", height: int = HEIGHT
+        self,
+        *panels: "timeseries.Panel | stat.Panel | statetimeline.Panel",
+        height: int = HEIGHT,
+        widths: Sequence[int] = (),
     ) -> None:
-        """Add a row of panels of about equal width."""
+        """Add a row of panels. ``widths`` are relative, and by default equal."""
+        widths = widths or [1] * len(panels)
         for number_in_row, panel in enumerate(panels):
             self._id += 1
             # Whole columns, which together fill the row.
-            left = number_in_row * _COLUMNS // len(panels)
-            right = (number_in_row + 1) * _COLUMNS // len(panels)
+            left = sum(widths[:number_in_row]) * _COLUMNS // sum(widths)
+            right = sum(widths[: number_in_row + 1]) * _COLUMNS // sum(widths)
             placed = panel.id(self._id).grid_pos(
                 model.GridPos(x=left, y=self._y, w=right - left, h=height)
             )

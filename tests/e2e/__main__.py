@@ -8,7 +8,7 @@ import traceback
 from concurrent.futures import ThreadPoolExecutor
 from copy import copy
 from functools import partial
-from itertools import groupby
+from itertools import chain, groupby
 from pathlib import Path
 
 from tests.e2e import diagnostics
@@ -16,10 +16,10 @@ from tests.e2e.environment import open_cluster
 from tests.e2e.kubectl import E2EError, Kubectl
 from tests.e2e.operator_install import NAMESPACE as OPERATOR_NAMESPACE
 from tests.e2e.report import Row, render, render_page
-from tests.e2e.scenarios import LIGHT_SCENARIOS, LONG_SCENARIOS, SCENARIOS, Scenario
+from tests.e2e.scenarios import DEMO_SCENARIOS, LIGHT_SCENARIOS, LONG_SCENARIOS, SCENARIOS, Scenario
 from tests.e2e.suite import CLUSTERS_NAMESPACE, Suite
 
-_LIGHT_MAX = 3  # concurrent light scenarios
+_LIGHT_MAX = 4  # concurrent light scenarios
 
 
 def main() -> int:
@@ -81,18 +81,24 @@ def _run_all(kubectl: Kubectl, image: str, chosen: list[Scenario], *, keep: bool
     for is_light, group in groupby(chosen, lambda scenario: scenario in LIGHT_SCENARIOS):
         scenarios = list(group)
         if is_light:
-            # Each gets its own suite. Shared resources are created first.
+            # Each lane gets its own suite. Shared resources are created first.
             suite.need_operator()
             suite.client.wait_back()
-            suites = [copy(suite) for _ in scenarios]
+            shared = [item for item in scenarios if item in DEMO_SCENARIOS]
+            lanes = [shared, *([item] for item in scenarios if item not in shared)]
+            suites = [copy(suite) for _ in lanes]
             with ThreadPoolExecutor(_LIGHT_MAX) as pool:
-                rows += pool.map(partial(_run, began), suites, scenarios)
+                rows += chain.from_iterable(pool.map(partial(_run_each, began), suites, lanes))
             continue
-        rows += (_run(began, suite, scenario) for scenario in scenarios)
+        rows += _run_each(began, suite, scenarios)
     if not keep:
         closing = Scenario("clean-up", "nothing is left and nothing hangs", _close)
         rows.append(_run(began, suite, closing))
     return rows
+
+
+def _run_each(start: float, suite: Suite, scenarios: list[Scenario]) -> list[Row]:
+    return [_run(start, suite, scenario) for scenario in scenarios]
 
 
 def _run(start: float, suite: Suite, scenario: Scenario) -> Row:

@@ -4,7 +4,14 @@ import base64
 import tempfile
 from pathlib import Path
 
-from tests.e2e.kubectl import JsonObject, Kubectl, NotYetError, run_command, wait_until
+from tests.e2e.kubectl import (
+    HELPER_RESOURCES,
+    JsonObject,
+    Kubectl,
+    NotYetError,
+    run_command,
+    wait_until,
+)
 from tests.e2e.pods import admission_pod
 
 CONFIGURATION = "raftkv-e2e"
@@ -97,6 +104,7 @@ def _objects(namespace: str, image: str, files: dict[str, str]) -> tuple[JsonObj
         "image": image,
         "imagePullPolicy": "IfNotPresent",
         "command": ["python3", f"/code/{_CODE.name}"],
+        "resources": HELPER_RESOURCES,
         "readinessProbe": {"httpGet": probe, "periodSeconds": 1},
         "volumeMounts": [
             {"name": "code", "mountPath": "/code"},

@@ -30,6 +30,10 @@ class NotYetError(Exception):
     """Raised by a `wait_until` probe to describe the unmet condition."""
 
 
+# A pod that requests no CPU gets almost none while the scenarios keep the machine busy.
+HELPER_RESOURCES: JsonObject = {"requests": {"cpu": "100m"}}
+
+
 def restricted_pod(name: str, image: str, **container: Any) -> JsonObject:
     """Return a single-container pod spec that meets the `restricted` Pod Security standard."""
     return {

@@ -7,7 +7,7 @@ separate, `privileged` namespace.
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from tests.e2e.kubectl import JsonObject, Kubectl, NotYetError, wait_until
+from tests.e2e.kubectl import HELPER_RESOURCES, JsonObject, Kubectl, NotYetError, wait_until
 
 _SCRIPT = Path(__file__).parent / "pods" / "send_signal.py"
 _LABELS = {"app.kubernetes.io/name": "raftkv-e2e-agent"}
@@ -57,6 +57,7 @@ def _daemon_set(namespace: str, image: str) -> JsonObject:
         "image": image,
         "imagePullPolicy": "IfNotPresent",
         "command": ["python3", "-c", "import signal; signal.pause()"],
+        "resources": HELPER_RESOURCES,
         # Run as root, to be able to signal other users' processes.
         "securityContext": {"runAsUser": 0, "runAsNonRoot": False},
     }

@@ -3,8 +3,8 @@
     python -m tests.observability.faulty_node FILE node ...
 
 FILE holds JSON and is reloaded every 50 ms. The node's code is unchanged. {"fdatasync_seconds":
-0.8} simulates a slow disk, {"is_full": true} a full disk, and {"is_wrong": true} memory corruption
-(one bit of the state hash flips after each entry).
+0.8} simulates a slow disk, {"is_full": true} a full disk, {"free_bytes": 1000000} a nearly full
+one, and {"is_wrong": true} memory corruption (one bit of the state hash flips after each entry).
 """
 
 import json
@@ -17,6 +17,8 @@ from typing import Any
 
 from raftkv.__main__ import main
 from raftkv.kv import store
+from raftkv.kv.slice import Effects
+from raftkv.storage.os_disk import OsDisk
 
 _POLL_SECONDS = 0.05
 
@@ -44,8 +46,8 @@ class Faults:
             self._never.wait(seconds)
 
     @property
-    def is_full(self) -> bool:
-        return bool(self._faults.get("is_full"))
+    def free_bytes(self) -> int | None:
+        return 0 if self._faults.get("is_full") else self._faults.get("free_bytes")
 
     @property
     def is_wrong(self) -> bool:
@@ -54,7 +56,7 @@ class Faults:
 
 def install(faults: Faults) -> None:
     """Patch the disk and the store to inject the faults."""
-    sync, free, apply_entry = os.fdatasync, os.statvfs, store._apply_entry
+    sync, free, link = os.fdatasync, os.statvfs, Effects.link
 
     def slow_sync(descriptor: int) -> None:
         faults.delay()
@@ -62,18 +64,19 @@ def install(faults: Faults) -> None:
 
     def no_room(path: str) -> os.statvfs_result:
         fields = list(free(path))
-        if faults.is_full:
-            fields[3] = fields[4] = 0  # f_bfree, f_bavail
+        if (free_bytes := faults.free_bytes) is not None:
+            fields[3] = fields[4] = free_bytes // fields[1]  # f_bfree, f_bavail; f_frsize
         return os.statvfs_result(fields)
 
     def lie(*arguments: Any) -> Any:
-        outcomes, chain_hash, size_bytes = apply_entry(*arguments)
+        chain_hash = link(*arguments)
         if faults.is_wrong:
             chain_hash = bytes([chain_hash[0] ^ 1]) + chain_hash[1:]
-        return outcomes, chain_hash, size_bytes
+        return chain_hash
 
     replace(os, [("fdatasync", slow_sync), ("statvfs", no_room)])
-    replace(store, [("_apply_entry", lie)])
+    replace(OsDisk, [("kernel_sync", lambda _: None)])  # which would bypass os.fdatasync
+    replace(Effects, [("link", lie)])
     # Compare hashes more often than every 1024 entries. All nodes of the cluster do this.
     store.HASH_INTERVAL = 16  # type: ignore[misc]
 

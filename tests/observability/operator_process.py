@@ -4,7 +4,7 @@
 
 It uses the real work queue, reconciler and metrics, with the unit tests' fake Kubernetes and fake
 nodes over HTTP. FILE holds JSON and is reloaded before each observation: {"is_refusing": true,
-"is_silent": true, "has_old_backups": true}.
+"is_silent": true, "has_old_backups": true, "is_growing": true}.
 """
 
 import asyncio
@@ -25,7 +25,7 @@ REFUSED = "PATCH services/demo"
 
 
 def follow(world: World, path: Path) -> None:
-    """Apply the faults that the file lists."""
+    """Apply the faults that the file lists, and let the rest of the world move on."""
     try:
         faults = json.loads(path.read_text())
     except (OSError, ValueError):
@@ -42,8 +42,11 @@ def follow(world: World, path: Path) -> None:
         world.nodes.silent.clear()
     wanted = {"to": "s3://backups", "continuous": True} if faults.get("has_old_backups") else None
     item = world.kubernetes.get("raftkvclusters", KEY.name)
-    if item is not None and item["spec"].get("backup") != wanted:
-        world.apply_cluster(backup=wanted)
+    spec = {"backup": wanted, "replicas": 5 if faults.get("is_growing") else 3}
+    if item is not None and any(item["spec"].get(name) != spec[name] for name in spec):
+        world.apply_cluster(**spec)
+    if not faults.get("is_growing"):
+        world.kubernetes.run_stateful_sets()
     for item in (*world.kubernetes.of("cronjobs"), *world.kubernetes.of("deployments")):
         item["metadata"]["creationTimestamp"] = "2020-01-01T00:00:00Z"
 
@@ -70,7 +73,6 @@ async def run(port: int, path: Path) -> None:
         )
         while True:
             follow(world, path)
-            world.kubernetes.run_stateful_sets()
             world.sync_readiness()
             await operator.see()
             queue.wake(KEY)

@@ -2,6 +2,7 @@
 
 import json
 import math
+from string import Template
 from typing import Any
 
 from observability.__main__ import DASHBOARDS
@@ -17,12 +18,16 @@ def panels(dashboard: str) -> list[dict[str, Any]]:
     return [panel for panel in found if panel["type"] != "row"]
 
 
-def expressions(panel: dict[str, Any], job: str) -> list[str]:
+def expressions(
+    panel: dict[str, Any],
+    job: str,
+    namespace: str = ".*",
+    name: str = ".*",
+    rate_interval: str = RATE_INTERVAL,
+) -> list[str]:
     """Return the panel's queries as Grafana would send them."""
-    return [
-        target["expr"].replace("$job", job).replace("$__rate_interval", RATE_INTERVAL)
-        for target in panel["targets"]
-    ]
+    variables = {"job": job, "namespace": namespace, "name": name, "__rate_interval": rate_interval}
+    return [Template(target["expr"]).safe_substitute(variables) for target in panel["targets"]]
 
 
 async def values(prometheus: Prometheus, expr: str, seconds: float) -> list[float]:
@@ -38,7 +43,8 @@ async def empty_panels(prometheus: Prometheus, dashboard: str, job: str) -> list
         f"{dashboard} / {panel['title']}: {expr}"
         for panel in panels(dashboard)
         for expr in expressions(panel, job)
-        if not await values(prometheus, expr, 60.0)
+        if panel["title"] != "Conditions"  # has no row while all is well
+        and not await values(prometheus, expr, 60.0)
     ]
 
 

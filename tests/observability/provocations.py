@@ -113,6 +113,9 @@ async def full_disk(lab: Lab) -> AsyncIterator[None]:
     node.fail(is_full=True)
 
     async def refused() -> bool | None:
+        # An earlier snapshot would stay current, because a full member takes no entries.
+        if "DiskFull" not in str(await lab.faults.status(node)):
+            return None
         return (await ask(lab.session, "POST", url))[0] == 409 or None
 
     await wait_until("a snapshot is refused", refused, 10.0)
@@ -123,6 +126,21 @@ async def full_disk(lab: Lab) -> AsyncIterator[None]:
         return (await ask(lab.session, "POST", url))[0] == 200 or None
 
     await wait_until("a snapshot is made", taken, 90.0)
+
+
+@asynccontextmanager
+async def nearly_full_disk(lab: Lab) -> AsyncIterator[None]:
+    """Leave a follower little more free space than it needs."""
+    node = lab.faults.faulty((await followers(lab.faults))[-1])
+    # Take away a tenth at a time, until the node warns.
+    free_bytes = 1 << 30
+    while "DiskNearlyFull" not in str(await lab.faults.status(node)):
+        free_bytes = free_bytes * 9 // 10
+        assert free_bytes, "the node never warned"
+        node.fail(free_bytes=free_bytes)
+        await asyncio.sleep(1.0)
+    yield
+    node.fail()
 
 
 @asynccontextmanager
@@ -248,6 +266,14 @@ async def overdue_backups(lab: Lab) -> AsyncIterator[None]:
 
 
 @asynccontextmanager
+async def pods_never_start(lab: Lab) -> AsyncIterator[None]:
+    """Ask for more members, whose pods are never created."""
+    lab.operator_faults.write_text('{"is_growing": true}')
+    yield
+    lab.operator_faults.write_text("{}")
+
+
+@asynccontextmanager
 async def operator_killed(lab: Lab) -> AsyncIterator[None]:
     """Kill the operator."""
     lab.kill_operator()
@@ -301,6 +327,12 @@ PROVOCATIONS: dict[str, Provocation] = {
     "RaftKVSnapshotFailing": Provocation(
         "faults", full_disk, "storage", "Snapshots failing", above(0)
     ),
+    "RaftKVMemberUnhealthy": Provocation(
+        "faults", full_disk, "cluster", "Member and cause", above(0)
+    ),
+    "RaftKVDiskNearlyFull": Provocation(
+        "faults", nearly_full_disk, "storage", "Free space", below(1 << 30)
+    ),
     "RaftKVPeerSlow": Provocation(
         "faults", slow_network, "cluster", "Round trip to peers", above(0.15)
     ),
@@ -311,6 +343,7 @@ PROVOCATIONS: dict[str, Provocation] = {
     "RaftKVQuotaNearlyFull": Provocation(
         "single", quota_filled, "storage", "Quota used", above(0.9)
     ),
+    "RaftKVNotServing": Provocation("single", quota_filled, "storage", "Clients", below(2)),
     "RaftKVReloadFailing": Provocation(
         "single", broken_token_file, "storage", "Files not reloaded", above(0)
     ),
@@ -320,8 +353,14 @@ PROVOCATIONS: dict[str, Provocation] = {
     "RaftKVReconcileStuck": Provocation(
         "operator", permission_revoked, "operator", "Failed passes", above(0)
     ),
+    "RaftKVClusterDegraded": Provocation(
+        "operator", permission_revoked, "operator", "Cluster and cause", above(0)
+    ),
     "RaftKVClusterUnavailable": Provocation(
-        "operator", silent_nodes, "operator", "Available", below(1)
+        "operator", silent_nodes, "operator", "Clients", below(1)
+    ),
+    "RaftKVClusterNotReady": Provocation(
+        "operator", pods_never_start, "operator", "State", lambda state: state == 2
     ),
     "RaftKVBackupOverdue": Provocation(
         "operator", overdue_backups, "operator", "Newest backup", above(86400)

@@ -21,7 +21,7 @@ from observability.__main__ import DASHBOARDS
 from observability.draw import Series, Span, page, page_size_px
 from tests.observability.__main__ import OperatorProcess, run_until_signalled, say
 from tests.observability.clusters import Load, ask, job_of
-from tests.observability.panels import RATE_INTERVAL
+from tests.observability.panels import expressions
 from tests.observability.prometheus import Job, Prometheus
 from tests.process.cluster import Cluster
 
@@ -45,8 +45,7 @@ async def series_of(
 ) -> list[Series]:
     """Return the data that Grafana would draw in the panel."""
     found = []
-    for target in panel["targets"]:
-        expr = target["expr"].replace("$job", job).replace("$__rate_interval", RATE_INTERVAL)
+    for target, expr in zip(panel["targets"], expressions(panel, job), strict=True):
         for item in await prometheus.query_range(expr, SHOWN_SECONDS, STEP_SECONDS, end):
             labels = item["metric"]
             name = legend(target["legendFormat"], labels) or panel["title"]

@@ -66,7 +66,6 @@ def test_every_metric_is_on_a_dashboard_or_in_an_alert() -> None:
         "raftkv_operator_build_info",
         "raftkv_state",
         "raftkv_is_leader",
-        "raftkv_is_learner",
         "raftkv_peer_connections_refused_total",
         "raftkv_tls_handshakes_failed_total",
         "raftkv_reloads_total",
@@ -80,7 +79,7 @@ def test_dashboard_can_be_imported_anywhere(name: str) -> None:
     """No data source is hard-coded, IDs are unique, and panels do not overlap."""
     dashboard = DASHBOARDS[name]
     variables = [item["name"] for item in dashboard["templating"]["list"]]
-    assert variables == ["datasource", "job"]
+    assert variables == ["datasource", "job", "namespace", "name"]
     assert dashboard["uid"].startswith("raftkv-")
     taken: set[tuple[int, int]] = set()
     for panel in panels(dashboard):
@@ -98,6 +97,23 @@ def test_dashboard_can_be_imported_anywhere(name: str) -> None:
     ids = [panel["id"] for panel in panels(dashboard)]
     assert len(ids) == len(set(ids))
     assert all("$job" in query for query in queries(dashboard))
+
+
+@pytest.mark.parametrize("name", sorted(DASHBOARDS))
+def test_first_row_says_whether_clients_are_served_and_why_not(name: str) -> None:
+    first, second = panels(DASHBOARDS[name])[:2]
+    assert (first["title"], second["gridPos"]["y"]) == ("Clients", 0)
+    assert second["title"].endswith("and cause")
+
+
+def test_request_panels_count_neither_probes_nor_polls() -> None:
+    asked = queries(DASHBOARDS["cluster.json"]) + queries(DASHBOARDS["latency.json"])
+    selectors = re.findall(r"raftkv_http_request\w+\{([^}]*)\}", "\n".join(asked))
+    unfiltered = [each for each in selectors if not re.search(r'route[=!]~|code="507"', each)]
+    assert unfiltered == []
+    (excluded,) = set(re.findall(r'route!~"([^"]*)"', "\n".join(selectors)))
+    routes = ("/livez", "/readyz", "/health", "/metrics", "/v1/status", "/v1/cluster", "/v1/txn")
+    assert [route for route in routes if not re.fullmatch(excluded, route)] == ["/v1/txn"]
 
 
 def test_every_alert_has_a_runbook() -> None:

@@ -21,8 +21,8 @@ pytestmark = pytest.mark.skipif(
 )
 
 NODES = ("n1", "n2", "n3")
-# The alert's condition holds from the first sample, for 18 minutes.
-SAMPLES = 72
+# The alert's condition holds from the first sample, for over an hour.
+SAMPLES = 248
 INTERVAL_SECONDS = 15
 
 
@@ -33,6 +33,14 @@ def node(name: str, labels: str = "", instance: str = "n1") -> str:
 
 def of_operator(name: str) -> str:
     return f'{name}{{job="operator",instance="o",namespace="ns",name="demo"}}'
+
+
+def problem(code: str, severity: str = "error") -> str:
+    return node("raftkv_problem", f'code="{code}",severity="{severity}"')
+
+
+def condition(kind: str) -> str:
+    return of_operator("raftkv_operator_cluster_condition").replace("}", f',type="{kind}"}}')
 
 
 def buckets(metric: str, le_of_all: str, instance: str = "n1") -> dict[str, str]:
@@ -99,6 +107,8 @@ NO_QUORUM = {
 FIRING: dict[str, Mapping[str, str]] = {
     "RaftKVNoLeader": {node("raftkv_has_leader"): always(0)},
     "RaftKVInsufficientMembers": NO_QUORUM,
+    "RaftKVNotServing": {problem("QuotaExceeded"): always(1)},
+    "RaftKVMemberUnhealthy": {problem("Lagging"): always(1)},
     "RaftKVNodeDown": DOWN,
     "RaftKVQuorumFragile": {node("raftkv_fault_tolerance"): always(0)},
     "RaftKVLeaderFlapping": {node("raftkv_leader_changes_total"): "1 " + always(4)},
@@ -106,6 +116,7 @@ FIRING: dict[str, Mapping[str, str]] = {
     "RaftKVPeerSlow": {node("raftkv_peer_rtt_seconds", 'peer="n2"'): always(0.16)},
     "RaftKVProposalsFailing": {node("raftkv_proposals_failed_total"): growing(0.2)},
     "RaftKVQuotaNearlyFull": {node("raftkv_logical_bytes"): always(91)},
+    "RaftKVDiskNearlyFull": {problem("DiskNearlyFull", "warning"): always(1)},
     "RaftKVLearnerStuck": {node("raftkv_learners"): always(1)},
     "RaftKVHashMismatch": {node("raftkv_hash_mismatch"): always(1)},
     "RaftKVEventLoopLag": buckets("raftkv_event_loop_lag_seconds", "0.5"),
@@ -114,6 +125,8 @@ FIRING: dict[str, Mapping[str, str]] = {
     "RaftKVCertificateExpiring": {node("raftkv_certificate_expiring", 'use="tls"'): always(1)},
     "RaftKVReconcileStuck": {of_operator("raftkv_operator_cluster_failed_passes"): always(2)},
     "RaftKVClusterUnavailable": {of_operator("raftkv_operator_cluster_ready"): always(0)},
+    "RaftKVClusterDegraded": {condition("Degraded"): always(1)},
+    "RaftKVClusterNotReady": {condition("Ready"): always(0)},
     "RaftKVBackupOverdue": {
         of_operator("raftkv_operator_backup_interval_seconds"): always(10),
     },
@@ -123,7 +136,10 @@ FIRING: dict[str, Mapping[str, str]] = {
     "RaftKVOperatorDown": {'up{job="operator",instance="o"}': always(0)},
 }
 # One cause may trigger several alerts.
-ALSO = {"RaftKVInsufficientMembers": {"RaftKVNodeDown"}}
+ALSO = {
+    "RaftKVInsufficientMembers": {"RaftKVNodeDown"},
+    "RaftKVNotServing": {"RaftKVMemberUnhealthy"},
+}
 QUIET: dict[str, Mapping[str, str]] = {
     "a healthy cluster, just below every threshold": {},
     "one voter by design": {
@@ -224,6 +240,12 @@ def test_no_alert_fires_without_a_cause(tmp_path: Path) -> None:
             for name, changes in QUIET.items()
         ],
     )
+
+
+@pytest.mark.long
+def test_node_that_was_never_scraped_is_down(tmp_path: Path) -> None:
+    never = {series: "_" for series in HEALTHY if 'instance="n1"' in series} | DOWN
+    run(tmp_path, [case("never up", never, [expectation(600, {"RaftKVNodeDown"})])])
 
 
 def test_outage_alert_fires_until_the_outage_ends(tmp_path: Path) -> None:

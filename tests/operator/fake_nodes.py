@@ -53,6 +53,11 @@ class FakeNodes:
         self.silent: set[str] = set()
         self.broken: set[str] = set()  # UIDs of pods that never start
         self.lagging: set[str] = set()  # pods of learners that do not catch up
+        self.unfit: dict[str, str] = {}  # why the leader does not promote these learners
+        self.held: set[str] = set()  # pods that a sidecar or a readiness gate keeps unready
+        self.impaired: dict[str, str] = {}  # the error of nodes that respond but are unhealthy
+        self.are_isolated: Callable[[str], bool] = lambda _pod: False  # from their peers
+        self.uptime_seconds: Callable[[str], float] = lambda _pod: 0.0
         self.starting: set[str] = set()  # pods whose nodes have not read their volumes yet
         self.bootstraps: list[tuple[str, str]] = []  # pod, cluster id
         self.leaderless_seconds = 0.0  # of every node that has no leader
@@ -92,7 +97,7 @@ class FakeNodes:
         uid = self._pod_uid(pod)
         if volume is None or uid is None or pod in self.silent | self.starting:
             return False
-        if uid in self.broken:
+        if uid in self.broken or pod in {*self.held, *self.impaired} or self.are_isolated(pod):
             return False
         cluster = self.formed.get(volume.cluster_id or "")
         is_member = cluster is not None and volume.member_id in {
@@ -139,7 +144,8 @@ class FakeNodes:
             seconds_since_leader=self.leaderless_seconds if leader is None else 0.0,
             last_log_index=self.log_ends.get(pod, 0),
             tls=None if self.tls is None else self.tls.status_of(pod),
-            problems=self.problems(pod),
+            uptime_seconds=self.uptime_seconds(pod),
+            problems=(*self.problems(pod), *self._impairment(pod)),
             upgrade=self.upgrade,
         )
 
@@ -161,12 +167,18 @@ class FakeNodes:
                     name=name,
                     role=self._role(cluster, member_id),
                     voter=cluster is not None and member_id in cluster.voters,
-                    healthy=self._is_alive(member_id),
+                    healthy=self._is_alive(member_id) and name not in self.impaired,
+                    problem=self.impaired.get(name) or self.unfit.get(name, ""),
+                    last_contact_seconds=0.1 if self._is_alive(member_id) else None,
                     lag_entries=99_999 if name in self.lagging else 0,
                 )
                 for member_id, name in members.items()
             ),
         )
+
+    def _impairment(self, pod: str) -> list[NodeProblem]:
+        code = self.impaired.get(pod)
+        return [NodeProblem(code=code, severity="error", message=f"it is {code}")] if code else []
 
     @staticmethod
     def _role(cluster: FakeCluster | None, member_id: str) -> str:
@@ -302,7 +314,7 @@ class FakeNodes:
 
     def _take_learner(self, cluster: FakeCluster, member_id: str) -> str:
         name = cluster.learners[member_id]
-        if name in self.lagging or not self._is_alive(member_id):
+        if name in {*self.lagging, *self.unfit} or not self._is_alive(member_id):
             raise NodeRefusedError("409: lags", status=409, reason="learner_lags")
         return cluster.learners.pop(member_id)
 
@@ -326,6 +338,7 @@ class FakeNodes:
             volume.member_id == member_id
             and volume.cluster_id is not None
             and pod not in self.silent | self.starting
+            and not self.are_isolated(pod)
             and self._pod_uid(pod) not in self.broken | {None}
             for pod, volume in self.volumes.items()
         )

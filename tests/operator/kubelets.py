@@ -1,14 +1,26 @@
-"""Kubelets and admission for the fake world: a pod runs only if its template can work."""
+"""Kubelets and admission for the fake world: a pod runs only if its template can work.
+
+Each container has its own state, so a pod can be unready while its node votes. A sidecar's image
+says how it behaves: see `Kubelets._sidecar`.
+"""
 
 from datetime import timedelta
 
-from raftkv_operator.model.objects import JsonObject, time_text
+from raftkv_operator.model.objects import JsonObject, seconds_of, time_text
 from raftkv_operator.model.observed import NodeProblem
 from tests.operator.fake_kubernetes import RefusedError
 from tests.operator.world import Operator, World
 
 STEP = timedelta(seconds=10)
 _KEY_MISMATCH = NodeProblem(code="CertificateRejected", severity="error", message="key mismatch")
+SLOW_START_SECONDS = 100
+_FLAKY_UP_SECONDS, _FLAKY_PERIOD_SECONDS = 25, 40
+
+
+def sidecar(image: str) -> JsonObject:
+    """Return the part of a spec that adds a sidecar."""
+    containers = [{"name": "agent", "image": image}]
+    return {"override": {"podTemplate": {"spec": {"containers": containers}}}}
 
 
 def _crashing(**ended: object) -> JsonObject:
@@ -49,6 +61,13 @@ class Kubelets:
         world.kubernetes.webhook = self._admit
         world.kubernetes.on_claim_gone = self._move
         world.nodes.problems = self._problems
+        world.nodes.are_isolated = self._is_isolated
+        world.nodes.uptime_seconds = lambda name: self._age(self.pod(name))
+        self.is_backend_down = False  # what the sidecar "shipper" depends on
+        long_ago = time_text(world.now.timestamp() - 3600)
+        for pod in world.kubernetes.of("pods"):
+            pod["metadata"].setdefault("creationTimestamp", long_ago)
+            pod["status"]["conditions"][0].setdefault("lastTransitionTime", long_ago)
 
     async def run(self, operator: Operator, steps: int) -> None:
         for _ in range(steps):
@@ -63,6 +82,28 @@ class Kubelets:
 
     def restart_container(self, name: str) -> None:
         self.restarting[self.pod(name)["metadata"]["uid"]] = 2
+
+    def _age(self, pod: JsonObject) -> float:
+        return self.world.now.timestamp() - seconds_of(pod["metadata"]["creationTimestamp"])
+
+    def _is_isolated(self, name: str) -> bool:
+        pod = self.world.kubernetes.get("pods", name)
+        return pod is not None and pod["spec"].get("dnsPolicy") == "Default"
+
+    def _sidecar(self, pod: JsonObject, container: JsonObject) -> JsonObject:
+        """Return a sidecar's status."""
+        image, age, now = container["image"], self._age(pod), self.world.now.timestamp()
+        status = {"name": container["name"], "ready": image != "unready", "state": {"running": {}}}
+        if image == "crashing" or (image == "shipper" and self.is_backend_down):
+            return {**status, "ready": False, **_crashing(exitCode=1, message="no backend")}
+        if image == "flaky":  # ready whenever it runs
+            restarts, running = divmod(age, _FLAKY_PERIOD_SECONDS)
+            ended = {"terminated": {"exitCode": 1, "message": "no backend"}}
+            status |= {"restartCount": int(restarts), "lastState": ended if restarts else {}}
+            if running > _FLAKY_UP_SECONDS:
+                return {**status, "ready": False, "state": ended}
+            status["state"] = {"running": {"startedAt": time_text(now - running)}}
+        return status
 
     def _move(self, name: str) -> None:
         self.world.nodes.lose_volume(name)
@@ -90,20 +131,33 @@ class Kubelets:
     def _run(self) -> None:
         """Update the pods' status, a second before the operator sees it."""
         nodes, now = self.world.nodes, time_text(self.world.now.timestamp() - 1)
-        nodes.silent = set(self.lost)
+        nodes.silent, nodes.held = set(self.lost), set()
+        has_no_leader = bool(nodes.formed) and not nodes.has_quorum()
         for pod in self.world.kubernetes.of("pods"):
             name, uid, status = pod["metadata"]["name"], pod["metadata"]["uid"], pod["status"]
-            pod["metadata"].setdefault("creationTimestamp", now)
+            if "creationTimestamp" not in pod["metadata"]:
+                pod["metadata"]["creationTimestamp"] = now
+                _inject(pod)
             ready = status["conditions"][0]
             ready.setdefault("lastTransitionTime", now)
+            node, *others = pod["spec"]["containers"]
+            has_kubelet = name not in self.lost and not pod["spec"].get("nodeSelector")
+            sidecars = [self._sidecar(pod, item) for item in others if has_kubelet]
+            if pod["spec"].get("readinessGates") or not all(item["ready"] for item in sidecars):
+                nodes.held.add(name)
+            if has_no_leader:  # a node's readiness needs one
+                nodes.held.add(name)
             container = failure_of(pod["spec"])
+            if node["image"] == "slow" and self._age(pod) < SLOW_START_SECONDS:
+                nodes.silent.add(name)
             if self.restarting.get(uid):
                 self.restarting[uid] -= 1
                 nodes.silent.add(name)
                 container = container or {"state": {"terminated": {"exitCode": 0}}}
             elif container is None and name not in self.lost and not nodes.is_ready(name):
                 container = {"state": {"running": {}}}
-            status["containerStatuses"] = [] if container is None else [container]
+            own = [] if container is None else [{"name": "raftkv", **container}]
+            status["containerStatuses"] = [*sidecars, *own]
             if pod["spec"].get("nodeSelector"):
                 unschedulable = {
                     "type": "PodScheduled",
@@ -115,3 +169,12 @@ class Kubelets:
                 nodes.broken.add(uid)
             if str(nodes.is_ready(name)) != ready["status"]:
                 ready["lastTransitionTime"] = now
+
+
+def _inject(pod: JsonObject) -> None:
+    """Act as a webhook that adds a sidecar or a readiness gate, as an annotation asks."""
+    wanted = pod["metadata"]["annotations"].get("inject")
+    if wanted == "gate":
+        pod["spec"]["readinessGates"] = [{"conditionType": "example.com/registered"}]
+    elif wanted is not None:
+        pod["spec"]["containers"].append({"name": "proxy", "image": wanted})

@@ -8,60 +8,125 @@ groups:
     labels:
       severity: critical
     annotations:
-      summary: '{{ $labels.instance }} of {{ $labels.job }} has no leader'
+      summary: '{{ or $labels.pod $labels.instance }} of {{ with $labels.app_kubernetes_io_instance }}{{
+        $labels.namespace }}/{{ . }}{{ else }}{{ $labels.job }}{{ end }} has no leader'
       description: It cannot serve writes or linearizable reads. If all nodes report this, the cluster
         has no quorum.
       runbook: docs/monitoring.md#raftkvnoleader
   - alert: RaftKVInsufficientMembers
-    expr: (sum by (job) (up) or 0 * (max by (job) (raftkv_voters) or max by (job) (last_over_time(raftkv_voters[1d]))))
-      < floor((max by (job) (raftkv_voters) or max by (job) (last_over_time(raftkv_voters[1d]))) / 2)
-      + 1 unless on (job) label_join(raftkv_operator_cluster_replicas == 0, "job", "/", "namespace", "name")
-      unless on (job) label_join((last_over_time(raftkv_operator_cluster_replicas[1d]) unless on (namespace,
-      name) raftkv_operator_cluster_replicas and on (job) raftkv_operator_reconcile_total), "job", "/",
-      "namespace", "name")
+    expr: (count by (job, namespace, app_kubernetes_io_instance) (((up == 1 and on (job, instance) raftkv_voters
+      > 0) unless on (job, instance) raftkv_is_learner == 1)) or 0 * (max by (job, namespace, app_kubernetes_io_instance)
+      (raftkv_voters > 0) or max by (job, namespace, app_kubernetes_io_instance) (last_over_time(raftkv_voters[1d])
+      > 0))) < floor((max by (job, namespace, app_kubernetes_io_instance) (raftkv_voters > 0) or max by
+      (job, namespace, app_kubernetes_io_instance) (last_over_time(raftkv_voters[1d]) > 0)) / 2) + 1 unless
+      on (job) label_join(raftkv_operator_cluster_replicas == 0 or (last_over_time(raftkv_operator_cluster_replicas[1d])
+      unless on (namespace, name) raftkv_operator_cluster_replicas and on (job) raftkv_operator_reconcile_total),
+      "job", "/", "namespace", "name") unless on (namespace, app_kubernetes_io_instance) label_join(raftkv_operator_cluster_replicas
+      == 0 or (last_over_time(raftkv_operator_cluster_replicas[1d]) unless on (namespace, name) raftkv_operator_cluster_replicas
+      and on (job) raftkv_operator_reconcile_total), "app_kubernetes_io_instance", "", "name")
     for: 3m
     labels:
       severity: critical
     annotations:
-      summary: '{{ $labels.job }} has no quorum: {{ $value }} nodes are up'
-      description: Prometheus can reach fewer nodes than a quorum. The cluster cannot accept writes.
+      summary: '{{ with $labels.app_kubernetes_io_instance }}{{ $labels.namespace }}/{{ . }}{{ else }}{{
+        $labels.job }}{{ end }} has no quorum: {{ $value }} voters are up'
+      description: Prometheus can reach fewer voters than a quorum. The cluster cannot accept writes.
       runbook: docs/monitoring.md#raftkvinsufficientmembers
-  - alert: RaftKVNodeDown
-    expr: up == 0 and on (job) max by (job) (last_over_time(raftkv_term[1d]))
+  - alert: RaftKVNotServing
+    expr: count by (job, namespace, app_kubernetes_io_instance, code) (((max_over_time(raftkv_problem{severity="error"}[1m])
+      == 1 unless (max_over_time(raftkv_problem{severity="error", code="Lagging"}[1m]) == 1 and on (job,
+      instance) raftkv_is_learner == 1)) or on (job, instance) label_replace(raftkv_ready == 0 and on
+      (job, instance) ((up == 1 and on (job, instance) raftkv_voters > 0) unless on (job, instance) raftkv_is_learner
+      == 1) unless on (job, instance) (raftkv_has_leader == 0 and raftkv_voters > 0), "code", "NotReady",
+      "", ""))) and on (job, namespace, app_kubernetes_io_instance) ((count by (job, namespace, app_kubernetes_io_instance)
+      (max_over_time(raftkv_problem{severity="error", code=~"QuotaExceeded|NoSpaceAlarm|CommitStalled"}[1m])
+      == 1) or (count by (job, namespace, app_kubernetes_io_instance) (((up == 1 and on (job, instance)
+      raftkv_voters > 0) unless on (job, instance) raftkv_is_learner == 1) unless on (job, instance) raftkv_problem{severity="error",
+      code="DiskFull"} == 1) or 0 * (max by (job, namespace, app_kubernetes_io_instance) (raftkv_voters
+      > 0) or max by (job, namespace, app_kubernetes_io_instance) (last_over_time(raftkv_voters[1d]) >
+      0))) < floor((max by (job, namespace, app_kubernetes_io_instance) (raftkv_voters > 0) or max by
+      (job, namespace, app_kubernetes_io_instance) (last_over_time(raftkv_voters[1d]) > 0)) / 2) + 1)
+      or ((max by (job, namespace, app_kubernetes_io_instance) (raftkv_voters > 0) or max by (job, namespace,
+      app_kubernetes_io_instance) (last_over_time(raftkv_voters[1d]) > 0)) unless on (job, namespace,
+      app_kubernetes_io_instance) ((up == 1 and on (job, instance) raftkv_voters > 0) unless on (job,
+      instance) (raftkv_has_leader == 0 and raftkv_voters > 0) unless on (job, instance) raftkv_ready
+      == 0 unless on (job, instance) raftkv_problem{severity="error", code!~"QuotaExceeded|NoSpaceAlarm|CommitStalled"}
+      == 1)))
+    for: 2m
+    labels:
+      severity: critical
+    annotations:
+      summary: '{{ with $labels.app_kubernetes_io_instance }}{{ $labels.namespace }}/{{ . }}{{ else }}{{
+        $labels.job }}{{ end }} refuses requests: {{ $labels.code }} on {{ $value }} of its members'
+      description: Writes fail, or no member is ready. `raftkv status` names the members and the remedy.
+      runbook: docs/monitoring.md#raftkvnotserving
+  - alert: RaftKVMemberUnhealthy
+    expr: ((max_over_time(raftkv_problem{severity="error"}[1m]) == 1 unless (max_over_time(raftkv_problem{severity="error",
+      code="Lagging"}[1m]) == 1 and on (job, instance) raftkv_is_learner == 1)) or on (job, instance)
+      label_replace(raftkv_ready == 0 and on (job, instance) ((up == 1 and on (job, instance) raftkv_voters
+      > 0) unless on (job, instance) raftkv_is_learner == 1) unless on (job, instance) (raftkv_has_leader
+      == 0 and raftkv_voters > 0), "code", "NotReady", "", ""))
     for: 5m
     labels:
       severity: warning
     annotations:
-      summary: '{{ $labels.instance }} of {{ $labels.job }} is down'
+      summary: '{{ or $labels.pod $labels.instance }} of {{ with $labels.app_kubernetes_io_instance }}{{
+        $labels.namespace }}/{{ . }}{{ else }}{{ $labels.job }}{{ end }} is unhealthy: {{ $labels.code
+        }}'
+      description: It is running, but cannot serve its clients. `raftkv status` gives the details.
+      runbook: docs/monitoring.md#raftkvmemberunhealthy
+  - alert: RaftKVNodeDown
+    expr: ((up == 0 and on (job, instance) last_over_time(raftkv_term[1d])) or (up{pod!=""} == 0 and on
+      (job, namespace, pod) last_over_time(raftkv_term[1d])) or (up == 0 and on (job, namespace, app_kubernetes_io_instance)
+      count by (job, namespace, app_kubernetes_io_instance) (last_over_time(raftkv_term[1d])) < max by
+      (job, namespace, app_kubernetes_io_instance) (raftkv_voters + raftkv_learners)))
+    for: 5m
+    labels:
+      severity: warning
+    annotations:
+      summary: '{{ or $labels.pod $labels.instance }} of {{ with $labels.app_kubernetes_io_instance }}{{
+        $labels.namespace }}/{{ . }}{{ else }}{{ $labels.job }}{{ end }} is down'
       description: Prometheus cannot scrape this node.
       runbook: docs/monitoring.md#raftkvnodedown
   - alert: RaftKVQuorumFragile
-    expr: max by (job) (raftkv_fault_tolerance) < 1 and max by (job) (raftkv_voters) > 2
+    expr: max by (job, namespace, app_kubernetes_io_instance) (raftkv_fault_tolerance) < 1 and max by
+      (job, namespace, app_kubernetes_io_instance) (raftkv_voters) > 2 unless on (job) label_join(raftkv_operator_cluster_condition{type="Progressing"}
+      == 1 unless on (namespace, name) raftkv_operator_cluster_condition{type="Degraded"} == 1, "job",
+      "/", "namespace", "name") unless on (namespace, app_kubernetes_io_instance) label_join(raftkv_operator_cluster_condition{type="Progressing"}
+      == 1 unless on (namespace, name) raftkv_operator_cluster_condition{type="Degraded"} == 1, "app_kubernetes_io_instance",
+      "", "name")
     for: 10m
     labels:
       severity: warning
     annotations:
-      summary: '{{ $labels.job }} cannot tolerate another failure'
+      summary: '{{ with $labels.app_kubernetes_io_instance }}{{ $labels.namespace }}/{{ . }}{{ else }}{{
+        $labels.job }}{{ end }} cannot tolerate another failure'
       description: Losing one more voter would stop a cluster that is sized to tolerate a failure.
       runbook: docs/monitoring.md#raftkvquorumfragile
   - alert: RaftKVLeaderFlapping
-    expr: max by (job) (increase(raftkv_leader_changes_total[10m])) >= 3
+    expr: max by (job, namespace, app_kubernetes_io_instance) (increase(raftkv_leader_changes_total[10m]))
+      - (sum by (job, namespace, app_kubernetes_io_instance) ((clamp_max(changes(process_start_time_seconds[720s]),
+      2) + (min_over_time(process_start_time_seconds[720s]) > bool time() - 720)) and on (job, instance)
+      last_over_time(raftkv_term[1d])) or 0 * max by (job, namespace, app_kubernetes_io_instance) (increase(raftkv_leader_changes_total[10m])))
+      >= 3
     for: 2m
     labels:
       severity: warning
     annotations:
-      summary: '{{ $labels.job }} changed its leader {{ $value | humanize }} times in 10 minutes'
-      description: Each change stops writes for about a second. The leaders' network, disk or CPU is too
-        slow for the election timeout.
+      summary: '{{ with $labels.app_kubernetes_io_instance }}{{ $labels.namespace }}/{{ . }}{{ else }}{{
+        $labels.job }}{{ end }} changed its leader {{ $value | humanize }} times in 10 minutes'
+      description: That does not count restarts. Each change stops writes for about a second. The leaders'
+        network, disk or CPU is too slow for the election timeout.
       runbook: docs/monitoring.md#raftkvleaderflapping
   - alert: RaftKVFsyncSlow
-    expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(raftkv_wal_fsync_seconds_bucket[2m])))
-      > 0.5
+    expr: histogram_quantile(0.99, sum by (job, namespace, app_kubernetes_io_instance, instance, pod,
+      le) (rate(raftkv_wal_fsync_seconds_bucket[2m]))) > 0.5
     for: 10m
     labels:
       severity: warning
     annotations:
-      summary: The disk of {{ $labels.instance }} takes {{ $value | humanizeDuration }} for a write
+      summary: The disk of {{ or $labels.pod $labels.instance }} takes {{ $value | humanizeDuration }}
+        for a write
       description: This is the 99th percentile of the log's fsync time. Every write waits for the disks
         of a quorum.
       runbook: docs/monitoring.md#raftkvfsyncslow
@@ -71,38 +136,54 @@ groups:
     labels:
       severity: warning
     annotations:
-      summary: '{{ $labels.instance }} waits {{ $value | humanizeDuration }} for responses from {{ $labels.peer
-        }}'
+      summary: '{{ or $labels.pod $labels.instance }} waits {{ $value | humanizeDuration }} for responses
+        from {{ $labels.peer }}'
       description: This is the mean heartbeat round trip over 2 minutes. It delays every write that needs
         this peer for its quorum, and is close to the election timeout.
       runbook: docs/monitoring.md#raftkvpeerslow
   - alert: RaftKVProposalsFailing
-    expr: sum by (job) (rate(raftkv_proposals_failed_total[2m])) / (sum by (job) (rate(raftkv_proposals_failed_total[2m]))
-      + sum by (job) (rate(raftkv_proposals_committed_total[2m]))) > 0.05
+    expr: sum by (job, namespace, app_kubernetes_io_instance) (rate(raftkv_proposals_failed_total[2m]))
+      / (sum by (job, namespace, app_kubernetes_io_instance) (rate(raftkv_proposals_failed_total[2m]))
+      + sum by (job, namespace, app_kubernetes_io_instance) (rate(raftkv_proposals_committed_total[2m])))
+      > 0.05
     for: 5m
     labels:
       severity: warning
     annotations:
-      summary: '{{ $value | humanizePercentage }} of the writes of {{ $labels.job }} fail'
+      summary: '{{ $value | humanizePercentage }} of the writes of {{ with $labels.app_kubernetes_io_instance
+        }}{{ $labels.namespace }}/{{ . }}{{ else }}{{ $labels.job }}{{ end }} fail'
       description: This share of client writes was rejected or has an unknown outcome.
       runbook: docs/monitoring.md#raftkvproposalsfailing
   - alert: RaftKVQuotaNearlyFull
-    expr: max by (job) (raftkv_logical_bytes / raftkv_quota_bytes) > 0.9
+    expr: max by (job, namespace, app_kubernetes_io_instance) (raftkv_logical_bytes / raftkv_quota_bytes)
+      > 0.9
     for: 5m
     labels:
       severity: warning
     annotations:
-      summary: '{{ $labels.job }} uses {{ $value | humanizePercentage }} of its quota'
+      summary: '{{ with $labels.app_kubernetes_io_instance }}{{ $labels.namespace }}/{{ . }}{{ else }}{{
+        $labels.job }}{{ end }} uses {{ $value | humanizePercentage }} of its quota'
       description: At the quota, every write that needs more space fails with 507.
       runbook: docs/monitoring.md#raftkvquotanearlyfull
+  - alert: RaftKVDiskNearlyFull
+    expr: raftkv_problem{code="DiskNearlyFull"} == 1
+    for: 5m
+    labels:
+      severity: warning
+    annotations:
+      summary: The volume of {{ or $labels.pod $labels.instance }} of {{ with $labels.app_kubernetes_io_instance
+        }}{{ $labels.namespace }}/{{ . }}{{ else }}{{ $labels.job }}{{ end }} is nearly full
+      description: A member without room stops taking writes, and counts as failed.
+      runbook: docs/monitoring.md#raftkvdisknearlyfull
   - alert: RaftKVLearnerStuck
-    expr: max by (job) (raftkv_learners) > 0
+    expr: max by (job, namespace, app_kubernetes_io_instance) (raftkv_learners) > 0
     for: 15m
     labels:
       severity: warning
     annotations:
-      summary: '{{ $labels.job }} has {{ $value }} learners that were not promoted'
-      description: A learner holds data but does not vote. Usually it is promoted within seconds.
+      summary: '{{ with $labels.app_kubernetes_io_instance }}{{ $labels.namespace }}/{{ . }}{{ else }}{{
+        $labels.job }}{{ end }} has {{ $value }} learners that were not promoted'
+      description: A learner holds data but does not vote. `raftkv status` says why it is not promoted.
       runbook: docs/monitoring.md#raftkvlearnerstuck
   - alert: RaftKVHashMismatch
     expr: raftkv_hash_mismatch > 0
@@ -110,17 +191,18 @@ groups:
     labels:
       severity: critical
     annotations:
-      summary: '{{ $labels.instance }} and a peer hold different data'
+      summary: '{{ or $labels.pod $labels.instance }} and a peer hold different data'
       description: 'Two replicas that applied the same entries differ: one of them serves wrong data.'
       runbook: docs/monitoring.md#raftkvhashmismatch
   - alert: RaftKVEventLoopLag
-    expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(raftkv_event_loop_lag_seconds_bucket[2m])))
-      > 0.3
+    expr: histogram_quantile(0.99, sum by (job, namespace, app_kubernetes_io_instance, instance, pod,
+      le) (rate(raftkv_event_loop_lag_seconds_bucket[2m]))) > 0.3
     for: 5m
     labels:
       severity: warning
     annotations:
-      summary: '{{ $labels.instance }} has an event loop lag of {{ $value | humanizeDuration }}'
+      summary: '{{ or $labels.pod $labels.instance }} has an event loop lag of {{ $value | humanizeDuration
+        }}'
       description: This is the 99th percentile of timer delay. At about one election timeout, the node
         loses its leadership.
       runbook: docs/monitoring.md#raftkveventlooplag
@@ -130,7 +212,7 @@ groups:
     labels:
       severity: warning
     annotations:
-      summary: '{{ $labels.instance }} cannot take a snapshot'
+      summary: '{{ or $labels.pod $labels.instance }} cannot take a snapshot'
       description: Its Raft log grows until the volume is full. The node logs the reason.
       runbook: docs/monitoring.md#raftkvsnapshotfailing
   - alert: RaftKVReloadFailing
@@ -139,7 +221,7 @@ groups:
     labels:
       severity: warning
     annotations:
-      summary: '{{ $labels.instance }} cannot reload its files ({{ $labels.files }})'
+      summary: '{{ or $labels.pod $labels.instance }} cannot reload its files ({{ $labels.files }})'
       description: Changed certificates or tokens could not be loaded. The node keeps using the old ones.
       runbook: docs/monitoring.md#raftkvreloadfailing
   - alert: RaftKVCertificateExpiring
@@ -148,7 +230,8 @@ groups:
     labels:
       severity: warning
     annotations:
-      summary: A certificate of {{ $labels.instance }} ({{ $labels.use }}) expires soon or has expired
+      summary: A certificate of {{ or $labels.pod $labels.instance }} ({{ $labels.use }}) expires soon
+        or has expired
       description: New connections fail once it has expired. `raftkv status` shows its subject and date.
       runbook: docs/monitoring.md#raftkvcertificateexpiring
 - name: raftkv-operator
@@ -168,9 +251,33 @@ groups:
     labels:
       severity: critical
     annotations:
-      summary: '{{ $labels.namespace }}/{{ $labels.name }} is not Available'
-      description: The operator finds no leader. The cluster's Available condition gives the reason.
+      summary: '{{ $labels.namespace }}/{{ $labels.name }} is not Available{{ with printf "raftkv_operator_cluster_condition_reason{namespace=''%s'',name=''%s'',type=''Available''}"
+        $labels.namespace $labels.name | query }}: {{ . | first | label "reason" }}{{ end }}'
+      description: Clients are not served. The cluster's Available condition gives the details.
       runbook: docs/monitoring.md#raftkvclusterunavailable
+  - alert: RaftKVClusterDegraded
+    expr: raftkv_operator_cluster_condition{type="Degraded"} == 1 unless on (namespace, name) (raftkv_operator_cluster_ready
+      == 0 and raftkv_operator_cluster_replicas > 0)
+    for: 10m
+    labels:
+      severity: warning
+    annotations:
+      summary: '{{ $labels.namespace }}/{{ $labels.name }} is Degraded{{ with printf "raftkv_operator_cluster_condition_reason{namespace=''%s'',name=''%s'',type=''Degraded''}"
+        $labels.namespace $labels.name | query }}: {{ . | first | label "reason" }}{{ end }}'
+      description: The operator cannot repair this by itself. The Degraded condition gives the details.
+      runbook: docs/monitoring.md#raftkvclusterdegraded
+  - alert: RaftKVClusterNotReady
+    expr: raftkv_operator_cluster_condition{type="Ready"} == 0 unless on (namespace, name) (raftkv_operator_cluster_ready
+      == 0 and raftkv_operator_cluster_replicas > 0 or raftkv_operator_cluster_condition{type="Degraded"}
+      == 1 or raftkv_operator_cluster_condition{type="Paused"} == 1)
+    for: 60m
+    labels:
+      severity: warning
+    annotations:
+      summary: '{{ $labels.namespace }}/{{ $labels.name }} does not match its spec{{ with printf "raftkv_operator_cluster_condition_reason{namespace=''%s'',name=''%s'',type=''Ready''}"
+        $labels.namespace $labels.name | query }}: {{ . | first | label "reason" }}{{ end }}'
+      description: A change has not finished. `status.blockedBy` says what it waits for.
+      runbook: docs/monitoring.md#raftkvclusternotready
   - alert: RaftKVBackupOverdue
     expr: time() - raftkv_operator_backup_verified_timestamp_seconds > 2 * raftkv_operator_backup_interval_seconds
     for: 10m
@@ -192,7 +299,8 @@ groups:
         gives the start and the reason.
       runbook: docs/monitoring.md#raftkvarchivegap
   - alert: RaftKVOperatorDown
-    expr: max by (job) (last_over_time(raftkv_operator_reconcile_total[1d])) unless on (job) up == 1
+    expr: max by (job) (last_over_time(raftkv_operator_reconcile_total[1d])) unless on (job) (up == 1
+      and on (job, instance) raftkv_operator_reconcile_total)
     for: 10m
     labels:
       severity: warning

@@ -170,7 +170,11 @@ class Executor:
         namespace = body["metadata"]["namespace"]
         match action:
             case Apply(item=item, live_uid=live_uid):
-                result = await self._kube.apply(_OWNED[item["kind"]], item, live_uid=live_uid)
+                owned = _OWNED[item["kind"]]
+                if action.takeover is not None and live_uid is not None:
+                    change, name = {"metadata": action.takeover}, item["metadata"]["name"]
+                    await self._kube.merge(owned, namespace, name, change, uid=live_uid)
+                result = await self._kube.apply(owned, item, live_uid=live_uid)
                 cache = self._caches.of(item["kind"], namespace)
                 assert cache is not None
                 cache.put(result, applied=item)
@@ -391,7 +395,7 @@ def _target(key: ClusterKey, pod: str, member_id: str) -> BootstrapTarget:
 def _alternatives(rejected: Apply) -> list[Apply]:
     if rejected.fallback is None:
         return []
-    return [structs.replace(rejected, item=rejected.fallback, fallback=None)]
+    return [structs.replace(rejected, item=rejected.fallback, fallback=None, takeover=None)]
 
 
 def _starts_pods(action: Action) -> bool:

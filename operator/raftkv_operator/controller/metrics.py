@@ -21,6 +21,7 @@ from raftkv_operator.model.status import ClusterStatus, ConditionStatus, Conditi
 from raftkv_operator.planner.backups import Freshness
 
 _LABELS = ("namespace", "name")
+_EXPLAINED = (ConditionType.READY, ConditionType.AVAILABLE, ConditionType.DEGRADED)
 
 
 class Metrics:
@@ -84,6 +85,18 @@ class Metrics:
             (*_LABELS, "type"),
             registry=self.registry,
         )
+        self._reason = Gauge(
+            "raftkv_operator_cluster_condition_reason",
+            "Always 1, labeled with the reason of Ready, Available or Degraded.",
+            (*_LABELS, "type", "reason"),
+            registry=self.registry,
+        )
+        self._member_healthy = Gauge(
+            "raftkv_operator_member_healthy",
+            "1 while the member is healthy.",
+            (*_LABELS, "member"),
+            registry=self.registry,
+        )
         self._backup_verified = Gauge(
             "raftkv_operator_backup_verified_timestamp_seconds",
             "When the latest backup was verified, or when backups were enabled if there is none.",
@@ -127,10 +140,15 @@ class Metrics:
         self._members.labels(*labels).set(len(status.members))
         self._fault_tolerance.labels(*labels).set(status.fault_tolerance or 0)
         self._replicas.labels(*labels).set(cluster.spec.replicas)
+        _remove(labels, self._reason, self._member_healthy)
+        for member in status.members:
+            self._member_healthy.labels(*labels, member.name).set(member.healthy)
         for kind in ConditionType:
             condition = status.condition(kind)
             holds = condition is not None and condition.status is ConditionStatus.TRUE
             self._condition.labels(*labels, str(kind)).set(holds)
+            if condition is not None and kind in _EXPLAINED:
+                self._reason.labels(*labels, str(kind), condition.reason).set(1)
 
         if backups is None:
             _remove(labels, self._backup_verified, self._backup_interval)
@@ -152,6 +170,8 @@ class Metrics:
             self._fault_tolerance,
             self._replicas,
             self._condition,
+            self._reason,
+            self._member_healthy,
             self._failed_passes,
             self._backup_verified,
             self._backup_interval,

@@ -350,6 +350,7 @@ def _pod_view(
     ordinal = names.ordinal_of(cluster.name, metadata["name"])
     assert ordinal is not None
     restarts, last_exit = pod_status.crashes(pod)
+    recent_exits, recent_exit = pod_status.recent_exits(pod, now.timestamp())
     return PodView(
         name=metadata["name"],
         ordinal=ordinal,
@@ -367,6 +368,12 @@ def _pod_view(
         access_hash=annotations_of(pod).get(names.ANNOTATION_ACCESS_HASH),
         is_stuck=is_stuck(pod, now.timestamp()),
         unready_seconds=pod_status.unready_seconds(pod, now.timestamp()),
+        ready_seconds=pod_status.ready_seconds(pod, now.timestamp()),
+        is_new=pod_status.is_new(pod),
+        sidecars=pod_status.sidecars(pod),
+        held_by=pod_status.held_by(pod),
+        recent_exits=recent_exits,
+        recent_exit=recent_exit,
         restarts=restarts,
         last_exit=last_exit,
         node=status,

@@ -1,6 +1,6 @@
 """One reconcile pass over one cluster: observe, plan, execute, then report.
 
-Passes are level-triggered: they keep no state and ignore the triggering event. A pass runs only
+Passes are level-triggered: they ignore the triggering event and earlier passes. A pass runs only
 while the caches are in sync and the Lease is held. The status and Events are written only if they
 changed.
 """
@@ -23,6 +23,7 @@ from raftkv_operator.model.cluster import parse_cluster, parse_status, to_json
 from raftkv_operator.model.errors import InvalidSpecError, NotFoundError
 from raftkv_operator.model.fields import keep_unknown
 from raftkv_operator.model.objects import JsonObject
+from raftkv_operator.model.observed import Observed
 from raftkv_operator.model.reasons import Reason
 from raftkv_operator.model.status import ClusterStatus
 from raftkv_operator.nodes.ca import Secrets, generate_ca
@@ -46,6 +47,9 @@ logger = logging.getLogger(__name__)
 NOT_READY_SECONDS = 1.0  # retry interval while the caches or the Lease are not ready
 STALE_SECONDS = 0.5
 FAILED_SECONDS = 5.0
+# A cluster that makes no progress is polled after this share of the time that it has been stalled.
+_STALL_SHARE = 0.1
+_STALLED_SECONDS_MAX = 30.0
 
 _RECORDS = (RecordBootstrap, RecordHibernation, RecordReplacement, RecordTls)
 
@@ -85,6 +89,7 @@ class Reconciler:
         self._operator_namespace = operator_namespace
         self._assigns_users = assigns_users
         self._cluster_domain = cluster_domain
+        self._progress: dict[ClusterKey, tuple[object, datetime]] = {}  # the state, and since when
 
     async def reconcile(self, key: ClusterKey) -> float | None:
         """Run one pass. Return the delay until the next, or None for the periodic resync.
@@ -155,19 +160,34 @@ class Reconciler:
         is_refused = any(item.reason != Reason.STORAGE_RESIZE for item in outcome.problems)
         if not is_refused:
             self._metrics.report_good_pass(cluster_key(body))
-        if outcome.problems and all(
-            item.reason == Reason.STORAGE_RESIZE for item in outcome.problems
-        ):
-            # retry a rejected resize slowly
-            return None if planned.wait is None else planned.wait.seconds
-        if outcome.problems:
+        patience = self._patience(cluster_key(body), status, observed, now)
+        if is_refused:
             self._metrics.reconcile_errors_total.inc()
             self._metrics.count_failed_pass(cluster_key(body))
             # A rejected object does not slow down an operation that continues without it.
-            return STALE_SECONDS if planned.operation and outcome.performed else FAILED_SECONDS
-        if planned.actions:
+            if planned.operation and outcome.performed:
+                return STALE_SECONDS
+            return max(FAILED_SECONDS, patience)
+        if planned.actions and not outcome.problems:  # a rejected resize is retried slowly
             return STALE_SECONDS  # observe the results soon
-        return None if planned.wait is None else planned.wait.seconds
+        return None if planned.wait is None else max(planned.wait.seconds, patience)
+
+    def _patience(
+        self, key: ClusterKey, status: ClusterStatus, observed: Observed, now: datetime
+    ) -> float:
+        """Return the shortest delay worth polling at. A changed object still starts a pass."""
+        state = (
+            status.observed_generation,
+            status.operation,
+            [(item.status, item.reason) for item in status.conditions],
+            [(pod.uid, pod.is_routed) for pod in observed.pods],
+        )
+        if key not in self._progress:  # a good time to forget deleted clusters
+            self._progress = {k: v for k, v in self._progress.items() if k in self._clusters}
+        known, since = self._progress.get(key, (None, now))
+        since = since if known == state else now
+        self._progress[key] = (state, since)
+        return min((now - since).total_seconds() * _STALL_SHARE, _STALLED_SECONDS_MAX)
 
     async def _is_current(self, body: JsonObject) -> bool:
         """Check with the API server that the cluster still exists and has the same spec.

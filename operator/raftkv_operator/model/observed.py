@@ -18,6 +18,9 @@ RUNNING = "running"
 DRAINING = "draining"
 # The member ID that a node reports until it has read its volume.
 UNKNOWN_ID = "0" * 16
+DISK_FULL = "DiskFull"
+# A member that responded this recently is running. This spans several heartbeats.
+_CONTACT_SECONDS = 3.0
 
 
 class NodeTls(Struct, frozen=True, kw_only=True):
@@ -46,6 +49,11 @@ class NodeProblem(Struct, frozen=True, kw_only=True):
     code: str  # such as "QuotaExceeded"
     severity: str  # "error" if clients cannot connect, read or write; otherwise "warning"
     message: str
+
+    @property
+    def is_delay(self) -> bool:
+        """Whether the node is only behind, as it also is for a while after every start."""
+        return self.code in ("Lagging", "CommitStalled")
 
 
 class NodeUpgrade(Struct, frozen=True, kw_only=True):
@@ -109,6 +117,7 @@ class NodeMember(Struct, frozen=True, kw_only=True):
     lag_entries: int | None = None
     match_index: int | None = None  # 0 if the member has never responded to this leader
     last_contact_seconds: float | None = None
+    problem: str = ""  # why it is unhealthy, or is not promoted; older images omit it
 
 
 class NodeCluster(Struct, frozen=True, kw_only=True):
@@ -124,8 +133,15 @@ class NodeCluster(Struct, frozen=True, kw_only=True):
     removed: tuple[str, ...] = ()  # IDs of removed members
 
     def is_healthy(self, member: NodeMember) -> bool:
-        """Return whether ``member`` is the leader or is in contact with it."""
-        return bool(member.healthy) or member.id == self.leader
+        """Return the leader's verdict. To older images, every member in contact is healthy."""
+        return bool(member.healthy) or (member.id == self.leader and not member.problem)
+
+    def is_in_contact(self, member: NodeMember) -> bool:
+        """Return whether ``member`` responds to the leader, even if it is full or lagging."""
+        if member.healthy or member.id == self.leader:
+            return True
+        seconds = member.last_contact_seconds
+        return bool(member.problem) and seconds is not None and seconds < _CONTACT_SECONDS
 
 
 class PodView(Struct, frozen=True, kw_only=True):
@@ -146,7 +162,13 @@ class PodView(Struct, frozen=True, kw_only=True):
     rejection: str | None = None  # why its node rejects the operator's credentials
     access_hash: str | None = None  # see `names.ANNOTATION_ACCESS_HASH`
     is_stuck: bool = False  # the pod has been failing to start for a while
+    is_new: bool = False  # the pod has not been ready yet
     unready_seconds: float = 0.0
+    ready_seconds: float = 0.0
+    sidecars: frozenset[str] = frozenset()  # the containers besides the node's, also injected ones
+    held_by: str | None = None  # a sidecar or a readiness gate that keeps the pod unready
+    recent_exits: int = 0  # of a container that has not stayed up since; see `pod_status`
+    recent_exit: str | None = None  # how it last ended
     restarts: int = 0  # of a container that has crashed since the pod became unready
     last_exit: str | None = None  # how that container ended
     node: NodeStatus | None  # None if the node did not respond in this pass
@@ -159,6 +181,10 @@ class PodView(Struct, frozen=True, kw_only=True):
     @property
     def is_draining(self) -> bool:
         return self.node is not None and self.node.state == DRAINING
+
+    @property
+    def is_full(self) -> bool:
+        return self.node is not None and any(item.code == DISK_FULL for item in self.node.errors)
 
     @property
     def is_unschedulable(self) -> bool:

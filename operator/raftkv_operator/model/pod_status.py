@@ -5,11 +5,12 @@ is inferred from the kubelet's inactivity.
 """
 
 import json
+import math
 import re
 from contextlib import suppress
 
 from raftkv_operator.model import names
-from raftkv_operator.model.objects import JsonObject, is_deleting, seconds_of
+from raftkv_operator.model.objects import JsonObject, is_deleting, seconds_of, true_condition
 
 # The limit of the startup probe. Replaying a large log can take this long.
 _START_SECONDS = 600.0
@@ -24,6 +25,10 @@ _JOB_CONTAINERS = ("backup", "restore")
 # The exit code after a signal is 128 plus its number.
 _SIGNALS = {137: "killed", 143: "terminated"}
 _MESSAGE_MAX = 500
+# A container or a pod has stayed up once it has run for this long.
+LASTING_SECONDS = 60.0
+# The kubelet forgets a container's crashes after this time.
+_CRASHES_KEPT_SECONDS = 600.0
 
 
 def is_pending(pod: JsonObject) -> bool:
@@ -45,21 +50,29 @@ def is_ready(pod: JsonObject) -> bool:
 
 
 def down_reason(pod: JsonObject) -> str | None:
-    """Return Kubernetes' reason why the pod is not running, or None if it is."""
-    for container in (*_failing_init_containers(pod), *_containers(pod)):
-        waiting = container.get("state", {}).get("waiting")
-        if waiting is not None:
-            last = container.get("lastState", {}).get("terminated")
-            if last is not None and waiting.get("reason") == "CrashLoopBackOff":
-                return f"CrashLoopBackOff: {_explain_exit(container, last)}"
-            return _describe(waiting)
-        terminated = container.get("state", {}).get("terminated")
-        if terminated is not None:
-            return _explain_exit(container, terminated)
+    """Return Kubernetes' reason why the pod is not running, or None if it is.
+
+    Among several containers, an error comes before a normal start, and the node before a sidecar.
+    """
+    containers = sorted(_containers(pod), key=lambda item: item.get("name") != names.CONTAINER)
+    reasons = list(filter(None, map(_why_down, (*_failing_init_containers(pod), *containers))))
+    if reasons:
+        return min(reasons, key=lambda reason: reason in _STARTING_REASONS)
     condition = _condition(pod, "PodScheduled")
     if condition is not None and condition["status"] == "False":
         return _describe(condition)
     return None
+
+
+def _why_down(container: JsonObject) -> str | None:
+    state = container.get("state", {})
+    if (waiting := state.get("waiting")) is not None:
+        last = container.get("lastState", {}).get("terminated")
+        if last is not None and waiting.get("reason") == "CrashLoopBackOff":
+            return f"CrashLoopBackOff: {_explain_exit(container, last)}"
+        return _describe(waiting)
+    ended = state.get("terminated")
+    return None if ended is None else _explain_exit(container, ended)
 
 
 def unready_seconds(pod: JsonObject, now_seconds: float) -> float:
@@ -67,6 +80,70 @@ def unready_seconds(pod: JsonObject, now_seconds: float) -> float:
         return 0.0
     created = {"lastTransitionTime": pod["metadata"].get("creationTimestamp")}
     return _seconds_since(_condition(pod, "Ready") or created, now_seconds)
+
+
+def ready_seconds(pod: JsonObject, now_seconds: float) -> float:
+    condition = _condition(pod, "Ready")
+    if condition is None or not is_ready(pod):
+        return 0.0
+    is_dated = condition.get("lastTransitionTime")
+    return _seconds_since(condition, now_seconds) if is_dated else math.inf
+
+
+def is_new(pod: JsonObject) -> bool:
+    """Return whether the pod has been unready ever since its kubelet first reported on it."""
+    began = pod.get("status", {}).get("startTime") or pod["metadata"].get("creationTimestamp")
+    if began is None or is_ready(pod):
+        return False
+    changed = (_condition(pod, "Ready") or {"lastTransitionTime": began}).get("lastTransitionTime")
+    return changed is not None and seconds_of(changed) - seconds_of(began) <= 2  # both are rounded
+
+
+def sidecars(pod: JsonObject) -> frozenset[str]:
+    """Return the names of the containers that run next to the node."""
+    spec = pod.get("spec", {})
+    lasting = [item for item in spec.get("initContainers") or () if item.get("restartPolicy")]
+    found = frozenset(item["name"] for item in (*spec.get("containers", ()), *lasting))
+    return found - {names.CONTAINER}
+
+
+def held_by(pod: JsonObject) -> str | None:
+    """Name the sidecar or the readiness gate that keeps the pod unready, if there is one."""
+    if is_ready(pod):
+        return None
+    unready = [item["name"] for item in _lasting_containers(pod) if item.get("ready") is False]
+    for name in unready:
+        if name != names.CONTAINER:
+            return f"container {name} is not ready"
+    # A gate's controller usually waits for the containers.
+    for gate in () if unready else pod.get("spec", {}).get("readinessGates") or ():
+        if true_condition(pod, gate["conditionType"]) is None:
+            return f"readiness gate {gate['conditionType']} is not met"
+    return None
+
+
+def recent_exits(pod: JsonObject, now_seconds: float) -> tuple[int, str | None]:
+    """Return how often a container has ended that has not stayed up since, and its last exit.
+
+    A container that crashes every 90 s is up most of the time, so it must outlast its last run.
+    """
+    found: list[tuple[int, str | None]] = [(0, None)]
+    for container in _lasting_containers(pod):
+        state = container.get("state", {})
+        last = state.get("terminated") or container.get("lastState", {}).get("terminated")
+        if last is None:
+            continue
+        started = state.get("running", {}).get("startedAt")
+        if started is None or now_seconds - seconds_of(started) < _proof_seconds(last):
+            count = container.get("restartCount", 0) + (started is None)
+            found.append((count, _explain_exit(container, last)))
+    return max(found, key=lambda item: item[0])
+
+
+def _proof_seconds(last_run: JsonObject) -> float:
+    began, ended = last_run.get("startedAt"), last_run.get("finishedAt")
+    lasted = seconds_of(ended) - seconds_of(began) if began and ended else 0.0
+    return min(max(LASTING_SECONDS, 2 * lasted), _CRASHES_KEPT_SECONDS)
 
 
 def crashes(pod: JsonObject) -> tuple[int, str | None]:
@@ -153,6 +230,12 @@ def lost_seconds(pod: JsonObject, now_seconds: float) -> float:
 
 def _containers(pod: JsonObject) -> list[JsonObject]:
     return pod.get("status", {}).get("containerStatuses") or []
+
+
+def _lasting_containers(pod: JsonObject) -> list[JsonObject]:
+    """Return the statuses of the node and its sidecars, including those among init containers."""
+    initial, lasting = pod.get("status", {}).get("initContainerStatuses") or (), sidecars(pod)
+    return [*_containers(pod), *(item for item in initial if item.get("name") in lasting)]
 
 
 def _failing_init_containers(pod: JsonObject) -> list[JsonObject]:

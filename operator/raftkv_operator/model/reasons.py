@@ -15,6 +15,7 @@ class Reason(StrEnum):
     HIBERNATED = "Hibernated"
     WAKING = "Waking"
     QUORUM_LOST = "QuorumLost"
+    NO_ENDPOINTS = "NoEndpoints"
 
     # Progressing; the first group are also the types of operations
     ROLLING_RESTART = "RollingRestart"

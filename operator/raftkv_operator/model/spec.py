@@ -400,9 +400,10 @@ class MonitoringSpec(Value, frozen=True, kw_only=True):
 
 
 class Override(Value, frozen=True, kw_only=True):
-    """Patches to the generated objects. Lists of named items are merged, and null deletes a field.
+    """Patches to the generated objects. Lists of named items are merged.
 
-    A patch that sets a protected field is not applied, and the Degraded condition names the field.
+    The value $delete deletes a field. A patch that sets a protected field is not applied, and the
+    Degraded condition names the field.
     """
 
     pod_template: Annotated[

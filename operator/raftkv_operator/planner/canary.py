@@ -1,13 +1,8 @@
 """Try a new pod template on one pod, the canary, before any other pod can get it.
 
-Kubernetes recreates any deleted pod from the StatefulSet's current template. So the
-StatefulSet holds the last working template, which `status.template` records, except as follows:
-
-    pods with the new template    the StatefulSet has
-    none                          the new one, while one pod can be spared to try it
-    some, and none works          the working one; the canary stays, so that it can be examined
-    at least one works            the new one, and the rolling restart continues
-    all, and one works            the new one, which is recorded as working
+Kubernetes recreates any deleted pod from the StatefulSet's current template. So the StatefulSet
+holds the last working template, which `status.template` records, in every `Stage` in which the new
+one must not spread.
 
 The update is withdrawn if Kubernetes refuses to create the canary, or if the canary fails and the
 cluster needs it back. It is tried again when the spec's pod settings change.
@@ -15,107 +10,156 @@ cluster needs it back. It is tried again when the spec's pod settings change.
 
 import hashlib
 from contextlib import suppress
+from enum import Enum, auto
 
 import msgspec
 from msgspec import Struct, structs
 
 from raftkv_operator.model.cluster import Cluster, to_json
-from raftkv_operator.model.objects import quantity
-from raftkv_operator.model.observed import Observed, PodView
+from raftkv_operator.model.observed import DISK_FULL, Observed, PodView
+from raftkv_operator.model.pod_status import LASTING_SECONDS
 from raftkv_operator.model.reasons import Reason
 from raftkv_operator.model.spec import Override, Spec
 from raftkv_operator.model.status import TemplateStatus
 from raftkv_operator.planner.led_cluster import Fault, LedCluster
+from raftkv_operator.planner.pods import (
+    has_failed,
+    is_current,
+    is_free_to_replace,
+    is_lost,
+    is_voting,
+    restarting,
+    voter_names,
+    why_failed,
+)
 from raftkv_operator.resources import override
 from raftkv_operator.resources.stateful_set import (
     certificate_secret,
     live_template_hash,
-    pull_hash,
     template_hash,
 )
 
-# A pod has failed if it is unready for this long: with an error from Kubernetes, and without one.
-_ERROR_SECONDS = 30.0
-_SILENT_SECONDS = 180.0
-# A starting node reads its whole store before it is ready, at least this fast.
-_WARMING_BYTES_PER_SECOND = 50e6
-_DEFAULT_QUOTA_MAX = "2Gi"
+# One exit pauses an update. This many are a crash loop, even if the pod is ready in between.
+_CRASH_LOOP_EXITS = 3
 # What this release, and the earlier ones, say when they exit on data that is too new.
 _DATA_TOO_NEW = ("DataTooNew", "-or-later.do-not-remove")
 
 
-class Rollout(Struct, frozen=True, kw_only=True):
-    """How far the spec's pod template may spread in this pass."""
+class Stage(Enum):
+    """How far the spec's pod template has come."""
 
-    working: Cluster  # the cluster with the pod settings that last worked
-    is_proven: bool = False  # any pod may get the new template
-    may_try: bool = False  # one pod may get it
-    candidate: PodView | None = None  # a pod that is down anyway, and should be that one
-    canaries: tuple[PodView, ...] = ()  # pods that have it and do not work, oldest first
-    is_stopped: bool = False  # it was withdrawn, or is invalid
+    # The StatefulSet has the working template:
+    WAITING = auto()  # no pod can be spared to try the new one
+    TRYING = auto()  # the canary is starting, or has to show that it stays up
+    HELD = auto()  # the canary has failed, and stays so that it can be examined
+    STOPPED = auto()  # the update was withdrawn, or is invalid
+    # The StatefulSet has the new template:
+    OFFERED = auto()  # one pod may get it
+    SPREADING = auto()  # it works on a pod, and the rolling restart continues
+    SETTLING = auto()  # all pods have it, but they have not stayed up for long yet
+    DONE = auto()  # it is the working template
+
+
+class Rollout(Struct, frozen=True, kw_only=True):
+    """The state of the spec's pod template in this pass."""
+
+    stage: Stage
+    working: Cluster  # with the pod settings to fall back to; backups use them too
+    candidate: PodView | None = None  # a pod that is unready anyway, and should be the canary
+    canaries: tuple[PodView, ...] = ()  # updated pods that have yet to work, the worst first
+    problem: Fault | None = None
+    record: TemplateStatus | None = None  # for the status
+
+    @property
+    def is_proven(self) -> bool:
+        """Whether any pod may get the new template."""
+        return self.stage in (Stage.SPREADING, Stage.SETTLING, Stage.DONE)
 
 
 def assess_rollout(cluster: Cluster, observed: Observed, led: LedCluster | None) -> Rollout:
+    rollout = _assess(cluster, observed, led)
+    return structs.replace(rollout, record=_record(cluster, observed, led, rollout))
+
+
+def _assess(cluster: Cluster, observed: Observed, led: LedCluster | None) -> Rollout:
     working = _working_cluster(cluster)
-    updated = [pod for pod in observed.pods if is_current(cluster, pod) and not pod.is_deleting]
     if template_hash(working) == template_hash(cluster):
-        return Rollout(working=cluster, is_proven=True)
-    if any(_works(cluster, observed, led, pod) for pod in updated):
-        return Rollout(working=working, is_proven=True)
-    voters = _voters(cluster, led)
+        return Rollout(stage=Stage.DONE, working=cluster)
+    updated = [pod for pod in observed.pods if is_current(cluster, pod) and not pod.is_deleting]
+    good = [pod for pod in updated if _works(cluster, observed, led, pod)]
+    if good and not any(map(_is_crashing, updated)):
+        if all(is_current(cluster, pod) for pod in observed.pods):
+            return Rollout(stage=Stage.SETTLING, working=cluster)
+        is_calm = not any(pod.recent_exits for pod in updated)
+        if is_calm and not all(_is_on_probation(cluster, working, observed, pod) for pod in good):
+            return Rollout(stage=Stage.SPREADING, working=working)
+    voters = voter_names(cluster, led)
     # A new member that finds no machine says little about the template, and may wait for ever.
-    canaries = sorted(
-        (pod for pod in updated if pod.name in voters or not pod.is_unschedulable),
-        key=lambda pod: -pod.unready_seconds,
-    )
-    is_stopped = _is_withdrawn(cluster) or "StatefulSet" in override.errors(cluster)
-    if canaries or is_stopped:
-        return Rollout(working=working, canaries=tuple(canaries), is_stopped=is_stopped)
-    restarting = _restarting(observed, voters)
-    if len(restarting) == 1 and _is_offered(cluster, observed):
-        return Rollout(working=working, may_try=True)  # the canary is on its way
-    candidate = None if restarting else _candidate(cluster, working, observed, led)
+    tried = (pod for pod in updated if pod.name in voters or not pod.is_unschedulable)
+    canaries = tuple(sorted(tried, key=lambda pod: (not pod.recent_exits, -pod.unready_seconds)))
+    stage, problem = _judge(cluster, observed, led, canaries)
+    if canaries or stage is Stage.STOPPED:
+        return Rollout(stage=stage, working=working, canaries=canaries, problem=problem)
+    away = restarting(observed, voters)
+    if len(away) == 1 and _is_offered(cluster, observed):
+        return Rollout(stage=Stage.OFFERED, working=working)  # the canary is on its way
+    candidate = None if away else _candidate(cluster, working, observed, led)
     # If Kubernetes refuses the working template, the new one may be the correction.
     is_refused = any(name in observed.refused for name in voters)
-    may_try = candidate is not None or is_refused or (led is not None and _can_spare_a_voter(led))
-    return Rollout(working=working, may_try=may_try, candidate=candidate)
+    if candidate is not None or is_refused or (led is not None and _can_spare_a_voter(led)):
+        return Rollout(stage=Stage.OFFERED, working=working, candidate=candidate)
+    return Rollout(stage=Stage.WAITING, working=working)
 
 
-def is_current(cluster: Cluster, pod: PodView) -> bool:
-    """Return whether the pod has the spec's template.
-
-    New pull settings restart only the pods that cannot pull their image.
-    """
-    cannot_pull = (pod.down_reason or "").startswith(("ErrImage", "ImagePull"))
-    has_old_pull = cannot_pull and pod.pull_hash != pull_hash(cluster)
-    return pod.template_hash == template_hash(cluster) and not has_old_pull
+# ---- judging the canary ---------------------------------------------------------------------
 
 
-def has_failed(cluster: Cluster, led: LedCluster | None, pod: PodView) -> bool:
-    """Return whether the pod should have been ready by now, and its machine is not to blame."""
-    if pod.is_ready or pod.is_deleting or _is_lost(pod):
-        return False
-    if pod.node is not None and led is None:
-        return False  # no pod is ready without a leader
-    # A failure withdraws a small cluster's update, so an autoscaler gets time to add a machine.
-    may_get_machine = pod.is_unschedulable and cluster.spec.replicas < 3
-    if (pod.is_stuck and not may_get_machine) or pod.restarts > 1:
-        return pod.unready_seconds >= _ERROR_SECONDS
-    store_bytes = float(quantity(cluster.spec.storage.quota or _DEFAULT_QUOTA_MAX) or 0)
-    limit = _SILENT_SECONDS + store_bytes / _WARMING_BYTES_PER_SECOND
-    return pod.down_reason != "starting" and pod.unready_seconds >= limit
+def _judge(
+    cluster: Cluster, observed: Observed, led: LedCluster | None, canaries: tuple[PodView, ...]
+) -> tuple[Stage, Fault | None]:
+    """Return the stage of an update that has not proven itself, and what is wrong with it."""
+    record = cluster.status.template
+    if record is not None and record.withdrawn == _digest(cluster):
+        text = (
+            f"the update was withdrawn, and the pods keep their previous settings: "
+            f"{record.failure}. Correct the spec, or change spec.restartAt to try again"
+        )
+        return Stage.STOPPED, Fault(Reason.UPDATE_STALLED, text)
+    if "StatefulSet" in override.errors(cluster):
+        return Stage.STOPPED, None  # reported as an invalid spec
+    for pod in canaries:
+        errors = _new_errors(cluster, observed, pod)
+        if errors or is_broken(cluster, led, pod):
+            why = f"{pod.name} reports: {errors[0]}" if errors else _describe_failure(pod)
+            text = f"the update is held at one pod until the spec is corrected: {why}"
+            return Stage.HELD, Fault(Reason.UPDATE_STALLED, text)
+    return Stage.TRYING, None
 
 
-def why_failed(pod: PodView) -> str:
-    # Between two crashes, Kubernetes reports nothing wrong.
-    if pod.last_exit is not None and pod.down_reason in (None, "starting"):
-        return pod.last_exit
-    return pod.down_reason or "it does not become ready"
+def is_broken(cluster: Cluster, led: LedCluster | None, pod: PodView) -> bool:
+    """Return whether an updated pod does not start, or does not stay up."""
+    return has_failed(cluster, led, pod) or _is_crashing(pod)
+
+
+def _is_crashing(pod: PodView) -> bool:
+    return pod.recent_exits >= _CRASH_LOOP_EXITS and not pod.is_new
 
 
 def _works(cluster: Cluster, observed: Observed, led: LedCluster | None, pod: PodView) -> bool:
-    is_up = pod.node is not None and (pod.is_ready or led is None)  # ready needs a leader
+    is_excused = pod.held_by is None and (led is None or pod.is_full)  # ready needs both
+    is_up = pod.node is not None and (pod.is_ready or is_excused)
     return is_up and not _new_errors(cluster, observed, pod)
+
+
+def _is_on_probation(cluster: Cluster, working: Cluster, observed: Observed, pod: PodView) -> bool:
+    """Return whether the pod has changed sidecars, which have yet to stay up.
+
+    The node's readiness shows that it works. Most sidecars count as ready as soon as they run.
+    """
+    is_patched = override.pod_patch(cluster) != override.pod_patch(working)
+    is_injected = any(pod.sidecars - each.sidecars for each in observed.pods)
+    is_changed = bool(pod.sidecars) and (is_patched or is_injected)
+    return is_changed and pod.is_ready and pod.ready_seconds < LASTING_SECONDS
 
 
 def _new_errors(cluster: Cluster, observed: Observed, pod: PodView) -> list[str]:
@@ -123,19 +167,19 @@ def _new_errors(cluster: Cluster, observed: Observed, pod: PodView) -> list[str]
     others = [each for each in observed.pods if not is_current(cluster, each)]
     if pod.node is None or not others:
         return []
-    known = {item.code for each in others if each.node for item in each.node.errors}
-    return [item.message for item in pod.node.errors if item.code not in known]
+    known = {DISK_FULL, *(item.code for each in others if each.node for item in each.node.errors)}
+    return [
+        item.message for item in pod.node.errors if item.code not in known and not item.is_delay
+    ]
 
 
-def _is_lost(pod: PodView) -> bool:
-    """Return whether the pod's machine is down, so that the pod cannot be replaced."""
-    return pod.node is None and pod.lost_seconds > 0 and not pod.is_stuck
-
-
-def _voters(cluster: Cluster, led: LedCluster | None) -> list[str]:
-    if led is not None:
-        return [member.name for member in led.voters]
-    return [member.name for member in cluster.status.members if member.voter]
+def _describe_failure(pod: PodView) -> str:
+    if _is_crashing(pod):
+        return f"{pod.name} keeps restarting: {pod.recent_exit}"
+    why = why_failed(pod)
+    if any(text in why for text in _DATA_TOO_NEW):
+        why += "; spec.image is too old for the data: a finalized upgrade cannot be rolled back"
+    return f"{pod.name} does not start: {why}"
 
 
 # ---- starting a trial -----------------------------------------------------------------------
@@ -144,10 +188,15 @@ def _voters(cluster: Cluster, led: LedCluster | None) -> list[str]:
 def _candidate(
     cluster: Cluster, working: Cluster, observed: Observed, led: LedCluster | None
 ) -> PodView | None:
-    """Return a pod on which the trial costs no working voter, or none more than a restart would."""
-    voters, down = _voters(cluster, led), None if led is None else _down(led)
-    for pod in observed.pods:
-        if pod.is_ready or pod.is_deleting or _is_lost(pod) or is_current(cluster, pod):
+    """Return a pod on which the trial costs clients nothing, or no more than a restart would."""
+    voters, down = voter_names(cluster, led), None if led is None else _down(led)
+    unready = [
+        pod
+        for pod in observed.pods
+        if not (pod.is_ready or pod.is_deleting or is_lost(pod) or is_current(cluster, pod))
+    ]
+    for pod in unready:
+        if is_voting(led, pod):
             continue
         if observed.is_claim_terminating(pod.name) and led is None:
             continue  # its data goes with it
@@ -156,20 +205,19 @@ def _candidate(
             return pod
         if pod.node is None and down == [pod.name]:
             return pod
-    return None
+    return first_to_replace(cluster, observed, led, unready)
 
 
-def _restarting(observed: Observed, voters: list[str]) -> list[str]:
-    """Return the voters whose pods are about to be created from the StatefulSet's template."""
-    return [
-        name
-        for name in voters
-        if name not in observed.refused
-        and (
-            (pod := observed.pod(name)) is None
-            or ((pod.is_deleting or pod.is_draining) and not _is_lost(pod))
-        )
+def first_to_replace(
+    cluster: Cluster, observed: Observed, led: LedCluster | None, pods: list[PodView]
+) -> PodView | None:
+    """Choose among the pods whose node votes although they are unready. The leader goes last."""
+    free = [
+        pod
+        for pod in pods
+        if is_voting(led, pod) and is_free_to_replace(cluster, observed, led, pod)
     ]
+    return min(free, key=lambda pod: bool(pod.node and pod.node.role == "leader"), default=None)
 
 
 def _can_spare_a_voter(led: LedCluster) -> bool:
@@ -198,69 +246,60 @@ def _is_offered(cluster: Cluster, observed: Observed) -> bool:
 # ---- the record -----------------------------------------------------------------------------
 
 
-def template_status(
-    cluster: Cluster, observed: Observed, led: LedCluster | None
+def _record(
+    cluster: Cluster, observed: Observed, led: LedCluster | None, rollout: Rollout
 ) -> TemplateStatus | None:
-    """Record a template that works on all pods, or one that has to be withdrawn."""
-    known, voters = cluster.status.template, _voters(cluster, led)
-    is_complete = all(is_current(cluster, pod) for pod in observed.pods) and all(
-        observed.pod(name) is not None for name in voters
-    )
-    is_valid = not cluster.unknown_fields and "StatefulSet" not in override.errors(cluster)
-    if led is not None and is_valid and is_complete and any(pod.is_ready for pod in observed.pods):
+    """Record a template that has stayed up on all pods, or one that has to be withdrawn."""
+    known = cluster.status.template
+    if led is not None and _has_lasted(led, rollout):
         return TemplateStatus(working=_encode(cluster))
-    if known is None:
-        return None
-    rollout = assess_rollout(cluster, observed, led)
-    if not rollout.is_proven and _is_withdrawn(cluster):
+    if known is None or (not rollout.is_proven and known.withdrawn == _digest(cluster)):
         return known
     failure = None if rollout.is_proven else _reason_to_withdraw(cluster, observed, led, rollout)
     withdrawn = None if failure is None else _digest(cluster)
     return TemplateStatus(working=known.working, withdrawn=withdrawn, failure=failure)
 
 
+def _has_lasted(led: LedCluster, rollout: Rollout) -> bool:
+    cluster, pods = led.cluster, led.observed.pods
+    ready = [pod for pod in pods if pod.is_ready]
+    is_complete = all(is_current(cluster, pod) for pod in pods) and all(
+        led.observed.pod(member.name) is not None for member in led.voters
+    )
+    is_valid = not cluster.unknown_fields and "StatefulSet" not in override.errors(cluster)
+    if not (ready and is_complete and is_valid and rollout.is_proven):
+        return False
+    # The first template has no alternative, and pods that are told to stop cannot show more.
+    if rollout.stage is Stage.DONE or cluster.spec.replicas == 0 or _is_finalizing(cluster):
+        return True
+    is_calm = not any(pod.recent_exits for pod in pods)
+    return is_calm and all(pod.ready_seconds >= LASTING_SECONDS for pod in ready)
+
+
+def _is_finalizing(cluster: Cluster) -> bool:
+    """Return whether the previous image is about to become unable to read the data."""
+    wanted, state = cluster.spec.upgrade, cluster.status.upgrade
+    if wanted is None or state is None:
+        return False
+    return state.rollback_possible and state.supported_level <= (wanted.finalize_level or 0)
+
+
 def _reason_to_withdraw(
     cluster: Cluster, observed: Observed, led: LedCluster | None, rollout: Rollout
 ) -> str | None:
-    for name in _voters(cluster, led):
+    voters = voter_names(cluster, led)
+    for name in voters:
         if name in observed.refused and _is_offered(cluster, observed):
             return f"{name} could not be created: {observed.refused[name]}"
     for pod in rollout.canaries:
-        is_needed = led is None or any(
-            member.name != pod.name and not led.is_healthy(member) for member in led.voters
+        is_needed = (
+            led is None
+            or (len(voters) < 3 and pod.name in voters)
+            or any(member.name != pod.name and not led.is_healthy(member) for member in led.voters)
         )
-        if is_needed and has_failed(cluster, led, pod):
+        if is_needed and not pod.is_ready and is_broken(cluster, led, pod):
             return _describe_failure(pod)
     return None
-
-
-def rollout_problems(cluster: Cluster, observed: Observed, led: LedCluster | None) -> list[Fault]:
-    rollout, record = assess_rollout(cluster, observed, led), cluster.status.template
-    if record is not None and not rollout.is_proven and _is_withdrawn(cluster):
-        text = (
-            f"the update was withdrawn, and the pods keep their previous settings: "
-            f"{record.failure}. Correct the spec, or change spec.restartAt to try again"
-        )
-        return [Fault(Reason.UPDATE_STALLED, text)]
-    for pod in rollout.canaries:
-        errors = _new_errors(cluster, observed, pod)
-        if errors or has_failed(cluster, led, pod):
-            why = f"{pod.name} reports: {errors[0]}" if errors else _describe_failure(pod)
-            text = f"the update is held at one pod until the spec is corrected: {why}"
-            return [Fault(Reason.UPDATE_STALLED, text)]
-    return []
-
-
-def _describe_failure(pod: PodView) -> str:
-    why = why_failed(pod)
-    if any(text in why for text in _DATA_TOO_NEW):
-        why += "; spec.image is too old for the data: a finalized upgrade cannot be rolled back"
-    return f"{pod.name} does not start: {why}"
-
-
-def _is_withdrawn(cluster: Cluster) -> bool:
-    record = cluster.status.template
-    return record is not None and record.withdrawn == _digest(cluster)
 
 
 def _working_cluster(cluster: Cluster) -> Cluster:
@@ -298,6 +337,7 @@ def _digest(cluster: Cluster) -> str:
 def _with_pod_settings(spec: Spec, source: Spec) -> Spec:
     """Return ``spec`` with every field of ``source`` that the pod template depends on."""
     patch = {} if source.override is None else source.override.pod_template
+    patches = structs.replace(spec.override or Override(), pod_template=patch)
     return structs.replace(
         spec,
         image=source.image,
@@ -310,7 +350,7 @@ def _with_pod_settings(spec: Spec, source: Spec) -> Spec:
         restart_at=source.restart_at,
         inherited_metadata=source.inherited_metadata,
         pod_template=source.pod_template,
-        override=Override(pod_template=patch) if patch else None,
+        override=None if patches == Override() else patches,
         storage=structs.replace(
             spec.storage,
             quota=source.storage.quota,

@@ -23,7 +23,7 @@ from raftkv_operator.planner.actions import (
     ReplaceMember,
 )
 from raftkv_operator.planner.led_cluster import LedCluster, Operation, Step, acting, waiting
-from raftkv_operator.planner.scaling import join
+from raftkv_operator.planner.scaling import await_learner, join
 
 _HOUR_SECONDS = 3600.0
 
@@ -54,7 +54,7 @@ def _finish_replacement(led: LedCluster) -> Step | None:
             )
             return acting(operation, replace)
         ahead = (f"replace {lost.id} with {learner.id}",)
-        return waiting(operation, f"waiting for {learner.name} to catch up", ahead=ahead)
+        return await_learner(led, operation, learner, ahead=ahead)
     return None
 
 
@@ -65,7 +65,7 @@ def _replace_lost_volume(led: LedCluster) -> Step | None:
             continue
         if pod.node.cluster_id is None and pod.node.state != UNINITIALISED:
             continue  # the node has not read its volume yet
-        if led.is_healthy(voter):
+        if led.view.is_in_contact(voter):
             continue  # the voter is alive, so the pod's response is stale
         ahead = (f"replace {voter.id} with {pod.node.member_id}",)
         if not led.can_lose(voter):
@@ -82,7 +82,7 @@ def _replace_lost_volume(led: LedCluster) -> Step | None:
 def _replace_lost_machine(led: LedCluster) -> Step | None:
     for voter in led.voters:
         pod = led.observed.pod(voter.name)
-        if led.is_healthy(voter) or not _others_are_healthy(led, voter):
+        if led.view.is_in_contact(voter) or not _others_are_healthy(led, voter):
             continue
         record = _record_of(led, voter)
         if record is not None:

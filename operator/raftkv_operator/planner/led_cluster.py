@@ -110,8 +110,10 @@ class LedCluster(Struct, frozen=True, kw_only=True):
         return self.view.is_healthy(member)
 
     def has_caught_up(self, member: NodeMember) -> bool:
+        """Return whether the member can do a voter's job. The leader may object to a learner."""
         lag = 0 if member.id == self.view.leader else member.lag_entries
-        return self.is_healthy(member) and lag is not None and lag <= CAUGHT_UP_LAG_ENTRIES
+        is_close = lag is not None and lag <= CAUGHT_UP_LAG_ENTRIES
+        return is_close and self.is_healthy(member) and not member.problem
 
     def serves(self, member: NodeMember) -> bool:
         """Return whether the member is healthy, caught up, and has been receiving traffic."""
@@ -234,8 +236,10 @@ def why_not_serving(observed: Observed, name: str) -> str:
     pod = observed.pod(name)
     assert pod is not None
     assert pod.node is not None
+    if pod.node.errors:
+        return pod.node.errors[0].code
     if not pod.is_ready:
-        return f"not ready ({pod.node.state})"
+        return pod.held_by or f"not ready ({pod.node.state})"
     if not pod.is_routed:
         return "not in the EndpointSlices yet"
     if pod.routing_seconds < ENDPOINTS_SECONDS:

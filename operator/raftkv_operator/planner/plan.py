@@ -15,7 +15,7 @@ from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.objects import JsonObject, ObjectKey, is_controlled_by, key_of, time_text
 from raftkv_operator.model.observed import NodeCluster, NodeMember, Observed
 from raftkv_operator.model.reasons import Reason
-from raftkv_operator.model.status import BootstrapRecord
+from raftkv_operator.model.status import BootstrapRecord, TemplateStatus
 from raftkv_operator.planner.access import not_enforced, refreshes
 from raftkv_operator.planner.actions import (
     Action,
@@ -40,7 +40,7 @@ from raftkv_operator.planner.bootstrap import (
     Waiting,
     assess_formation,
 )
-from raftkv_operator.planner.canary import Rollout, assess_rollout
+from raftkv_operator.planner.canary import Rollout, Stage, assess_rollout
 from raftkv_operator.planner.encryption import next_step
 from raftkv_operator.planner.healing import replace_lost_members
 from raftkv_operator.planner.hibernation import hibernate, wake
@@ -61,7 +61,13 @@ from raftkv_operator.planner.restore import (
     is_restoring,
     restore_step,
 )
-from raftkv_operator.planner.rolling import WAIT_FOR_POD, replace_broken_pods, roll
+from raftkv_operator.planner.rolling import (
+    WAIT_FOR_POD,
+    await_restart,
+    replace_broken_pods,
+    replace_unready_voter,
+    roll,
+)
 from raftkv_operator.planner.scaling import desired_pods, newcomers, scale_down, scale_up
 from raftkv_operator.planner.storage import (
     empty_claims,
@@ -100,6 +106,7 @@ class Plan(Struct, frozen=True, kw_only=True):
     ahead: tuple[str, ...] = ()  # descriptions of the upcoming steps
     held: tuple[str, ...] = ()  # steps skipped because the cluster is paused
     growing: str | None = None  # describes volumes that are still smaller than the spec
+    template: TemplateStatus | None = None  # the record of the rollout
 
     @property
     def changes(self) -> list[Action]:
@@ -121,22 +128,25 @@ def plan(
     used only if this pass records a new cluster or CA.
     """
     led = find_leader(cluster, observed)
+    rollout = assess_rollout(cluster, observed, led)
     unpaused = _plan_all(
         cluster,
         observed,
         led,
+        rollout,
         operator_namespace=operator_namespace,
         new_cluster_id=new_cluster_id,
         new_ca=new_ca,
     )
     if not cluster.spec.paused:
-        return unpaused
+        return structs.replace(unpaused, template=rollout.record)
     return Plan(
         formation=unpaused.formation,
         led=led,
         problems=unpaused.problems,
         held=unpaused.ahead or tuple(map(describe, unpaused.changes)),
         growing=unpaused.growing,
+        template=rollout.record,
     )
 
 
@@ -144,22 +154,23 @@ def _plan_all(
     cluster: Cluster,
     observed: Observed,
     led: LedCluster | None,
+    rollout: Rollout,
     *,
     operator_namespace: str | None,
     new_cluster_id: str,
     new_ca: CreateCa | None,
 ) -> Plan:
     formation = assess_formation(cluster, observed)
+    problems = find_problems(cluster, observed, led, formation, rollout)
     if cluster.is_deleting:
-        return Plan(formation=formation, problems=find_problems(cluster, observed, led, formation))
+        return Plan(formation=formation, problems=problems)
     is_formed = isinstance(formation, Formed)
     if cluster.unknown_fields:
         return _only_heal(cluster, observed, led, formation, new_cluster_id)
-    rollout = assess_rollout(cluster, observed, led)
     targets = structs.replace(
         _targets(cluster, observed, led, operator_namespace, is_formed=is_formed),
         working=rollout.working,
-        offers_update=rollout.is_proven or rollout.may_try,
+        offers_update=rollout.is_proven or rollout.stage is Stage.OFFERED,
     )
     desired = desired_objects(cluster, targets)
     match name_conflict(cluster, observed, desired):
@@ -177,7 +188,7 @@ def _plan_all(
             formation=formation,
             led=led,
             actions=encryption.actions,
-            problems=find_problems(cluster, observed, led, formation),
+            problems=problems,
             operation=encryption.operation,
         )
     due = _due(cluster, targets, desired, is_formed=is_formed)
@@ -206,7 +217,6 @@ def _plan_all(
         *clean_up(cluster, observed),
         *(() if upgrade is None else (upgrade,)),
     ]
-    problems = find_problems(cluster, observed, led, formation)
     return Plan(
         formation=formation,
         led=led,
@@ -241,7 +251,7 @@ def _only_heal(
         formation=formation,
         led=led,
         actions=change.actions if upgrade is None else (*change.actions, upgrade),
-        problems=(Fault(Reason.UNKNOWN_FIELDS, text), *node_errors(observed)),
+        problems=(Fault(Reason.UNKNOWN_FIELDS, text), *node_errors(observed.pods)),
         wait=change.wait or _wait(cluster, observed, formation),
         operation=change.operation,
         ahead=(*map(describe, change.actions), *change.ahead),
@@ -367,28 +377,37 @@ def _next_change(
     One operation runs at a time, and one in progress finishes first. In order of priority:
 
       1. Hibernating and waking up.
-      2. Without a leader: replace outdated pods that are not running, and recover from a
-         loss of quorum if the user has accepted it.
+      2. Without a leader: recover from a loss of quorum if the user has accepted it, and replace
+         outdated pods.
       3. Clean up after a recovery, finish a joint change, replace lost volumes and machines.
       4. Finish adding learners, scale down, scale up.
-      5. A rolling restart.
+      5. A rolling restart. Unready pods are also replaced while another operation waits.
       6. Claim maintenance, which runs alongside any operation.
     """
     replacements = replace_broken_pods(cluster, observed, led, rollout)
+    unready = None if replacements else replace_unready_voter(cluster, observed, led, rollout)
     claim_actions = _claim_actions(cluster, observed, led)
     if cluster.spec.replicas == 0:
         change = hibernate(cluster, observed, led)
         if led is not None and change.is_stuck:
-            change = replace_lost_members(led) or roll(led, rollout) or change
+            change = replace_lost_members(led) or unready or roll(led, rollout) or change
         is_asleep = change.operation is None and not claim_actions
         if is_asleep and (template := new_template(cluster, observed, led)) is not None:
             return Step(actions=(template,))
         return structs.replace(change, actions=(*change.actions, *claim_actions))
     if led is None:
-        change = recover(cluster, observed, new_cluster_id) or wake(cluster, led) or Step()
+        change = (
+            recover(cluster, observed, new_cluster_id)
+            or unready
+            or wake(cluster, led)
+            or await_restart(cluster, observed)
+            or Step()
+        )
         return structs.replace(change, actions=(*replacements, *change.actions, *claim_actions))
     change = _membership(led, targets) or Step()
-    if change.operation is None or change.is_stuck:
+    if unready is not None and not change.actions:
+        change = unready
+    elif change.operation is None or change.is_stuck:
         change = roll(led, rollout) or change
     if replacements and not change.actions:
         operation = change.operation or Operation(
@@ -519,5 +538,8 @@ def _member_fault(observed: Observed, view: NodeCluster, member: NodeMember) -> 
     """Explain why a member is not fully working. Return None if it is."""
     pod = observed.pod(member.name)
     if pod is None or not pod.is_ready or pod.is_deleting:
-        return observed.why_unresponsive(member.name) or "not ready"
-    return None if view.is_healthy(member) else "no contact with the leader"
+        held_by = None if pod is None else pod.held_by
+        return observed.why_unresponsive(member.name) or held_by or "not ready"
+    if view.is_healthy(member):
+        return None
+    return "unhealthy" if view.is_in_contact(member) else "no contact with the leader"

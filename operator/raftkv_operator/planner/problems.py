@@ -1,8 +1,10 @@
 """Collect the problems that the Degraded condition reports."""
 
+from collections.abc import Iterable
+
 from raftkv_operator.model import names
 from raftkv_operator.model.cluster import Cluster
-from raftkv_operator.model.observed import Observed
+from raftkv_operator.model.observed import Observed, PodView
 from raftkv_operator.model.reasons import Reason
 from raftkv_operator.planner.access import access_problems
 from raftkv_operator.planner.backups import invalid_schedule
@@ -14,24 +16,36 @@ from raftkv_operator.planner.bootstrap import (
     Unconfirmed,
     foreign_pods,
 )
-from raftkv_operator.planner.canary import rollout_problems
+from raftkv_operator.planner.canary import Rollout
 from raftkv_operator.planner.led_cluster import Fault, LedCluster
 from raftkv_operator.planner.restore import restore_problems
 from raftkv_operator.planner.storage import claim_problems, resize_problems
 from raftkv_operator.resources import override
 
 
-def node_errors(observed: Observed) -> list[Fault]:
-    """Return what keeps clients from connecting, reading or writing, once for each code."""
-    found: dict[str, Fault] = {}
-    for pod in observed.pods:
+def node_errors(pods: Iterable[PodView], *, delays: bool = False) -> list[Fault]:
+    """Return the nodes' errors, once for each code: either their delays or all the others.
+
+    Delays are separate because they are normal during a change, and often have another cause.
+    """
+    found: dict[str, list[tuple[str, str]]] = {}
+    for pod in pods:
         for item in () if pod.node is None else pod.node.errors:
-            found.setdefault(item.code, Fault(item.code, f"{pod.name}: {item.message}"))
-    return list(found.values())
+            if item.is_delay == delays:
+                found.setdefault(item.code, []).append((pod.name, item.message))
+    faults = []
+    for code, ((first, message), *others) in found.items():
+        also = ", ".join(sorted({name for name, _ in others} - {first}))
+        faults.append(Fault(code, f"{first}: {message}" + (f" (also {also})" if also else "")))
+    return faults
 
 
 def find_problems(
-    cluster: Cluster, observed: Observed, led: LedCluster | None, formation: Formation
+    cluster: Cluster,
+    observed: Observed,
+    led: LedCluster | None,
+    formation: Formation,
+    rollout: Rollout,
 ) -> tuple[Fault, ...]:
     problems: list[Fault] = []
     match formation:
@@ -42,8 +56,8 @@ def find_problems(
         case Unconfirmed(record=record) if record.restored:
             problems += restore_problems(cluster, observed)
         case Formed():
-            problems += rollout_problems(cluster, observed, led)
-            problems += node_errors(observed)
+            problems += [] if rollout.problem is None else [rollout.problem]
+            problems += node_errors(observed.pods)
             problems += claim_problems(cluster, observed, led)
             problems += resize_problems(cluster, observed, led)
             foreign = foreign_pods(cluster, observed)

@@ -2,8 +2,11 @@
 
 Drift is detected from the watch cache, because applying every object would cost one request per
 object and pass. The API server adds defaults, so extra fields in a live object are not drift;
-missing fields, different values and longer lists are.
+missing fields, different values and longer lists are. So is anything that another field manager has
+added to the StatefulSet's pod template. Defaults and the changes of webhooks have no manager.
 """
+
+import msgspec
 
 from raftkv_operator.model import names
 from raftkv_operator.model.cluster import Cluster
@@ -29,6 +32,9 @@ _DELETION_SECONDS = 1.0
 _ATOMIC_MAPS = frozenset({"selector", "matchLabels"})
 # Maps in which the API server normalizes quantities ("1024Mi" becomes "1Gi").
 _QUANTITY_MAPS = frozenset({"requests", "limits"})
+# Paths in `metadata.managedFields`.
+_TEMPLATE = ("f:spec", "f:template")
+_RESTARTED_AT = (*_TEMPLATE, "f:metadata", "f:annotations", f"f:{names.ANNOTATION_RESTARTED_AT}")
 
 
 def name_conflict(
@@ -67,9 +73,60 @@ def repairs(observed: Observed, due: list[JsonObject]) -> list[Apply]:
     found: list[Apply] = []
     for item in due:
         live = observed.objects.get(key_of(item))
-        if live is None or has_drifted(item, live, observed.applied.get(key_of(item))):
-            found.append(Apply(item, None if live is None else live["metadata"]["uid"]))
+        if live is None:
+            found.append(Apply(item, None))
+            continue
+        takeover = _takeover(live) if item["kind"] == "StatefulSet" else None
+        if takeover or has_drifted(item, live, observed.applied.get(key_of(item))):
+            found.append(Apply(item, live["metadata"]["uid"], takeover=takeover))
     return found
+
+
+def _takeover(live: JsonObject) -> JsonObject | None:
+    """Return metadata that makes the operator the only manager of the pod template, if it is not.
+
+    An apply removes only the fields of its own manager. A manager's fields form a tree, such as
+    ``{"f:spec": {"f:template": {"f:spec": {"f:nodeSelector": {}}}}}``.
+    """
+    managed = live["metadata"].get("managedFields") or []
+    entries = msgspec.json.decode(msgspec.json.encode(managed))  # a copy
+    ours = [entry for entry in entries if entry["manager"] == names.FIELD_MANAGER]
+    applied = next((entry for entry in ours if entry["operation"] == "Apply"), None)
+    if applied is None:
+        return None
+    is_edited = False
+    for entry in entries:
+        fields = {} if entry in ours else entry.get("fieldsV1") or {}
+        template = _cut(fields, _TEMPLATE)
+        _graft(fields, _cut(template, _RESTARTED_AT))  # `kubectl rollout restart` is supported
+        _graft(applied["fieldsV1"], template)
+        is_edited |= bool(template)
+    if not is_edited:
+        return None
+    return {
+        "managedFields": [entry for entry in entries if entry.get("fieldsV1")],
+        "resourceVersion": live["metadata"]["resourceVersion"],
+        # If the operator stops before the apply, the missing annotation shows as drift.
+        "annotations": {names.ANNOTATION_APPLIED_HASH: None},
+    }
+
+
+def _cut(tree: JsonObject, path: tuple[str, ...]) -> JsonObject:
+    """Remove the branch at ``path``, and return it as a tree with the same root."""
+    name, *rest = path
+    if name not in tree:
+        return {}
+    if not rest:
+        return {name: tree.pop(name)}
+    branch = _cut(tree[name], tuple(rest))
+    if branch and not tree[name]:
+        del tree[name]
+    return {name: branch} if branch else {}
+
+
+def _graft(tree: JsonObject, other: JsonObject) -> None:
+    for name, branch in other.items():
+        _graft(tree.setdefault(name, {}), branch)
 
 
 def removals(cluster: Cluster, observed: Observed, desired: list[JsonObject]) -> list[Delete]:

@@ -1,18 +1,19 @@
 """Rolling restarts that fail no requests.
 
-A pod is outdated if its template hash differs from the spec's. Pods that are not running are
-replaced first, then followers one at a time, and the leader last, after a leadership transfer.
-Each restart waits until all other voters are healthy, caught up and receiving traffic, and
-`canary.py` decides how far an untested template may spread.
+A pod is outdated if its template hash differs from the spec's. Unready pods are replaced first,
+then followers one at a time, and the leader last, after a leadership transfer. The restart of a
+ready pod waits until all other voters are healthy, caught up and receiving traffic, and `canary.py`
+decides how far an untested template may spread.
 """
 
 from raftkv_operator.model import names
 from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.objects import annotations_of
 from raftkv_operator.model.observed import NodeMember, Observed, PodView
+from raftkv_operator.model.pod_status import LASTING_SECONDS
 from raftkv_operator.model.reasons import Reason
 from raftkv_operator.planner.actions import ReplacePod, StopPod
-from raftkv_operator.planner.canary import Rollout, has_failed, is_current
+from raftkv_operator.planner.canary import Rollout, Stage, first_to_replace, is_broken
 from raftkv_operator.planner.encryption import has_plain_connection
 from raftkv_operator.planner.led_cluster import (
     LedCluster,
@@ -22,6 +23,7 @@ from raftkv_operator.planner.led_cluster import (
     waiting,
     why_not_serving,
 )
+from raftkv_operator.planner.pods import is_current, is_starting, is_voting, restarting, voter_names
 from raftkv_operator.resources.stateful_set import live_template_hash, template_hash
 
 WAIT_FOR_POD = "WaitForPod"
@@ -47,11 +49,7 @@ def outdated_pods(cluster: Cluster, observed: Observed) -> list[PodView]:
 def replace_broken_pods(
     cluster: Cluster, observed: Observed, led: LedCluster | None, rollout: Rollout
 ) -> tuple[ReplacePod, ...]:
-    """Replace outdated pods that are not running. This needs no quorum.
-
-    Without a leader, the pod must be unready and unresponsive. With one, it is enough that the pod
-    is unready and not a healthy voter.
-    """
+    """Replace the outdated, unready pods whose nodes do not vote. This needs no quorum."""
     needed = _needed(cluster, observed) if led is None else frozenset()
     return tuple(
         ReplacePod(pod.name, pod.uid)
@@ -60,8 +58,37 @@ def replace_broken_pods(
         and not pod.is_ready
         and pod.name not in needed
         and (led is not None or not observed.is_claim_terminating(pod.name))
-        and (pod.node is None or (led is not None and not _is_healthy_voter(led, pod)))
+        and not is_voting(led, pod)
     )
+
+
+def replace_unready_voter(
+    cluster: Cluster, observed: Observed, led: LedCluster | None, rollout: Rollout
+) -> Step | None:
+    """Replace one outdated pod whose node votes although the pod is unready.
+
+    It needs no drain, because the Service sends it nothing.
+    """
+    pod = first_to_replace(cluster, observed, led, _replaceable(cluster, observed, led, rollout))
+    if pod is None:
+        return None
+    operation = Operation(Reason.ROLLING_RESTART, "ReplacePod", pod.name)
+    return acting(operation, ReplacePod(pod.name, pod.uid))
+
+
+def await_restart(cluster: Cluster, observed: Observed) -> Step | None:
+    """Keep the operation open while a planned restart leaves one or two voters without a leader."""
+    recorded, voters = cluster.status.operation, voter_names(cluster, None)
+    if recorded is None or recorded.type != Reason.ROLLING_RESTART or len(voters) > 2:
+        return None
+    name = recorded.target or ""
+    pod = observed.pod(name)
+    is_returning = pod is not None and is_starting(cluster, None, pod)
+    if not is_returning and name not in restarting(observed, voters):
+        return None
+    operation = Operation(Reason.ROLLING_RESTART, WAIT_FOR_POD, name)
+    why = why_not_serving(observed, name)
+    return waiting(operation, f"waiting for {name} to serve again: {why}")
 
 
 def _replaceable(
@@ -71,18 +98,18 @@ def _replaceable(
     outdated = outdated_pods(cluster, observed)
     if rollout.is_proven:
         return outdated
-    if rollout.may_try:
+    if rollout.stage is Stage.OFFERED:
         return [pod for pod in outdated if pod == rollout.candidate]
     live, working = observed.stateful_set(cluster.name), template_hash(rollout.working)
     if live is None or live_template_hash(live) != working:
         return []
-    kept = () if rollout.is_stopped else rollout.canaries[:1]
+    kept = () if rollout.stage is Stage.STOPPED else rollout.canaries[:1]
     return [
         pod
         for pod in observed.pods
         if pod.template_hash != working
         and pod not in kept
-        and (pod.is_stuck or has_failed(cluster, led, pod))
+        and ((pod.is_stuck and pod.node is None) or is_broken(cluster, led, pod))
     ]
 
 
@@ -95,20 +122,14 @@ def _needed(cluster: Cluster, observed: Observed) -> frozenset[str]:
     view = None if record is None else observed.leader_view(record.cluster_id)
     if view is None:
         return frozenset()
-    return frozenset(member.name for member in view.members if view.is_healthy(member))
-
-
-def _is_healthy_voter(led: LedCluster, pod: PodView) -> bool:
-    """Return whether the pod runs a healthy voter."""
-    assert pod.node is not None
-    return any(member.id == pod.node.member_id and led.is_healthy(member) for member in led.voters)
+    return frozenset(member.name for member in view.members if view.is_in_contact(member))
 
 
 def roll(led: LedCluster, rollout: Rollout) -> Step | None:
     """Return the next step of the rolling restart."""
-    if rollout.is_stopped:
+    if rollout.stage is Stage.STOPPED:
         return None
-    if not rollout.is_proven and (not rollout.may_try or rollout.candidate is not None):
+    if rollout.stage in (Stage.WAITING, Stage.TRYING, Stage.HELD) or rollout.candidate is not None:
         return _wait_for_canary(led, rollout)
     outdated = {pod.name for pod in outdated_pods(led.cluster, led.observed)}
     candidates = [member for member in led.voters if member.name in outdated]
@@ -150,12 +171,13 @@ def _wait_for_canary(led: LedCluster, rollout: Rollout) -> Step | None:
     ]
     name = awaited[0]
     pod = led.observed.pod(name)
-    why = why_not_serving(led.observed, name)
-    if pod is not None and pod.node is not None and pod.node.errors:
-        why = pod.node.errors[0].code
+    reason = f"waiting for {name} to serve again: {why_not_serving(led.observed, name)}"
+    if pod is not None and pod.is_ready and rollout.stage is Stage.TRYING:
+        reason = f"waiting for {name} to stay up for at least {LASTING_SECONDS:g} s"
+        reason += "" if pod.recent_exit is None else f": {pod.recent_exit}"
     return waiting(
         Operation(Reason.ROLLING_RESTART, WAIT_FOR_POD, name),
-        f"waiting for {name} to serve again: {why}",
+        reason,
         ahead=tuple(f"restart {each}" for each in _order(led, remaining)),
     )
 

@@ -7,6 +7,8 @@ The StatefulSet's size follows the membership, so a removed member's pod stops a
 that starts on a removed member's claim rejoins under the same ID and only has to catch up.
 """
 
+from msgspec import structs
+
 from raftkv_operator.model import names
 from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.observed import NodeMember, Observed, PodView
@@ -14,12 +16,14 @@ from raftkv_operator.model.reasons import Reason
 from raftkv_operator.planner.actions import Apply, PromoteLearner
 from raftkv_operator.planner.led_cluster import (
     ENDPOINTS_SECONDS,
+    Fault,
     LedCluster,
     Operation,
     Step,
     acting,
     waiting,
 )
+from raftkv_operator.planner.pods import ERROR_SECONDS, has_failed, why_failed
 from raftkv_operator.resources import Targets, fallback, with_pods
 
 _PODS_MAX = 10  # caps a StatefulSet that was scaled externally while there is no leader
@@ -122,9 +126,23 @@ def _advance(led: LedCluster, learner: NodeMember) -> Step:
     if pod is not None and pod.is_ready and led.has_caught_up(learner):
         promote = PromoteLearner(call=led.call, pod=learner.name, member_id=learner.id)
         return acting(operation, promote, ahead=ahead)
-    reason = f"waiting for {learner.name} to catch up"
-    is_stuck = led.observed.is_stuck(learner.name)
-    return waiting(operation, reason, ahead=(f"promote {learner.name}", *ahead), is_stuck=is_stuck)
+    return await_learner(led, operation, learner, ahead=(f"promote {learner.name}", *ahead))
+
+
+def await_learner(
+    led: LedCluster, operation: Operation, learner: NodeMember, *, ahead: tuple[str, ...]
+) -> Step:
+    """Wait for a learner. If that may never end, a corrected spec can still restart pods."""
+    name, pod = learner.name, led.pod_of(learner)
+    if pod is not None and (pod.is_full or has_failed(led.cluster, led, pod)):
+        reason = f"waiting for {name}: {why_failed(pod)}"
+        return waiting(operation, reason, ahead=ahead, is_stuck=True)
+    if pod is not None and learner.problem and pod.ready_seconds >= ERROR_SECONDS:
+        problem = Fault(Reason.MEMBERS_UNHEALTHY, f"{name} cannot vote: {learner.problem}")
+        step = waiting(operation, problem.message, ahead=ahead, is_stuck=True)
+        return structs.replace(step, problem=problem)
+    reason = f"waiting for {name} to catch up"
+    return waiting(operation, reason, ahead=ahead, is_stuck=led.observed.is_stuck(name))
 
 
 def _others_ahead(led: LedCluster, name: str) -> tuple[str, ...]:
@@ -179,7 +197,7 @@ def scale_down(led: LedCluster) -> Step | None:
 def _remove_absent(led: LedCluster, target: NodeMember, ahead: tuple[str, ...]) -> Step:
     """Remove an unresponsive member, unless the leader is still in contact with it."""
     operation = Operation(Reason.SCALE_DOWN, "RemoveMember", target.name)
-    if led.is_healthy(target):
+    if led.view.is_in_contact(target):
         reason = f"waiting for {target.name} to respond"
         return waiting(operation, reason, ahead=(f"remove {target.name}", *ahead))
     pod = led.observed.pod(target.name)

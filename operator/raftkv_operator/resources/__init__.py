@@ -22,6 +22,7 @@ from raftkv_operator.resources import (
     client_service,
     config_map,
     network_policy,
+    override,
     peer_service,
     pod_disruption_budget,
     pod_monitor,
@@ -91,6 +92,7 @@ def desired_objects(cluster: Cluster, targets: Targets) -> list[JsonObject]:
 
     Settings and the network policy precede the StatefulSet, so that no pod starts without them. The
     client Service and its users come last; the planner defers them until bootstrap is done.
+    What only the pods of the working template need stays until the last of them is replaced.
     """
     spec, working = cluster.spec, targets.working or cluster
     desired = [
@@ -109,6 +111,8 @@ def desired_objects(cluster: Cluster, targets: Targets) -> list[JsonObject]:
                 is_restoring=targets.is_restoring,
                 live=targets.live.get(ObjectKey("ConfigMap", access_config_map.name(cluster))),
                 now=targets.now,
+                awaits_client_ca=spec.tls.client_ca_from
+                not in (None, working.spec.tls.client_ca_from),
             )
         )
     if spec.network_policy.enabled:
@@ -117,6 +121,7 @@ def desired_objects(cluster: Cluster, targets: Targets) -> list[JsonObject]:
                 cluster,
                 operator_namespace=targets.operator_namespace,
                 is_restoring=targets.is_restoring,
+                sidecar_ports=override.sidecar_ports(cluster) | override.sidecar_ports(working),
             )
         )
     if spec.pod_disruption_budget.enabled and targets.voters > 1:

@@ -31,8 +31,13 @@ def build(
     is_restoring: bool = False,
     live: JsonObject | None = None,
     now: str = "",
+    awaits_client_ca: bool = False,
 ) -> JsonObject:
-    """Build the ConfigMap. Without ``tokens``, ServiceAccounts cannot authenticate."""
+    """Build the ConfigMap. Without ``tokens``, ServiceAccounts cannot authenticate.
+
+    With ``awaits_client_ca``, some pods do not mount `tls.clientCAFrom` yet, so a `tls.clientCA`
+    that it replaces stays in the file.
+    """
     spec = cluster.spec
     is_required = cluster.uses_tls and cluster.tls_mode is TlsMode.REQUIRED
     cas = () if tls is None else tls.authorities
@@ -44,7 +49,8 @@ def build(
         "authorities": "".join(item.certificate for item in cas if item.retired_at is None),
         "grants": None,
     }
-    if cluster.uses_tls and (bundle := client_ca(cluster)):
+    kept = _parse(live or {}).get("client_authorities") if awaits_client_ca else None
+    if cluster.uses_tls and (bundle := client_ca(cluster) or kept):
         access["client_authorities"] = bundle
     if tokens is not None:
         access["tokens"] = {

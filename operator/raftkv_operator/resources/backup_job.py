@@ -16,6 +16,7 @@ from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.objects import JsonObject, annotations_of
 from raftkv_operator.model.spec import BackupSpec, RestoreSpec, StoreAccess
 from raftkv_operator.model.status import BootstrapRecord
+from raftkv_operator.resources import client_service, override
 
 # A hung Job would otherwise block all later ones.
 _SECONDS_MAX = 4 * 3600
@@ -86,6 +87,11 @@ def build_archive(
     labels = names.archive_labels(cluster.name)
     pod = _backup_pod(cluster, backup, container, assigns_users=assigns_users, is_legacy=is_legacy)
     metadata = {"labels": labels} if is_legacy else _pod_metadata(cluster, backup, labels)
+    template = {"metadata": metadata, "spec": pod}
+    patched = override.inherited(cluster, template)
+    recorded = None if live is None else annotations_of(live).get(names.ANNOTATION_TEMPLATE_HASH)
+    if patched != template and recorded != inputs:  # equal if an older operator ignored the patch
+        template, inputs = patched, _digest([inputs, "patched"])
     return {
         "apiVersion": "apps/v1",
         "kind": "Deployment",
@@ -96,7 +102,7 @@ def build_archive(
         "spec": {
             "replicas": replicas,
             "selector": {"matchLabels": labels},
-            "template": {"metadata": metadata, "spec": pod},
+            "template": template,
         },
     }
 
@@ -191,10 +197,8 @@ def _job(
     pod: JsonObject,
     kept_seconds: int,
 ) -> JsonObject:
-    template = {
-        "metadata": _pod_metadata(cluster, access, labels),
-        "spec": {"restartPolicy": "Never", **pod},
-    }
+    metadata, spec = _pod_metadata(cluster, access, labels), {"restartPolicy": "Never", **pod}
+    template = override.inherited(cluster, {"metadata": metadata, "spec": spec})
     return {
         "metadata": cluster.metadata(labels, {names.ANNOTATION_TEMPLATE_HASH: _digest(template)}),
         "spec": {
@@ -337,7 +341,8 @@ def _scratch(cluster: Cluster, backup: BackupSpec) -> JsonObject:
 def _client_urls(cluster: Cluster) -> str:
     """Return the Service URL, or pod URLs if the Service's certificate is from another CA."""
     if not cluster.spec.tls.secret_for_services:
-        return names.service_url(cluster.name, cluster.namespace)
+        url = names.service_url(cluster.name, cluster.namespace)
+        return f"{url.rpartition(':')[0]}:{client_service.port(cluster)}"
     pods = (names.pod(cluster.name, i) for i in range(min(max(cluster.spec.replicas, 1), 3)))
     return ",".join(names.client_url(cluster.name, cluster.namespace, pod) for pod in pods)
 

@@ -3,18 +3,24 @@
 Probes need no rule, because network policies never block the kubelet.
 """
 
+from collections.abc import Collection
+
 from raftkv_operator.model import names
 from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.objects import JsonObject
 
 
 def build(
-    cluster: Cluster, *, operator_namespace: str | None, is_restoring: bool = False
+    cluster: Cluster,
+    *,
+    operator_namespace: str | None,
+    is_restoring: bool = False,
+    sidecar_ports: Collection[tuple[int, str]] = (),
 ) -> JsonObject:
     """Build the policy.
 
     If ``operator_namespace`` is None, the operator runs outside Kubernetes at an unknown address,
-    and the admin port stays open.
+    and the admin port stays open. ``sidecar_ports`` are open to the same sources as the metrics.
     """
     members = {"podSelector": {"matchLabels": names.selector(cluster.name)}}
     policy = cluster.spec.network_policy
@@ -50,14 +56,15 @@ def build(
                 _rule(names.PEER_PORT, [members]),
                 _rule(names.METRICS_PORT, policy.metrics_from),
                 _rule(names.ADMIN_PORT, admin_from),
+                *(_rule(port, policy.metrics_from, kind) for port, kind in sorted(sidecar_ports)),
             ],
         },
     }
 
 
-def _rule(port: int, sources: list[JsonObject]) -> JsonObject:
+def _rule(port: int, sources: list[JsonObject], protocol: str = "TCP") -> JsonObject:
     """Build an ingress rule. An empty ``sources`` list allows all sources."""
-    rule: JsonObject = {"ports": [{"port": port, "protocol": "TCP"}]}
+    rule: JsonObject = {"ports": [{"port": port, "protocol": protocol}]}
     if sources:
         rule["from"] = sources
     return rule

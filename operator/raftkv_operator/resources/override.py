@@ -26,34 +26,94 @@ _MERGE_KEYS = {
     "volumeMounts": "mountPath",
     "volumes": "name",
 }
+# Deletes a field, as null does. `kubectl apply` and merge patches drop nulls before they get here.
+DELETE = "$delete"
+# The fields of the pod's spec that say where and as whom it runs, and how it resolves names.
+_INHERITED = (
+    "dnsConfig",
+    "dnsPolicy",
+    "hostAliases",
+    "hostUsers",
+    "runtimeClassName",
+    "schedulerName",
+    "securityContext",
+)
 _OWN_VOLUMES = (names.CLAIM_TEMPLATE, "authority", "access", "certificate")
 _OWN_PATHS = ("/data", "/dev", "/etc/raftkv")
 
 
 def errors(cluster: Cluster) -> dict[str, str]:
     """Return why each invalid patch is refused, by the kind of the object that it changes."""
-    override = cluster.spec.override
-    if override is None:
+    if cluster.spec.override is None:
         return {}
-    patches = {
-        "StatefulSet": _POD_TEMPLATE(override.pod_template, "spec.override.podTemplate"),
-        "Service": _SERVICE(override.service, "spec.override.service"),
-        "PodMonitor": _POD_MONITOR(override.pod_monitor, "spec.override.podMonitor"),
+    patches, path = _patches(cluster), "spec.override.podTemplate"
+    pod = patches["StatefulSet"]
+    found = {
+        "StatefulSet": list(_POD_TEMPLATE(pod, path)) or _data_writers(cluster.name, pod, path),
+        "Service": _SERVICE(patches["Service"], "spec.override.service"),
+        "PodMonitor": _POD_MONITOR(patches["PodMonitor"], "spec.override.podMonitor"),
     }
-    return {kind: text for kind, found in patches.items() if (text := "; ".join(found))}
+    return {kind: text for kind, texts in found.items() if (text := "; ".join(texts))}
 
 
 def patched(cluster: Cluster, kind: str, item: JsonObject) -> JsonObject:
     """Apply the patch for ``kind``. An invalid one is skipped; the planner then holds the item."""
-    override = cluster.spec.override
-    if override is None or kind in errors(cluster):
-        return item
-    patches = {
-        "StatefulSet": override.pod_template,
-        "Service": override.service,
-        "PodMonitor": override.pod_monitor,
+    return _merge(item, _valid_patch(cluster, kind))
+
+
+def pod_patch(cluster: Cluster) -> JsonObject:
+    return _valid_patch(cluster, "StatefulSet")
+
+
+def sidecar_ports(cluster: Cluster) -> set[tuple[int, str]]:
+    """Return the ports that the patch's containers declare, with their protocols."""
+    return {
+        (port["containerPort"], port.get("protocol") or "TCP")
+        for container in _containers(pod_patch(cluster))
+        for port in container.get("ports", ())
+        if "containerPort" in port
     }
-    return _merge(item, patches[kind])
+
+
+def inherited(cluster: Cluster, template: JsonObject) -> JsonObject:
+    """Give the pod template of a backup or a restore what the members need in order to run."""
+    patch = pod_patch(cluster)
+    spec = {name: value for name, value in patch.get("spec", {}).items() if name in _INHERITED}
+    for container in _containers(patch):
+        if container["name"] == names.CONTAINER and "securityContext" in container:
+            own = template["spec"]["containers"][0]["name"]
+            spec["containers"] = [{"name": own, "securityContext": container["securityContext"]}]
+    return _merge(template, {"spec": spec})
+
+
+def _valid_patch(cluster: Cluster, kind: str) -> JsonObject:
+    if cluster.spec.override is None or kind in errors(cluster):
+        return {}
+    return _patches(cluster)[kind]
+
+
+def _patches(cluster: Cluster) -> dict[str, JsonObject]:
+    override = cluster.spec.override
+    assert override is not None
+    return {
+        "StatefulSet": _with_nulls(override.pod_template),
+        "Service": _with_nulls(override.service),
+        "PodMonitor": _with_nulls(override.pod_monitor),
+    }
+
+
+def _with_nulls(patch: JsonObject) -> JsonObject:
+    def convert(value: object) -> object:
+        if isinstance(value, list):
+            return [convert(item) for item in value]
+        return _with_nulls(value) if isinstance(value, dict) else value
+
+    return {name: None if value == DELETE else convert(value) for name, value in patch.items()}
+
+
+def _containers(patch: JsonObject) -> list[JsonObject]:
+    spec = patch.get("spec", {})
+    return [*spec.get("containers", ()), *spec.get("initContainers", ())]
 
 
 def _merge(base: JsonObject, patch: JsonObject) -> JsonObject:
@@ -69,7 +129,7 @@ def _merge(base: JsonObject, patch: JsonObject) -> JsonObject:
             patches, own = {item[key]: item for item in value}, {item[key] for item in present}
             merged[name] = [
                 *(_merge(item, patches.get(item[key], {})) for item in present),
-                *(item for item in value if item[key] not in own),
+                *(_merge({}, item) for item in value if item[key] not in own),
             ]
         else:
             merged[name] = value
@@ -147,6 +207,55 @@ def _sidecar_mount(value: object, path: str) -> Iterator[str]:
         yield f"{path} needs readOnly: true, because only the node may write its data"
 
 
+def _data_writers(cluster: str, patch: JsonObject, path: str) -> Iterator[str]:
+    """Check a well-formed patch for writable mounts of a member's claim, under any volume name."""
+    mounts = [mount for item in _containers(patch) for mount in item.get("volumeMounts", ())]
+    for index, volume in enumerate(patch.get("spec", {}).get("volumes", ())):
+        source = volume.get("persistentVolumeClaim")
+        if not isinstance(source, dict) or source.get("readOnly"):
+            continue
+        is_data = names.claimant(cluster, str(source.get("claimName"))) is not None
+        if is_data and any(
+            m.get("name") == volume["name"] and not m.get("readOnly") for m in mounts
+        ):
+            yield (
+                f"{path}.spec.volumes[{index}] is a member's claim and needs readOnly: true, "
+                "because only the node may write its data"
+            )
+
+
+def _variable_source(value: object, path: str) -> Iterator[str]:
+    """Check the node's `envFrom`. The operator cannot see the names, so it needs a prefix."""
+    yield from _fields("configMapRef secretRef prefix")(value, path)
+    prefix = str(value.get("prefix") or "") if isinstance(value, dict) else "any"
+    if prefix.startswith("RAFTKV_") or "RAFTKV_".startswith(prefix):
+        yield f"{path} needs a prefix that rules out the node's RAFTKV_ variables"
+
+
+def _service_port(value: object, path: str) -> Iterator[str]:
+    yield from _fields(
+        "name nodePort appProtocol",
+        key="name",
+        port=_must(lambda port: isinstance(port, int), "must be a number"),
+        protocol=_must(lambda name: name == "TCP", "must be TCP"),
+        targetPort=_must(lambda port: port in ("client", names.CLIENT_PORT), "must be client"),
+    )(value, path)
+    if isinstance(value, dict) and value.get("name") != "client" and "port" not in value:
+        yield f"{path} needs a port, or the name client"
+
+
+def _scrape_endpoint(value: object, path: str) -> Iterator[str]:
+    is_node = isinstance(value, dict) and value.get("port") == "metrics"
+    yield from _fields(
+        f"interval scrapeTimeout metricRelabelings {'' if is_node else 'path'}",
+        key="port",
+        port=_must(
+            lambda name: name not in ("client", "peer", "admin"), "must be metrics or a sidecar's"
+        ),
+        relabelings=_each(_must(_keeps_target, "cannot change the scrape target")),
+    )(value, path)
+
+
 def _container(value: object, path: str) -> Iterator[str]:
     is_node = isinstance(value, dict) and value.get("name") == names.CONTAINER
     yield from (_NODE if is_node else _SIDECAR)(value, path)
@@ -195,6 +304,7 @@ _NODE = _fields(
             ),
         )
     ),
+    envFrom=_each(_variable_source),
     volumeMounts=_each(
         _fields(
             _MOUNT_OPTIONS,
@@ -213,13 +323,15 @@ _SIDECAR = _fields(
     key="name",
     ports=_each(
         _fields(
-            "protocol",
+            protocol=_must(lambda name: name in ("TCP", "UDP", "SCTP", None), "is unknown"),
             name=_must(
                 lambda name: name not in ("client", "peer", "metrics", "admin"), "is the node's"
             ),
             containerPort=_must(
-                lambda port: port not in range(names.CLIENT_PORT, names.ADMIN_PORT + 1),
-                "is the node's",
+                lambda port: (
+                    isinstance(port, int) and not names.CLIENT_PORT <= port <= names.ADMIN_PORT
+                ),
+                "must be a number, and none of the node's ports",
             ),
         )
     ),
@@ -229,7 +341,7 @@ _SIDECAR = _fields(
 _POD_TEMPLATE = _fields(
     metadata=_METADATA,
     spec=_fields(
-        "dnsConfig hostAliases hostUsers runtimeClassName schedulerName",
+        "dnsConfig dnsPolicy hostAliases hostUsers runtimeClassName schedulerName",
         containers=_each(_container),
         initContainers=_each(_SIDECAR),
         volumes=_each(
@@ -250,27 +362,14 @@ _SERVICE = _fields(
     spec=_fields(
         "allocateLoadBalancerNodePorts externalTrafficPolicy ipFamilies ipFamilyPolicy "
         "loadBalancerClass loadBalancerIP loadBalancerSourceRanges sessionAffinity "
-        "sessionAffinityConfig trafficDistribution",
-        ports=_each(
-            _fields(
-                "nodePort appProtocol",
-                key="name",
-                name=_must(lambda name: name == "client", "must be client"),
-            )
-        ),
+        "sessionAffinityConfig trafficDistribution internalTrafficPolicy",
+        ports=_each(_service_port),
     ),
 )
 _POD_MONITOR = _fields(
     metadata=_METADATA,
     spec=_fields(
         "jobLabel podTargetLabels labelLimit sampleLimit targetLimit",
-        podMetricsEndpoints=_each(
-            _fields(
-                "interval scrapeTimeout metricRelabelings",
-                key="port",
-                port=_must(lambda name: name == "metrics", "must be metrics"),
-                relabelings=_each(_must(_keeps_target, "cannot change the scrape target")),
-            )
-        ),
+        podMetricsEndpoints=_each(_scrape_endpoint),
     ),
 )

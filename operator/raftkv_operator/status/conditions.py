@@ -1,8 +1,11 @@
-"""Evaluate the status conditions, one function each. `report.py` adds the transition times."""
+"""Evaluate the status conditions, one function each.
+
+`health.py` has Available and Degraded, and `report.py` adds the transition times.
+"""
 
 from collections import Counter
 
-from msgspec import Struct, structs
+from msgspec import structs
 
 from raftkv_operator.model import names
 from raftkv_operator.model.cluster import Cluster
@@ -21,34 +24,16 @@ from raftkv_operator.planner.backups import (
     stalled_backup,
 )
 from raftkv_operator.planner.bootstrap import (
-    Adoptable,
-    Foreign,
     Formation,
     Formed,
-    Fresh,
-    TargetLost,
-    Unconfirmed,
-    Waiting,
 )
-from raftkv_operator.planner.canary import has_failed, why_failed
 from raftkv_operator.planner.encryption import CONNECT_BY_TLS, TLS_ONLY, plain_clients, too_old
 from raftkv_operator.planner.led_cluster import Fault
 from raftkv_operator.planner.plan import Plan
-from raftkv_operator.planner.problems import node_errors
 from raftkv_operator.planner.upgrades import upgrade_status
+from raftkv_operator.status.health import available, degraded
 from raftkv_operator.status.members import Membership
-
-# Longer than a new pod goes without any report from its kubelet.
-_LOST_SECONDS = 30.0
-
-
-class Verdict(Struct, frozen=True):
-    """A condition without its transition time and generation."""
-
-    type: ConditionType
-    status: ConditionStatus
-    reason: str  # a `Reason`, or a node's problem code
-    message: str
+from raftkv_operator.status.verdict import Verdict, false, true
 
 
 def evaluate_all(
@@ -59,10 +44,7 @@ def evaluate_all(
     membership: Membership,
 ) -> list[Verdict]:
     """Evaluate all conditions. ``problems`` come from both planning and execution."""
-    is_available = available(cluster, plan.formation, problems, membership)
-    if is_available.status is ConditionStatus.TRUE and (errors := node_errors(observed)):
-        text = f"a leader is elected, but requests fail: {errors[0].message}"
-        is_available = structs.replace(is_available, message=text)
+    is_available = available(cluster, observed, plan, problems, membership)
     is_progressing = progressing(cluster, plan)
     warnings = [node_warning(observed), shared_machine(observed, membership)]
     is_degraded = degraded(cluster, observed, plan, problems, membership)
@@ -98,170 +80,58 @@ def ready(
     """Ready: the cluster matches its spec and is serving, or is hibernated as specified."""
     kind = ConditionType.READY
     if is_degraded.reason in (Reason.RESTORE_FAILED, Reason.INVALID_SPEC, Reason.UNKNOWN_FIELDS):
-        return _false(kind, is_degraded.reason, is_degraded.message)
+        return false(kind, is_degraded.reason, is_degraded.message)
     if is_available.status is ConditionStatus.FALSE and is_available.reason != Reason.HIBERNATED:
-        return _false(kind, is_available.reason, is_available.message)
+        return false(kind, is_available.reason, is_available.message)
     if plan.held:
-        return _false(kind, Reason.PAUSED, f"spec.paused is true; pending: {'; '.join(plan.held)}")
+        return false(kind, Reason.PAUSED, f"spec.paused is true; pending: {'; '.join(plan.held)}")
     # What the operator waits for is rarely the cause, but it says best how a member is returning.
     is_returning = is_degraded.reason == Reason.MEMBERS_UNHEALTHY
     for verdict in (is_progressing, is_degraded) if is_returning else (is_degraded, is_progressing):
         if verdict.status is ConditionStatus.TRUE:
-            return _false(kind, verdict.reason, verdict.message)
+            return false(kind, verdict.reason, verdict.message)
     if is_grown.status is ConditionStatus.FALSE:
-        return _false(kind, is_grown.reason, is_grown.message)
+        return false(kind, is_grown.reason, is_grown.message)
     if is_available.status is ConditionStatus.FALSE:
-        return _true(kind, is_available.reason, is_available.message)
-    return _true(kind, Reason.AS_SPECIFIED, "the cluster matches the spec")
-
-
-def available(
-    cluster: Cluster,
-    formation: Formation,
-    problems: tuple[Fault, ...],
-    membership: Membership,
-) -> Verdict:
-    """Available: a majority follows a leader, so clients can read and write."""
-    kind = ConditionType.AVAILABLE
-    match formation:
-        case Formed():
-            if membership.leader is not None:
-                return _true(
-                    kind, Reason.SERVING, "a leader is elected: reads and writes are served"
-                )
-            return _leaderless(cluster, problems, membership)
-        case Foreign(message=message):
-            return _false(kind, Reason.FOREIGN_DATA, message)
-        case TargetLost(message=message):
-            return _false(kind, Reason.BOOTSTRAP_TARGET_LOST, message)
-        case Waiting(reason=reason, message=message):
-            conflict = next(
-                (item for item in problems if item.reason == Reason.NAME_CONFLICT), None
-            )
-            if conflict is not None:
-                return _false(kind, conflict.reason, conflict.message)
-            return _false(kind, reason, message)
-        case Unconfirmed(record=record) if record.restored:
-            text = f"restoring a backup into {record.members[0].pod}"
-            return _false(kind, Reason.RESTORING, text)
-        case Fresh() | Adoptable() | Unconfirmed():
-            return _false(kind, Reason.BOOTSTRAPPING, "the initial members are forming the cluster")
-
-
-def _leaderless(cluster: Cluster, problems: tuple[Fault, ...], membership: Membership) -> Verdict:
-    """Explain why there is no leader: an election, a lost quorum or hibernation."""
-    found = {item.reason: item.message for item in problems}
-    if Reason.VOLUMES_LOST in found:
-        return _false(ConditionType.AVAILABLE, Reason.QUORUM_LOST, found[Reason.VOLUMES_LOST])
-    if cluster.spec.replicas == 0 and cluster.status.hibernated:
-        text = "spec.replicas is 0: the pods are stopped"
-        if Reason.CLAIMS_MISSING not in found:
-            text += " and the data is kept"
-        return _false(ConditionType.AVAILABLE, Reason.HIBERNATED, text)
-    if cluster.status.hibernated:
-        return _false(ConditionType.AVAILABLE, Reason.WAKING, "the recorded members are starting")
-    if membership.cut_off is not None:
-        return _false(ConditionType.AVAILABLE, Reason.PEERS_UNREACHABLE, membership.cut_off.message)
-    if membership.unreached:
-        unreached = ", ".join(membership.unreached)
-        text = f"the voters pass their probes, but the operator cannot reach {unreached}"
-        return _true(ConditionType.AVAILABLE, Reason.SERVING, text)
-    voters = [member for member in membership.members if member.voter]
-    missing = [member.name for member in voters if not member.healthy]
-    responding, needed = len(voters) - len(missing), len(voters) // 2 + 1
-    if responding >= needed:
-        return _false(ConditionType.AVAILABLE, Reason.ELECTING, "the voters are electing a leader")
-    text = (
-        f"{responding} of {len(voters)} voters of {cluster.name} respond; "
-        f"needed: {needed}; missing: {', '.join(missing)}"
-    )
-    if cluster.status.recovery is not None:
-        text += "; if they cannot return, see status.recovery"
-    return _false(ConditionType.AVAILABLE, Reason.QUORUM_LOST, text)
+        return true(kind, is_available.reason, is_available.message)
+    return true(kind, Reason.AS_SPECIFIED, "the cluster matches the spec")
 
 
 def progressing(cluster: Cluster, plan: Plan) -> Verdict:
     """Progressing: the operator is making a change or waiting for one to finish."""
     kind = ConditionType.PROGRESSING
     if cluster.spec.paused:
-        return _false(kind, Reason.PAUSED, "spec.paused is true: nothing is changed")
+        return false(kind, Reason.PAUSED, "spec.paused is true: nothing is changed")
     if plan.operation is not None:
         if plan.wait is not None and not plan.actions:
-            return _true(kind, plan.operation.type, plan.wait.reason)
-        return _true(kind, plan.operation.type, (*plan.ahead, plan.operation.step)[0])
+            return true(kind, plan.operation.type, plan.wait.reason)
+        return true(kind, plan.operation.type, (*plan.ahead, plan.operation.step)[0])
     if plan.wait is not None:
-        return _true(kind, Reason.WAITING, plan.wait.reason)
+        return true(kind, Reason.WAITING, plan.wait.reason)
     if plan.changes:
         # These actions may lead to more, such as a rolling restart after a template change.
-        return _true(kind, Reason.APPLYING, "; ".join(map(describe, plan.changes)))
-    return _false(kind, Reason.SETTLED, "no changes are pending")
-
-
-def degraded(
-    cluster: Cluster,
-    observed: Observed,
-    plan: Plan,
-    problems: tuple[Fault, ...],
-    membership: Membership,
-) -> Verdict:
-    """Degraded: something needs attention. The reason is that of the first problem.
-
-    A requested restart or membership change is not a problem, unless its pod fails.
-    """
-    kind = ConditionType.DEGRADED
-    operation = plan.operation
-    is_requested = operation is not None and operation.type != Reason.REPLACE_MEMBER
-    expected = operation.target if operation is not None and is_requested else None
-    awaited = observed.pod(expected or "")
-    if awaited is not None and awaited.node is None and awaited.lost_seconds > _LOST_SECONDS:
-        expected = None  # the operation waits for a machine that is down
-    found = list(problems)
-    reported = {expected}
-    if membership.cut_off is not None:
-        found.append(Fault(Reason.PEERS_UNREACHABLE, membership.cut_off.message))
-        reported.update(membership.cut_off.pods)
-    unhealthy = [
-        member.name
-        for member in membership.members
-        if not member.healthy and member.name not in reported
-    ]
-    is_hibernated = bool(cluster.status.hibernated)  # or waking
-    if unhealthy and not is_hibernated:
-        observer = "the leader" if membership.leader is not None else "the operator"
-        why = {name: observed.why_unresponsive(name) for name in unhealthy}
-        unhealthy = [f"{name} ({text})" if text else name for name, text in why.items()]
-        text = f"{observer} cannot reach {', '.join(unhealthy)}"
-        found.append(Fault(Reason.MEMBERS_UNHEALTHY, text))
-        reported.update(why)
-    if not any(item.reason in (Reason.UPDATE_STALLED, Reason.POD_NOT_RUNNING) for item in found):
-        found += [
-            Fault(Reason.POD_NOT_RUNNING, f"{pod.name} is not running: {why_failed(pod)}")
-            for pod in observed.pods
-            if has_failed(cluster, plan.led, pod) and pod.name not in reported - {expected}
-        ]
-    if found:
-        return _true(kind, found[0].reason, "; ".join(item.message for item in found))
-    return _false(kind, Reason.HEALTHY, "no known problems")
+        return true(kind, Reason.APPLYING, "; ".join(map(describe, plan.changes)))
+    return false(kind, Reason.SETTLED, "no changes are pending")
 
 
 def quorum_at_risk(cluster: Cluster, formation: Formation, membership: Membership) -> Verdict:
     """QuorumAtRisk: one more failure would stop a cluster of three or more voters."""
     kind = ConditionType.QUORUM_AT_RISK
     if not isinstance(formation, Formed):
-        return _false(kind, Reason.NOT_FORMED, "there is no cluster yet")
+        return false(kind, Reason.NOT_FORMED, "there is no cluster yet")
     if cluster.status.hibernated:
-        return _false(kind, Reason.HIBERNATED, "the cluster is hibernated or waking up")
+        return false(kind, Reason.HIBERNATED, "the cluster is hibernated or waking up")
     if membership.fault_tolerance is None:
-        return _true(kind, Reason.NO_LEADER, "no leader reports the health of the voters")
+        return true(kind, Reason.NO_LEADER, "no leader reports the health of the voters")
     if membership.voters <= 2:
-        return _false(kind, Reason.NOT_REDUNDANT, "one or two voters tolerate no failure by design")
+        return false(kind, Reason.NOT_REDUNDANT, "one or two voters tolerate no failure by design")
     if membership.fault_tolerance == 0:
-        return _true(
+        return true(
             kind, Reason.NO_SPARE_VOTER, "the loss of one more voter would stop the cluster"
         )
     spare = membership.fault_tolerance
     text = f"{spare} more {'voter' if spare == 1 else 'voters'} may fail"
-    return _false(kind, Reason.SPARE_VOTERS, text)
+    return false(kind, Reason.SPARE_VOTERS, text)
 
 
 def storage_resize(size: str, plan: Plan, problems: tuple[Fault, ...]) -> Verdict:
@@ -269,10 +139,10 @@ def storage_resize(size: str, plan: Plan, problems: tuple[Fault, ...]) -> Verdic
     kind = ConditionType.STORAGE_RESIZE
     for item in problems:
         if item.reason == Reason.STORAGE_RESIZE:
-            return _false(kind, Reason.REFUSED, item.message)
+            return false(kind, Reason.REFUSED, item.message)
     if plan.growing is not None:
-        return _false(kind, Reason.GROWING, f"the spec requests {size}: {plan.growing}")
-    return _true(kind, Reason.AS_SPECIFIED, "the volume sizes match the spec")
+        return false(kind, Reason.GROWING, f"the spec requests {size}: {plan.growing}")
+    return true(kind, Reason.AS_SPECIFIED, "the volume sizes match the spec")
 
 
 def even_voters(cluster: Cluster) -> Verdict:
@@ -281,8 +151,8 @@ def even_voters(cluster: Cluster) -> Verdict:
     replicas = cluster.spec.replicas
     if replicas > 0 and replicas % 2 == 0:
         text = f"{replicas} voters tolerate no more failures than {replicas - 1}"
-        return _true(kind, Reason.EVEN_REPLICAS, text)
-    return _false(kind, Reason.ODD_REPLICAS, "the number of voters is odd")
+        return true(kind, Reason.EVEN_REPLICAS, text)
+    return false(kind, Reason.ODD_REPLICAS, "the number of voters is odd")
 
 
 def encrypted(cluster: Cluster, observed: Observed, plan: Plan) -> Verdict:
@@ -295,21 +165,21 @@ def encrypted(cluster: Cluster, observed: Observed, plan: Plan) -> Verdict:
             "members and clients use plain HTTP. To enable TLS without downtime: kubectl -n "
             f"{cluster.namespace} patch rkv {cluster.name} --type merge -p '{patch}'"
         )
-        return _false(kind, Reason.PLAIN_TEXT, text)
+        return false(kind, Reason.PLAIN_TEXT, text)
     old = too_old(cluster, observed)
     if old:
         text = f"the image of {', '.join(old)} is too old for TLS: set spec.image to a newer one"
-        return _false(kind, Reason.IMAGE_TOO_OLD, text)
+        return false(kind, Reason.IMAGE_TOO_OLD, text)
     if tls is None or tls.step < CONNECT_BY_TLS or cluster.tls_mode is TlsMode.DISABLED:
         text = f"changing to {cluster.tls_mode.value}: see status.plan"
-        return _false(kind, Reason.CHANGING, text)
+        return false(kind, Reason.CHANGING, text)
     if tls.step < TLS_ONLY and observed.tokens_refused is not None:
         why = observed.tokens_refused
         text = f"members use TLS, but cannot authenticate callers on the admin port: {why}"
-        return _true(kind, Reason.TOKENS_UNAVAILABLE, text)
+        return true(kind, Reason.TOKENS_UNAVAILABLE, text)
     if tls.step < TLS_ONLY:
         text = "members use TLS but still accept plain text: see status.plan"
-        return _false(kind, Reason.CHANGING, text)
+        return false(kind, Reason.CHANGING, text)
     if cluster.tls_mode is TlsMode.REQUIRED:
         before = cluster.status.condition(kind)
         access = names.access_config_map(cluster.name)
@@ -322,14 +192,14 @@ def encrypted(cluster: Cluster, observed: Observed, plan: Plan) -> Verdict:
             )
         )
         if is_pending and (before is None or before.reason != Reason.REQUIRED):
-            return _false(kind, Reason.CHANGING, "not every member requires TLS from clients yet")
-        return _true(kind, Reason.REQUIRED, "members and clients use TLS")
+            return false(kind, Reason.CHANGING, "not every member requires TLS from clients yet")
+        return true(kind, Reason.REQUIRED, "members and clients use TLS")
     count = plain_clients(observed)
     seen = f"up to {count} {'clients' if count > 1 else 'client'}" if count else "no client"
     text = f"members use TLS and clients may; {seen} used plain text in the last 10 minutes"
     if cluster.spec.access is not None:
         text += ". Tokens sent in plain text can be intercepted: set tls.mode to Required"
-    return _true(kind, Reason.OPTIONAL, text)
+    return true(kind, Reason.OPTIONAL, text)
 
 
 def certificate_expiring(observed: Observed) -> Verdict:
@@ -343,7 +213,7 @@ def certificate_expiring(observed: Observed) -> Verdict:
         if item.expiring
     ]
     if not found:
-        return _false(kind, Reason.NONE_EXPIRING, "no member reports an expiring certificate")
+        return false(kind, Reason.NONE_EXPIRING, "no member reports an expiring certificate")
     first, pod = min(found, key=lambda pair: seconds_of(pair[0].not_after))
     is_expired = seconds_of(first.not_after) <= observed.now_seconds
     remedy = "renew spec.tls.secretName" if first.use == "tls" else "see spec.tls"
@@ -351,7 +221,7 @@ def certificate_expiring(observed: Observed) -> Verdict:
         f"the certificate {first.subject} ({first.use}) of {pod} "
         f"{'expired' if is_expired else 'expires'} at {first.not_after}: {remedy}"
     )
-    return _true(kind, Reason.EXPIRED if is_expired else Reason.EXPIRES_SOON, text)
+    return true(kind, Reason.EXPIRED if is_expired else Reason.EXPIRES_SOON, text)
 
 
 def node_warning(observed: Observed) -> Verdict:
@@ -368,8 +238,8 @@ def node_warning(observed: Observed) -> Verdict:
             if item not in pod.node.errors and item.code != "InsecureListener":
                 found.setdefault(item.code, f"{pod.name}: {item.message}")
     if not found:
-        return _false(kind, Reason.NO_WARNINGS, "no member reports a warning")
-    return _true(kind, next(iter(found)), "; ".join(found.values()))
+        return false(kind, Reason.NO_WARNINGS, "no member reports a warning")
+    return true(kind, next(iter(found)), "; ".join(found.values()))
 
 
 def shared_machine(observed: Observed, membership: Membership) -> Verdict:
@@ -377,7 +247,7 @@ def shared_machine(observed: Observed, membership: Membership) -> Verdict:
     kind = ConditionType.SHARED_MACHINE
     pods = {member.name: observed.pod(member.name) for member in membership.members if member.voter}
     if len(pods) <= 2:
-        return _false(kind, Reason.NOT_REDUNDANT, "one or two voters tolerate no failure by design")
+        return false(kind, Reason.NOT_REDUNDANT, "one or two voters tolerate no failure by design")
     machines = Counter(pod.machine for pod in pods.values() if pod is not None and pod.machine)
     for machine, count in machines.most_common(1):
         if len(pods) - count <= len(pods) // 2:
@@ -385,8 +255,8 @@ def shared_machine(observed: Observed, membership: Membership) -> Verdict:
                 f"{count} of {len(pods)} voters run on {machine}, so its loss would stop the "
                 "cluster, whatever status.faultTolerance says"
             )
-            return _true(kind, Reason.SINGLE_POINT_OF_FAILURE, text)
-    return _false(kind, Reason.SPREAD, "a majority of the voters survives the loss of any machine")
+            return true(kind, Reason.SINGLE_POINT_OF_FAILURE, text)
+    return false(kind, Reason.SPREAD, "a majority of the voters survives the loss of any machine")
 
 
 def rollback_possible(cluster: Cluster, observed: Observed) -> Verdict:
@@ -394,9 +264,9 @@ def rollback_possible(cluster: Cluster, observed: Observed) -> Verdict:
     kind = ConditionType.ROLLBACK_POSSIBLE
     upgrade = upgrade_status(cluster, observed)
     if upgrade is None:
-        return _false(kind, Reason.NOT_REPORTED, "no member reports an upgrade")
+        return false(kind, Reason.NOT_REPORTED, "no member reports an upgrade")
     if not upgrade.rollback_possible:
-        return _false(kind, Reason.FINALIZED, "earlier releases cannot read the data")
+        return false(kind, Reason.FINALIZED, "earlier releases cannot read the data")
     until = {
         UpgradeState.HELD: "while the upgrade is held",
         UpgradeState.PENDING: f"until {upgrade.rollback_until}",
@@ -405,13 +275,13 @@ def rollback_possible(cluster: Cluster, observed: Observed) -> Verdict:
         f"spec.image can be set back to release {upgrade.rollback_to} {until}. To finalize the "
         f"upgrade now, set spec.upgrade.finalizeLevel to {upgrade.supported_level}"
     )
-    return _true(kind, Reason(upgrade.state.value), text)
+    return true(kind, Reason(upgrade.state.value), text)
 
 
 def paused(cluster: Cluster) -> Verdict:
     if cluster.spec.paused:
-        return _true(ConditionType.PAUSED, Reason.REQUESTED, "spec.paused is true")
-    return _false(ConditionType.PAUSED, Reason.NOT_REQUESTED, "spec.paused is false")
+        return true(ConditionType.PAUSED, Reason.REQUESTED, "spec.paused is true")
+    return false(ConditionType.PAUSED, Reason.NOT_REQUESTED, "spec.paused is false")
 
 
 def backed_up(cluster: Cluster, observed: Observed) -> Verdict:
@@ -419,14 +289,14 @@ def backed_up(cluster: Cluster, observed: Observed) -> Verdict:
     kind = ConditionType.BACKED_UP
     status = backup_status(cluster, observed)
     if status is None:
-        return _false(kind, Reason.NOT_CONFIGURED, "spec.backup is not set")
+        return false(kind, Reason.NOT_CONFIGURED, "spec.backup is not set")
     if error := invalid_schedule(cluster):
-        return _false(kind, Reason.INVALID_SCHEDULE, error)
+        return false(kind, Reason.INVALID_SCHEDULE, error)
     if stalled := stalled_backup(observed):
-        return _false(kind, Reason.STALLED, stalled)
+        return false(kind, Reason.STALLED, stalled)
     verified, failure = status.last_verified, status.last_failure
     if failure is not None and (verified is None or failure.at > verified.at):
-        return _false(kind, Reason.FAILED, failure.message)
+        return false(kind, Reason.FAILED, failure.message)
     fresh = freshness(cluster, observed)
     if fresh is not None and observed.now_seconds > fresh.overdue_at:
         last = (
@@ -434,32 +304,24 @@ def backed_up(cluster: Cluster, observed: Observed) -> Verdict:
             if verified is None
             else f"the latest is from {verified.at}"
         )
-        return _false(kind, Reason.OVERDUE, f"two scheduled backups were missed: {last}")
+        return false(kind, Reason.OVERDUE, f"two scheduled backups were missed: {last}")
     if status.archive_gap is not None:
         gap = status.archive_gap
         text = f"changes since {gap.since} are not in the archive: {gap.message}"
-        return _false(kind, Reason.ARCHIVE_GAP, text)
+        return false(kind, Reason.ARCHIVE_GAP, text)
     if cluster.spec.backup is not None and cluster.spec.backup.suspend:
-        return _false(kind, Reason.SUSPENDED, "spec.backup.suspend is true")
+        return false(kind, Reason.SUSPENDED, "spec.backup.suspend is true")
     before = cluster.status.condition(kind)
     was_archived = before is not None and before.status is ConditionStatus.TRUE
     if verified is None and (is_archived(observed) or was_archived):
-        return _true(
+        return true(
             kind, Reason.VERIFIED, "continuous archiving is running, based on a verified backup"
         )
     if verified is None:
         job = names.backup_job(cluster.name)
         text = f"no backup yet. To start one now: kubectl create job --from=cronjob/{job} NAME"
-        return _false(kind, Reason.NONE_YET, text)
+        return false(kind, Reason.NONE_YET, text)
     text = f"{verified.url} passed a test restore at {verified.at}"
     if is_archived(observed):
         text += ", and continuous archiving is running"
-    return _true(kind, Reason.VERIFIED, text)
-
-
-def _true(kind: ConditionType, reason: str, message: str) -> Verdict:
-    return Verdict(kind, ConditionStatus.TRUE, reason, message)
-
-
-def _false(kind: ConditionType, reason: str, message: str) -> Verdict:
-    return Verdict(kind, ConditionStatus.FALSE, reason, message)
+    return true(kind, Reason.VERIFIED, text)

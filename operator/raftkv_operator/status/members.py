@@ -4,6 +4,8 @@ Without a leader that a majority follows, the last known members are kept with t
 majority check matters because a bootstrapped node leads even before any peer can reach it.
 """
 
+from collections.abc import Mapping
+
 from msgspec import Struct
 
 from raftkv_operator.model import names
@@ -37,6 +39,7 @@ class Membership(Struct, frozen=True, kw_only=True):
     voters: int = 0
     fault_tolerance: int | None = None  # how many more voters can fail; None without a leader
     cut_off: CutOff | None = None
+    impaired: Mapping[str, str] = {}  # why members that respond to the leader are unhealthy
     unreached: tuple[str, ...] = ()  # serving pods that only the operator cannot reach
 
 
@@ -68,6 +71,11 @@ def assess_membership(cluster: Cluster, observed: Observed) -> Membership:
         voters=len(view.voters),
         fault_tolerance=_fault_tolerance(view, healthy),
         cut_off=_cut_off(observed, f"{leader} has no contact with", _out_of_contact(view)),
+        impaired={
+            member.name: member.problem
+            for member in view.members
+            if view.is_in_contact(member) and not view.is_healthy(member)
+        },
     )
 
 
@@ -86,7 +94,7 @@ def _is_followed(observed: Observed, view: NodeCluster) -> bool:
         if pod.node is not None and (pod.node.leader, pod.node.term) == (view.leader, view.term)
     }
     in_contact = {
-        item.id for item in view.members if view.is_healthy(item) and item.match_index != 0
+        item.id for item in view.members if view.is_in_contact(item) and item.match_index != 0
     }
     halves = (view.voters, view.voters_outgoing)
     return all(is_quorum(following | in_contact, half) for half in halves if half)

@@ -26,7 +26,6 @@ from raftkv_operator.model.status import (
 from raftkv_operator.planner.actions import PostEvent
 from raftkv_operator.planner.backups import backup_status
 from raftkv_operator.planner.bootstrap import Formed
-from raftkv_operator.planner.canary import template_status
 from raftkv_operator.planner.encryption import plain_clients
 from raftkv_operator.planner.healing import recent_replacements
 from raftkv_operator.planner.led_cluster import Fault
@@ -35,8 +34,9 @@ from raftkv_operator.planner.recovery import recovery_status
 from raftkv_operator.planner.restore import restore_status
 from raftkv_operator.planner.storage import reached_size
 from raftkv_operator.planner.upgrades import upgrade_status
-from raftkv_operator.status.conditions import Verdict, evaluate_all
+from raftkv_operator.status.conditions import evaluate_all
 from raftkv_operator.status.members import Membership, assess_membership
+from raftkv_operator.status.verdict import Verdict
 
 
 def build_status(
@@ -63,7 +63,7 @@ def build_status(
         restore=restore_status(cluster, observed, is_formed=isinstance(plan.formation, Formed)),
         recovery=recovery_status(cluster, observed, is_led=plan.led is not None),
         tls=_tls(cluster, observed),
-        template=template_status(cluster, observed, plan.led),
+        template=plan.template,
         upgrade=upgrade_status(cluster, observed),
         operation=_operation(cluster, plan, now),
         plan=plan.ahead[:_AHEAD_MAX] or ((plan.wait.reason,) if plan.wait is not None else ()),
@@ -296,6 +296,10 @@ def _event_type(condition: Condition, before: Condition | None) -> str | None:
             return None if was_true else "Normal"
         if condition.reason == Reason.HIBERNATED:
             return "Normal"
+        if condition.reason == Reason.NO_ENDPOINTS and not was_true:
+            return None  # every start passes through this state
+        if condition.reason == Reason.ROLLING_RESTART:
+            return None  # announced as NotFree
         has_failed = condition.reason in {
             Reason.QUORUM_LOST,
             Reason.FOREIGN_DATA,

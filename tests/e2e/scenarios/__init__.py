@@ -23,19 +23,27 @@ from tests.e2e.scenarios import (
     upgrades,
 )
 
-__all__ = ["LIGHT_SCENARIOS", "LONG_SCENARIOS", "SCENARIOS", "Scenario"]
+__all__ = ["DEMO_SCENARIOS", "LIGHT_SCENARIOS", "LONG_SCENARIOS", "SCENARIOS", "Scenario"]
 
-# These use their own clusters and no load, so they run concurrently.
+# These need no load, but share the cluster `demo`, so they take turns among the light scenarios.
+DEMO_SCENARIOS: tuple[Scenario, ...] = (
+    *changes.DEMO_SCENARIOS,
+    *network.DEMO_SCENARIOS,
+    *refusals.DEMO_SCENARIOS,
+)
+
+# These need no load, so they run concurrently. The longest come first, so that none is left over.
 LIGHT_SCENARIOS: tuple[Scenario, ...] = (
-    *mistakes.LIGHT_SCENARIOS,
-    *refusals.LIGHT_SCENARIOS,
-    *changes.LIGHT_SCENARIOS,
-    *operators.LIGHT_SCENARIOS,
-    *habits.LIGHT_SCENARIOS,
-    *platforms.LIGHT_SCENARIOS,
-    *encryption.LIGHT_SCENARIOS,
+    *DEMO_SCENARIOS,
     *recovery.LIGHT_SCENARIOS,
     *backups.LIGHT_SCENARIOS,
+    *mistakes.LIGHT_SCENARIOS,
+    *platforms.LIGHT_SCENARIOS,
+    *changes.LIGHT_SCENARIOS,
+    *encryption.LIGHT_SCENARIOS,
+    *habits.LIGHT_SCENARIOS,
+    *operators.LIGHT_SCENARIOS,
+    *refusals.LIGHT_SCENARIOS,
 )
 
 SCENARIOS: tuple[Scenario, ...] = (

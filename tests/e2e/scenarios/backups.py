@@ -5,7 +5,15 @@ from pathlib import Path
 from time import gmtime, strftime, time
 
 from tests.e2e.environment import build_image
-from tests.e2e.kubectl import E2EError, JsonObject, NotYetError, hold, restricted_pod, wait_until
+from tests.e2e.kubectl import (
+    HELPER_RESOURCES,
+    E2EError,
+    JsonObject,
+    NotYetError,
+    hold,
+    restricted_pod,
+    wait_until,
+)
 from tests.e2e.raft_cluster import RaftCluster
 from tests.e2e.scenario import Scenario
 from tests.e2e.scenarios.steps import require_event
@@ -164,7 +172,7 @@ def _start_store(suite: Suite) -> bool:
 def _store(url: str) -> tuple[JsonObject, ...]:
     metadata = {"name": _STORE, "namespace": CLUSTERS_NAMESPACE}
     labels = {"app.kubernetes.io/name": _STORE}
-    pod = restricted_pod("store", f"{_STORE}:dev")
+    pod = restricted_pod("store", f"{_STORE}:dev", resources=HELPER_RESOURCES)
     access = {
         "AWS_ENDPOINT_URL": url,
         "AWS_REGION": "us-east-1",

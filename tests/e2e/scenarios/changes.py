@@ -282,9 +282,9 @@ SCENARIOS = (
     Scenario("scale", "3 -> 5 -> 3 under load", scale),
     Scenario("roll", "another quota and history under load, leader last", roll),
     Scenario("grow-storage", "larger volumes, no restart", grow_storage),
-    Scenario("hibernate", "no pods, and back", hibernate),
     Scenario("paused", "nothing is changed while paused", paused),
 )
+DEMO_SCENARIOS = (Scenario("hibernate", "no pods, and back", hibernate),)
 LIGHT_SCENARIOS = (
     Scenario("grow-refused", "the storage class cannot grow", grow_refused),
     Scenario("grow-stuck", "volumes that do not reach their size", grow_stuck),

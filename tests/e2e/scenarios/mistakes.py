@@ -1,13 +1,20 @@
 """A mistake in the spec together with a fault, and the settings that platform teams ask for."""
 
 import json
+import re
+from functools import partial
+from pathlib import Path
 
-from tests.e2e.kubectl import CommandError, E2EError, JsonObject, restricted_pod
+import yaml
+
+from tests.e2e.kubectl import CommandError, E2EError, JsonObject
 from tests.e2e.raft_cluster import RaftCluster, is_ready
 from tests.e2e.scenario import Scenario
 from tests.e2e.scenarios.steps import member_ids, wait_replaced, wait_value
 from tests.e2e.suite import Suite
 
+_PAGE = Path(__file__).parents[3] / "docs" / "kubernetes.md"
+_EXAMPLE = re.compile(r"```yaml\n(spec:\n  service:.*?)```", re.DOTALL)
 _LITTLE_MEMORY = {"requests": {"memory": "24Mi"}, "limits": {"memory": "24Mi"}}
 
 
@@ -57,25 +64,47 @@ def rejected_spec(suite: Suite) -> None:
 
 
 def patched(suite: Suite) -> None:
-    """`spec.override` adds a sidecar and a fixed node port, and the operator then comes to rest."""
+    """The documented patches work after a plain `kubectl apply`, and edits by hand are undone."""
     suite.need_operator()
     cluster = suite.cluster("patched")
-    command = ["sh", "-c", "trap exit TERM; test -d /d && sleep 9999 & wait"]
-    mounts = [{"name": "data", "mountPath": "/d", "readOnly": True}]
-    containers = restricted_pod("mine", suite.image, command=command, volumeMounts=mounts)
-    override = {
-        "podTemplate": {"spec": {"containers": containers["containers"]}},
-        "service": {"spec": {"ports": [{"name": "client", "nodePort": 30740}]}},
-    }
-    cluster.apply(replicas=1, service={"type": "NodePort"}, override=override)
+    where = ("-n", cluster.namespace)
+    (example,) = _EXAMPLE.findall(_PAGE.read_text())
+    override = yaml.safe_load(example)["spec"]["override"]
+    _, exporter = override["podTemplate"]["spec"]["containers"]
+    port = exporter["ports"][0]["containerPort"]
+    serve = f"trap exit TERM; test -d /d && python -m http.server -d /tmp {port} & wait"
+    exporter |= {"image": suite.image, "command": ["sh", "-c", serve]}
+    exporter["volumeMounts"].append({"name": "data", "mountPath": "/d", "readOnly": True})
+    del override["service"]["spec"]["loadBalancerSourceRanges"]  # there is no load balancer here
+    manifest = cluster.manifest(replicas=1, service={"type": "NodePort"}, override=override)
+    suite.kubectl("apply", "-f", "-", stdin=json.dumps(manifest))
     cluster.wait_condition("Ready", "True", seconds=90)
-    service = cluster.kubectl.get("service", cluster.name, "-n", cluster.namespace)
-    found = len(cluster.pods()[0]["spec"]["containers"]), service["spec"]["ports"][0]["nodePort"]
-    if found != (2, 30740):
-        raise E2EError(f"the containers and the node port are {found}")
+    (pod,) = cluster.pods()
+    service = cluster.kubectl.get("service", cluster.name, *where)
+    found = len(pod["spec"]["containers"]), service["spec"]["ports"][0]["nodePort"]
+    if found != (2, 30740) or "fsGroupChangePolicy" in pod["spec"]["securityContext"]:
+        raise E2EError(f"the patches had no effect: {found}, {pod['spec']['securityContext']}")
+    for url in (
+        f"http://{pod['status']['podIP']}:{port}/",
+        f"http://{cluster.name}.{cluster.namespace}.svc:443/v1/status",
+    ):
+        wait_value(url, partial(_status_of, suite, url), 200)
+
+    def template() -> JsonObject:
+        return dict(cluster.stateful_set()["spec"]["template"])
+
+    before = template()
+    node = {"name": "raftkv", "env": [{"name": "BY_HAND", "value": "1"}]}
+    edit = {"spec": {"template": {"spec": {"nodeSelector": {"a": "b"}, "containers": [node]}}}}
+    suite.kubectl("patch", "statefulset", cluster.name, *where, "-p", json.dumps(edit))
+    wait_value("the additions are removed", template, before)
     cluster.patch_spec(override={"podTemplate": {"spec": {"hostPID": True}}})
     cluster.wait_condition("Ready", "False", "InvalidSpec", seconds=30)
     cluster.discard()
+
+
+def _status_of(suite: Suite, url: str) -> int:
+    return suite.client.request("GET", url).status
 
 
 def misspelled_fields(suite: Suite) -> None:
@@ -120,7 +149,7 @@ def team_roles(suite: Suite) -> None:
 LIGHT_SCENARIOS = (
     Scenario("update-held", "a bad update and a deleted pod", update_held),
     Scenario("rejected-spec", "a rejected template and a lost volume", rejected_spec),
-    Scenario("patched", "a sidecar and a node port through spec.override", patched),
+    Scenario("patched", "the documented spec.override, and edits by hand", patched),
     Scenario("misspelled-fields", "each refused by name", misspelled_fields),
     Scenario("team-roles", "the built-in role admin includes clusters", team_roles),
 )

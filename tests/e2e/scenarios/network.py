@@ -11,6 +11,7 @@ from tests.e2e.suite import AGENT_NAMESPACE, CLIENT_NAMESPACE, Suite
 _PEER_PORT = 7401
 _ADMIN_PORT = 7403
 _CONNECT_SECONDS = 2
+_Reach = Callable[[set[int]], set[int]]
 # Policies take a moment to be enforced.
 _POLICY_SECONDS = 30.0
 _POD_MONITORS = "podmonitors.monitoring.coreos.com"
@@ -141,39 +142,41 @@ def _namespace_peer(namespace: str) -> JsonObject:
     return {"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": namespace}}}
 
 
-def _wait_open(reach: Callable[[int], str], opened: set[int], closed: set[int]) -> None:
+def _wait_open(reach: _Reach, opened: set[int], closed: set[int]) -> None:
     def require_open() -> None:
-        seen = {port: reach(port) for port in sorted(opened | closed)}
-        if {port for port, response in seen.items() if response == "open"} != opened:
-            raise NotYetError(f"{seen}, and {sorted(opened)} should be open")
+        seen = reach(opened | closed)
+        if seen != opened:
+            raise NotYetError(f"{sorted(seen)} are open")
 
     wait_until(f"{sorted(opened)} are open, {sorted(closed)} not", require_open, seconds=30)
 
 
-def _reach_from_client(suite: Suite, ip: str) -> Callable[[int], str]:
+def _reach_from_client(suite: Suite, ip: str) -> _Reach:
     pods = suite.kubectl.items("pods", "-n", CLIENT_NAMESPACE)
     return _reach(suite, CLIENT_NAMESPACE, pods[0]["metadata"]["name"], ip)
 
 
-def _reach_from_agent(suite: Suite, ip: str) -> Callable[[int], str]:
+def _reach_from_agent(suite: Suite, ip: str) -> _Reach:
     suite.agent  # noqa: B018 - started
     pods = suite.kubectl.items("pods", "-n", AGENT_NAMESPACE)
+    pods = [pod for pod in pods if pod["metadata"].get("ownerReferences")]  # not the webhook
     return _reach(suite, AGENT_NAMESPACE, pods[0]["metadata"]["name"], ip)
 
 
-def _reach(suite: Suite, namespace: str, pod: str, ip: str) -> Callable[[int], str]:
-    """Return a probe that connects from a pod to a port: "open", "refused" or "silent"."""
+def _reach(suite: Suite, namespace: str, pod: str, ip: str) -> _Reach:
+    """Return a probe that connects from a pod to several ports at once, and lists the open ones."""
     script = (
-        "import socket, sys\n"
-        "try: socket.create_connection((sys.argv[1], int(sys.argv[2])), int(sys.argv[3]))\n"
-        "except TimeoutError: print('silent')\n"
-        "except OSError as error: print('refused')\n"
-        "else: print('open')"
+        "import socket, sys, threading\n"
+        "def connect(port):\n"
+        f"    try: socket.create_connection((sys.argv[1], port), {_CONNECT_SECONDS})\n"
+        "    except OSError: return\n"
+        "    sys.stdout.write(f'{port} ')\n"
+        "for port in sys.argv[2:]: threading.Thread(target=connect, args=[port]).start()"
     )
 
-    def reach(port: int) -> str:
-        command = ("python3", "-c", script, ip, str(port), str(_CONNECT_SECONDS))
-        return suite.kubectl("exec", "-n", namespace, pod, "--", *command).strip()
+    def reach(ports: set[int]) -> set[int]:
+        command = ("python3", "-c", script, ip, *map(str, ports))
+        return set(map(int, suite.kubectl("exec", "-n", namespace, pod, "--", *command).split()))
 
     return reach
 
@@ -183,8 +186,10 @@ def _takes_pods(node: JsonObject) -> bool:
     return not any(taint["effect"] != "PreferNoSchedule" for taint in taints)
 
 
+DEMO_SCENARIOS = (
+    Scenario("network-policy", "peer and admin ports are closed to strangers", network_policy),
+)
 SCENARIOS = (
     Scenario("placement", "one member on each machine, `restricted` enforced", placement),
-    Scenario("network-policy", "peer and admin ports are closed to strangers", network_policy),
     Scenario("pod-monitor", "said without its kind, made with it", pod_monitor),
 )

@@ -89,8 +89,8 @@ def _expect_refusal(suite: Suite, manifest: JsonObject, sentence: str) -> None:
     raise E2EError(f"{manifest['spec']} was accepted; wanted {sentence!r}")
 
 
+DEMO_SCENARIOS = (Scenario("broken-changes", "shrinking storage is refused", broken_changes),)
 LIGHT_SCENARIOS = (
     Scenario("broken-resources", "each refused with a sentence", broken_resources),
-    Scenario("broken-changes", "shrinking storage is refused", broken_changes),
     Scenario("foreign-object", "a user's object of that name is left alone", foreign_object),
 )

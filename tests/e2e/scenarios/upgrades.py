@@ -24,7 +24,7 @@ from tests.e2e.scenarios.steps import (
     wait_value,
 )
 from tests.e2e.suite import Suite
-from tests.releases import FIRST, LATEST, RELEASES, Release, extract
+from tests.releases import FIRST, LATEST_TO_FINALIZE, RELEASES, Release, extract
 
 _KEYS = 50
 
@@ -50,7 +50,7 @@ def upgrade(suite: Suite, release: Release) -> None:
             cluster.patch_spec(upgrade={"hold": True})
             _set_image(cluster, suite.image)
             cluster.wait_condition("RollbackPossible", "True", "Held", seconds=60)
-            if release == LATEST:
+            if release == LATEST_TO_FINALIZE:
                 _set_image(cluster, image)
                 _set_image(cluster, suite.image)
                 cluster.wait_condition("RollbackPossible", "True", "Held", seconds=60)
@@ -69,9 +69,35 @@ def upgrade(suite: Suite, release: Release) -> None:
     suite.uninstall_operator()
 
 
+def same_level(suite: Suite, release: Release) -> None:
+    """Upgrade from a release that leaves nothing to finalize, and return to it."""
+    with _installed(suite, release) as released:
+        if released is None:
+            return
+    cluster = suite.cluster("upgraded")
+    cluster.apply(image=released[1])
+    cluster.wait_settled()
+    members, pods = member_ids(cluster), pod_uids(cluster)
+    suite.operator.upgrade_chart()
+    _require_at_work(suite, cluster)
+    wait_changed(cluster)
+    _require_same_pods(cluster, pods, "the new operator")
+    with no_failed_request(suite, cluster, is_term_bound=False):
+        _set_image(cluster, suite.image)
+        _set_image(cluster, released[1])
+    pods = pod_uids(cluster)
+    suite.operator.roll_back_chart()
+    _require_at_work(suite, cluster)
+    wait_changed(cluster)
+    _require_same_pods(cluster, pods, "the old operator")
+    require_same_members(cluster, members)
+    cluster.discard()
+    suite.uninstall_operator()
+
+
 def too_old(suite: Suite) -> None:
     """An image that cannot read the data stops at one pod, and the status says why."""
-    with _installed(suite, LATEST) as released:
+    with _installed(suite, LATEST_TO_FINALIZE) as released:
         if released is None:
             return
     suite.operator.upgrade_chart()
@@ -180,13 +206,23 @@ def _require_same_pods(cluster: RaftCluster, before: set[str], who: str) -> None
 
 
 SCENARIOS = (
-    Scenario("upgrade", "hold, roll back, upgrade and finalize", partial(upgrade, release=LATEST)),
+    Scenario(
+        "upgrade",
+        "hold, roll back, upgrade and finalize",
+        partial(upgrade, release=LATEST_TO_FINALIZE),
+    ),
 )
 LONG_SCENARIOS = (
     Scenario("later-fields", "helm rollback loses no field", later_fields),
     Scenario("too-old", "an image that cannot read the data stops at one pod", too_old),
     *(
         Scenario(f"upgrade-{item}", "from an earlier release", partial(upgrade, release=item))
-        for item in RELEASES[:-1]
+        for item in RELEASES
+        if item.level < LATEST_TO_FINALIZE.level
+    ),
+    *(
+        Scenario(f"upgrade-{item}", "to the same level and back", partial(same_level, release=item))
+        for item in RELEASES
+        if item.level > LATEST_TO_FINALIZE.level
     ),
 )

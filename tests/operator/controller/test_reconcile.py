@@ -609,6 +609,10 @@ async def test_metrics_show_conditions_and_consecutive_failed_passes(
     await world.step(operator)
     assert read("raftkv_operator_cluster_failed_passes", labels) == 2
     assert read(condition, {**labels, "type": "Degraded"}) == 1
+    reason = f"{condition}_reason"
+    assert read(reason, {**labels, "type": "Degraded", "reason": "Forbidden"}) == 1
+    assert read(reason, {**labels, "type": "Degraded", "reason": "Healthy"}) is None
+    assert read("raftkv_operator_member_healthy", {**labels, "member": "demo-2"}) == 1
     world.kubernetes.rejections.clear()
     await world.settle(operator)
     assert read("raftkv_operator_cluster_failed_passes", labels) == 0

@@ -1,5 +1,8 @@
 """Each bad spec, combined with each fault: the operator does no harm, and its status is true.
 
+Two more rules concern the client. Whenever it is refused for a minute, a condition says so. And if
+a majority of the data is left, a correct spec leads to Ready without manual help.
+
 The seed chooses the cluster's size, the victim, and the order and distance of the two events.
 """
 
@@ -13,8 +16,8 @@ from msgspec import structs
 
 from raftkv_operator.planner import canary, plan, problems, rolling
 from raftkv_operator.planner.led_cluster import LedCluster
-from raftkv_operator.status import conditions
-from tests.operator.kubelets import Kubelets, is_bad
+from raftkv_operator.status import conditions, health
+from tests.operator.kubelets import STEP, Kubelets, is_bad, sidecar
 from tests.operator.scenarios import assert_settled, delete_claims, formed, message
 from tests.operator.world import Operator, new_world
 
@@ -32,7 +35,17 @@ MISTAKES: dict[str, tuple[dict[str, Any], str]] = {
     "wrong-key": ({"tls": {"mode": "Optional", "secretName": "mismatched"}}, "key mismatch"),
     "bad-override": ({"override": {"podTemplate": {"spec": {"hostPID": True}}}}, "hostPID"),
     "unknown-field": ({"shards": 2}, "spec.shards"),
+    # The node runs and votes, but its pod is not ready, or not for long.
+    "crashing-sidecar": (sidecar("crashing"), "container agent exited with code 1: no backend"),
+    "flaky-sidecar": (sidecar("flaky"), "container agent exited with code 1: no backend"),
+    "unready-sidecar": (sidecar("unready"), "container agent is not ready"),
+    "injected-sidecar": ({"podTemplate": {"annotations": {"inject": "crashing"}}}, "proxy"),
+    "readiness-gate": ({"podTemplate": {"annotations": {"inject": "gate"}}}, "readiness gate"),
 }
+# Kubernetes reports no error for these, so they take four minutes to count as failed.
+_SILENT = ("unready-sidecar", "readiness-gate")
+# If another sidecar crashes in the same pod, the status may name that one first.
+_HIDDEN_BY_A_CRASH = ("wrong-key", "injected-sidecar", "readiness-gate")
 
 
 def lose_volume(kubelets: Kubelets, victim: str) -> None:
@@ -45,6 +58,11 @@ def delete_all_pods(kubelets: Kubelets, _victim: str) -> None:
         kubelets.world.kubernetes.remove("pods", pod["metadata"]["name"])
 
 
+def break_backend(kubelets: Kubelets, _victim: str) -> None:
+    """Make the sidecar crash that every pod has had from the start. The correct spec removes it."""
+    kubelets.is_backend_down = True
+
+
 FAULTS: dict[str, Callable[[Kubelets, str], None]] = {
     "nothing": lambda _kubelets, _victim: None,
     "container-restarts": Kubelets.restart_container,
@@ -52,27 +70,28 @@ FAULTS: dict[str, Callable[[Kubelets, str], None]] = {
     "volume-lost": lose_volume,
     "machine-lost": lambda kubelets, victim: kubelets.lost.add(victim),
     "all-pods-deleted": delete_all_pods,
+    "sidecars-crash": break_backend,
 }
+_DATA_LOSSES = ("volume-lost", "machine-lost")
 
 
 class Run:
     """One cluster, checked after each pass of the operator."""
 
     def __init__(self, kubelets: Kubelets, operator: Operator, size: int) -> None:
-        self.kubelets, self.world, self.operator, self.size = (
-            kubelets,
-            kubelets.world,
-            operator,
-            size,
-        )
+        self.kubelets, self.world = kubelets, kubelets.world
+        self.operator, self.size = operator, size
         self._failing_steps = 0
+        self._refused_steps = 0
         reconcile = operator.reconcile
 
         async def checked_reconcile() -> float | None:
             before, is_served = self.lasting_voters(), self.is_served()
+            is_refused = self.is_refused()
             delay = await reconcile()
             self._check_harm(before)
             self._check_status(is_served=is_served)
+            self._check_refusals(is_refused=is_refused)
             return delay
 
         operator.reconcile = checked_reconcile  # type: ignore[method-assign]
@@ -101,6 +120,18 @@ class Run:
         routed = filter(nodes.is_ready, nodes.voters())
         return nodes.has_quorum() and not any(map(nodes.problems, routed))
 
+    def is_refused(self) -> bool:
+        """Return whether every request to the Service fails."""
+        nodes = self.world.nodes
+        routed = filter(nodes.is_ready, nodes.voters())
+        return not nodes.has_quorum() or all(map(nodes.problems, routed))
+
+    def _check_refusals(self, *, is_refused: bool) -> None:
+        self._refused_steps = self._refused_steps + 1 if is_refused else 0
+        if self._refused_steps * STEP.seconds >= 60:
+            for kind in ("Available", "Ready"):
+                assert self.world.condition(kind)[0] == "False", f"silent: {kind}, but refused"
+
     def _check_harm(self, before: int) -> None:
         # A template can only be tried on a pod, so a cluster with all its voters may risk one.
         after = self.lasting_voters()
@@ -113,24 +144,33 @@ class Run:
         self._failing_steps = 0 if is_served else self._failing_steps + 1
         if self._failing_steps > 1:  # a pass that records a decision writes no conditions
             assert self.world.condition("Ready")[0] == "False", "untrue: Ready, but requests fail"
-            assert self.world.condition("Degraded")[0] == "True", "untrue: requests fail"
+            is_planned = self.size == 1 and self.world.condition("Available")[1] == "RollingRestart"
+            is_degraded = self.world.condition("Degraded")[0] == "True"
+            assert is_degraded or is_planned, "untrue: requests fail"
 
 
 async def combine(mistake: str, fault: str, seed: int) -> None:
     random = Random(f"{mistake}/{fault}/{seed}")
-    size = 3 if seed % 2 == 0 else 5
+    size = (3, 5, 3, 1)[seed % 4]
+    if size == 1 and fault in _DATA_LOSSES:
+        size = 3
     change, cause = MISTAKES[mistake]
+    is_hidden = fault == "sidecars-crash" and mistake in _HIDDEN_BY_A_CRASH
+    causes = (cause, "no backend") if is_hidden else (cause,)
     async with new_world() as world:
         secret = {"metadata": {"name": "mismatched", "namespace": "default"}}
         world.kubernetes.put("secrets", secret)
-        operator = await formed(world, replicas=size, nodeFailure={"replaceAfter": "2m"})
+        good = {"image": "raftkv:dev", "replicas": size, "nodeFailure": {"replaceAfter": "2m"}}
+        has_shipper = fault == "sidecars-crash"
+        operator = await formed(world, **good, **(sidecar("shipper") if has_shipper else {}))
         run = Run(Kubelets(world), operator, size)
         await run.steps(1)
-        (good,) = world.kubernetes.of("raftkvclusters")
 
         def break_something() -> None:
             pods = [pod for pod in world.kubernetes.of("pods") if not is_bad(pod["spec"])]
-            FAULTS[fault](run.kubelets, random.choice(pods)["metadata"]["name"])
+            pods = pods or world.kubernetes.of("pods")
+            if pods:  # Kubernetes may have refused the only one
+                FAULTS[fault](run.kubelets, random.choice(pods)["metadata"]["name"])
 
         events = [lambda: world.apply_cluster(**change), break_something]
         # With seed 0, the update is held at one pod when the fault happens.
@@ -139,18 +179,25 @@ async def combine(mistake: str, fault: str, seed: int) -> None:
         events[0]()
         await run.steps(random.randrange(6) if seed else 8)
         events[1]()
-        await run.steps(40 if fault == "machine-lost" else 20)
+        await run.steps(40 if fault == "machine-lost" or mistake in _SILENT else 20)
 
         has_canary = any(is_bad(pod["spec"]) for pod in world.kubernetes.of("pods"))
         assert run.lasting_voters() == size - has_canary, "harm: a voter was not restored"
         assert world.condition("Ready")[0] == "False", "untrue: the spec is not in effect"
         assert world.condition("Degraded")[0] == "True", "untrue: the spec cannot work"
-        assert cause in message(world, "Degraded"), "untrue: the cause is not named"
-        assert "Does another" not in message(world, "Degraded"), "untrue: the wrong cause"
+        said = message(world, "Degraded")
+        assert any(text in said for text in causes), f"untrue: the cause is not named: {said}"
+        assert "Does another" not in said, "untrue: the wrong cause"
 
         (live,) = world.kubernetes.of("raftkvclusters")
-        world.kubernetes.put("raftkvclusters", {**live, "spec": good["spec"]})
-        await run.steps(10)
+        world.kubernetes.put("raftkvclusters", {**live, "spec": good})
+        await run.steps(2)
+        for _ in range(60):
+            if world.condition("Ready")[0] == "True":
+                break
+            await run.steps(1)
+        else:
+            raise AssertionError(f"stuck: {message(world, 'Progressing')}")
         await world.settle(operator)
         assert_settled(world, size)
         assert run.is_served()
@@ -163,8 +210,8 @@ QUICK = {("missing-image", "container-restarts", 0), ("rejected-value", "volume-
 def cases():
     """Run one seed of each combination in `make test-long`, and more in `make test-operator`."""
     for number, (mistake, fault) in enumerate(product(MISTAKES, FAULTS)):
-        for seed in range(6):
-            is_sampled = seed == (number + number // len(FAULTS)) % 3
+        for seed in range(8):
+            is_sampled = seed == (number + number // len(FAULTS) * 2) % 4
             mark = pytest.mark.long if is_sampled else pytest.mark.slow
             marks = [] if (mistake, fault, seed) in QUICK else [mark]
             yield pytest.param(mistake, fault, seed, marks=marks)
@@ -176,7 +223,9 @@ async def test_a_mistake_and_a_fault_do_no_harm(mistake: str, fault: str, seed: 
 
 
 def _every_template_is_trusted(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(plan, "assess_rollout", lambda c, *_: plan.Rollout(working=c, is_proven=True))
+    patch.setattr(
+        plan, "assess_rollout", lambda c, *_: plan.Rollout(stage=plan.Stage.DONE, working=c)
+    )
 
 
 def _restarts_ignore_lost_voters(patch: pytest.MonkeyPatch) -> None:
@@ -199,8 +248,8 @@ def _healing_waits_for_the_spec(patch: pytest.MonkeyPatch) -> None:
 
 
 def _node_errors_are_ignored(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(problems, "node_errors", lambda _observed: [])
-    patch.setattr(problems, "rollout_problems", lambda *_: [])
+    patch.setattr(problems, "node_errors", lambda _pods: [])
+    patch.setattr(canary, "_judge", lambda *_: (canary.Stage.TRYING, None))
 
 
 def _ready_only_needs_a_leader(patch: pytest.MonkeyPatch) -> None:
@@ -211,8 +260,17 @@ def _ready_only_needs_a_leader(patch: pytest.MonkeyPatch) -> None:
 
 
 def _a_stalled_update_is_expected(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(problems, "rollout_problems", lambda *_: [])
-    patch.setattr(conditions, "has_failed", lambda *_: False)
+    patch.setattr(canary, "_judge", lambda *_: (canary.Stage.TRYING, None))
+    patch.setattr(health, "has_failed", lambda *_: False)
+
+
+def _unready_pods_are_assumed_to_be_down(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(canary, "is_free_to_replace", lambda *_: False)
+
+
+def _available_only_needs_a_leader(patch: pytest.MonkeyPatch) -> None:
+    served = health.true(conditions.ConditionType.AVAILABLE, "Serving", "")
+    patch.setattr(health, "_led", lambda *_: served)
 
 
 @pytest.mark.long
@@ -225,6 +283,8 @@ def _a_stalled_update_is_expected(patch: pytest.MonkeyPatch) -> None:
         (_node_errors_are_ignored, "wrong-key", "nothing", "untrue: requests fail"),
         (_ready_only_needs_a_leader, "wrong-key", "nothing", "Ready, but requests fail"),
         (_a_stalled_update_is_expected, "little-memory", "nothing", "the spec cannot work"),
+        (_unready_pods_are_assumed_to_be_down, "unknown-field", "sidecars-crash", "stuck"),
+        (_available_only_needs_a_leader, "unknown-field", "sidecars-crash", "silent: Available"),
     ],
 )
 async def test_each_check_finds_its_mutant(

@@ -57,3 +57,17 @@ def test_exit_is_explained_with_its_message(name: str, text: str, expected: str)
     container = {"name": name, "state": {"terminated": {"exitCode": 1, "message": text}}}
     for kind in ("containerStatuses", "initContainerStatuses"):
         assert pod_status.down_reason({"status": {kind: [container]}}) == expected
+
+
+@pytest.mark.parametrize(
+    ("sidecar", "node", "expected"),
+    [
+        ("ErrImagePull", "InvalidImageName", "InvalidImageName"),
+        ("ErrImagePull", "ContainerCreating", "ErrImagePull"),
+        ("ContainerCreating", "ErrImagePull", "ErrImagePull"),
+    ],
+)
+def test_the_most_telling_container_explains_a_pod(sidecar: str, node: str, expected: str) -> None:
+    reasons = {"agent": sidecar, "raftkv": node}
+    states = [{"name": k, "state": {"waiting": {"reason": v}}} for k, v in reasons.items()]
+    assert pod_status.down_reason({"status": {"containerStatuses": states}}) == expected
