@@ -1,10 +1,9 @@
 """Benchmarks against etcd on one machine, with the same disk, fsync and consistency.
 
-- `systems` starts three nodes of RaftKV or etcd behind one interface;
-- `workloads` defines the requests, which `wrk` and `open_loop` send;
-- `parts` lists what can be measured, and `samples` collects the measurements;
-- `results` saves each part's results, from which `report` writes `docs/benchmarks.md`.
+- `systems` starts three members of RaftKV or etcd behind one interface;
+- `application_client` is the Go program that sends the load, and `applications` runs it;
+- `scenarios`, `failover` and `volumes` measure one round each, and `samples` collects the figures;
+- `results` saves them, and `report` writes `docs/benchmarks.md` and the README's table from that.
 
-Run them with `make bench`. To add a system, implement `systems.System`; to add a workload, add a
-row to `workloads.WORKLOADS`.
+Run them with `make bench`. `cost`, `fan_out` and `large_requests` are separate commands.
 """

@@ -1,49 +1,43 @@
-"""`python -m benchmarks`: run the parts, and update `docs/benchmarks.md` after each one.
+"""`python -m benchmarks`: compare RaftKV with etcd, and write the page after each round.
 
-Each part has a timeout, and a failed run is reported on the page without affecting the others.
-A part that measured nothing keeps its earlier results.
+A scenario that fails is reported on the page, and does not affect the others.
 """
 
 import asyncio
+import shutil
 import signal
 import sys
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from time import monotonic
 from typing import Final
 
 import click
-import msgspec
 
-from benchmarks import etcd_tool, report, results, wrk
-from benchmarks.machine import Machine, inspect_machine
-from benchmarks.parts import NAMES, QUICK, QUICK_NAMES, Part, Settings, parts
-from benchmarks.results import Conditions, Result
+from benchmarks import applications, report, results
+from benchmarks.machine import inspect_machine
+from benchmarks.results import Result
 from benchmarks.samples import Measured, Recorder, rows
+from benchmarks.scenarios import SCENARIOS, Setup
 from benchmarks.systems import NODES, Etcd, RaftKV, SystemType
 
-_ETCD_HINT: Final = (
-    "etcd is not on the path, so RaftKV runs alone. Releases: https://github.com/etcd-io/etcd;"
-    " or build it with Go, and set ETCD=/path/to/etcd."
-)
-_TOOL_HINT: Final = (
-    "etcd's benchmark tool is not on the path (as etcd-benchmark) and ETCD_BENCHMARK does not name"
-    " it, so gRPC is left out: go build go.etcd.io/etcd/v3/tools/benchmark."
-)
+_SCENARIO_SECONDS_MAX: Final = 90.0
+_VOLUMES_SECONDS_MAX: Final = 900.0
 
 
-@click.command(context_settings={"help_option_names": ["-h", "--help"]})
-@click.option("--quick", is_flag=True, help="Measure only the targets, and write nothing.")
-@click.option("--only", multiple=True, type=click.Choice(NAMES), help="This part; repeatable.")
-@click.option("--rounds", type=click.IntRange(1), help="Rounds.  [default: 3 or 5, by part]")
-@click.option("--keys", type=click.IntRange(1000), help="Keys in the large store.")
-@click.option("--megabytes", type=click.IntRange(1, 2000), help="Size of the store to back up.")
+@click.command(context_settings={"help_option_names": ["-h", "--help"], "show_default": True})
+@click.option("--rounds", type=click.IntRange(1), default=3)
+@click.option("--minutes", type=float, help="Start no round that would end later than this.")
+@click.option("--seconds", type=float, default=1.5, help="Duration of each load of small requests.")
+@click.option("--objects", type=click.IntRange(200), default=20_000, help="Objects of 3 kB.")
+@click.option("--only", multiple=True, type=click.Choice(list(SCENARIOS)), help="Write nothing.")
 @click.option(
     "--directory",
     type=click.Path(file_okay=False, resolve_path=True, path_type=Path),
-    default=results.ROOT / ".bench",
-    help="Data directory for all nodes, on a real disk.  [default: .bench]",
+    default=".bench",
+    help="Data directory for all members, on a real disk.",
 )
 @click.option(
     "--volume",
@@ -52,93 +46,64 @@ _TOOL_HINT: Final = (
     type=click.Path(exists=True, file_okay=False, resolve_path=True, path_type=Path),
     help="A directory on an otherwise idle volume, once for each of three members.",
 )
-@click.option("--volume-kind", default="separate volumes", help="Their description on the page.")
-@click.option("--write/--no-write", default=True, help="Replace the parts in docs/benchmarks.md.")
 @click.option("--again", is_flag=True, help="Only rewrite the page from the saved results.")
 def main(  # noqa: PLR0917 - click passes them by name
-    quick: bool,
+    rounds: int,
+    minutes: float | None,
+    seconds: float,
+    objects: int,
     only: Sequence[str],
-    rounds: int | None,
-    keys: int | None,
-    megabytes: int | None,
     directory: Path,
     volumes: tuple[Path, ...],
-    volume_kind: str,
-    write: bool,
     again: bool,
 ) -> None:
     """Benchmark RaftKV against etcd on this machine."""
     if again:
-        report.write()
+        report.write(results.load())
         return
     if (volumes or "volumes" in only) and len(volumes) != NODES:
-        raise click.UsageError(f"the part `volumes` needs --volume {NODES} times")
-    names = only or [
-        name for name in (QUICK_NAMES if quick else NAMES) if volumes or name != "volumes"
-    ]
-    if wrk.binary() is None:
-        raise click.ClickException("wrk is not on the path; Debian and Ubuntu: apt install wrk")
-    # Stop the nodes on any kind of interruption.
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
-    settings = QUICK if quick else Settings()
-    settings = msgspec.structs.replace(
-        settings,
-        rounds=rounds or settings.rounds,
-        long_rounds=rounds or settings.long_rounds,
-        keys=keys or settings.keys,
-        backup_megabytes=megabytes or settings.backup_megabytes,
-        volumes=volumes,
-        volume_kind=volume_kind,
-    )
+        raise click.UsageError(f"the scenario `volumes` needs --volume {NODES} times")
+    if Etcd.binary() is None or shutil.which("go") is None:
+        raise click.ClickException("go and etcd must be on the path; or set ETCD=/path/to/etcd")
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the members are stopped
+    ends_at = monotonic() + 60 * (minutes or float("inf"))
     directory.mkdir(parents=True, exist_ok=True)
-    machine, commit, etcd = _machine(directory), results.current_commit(), _etcd_version()
-    systems: list[SystemType] = [RaftKV, Etcd] if etcd else [RaftKV]
-    saved, new = results.load(), dict[str, Result]()
-    with TemporaryDirectory(dir=directory) as scratch:
-        for name in names:
-            part = parts(systems, Path(scratch), settings, saved | new)[name]
-            measured = asyncio.run(_run(part))
-            date = datetime.now(UTC).strftime("%Y-%m-%d")
-            conditions = Conditions(date, commit, etcd, part.plan, machine)
-            new[name] = Result(conditions, measured.notes, measured.faults, rows(measured.samples))
-            click.echo("\n".join(report.sections(new[name])))
-            if write and not quick and measured.samples:
-                results.save(name, new[name])
-                report.write()
-    click.echo(report.summary(new))
-    failed = [name for name, result in new.items() if result.faults or not result.rows]
-    if failed:
-        sys.exit(f"results are missing or were discarded in: {', '.join(failed)}")
-
-
-def _machine(directory: Path) -> Machine:
-    machine = inspect_machine(directory)
+    machine, commit = inspect_machine(directory), results.current_commit()
     if machine.file_system == "tmpfs":
         raise click.ClickException("that directory is in memory, where fsync is free")
     click.echo(machine.describe())
-    if not machine.is_quiet:
-        click.echo("The machine is busy, so the results will be unreliable.")
-    return machine
+    names = only or [name for name in SCENARIOS if volumes or name != "volumes"]
+    date, measured = datetime.now(UTC).strftime("%Y-%m-%d"), Measured()
+    with TemporaryDirectory(dir=directory) as scratch:
+        client = asyncio.run(applications.build_client(Path(scratch)))
+        setup = Setup(client, Path(scratch), seconds, objects, volumes)
+        for number in range(1, rounds + 1):
+            began_at = monotonic()
+            asyncio.run(_round(number, names, setup, measured))
+            found = measured.notes, measured.faults, rows(measured.samples)
+            result = Result(date, commit, Etcd.describe(), number, machine, *found)
+            if not only:
+                results.save(result)
+                report.write(result)
+            click.echo(f"round {number} took {monotonic() - began_at:.0f} s")
+            if monotonic() + (monotonic() - began_at) > ends_at:
+                break
+    click.echo(report.page(result))
+    if measured.faults:
+        sys.exit("some measurements failed")
 
 
-def _etcd_version() -> str:
-    """Return etcd's name and version, or "" if it is not installed."""
-    if Etcd.binary() is None:
-        click.echo(_ETCD_HINT)
-        return ""
-    if etcd_tool.binary() is None:
-        click.echo(_TOOL_HINT)
-    return Etcd.describe()
-
-
-async def _run(part: Part) -> Measured:
-    measured = Measured()
-    recorder = Recorder(part.title, measured, click.echo)
-    click.echo(f"---- {part.title}")
-    with recorder.guard("both", "the whole part"):
-        async with asyncio.timeout(part.seconds_max):
-            await part.run(recorder)
-    return measured
+async def _round(number: int, names: Sequence[str], setup: Setup, measured: Measured) -> None:
+    systems: Sequence[SystemType] = (RaftKV, Etcd) if number % 2 else (Etcd, RaftKV)
+    for name in names:
+        recorder = Recorder(name, measured, click.echo)
+        seconds_max = _VOLUMES_SECONDS_MAX if name == "volumes" else _SCENARIO_SECONDS_MAX
+        for system in systems:
+            began_at = monotonic()
+            with recorder.guard(system.name, f"`{name}` in round {number}"):
+                async with asyncio.timeout(seconds_max):
+                    await SCENARIOS[name](system, setup, recorder)
+            click.echo(f"{system.name:<8}{name} took {monotonic() - began_at:.0f} s")
 
 
 if __name__ == "__main__":

@@ -9,7 +9,7 @@ import asyncio
 import subprocess
 import sys
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from time import monotonic
@@ -20,12 +20,11 @@ import click
 import msgspec
 import psutil
 
-from benchmarks.samples import OURS, Metric, Recorder
-from benchmarks.systems import Etcd, RaftKV, SystemType
+from benchmarks.samples import OURS
+from benchmarks.systems import Etcd, RaftKV
 from benchmarks.watchers import BUCKET_SECONDS, END_SECONDS_MAX, KEYS, Tally
 from tests.process.cluster import Cluster, NodeProcess
 
-PART: Final = "Watchers"
 _RATE: Final = 100.0
 _ROOT: Final = Path(__file__).parent.parent
 _READY_SECONDS_MAX: Final = 60.0
@@ -69,42 +68,6 @@ class FanOut(msgspec.Struct):
             "streams broken off": tally.broken,
         }
         return [f"{count} {what}" for what, count in counted.items() if count]
-
-    def record(self, system: str, recorder: Recorder) -> None:
-        tally = self.tally
-        on = f"{tally.watchers:,} watchers"
-        for what, unit, value in (
-            (f"{on}: from a write to its event, p50", "ms", 1e3 * tally.percentile_seconds(0.5)),
-            (f"{on}: from a write to its event, p99", "ms", 1e3 * tally.percentile_seconds(0.99)),
-            (f"{on}: CPU of the node", "cores", self.node_cpu_share),
-            (f"{on}: memory of one", "kB", self.memory_bytes_each / 1000),
-        ):
-            recorder.add(Metric(PART, what, unit, "lower", 2), system, value)
-
-
-async def run_all(
-    systems: Sequence[SystemType],
-    directory: Path,
-    counts: Sequence[int],
-    seconds: float,
-    recorder: Recorder,
-) -> None:
-    """Run each system once for each number of watchers."""
-    for system in systems:
-        for watchers in counts:
-            with recorder.guard(system.dialect, f"{watchers} watchers"):
-                async with system(directory) as running:
-                    leader = await running.leader()
-                    result = await fan_out(
-                        leader,
-                        system=running.dialect,
-                        watchers=watchers,
-                        rate=_RATE,
-                        seconds=seconds,
-                    )
-                recorder.log(f"{running.dialect:<10}{result.describe()}")
-                if not recorder.faults(running.dialect, f"{watchers} watchers", result.faults()):
-                    result.record(running.dialect, recorder)
 
 
 async def fan_out(

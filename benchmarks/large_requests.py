@@ -25,8 +25,8 @@ from typing import Final
 import click
 import grpc
 
-from benchmarks.probe import Peaks, Probe
-from benchmarks.samples import Measured, Metric, Recorder
+from benchmarks.probe import Probe
+from benchmarks.samples import Measured, Recorder
 from benchmarks.systems import Etcd, RaftKV, SystemType, leader_first
 from raftkv.server.etcd import rpc_pb2 as rpc
 from tests.process.cluster import NodeProcess
@@ -232,13 +232,7 @@ async def run_all(
 ) -> None:
     """Run all rounds, alternating the order of the systems."""
     allowed = " and ".join(f"{memory_allowed(n) / _MIB:.0f} MiB for {n:,} keys" for n in sizes)
-    recorder.note(
-        f"**Large requests** go to the leader of an idle cluster; values have {len(_VALUE)} bytes. "
-        "The watch asks for previous values. A separate process probes `/livez` on every member "
-        f"every {_PROBE_SECONDS * 1e3:g} ms. Memory is the peak resident size of any member, "
-        "including its mapped store; "
-        f"the [sizing table](operations.md#size-a-cluster) allows {allowed}."
-    )
+    recorder.log(f"The sizing table in docs/operations.md allows {allowed}.")
     recorder.log(_HEADING)
     for keys in sizes:
         for number in range(rounds):
@@ -257,20 +251,11 @@ def _run(client: Client, batch: Sequence[Request], system: str, recorder: Record
     for request in batch:
         what = f"{client.keys:,} keys: {request.title}"
         with recorder.guard(system, what):
-            seconds, elections, peaks = _measure(client, request, system, recorder)
-            for column, unit, value in (
-                ("duration", "ms", seconds * 1e3),
-                ("longest `/livez`", "ms", max(each.livez_seconds for each in peaks) * 1e3),
-                ("memory", "MiB", max(each.resident_bytes for each in peaks) / _MIB),
-                ("elections", "", elections),
-            ):
-                recorder.add(Metric(PART, what, unit, "lower", column=column), system, value)
+            _measure(client, request, system, recorder)
 
 
-def _measure(
-    client: Client, request: Request, system: str, recorder: Recorder
-) -> tuple[float, int, list[Peaks]]:
-    """Return the request's duration, the change of term, and what the probe saw.
+def _measure(client: Client, request: Request, system: str, recorder: Recorder) -> None:
+    """Log the request's duration, the change of term, and what the probe saw.
 
     The line is also logged if the request fails, because it usually shows why.
     """
@@ -290,7 +275,6 @@ def _measure(
             + " "
             + "".join(f"{each.private_bytes / _MIB:>6,.0f}" for each in peaks)
         )
-    return seconds, elections, peaks
 
 
 def _expect(what: str, found: int, expected: int) -> None:

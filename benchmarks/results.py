@@ -1,8 +1,4 @@
-"""The saved results of each part, from which the page is generated.
-
-Each part has its own file, which records what was measured and how. A part can therefore be
-measured again without changing what the page says about the others.
-"""
+"""The saved results of one run, from which the page is generated."""
 
 import subprocess
 from pathlib import Path
@@ -14,39 +10,27 @@ from benchmarks.machine import Machine
 from benchmarks.samples import Fault, Row
 
 ROOT: Final = Path(__file__).parent.parent
-DIRECTORY: Final = ROOT / "docs" / "benchmarks" / "parts"
-
-
-class Conditions(msgspec.Struct, frozen=True):
-    date: str  # ISO 8601 date
-    commit: str
-    etcd: str  # its name and version, or empty if it was not run
-    plan: str  # the durations and repetitions
-    machine: Machine
+_FILE: Final = ROOT / "docs" / "benchmarks" / "results.json"
 
 
 class Result(msgspec.Struct, frozen=True):
-    """The last run of one part."""
-
-    conditions: Conditions
-    notes: list[str]
+    date: str  # ISO 8601
+    commit: str
+    etcd: str  # its name and version
+    rounds: int
+    machine: Machine
+    notes: dict[str, str]  # how each part was measured
     faults: list[Fault]
     rows: list[Row]
 
 
-def load(directory: Path = DIRECTORY) -> dict[str, Result]:
-    """Return the saved results by the name of their part."""
-    return {
-        path.stem: msgspec.json.decode(path.read_bytes(), type=Result)
-        for path in sorted(directory.glob("*.json"))
-    }
+def load() -> Result:
+    return msgspec.json.decode(_FILE.read_bytes(), type=Result)
 
 
-def save(name: str, result: Result, directory: Path = DIRECTORY) -> None:
-    """Replace the results of one part. Each row gets a line, to keep diffs readable."""
-    directory.mkdir(parents=True, exist_ok=True)
-    encoded = msgspec.json.encode(result).replace(b'{"metric":', b'\n{"metric":')
-    (directory / f"{name}.json").write_bytes(encoded + b"\n")
+def save(result: Result) -> None:
+    """Replace the saved results. Each row gets a line, to keep diffs readable."""
+    _FILE.write_bytes(msgspec.json.encode(result).replace(b'{"metric":', b'\n{"metric":') + b"\n")
 
 
 def current_commit(root: Path = ROOT) -> str:

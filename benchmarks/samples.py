@@ -1,17 +1,17 @@
-"""Measurements and their statistics: medians, ranges, ratios and targets.
+"""Measurements and their statistics: medians and ranges.
 
 The page is derived from `Row`s, which summarize the `Sample`s of a run.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from math import isclose
 from statistics import median
 from typing import Final, Literal
 
 import msgspec
 
 OURS: Final = "RaftKV"
-GRPC: Final = "etcd gRPC"
 JSON: Final = "etcd JSON"
 ETCD: Final = "etcd"  # for metrics that do not depend on the interface
 
@@ -26,9 +26,6 @@ class Metric(msgspec.Struct, frozen=True, omit_defaults=True):
     what: str
     unit: str
     better: Better
-    digits: int = 0
-    #: Metrics with the same ``what`` and different columns share a line of the table.
-    column: str = ""
 
 
 class Sample(msgspec.Struct, frozen=True):
@@ -63,33 +60,6 @@ class Row(msgspec.Struct, frozen=True):
     systems: dict[str, Statistics]
 
 
-class Bar(msgspec.Struct, frozen=True):
-    """A target for the ratio of RaftKV's result to etcd's."""
-
-    title: str
-    metric: Metric
-    theirs: str
-    limit: float  # a minimum if higher is better, otherwise a maximum
-    aim: float
-
-
-class Verdict(msgspec.Struct, frozen=True):
-    """The result for one target; the ratio is None if it was not measured."""
-
-    bar: Bar
-    ours: Statistics | None
-    theirs: Statistics | None
-    ratio: float | None
-
-    @property
-    def is_reached(self) -> bool:
-        if self.ratio is None:
-            return False
-        if self.bar.metric.better == "higher":
-            return self.ratio >= self.bar.limit
-        return self.ratio <= self.bar.limit
-
-
 def statistics(values: Iterable[float]) -> Statistics:
     """Summarize a non-empty sequence of values."""
     ordered = sorted(values)
@@ -107,45 +77,22 @@ def rows(samples: Sequence[Sample]) -> list[Row]:
     ]
 
 
-def ratio(ours: Statistics, theirs: Statistics) -> float | None:
-    """Return our median divided by theirs, or None if theirs is zero."""
-    return ours.median / theirs.median if theirs.median > 0 else None
-
-
 def standing(metric: Metric, ours: Statistics, theirs: Statistics) -> Standing:
-    """Return "ahead" or "behind", or "even" if the ranges overlap."""
+    """Return "ahead" or "behind", or "even" if the ranges overlap or the medians nearly agree."""
     if ours.count > 1 and ours.low <= theirs.high and theirs.low <= ours.high:
         return "even"
-    if ours.median == theirs.median:
+    if isclose(ours.median, theirs.median, rel_tol=0.05):
         return "even"
     is_more = ours.median > theirs.median
     return "ahead" if is_more == (metric.better == "higher") else "behind"
 
 
-def judge(bars: Sequence[Bar], measured: Sequence[Row]) -> list[Verdict]:
-    """Compare each target with its measurement."""
-    by_metric = {row.metric: row.systems for row in measured}
-    verdicts = []
-    for bar in bars:
-        systems = by_metric.get(bar.metric, {})
-        ours, theirs = systems.get(OURS), systems.get(bar.theirs)
-        share = None if ours is None or theirs is None else ratio(ours, theirs)
-        verdicts.append(Verdict(bar, ours, theirs, share))
-    return verdicts
-
-
-def percentile(ordered: Sequence[float], share: float) -> float:
-    """Return the nearest-rank percentile of ascending values."""
-    place = max(0, -int(-share * len(ordered) // 1) - 1)
-    return ordered[min(place, len(ordered) - 1)]
-
-
 class Measured(msgspec.Struct):
-    """Everything that a run of one part has recorded."""
+    """Everything that a run has recorded."""
 
     samples: list[Sample] = []
     faults: list[Fault] = []
-    notes: list[str] = []
+    notes: dict[str, str] = {}
 
 
 class Recorder:
@@ -158,11 +105,12 @@ class Recorder:
 
     def add(self, metric: Metric, system: str, value: float) -> None:
         """Record a valid measurement."""
+        self.log(f"{system:<8}{metric.what:<56}{value:10,.1f} {metric.unit}")
         self._measured.samples.append(Sample(metric, system, value))
 
-    def note(self, text: str) -> None:
-        self.log(text)
-        self._measured.notes.append(text)
+    def note(self, text: str, part: str) -> None:
+        """Record how the table ``part`` is measured."""
+        self._measured.notes[part] = text
 
     def fault(self, system: str, what: str) -> None:
         """Record a fault. The caller must not add the affected measurement."""

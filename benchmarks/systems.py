@@ -1,7 +1,7 @@
 """Clusters of RaftKV and etcd on loopback, behind one interface.
 
-Nodes run with fsync and default settings, and their data is removed afterwards. Only this module,
-`dialects` and `watchers` know the two APIs.
+Nodes run with fsync and default settings, and their data is removed afterwards. With ``relays``,
+the members reach each other at those ports, which the caller forwards to their peer ports.
 """
 
 import asyncio
@@ -11,18 +11,16 @@ import signal
 import subprocess
 import time
 from base64 import b64encode
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Final, Protocol, Self
+from typing import Final, NamedTuple, Protocol, Self
 
 import aiohttp
 import msgspec
-import psutil
 from typing_extensions import override
 
 from benchmarks.samples import ETCD, JSON, OURS
-from benchmarks.workloads import Api, Request
 from raftkv.server.tls.certificates import CERTIFICATE_FILE, read_ca, write_ca
 from tests.process.cluster import Cluster, NodeProcess, wait_until
 from tests.process.ports import free_port
@@ -32,6 +30,18 @@ _START_SECONDS_MAX: Final = 60.0
 _CERTIFICATES: Final = "certificates"
 _OF_NODES: Final = "nodes.pem"
 _CLIENT_SECONDS_MAX: Final = 2.0
+
+
+class Request(NamedTuple):
+    """An HTTP request. The path is already encoded."""
+
+    method: str
+    path: str
+    body: str
+
+
+class Api(NamedTuple):
+    put: Callable[[str, str], Request]  # key, value
 
 
 class System(Protocol):
@@ -49,7 +59,7 @@ class System(Protocol):
 
     @property
     def api(self) -> Api:
-        """The request encoders for wrk."""
+        """The request encoders."""
         ...
 
     @property
@@ -76,20 +86,12 @@ class System(Protocol):
         """Shut all nodes down cleanly. They can be started again."""
         ...
 
-    async def revision(self) -> int:
-        """Return the leader's store revision."""
-        ...
-
     async def wait_ready(self, nodes: Sequence[NodeProcess], seconds: float) -> None:
         """Wait until each of ``nodes`` can serve a linearizable read."""
         ...
 
     async def count(self, prefix: str) -> int:
         """Count the keys with ``prefix``, using a linearizable read."""
-        ...
-
-    async def disk_bytes(self) -> int:
-        """Return the size of the leader's store on disk, excluding its log."""
         ...
 
 
@@ -100,17 +102,6 @@ async def leader_first(system: System) -> list[NodeProcess]:
     """Return the nodes, starting with the leader."""
     leader = await system.leader()
     return sorted(system.nodes, key=lambda node: node is not leader)
-
-
-def cpu_seconds(system: System) -> float:
-    """Return the user and system CPU time that the nodes have used."""
-    times = [psutil.Process(node.pid).cpu_times() for node in system.nodes]
-    return sum(time.user + time.system for time in times)
-
-
-def resident_bytes(nodes: Sequence[NodeProcess]) -> list[int]:
-    """Return each node's resident set size, including mapped files."""
-    return [psutil.Process(node.pid).memory_info().rss for node in nodes]
 
 
 async def _stop(nodes: Sequence[NodeProcess], number: signal.Signals) -> None:
@@ -124,10 +115,10 @@ async def _stop(nodes: Sequence[NodeProcess], number: signal.Signals) -> None:
 class _Directories:
     """A temporary directory, with a data directory per member. Those link to any ``volumes``."""
 
-    def __init__(self, directory: Path, members: int, volumes: Sequence[Path]) -> None:
+    def __init__(self, directory: Path, volumes: Sequence[Path]) -> None:
         self._all = [TemporaryDirectory(dir=each) for each in (directory, *volumes)]
         self.place = Path(self._all[0].name)
-        self.names = [f"n{number}" for number in range(1, members + 1)]
+        self.names = [f"n{number}" for number in range(1, NODES + 1)]
         for name, on_volume in zip(self.names, self._all[1:], strict=False):
             (self.place / name).symlink_to(on_volume.name)
 
@@ -143,8 +134,6 @@ class RaftKV:
     dialect = OURS
     api = Api(
         put=lambda key, value: Request("PUT", f"/v1/kv/{key}", value),
-        get=lambda key: Request("GET", f"/v1/kv/{key}"),
-        put_many=lambda items: Request("POST", "/v1/txn", _raftkv_txn(items)),
     )
 
     def __init__(
@@ -152,22 +141,23 @@ class RaftKV:
         directory: Path,
         *,
         is_encrypted: bool = False,
-        members: int = NODES,
+        relays: Sequence[int] = (),
         volumes: Sequence[Path] = (),
     ) -> None:
-        self._directories = _Directories(directory, members, volumes)
+        self._directories = _Directories(directory, volumes)
         place = self._directories.place
         self.trusted = _make_certificates(place) if is_encrypted else None
         extra = ("--authority", str(place / _CERTIFICATES)) if is_encrypted else ()
-        self._cluster = Cluster(place, members, extra)
+        self._cluster = Cluster(place, NODES, extra)
+        if relays:
+            names = self._directories.names
+            peers = ",".join(f"{n}=127.0.0.1:{p}" for n, p in zip(names, relays, strict=True))
+            for node, port in zip(self._cluster.nodes, relays, strict=True):
+                relayed = "--peers", peers, "--advertise-peer", f"127.0.0.1:{port}"
+                node.arguments = [*node.arguments, *relayed]  # the last --peers counts
         for node in self._cluster.nodes:
             node.is_forked = False  # startup time and memory are measured
         self._session: aiohttp.ClientSession | None = None
-
-    @property
-    def cluster(self) -> Cluster:
-        """The underlying cluster, for RaftKV-only benchmarks."""
-        return self._cluster
 
     @property
     def nodes(self) -> Sequence[NodeProcess]:
@@ -194,9 +184,6 @@ class RaftKV:
     async def stop(self) -> None:
         await _stop(self.nodes, signal.SIGINT)  # skips the wait for a load balancer
 
-    async def revision(self) -> int:
-        return int((await self._status())["revision"])
-
     async def wait_ready(self, nodes: Sequence[NodeProcess], seconds: float) -> None:
         await self._cluster.wait_ready(nodes, seconds)
 
@@ -207,26 +194,14 @@ class RaftKV:
             assert response.status == 200, await response.text()
             return int((await response.json())["count"])
 
-    async def disk_bytes(self) -> int:
-        return int((await self._status())["db_bytes"])
-
-    async def _status(self) -> dict[str, int | str]:
-        status = await self._cluster.status(await self.leader())
-        assert status is not None, "the leader does not respond"
-        return status
-
 
 class _Header(msgspec.Struct):
     member_id: str
-    revision: str = "0"
 
 
 class _EtcdStatus(msgspec.Struct):
     header: _Header
     leader: str = "0"
-    #: Bytes of the store in use, and of its file.
-    dbSizeInUse: str = "0"  # noqa: N815 etcd's name
-    dbSize: str = "0"  # noqa: N815 etcd's name
 
 
 class _EtcdCount(msgspec.Struct):
@@ -252,8 +227,6 @@ class Etcd:
     dialect = JSON
     api = Api(
         put=lambda key, value: Request("POST", "/v3/kv/put", _etcd_put(key, value)),
-        get=lambda key: Request("POST", "/v3/kv/range", f'{{"key":"{_base64(key)}"}}'),
-        put_many=lambda items: Request("POST", "/v3/kv/txn", _etcd_txn(items)),
     )
 
     def __init__(
@@ -261,15 +234,15 @@ class Etcd:
         directory: Path,
         *,
         is_encrypted: bool = False,
-        members: int = NODES,
+        relays: Sequence[int] = (),
         volumes: Sequence[Path] = (),
     ) -> None:
-        self._directories = _Directories(directory, members, volumes)
+        self._directories = _Directories(directory, volumes)
         place = self._directories.place
         self.trusted = _make_certificates(place) if is_encrypted else None
         self._session: aiohttp.ClientSession | None = None
-        self.nodes: list[NodeProcess] = []
         self._tls_ports: dict[str, int] = {}  # by node name; etcd needs a separate port for TLS
+        self.nodes = self._new_nodes(place, relays)
 
     @staticmethod
     def binary() -> str | None:
@@ -285,7 +258,6 @@ class Etcd:
         return said.stdout.splitlines()[0].replace(" Version:", "")
 
     async def __aenter__(self) -> Self:
-        self.nodes = self._new_nodes(self._directories.place)
         timeout = aiohttp.ClientTimeout(total=_CLIENT_SECONDS_MAX)
         self._session = aiohttp.ClientSession(timeout=timeout)
         try:
@@ -314,9 +286,6 @@ class Etcd:
     async def stop(self) -> None:
         await _stop(self.nodes, signal.SIGTERM)
 
-    async def revision(self) -> int:
-        return int((await self._leader_status()).header.revision)
-
     async def wait_ready(self, nodes: Sequence[NodeProcess], seconds: float) -> None:
         async def poll() -> bool | None:
             for node in nodes:
@@ -336,9 +305,6 @@ class Etcd:
         assert found is not None, "the leader does not respond"
         return int(found.count)
 
-    async def disk_bytes(self) -> int:
-        return int((await self._leader_status()).dbSize)
-
     async def _read(self, node: NodeProcess, body: str, seconds: float) -> _EtcdCount | None:
         assert self._session is not None
         timeout = aiohttp.ClientTimeout(total=seconds)
@@ -352,7 +318,7 @@ class Etcd:
         except (aiohttp.ClientError, OSError, TimeoutError, msgspec.DecodeError):
             return None
 
-    def _new_nodes(self, path: Path) -> list[NodeProcess]:
+    def _new_nodes(self, path: Path, relays: Sequence[int]) -> list[NodeProcess]:
         binary = Etcd.binary()
         assert binary is not None, "etcd is not installed"
         names = self._directories.names
@@ -367,7 +333,9 @@ class Etcd:
                 *("--peer-trusted-ca-file", str(self.trusted), "--peer-client-cert-auth"),
             )
         scheme = "https" if tls else "http"
-        members = ",".join(f"{name}={scheme}://127.0.0.1:{ports[name][1]}" for name in names)
+        dialed = zip(names, relays or [ports[name][1] for name in names], strict=True)
+        urls = {name: f"{scheme}://127.0.0.1:{port}" for name, port in dialed}
+        members = ",".join(f"{name}={url}" for name, url in urls.items())
         nodes: list[NodeProcess] = []
         for name in names:
             node = _EtcdNode(name, *ports[name], path / name, path / f"{name}.log")
@@ -376,16 +344,11 @@ class Etcd:
             node.arguments = [
                 *(binary, "--name", name, "--data-dir", str(node.data), *tls),
                 *("--listen-client-urls", clients, "--advertise-client-urls", node.url),
-                *("--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer),
+                *("--listen-peer-urls", peer, "--initial-advertise-peer-urls", urls[name]),
                 *("--initial-cluster", members, "--initial-cluster-state", "new"),
             ]
             nodes.append(node)
         return nodes
-
-    async def _leader_status(self) -> _EtcdStatus:
-        status = await self._status(await self.leader())
-        assert status is not None, "the leader does not respond"
-        return status
 
     async def _find_leader(self) -> NodeProcess | None:
         for node in self.nodes:
@@ -417,16 +380,5 @@ def _etcd_put(key: str, value: str) -> str:
     return f'{{"key":"{_base64(key)}","value":"{_base64(value)}"}}'
 
 
-def _etcd_txn(items: Sequence[tuple[str, str]]) -> str:
-    puts = ",".join(f'{{"requestPut":{_etcd_put(key, value)}}}' for key, value in items)
-    return f'{{"success":[{puts}]}}'
-
-
-def _raftkv_txn(items: Sequence[tuple[str, str]]) -> str:
-    puts = [{"op": "put", "key": key, "value": value} for key, value in items]
-    return msgspec.json.encode({"compare": [], "success": puts, "failure": []}).decode()
-
-
 def _base64(text: str) -> str:
-    """Encode one byte per character, because the keys of etcd's tool are not UTF-8."""
-    return b64encode(text.encode("latin-1")).decode()
+    return b64encode(text.encode()).decode()

@@ -50,9 +50,8 @@ def test_probe_does_not_count_an_error_as_a_response() -> None:
 async def test_requests_are_measured_and_checked(tmp_path: Path) -> None:
     measured = Measured()
     requests = [each for each in REQUESTS if each.name in {"read", "read-json", "watched-delete"}]
-    recorder = Recorder("", measured, lambda _: None)
+    lines = []
+    recorder = Recorder("", measured, lines.append)
     await run_all([RaftKV], tmp_path, 1, recorder, sizes=[100], requests=requests)
     assert measured.faults == []
-    assert [each.metric.what for each in measured.samples if each.metric.column == "memory"] == [
-        f"100 keys: {request.title}" for request in requests
-    ]
+    assert {request.name for request in requests} <= {*" ".join(lines).split()}

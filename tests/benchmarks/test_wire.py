@@ -1,14 +1,11 @@
-"""Parsing of responses, watch events and the output of etcd's tool."""
+"""Parsing of responses and watch events."""
 
 from base64 import b64encode
 
 import pytest
 
 from benchmarks.dialects import ETCD_JSON, RAFTKV, response_length, value_of
-from benchmarks.etcd_tool import count_for, parse, sequential_key
-from benchmarks.systems import Etcd, RaftKV
 from benchmarks.watchers import STREAMS
-from benchmarks.workloads import GET, KEY_BYTES, PUT, TRANSACTIONS, VALUE_BYTES, key, mixed
 
 
 def response(status: int, body: bytes = b"", *heads: bytes) -> bytes:
@@ -54,56 +51,3 @@ def test_events_are_parsed_across_chunk_boundaries() -> None:
         b'1ff\r\n{"result":{"events":[{"kv":{' + line[:30] + b"\r\n2a\r\n" + line[30:] + b"}}]}}\n"
     )
     assert list(STREAMS["etcd JSON"].events(text)) == [(7, 3, 1.5)]
-
-
-TOOL_OUTPUT = """
-Summary:
-  Total:\t2.9339 secs.
-  Requests/sec:\t6816.9624
-
-Latency distribution:
-  10% in 0.0057 secs.
-  50% in 0.0085 secs.
-  99% in 2.03e-02 secs.
-"""
-
-
-def test_etcd_tool_output() -> None:
-    result = parse(TOOL_OUTPUT, 20_000)
-    assert (result.per_second, result.p50_ms, result.p99_ms) == pytest.approx(
-        (6816.9624, 8.5, 20.3)
-    )
-    assert result.errors == ()
-    assert count_for(result, 2.0) == 13_634
-    failed = parse(
-        TOOL_OUTPUT + "\nError distribution:\n  [3]\tetcdserver: too many requests\n", 20_000
-    )
-    assert failed.errors == ("[3]\tetcdserver: too many requests",)
-    with pytest.raises(ValueError, match="no result"):
-        parse("Error: no endpoints", 1)
-
-
-def test_keys_of_etcds_tool_are_zigzag_varints() -> None:
-    assert sequential_key(0) == "\0" * 16
-    assert sequential_key(1).encode("latin-1") == b"\x02" + b"\0" * 15
-    assert sequential_key(100).encode("latin-1") == b"\xc8\x01" + b"\0" * 14
-
-
-@pytest.mark.long
-def test_both_systems_get_equivalent_requests() -> None:
-    for system in (RaftKV, Etcd):
-        for workload in (PUT, GET, TRANSACTIONS):
-            requests = workload.requests(system.api, 300)
-            assert len(requests) == (3 if workload is TRANSACTIONS else 300)
-            assert not any("\n" in request.body for request in requests)
-    assert len(key(3)) == KEY_BYTES
-    assert {len(each.body) for each in PUT.requests(RaftKV.api, 5)} == {VALUE_BYTES}
-    ours, theirs = mixed(RaftKV.api, 100), mixed(Etcd.api, 100)
-    writes = [each.method == "PUT" for each in ours]
-    assert writes == [each.path == "/v3/kv/put" for each in theirs]
-    assert 0.08 < sum(writes) / len(writes) < 0.12
-
-
-def test_omitted_median_is_zero():
-    result = parse("Requests/sec:\t100.0\n  75% in 0.001 secs.\n  99% in 0.004 secs.\n", 100)
-    assert (result.p50_ms, result.p99_ms) == (0.0, 4.0)
