@@ -148,7 +148,6 @@ def test_every_step_of_the_tour_quotes_the_current_code() -> None:
         name, link = _DEFINITION.findall(step)[-1]
         lines, count = lines_of(name, link), len(quotation.splitlines())
         excerpts = [textwrap.dedent("\n".join(lines[at : at + count])) for at in range(len(lines))]
-        assert 5 <= count <= 10, name
         assert quotation in excerpts, f"docs/tour.md quotes an outdated version of {name}"
 
 

@@ -5,7 +5,12 @@ docs/ are the same here and there. The pages stand in the order in which the REA
 """
 
 import re
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
 
+from docutils import nodes
+from sphinx import addnodes
 from sphinx.application import Sphinx
 
 project = "RaftKV"
@@ -17,6 +22,7 @@ extensions = ["myst_parser", "sphinx_copybutton", "sphinxcontrib.mermaid"]
 include_patterns = [
     "README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "SECURITY.md", "CHANGELOG.md", "docs/**.md",
 ]  # fmt: skip
+exclude_patterns = [".*", "build"]
 
 myst_heading_anchors = 3
 myst_fence_as_directive = ["mermaid"]
@@ -42,6 +48,37 @@ def add_contents(_app: Sphinx, name: str, source: list[str]) -> None:
         source[0] += "\n".join(lines)
 
 
+def link_sources(app: Sphinx, tree: nodes.document) -> None:
+    """Point links to Python files at pages that show them, instead of at downloads."""
+    page = app.env.docname
+    for link in list(tree.findall(addnodes.download_reference)):
+        path, _ = app.env.relfn2path(link["reftarget"], page)
+        if path.endswith(".py") and (app.srcdir / path).is_file():
+            url = f"{'../' * page.count('/')}source/{path}.html"
+            link.replace_self(nodes.reference("", "", *link.children, refuri=url))
+
+
+def source_pages(app: Sphinx) -> Iterator[tuple[str, dict[str, str], str]]:
+    """Render each Python file that a page links to."""
+    paths = {
+        app.env.relfn2path(link, page)[0]
+        for page in app.env.found_docs
+        for link in re.findall(r"\]\(([^):]+\.py)\)", Path(app.env.doc2path(page)).read_text())
+    }
+    for path in sorted(paths):
+        code = app.builder.highlighter.highlight_block((app.srcdir / path).read_text(), "python")
+        yield f"source/{path}", {"title": path, "body": f"<h1>{path}</h1>{code}"}, "page.html"
+
+
+def add_index(app: Sphinx, error: Exception | None) -> None:
+    """Make the README the start page."""
+    if error is None:
+        shutil.copy(app.outdir / f"{root_doc}.html", app.outdir / "index.html")
+
+
 def setup(app: Sphinx) -> None:
     """Sphinx calls this."""
     app.connect("source-read", add_contents)
+    app.connect("doctree-read", link_sources, priority=100)  # before the downloads are collected
+    app.connect("html-collect-pages", source_pages)
+    app.connect("build-finished", add_index)
