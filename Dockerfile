@@ -23,7 +23,10 @@ RUN python -m venv /opt/build \
 
 FROM python:3.13-slim
 
-# The root filesystem is read-only in Kubernetes; the bytecode was compiled above.
+# The root filesystem is read-only in Kubernetes, and the base image has no bytecode. Without this,
+# every start would compile the standard library again.
+RUN python -m compileall -q -j 0 -x '/(idlelib|site-packages|test|tkinter|turtledemo)/' \
+    "$(python -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')"
 ENV PATH=/opt/raftkv/bin:$PATH PYTHONDONTWRITEBYTECODE=1 PYTHONUNBUFFERED=1
 COPY --from=build /opt/raftkv /opt/raftkv
 # Must match fsGroup and runAsUser of the pods.

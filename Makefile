@@ -1,12 +1,13 @@
 # Each target installs what it needs into .venv, from hash-pinned lock files. See `make help`.
 
-# The newest interpreter that actually runs: a version manager's shim on the PATH may not.
-PYTHON ?= $(or $(shell for python in python3.13 python3.12 python3.11; do \
+# The image's version, or else the newest that actually runs: a version manager's shim may not.
+PYTHON ?= $(or $(shell for python in python3.13 python3.14 python3.12 python3.11; do \
   $$python --version >/dev/null 2>&1 && echo $$python && break; done), python3)
 VENV := .venv
 BIN := $(VENV)/bin
 RUNTIME := $(VENV)/.runtime
 DEV := $(VENV)/.installed
+COMPILED := $(VENV)/.compiled
 IMAGE ?= raftkv:dev
 NODES ?= 3
 SEEDS ?= 200
@@ -15,6 +16,7 @@ FUZZ_SECONDS ?= 600
 CHAOS_SECONDS ?= 300
 CHAOS_SEED ?= 1
 ENDURANCE_SECONDS ?= 3600
+NETWORK_ARGS ?=
 RUN_ARGS ?=
 # The one version number. `make version VERSION=1.2.3` copies a new one to the files that repeat it.
 VERSION := $(shell sed -nE 's/^version = "(.*)"/\1/p' pyproject.toml)
@@ -50,7 +52,10 @@ run: $(RUNTIME) ## run a three-node cluster on loopback; Ctrl-C stops it
 test-quick: $(DEV) ## test consensus, store and node class: under 30 seconds
 	$(BIN)/python $(PYTEST) -q -m "$(DEFAULT_TESTS) and not process" tests/raft tests/kv tests/lmdb_store tests/node
 
-test: lint ## lint, then run the tests that need no Kubernetes: three minutes
+test: $(DEV) ## lint, and run the tests that need no Kubernetes: under four minutes
+	@$(MAKE) --no-print-directory -j 2 lint test-default
+
+test-default: $(COMPILED)
 	$(BIN)/python $(PYTEST) --durations=20 -m "$(DEFAULT_TESTS)" tests
 
 lint: $(DEV) ## run ruff, mypy and import-linter, and check the generated protobuf code
@@ -59,8 +64,11 @@ lint: $(DEV) ## run ruff, mypy and import-linter, and check the generated protob
 	diff -r build/proto/raftkv/server/etcd node/raftkv/server/etcd | (! grep -v "^Only in node")
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
-	$(BIN)/mypy --num-workers 2
+	$(BIN)/mypy
 	$(BIN)/lint-imports --no-cache
+
+lint-macos: $(DEV) ## run mypy as on macOS
+	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/macos
 
 format: $(DEV) ## format the source
 	$(BIN)/ruff check --fix .
@@ -68,16 +76,27 @@ format: $(DEV) ## format the source
 
 ##@ Longer tests that CI also runs
 
-test-long: $(DEV) ## run the slower tests: crashes, real processes, real etcd clients
+test-long: $(COMPILED) ## run the slower tests: crashes, real processes, real etcd clients
 	$(BIN)/python $(PYTEST) --durations=20 -m long tests
+
+# These tests use the dependencies. The store and the planner hardly do, so a sample is enough.
+LOWEST_LONG := tests/cli tests/client tests/lmdb_store tests/operator/test_process.py tests/server
+LOWEST := $(LOWEST_LONG) tests/backup tests/examples \
+  tests/operator/controller tests/operator/kube tests/operator/nodes tests/operator/resources \
+  tests/operator/model tests/operator/test_main.py tests/operator/planner/test_backups.py \
+  tests/kv/test_commands.py tests/kv/test_copies.py tests/kv/test_engines.py \
+  tests/storage/test_os_disk.py tests/storage/test_record.py tests/storage/test_snapshots.py
 
 # The reference page is left out because older versions of msgspec generate different text.
 test-lowest: $(VENV)-lowest/.installed ## test with the oldest supported version of each dependency
 	$(VENV)-lowest/bin/python $(PYTEST) -m "$(DEFAULT_TESTS)" \
-	  --deselect tests/server/http/test_reference.py::test_the_page_is_current \
-	  tests/backup tests/cli tests/client tests/examples tests/kv tests/lmdb_store tests/operator tests/server tests/storage
-	$(VENV)-lowest/bin/python $(PYTEST) -m long \
-	  tests/cli tests/client tests/kv tests/lmdb_store tests/operator/test_process.py tests/server
+	  --deselect tests/server/http/test_reference.py::test_the_page_is_current $(LOWEST)
+	$(VENV)-lowest/bin/python $(PYTEST) -m long $(LOWEST_LONG)
+
+tools: ## build etcd, etcdctl and h2spec in build/tools, for the PATH of test-long (needs Go)
+	go build -C tests/compatibility/robustness -o $(CURDIR)/build/tools/etcd go.etcd.io/etcd/server/v3
+	go build -C tests/compatibility/robustness -o $(CURDIR)/build/tools/etcdctl go.etcd.io/etcd/etcdctl/v3
+	GOBIN=$(CURDIR)/build/tools go install github.com/summerwind/h2spec/cmd/h2spec@v2.2.1+incompatible
 
 e2e: $(DEV) ## test on a real Kubernetes: the one in KUBECONFIG, or a new kind cluster
 	$(BIN)/python -m tests.e2e --report build/e2e.md
@@ -91,20 +110,23 @@ mutants: $(DEV) ## check that the simulation finds each deliberately injected bu
 	$(BIN)/python -m tests.simulation.mutants
 
 chaos: $(DEV) ## inject faults into real nodes and check all histories: CHAOS_SECONDS=300
-	$(BIN)/python -m pytest -m slow tests/process/test_leader_kills.py tests/process/test_crash_loops.py tests/process/test_old_copy.py tests/process/test_overload.py tests/process/test_memory.py
+	$(BIN)/python -m pytest -m slow tests/process/test_leader_kills.py tests/process/test_crash_loops.py tests/process/test_old_copy.py tests/process/test_overload.py tests/process/test_memory.py tests/client/test_contention.py
 	$(BIN)/python -m tests.process.chaos --seconds $(CHAOS_SECONDS) --seed $(CHAOS_SEED)
 
 test-disk: $(DEV) ## test full, hanging and failing disks (needs root): three minutes
 	$(UNSHARE) $(BIN)/python -m pytest --some-must-run -m slow tests/process/test_disk.py
 
 test-rollback: $(DEV) ## upgrade from every release, roll back and finalize, under load
-	$(BIN)/python -m pytest -m "" tests/process/test_rollback.py
+	$(BIN)/python -m pytest -m "" tests/process/test_rollback.py tests/test_install.py
 
 test-stable: $(DEV) ## check that CPU and disk load cause no election (needs root): STABLE_SECONDS=600
 	$(UNSHARE) $(BIN)/python -m pytest --some-must-run -m slow tests/process/test_stable.py
 
 endurance: $(DEV) ## drive three nodes to their quota and back (needs root): ENDURANCE_SECONDS=3600
 	ENDURANCE_SECONDS=$(ENDURANCE_SECONDS) $(UNSHARE) $(BIN)/python -m pytest --some-must-run -s -m slow tests/endurance
+
+test-network: $(DEV) ## impair one member's link or process (needs root): 150 seconds; NETWORK_ARGS="-k sample" halves that
+	$(BIN)/python -m pytest --some-must-run -m slow tests/network $(NETWORK_ARGS)
 
 test-go-client: $(DEV) ## change a cluster in every way under etcd's Go client (needs Go): one minute
 	$(BIN)/python -m pytest --some-must-run -m slow tests/compatibility/test_go_client.py
@@ -139,11 +161,12 @@ screenshots-dashboards: $(DEV) ## take the screenshots of the dashboards for doc
 
 ##@ Benchmarks
 
-bench: $(DEV) ## compare with etcd and write docs/benchmarks.md: about an hour; VOLUMES="DIR DIR DIR" adds cold starts
+bench: $(DEV) ## compare with etcd and write docs/benchmarks.md: ten minutes; VOLUMES="DIR DIR DIR" adds cold starts
 	$(BIN)/python -m benchmarks $(addprefix --volume ,$(VOLUMES))
 
-bench-quick: $(DEV) ## measure the targets only, and write nothing: seven minutes
-	$(BIN)/python -m benchmarks --quick
+COMMITS ?= HEAD .
+cost: $(DEV) ## count the leader's function calls per request, also on a busy machine: COMMITS="HEAD ."
+	$(BIN)/python -m benchmarks.cost $(COMMITS)
 
 bench-reconcile: $(DEV) ## measure the operator's cost for 50 idle clusters: 20 minutes
 	$(BIN)/python -m tests.e2e.bench_reconcile
@@ -205,8 +228,9 @@ dist: $(VENV)-release/.installed ## build the packages, the chart, install.yaml 
 test-dist: $(DEV) dist ## install the output of `make dist` outside the checkout, and use it
 	$(BIN)/python -m pytest -m slow tests/test_dist.py
 
-# PyPI comes last, because it is the only step that cannot be repeated.
-publish: $(VENV)-release/.installed ## publish dist/ and a signed image; see CONTRIBUTING.md
+# Both targets can be repeated. The GitHub release keeps the files of the first attempt, and PyPI gets
+# those, so that they match SHA256SUMS.
+publish: ## publish a signed image, the chart, and dist/ as a GitHub release; see CONTRIBUTING.md
 	@test "$(TAG)" = "v$(VERSION)" || { echo "TAG is '$(TAG)', but the version is $(VERSION)" >&2; exit 1; }
 	@test -n "$(REGISTRY)" || { echo "set REGISTRY, REGISTRY_USER and REGISTRY_PASSWORD" >&2; exit 1; }
 	@echo "$$REGISTRY_PASSWORD" | docker login $(firstword $(subst /, ,$(REGISTRY))) --username "$$REGISTRY_USER" --password-stdin
@@ -214,16 +238,20 @@ publish: $(VENV)-release/.installed ## publish dist/ and a signed image; see CON
 	  --sbom true --metadata-file build/image.json --tag $(REPOSITORY):$(VERSION) .
 	cosign sign --yes $(REPOSITORY)@$$(jq -r '."containerimage.digest"' build/image.json)
 	helm push dist/raftkv-operator-$(VERSION).tgz oci://$(dir $(REPOSITORY))charts
-	gh release view $(TAG) >/dev/null 2>&1 || gh release create $(TAG) --verify-tag --notes "See CHANGELOG.md."
-	gh release upload --clobber $(TAG) dist/*
-	$(RELEASE)/twine upload dist/*.whl dist/*.tar.gz
+	gh release view $(TAG) >/dev/null 2>&1 || gh release create $(TAG) --verify-tag --notes "See CHANGELOG.md." dist/*
+
+publish-package: $(VENV)-release/.installed ## upload a package of the GitHub release to PyPI: PACKAGE=raftkv
+	rm -rf build/pypi
+	gh release download v$(VERSION) --dir build/pypi \
+	  --pattern '$(subst -,_,$(PACKAGE))-$(VERSION)-*.whl' --pattern '$(subst -,_,$(PACKAGE))-$(VERSION).tar.gz'
+	$(RELEASE)/twine upload --skip-existing build/pypi/*
 
 # Environments
 
 define create
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { echo "RaftKV needs Python 3.11 or later; set PYTHON=/path/to/python3.11" >&2; exit 1; }
 	$(PYTHON) -m venv --clear $(1)
-	$(if $(PIP),$(1)/bin/python -m pip install --quiet --disable-pip-version-check pip==$(PIP))
+	$(if $(PIP),$(1)/bin/python -m pip install --quiet --no-compile --disable-pip-version-check pip==$(PIP))
 endef
 
 # A lock file lists every package, so pip has nothing to resolve. Without `--no-deps`, older
@@ -240,6 +268,11 @@ $(RUNTIME): requirements/runtime.lock requirements/build.lock pyproject.toml
 $(DEV): $(RUNTIME) requirements/dev.lock
 	$(call install,$(VENV),requirements/dev.lock)
 	$(BIN)/python -m pip check
+	@touch $@
+
+# Collecting the tests compiles them and their imports. Otherwise every worker would do that at once.
+$(COMPILED): $(DEV)
+	-@$(BIN)/python -m pytest --collect-only -p no:cacheprovider tests >/dev/null
 	@touch $@
 
 $(VENV)-lowest/.installed: requirements/dev.lock requirements/lowest.lock pyproject.toml

@@ -61,6 +61,12 @@ def test_the_sbom_lists_the_dependencies() -> None:
     assert {"aiohttp", "lmdb"} <= {component["name"] for component in sbom["components"]}
 
 
+def test_the_client_needs_no_compiler_on_alpine(programs: Path, tmp_path: Path) -> None:
+    wheel = DIST / f"raftkv_client-{version}-py3-none-any.whl"
+    only_wheels = ("--only-binary=:all:", "--platform=musllinux_1_2_x86_64")
+    subprocess.run([programs / "pip", "download", *only_wheels, wheel], cwd=tmp_path, check=True)
+
+
 def test_the_wheel_provides_the_fixtures(programs: Path, tmp_path: Path) -> None:
     (tmp_path / "test_it.py").write_text(USE_THE_FIXTURE)
     subprocess.run([programs / "pytest", "-q"], cwd=tmp_path, check=True)

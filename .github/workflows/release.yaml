@@ -18,7 +18,7 @@ jobs:
     environment: release
     permissions:
       contents: write # creates the release and attaches its files
-      id-token: write # identifies this workflow to PyPI and to Sigstore
+      id-token: write # identifies this workflow to Sigstore
       packages: write # pushes the image and the chart
     env:
       REGISTRY: ghcr.io/${{ github.repository_owner }}
@@ -40,3 +40,27 @@ jobs:
           GH_TOKEN: ${{ github.token }}
           REGISTRY_USER: ${{ github.actor }}
           REGISTRY_PASSWORD: ${{ github.token }}
+
+  # PyPI accepts one pending publisher for a workflow and environment, so each package has its own.
+  pypi:
+    needs: publish
+    strategy:
+      fail-fast: false
+      matrix:
+        package: [raftkv, raftkv-client]
+    runs-on: ubuntu-latest
+    timeout-minutes: 15
+    environment: pypi-${{ matrix.package }}
+    permissions:
+      contents: read
+      id-token: write # identifies this workflow to PyPI
+    steps:
+      - uses: actions/checkout@de0fac2e4500dabe0009e67214ff5f5447ce83dd # v6.0.2
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@a309ff8b426b58ec0e2a45f0f869d46889d02405 # v6.2.0
+        with:
+          python-version: "3.13"
+      - run: make publish-package PACKAGE=${{ matrix.package }} PYTHON=python
+        env:
+          GH_TOKEN: ${{ github.token }}

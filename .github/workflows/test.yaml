@@ -26,6 +26,8 @@ jobs:
       - uses: actions/setup-python@a309ff8b426b58ec0e2a45f0f869d46889d02405 # v6.2.0
         with:
           python-version: ${{ matrix.python }}
+      - if: runner.os == 'Linux' # promtool checks the alert rules
+        run: sudo apt-get update -q && sudo apt-get install -y -q --no-install-recommends prometheus
       - run: make test PYTHON=python
 
   # The runner's image has Docker, kind, kubectl, helm and Go.
@@ -44,4 +46,8 @@ jobs:
       - uses: actions/setup-python@a309ff8b426b58ec0e2a45f0f869d46889d02405 # v6.2.0
         with:
           python-version: "3.13"
+      - if: matrix.target == 'test-long'
+        run: make tools && echo "$PWD/build/tools" >> "$GITHUB_PATH"
       - run: make ${{ matrix.target }} PYTHON=python
+        env:
+          REQUIRE_TOOLS: "1" # a missing program fails its tests instead of skipping them
