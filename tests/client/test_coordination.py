@@ -246,14 +246,16 @@ async def test_wrong_kind_of_function_is_rejected(aclient):
         SyncClient(aclient.endpoints).election("leader").campaign(asyncio.sleep)
 
 
+# `signal.pause()` would block forever if the signal arrived just before its system call.
+IDLE = "import time\nwhile True: time.sleep(0.1)"
 PROGRAMS = {
     "run": "election.run(lambda term: term.wait(), ttl_seconds=600)",
     "campaign": "election.campaign(lambda term: term.wait(), ttl_seconds=600).open()\n"
-    "import signal; signal.pause()",
+    + IDLE,
     "second campaign": "other = SyncClient().election('other').campaign(lambda _: None).open()\n"
     "election.campaign(lambda term: term.wait(), ttl_seconds=600).open()\n"
     "other.close()\n"
-    "import signal; print(flush=True); signal.pause()",
+    "print(flush=True)\n" + IDLE,
     "async": "import asyncio\n"
     "async def main():\n"
     "    async with Client() as client:\n"

@@ -132,8 +132,10 @@ class Waiter:
                 for request in [each for each in self._requests if each.done()]:
                     self._requests.remove(request)
                     # An earlier request fails once the latest has taken over its place.
-                    if request is latest or request.exception() is None:
+                    if request is latest or (error := request.exception()) is None:
                         return request.result()
+                    if isinstance(error, ClientError) and error.is_transient:
+                        self._warn(error)
         finally:
             self._home.cancel(checking)
         self.may_be_queued = True
