@@ -200,7 +200,7 @@ CLUSTER_ALERTS: Final = (
         "5m",
         'raftkv_problem{code="DiskNearlyFull"} == 1',
         f"The volume of {_MEMBER} of {_CLUSTER} is nearly full",
-        "A member without room stops taking writes, and counts as failed.",
+        "A member without space stops taking writes, and counts as failed.",
     ),
     Alert(
         "RaftKVLearnerStuck",

@@ -250,8 +250,7 @@ async def test_wrong_kind_of_function_is_rejected(aclient):
 IDLE = "import time\nwhile True: time.sleep(0.1)"
 PROGRAMS = {
     "run": "election.run(lambda term: term.wait(), ttl_seconds=600)",
-    "campaign": "election.campaign(lambda term: term.wait(), ttl_seconds=600).open()\n"
-    + IDLE,
+    "campaign": "election.campaign(lambda term: term.wait(), ttl_seconds=600).open()\n" + IDLE,
     "second campaign": "other = SyncClient().election('other').campaign(lambda _: None).open()\n"
     "election.campaign(lambda term: term.wait(), ttl_seconds=600).open()\n"
     "other.close()\n"

@@ -160,13 +160,13 @@ async def wait_for_writes(written: list[int], size_bytes: int) -> None:
 
 
 async def fill_a_volume(members: Members, written: list[int]) -> None:
-    """Leave a member too little room until it has missed some of the load, then free its volume."""
+    """Fill a member's volume until it has missed some of the load, then free it."""
     member = members.random.choice(members.all)
     if members.random.random() < 0.5:
         await members.command("transfer", member.node.name)
 
     async def is_full() -> bool | None:
-        # The member may make room by itself, for example by completing a snapshot.
+        # The member may free space by itself, for example by completing a snapshot.
         if (taken_bytes := member.volume.free_bytes - LEFT_BYTES) > LEFT_BYTES:
             member.foreign_bytes += taken_bytes
             member.volume.take(taken_bytes)

@@ -1,4 +1,4 @@
-"""Nodes on small volumes: a minority without room, snapshots in time, and giving space back."""
+"""Nodes on small volumes: a minority without space, snapshots in time, and giving space back."""
 
 from contextlib import suppress
 from dataclasses import replace

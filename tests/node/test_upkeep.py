@@ -230,15 +230,15 @@ def test_write_that_waits_for_space_triggers_compaction() -> None:
     leader.pass_time(1.2)
     assert leader.store.compacted_revision == 0
     retention = leader.upkeep.retention
-    retention.wanted_bytes = 50_000
+    retention.write_bytes = 50_000
     leader.pass_time(TICK)
-    retention.wanted_bytes = 0  # the write fits now
+    retention.write_bytes = 0  # the write fits now
     leader.pass_time(0.2)
     assert leader.store.compacted_revision == 2
-    retention.wanted_bytes = 70_000
+    retention.write_bytes = 70_000
     leader.pass_time(0.2)
     assert leader.store.logical_bytes < 21_000
-    retention.wanted_bytes = 90_000
+    retention.write_bytes = 90_000
     assert leader.commands() == [], "there is nothing to forget"
     assert retention.early_compaction_count == 2
 
@@ -265,7 +265,7 @@ def test_early_compaction_spares_the_changes_of_the_last_second():
 def test_deleting_all_keys_frees_a_full_store_without_another_write(is_automatic):
     leader = Leader(quota_bytes=100_000, compacts_for_space=is_automatic)
     leader.apply(EnableEtcd(), *(Put(b"%d" % number, bytes(100)) for number in range(650)))
-    leader.upkeep.retention.wanted_bytes = 10_000
+    leader.upkeep.retention.write_bytes = 10_000
     leader.pass_time(2)
     leader.apply(DeleteRange(b"", None, 1000))
     if not is_automatic:

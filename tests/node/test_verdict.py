@@ -2,14 +2,14 @@
 
 import pytest
 
-from raftkv.node.space.verdict import Chore, Level, Room, Usage, Volume, verdict_of, volume_of
+from raftkv.node.space.verdict import Chore, Level, Pressure, Usage, Volume, verdict_of, volume_of
 from raftkv.raft import ConfState, Member
 
 CONF = ConfState(
     voters=(1, 2, 3), members=tuple(Member(each, f"n{each}", "", "") for each in (1, 2, 3))
 )
-WELL, FULL, SMALL = Volume(), Volume(Room.FULL, 0), Volume(Room.AMPLE, 400)
-REWRITING = Volume(Room.AMPLE, 400, Chore.RUNNING)
+WELL, FULL, SMALL = Volume(), Volume(Pressure.FULL, 0), Volume(Pressure.NONE, 400)
+REWRITING = Volume(Pressure.NONE, 400, Chore.RUNNING)
 SILENT = None
 HALF, AT_QUOTA = Usage(1000, 500, 10), Usage(1000, 1000, 10)
 LATER = HALF._replace(waited_seconds=6.0)
@@ -46,12 +46,12 @@ def test_what_a_majority_can_hold_decides(usage, volumes, level, limit_bytes, me
 )
 def test_the_reason_names_the_members_and_a_remedy_that_works(volume, remedy):
     reason = verdict_of(LATER, CONF, 1, {1: WELL, 2: volume, 3: volume}).reason
-    assert reason == f"there is no room on the volume of n2 and n3: enlarge it, or {remedy}"
+    assert reason == f"no space is left on the volume of n2 and n3: enlarge it, or {remedy}"
 
 
 def test_room_is_measured_in_margins():
-    rooms = [volume_of(spare, 100, 5000, HALF).room for spare in (100, 99, 49, -1)]
-    assert rooms == [Room.AMPLE, Room.TIGHT, Room.SHORT, Room.FULL]
+    pressures = [volume_of(spare, 100, 5000, HALF).pressure for spare in (100, 99, 49, -1)]
+    assert pressures == [Pressure.NONE, Pressure.TIGHT, Pressure.SHORT, Pressure.FULL]
 
 
 def test_a_volume_that_is_far_from_its_capacity_has_nothing_to_report():

@@ -213,7 +213,7 @@ def test_write_waits_while_proposals_may_still_free_space() -> None:
     for number in (1, 2, 3):
         leader.write(number)
     assert not leader.results
-    assert len(leader.raft.proposed) == 2, "the third one finds no room beside them"
+    assert len(leader.raft.proposed) == 2, "the third one finds no space beside them"
     entry = Entry(1, 1, EntryType.NORMAL, leader.raft.proposed[0])
     (applied,) = leader.store.apply([entry])
     leader.writes.settle_entry(applied)

@@ -113,7 +113,7 @@ async def wait_for_quota_below(cluster: Cluster, node: NodeProcess, size_bytes: 
 
 @pytest.mark.parametrize("has_reserve", [True, False])
 async def test_a_node_starts_on_a_full_disk(tmp_path: Path, has_reserve: bool) -> None:
-    """Without a reserve, as after an upgrade, it rebuilds its store to make room for recovery."""
+    """Without a reserve, as after an upgrade, it rebuilds its store to free space for recovery."""
     async with cluster_on_volumes(tmp_path, 1) as (cluster, made):
         (node,) = cluster.nodes
         acknowledged = {f"big/{number}": VALUE for number in range(100)}

@@ -70,5 +70,5 @@ async def test_renewals_pass_the_writes_that_wait_for_space_on_every_member(tmp_
             for writer in writers:
                 writer.cancel()
             await asyncio.wait(writers)
-        assert statuses[200] > 3, "compaction keeps making room"
+        assert statuses[200] > 3, "compaction keeps freeing space"
         assert set(statuses) <= {200, 201, 504, 507}, statuses  # 504: in flight at the deadline

@@ -3,10 +3,10 @@
 Clients overwrite and delete keys that take a third of the quota at most: at first slowly, so that
 all history fits, and then many times the quota. These rules hold:
 
-- minority: the others keep accepting writes. A member without room hands over leadership, says why,
-  never fills its volume, and catches up by itself when it has room again.
-- making room: no write is refused for long, because a compaction, a snapshot or a rewrite can make
-  room for it.
+- minority: the others keep accepting writes. A member without space hands over leadership, says
+  why, never fills its volume, and catches up by itself when it has space again.
+- freeing space: no write is refused for long, because a compaction, a snapshot or a rewrite can
+  free space for it.
 - history: it ends early only when the store is near its quota, and that is counted.
 """
 
@@ -67,7 +67,7 @@ class _Run(Load):
         self.start(self._writer())
         self.start(self._story(), is_check=True)
         self.run_checks()
-        require(self.reached["early compaction"] > 0, "making room: no history was compacted")
+        require(self.reached["early compaction"] > 0, "freeing space: no history was compacted")
         counts = (status_of(m.process.node, self.world.now).early_compactions for m in self.voters)
         require(any(counts), "history: no early compaction was counted")
         return self.reached
@@ -92,9 +92,9 @@ class _Run(Load):
             yield from self.wait_for(
                 partial(self._has_stepped_aside, machine),
                 NOTICE_SECONDS,
-                f"minority: {machine.name} has no room, but leads, is ready or does not say why",
+                f"minority: {machine.name} has no space, but leads, is ready or does not say why",
             )
-            self.reached["member without room"] += 1
+            self.reached["member without space"] += 1
         while self.world.now < freed_at:
             for machine in self._others():
                 codes = problem_codes(machine)
@@ -106,7 +106,7 @@ class _Run(Load):
         yield from self.wait_for(
             lambda: all(store_of(m).applied_index >= goal and is_ready(m) for m in self.filled),
             CATCH_UP_SECONDS,
-            "minority: a member that has room again has not caught up",
+            "minority: a member that has space again has not caught up",
         )
         self.filled = []
 
@@ -130,7 +130,7 @@ class _Run(Load):
             paused = self.world.now - written_at
             if result is None or isinstance(result, Failure):
                 is_refused = result is not None and "quota" in result.detail
-                rule = "making room" if is_refused else "minority"
+                rule = "freeing space" if is_refused else "minority"
                 require(paused < PAUSE_SECONDS, f"{rule}: no write for {paused:.1f} s: {result}")
             elif any(isinstance(op, c.Put) for op in ops):
                 written_at = self.world.now

@@ -47,7 +47,7 @@ def history_always_ends_early():
     [
         (every_voter_needs_room, "minority"),
         (full_leader_stays, "minority"),
-        (history_is_never_in_the_way, "making room"),
+        (history_is_never_in_the_way, "freeing space"),
         (history_always_ends_early, "history"),
     ],
 )

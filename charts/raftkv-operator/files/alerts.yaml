@@ -173,7 +173,7 @@ groups:
     annotations:
       summary: The volume of {{ or $labels.pod $labels.instance }} of {{ with $labels.app_kubernetes_io_instance
         }}{{ $labels.namespace }}/{{ . }}{{ else }}{{ $labels.job }}{{ end }} is nearly full
-      description: A member without room stops taking writes, and counts as failed.
+      description: A member without space stops taking writes, and counts as failed.
       runbook: docs/monitoring.md#raftkvdisknearlyfull
   - alert: RaftKVLearnerStuck
     expr: max by (job, namespace, app_kubernetes_io_instance) (raftkv_learners) > 0

@@ -229,7 +229,7 @@ class Election:
 
         If the term is lost, ``lead`` is canceled, and called again after the next election. The
         same happens if it raises a `ClientError` because of an outage or a fenced write. Other
-        exceptions propagate. If SIGTERM has no handler, it raises `SystemExit` meanwhile, so that
+        exceptions propagate. If SIGTERM has no handler, it raises `SystemExit` here, so that
         the next leader need not wait for the TTL.
 
         Args:

@@ -299,7 +299,7 @@ async def _lead_in_thread(
         assert task is not None
         # After a loss, the next term must not start while this one's thread still runs.
         if term._lock.is_lost and task.cancelling() == 1:  # noqa: SLF001
-            with suppress(asyncio.CancelledError):  # the block exits meanwhile
+            with suppress(asyncio.CancelledError):  # the block exits during this wait
                 await asyncio.wait([running])
         await asyncio.wait([running], timeout=grace_seconds)
         if not running.done():

@@ -9,7 +9,7 @@ import msgspec
 from raftkv.node.cluster.reports import MemberReport, RoleChange, role_of
 from raftkv.node.node import Node
 from raftkv.node.problems import NodeProblem, ProblemCode, Severity
-from raftkv.node.space.verdict import Level, Room
+from raftkv.node.space.verdict import Level, Pressure
 from raftkv.raft import ConfState, Member, NodeId, Role
 
 
@@ -217,7 +217,7 @@ def problems_of(node: Node) -> Iterator[NodeProblem]:
         yield problem
     if verdict.level is Level.REFUSED:
         yield NodeProblem(verdict.code, Severity.ERROR, f"writes are refused: {verdict.reason}")
-    elif problem is None and (space.is_nearly_full or space.volume.room >= Room.SHORT):
+    elif problem is None and (space.is_nearly_full or space.volume.pressure >= Pressure.SHORT):
         message = (
             f"the volume of {node.settings.name} is nearly full: "
             "enlarge it, remove other files from it, or delete keys"

@@ -15,7 +15,7 @@ REQUEST_SECONDS: Final = 5.0
 
 #: How long a member may lag, or writes may wait for space, before that is reported as an error.
 UNHEALTHY_SECONDS: Final = REQUEST_SECONDS
-#: How long a leader may fail to commit, or be without room, before it hands over.
+#: How long a leader may fail to commit, or be without space, before it hands over.
 HAND_OVER_SECONDS: Final = 0.6 * REQUEST_SECONDS
 
 #: How often members repeat what they have to tell each other, because a message may be lost.

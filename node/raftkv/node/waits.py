@@ -14,7 +14,7 @@ class Wait(StrEnum):
     USERS = "users"  # a change of the users must be applied first
     UPGRADE = "upgrade"  # the write has a long key, and the upgrade is not finalized
     # At either gate:
-    SPACE = "space"  # a compaction, a snapshot or a rewrite is making room
+    SPACE = "space"  # a compaction, a snapshot or a rewrite is freeing space
     WATCHERS = "watchers"  # they are behind, or must read history before it is removed
     # Before the store:
     COLD_STORE = "cold_store"  # the pages that the entry needs are being read from the disk

@@ -1,4 +1,4 @@
-"""Judge a single pod: is it up to date, on its way or broken, and what would replacing it cost?
+"""Assess a single pod: is it up to date, on its way or broken, and what would replacing it cost?
 
 A pod and its node are separate. A sidecar or a readiness gate can keep the pod out of the Service
 while its node votes, and so can a node that is full or lagging.
@@ -38,7 +38,7 @@ def has_failed(cluster: Cluster, led: LedCluster | None, pod: PodView) -> bool:
     if pod.is_ready or pod.is_deleting or is_lost(pod):
         return False
     if pod.node is not None and pod.held_by is None and (led is None or pod.is_full):
-        return False  # no pod is ready without a leader, or without room
+        return False  # no pod is ready without a leader, or without space
     # A failure withdraws a small cluster's update, so an autoscaler gets time to add a machine.
     may_get_machine = pod.is_unschedulable and cluster.spec.replicas < 3
     is_held_again = pod.held_by is not None and not pod.is_new

@@ -66,7 +66,7 @@ def available(
 
 
 def _led(observed: Observed, membership: Membership) -> Verdict:
-    """Judge a cluster that has a leader by its endpoints and by the nodes' own verdicts."""
+    """Assess a cluster that has a leader by its endpoints and by the nodes' own verdicts."""
     routed = [pod for pod in observed.pods if pod.is_routed]
     errors = [*node_errors(observed.pods), *node_errors(observed.pods, delays=True)]
     if not routed:

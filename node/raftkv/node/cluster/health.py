@@ -5,7 +5,7 @@ works. So a member is healthy unless it has one of these problems:
 
     Lagging         It has not applied what the leader applied five seconds ago.
     CommitStalled   It leads, has entries to commit, and has committed none for three seconds.
-    DiskFull        Its volume is full, while a majority has room.
+    DiskFull        Its volume is full, while a majority has space.
 
 Readiness, fault tolerance, promotion, streams and the status all read this verdict, and the other
 members learn it from the `Condition` in this one's reports. An unhealthy member avoids leadership.
@@ -21,7 +21,7 @@ from typing import Final
 from raftkv.node.cluster.reports import Reports
 from raftkv.node.problems import NodeProblem, ProblemCode, Severity
 from raftkv.node.replica.opening import Core
-from raftkv.node.space.verdict import Room
+from raftkv.node.space.verdict import Pressure
 from raftkv.node.tuning import (
     HAND_OVER_SECONDS,
     RETRY_SECONDS,
@@ -65,14 +65,14 @@ class Health:
         """Whether to transfer leadership. A stalled leader cannot, and resigns instead."""
         return self.problem is not None and self.problem is not _STALLED
 
-    def slow_tick(self, raft: RawNode, now: float, lack_of_room: str) -> None:
-        """Renew the verdict. ``lack_of_room`` describes the volume if it alone is full."""
+    def slow_tick(self, raft: RawNode, now: float, lack_of_space: str) -> None:
+        """Renew the verdict. ``lack_of_space`` describes the volume if it alone is full."""
         self._measure_lag(raft, now)
         self._measure_stall(raft, now)
-        self._full_seconds = self._full_seconds + SLOW_TICK_SECONDS if lack_of_room else 0.0
-        # A busy member is full for a moment while its own snapshot is making room.
+        self._full_seconds = self._full_seconds + SLOW_TICK_SECONDS if lack_of_space else 0.0
+        # A busy member is full for a moment while its own snapshot is freeing space.
         if self._full_seconds > HAND_OVER_SECONDS:
-            self.problem = NodeProblem(ProblemCode.DISK_FULL, Severity.ERROR, lack_of_room)
+            self.problem = NodeProblem(ProblemCode.DISK_FULL, Severity.ERROR, lack_of_space)
         elif self._is_lagging:
             message = (
                 f"this member is {self.lag_seconds:.0f} s behind the leader: check its disk, "
@@ -145,7 +145,9 @@ class Health:
     def unfit_to_lead(self, now: float) -> tuple[NodeId, ...]:
         conditions = self._reports.conditions(now).items()
         return tuple(
-            member for member, each in conditions if each.problem or each.volume.room >= Room.SHORT
+            member
+            for member, each in conditions
+            if each.problem or each.volume.pressure >= Pressure.SHORT
         )
 
     def obstacle_to_voting(self, core: Core, learner: NodeId, now: float) -> tuple[str, bool]:

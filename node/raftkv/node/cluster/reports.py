@@ -29,7 +29,7 @@ from raftkv.node.messages import (
     SpaceTurn,
     UpgradeReport,
 )
-from raftkv.node.space.verdict import Chore, Room, Volume
+from raftkv.node.space.verdict import Chore, Pressure, Volume
 from raftkv.node.tuning import REPORT_SECONDS, SLOW_TICK_SECONDS, STALE_SECONDS
 from raftkv.raft import NodeId, RawNode, Role
 from raftkv.raft.messages import Index, Term
@@ -118,8 +118,8 @@ class Reports:
         elif sender not in raft.conf_state.ids:
             return
         elif isinstance(message, SpaceReport):
-            room = Room.SHORT if message.is_short else Room.AMPLE
-            volume = Volume(room, message.quota_bytes, Chore(2 * message.wants_turn))
+            pressure = Pressure.SHORT if message.is_short else Pressure.NONE
+            volume = Volume(pressure, message.quota_bytes, Chore(2 * message.wants_turn))
             self._conditions[sender] = now, Condition(volume)
             if message.wants_turn:
                 self._send(sender, SpaceTurn())
@@ -242,7 +242,7 @@ def _gist(condition: Condition) -> tuple[object, ...]:
     # The capacity counts as changed when it has moved by about a sixteenth.
     capacity = volume.capacity_bytes and round(16 * log(volume.capacity_bytes))
     decision = verdict and (verdict.level, verdict.code, verdict.members)
-    return volume.room, volume.chore, capacity, bool(condition.problem), decision
+    return volume.pressure, volume.chore, capacity, bool(condition.problem), decision
 
 
 def role_of(raft: RawNode) -> str:

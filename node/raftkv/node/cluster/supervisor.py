@@ -1,10 +1,10 @@
 """Renews this member's verdicts on space and health, announces them, and acts on them.
 
-    the member                                   does this
-    is not healthy (`health`)                    declines leadership, and hands it over
-    is full, and a majority has room (`verdict`) takes no entries
-    is far behind in applying its log            takes no entries, which bounds its memory
-    has no free space for the store to grow      applies no entries
+    the member                                     does this
+    is not healthy (`health`)                      declines leadership, and hands it over
+    is full, and a majority has space (`verdict`)  takes no entries
+    is far behind in applying its log              takes no entries, which bounds its memory
+    has no free space for the store to grow        applies no entries
 
 To the leader, a member that takes no entries is like one whose messages are lost. It keeps sending
 heartbeats, and replication resumes by itself once the member responds to an Append again.
@@ -21,7 +21,7 @@ from raftkv.node.snapshots.lifecycle import Snapshots
 from raftkv.node.space.budget import COMMIT_BYTES
 from raftkv.node.space.housekeeping import Space
 from raftkv.node.space.quota import Quota
-from raftkv.node.space.verdict import Level, Room, Volume
+from raftkv.node.space.verdict import Level, Pressure, Volume
 from raftkv.node.tuning import REPORT_SECONDS
 from raftkv.raft import NodeId, RawNode, Role
 
@@ -44,16 +44,16 @@ class Supervisor:
         self._quota = quota
         self._snapshots = snapshots
         self._reports = reports
-        self._is_needed = False  # no majority has room without this member
+        self._is_needed = False  # no majority has space without this member
 
     def slow_tick(self, core: Core, now: float) -> None:
-        raft, lack_of_room = core.raft, ""
+        raft, lack_of_space = core.raft, ""
         if self._has_failed:
-            lack_of_room = (
+            lack_of_space = (
                 f"the volume of {self._settings.name} is full, so that member takes no entries: "
                 "enlarge the volume, or remove other files from it"
             )
-        self.health.slow_tick(raft, now, lack_of_room)
+        self.health.slow_tick(raft, now, lack_of_space)
         if raft.role.kind is Role.LEADER:
             is_near = 2 * core.store.logical_bytes > self._space.quota_bytes
             is_quota_needed = is_near and self._settings.quota_follows_volume
@@ -72,7 +72,7 @@ class Supervisor:
             quota.quota_bytes = self._quota_bytes(raft, now)
             quota.update(core.store, raft.conf_state, raft.id, volumes, now)
             self._is_needed = not raft.quorum.is_reached(
-                lambda voter: voter in volumes and volumes[voter].room < Room.SHORT
+                lambda voter: voter in volumes and volumes[voter].pressure < Pressure.SHORT
             )
         else:
             quota.quota_bytes = space.quota_bytes
@@ -81,7 +81,9 @@ class Supervisor:
         is_behind = raft.applied_index < raft.commit_index and (
             raft.log.memory_bytes > settings.log_bytes_max + settings.uncommitted_bytes_max
         )
-        is_exhausted = space.volume.room is Room.FULL and space.free_bytes < settings.segment_bytes
+        is_exhausted = (
+            space.volume.pressure is Pressure.FULL and space.free_bytes < settings.segment_bytes
+        )
         self.takes_entries = not (self._has_failed or is_exhausted or is_behind)
         # The store's file grows with every write while a snapshot reads it.
         growth_bytes = space.margin_bytes if self._snapshots.is_copying else 0
@@ -99,7 +101,7 @@ class Supervisor:
 
     @property
     def _has_failed(self) -> bool:
-        return self._space.volume.room is Room.FULL and not self._is_needed
+        return self._space.volume.pressure is Pressure.FULL and not self._is_needed
 
     def _volumes(self, raft: RawNode, others: dict[NodeId, Condition]) -> dict[NodeId, Volume]:
         """Return the volumes of the voters that respond to this leader."""

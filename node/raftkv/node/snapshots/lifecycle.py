@@ -1,6 +1,6 @@
 """Creates, sends, receives and installs a node's snapshots, and truncates its log.
 
-`raftkv.storage.snapshots` handles the files and `snapshot_transfer` the transfers. The consensus
+`raftkv.storage.snapshots` handles the files and `snapshots.transfer` the transfers. The consensus
 core decides which follower needs a snapshot (`Ready.snapshots_needed`), and
 `raftkv.node.space.housekeeping` when the log is long enough for one.
 

@@ -24,7 +24,7 @@ from raftkv.node.snapshots.lifecycle import Snapshots
 from raftkv.node.space import budget
 from raftkv.node.space.reclaiming import Reclaiming
 from raftkv.node.space.retention import NEARLY_FULL_SHARE
-from raftkv.node.space.verdict import Chore, Room, Usage, Volume, volume_of
+from raftkv.node.space.verdict import Chore, Pressure, Usage, Volume, volume_of
 from raftkv.node.tuning import REQUEST_SECONDS, RETRY_SECONDS
 from raftkv.raft import NodeId
 
@@ -78,7 +78,7 @@ class Space:
         removed_bytes = self._snapshots.backups.bytes_besides(self._snapshots.newest)
         self._usable.append(measured.free_bytes + measured.own_bytes + removed_bytes)
         self._written_when_measured = _written_bytes(core)
-        self._snapshots_when_measured = self._snapshot_bytes + self._snapshots.allocated_bytes
+        self._snapshots_when_measured = self._all_snapshots_bytes
         if self._settings.quota_follows_volume:
             self.quota_bytes = budget.default_quota_bytes(measured.total_bytes)
 
@@ -103,7 +103,7 @@ class Space:
         return 64 * abs(changed_bytes) > self._settings.segment_bytes
 
     def check(self, core: Core, others: Mapping[NodeId, Condition], now: float) -> None:
-        """Judge the volume, and start the snapshot or the rewrite that is due."""
+        """Assess the volume, and start the snapshot or the rewrite that is due."""
         self._now, self._is_outdated = now, False
         self._measure(core)
         self.volume = replace(self.volume, chore=self._schedule(core, others))
@@ -128,7 +128,7 @@ class Space:
 
     @property
     def is_tight(self) -> bool:
-        return self.volume.room >= Room.TIGHT
+        return self.volume.pressure >= Pressure.TIGHT
 
     @property
     def is_nearly_full(self) -> bool:
@@ -147,8 +147,7 @@ class Space:
         if measured is None:
             return
         grown_bytes = max(0, self._written_when_checked - self._written_when_measured)
-        snapshots_bytes = self._snapshot_bytes + snapshots.allocated_bytes
-        grown_bytes += snapshots_bytes - self._snapshots_when_measured
+        grown_bytes += self._all_snapshots_bytes - self._snapshots_when_measured
         self.free_bytes = measured.free_bytes - grown_bytes
         needed_bytes = used_bytes  # for the next snapshot or rewrite
         if store.rewrite is not None:
@@ -169,7 +168,7 @@ class Space:
             budget.capacity_bytes(share_bytes, used_bytes, logical_bytes),
             Usage(quota_bytes, logical_bytes),
         )
-        # A member without room takes no writes, so two segments are enough for the log. A small
+        # A member without space takes no writes, so two segments are enough for the log. A small
         # store may use even those, or deleting keys could never free a full volume.
         snapshots.keep_free_bytes = min(2 * segment_bytes, used_bytes)
         snapshots.may_keep_log = not self.is_tight
@@ -227,6 +226,10 @@ class Space:
     def _snapshot_bytes(self) -> int:
         newest = self._snapshots.newest
         return 0 if newest is None else newest.size_bytes
+
+    @property
+    def _all_snapshots_bytes(self) -> int:
+        return self._snapshot_bytes + self._snapshots.allocated_bytes
 
     def _log_bytes_max(self) -> int:
         """Return by how much the log may grow before a snapshot is due.
@@ -289,7 +292,7 @@ class Space:
             self._served = []
         else:
             self._rewrite_not_before = self._now + RETRY_SECONDS
-            self._respond_to_served(Failure(FailureCode.QUOTA, "the volume filled up meanwhile"))
+            self._respond_to_served(Failure(FailureCode.QUOTA, "the volume has become full"))
 
     def _respond_to_served(self, result: Result) -> None:
         served, self._served = self._served, []

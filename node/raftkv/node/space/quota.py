@@ -49,7 +49,7 @@ class Quota:
         self._once_count_max = settings.once_count_max
         self._once_bytes_max = settings.once_bytes_max
         self._voters: tuple[ConfState, NodeId, dict[NodeId, Volume]] = ConfState(), 0, {}
-        self._wanted_bytes = _SMALL_WRITE_BYTES  # the last write that did not fit, until it would
+        self._write_bytes = _SMALL_WRITE_BYTES  # the last write that did not fit, until it would
         self._open_at: float | None = None
         self._now = 0.0
         self.verdict: Verdict = verdict_of(Usage(self.quota_bytes, 0), *self._voters)
@@ -64,7 +64,7 @@ class Quota:
     ) -> None:
         """Renew the verdict, given the volumes of the voters that respond to ``leader``."""
         self._voters, self._now = (conf, leader, volumes), now
-        self._judge(store)
+        self._decide(store)
 
     def follow(self, store: Store, announced: Verdict | None) -> None:
         """Adopt the leader's verdict. It announces none while it accepts all writes."""
@@ -89,10 +89,10 @@ class Quota:
     def refuse(self, store: Store, proposed_bytes: int, data: bytes) -> FailureCode | None:
         """Return why a command is rejected, or None. Needed only if `is_open` returns False."""
         verdict = self.verdict
-        fits = store.logical_bytes + self._wanted_bytes <= verdict.limit_bytes
+        fits = store.logical_bytes + self._write_bytes <= verdict.limit_bytes
         has_alarm_changed = bool(store.alarms) != (verdict.code == ProblemCode.NO_SPACE_ALARM)
         if has_alarm_changed or (fits and verdict.level is not Level.OPEN):
-            self._judge(store)  # a client must not see the alarm after its write was accepted
+            self._decide(store)  # a client must not see the alarm after its write was accepted
         has_space = store.logical_bytes + proposed_bytes <= self.verdict.limit_bytes
         has_space = has_space and not store.alarms
         if has_space and not is_once(data):
@@ -103,39 +103,37 @@ class Quota:
         if has_space or not _needs_space(command):
             return None
         if len(data) <= self.verdict.limit_bytes < store.logical_bytes + len(data):
-            self._wanted_bytes = max(_SMALL_WRITE_BYTES, len(data))
-            self._judge(store)
+            self._write_bytes = max(_SMALL_WRITE_BYTES, len(data))
+            self._decide(store)
         return FailureCode.QUOTA
 
     def may_fit_later(self, store: Store, size_bytes: int) -> bool:
         """Return whether a refused write may fit soon, without any client freeing space."""
         verdict = self.verdict
-        if verdict.is_making_room or size_bytes > verdict.limit_bytes:
-            return verdict.is_making_room and size_bytes <= self.quota_bytes
+        if verdict.is_freeing_space or size_bytes > verdict.limit_bytes:
+            return verdict.is_freeing_space and size_bytes <= self.quota_bytes
         # If it would fit alone, the obstacle is proposed writes. They may turn values into history.
         missing_bytes = store.logical_bytes + size_bytes - verdict.limit_bytes
         return missing_bytes <= 0 or self.retention.may_free(store, missing_bytes)
 
-    def _judge(self, store: Store) -> None:
+    def _decide(self, store: Store) -> None:
         retention, logical_bytes = self.retention, store.logical_bytes
-        usage = Usage(
-            self.quota_bytes, logical_bytes, self._wanted_bytes, False, bool(store.alarms)
-        )
+        usage = Usage(self.quota_bytes, logical_bytes, self._write_bytes, False, bool(store.alarms))
         verdict = verdict_of(usage, *self._voters)
-        missing_bytes = logical_bytes + self._wanted_bytes - verdict.limit_bytes
-        retention.limit_bytes, retention.wanted_bytes = verdict.limit_bytes, self._wanted_bytes
+        missing_bytes = logical_bytes + self._write_bytes - verdict.limit_bytes
+        retention.limit_bytes, retention.write_bytes = verdict.limit_bytes, self._write_bytes
         if verdict.level is Level.OPEN or self._open_at is None:
             self._open_at = self._now
         if verdict.level is Level.OPEN:
-            self._wanted_bytes = _SMALL_WRITE_BYTES
+            self._write_bytes = _SMALL_WRITE_BYTES
         else:
             usage = usage._replace(
                 can_compact=store.is_paused or retention.may_free(store, missing_bytes),
                 waited_seconds=self._now - self._open_at,
             )
             # A write that is larger than all the stored data says nothing about the others.
-            if self._wanted_bytes > max(logical_bytes, _SMALL_WRITE_BYTES):
-                usage = usage._replace(wanted_bytes=_SMALL_WRITE_BYTES)
+            if self._write_bytes > max(logical_bytes, _SMALL_WRITE_BYTES):
+                usage = usage._replace(write_bytes=_SMALL_WRITE_BYTES)
             verdict = verdict_of(usage, *self._voters)
         self.verdict = verdict
 

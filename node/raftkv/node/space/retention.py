@@ -4,7 +4,7 @@
     size     By default, older history is kept too, as long as all of it fits a budget.
     space    When the store is nearly full, history may take half of what the current values leave.
              The rest is compacted early, the older half first. If a write does not fit, that
-             happens only if the history is large enough to make room for it.
+             happens only if the history is large enough to free space for it.
 
 Every node samples the revision over log time, so that a new leader knows the age of the history.
 History from before this process started has no samples, and is kept a little longer.
@@ -34,7 +34,7 @@ class Retention:
     def __init__(self, settings: NodeSettings) -> None:
         #: The limit on the store's size, and the size of a write that is to fit (`Quota`).
         self.limit_bytes = settings.quota_bytes
-        self.wanted_bytes = 0
+        self.write_bytes = 0
         self._quota_bytes = settings.quota_bytes
         self._keep_ms = settings.history_keep_ms
         self._budget_bytes = settings.history_budget_bytes
@@ -82,7 +82,7 @@ class Retention:
         return is_left and self._is_nearly_full(store) and store.has_old_values
 
     def _is_nearly_full(self, store: Store) -> bool:
-        return store.logical_bytes + self.wanted_bytes > self.limit_bytes * NEARLY_FULL_SHARE
+        return store.logical_bytes + self.write_bytes > self.limit_bytes * NEARLY_FULL_SHARE
 
     # ---- age ----------------------------------------------------------------------------------
 
@@ -144,7 +144,7 @@ class Retention:
 
     def _is_history_in_the_way(self, store: Store) -> bool:
         """Return whether history takes more than the space that is left, or that is missing."""
-        enough_bytes = max(1, abs(self.limit_bytes - store.logical_bytes - self.wanted_bytes))
+        enough_bytes = max(1, abs(self.limit_bytes - store.logical_bytes - self.write_bytes))
         old = self._old_values
         is_outdated = old.is_complete and old.revision != store.revision
         if old.swept_revision != store.swept_revision or is_outdated:

@@ -1,24 +1,24 @@
 """The one decision about space: whether writes that need it are accepted and, if not, why.
 
-Each member judges its own volume (`volume_of`), by how much its files may still grow before its
+Each member assesses its own volume (`volume_of`), by how much its files may still grow before its
 next snapshot would not fit. That is measured in margins (`raftkv.node.space.budget`):
 
-    room    may grow by       the member
-    AMPLE   a margin or more  takes turns with the others for snapshots and rewrites
-    TIGHT   less than one     starts them at once, and keeps no log for lagging followers
-    SHORT   less than half    no longer counts as having room
-    FULL    nothing           takes no more entries and hands over leadership: it has failed
+    pressure  may grow by       the member
+    NONE      a margin or more  takes turns with the others for snapshots and rewrites
+    TIGHT     less than one     starts them immediately, and keeps no log for lagging followers
+    SHORT     less than half    no longer counts as having space
+    FULL      nothing           takes no more entries and hands over leadership: it has failed
 
 The leader combines the voters' volumes with the quota (`verdict_of`). What a majority can hold
 counts, so a minority never stops the others:
 
     level     writes that need space
     OPEN      are accepted up to `Verdict.limit_bytes`
-    WAITING   wait, because a compaction, a snapshot or a rewrite is making room
+    WAITING   wait, because a compaction, a snapshot or a rewrite is freeing space
     REFUSED   fail; the problem in the status, etcd's alarm and the 507 all give the reason
 
 Deletes and renewals are accepted at every level. They need a majority too, so if no majority has
-room, FULL members keep taking entries.
+space, FULL members keep taking entries.
 """
 
 from collections.abc import Mapping
@@ -33,8 +33,8 @@ from raftkv.raft import ConfState, NodeId
 from raftkv.raft.configuration import Quorum
 
 
-class Room(IntEnum):
-    AMPLE = 0
+class Pressure(IntEnum):
+    NONE = 0
     TIGHT = 1
     SHORT = 2
     FULL = 3
@@ -57,13 +57,13 @@ class Level(IntEnum):
 class Volume(msgspec.Struct, frozen=True, array_like=True):
     """What a member reports about its volume. The default says that nothing is near a limit."""
 
-    room: Room = Room.AMPLE
+    pressure: Pressure = Pressure.NONE
     capacity_bytes: int | None = None  # the logical size that it can hold, if that is near
     chore: Chore = Chore.NONE
 
     def holds(self, logical_bytes: int) -> bool:
         fits = self.capacity_bytes is None or logical_bytes <= self.capacity_bytes
-        return fits and self.room < Room.SHORT
+        return fits and self.pressure < Pressure.SHORT
 
 
 class Verdict(msgspec.Struct, frozen=True, array_like=True):
@@ -72,7 +72,7 @@ class Verdict(msgspec.Struct, frozen=True, array_like=True):
     code: str  # the `ProblemCode` of that limit
     reason: str  # what a refused client is told
     members: tuple[NodeId, ...] = ()  # those whose volumes set the limit
-    is_making_room: bool = False  # whether a snapshot or a rewrite may raise it
+    is_freeing_space: bool = False  # whether a snapshot or a rewrite may raise it
 
 
 class Usage(NamedTuple):
@@ -80,7 +80,7 @@ class Usage(NamedTuple):
 
     quota_bytes: int
     logical_bytes: int
-    wanted_bytes: int = 0  # the size of a write that is to fit
+    write_bytes: int = 0  # the size of a write that is to fit
     can_compact: bool = False  # whether history may take the space that this write lacks
     has_alarm: bool = False
     waited_seconds: float = 0.0  # since the level was last OPEN
@@ -92,24 +92,24 @@ UNSPECIFIED: Final = "the quota or a volume is full, or an alarm is raised"
 
 
 def volume_of(spare_bytes: float, margin_bytes: int, capacity_bytes: int, usage: Usage) -> Volume:
-    """Judge a volume on which the files may grow by ``spare_bytes``."""
-    room = Room(sum(spare_bytes < limit for limit in (margin_bytes, margin_bytes // 2, 0)))
+    """Assess a volume on which the files may grow by ``spare_bytes``."""
+    pressure = Pressure(sum(spare_bytes < limit for limit in (margin_bytes, margin_bytes // 2, 0)))
     is_near = capacity_bytes < min(usage.quota_bytes, 2 * (usage.logical_bytes + margin_bytes))
-    return Volume(room, capacity_bytes if is_near else None)
+    return Volume(pressure, capacity_bytes if is_near else None)
 
 
 def verdict_of(
     usage: Usage, conf: ConfState, leader: NodeId, volumes: Mapping[NodeId, Volume]
 ) -> Verdict:
-    """Judge the cluster. ``volumes`` has the voters that respond to ``leader``."""
+    """Assess the cluster. ``volumes`` has the voters that respond to ``leader``."""
     limit_bytes, members = _limit(usage.quota_bytes, Quorum.of(conf), leader, volumes)
-    is_short = any(volumes[member].room >= Room.SHORT for member in members)
-    is_making_room = is_short or any(volumes[member].chore for member in members)
+    is_short = any(volumes[member].pressure >= Pressure.SHORT for member in members)
+    is_freeing_space = is_short or any(volumes[member].chore for member in members)
     if usage.has_alarm:
         return Verdict(Level.REFUSED, 0, ProblemCode.NO_SPACE_ALARM, _ALARM, members)
-    if usage.logical_bytes + usage.wanted_bytes <= limit_bytes:
+    if usage.logical_bytes + usage.write_bytes <= limit_bytes:
         level = Level.OPEN
-    elif (is_making_room or usage.can_compact) and usage.waited_seconds < UNHEALTHY_SECONDS:
+    elif (is_freeing_space or usage.can_compact) and usage.waited_seconds < UNHEALTHY_SECONDS:
         level = Level.WAITING
     else:
         level = Level.REFUSED
@@ -120,20 +120,20 @@ def verdict_of(
         )
         return Verdict(level, limit_bytes, ProblemCode.QUOTA_EXCEEDED, reason)
     names = " and ".join(sorted(member.name for member in conf.members if member.id in members))
-    reason = f"there is no room on the volume of {names}: enlarge it, or remove other files from it"
+    reason = f"no space is left on the volume of {names}: enlarge it, or remove other files from it"
     if any(volumes[member].capacity_bytes != 0 for member in members):
         reason += ", or delete keys"
-    return Verdict(level, limit_bytes, ProblemCode.DISK_FULL, reason, members, is_making_room)
+    return Verdict(level, limit_bytes, ProblemCode.DISK_FULL, reason, members, is_freeing_space)
 
 
 def _limit(
     quota_bytes: int, quorum: Quorum, leader: NodeId, volumes: Mapping[NodeId, Volume]
 ) -> tuple[int, tuple[NodeId, ...]]:
     """Return the limit on the store's size, and the members whose volumes cause it."""
-    short = tuple(member for member, volume in volumes.items() if volume.room >= Room.SHORT)
+    short = tuple(member for member, volume in volumes.items() if volume.pressure >= Pressure.SHORT)
     if short and not quorum.is_reached(lambda voter: voter in volumes and voter not in short):
         return 0, short
-    if volumes.get(leader, Volume()).room is Room.FULL:
+    if volumes.get(leader, Volume()).pressure is Pressure.FULL:
         return 0, (leader,)  # until it has handed over
     capacities = {
         member: volume.capacity_bytes
