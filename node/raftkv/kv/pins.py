@@ -21,7 +21,7 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Final
 
-from raftkv.kv.engine import Chunk, EngineReader, Pair, Table
+from raftkv.kv.engine import Chunk, EngineReader, Pair, Table, chunk_of
 from raftkv.kv.history import check_not_compacted
 from raftkv.kv.records import (
     current_create_revision,
@@ -154,10 +154,7 @@ class _Overlay:
     ) -> Chunk:
         if table not in self._saved.versions:
             return self._reader.chunk(table, start, end, limit, reverse=reverse)
-        pairs = list(islice(self.scan(table, start, end, reverse=reverse), limit + 1))
-        resume = None if len(pairs) <= limit else pairs[limit - 1 if reverse else limit][0]
-        del pairs[limit:]
-        return Chunk([entry for entry, _ in pairs], [version for _, version in pairs], resume)
+        return chunk_of(self.scan(table, start, end, reverse=reverse), limit, reverse=reverse)
 
     def skim(
         self, table: Table, start: bytes, end: bytes | None, limit: int
