@@ -1,8 +1,8 @@
 """`make bench-reconcile`: measure the cost of many idle clusters.
 
-Creates single-node clusters (or hibernated ones, with `--hibernated`), waits until they settle,
-then measures the operator's CPU time and API requests for five minutes, and checks that no
-resourceVersion changes. Results go to `docs/benchmarks/reconcile.json`.
+Creates single-node clusters, and waits until they settle. With `--stalled`, their pods cannot be
+scheduled, so they never do. It then measures the operator's CPU time, memory and API requests, and
+checks that no resourceVersion changes.
 """
 
 import argparse
@@ -12,7 +12,7 @@ import sys
 import time
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass
-from pathlib import Path
+from functools import partial
 
 from tests.e2e.environment import open_cluster
 from tests.e2e.kubectl import E2EError, JsonObject, Kubectl, NotYetError, hold, wait_until
@@ -20,14 +20,14 @@ from tests.e2e.operator_install import NAMESPACE
 from tests.e2e.scenarios.install import parse_samples
 from tests.e2e.suite import CLUSTERS_NAMESPACE, Suite
 
-_RESULT = Path(__file__).parents[2] / "docs" / "benchmarks" / "reconcile.json"
 _KINDS = (
     "raftkvclusters,statefulsets,services,configmaps,serviceaccounts,poddisruptionbudgets,"
     "networkpolicies,persistentvolumeclaims,pods"
 )
 REQUESTS_MAX = 2.0  # per cluster and minute, excluding watches
-CPU_MAX_PERCENT = 5.0  # of one core, for all clusters
+CPU_MAX_PERCENT = 0.1  # of one core, per cluster
 _FORM_SECONDS = 1800.0
+_BACKOFF_SECONDS = 330.0  # until a stalled cluster is polled at the lowest rate
 
 
 @dataclass(frozen=True)
@@ -36,6 +36,7 @@ class Sample:
 
     at: float
     cpu_seconds: float
+    memory_bytes: float
     passes: float
     requests: Mapping[str, float]  # by verb
 
@@ -46,10 +47,10 @@ class Result:
 
     variant: str
     clusters: int
-    replicas: int
     seconds: float
     operator_cpu_seconds: float
     operator_cpu_percent_of_core: float
+    operator_memory_mib: int
     passes: int
     requests_by_verb: Mapping[str, int]
     requests_beyond_watches_per_cluster_minute: float
@@ -63,9 +64,9 @@ class Result:
 def main() -> int:
     """Run the benchmark. Return 0 if the limits are met."""
     parser = argparse.ArgumentParser(prog="python -m tests.e2e.bench_reconcile")
-    parser.add_argument("--clusters", type=int, default=50)
+    parser.add_argument("--clusters", type=int, default=100)
     parser.add_argument("--seconds", type=float, default=300)
-    parser.add_argument("--hibernated", action="store_true", help="asleep, after they were formed")
+    parser.add_argument("--stalled", action="store_true", help="no pod can be scheduled")
     parser.add_argument("--image", default="raftkv:dev")
     options = parser.parse_args()
     try:
@@ -73,53 +74,32 @@ def main() -> int:
             suite = Suite(kubectl, options.image)
             suite.open()
             try:
-                result = _measure(suite, options.clusters, options.seconds, options.hibernated)
+                result = _measure(suite, options.clusters, options.seconds, options.stalled)
             finally:
                 suite.close()
     except E2EError as error:
         _say(f"cannot measure: {error}")
         return 1
-    _keep(result)
     _say(json.dumps(asdict(result), indent=1))
     is_cheap = (
         result.requests_beyond_watches_per_cluster_minute <= REQUESTS_MAX
-        and result.operator_cpu_percent_of_core <= CPU_MAX_PERCENT
+        and result.operator_cpu_percent_of_core <= CPU_MAX_PERCENT * result.clusters
         and result.objects_changed == 0
     )
     return 0 if is_cheap else 1
 
 
-def _measure(suite: Suite, count: int, seconds: float, is_hibernated: bool) -> Result:
+def _measure(suite: Suite, count: int, seconds: float, is_stalled: bool) -> Result:
     suite.need_operator()
     suite.create_namespace(CLUSTERS_NAMESPACE)
-    names = [f"idle-{number:02}" for number in range(count)]
-    for name in names:
-        suite.kubectl.apply(_cluster(suite, name))
-    wait_until(
-        f"{count} clusters serve",
-        lambda: _require(suite.kubectl, count, "Available", "Serving"),
-        seconds=_FORM_SECONDS,
-        interval_seconds=5,
-    )
-    if is_hibernated:
-        for name in names:
-            suite.kubectl.patch(
-                "raftkvcluster", name, CLUSTERS_NAMESPACE, {"spec": {"replicas": 0}}
-            )
-        wait_until(
-            f"{count} clusters sleep",
-            lambda: _require(suite.kubectl, count, "Available", "Hibernated"),
-            seconds=_FORM_SECONDS,
-            interval_seconds=5,
-        )
-    wait_until(
-        "nothing is left to do",
-        lambda: _require(suite.kubectl, count, "Progressing", "Settled"),
-        seconds=_FORM_SECONDS,
-        interval_seconds=5,
-    )
-    _say(f"{count} clusters are idle; watching for {seconds:.0f} s")
-    hold(30)  # let endpoints and probes settle
+    for number in range(count):
+        suite.kubectl.apply(_cluster(suite, f"idle-{number:02}", is_stalled))
+    if not is_stalled:
+        for kind, reason in (("Available", "Serving"), ("Progressing", "Settled")):
+            require = partial(_require, suite.kubectl, count, kind, reason)
+            wait_until(f"all are {reason}", require, seconds=_FORM_SECONDS, interval_seconds=5)
+    _say(f"{count} clusters are created")
+    hold(_BACKOFF_SECONDS if is_stalled else 30)  # endpoints and probes must settle too
     before, first = _versions(suite.kubectl), _sample(suite)
     hold(seconds)
     last, after = _sample(suite), _versions(suite.kubectl)
@@ -131,12 +111,12 @@ def _measure(suite: Suite, count: int, seconds: float, is_hibernated: bool) -> R
     beyond = sum(number for verb, number in requests.items() if verb != "watch")
     cpu_seconds = last.cpu_seconds - first.cpu_seconds
     return Result(
-        variant="hibernated" if is_hibernated else "serving",
+        variant="stalled" if is_stalled else "serving",
         clusters=count,
-        replicas=0 if is_hibernated else 1,
         seconds=round(elapsed, 1),
         operator_cpu_seconds=round(cpu_seconds, 2),
         operator_cpu_percent_of_core=round(100 * cpu_seconds / elapsed, 2),
+        operator_memory_mib=round(last.memory_bytes / 2**20),
         passes=round(last.passes - first.passes),
         requests_by_verb=requests,
         requests_beyond_watches_per_cluster_minute=round(beyond / count / elapsed * 60, 3),
@@ -148,7 +128,7 @@ def _measure(suite: Suite, count: int, seconds: float, is_hibernated: bool) -> R
     )
 
 
-def _cluster(suite: Suite, name: str) -> JsonObject:
+def _cluster(suite: Suite, name: str, is_stalled: bool) -> JsonObject:
     return {
         "apiVersion": "raftkv.io/v1alpha1",
         "kind": "RaftKVCluster",
@@ -158,6 +138,7 @@ def _cluster(suite: Suite, name: str) -> JsonObject:
             "image": suite.image,
             "storage": {"size": "64Mi"},
             "resources": {"requests": {"cpu": "1m", "memory": "16Mi"}},
+            "podTemplate": {"nodeSelector": {"no-such-label": "true"} if is_stalled else {}},
         },
     }
 
@@ -195,18 +176,10 @@ def _sample(suite: Suite) -> Sample:
     return Sample(
         time.monotonic(),
         samples["process_cpu_seconds_total"],
+        samples["process_resident_memory_bytes"],
         samples["raftkv_operator_reconcile_total"],
         requests,
     )
-
-
-def _keep(result: Result) -> None:
-    """Replace this variant's entry in the file."""
-    kept = json.loads(_RESULT.read_text()) if _RESULT.exists() else []
-    others = [item for item in kept if item["variant"] != result.variant]
-    entries = sorted([*others, asdict(result)], key=lambda item: item["variant"], reverse=True)
-    _RESULT.parent.mkdir(parents=True, exist_ok=True)
-    _RESULT.write_text(json.dumps(entries, indent=1) + "\n")
 
 
 def _say(text: str) -> None:
