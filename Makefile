@@ -16,6 +16,7 @@ FUZZ_SECONDS ?= 600
 CHAOS_SECONDS ?= 300
 CHAOS_SEED ?= 1
 ENDURANCE_SECONDS ?= 3600
+LONG_ARGS ?= tests
 NETWORK_ARGS ?=
 RUN_ARGS ?=
 # The one version number. `make version VERSION=1.2.3` copies a new one to the files that repeat it.
@@ -77,7 +78,7 @@ format: $(DEV) ## format the source
 ##@ Longer tests that CI also runs
 
 test-long: $(COMPILED) ## run the slower tests: crashes, real processes, real etcd clients
-	$(BIN)/python $(PYTEST) --durations=20 -m long tests
+	$(BIN)/python $(PYTEST) --durations=20 -m long $(LONG_ARGS)
 
 # These tests use the dependencies. The store and the planner hardly do, so a sample is enough.
 LOWEST_LONG := tests/cli tests/client tests/lmdb_store tests/operator/test_process.py tests/server
@@ -168,9 +169,9 @@ COMMITS ?= HEAD .
 cost: $(DEV) ## count the leader's function calls per request, also on a busy machine: COMMITS="HEAD ."
 	$(BIN)/python -m benchmarks.cost $(COMMITS)
 
-bench-reconcile: $(DEV) ## measure the operator's cost for 50 idle clusters: 20 minutes
+bench-reconcile: $(DEV) ## measure the operator's cost for 100 idle, then stalled clusters: 30 minutes
 	$(BIN)/python -m tests.e2e.bench_reconcile
-	$(BIN)/python -m tests.e2e.bench_reconcile --hibernated
+	$(BIN)/python -m tests.e2e.bench_reconcile --stalled
 
 ##@ Build and generate
 

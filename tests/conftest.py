@@ -64,6 +64,12 @@ def pytest_runtest_logfinish() -> None:
     faulthandler.cancel_dump_traceback_later()
 
 
+@pytest.hookimpl(tryfirst=True)
+def pytest_timeout_set_timer(item: pytest.Item) -> bool | None:
+    """Let `--timeout=0` override the markers too, for runs that get only idle CPU time."""
+    return item.config.getoption("timeout") == 0 or None
+
+
 def pytest_addoption(parser: pytest.Parser) -> None:
     """Add an option for make targets whose tests can all be skipped on some machines."""
     parser.addoption("--some-must-run", action="store_true", help="fail if all tests are skipped")

@@ -36,7 +36,8 @@ def run_with_stubs(directory, command, names, fail=""):
 
 def run_ci(directory, fail=""):
     shutil.copytree(ROOT / ".ci", directory / "clone/.ci")
-    shutil.copy(ROOT / "Dockerfile", directory / "clone")
+    for name in ("Dockerfile", "pyproject.toml"):
+        shutil.copy(ROOT / name, directory / "clone")
     (directory / "shared/peers").mkdir(parents=True)
     names = ("make", "go", "git", "python3", "micromamba", "apt-get", "shared/lab/lab")
     names += ("clone/.venv/bin/python",)
@@ -65,6 +66,15 @@ def test_a_failure_ends_the_run_and_is_shown(tmp_path, fail):
     assert "it broke" in done.stdout + done.stderr
     assert "FAILED" in done.stdout
     assert "make test-long" not in calls
+
+
+@needs_linux
+def test_the_long_tests_that_are_left_out_run_later_and_can_fail_the_run(tmp_path):
+    python = tmp_path.resolve() / "clone/build/python/bin/python"
+    done, calls = run_ci(tmp_path, f"make test-long PYTHON={python} VENV=.venv-image PIP= WORKERS")
+    assert done.returncode == 7
+    first, later = (re.findall(r"tests/\S+", call) for call in re.findall("test-long .*", calls))
+    assert first == later != []
 
 
 @pytest.mark.parametrize("is_repeated", [False, True])

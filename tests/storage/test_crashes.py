@@ -11,7 +11,7 @@ from random import Random
 from typing import TypeVar
 
 import pytest
-from hypothesis import example, given, settings
+from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
 from raftkv.raft.messages import EntryId, HardState
@@ -252,7 +252,7 @@ WRITES = st.lists(
 
 
 @pytest.mark.long
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=150, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(st.lists(st.tuples(WRITES, st.integers(1, 60), st.booleans()), max_size=4), st.integers(0))
 def test_a_log_under_random_writes_and_crashes_equals_a_list(
     lives: list[tuple[list[tuple[int, int, int, int | None]], int, bool]], seed: int
@@ -380,7 +380,7 @@ class Model:
 
 
 @pytest.mark.long
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=150, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @example(
     # Segments without entries, and no snapshot that covers them.
     [
