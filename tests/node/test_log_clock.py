@@ -73,3 +73,13 @@ def test_delays_in_a_row_spare_a_lease_for_twice_the_longest_recent_one():
         delays.note(1.0, now=second)
     assert delays.spares(100.0, overdue_ms=1900, ttl_ms=500)
     assert not delays.spares(100.0, overdue_ms=2100, ttl_ms=500)
+
+
+def test_short_delays_after_a_stall_do_not_double_it():
+    delays = Delays()
+    delays.note(4.0, now=100.0)
+    delays.note(3.0, now=100.125)  # an entry that waited behind the same stall
+    for quarter in range(1, 11):
+        delays.note(0.25, now=100 + quarter / 4)
+    assert delays.spares(102.5, overdue_ms=4200, ttl_ms=2000)
+    assert not delays.spares(102.5, overdue_ms=4300, ttl_ms=2000)

@@ -56,7 +56,7 @@ class LogClock:
 
 
 class _Delay(NamedTuple):
-    grace_seconds: float
+    seconds: float
     seen_at: float
 
 
@@ -72,7 +72,7 @@ class Delays:
 
     An overdue lease is therefore spared until its holder has had a full TTL outside of delays, so
     one stall makes a lease late by the length of that stall. Under a constant delay that never
-    happens, so a lease also ends when it is overdue by twice the longest recent delay.
+    happens, so a lease also ends when it is overdue by a recent delay plus the longest one since.
     """
 
     def __init__(self) -> None:
@@ -84,13 +84,12 @@ class Delays:
         """Record that an entry has been waiting for ``seconds``."""
         if seconds < _DELAY_SECONDS_MIN:
             return
-        grace_seconds = _DELAYS_PER_RENEWAL * seconds
         self._recent = [
             delay
             for delay in self._recent
-            if delay.grace_seconds > max(grace_seconds, now - delay.seen_at)
+            if delay.seconds > max(seconds, (now - delay.seen_at) / _DELAYS_PER_RENEWAL)
         ]
-        self._recent.append(_Delay(grace_seconds, now))
+        self._recent.append(_Delay(seconds, now))
         start = now - seconds
         while self._periods and self._periods[-1][1] >= start:
             start = min(start, self._periods.pop()[0])
@@ -101,8 +100,13 @@ class Delays:
         overdue_seconds = overdue_ms / 1000
         renewed_at = now - overdue_seconds - ttl_ms / 1000
         return any(
-            max(overdue_seconds, now - seen_at) < grace_seconds
-            for grace_seconds, seen_at in self._recent
+            max(overdue_seconds, now - delay.seen_at) < delay.seconds + self._after(delay).seconds
+            for delay in self._recent
         ) and overdue_seconds < sum(
             end - max(start, renewed_at) for start, end in self._periods if end > renewed_at
         )
+
+    def _after(self, delay: _Delay) -> _Delay:
+        """Return the longest delay that started after ``delay``, or that one if there is none."""
+        later = (each for each in self._recent if each.seen_at - each.seconds >= delay.seen_at)
+        return next(later, delay)
