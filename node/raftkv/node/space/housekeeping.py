@@ -118,6 +118,8 @@ class Space:
         assert rewrite is not None
         if self._snapshots.is_creating:
             return False  # a backup or a follower needed it, and it reads the current engine
+        if core.store.is_paused:
+            return False  # all writes and renewals wait for that entry
         is_needed = self._served or self.is_tight or self.is_nearly_full
         is_hurried = bool(is_needed) and not is_writing
         if is_ticking or is_hurried or rewrite.is_falling_behind:
