@@ -83,3 +83,5 @@ def test_short_delays_after_a_stall_do_not_double_it():
         delays.note(0.25, now=100 + quarter / 4)
     assert delays.spares(102.5, overdue_ms=4200, ttl_ms=2000)
     assert not delays.spares(102.5, overdue_ms=4300, ttl_ms=2000)
+    # Renewed at 96. Its holder still gets the whole TTL after the response.
+    assert delays.spares(105.9, overdue_ms=3900, ttl_ms=6000)

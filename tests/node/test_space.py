@@ -6,6 +6,7 @@ from itertools import count
 
 import pytest
 
+from raftkv.kv.budget import Budget
 from raftkv.kv.commands import LEVEL_3, Compact, Delete, DeleteRange, Put, Txn, encode_command
 from raftkv.kv.store import Store
 from raftkv.node.events import (
@@ -357,6 +358,21 @@ def test_defragment_shrinks_the_file_and_keeps_concurrent_writes(sparse):
     expected = dump(alone.store.engine)
     alone.store.engine.commit()
     assert dump(engines.open()) == expected, "after a kill, the new file is trusted"
+
+
+def test_a_rewrite_waits_for_a_large_command(sparse):
+    alone, _ = sparse
+    alone.store.chunk_keys, alone.store.engine.budget = 1, Budget(1, overdraft=1)
+    alone.handle(DefragmentRequest(100))
+    alone.tick()
+    alone.write(101, Txn((), tuple(Put(b"new%d" % each, b"") for each in range(100)), (), 100, 0))
+    position = alone.store.rewrite._position
+    for _ in range(3):
+        alone.tick()
+    assert (alone.store.is_paused, alone.store.rewrite._position) == (True, position)
+    while 100 not in alone.replies:
+        alone.tick()
+    assert (alone.replies[100], alone.store.key_count) == (Defragmented(), 102)
 
 
 @pytest.mark.parametrize("calls_before_crash", range(8))

@@ -59,6 +59,9 @@ class _Delay(NamedTuple):
     seconds: float
     seen_at: float
 
+    def is_recent(self, now: float) -> bool:
+        return now - self.seen_at < _DELAYS_PER_RENEWAL * self.seconds
+
 
 class Delays:
     """The recent delays of entries, which excuse a late renewal.
@@ -85,9 +88,7 @@ class Delays:
         if seconds < _DELAY_SECONDS_MIN:
             return
         self._recent = [
-            delay
-            for delay in self._recent
-            if delay.seconds > max(seconds, (now - delay.seen_at) / _DELAYS_PER_RENEWAL)
+            delay for delay in self._recent if delay.seconds > seconds and delay.is_recent(now)
         ]
         self._recent.append(_Delay(seconds, now))
         start = now - seconds
@@ -100,8 +101,9 @@ class Delays:
         overdue_seconds = overdue_ms / 1000
         renewed_at = now - overdue_seconds - ttl_ms / 1000
         return any(
-            max(overdue_seconds, now - delay.seen_at) < delay.seconds + self._after(delay).seconds
+            overdue_seconds < delay.seconds + self._after(delay).seconds
             for delay in self._recent
+            if delay.is_recent(now)
         ) and overdue_seconds < sum(
             end - max(start, renewed_at) for start, end in self._periods if end > renewed_at
         )
