@@ -252,6 +252,7 @@ def describe(usage: Usage) -> str:
 
 async def test_the_cluster_keeps_working_at_its_limits(tmp_path: Path) -> None:
     peaks: list[Usage] = []
+    lease_delays: list[float] = []
     async with running_members(tmp_path, SEED) as members, asyncio.TaskGroup() as tasks:
         observers = Observers(members)
         observing = [tasks.create_task(each) for each in observers.all()]
@@ -268,6 +269,8 @@ async def test_the_cluster_keeps_working_at_its_limits(tmp_path: Path) -> None:
                 f" of a lease {observers.lease_delay_seconds:.1f} s,"
                 f" of a watch {observers.watch_delay_seconds:.1f} s"
             )
+            lease_delays.append(observers.lease_delay_seconds)
+            observers.lease_delay_seconds = observers.watch_delay_seconds = 0.0
             if elapsed > SECONDS:
                 break
         for task in observing:
@@ -276,4 +279,4 @@ async def test_the_cluster_keeps_working_at_its_limits(tmp_path: Path) -> None:
     checked = ("renewals", "expired leases", "quiet events", "events of the load", "lists")
     assert all(observers.counts[name] for name in checked)
     check_usage_levels_off(peaks)
-    assert observers.lease_delay_seconds < LEASE_DELAY_SECONDS_MAX
+    assert max(lease_delays) < LEASE_DELAY_SECONDS_MAX
