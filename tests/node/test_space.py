@@ -180,7 +180,7 @@ def test_a_member_with_a_full_volume_fails_alone_and_says_why(start, role):
     assert store(full).compacted_revision == 0
 
 
-def test_without_room_for_a_majority_writes_are_refused_and_the_alarm_ends_with_its_cause(start):
+def test_without_space_for_a_majority_writes_are_refused_and_the_alarm_ends_with_its_cause(start):
     script = start(3)
     assert script.put(0)
     assert script.put(0)
@@ -202,7 +202,19 @@ def test_without_room_for_a_majority_writes_are_refused_and_the_alarm_ends_with_
     assert script.put(1)
 
 
-def test_a_learner_without_room_for_the_data_is_not_promoted(start):
+def test_deleted_keys_are_compacted_even_if_the_volume_is_short_of_space(start):
+    script = start()
+    written = script.fill()
+    assert isinstance(script.call(script.first, lambda rid, _: SnapshotRequest(rid)), SnapshotTaken)
+    script.volumes.size_bytes[script.first] = int(0.6 * VOLUME_BYTES)
+    script.wait(10.0)
+    assert node(script.first).writes.quota.verdict.limit_bytes == 0
+    script.apply(DeleteRange(b"k%05d" % (written // 8), b"l", 0xFFFF))
+    script.wait(10.0)
+    assert script.put(0)
+
+
+def test_a_learner_without_space_for_the_data_is_not_promoted(start):
     script = start(3, spare=1)
     (learner,) = script.spares
     script.volumes.size_bytes[learner] = 6 * MIB

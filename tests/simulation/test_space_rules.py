@@ -15,11 +15,11 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
 
 @pytest.mark.parametrize(("seed", "lmdb"), [(2, True), (3, False)])
-def test_a_minority_without_room_stops_no_writes(seed, lmdb):
+def test_a_minority_without_space_stops_no_writes(seed, lmdb):
     check_space(seed, lmdb=lmdb)
 
 
-def every_voter_needs_room():
+def every_voter_needs_space():
     original = verdict._limit
 
     def limit(quota_bytes, quorum, *others):
@@ -45,7 +45,7 @@ def history_always_ends_early():
 @pytest.mark.parametrize(
     ("mutant", "violation"),
     [
-        (every_voter_needs_room, "minority"),
+        (every_voter_needs_space, "minority"),
         (full_leader_stays, "minority"),
         (history_is_never_in_the_way, "freeing space"),
         (history_always_ends_early, "history"),

@@ -34,8 +34,9 @@ from raftkv.node.messages import FailureCode
 from raftkv.node.problems import ProblemCode
 from raftkv.node.settings import NodeSettings
 from raftkv.node.space.retention import Retention
-from raftkv.node.space.verdict import Level, Usage, Verdict, Volume, verdict_of
+from raftkv.node.space.verdict import Level, Usage, Verdict, Volume, capacity_of, verdict_of
 from raftkv.raft import ConfState, NodeId
+from raftkv.raft.configuration import Quorum
 
 _SMALL_WRITE_BYTES: Final = 256
 
@@ -121,7 +122,10 @@ class Quota:
         usage = Usage(self.quota_bytes, logical_bytes, self._write_bytes, False, bool(store.alarms))
         verdict = verdict_of(usage, *self._voters)
         missing_bytes = logical_bytes + self._write_bytes - verdict.limit_bytes
-        retention.limit_bytes, retention.write_bytes = verdict.limit_bytes, self._write_bytes
+        # The verdict's limit is 0 while the volumes are short, even if history is what fills them.
+        conf, _, volumes = self._voters
+        retention.limit_bytes, _ = capacity_of(self.quota_bytes, Quorum.of(conf), volumes)
+        retention.write_bytes = self._write_bytes
         if verdict.level is Level.OPEN or self._open_at is None:
             self._open_at = self._now
         if verdict.level is Level.OPEN:

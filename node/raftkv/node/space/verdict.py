@@ -135,6 +135,13 @@ def _limit(
         return 0, short
     if volumes.get(leader, Volume()).pressure is Pressure.FULL:
         return 0, (leader,)  # until it has handed over
+    return capacity_of(quota_bytes, quorum, volumes)
+
+
+def capacity_of(
+    quota_bytes: int, quorum: Quorum, volumes: Mapping[NodeId, Volume]
+) -> tuple[int, tuple[NodeId, ...]]:
+    """Return what a majority can hold within the quota, and the members whose volumes set that."""
     capacities = {
         member: volume.capacity_bytes
         for member, volume in volumes.items()
