@@ -97,7 +97,7 @@ def _assess(cluster: Cluster, observed: Observed, led: LedCluster | None) -> Rol
     # A new member that finds no machine says little about the template, and may wait for ever.
     tried = (pod for pod in updated if pod.name in voters or not pod.is_unschedulable)
     canaries = tuple(sorted(tried, key=lambda pod: (not pod.recent_exits, -pod.unready_seconds)))
-    stage, problem = _assess(cluster, observed, led, canaries)
+    stage, problem = _stage_of(cluster, observed, led, canaries)
     if canaries or stage is Stage.STOPPED:
         return Rollout(stage=stage, working=working, canaries=canaries, problem=problem)
     away = restarting(observed, voters)
@@ -114,7 +114,7 @@ def _assess(cluster: Cluster, observed: Observed, led: LedCluster | None) -> Rol
 # ---- judging the canary ---------------------------------------------------------------------
 
 
-def _assess(
+def _stage_of(
     cluster: Cluster, observed: Observed, led: LedCluster | None, canaries: tuple[PodView, ...]
 ) -> tuple[Stage, Fault | None]:
     """Return the stage of an update that has not proven itself, and what is wrong with it."""

@@ -249,7 +249,7 @@ def _healing_waits_for_the_spec(patch: pytest.MonkeyPatch) -> None:
 
 def _node_errors_are_ignored(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(problems, "node_errors", lambda _pods: [])
-    patch.setattr(canary, "_assess", lambda *_: (canary.Stage.TRYING, None))
+    patch.setattr(canary, "_stage_of", lambda *_: (canary.Stage.TRYING, None))
 
 
 def _ready_only_needs_a_leader(patch: pytest.MonkeyPatch) -> None:
@@ -260,7 +260,7 @@ def _ready_only_needs_a_leader(patch: pytest.MonkeyPatch) -> None:
 
 
 def _a_stalled_update_is_expected(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(canary, "_assess", lambda *_: (canary.Stage.TRYING, None))
+    patch.setattr(canary, "_stage_of", lambda *_: (canary.Stage.TRYING, None))
     patch.setattr(health, "has_failed", lambda *_: False)
 
 
