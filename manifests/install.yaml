@@ -1,5 +1,5 @@
 # charts/raftkv-operator with its default values, rendered by `make manifests`.
-# Digest of the chart's sources: 73714405ea8df2276a85d053b90815d5de8d9b8727062458647f76ed5abe7742
+# Digest of the chart's sources: f9fd50c59c613f653c7a3999203141b4975103f0a4e40a737e56a5dc147fc23f
 ---
 apiVersion: v1
 kind: Namespace

@@ -64,7 +64,7 @@ def pytest_runtest_logfinish() -> None:
     faulthandler.cancel_dump_traceback_later()
 
 
-@pytest.hookimpl(tryfirst=True)
+@pytest.hookimpl(tryfirst=True, optionalhook=True)
 def pytest_timeout_set_timer(item: pytest.Item) -> bool | None:
     """Let `--timeout=0` override the markers too, for runs that get only idle CPU time."""
     return item.config.getoption("timeout") == 0 or None
