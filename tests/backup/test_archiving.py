@@ -157,9 +157,8 @@ def small_segments(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(recorder_module, "_SEGMENT_BYTES", 10_000)
 
 
-@pytest.mark.parametrize(
-    "seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(4, 40))]
-)
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(40))
 def test_every_listed_time_restores_the_state_of_that_time(tmp_path: Path, seed: int) -> None:
     check(tmp_path, seed)
 

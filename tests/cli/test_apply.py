@@ -22,6 +22,7 @@ KEY = st.builds(
 VALUE = st.sampled_from(["", "null", "[1,2]", " a\r\n", r"\\x", "é # '"])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("file_format", ["raftkv", "consul", "etcd", "json", "yaml", "env", "dir"])
 @settings(
     max_examples=8, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]

@@ -43,6 +43,8 @@ from raftkv.storage.snapshots import SnapshotMeta, write_snapshot
 from tests.client.contract_server import ContractServer, Fault
 from tests.server.http.fake_driver import FakeDriver
 
+pytestmark = pytest.mark.long
+
 KEYS = 1500
 NEW_NODE = ("--id", "r1", "--peer-url", "127.0.0.1:1", "--client-url", "http://127.0.0.1:2")
 
@@ -138,7 +140,6 @@ class Killed(BaseException):
 STEPS = ("put_backup", "open", "put_manifest", "remove_unverified", "prune")
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("step", STEPS)
 def test_a_job_that_is_killed_leaves_the_last_good_backup(
     tmp_path: Path, node: ContractServer, monkeypatch: pytest.MonkeyPatch, step: str
@@ -281,7 +282,6 @@ def bucket(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
         s3.stop()
 
 
-@pytest.mark.long
 def test_a_bucket(bucket: str, tmp_path: Path, node: ContractServer, backup: bytes) -> None:
     first = run(bucket)
     second = run(bucket, "--keep", "1")
@@ -326,7 +326,6 @@ def refusing(status: int, code: str, message: str) -> Iterator[tuple[str, list[s
         server.server_close()
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("status", "code", "message"),
     [
@@ -391,7 +390,6 @@ def test_google_is_configured_from_the_environment(
     assert requests[0].startswith("GET /backups?list-type=2&prefix=raftkv%2F HTTP/1.1")
 
 
-@pytest.mark.long
 def test_retention_deletes_the_segments_that_only_old_backups_need(
     bucket: str, tmp_path: Path
 ) -> None:
@@ -503,7 +501,6 @@ def test_what_backup_wrote_to_a_directory_is_listed_and_restored(tmp_path: Path)
     assert f"from {file}" in restore(tmp_path, tmp_path / "new").stdout
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("offset", [10, 70_000, -1])
 def test_a_damaged_backup_is_named_with_the_previous_one(tmp_path: Path, offset: int) -> None:
     run(tmp_path / "store")
@@ -581,7 +578,6 @@ def add_objects(names: list[str]) -> None:
         backend.put_object("backups", f"shop/demo/{name}", b"")
 
 
-@pytest.mark.long
 def test_a_foreign_object_that_prevents_listing_is_named(bucket: str, tmp_path: Path) -> None:
     run(bucket)
     add_objects(["to\tday"])
@@ -590,7 +586,6 @@ def test_a_foreign_object_that_prevents_listing_is_named(bucket: str, tmp_path: 
     assert re.search(r"rename or delete the object .*shop/demo/to\s+day", refused.stderr)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     "foreign",
     [
@@ -608,7 +603,6 @@ def test_foreign_objects_with_odd_names_are_ignored(
     assert restore(bucket, tmp_path / "new").exit_code == 0
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("quirk", ["no conditional PUT", "no bulk delete", "checksum required"])
 def test_stores_that_differ_from_plain_s3(
     bucket: str, monkeypatch: pytest.MonkeyPatch, quirk: str
@@ -675,7 +669,6 @@ def test_a_put_whose_response_was_lost_is_repeated(
     assert len(stored) == 2
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("is_refused", [False, True])
 def test_a_multipart_upload_to_a_locked_bucket(
     bucket: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_refused: bool

@@ -15,6 +15,8 @@ from click.testing import CliRunner, Result
 from raftkv.cli.main import main
 from tests.client.contract_server import ContractServer, Fault
 
+pytestmark = pytest.mark.long
+
 RAFTKV = (sys.executable, "-m", "raftkv")
 
 
@@ -260,7 +262,6 @@ def lock(*arguments: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("form", [(), ("run",)])
 def test_lock_runs_a_command_and_passes_its_exit_code_on(
     server: ContractServer, form: tuple[str, ...]

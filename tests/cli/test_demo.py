@@ -19,6 +19,8 @@ from raftkv.cli.main import main
 from raftkv.demo import COMMANDS, Interpreter
 from raftkv.demo.tour import TOUR, TourStep
 
+pytestmark = pytest.mark.long
+
 COMMAND = (sys.executable, "-m", "raftkv", "demo")
 DOCS = Path(__file__).parents[2] / "docs"
 TRACES = Path(__file__).parents[1] / "raft" / "testdata"

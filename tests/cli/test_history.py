@@ -6,7 +6,7 @@ import pytest
 
 from tests.cli.test_interchange import raftkv
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.long, pytest.mark.process]
 
 
 def test_deleted_key_is_restored_and_keeps_its_versions(raftkv_client):
@@ -97,7 +97,6 @@ def test_key_that_ends_in_a_slash_is_restored_as_a_key(raftkv_client):
     assert raftkv_client.count("db/") == 1
 
 
-@pytest.mark.long
 def test_folder_is_restored_after_writes_elsewhere(raftkv_client):
     raftkv_client.put("db/a", "1")
     raftkv_client.delete_prefix("db/")

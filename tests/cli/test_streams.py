@@ -10,6 +10,8 @@ import pytest
 from raftkv.kv.commands import Put, encode_command
 from tests.server.http.fake_driver import FakeDriver
 
+pytestmark = pytest.mark.long
+
 RAFTKV = f"{sys.executable} -m raftkv"
 NO_SPACE = "cannot write to standard output: no space left on device"
 needs_dev_full = pytest.mark.skipif(sys.platform != "linux", reason="needs /dev/full")
@@ -29,7 +31,6 @@ def outcome(done: subprocess.CompletedProcess[bytes]) -> tuple[int, list[str]]:
     return done.returncode, done.stderr.decode().splitlines()
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("encoding", ["cp1252", "ascii", "utf-16"])
 def test_json_is_utf_8_whatever_the_locale(driver: FakeDriver, encoding: str) -> None:
     value = "ü\U0001f600"
@@ -40,14 +41,12 @@ def test_json_is_utf_8_whatever_the_locale(driver: FakeDriver, encoding: str) ->
     assert json.loads(listed.stdout.decode("utf-8"))["items"][0]["value"] == value
 
 
-@pytest.mark.long
 def test_unencodable_characters_are_escaped(driver: FakeDriver) -> None:
     driver.apply(encode_command(Put(b"k", "ü\U0001f600".encode())))
     got = shell("raftkv get k -o table", PYTHONIOENCODING="latin-1")
     assert (got.returncode, got.stdout) == (0, b"\xfc\\U0001f600\n")
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("command", ["get k", "get k -o json", "ls -o table", "status", "--help"])
 @needs_dev_full
 def test_full_disk_is_a_one_line_error(driver: FakeDriver, command: str) -> None:
@@ -62,7 +61,6 @@ def test_successful_write_is_reported_despite_an_output_error(driver: FakeDriver
     assert list(driver.items) == [b"k"]
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     "command",
     [

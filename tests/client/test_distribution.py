@@ -58,6 +58,7 @@ def test_shares_no_file_with_raftkv(installed: Path) -> None:
         assert not ours & theirs
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("program", PROGRAMS, ids=["waiting", "asyncio"])
 def test_readme_programs_run(installed: Path, program: str) -> None:
     with in_a_thread(contract_server) as server:

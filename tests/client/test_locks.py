@@ -181,6 +181,7 @@ def test_release_from_outside_raises_at_the_end_of_the_block(client):
 # ---- cancellation ---------------------------------------------------------------------------
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["lock", "contended lock", "lease"])
 @pytest.mark.parametrize("is_repeated", [False, True], ids=["once", "repeatedly"])
 async def test_cancellation_at_any_step_leaves_nothing(raftkv_server, aclient, kind, is_repeated):

@@ -82,6 +82,7 @@ FILES = st.fixed_dictionaries(
 )
 
 
+@pytest.mark.long
 @settings(max_examples=40, deadline=None)
 @given(FILES)
 def test_settings_equal_what_the_model_reads_from_the_file(data):

@@ -65,6 +65,7 @@ async def test_a_watch_of_one_key_from_a_revision() -> None:
         assert [event.revision for event in events] == [103, 104, 105]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("cut_after", range(8))
 async def test_watch_resumes_without_loss_or_duplicates(
     cut_after: int,

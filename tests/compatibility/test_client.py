@@ -88,6 +88,7 @@ async def enable_users(client: aetcd.Client) -> None:
     await auth.AuthEnable(rpc.AuthEnableRequest())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("tls", [False, True], ids=["plain", "tls"])
 async def test_client_works_before_and_after_users_are_enabled(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, tls: bool

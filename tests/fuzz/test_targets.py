@@ -27,6 +27,7 @@ FOUND = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", TARGETS)
 def test_any_bytes_are_understood_or_refused(name: str) -> None:
     target, seeds = TARGETS[name], seeds_of(name)

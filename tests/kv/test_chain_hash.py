@@ -134,6 +134,7 @@ def damaged(table: Table, record: bytes) -> bytes:
     return encode_lock(replace(lock, waiters=waiters))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("slice_size", [1, 700, 3000])
 def test_the_hash_is_kept_at_every_1024th_index(slice_size: int) -> None:
     """The last eight hashes are kept, regardless of slicing and across a restart."""

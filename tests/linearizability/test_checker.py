@@ -45,6 +45,7 @@ def test_agrees_with_brute_force(
     assert (find_violation(history) is None) == possible
 
 
+@pytest.mark.long
 @given(randoms, st.integers(10, 80))
 @settings(max_examples=60, deadline=None)
 def test_rejects_a_lost_append(random: Random, operations: int) -> None:

@@ -583,6 +583,7 @@ def test_failed_write_back_is_reported_to_the_current_and_the_next_process(
     factory._close()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("fault", ["SIGSEGV", "SIGBUS", "SIGABRT", "SIGKILL"])
 def test_a_fault_within_the_store_makes_the_next_process_rebuild_it(
     tmp_path: Path, fault: str

@@ -16,6 +16,8 @@ from tests.node.test_snapshots import (
 )
 from tests.simulation.scenarios import Script
 
+pytestmark = pytest.mark.long
+
 WRITES = 400  # ten times what the leader keeps in memory for a lagging follower
 
 

@@ -14,6 +14,8 @@ from tests.simulation.cluster import Climate
 from tests.simulation.network import Weather
 from tests.simulation.scenarios import Script, member_id
 
+pytestmark = pytest.mark.long
+
 
 def write(script, machine, command):
     encoded = encode_command(command)

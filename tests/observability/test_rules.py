@@ -16,9 +16,12 @@ import pytest
 from observability.__main__ import RULES
 from observability.alerts import ALERTS
 
-pytestmark = pytest.mark.skipif(
-    shutil.which("promtool") is None, reason="promtool is not installed (Debian: prometheus)"
-)
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.skipif(
+        shutil.which("promtool") is None, reason="promtool is not installed (Debian: prometheus)"
+    ),
+]
 
 NODES = ("n1", "n2", "n3")
 # The alert's condition holds from the first sample, for over an hour.
@@ -213,7 +216,6 @@ def test_promtool_accepts_the_rules() -> None:
     assert f"{len(ALERTS)} rules found" in done.stdout
 
 
-@pytest.mark.long
 def test_every_alert_fires_when_its_condition_has_held_for_its_duration(tmp_path: Path) -> None:
     assert set(FIRING) == {alert.name for alert in ALERTS}
     cases = []
@@ -230,7 +232,6 @@ def test_every_alert_fires_when_its_condition_has_held_for_its_duration(tmp_path
     run(tmp_path, cases)
 
 
-@pytest.mark.long
 def test_no_alert_fires_without_a_cause(tmp_path: Path) -> None:
     times = (30, 600, 1050)
     run(
@@ -242,7 +243,6 @@ def test_no_alert_fires_without_a_cause(tmp_path: Path) -> None:
     )
 
 
-@pytest.mark.long
 def test_node_that_was_never_scraped_is_down(tmp_path: Path) -> None:
     never = {series: "_" for series in HEALTHY if 'instance="n1"' in series} | DOWN
     run(tmp_path, [case("never up", never, [expectation(600, {"RaftKVNodeDown"})])])

@@ -310,6 +310,7 @@ async def wait_for_pids(log: Path) -> dict[str, str]:
     return await wait_until("raftkv local prints its table", poll, 30)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("name", "examples_min"), PAGES)
 async def test_page_examples_print_the_documented_output(
     shell: Shell, name: str, examples_min: int

@@ -53,6 +53,7 @@ FEATURES = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("feature", sample(FEATURES, quick=("lmdb", "users", "cold_store")))
 def test_feature_holds_every_invariant(feature: str) -> None:

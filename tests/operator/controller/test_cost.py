@@ -12,6 +12,7 @@ PASSES = 40
 PASS_SECONDS_MAX = 0.05 * 30 / 50
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("founded", "spec"),
     [

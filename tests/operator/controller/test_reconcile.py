@@ -54,6 +54,7 @@ def points_of_a_creation() -> list[str]:
     return [point for point in crash_points() if point.split(":")[1] in result]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("point", points_of_a_creation())
 async def test_crash_anywhere_forms_one_cluster(world: World, point: str) -> None:
     world.apply_cluster()

@@ -305,6 +305,7 @@ def test_joint_configuration_is_waited_for() -> None:
     assert planned.operation.step == "LeaveJoint"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("voters", "leader"), SIZES)
 def test_leader_is_never_removed_and_at_most_one_step_is_made(voters: int, leader: int) -> None:
     for state in (

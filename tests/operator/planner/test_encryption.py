@@ -24,6 +24,8 @@ from tests.operator.scenarios import (
 )
 from tests.operator.world import Operator, World
 
+pytestmark = pytest.mark.long
+
 FORBIDDEN = RefusedError(403, "Forbidden", "not for you")
 REQUIRED = {"tls": {"mode": "Required"}}
 
@@ -145,7 +147,6 @@ async def test_running_cluster_whose_record_was_lost_is_adopted_before_anything_
 # ---- a running cluster ----------------------------------------------------------------------
 
 
-@pytest.mark.long
 async def test_tls_step_waits_for_every_member_and_names_it(world: World) -> None:
     operator = await formed(world, **DISABLED)
     world.apply_cluster(**OPTIONAL)
@@ -168,7 +169,6 @@ async def test_tls_step_waits_for_every_member_and_names_it(world: World) -> Non
     assert_settled(world, 3)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("turns_back_at", [1, 2, 3])
 async def test_tls_change_is_reverted_midway(world: World, turns_back_at: int) -> None:
     operator = await formed(world, **DISABLED)
@@ -185,7 +185,6 @@ async def test_tls_change_is_reverted_midway(world: World, turns_back_at: int) -
     assert encrypted(world)
 
 
-@pytest.mark.long
 async def test_tls_is_enabled_again_while_pods_restart_without_their_ca(world: World) -> None:
     operator = await formed(world, **OPTIONAL)
     before = uids(world)
@@ -212,7 +211,6 @@ async def test_old_image_in_a_running_cluster_keeps_serving(world: World) -> Non
     assert encrypted(world)
 
 
-@pytest.mark.long
 async def test_scaling_during_a_tls_change(world: World) -> None:
     operator = await formed(world, **DISABLED)
     world.apply_cluster(replicas=5, **OPTIONAL)

@@ -15,6 +15,8 @@ from tests.operator.scenarios import (
 )
 from tests.operator.world import Operator, World
 
+pytestmark = pytest.mark.long
+
 
 def crash_loop(world: World, *names: str) -> None:
     """The pods have been crashing for an hour."""

@@ -9,6 +9,8 @@ import pytest
 from tests.operator.scenarios import claims, formed, message, pods, reasons, uids
 from tests.operator.world import CrashError, Operator, World
 
+pytestmark = pytest.mark.long
+
 
 def lose(world: World, *lost: str) -> None:
     """Power machines off. Their pods respond again only on new claims."""

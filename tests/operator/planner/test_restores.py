@@ -13,6 +13,8 @@ from tests.operator.scenarios import DISABLED, OPTIONAL, TEN_MINUTES, encrypted
 from tests.operator.scenarios import message as message_of
 from tests.operator.world import CrashError, Operator, World
 
+pytestmark = pytest.mark.long
+
 SPEC: dict[str, Any] = {"restore": {"from": "s3://backups/default/demo", "secretName": "store"}}
 
 

@@ -7,6 +7,8 @@ from tests.operator.fake_kubernetes import RefusedError
 from tests.operator.scenarios import assert_settled, claims, formed, message, template_size
 from tests.operator.world import Operator, World
 
+pytestmark = pytest.mark.long
+
 PODS = {"demo-0", "demo-1", "demo-2"}
 
 

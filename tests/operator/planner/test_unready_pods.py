@@ -8,6 +8,8 @@ from tests.operator.kubelets import Kubelets, sidecar
 from tests.operator.scenarios import assert_settled, formed, images, message, sizes, uids
 from tests.operator.world import Operator, World
 
+pytestmark = pytest.mark.long
+
 
 def with_sidecar(world: World) -> int:
     return sum(len(pod["spec"]["containers"]) > 1 for pod in world.kubernetes.of("pods"))

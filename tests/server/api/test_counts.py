@@ -50,6 +50,7 @@ def a_command(rng: random.Random, revision: int) -> Command:
     return rng.choice((put, put, put, delete, delete_range, Txn((), (put, delete, put), (), 9, 9)))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(5))
 async def test_counts_follow_changes_and_compactions(seed: int) -> None:
     rng, driver = random.Random(seed), filled()

@@ -259,10 +259,9 @@ def effects(driver: FakeDriver):
     return (*counts, len(driver.bootstraps), driver.backups)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("caller", RIGHTS)
-@pytest.mark.parametrize(
-    "listener", ["client", "admin", pytest.param("both", marks=pytest.mark.long)]
-)
+@pytest.mark.parametrize("listener", ["client", "admin", "both"])
 async def test_call_is_served_only_with_the_rights_it_needs(listener, caller):
     rights = EVERYTHING if (caller, listener) == ("operator", "admin") else RIGHTS[caller]
     wrong = []

@@ -20,6 +20,8 @@ from tests.kv.support import DETERMINISTIC
 from tests.server.etcd.client import RpcError, etcd
 from tests.server.http.fake_driver import FakeDriver
 
+pytestmark = pytest.mark.long
+
 ALL = {"key": b"k", "range_end": b"l"}
 numbers = st.integers(1, 2**63 - 1) | st.integers(1, 40_000)
 leases = st.integers(0, 2**64 - 1) | st.sampled_from((0, 1, 1 << 56, 1 << 63, (1 << 63) + 1))

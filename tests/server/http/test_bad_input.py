@@ -12,7 +12,7 @@ from raftkv.server.http.fast.connection import PIPELINED_MAX
 from tests.server.http.fake_driver import FakeDriver
 from tests.server.http.harness import Raw, Served, serving, until
 
-pytestmark = pytest.mark.usefixtures("both_ways")
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("both_ways")]
 BOTH_LOOPS = True
 
 HOST = b"Host: localhost\r\n"
@@ -237,7 +237,6 @@ MALFORMED_CHUNKS = {
 }
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("chunks", MALFORMED_CHUNKS.values(), ids=MALFORMED_CHUNKS.keys())
 @pytest.mark.parametrize("is_split", [False, True])
 async def test_malformed_chunks_are_4xx_or_closed(
@@ -271,7 +270,6 @@ async def test_endless_tiny_chunks_end_at_the_body_deadline() -> None:
         dripping.cancel()
 
 
-@pytest.mark.long
 async def test_pipelined_requests_are_bounded_and_served_in_order(both_ways: str) -> None:
     driver = FakeDriver(gate=asyncio.Event())
     async with serving(driver) as served, served.connect() as raw:

@@ -15,6 +15,8 @@ from raftkv.server.tls.validity import Validity
 from tests.certificates import DatedCertificate
 from tests.server.tls.test_contexts import name_of, shake
 
+pytestmark = pytest.mark.long
+
 DAY = 86_400.0
 create = DatedCertificate.create
 
