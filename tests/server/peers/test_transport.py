@@ -625,3 +625,19 @@ async def test_only_the_named_disk_answers_to_a_reserved_id(identity, reason, ev
     peers = PeerTransport(lambda: identity, posted.append, LowestDelay(), lambda _: None)
     refusal = peers.check_hello(Hello("c1", 1, 5, Channel.BULK, disk_id=77), None)
     assert (refusal and refusal[0], posted) == (reason, events)
+
+
+async def test_canceled_attempt_leaves_no_socket_that_would_be_closed_again(start, monkeypatch):
+    host, connected = await start(1), []
+
+    async def connect_and_cancel(address, connect=peer_connection.connect):
+        connected.append(await connect(address))
+        attempt.cancel()
+        return connected[0]
+
+    monkeypatch.setattr(peer_connection, "connect", connect_and_cancel)
+    attempt = asyncio.create_task(probe(str(host.address), 2))
+    await asyncio.wait([attempt])
+    await until("the socket has given up its descriptor", lambda: connected[0].fileno() == -1)
+    monkeypatch.undo()
+    assert (await probe(str(host.address), 2)).member_id == 1
