@@ -3,11 +3,11 @@
 import os
 import pty
 import re
-import select
 import signal
 import subprocess
 import sys
 from collections.abc import Iterator
+from multiprocessing.connection import wait
 from pathlib import Path
 from time import monotonic
 
@@ -186,7 +186,7 @@ class Terminal:
         while expected not in self.text:
             left = deadline - monotonic()
             assert left > 0, f"{expected!r} did not come: {self.text!r}"
-            if select.select([self.master], [], [], left)[0]:
+            if wait([self.master], left):
                 self.text += os.read(self.master, 65536).decode()
         before, _, self.text = self.text.partition(expected)
         return before

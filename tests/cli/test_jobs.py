@@ -2,12 +2,12 @@
 
 import os
 import pty
-import select
 import shlex
 import signal
 import subprocess
 import sys
 from contextlib import contextmanager
+from multiprocessing.connection import wait
 from pathlib import Path
 
 import pytest
@@ -68,7 +68,7 @@ def shell():
         os.write(ours, typed.encode())
         output = ""
         while expected not in output:
-            assert select.select([ours], [], [], 60)[0], output
+            assert wait([ours], 60), output
             output += os.read(ours, 4096).decode()
 
     with subprocess.Popen([sys.executable, "-c", start], stdin=theirs, env=environment):

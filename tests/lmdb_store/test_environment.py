@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import BinaryIO, Final
+from unittest.mock import patch
 
 import msgspec
 import pytest
@@ -36,6 +37,17 @@ from raftkv.lmdb_store.write_back import WriteBack
 from tests.kv.memory_engine import MemoryEngine
 from tests.kv.support import dump, entry
 from tests.lmdb_store import kill_child
+
+
+@pytest.fixture(autouse=True)
+def end_write_backs():
+    """A simulated crash leaves the thread and the descriptors that a real one would end."""
+    with patch.object(WriteBack, "start", autospec=True, side_effect=WriteBack.start) as start:
+        yield
+    for call in start.call_args_list:
+        if not call.args[0]._closed.is_set():
+            call.args[0].close()
+
 
 # ---- the decision ---------------------------------------------------------------------------
 

@@ -8,7 +8,6 @@ import atexit
 import gc
 import json
 import os
-import select
 import signal
 import socket
 import struct
@@ -16,6 +15,7 @@ import subprocess
 import sys
 from collections.abc import Sequence
 from functools import cache
+from multiprocessing.connection import wait
 from pathlib import Path
 from typing import BinaryIO
 
@@ -48,7 +48,7 @@ class Forked:
         return code
 
     def _wait(self, seconds: float | None) -> int | None:
-        if self.returncode is None and select.select([self._status_fd], [], [], seconds)[0]:
+        if self.returncode is None and wait([self._status_fd], seconds):
             self.returncode = self._read()
         return self.returncode
 

@@ -1,11 +1,11 @@
 """The driver with a fake node: when inputs are delivered, and how effects are carried out."""
 
 import asyncio
-import select
 import socket
 import threading
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from multiprocessing.connection import wait
 
 import pytest
 
@@ -475,7 +475,7 @@ async def test_peer_frames_are_handled_before_a_late_tick(setting: Setting) -> N
             """Stall in the worst phase of the loop: while polling sockets, with the timer next."""
             ours.recv(1)
             peer.sendall(b"".join(encode(frame)))
-            select.select([incoming._transport.get_extra_info("socket").fileno()], [], [], 10)
+            wait([incoming._transport.get_extra_info("socket").fileno()], 10)
             driver._on_tick_timer()
 
         loop.add_reader(ours, stand_still)
