@@ -1,5 +1,5 @@
 # charts/raftkv-operator with its default values, rendered by `make manifests`.
-# Digest of the chart's sources: f9fd50c59c613f653c7a3999203141b4975103f0a4e40a737e56a5dc147fc23f
+# Digest of the chart's sources: 78c6e29acf9d155460eaa25a58fabf7a782506e1861ef41193eba0a6790d72be
 ---
 apiVersion: v1
 kind: Namespace
@@ -1711,8 +1711,8 @@ spec:
             - ALL
         resources:
           requests:
-            cpu: 50m
-            memory: 96Mi
+            cpu: 100m
+            memory: 160Mi
       tolerations:
       - effect: NoExecute
         key: node.kubernetes.io/not-ready

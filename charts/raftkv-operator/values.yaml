@@ -30,10 +30,11 @@ log:
   level: info # debug, info, warning
   format: json # json, text
 
+# Enough for 100 clusters, even if all of them are stalled (docs/kubernetes.md).
 resources:
   requests:
-    cpu: 50m
-    memory: 96Mi
+    cpu: 100m
+    memory: 160Mi
 
 nodeSelector: {}
 affinity: {}
