@@ -2,10 +2,13 @@
 
 import shutil
 import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import yaml
 
+from raftkv_operator.kube.lease import LEASE_NAME
 from tests.e2e.kubectl import JsonObject, Kubectl, NotYetError, run_command, wait_until
 from tests.e2e.raft_cluster import is_ready, restart_count
 
@@ -113,12 +116,27 @@ class OperatorInstall:
             "logs", "-n", NAMESPACE, "-l", _SELECTOR, "--tail=-1", "--limit-bytes=50000000"
         ).splitlines()
 
-    def arm(self, point: str) -> None:
+    @contextmanager
+    def crashing_at(self, action: str, *, waits_for_lease: bool = False) -> Iterator[None]:
+        """Kill the operator before the ``action`` that the block provokes, and then after it.
+
+        A healthy operator follows. See `_set_environment` for ``waits_for_lease``.
+        """
+        self.arm(f"before:{action}")
+        try:
+            yield
+            self.wait_crashed(f"before:{action}")
+            self.arm(f"after:{action}", waits_for_lease=waits_for_lease)
+            self.wait_crashed(f"after:{action}")
+        finally:
+            self.disarm()
+
+    def arm(self, point: str, *, waits_for_lease: bool = False) -> None:
         """Restart the operator with the crash point ``point`` armed.
 
         It may crash before it becomes ready, so either outcome ends the wait.
         """
-        self._set_environment(f"{_CRASH_AT}={point}")
+        self._set_environment(f"{_CRASH_AT}={point}", waits_for_lease=waits_for_lease)
 
         def require_armed() -> None:
             pods = self.pods()
@@ -164,9 +182,22 @@ class OperatorInstall:
         count = f"--replicas={replicas}"
         self._kubectl("scale", "deployment", "-n", NAMESPACE, "-l", _SELECTOR, count)
 
-    def _set_environment(self, setting: str) -> None:
+    def _set_environment(self, setting: str, *, waits_for_lease: bool = False) -> None:
+        """Replace the operator's pod, and delete its Lease unless the next one is to wait for it.
+
+        A killed operator does not release its Lease, which would delay each successor by 18 s.
+        """
+        old = {pod["metadata"]["uid"] for pod in self.pods()}
         self._kubectl("set", "env", "deployment", "-n", NAMESPACE, "-l", _SELECTOR, setting)
         self.scale(1)
+
+        def require_replaced() -> None:
+            if any(pod["metadata"]["uid"] in old for pod in self.pods()):
+                raise NotYetError("its old pod is left")
+
+        wait_until("the operator is replaced", require_replaced, seconds=60)
+        if not waits_for_lease:
+            self._kubectl.delete("lease", f"{LEASE_NAME}.{_RELEASE}", "-n", NAMESPACE)
 
     def _require_gone(self) -> None:
         pods = self.pods()

@@ -1,6 +1,7 @@
 """The definition of an end-to-end scenario."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from functools import partial
 from typing import NamedTuple
 
 from tests.e2e.suite import Suite
@@ -12,3 +13,14 @@ class Scenario(NamedTuple):
     name: str
     behaviour: str
     run: Callable[[Suite], None]
+
+
+def crash_scenarios(run: Callable[..., None], actions: Iterable[str]) -> tuple[Scenario, ...]:
+    return tuple(
+        Scenario(
+            f"crash-{action}",
+            f"the operator is killed before and after {action}",
+            partial(run, action=action),
+        )
+        for action in actions
+    )

@@ -1,6 +1,5 @@
 """Backups and restores, using only the spec and kubectl."""
 
-from functools import partial
 from pathlib import Path
 from time import gmtime, strftime, time
 
@@ -15,36 +14,31 @@ from tests.e2e.kubectl import (
     wait_until,
 )
 from tests.e2e.raft_cluster import RaftCluster
-from tests.e2e.scenario import Scenario
+from tests.e2e.scenario import Scenario, crash_scenarios
 from tests.e2e.scenarios.steps import require_event
 from tests.e2e.suite import CLUSTERS_NAMESPACE, LOST_NAMESPACE, Suite
 
-RESTORE_POINTS = ("before:start-restore", "after:start-restore")
+RESTORE_ACTIONS = ("start-restore",)
 _CLAIM = "backups"
 _STORE = "raftkv-e2e-store"  # an S3 server
 _STORE_PORT = 9000
 _ARCHIVE_LAG_SECONDS = 15.0
 
 
-def operator_killed(suite: Suite, *, point: str) -> None:
-    """The operator crashes repeatedly at ``point``, and exactly one cluster is restored."""
+def operator_killed(suite: Suite, *, action: str) -> None:
+    """The operator crashes at ``action``, and exactly one cluster is restored."""
     suite.need_operator()
     source = suite.cluster("archived")
     suite.kubectl.apply(_claim())
     source.apply(replicas=1, backup={"to": f"pvc://{_CLAIM}"})
     source.wait_settled()
-    source.put("key", point)
+    source.put("key", action)
     back_up_now(source)
-    cluster = suite.cluster(f"fire-{point.replace(':', '-')}")
-    suite.operator.arm(point)
-    try:
-        folder = f"pvc://{_CLAIM}/{source.namespace}/{source.name}"
-        cluster.apply(restore={"from": folder})
-        suite.operator.wait_crashed(point)
-    finally:
-        suite.operator.disarm()
+    cluster = suite.cluster(f"fire-{action}")
+    with suite.operator.crashing_at(action):
+        cluster.apply(restore={"from": f"pvc://{_CLAIM}/{source.namespace}/{source.name}"})
     cluster.wait_settled(seconds=120)
-    require_restored(cluster, source, {"key": point})
+    require_restored(cluster, source, {"key": action})
     for used in (source, cluster):
         used.discard()
     suite.kubectl("delete", "pvc", _CLAIM, "-n", CLUSTERS_NAMESPACE, "--wait=false")
@@ -222,20 +216,11 @@ def _claim() -> JsonObject:
     }
 
 
-def _scenario(point: str) -> Scenario:
-    return Scenario(
-        f"crash-{point.replace(':', '-')}",
-        f"the operator is killed {point.replace(':', ' ')}",
-        partial(operator_killed, point=point),
-    )
-
-
 LIGHT_SCENARIOS = (
     Scenario("backup-and-restore", "to S3 and back, by kubectl", backed_up_and_restored),
 )
 LONG_SCENARIOS = (
-    _scenario("after:start-restore"),
-    _scenario("before:start-restore"),
+    *crash_scenarios(operator_killed, RESTORE_ACTIONS),
     Scenario("any-moment", "a cluster as it was between two backups", any_moment_restored),
     Scenario("namespace-lost", "one manifest restores itself three times", namespace_lost),
 )

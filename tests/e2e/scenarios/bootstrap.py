@@ -4,38 +4,23 @@ from functools import partial
 
 from tests.e2e.kubectl import E2EError, NotYetError, wait_until
 from tests.e2e.raft_cluster import RaftCluster
-from tests.e2e.scenario import Scenario
+from tests.e2e.scenario import Scenario, crash_scenarios
 from tests.e2e.suite import Suite
 
-FOUNDING_POINTS = (
-    "before:create-authority",
-    "after:create-authority",
-    "before:record-tls",
-    "after:record-tls",
-    "after:apply-statefulset",
-    "before:record-bootstrap",
-    "after:record-bootstrap",
-    "before:bootstrap",
-    "after:bootstrap",
-)
+FOUNDING_ACTIONS = ("create-authority", "record-tls", "record-bootstrap", "bootstrap")
 # Long enough for a faulty operator, which polls every second, to bootstrap a second cluster.
 _WATCH_SECONDS = 6.0
 
 
-def operator_killed(suite: Suite, *, point: str) -> None:
-    """The operator crashes repeatedly at ``point`` until a healthy one replaces it."""
+def operator_killed(suite: Suite, *, action: str) -> None:
     suite.need_operator()
-    cluster = suite.cluster(f"fire-{point.replace(':', '-')}")
-    suite.operator.arm(point)
-    try:
+    cluster = suite.cluster(f"fire-{action}")
+    with suite.operator.crashing_at(action):
         cluster.apply()
-        suite.operator.wait_crashed(point)
-    finally:
-        suite.operator.disarm()
     cluster.wait_settled()
     _check_one_cluster(cluster)
-    cluster.put("key", point)
-    if cluster.get("key") != point:
+    cluster.put("key", action)
+    if cluster.get("key") != action:
         raise E2EError("what was written is not read")
     cluster.discard()
 
@@ -129,16 +114,13 @@ def _require_steady(cluster: RaftCluster, allowed: set[str | None], recorded: st
     wait_until("no second cluster forms", look, seconds=60, interval_seconds=1)
 
 
-def _scenario(point: str) -> Scenario:
-    return Scenario(
-        f"crash-{point.replace(':', '-')}",
-        f"the operator is killed {point.replace(':', ' ')}",
-        partial(operator_killed, point=point),
-    )
-
-
 LONG_SCENARIOS = (
-    *map(_scenario, FOUNDING_POINTS),
+    *crash_scenarios(operator_killed, FOUNDING_ACTIONS),
+    Scenario(
+        "crash-create-statefulset",
+        "the operator is killed before and after it creates the StatefulSet",
+        partial(operator_killed, action="apply-statefulset"),
+    ),
     Scenario("founder-lost", "the founder's volume goes after the call", founder_lost),
     Scenario("target-lost", "the founder's volume goes before the call", target_lost),
 )

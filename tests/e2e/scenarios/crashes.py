@@ -1,4 +1,4 @@
-"""Crash the operator at every crash point under load, changing the spec while it is down.
+"""Crash the operator at every crash point under load.
 
 A new action without a trigger here fails `test_every_crash_point_is_provoked`. `make e2e` runs a
 sample and `make e2e-long` all points. No request may fail.
@@ -7,15 +7,14 @@ sample and `make e2e-long` all points. No request may fail.
 from collections.abc import Callable, Iterable
 from functools import partial
 
-from raftkv_operator.controller.failpoints import crash_points
 from tests.e2e.kubectl import E2EError, JsonObject, wait_until
 from tests.e2e.raft_cluster import RaftCluster
-from tests.e2e.scenario import Scenario
-from tests.e2e.scenarios.backups import RESTORE_POINTS
-from tests.e2e.scenarios.bootstrap import FOUNDING_POINTS
+from tests.e2e.scenario import crash_scenarios
+from tests.e2e.scenarios.backups import RESTORE_ACTIONS
+from tests.e2e.scenarios.bootstrap import FOUNDING_ACTIONS
 from tests.e2e.scenarios.network import install_pod_monitor_crd
 from tests.e2e.scenarios.operators import OWNED_OBJECTS
-from tests.e2e.scenarios.recovery import RECOVERY_POINTS
+from tests.e2e.scenarios.recovery import RECOVERY_ACTIONS
 from tests.e2e.scenarios.steps import (
     CHANGE_SECONDS,
     a_follower,
@@ -32,15 +31,13 @@ Provoke = Callable[[Suite, RaftCluster], None]
 # Kinds that are never deleted while their cluster exists.
 _KEPT_KINDS = ("serviceaccount", "configmap", "service", "statefulset")
 # Bootstrap has its own scenarios, and replacing a machine needs one to be powered off.
-_FOUNDING = frozenset(
-    point.partition(":")[2] for point in (*FOUNDING_POINTS, *RESTORE_POINTS, *RECOVERY_POINTS)
-)
+_FOUNDING = frozenset((*FOUNDING_ACTIONS, *RESTORE_ACTIONS, *RECOVERY_ACTIONS))
 _NEEDS_A_DEAD_MACHINE = frozenset({"record-replacement", "discard-pod"})
 # Needs a cluster of an earlier release; `make test-operator` crashes the operator there.
 _NEEDS_AN_UPGRADE = frozenset({"control-upgrade"})
 _NEVER = frozenset(f"delete-{kind}" for kind in _KEPT_KINDS)
 
-_IN_CI = ("before:promote-learner",)
+_IN_CI = ("promote-learner",)
 
 
 def _up(_: Suite, demo: RaftCluster) -> None:
@@ -183,9 +180,7 @@ def unprovoked(points: Iterable[str]) -> set[str]:
     )
 
 
-def operator_killed(suite: Suite, *, point: str) -> None:
-    """The operator crashes repeatedly at ``point`` until a healthy one replaces it."""
-    action = point.partition(":")[2]
+def operator_killed(suite: Suite, *, action: str) -> None:
     replicas, provoke = _PROVOKED[action]
     demo = suite.need_demo()
     demo.patch_spec(storage={"whenScaled": "Delete" if action == "delete-claim" else "Retain"})
@@ -193,35 +188,30 @@ def operator_killed(suite: Suite, *, point: str) -> None:
         scale_to(demo, replicas)
     cluster_id = demo.cluster_id()
     if action in _WITHOUT_LOAD:
-        demo.put("before", point)
-        _kill_and_recover(suite, demo, point, provoke)
+        demo.put("before", action)
+        _kill_and_recover(suite, demo, action, provoke)
     else:
         # A killed operator's log does not show which leader changes it planned.
         with no_failed_request(suite, demo, is_term_bound=False):
-            _kill_and_recover(suite, demo, point, provoke)
+            _kill_and_recover(suite, demo, action, provoke)
     if demo.cluster_id() != cluster_id:
         raise E2EError(f"the cluster is {demo.cluster_id()}, and was {cluster_id}")
-    if action in _WITHOUT_LOAD and demo.get("before") != point:
+    if action in _WITHOUT_LOAD and demo.get("before") != action:
         raise E2EError("what was written before is not read")
     scale_to(demo, 3)
     if len(member_ids(demo)) != 3:
         raise E2EError(f"the members are {member_ids(demo)}")
 
 
-def _kill_and_recover(suite: Suite, demo: RaftCluster, point: str, provoke: Provoke) -> None:
-    action = point.partition(":")[2]
-    if action.startswith("delete-pod") and action == "delete-podmonitor":
+def _kill_and_recover(suite: Suite, demo: RaftCluster, action: str, provoke: Provoke) -> None:
+    if action == "delete-podmonitor":
         _switch("monitoring", "podMonitor", suite, demo)
         wait_changed(demo)
     if action in {"delete-cronjob", "delete-deployment"}:
         _back_up(suite, demo)
         wait_changed(demo)
-    suite.operator.arm(point)
-    try:
+    with suite.operator.crashing_at(action, waits_for_lease=action in _IN_CI):
         provoke(suite, demo)
-        suite.operator.wait_crashed(point)
-    finally:
-        suite.operator.disarm()
     if action == "record-hibernation":
         demo.wait_condition("Available", "False", "Hibernated", seconds=90)
         demo.patch_spec(replicas=3)
@@ -242,17 +232,7 @@ def _missing(suite: Suite, demo: RaftCluster) -> list[str]:
     return [what for what, item in found if item is None or "deletionTimestamp" in item["metadata"]]
 
 
-def _scenario(point: str) -> Scenario:
-    return Scenario(
-        f"crash-{point.replace(':', '-')}",
-        f"the operator is killed {point.replace(':', ' ')}",
-        partial(operator_killed, point=point),
-    )
-
-
-SCENARIOS = tuple(map(_scenario, _IN_CI))
-LONG_SCENARIOS = tuple(
-    _scenario(point)
-    for point in crash_points()
-    if point.partition(":")[2] in _PROVOKED and point not in (*_IN_CI, *FOUNDING_POINTS)
+SCENARIOS = crash_scenarios(operator_killed, _IN_CI)
+LONG_SCENARIOS = crash_scenarios(
+    operator_killed, (each for each in _PROVOKED if each not in _IN_CI)
 )

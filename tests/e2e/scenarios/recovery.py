@@ -2,36 +2,31 @@
 
 import re
 import shlex
-from collections.abc import Callable
+from contextlib import nullcontext
 from functools import partial
 
 from tests.e2e.environment import machine_commands
 from tests.e2e.kubectl import E2EError, JsonObject, NotYetError, run_command, wait_until
 from tests.e2e.raft_cluster import RaftCluster
-from tests.e2e.scenario import Scenario
+from tests.e2e.scenario import Scenario, crash_scenarios
 from tests.e2e.scenarios.steps import lose_majority, machines_of, require_event, wait_changed
 from tests.e2e.suite import Suite
 
-RECOVERY_POINTS = tuple(
-    f"{when}:{what}" for what in ("record-recovery", "recover") for when in ("before", "after")
-)
+RECOVERY_ACTIONS = ("record-recovery", "recover")
 _KEYS = 30
 _COMMAND = re.compile(r"kubectl .*? -p '.*?'")
 # A minute without a leader, plus the time that Kubernetes needs to notice a dead machine.
 _OFFER_SECONDS = 200.0
 
 
-def volumes_lost(suite: Suite, *, point: str | None = None) -> None:
-    """Two pods lose their volumes. The operator may crash at ``point`` during the recovery."""
+def volumes_lost(suite: Suite, *, action: str | None = None) -> None:
+    """Two pods lose their volumes. The operator may crash at ``action`` during the recovery."""
     suite.need_operator()
-    cluster = _filled(suite, "halved" if point is None else f"fire-{point.replace(':', '-')}")
+    cluster = _filled(suite, "halved" if action is None else f"fire-{action}")
     lose_majority(cluster, survivor=f"{cluster.name}-0")
-    _accept(cluster, lambda: None if point is None else suite.operator.arm(point))
-    if point is not None:
-        try:
-            suite.operator.wait_crashed(point)
-        finally:
-            suite.operator.disarm()
+    command = _offered_command(cluster)
+    with nullcontext() if action is None else suite.operator.crashing_at(action):
+        run_command(*command, environment=cluster.kubectl.environment)
     _require_recovered(cluster)
     cluster.discard()
 
@@ -52,7 +47,7 @@ def machines_lost(suite: Suite) -> None:
     try:
         for machine in lost:
             commands.stop(machine)
-        _accept(cluster, lambda: None)
+        run_command(*_offered_command(cluster), environment=cluster.kubectl.environment)
         wait_until("it takes writes again", partial(_put_again, cluster), seconds=120)
     finally:
         for machine in lost:
@@ -71,8 +66,8 @@ def _filled(suite: Suite, name: str) -> RaftCluster:
     return cluster
 
 
-def _accept(cluster: RaftCluster, prepare: Callable[[], None]) -> None:
-    """Run the command from the status verbatim."""
+def _offered_command(cluster: RaftCluster) -> list[str]:
+    """Wait for the command in the status, and return it verbatim."""
 
     def require_offer() -> JsonObject:
         found = cluster.status().get("recovery")
@@ -86,8 +81,7 @@ def _accept(cluster: RaftCluster, prepare: Callable[[], None]) -> None:
     command = _COMMAND.search(offer["message"])
     if command is None:
         raise E2EError(f"there is no command in: {offer['message']}")
-    prepare()
-    run_command(*shlex.split(command[0]), environment=cluster.kubectl.environment)
+    return shlex.split(command[0])
 
 
 def _put_again(cluster: RaftCluster) -> None:
@@ -109,16 +103,8 @@ def _require_recovered(cluster: RaftCluster) -> None:
     cluster.put("after", "2")
 
 
-def _scenario(point: str) -> Scenario:
-    return Scenario(
-        f"crash-{point.replace(':', '-')}",
-        f"the operator is killed {point.replace(':', ' ')}",
-        partial(volumes_lost, point=point),
-    )
-
-
 LIGHT_SCENARIOS = (Scenario("majority-lost", "one patch goes on with the survivor", volumes_lost),)
 LONG_SCENARIOS = (
     Scenario("machines-lost", "two of three machines are switched off", machines_lost),
-    *map(_scenario, RECOVERY_POINTS),
+    *crash_scenarios(volumes_lost, RECOVERY_ACTIONS),
 )
