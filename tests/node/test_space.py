@@ -387,6 +387,27 @@ def test_a_rewrite_waits_for_a_large_command(sparse):
     assert (alone.replies[100], alone.store.key_count) == (Defragmented(), 102)
 
 
+def test_a_large_delete_waits_instead_of_filling_the_volume(tmp_path):
+    engines = LmdbEngines(tmp_path)
+    alone = Stepped(engines)
+    alone.raise_level()
+    for number in range(100):
+        alone.write(number + 1, Put((b"k%d" % number).ljust(5000), b""))
+    alone.write(101, DeleteRange(b"k", b"l", 1000), seconds=1.0)
+    alone.handle(VolumeMeasured(100 * MIB, MIB // 2, 10 * MIB))
+    size_bytes = alone.store.engine.size_bytes()
+    for _ in range(400):
+        alone.tick()
+    assert isinstance(alone.replies[101], Failure), "its client does not wait for ever"
+    assert alone.store.engine.size_bytes() - size_bytes < MIB // 2
+    assert alone.node.waited_seconds["apply", "space"] > 0
+    alone.handle(VolumeMeasured(100 * MIB, 90 * MIB, 10 * MIB))
+    for _ in range(200):
+        alone.tick()
+    assert (alone.store.key_count, alone.stops()) == (0, [])
+    engines._close()
+
+
 @pytest.mark.parametrize("calls_before_crash", range(8))
 def test_a_crash_while_switching_files_leaves_a_whole_store_or_none(
     sparse, calls_before_crash, monkeypatch

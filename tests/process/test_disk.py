@@ -139,6 +139,24 @@ async def test_a_node_starts_on_a_full_disk(tmp_path: Path, has_reserve: bool) -
         await wait_for_writes(node)
 
 
+async def test_a_large_delete_on_a_full_disk_waits_for_space(tmp_path: Path) -> None:
+    """The records of these deletions need more space than the reserve gives back."""
+    async with cluster_on_volumes(tmp_path, 1, 400 * MIB) as (cluster, made):
+        (node,) = cluster.nodes
+        async with aiohttp.ClientSession(node.url) as session:
+            for number in range(3500):
+                async with session.put(f"/v1/kv/long/{number:k<5000}") as response:
+                    assert response.status == 201
+            made.of(node).fill(MIB)
+            await wait_for_quota_below(cluster, node, MIB)
+            async with session.delete("/v1/kv", params={"prefix": "long/"}) as response:
+                assert response.status == 504, "the outcome is unknown"
+        assert node.is_running, node.log_tail()
+        made.of(node).free()
+        await wait_for_writes(node)
+        assert (await cluster.status(node))["keys"] == 1
+
+
 async def purge(cluster: Cluster, node: NodeProcess, prefix: str) -> None:
     """Delete keys with their history, and take a snapshot without them."""
     async with aiohttp.ClientSession(node.url, raise_for_status=True) as session:

@@ -709,7 +709,7 @@ class Node:
         no_leader = NO_LEADER if has_cluster else NO_CLUSTER
         knows_leader = core is not None and core.raft.leader_id is not None
         self.reads.expire(self._now, None if knows_leader else no_leader)
-        is_paused = core is not None and core.store.is_paused
+        is_paused = core is not None and core.store.is_paused and not self.applying.is_held
         self.writes.expire(self._now, no_leader, is_paused=is_paused)
         self.admin.expire(self._now, no_leader)
 

@@ -12,6 +12,7 @@ heartbeats, and replication resumes by itself once the member responds to an App
 
 from math import inf
 
+from raftkv.kv.store import Store
 from raftkv.node.cluster.health import Health
 from raftkv.node.cluster.reports import Reports
 from raftkv.node.messages import ALL_IS_WELL, Condition
@@ -85,11 +86,7 @@ class Supervisor:
             space.volume.pressure is Pressure.FULL and space.free_bytes < settings.segment_bytes
         )
         self.takes_entries = not (self._has_failed or is_exhausted or is_behind)
-        # The store's file grows with every write while a snapshot reads it.
-        growth_bytes = space.margin_bytes if self._snapshots.is_copying else 0
-        self.applies_entries = space.free_bytes >= max(
-            growth_bytes, COMMIT_BYTES * self._has_failed
-        )
+        self.applies_entries = space.free_bytes >= self._growth_bytes(core.store)
         self.announce(core, now)
 
     def announce(self, core: Core, now: float) -> None:
@@ -102,6 +99,19 @@ class Supervisor:
     @property
     def _has_failed(self) -> bool:
         return self._space.volume.pressure is Pressure.FULL and not self._is_needed
+
+    def _growth_bytes(self, store: Store) -> int:
+        """Return the free space that applying needs. Small commands use the store's free pages."""
+        growth_bytes = COMMIT_BYTES * self._has_failed
+        if self._snapshots.is_copying:  # no page is reused while a snapshot reads the store
+            return max(growth_bytes, self._space.margin_bytes)
+        if store.is_paused:
+            # A large delete records each key, so the store may double before a sweep shrinks it.
+            # The pages that the last two commits freed cannot be reused yet.
+            used_bytes = store.engine.used_bytes()
+            reusable_bytes = max(0, store.engine.size_bytes() - used_bytes - 2 * COMMIT_BYTES)
+            return max(growth_bytes, min(COMMIT_BYTES, used_bytes) - reusable_bytes)
+        return growth_bytes
 
     def _volumes(self, raft: RawNode, others: dict[NodeId, Condition]) -> dict[NodeId, Volume]:
         """Return the volumes of the voters that respond to this leader."""
