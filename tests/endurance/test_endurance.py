@@ -16,6 +16,7 @@ The clients in `observers.py` check leases, watches, lists and resources all the
 
 import asyncio
 import os
+import shutil
 import signal
 from collections.abc import Sequence
 from contextlib import suppress
@@ -26,6 +27,7 @@ from time import monotonic
 
 import pytest
 
+from raftkv.node.space.budget import default_quota_bytes
 from raftkv.server.etcd import rpc_pb2 as rpc
 from tests.endurance.members import MIB, PATIENCE_SECONDS, Members, NoSpaceError, running_members
 from tests.endurance.observers import LEASE_DELAY_SECONDS_MAX, Observers, Usage, prefix
@@ -92,7 +94,8 @@ async def fill(members: Members, shape: Shape) -> int:
         except NoSpaceError:
             break
     status = await members.status(members.oldest)
-    assert status["logical_bytes"] > USABLE_PART_MIN * status["quota_bytes"], status
+    quota_bytes = default_quota_bytes(shutil.disk_usage(members.oldest.node.data).total)
+    assert status["logical_bytes"] > USABLE_PART_MIN * quota_bytes, status
     return number
 
 

@@ -173,6 +173,7 @@ def test_a_member_with_a_full_volume_fails_alone_and_says_why(start, role):
     (unhealthy,) = [member for member in cluster.members if not member.healthy]
     assert unhealthy.problem.startswith(f"the volume of {full.name} is full")
     assert (cluster.fault_tolerance, alarms_of(leader)) == (0, ())
+    assert status_of(node(full), script.world.now).quota_bytes > MIB
     assert store(full).revision < leader.core.store.revision
     script.volumes.free(full)
     script.until(lambda: store(full).revision == leader.core.store.revision, "it to catch up")
@@ -232,6 +233,15 @@ def test_a_learner_without_space_for_the_data_is_not_promoted(start):
     assert ["volume" in member.problem for member in members if not member.voter] == [True]
     script.volumes.size_bytes[learner] = VOLUME_BYTES
     script.until(lambda: script.raft(learner).is_voter, "its promotion")
+
+
+def test_every_member_reports_the_size_at_which_writes_are_refused(start):
+    script = start(3)  # the configured quota is far larger than the volumes
+    script.fill()
+    script.wait(2.0)
+    for machine in script.voters:
+        status = status_of(node(machine), script.world.now)
+        assert status.logical_bytes == pytest.approx(status.quota_bytes, rel=0.05)
 
 
 def test_a_small_volume_does_not_lower_the_default_quota(start):

@@ -148,7 +148,7 @@ async def test_a_large_delete_on_a_full_disk_waits_for_space(tmp_path: Path) -> 
                 async with session.put(f"/v1/kv/long/{number:k<5000}") as response:
                     assert response.status == 201
             made.of(node).fill(MIB)
-            await wait_for_quota_below(cluster, node, MIB)
+            await wait_for_quota_below(cluster, node, 10 * MIB)
             async with session.delete("/v1/kv", params={"prefix": "long/"}) as response:
                 assert response.status == 504, "the outcome is unknown"
         assert node.is_running, node.log_tail()
@@ -200,19 +200,21 @@ async def snapshot(node: NodeProcess) -> tuple[int, str]:
         return response.status, answer.get("reason") or answer.get("code", "")
 
 
-async def test_a_member_with_a_full_disk_stops_writes_until_it_is_stopped(tmp_path: Path) -> None:
+async def test_a_member_with_a_full_disk_fails_alone_and_catches_up(tmp_path: Path) -> None:
     async with cluster_on_volumes(tmp_path) as (cluster, made):
         leader = await cluster.wait_leader()
         full = next(node for node in cluster.nodes if node is not leader)
         assert (await put(leader, "before", b"1"))[0] == 201
         made.of(full).fill(4 * MIB)
-        await wait_for_quota_below(cluster, leader, MIB)
-        assert await put(leader, "refused", b"1") == (507, "quota")
-        assert await get(full, "before") == b"1"
-        full.kill()
-        await wait_for_writes(leader)
+
+        async def is_reported() -> bool | None:
+            assert (await put(leader, "during", VALUE))[0] in (200, 201)
+            problems = (await cluster.status(full))["problems"]
+            return any(problem["code"] == "DiskFull" for problem in problems) or None
+
+        await wait_until("the member reports DiskFull", is_reported, 60.0)
+        assert (await put(leader, "after", VALUE))[0] == 201
         made.of(full).free()
-        full.start()
         await cluster.wait_ready()
         assert await get(full, "after") == VALUE
 

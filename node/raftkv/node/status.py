@@ -87,7 +87,7 @@ class Status(msgspec.Struct, frozen=True):
     logical_bytes: int = 0  # the size that the quota applies to
     compacted_revision: int = 0  # the oldest readable revision, or 0 if never compacted
     log_time_ms: int = 0
-    quota_bytes: int = 0  # the configured quota, or the default for the volume
+    quota_bytes: int = 0  # the quota, or less if no majority of the volumes can hold that much
     users_revision: int = 1  # counts the changes to the users and roles of etcd's API
     # Since this process started:
     idempotency_hits: int = 0  # responses that replayed an earlier outcome
@@ -175,7 +175,7 @@ def status_of(node: Node, now: float) -> Status:
         compacted_revision=store.compacted_revision,
         log_time_ms=store.log_time_ms,
         users_revision=store.users.revision,
-        quota_bytes=node.writes.quota.quota_bytes,
+        quota_bytes=node.supervisor.quota_in_force(raft, now),
         idempotency_hits=node.writes.replayed_count,
         early_compactions=node.writes.upkeep.retention.early_compaction_count,
         hash_mismatches=node.hash_check.mismatch_count,

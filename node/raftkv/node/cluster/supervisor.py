@@ -22,7 +22,7 @@ from raftkv.node.snapshots.lifecycle import Snapshots
 from raftkv.node.space.budget import COMMIT_BYTES
 from raftkv.node.space.housekeeping import Space
 from raftkv.node.space.quota import Quota
-from raftkv.node.space.verdict import Level, Pressure, Volume
+from raftkv.node.space.verdict import Level, Pressure, Volume, capacity_of
 from raftkv.node.tuning import REPORT_SECONDS
 from raftkv.raft import NodeId, RawNode, Role
 
@@ -95,6 +95,13 @@ class Supervisor:
         problem = self.health.problem_of(core.raft, core.raft.id, now)
         condition = Condition(self._space.volume, problem, verdict if is_news else None)
         self._reports.announce(condition, core.raft, core.store, now)
+
+    def quota_in_force(self, raft: RawNode, now: float) -> int:
+        """Return the quota, or less if no majority can hold that much. Alerts divide by it."""
+        volumes = {member: each.volume for member, each in self._reports.conditions(now).items()}
+        volumes[raft.id] = self._space.volume
+        limit_bytes, _ = capacity_of(self._quota.quota_bytes, raft.quorum, volumes)
+        return max(1, limit_bytes)
 
     @property
     def _has_failed(self) -> bool:
