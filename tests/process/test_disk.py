@@ -151,7 +151,7 @@ async def test_a_large_delete_on_a_full_disk_waits_for_space(tmp_path: Path) -> 
             await wait_for_quota_below(cluster, node, 10 * MIB)
             async with session.delete("/v1/kv", params={"prefix": "long/"}) as response:
                 assert response.status == 504, "the outcome is unknown"
-        assert node.is_running, node.log_tail()
+        assert made.of(node).free_bytes > MIB, node.log_tail()
         made.of(node).free()
         await wait_for_writes(node)
         assert (await cluster.status(node))["keys"] == 1

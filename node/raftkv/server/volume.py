@@ -77,13 +77,16 @@ class VolumeMonitor:
         own_bytes = sum(_tree_bytes(self._data / name) for name in (WAL, SNAPSHOTS, "store"))
         with contextlib.suppress(FileNotFoundError):
             own_bytes += self._reserve.stat().st_blocks * _BLOCK_BYTES
-        self._last = VolumeMeasured(volume.total, volume.free, own_bytes)
+        # A busy event loop slows this thread down, and may have written megabytes by now.
+        free_bytes = min(volume.free, shutil.disk_usage(self._data).free)
+        self._last = VolumeMeasured(volume.total, free_bytes, own_bytes)
         return self._last
 
     def adjust_reserve(self, volume: VolumeMeasured) -> None:
         reserve_bytes = budget.reserve_bytes(self._segment_bytes)
         exists = self._reserve.exists()
-        if exists and volume.free_bytes < self._segment_bytes + budget.COMMIT_BYTES:
+        needed_bytes = max(self._segment_bytes + budget.COMMIT_BYTES, budget.LARGE_COMMAND_BYTES)
+        if exists and volume.free_bytes < needed_bytes:
             _LOG.warning("the volume is full: removing %s to keep running", self._reserve)
             self._reserve.unlink()
         elif not exists and volume.free_bytes > 2 * reserve_bytes + budget.margin_bytes(

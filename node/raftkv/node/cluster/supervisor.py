@@ -19,7 +19,7 @@ from raftkv.node.messages import ALL_IS_WELL, Condition
 from raftkv.node.replica.opening import Core
 from raftkv.node.settings import NodeSettings
 from raftkv.node.snapshots.lifecycle import Snapshots
-from raftkv.node.space.budget import COMMIT_BYTES
+from raftkv.node.space.budget import COMMIT_BYTES, LARGE_COMMAND_BYTES
 from raftkv.node.space.housekeeping import Space
 from raftkv.node.space.quota import Quota
 from raftkv.node.space.verdict import Level, Pressure, Volume, capacity_of
@@ -114,10 +114,8 @@ class Supervisor:
             return max(growth_bytes, self._space.margin_bytes)
         if store.is_paused:
             # A large delete records each key, so the store may double before a sweep shrinks it.
-            # The pages that the last two commits freed cannot be reused yet.
-            used_bytes = store.engine.used_bytes()
-            reusable_bytes = max(0, store.engine.size_bytes() - used_bytes - 2 * COMMIT_BYTES)
-            return max(growth_bytes, min(COMMIT_BYTES, used_bytes) - reusable_bytes)
+            # Free pages are no help for long records, which need adjacent ones.
+            return max(growth_bytes, min(LARGE_COMMAND_BYTES, store.engine.used_bytes()))
         return growth_bytes
 
     def _volumes(self, raft: RawNode, others: dict[NodeId, Condition]) -> dict[NodeId, Volume]:

@@ -23,6 +23,8 @@ _SEGMENT_BYTES_MIN: Final = 1 << 20
 _SEGMENT_BYTES_MAX: Final = 16 << 20
 #: For the identity file and the store's next commit.
 COMMIT_BYTES: Final = 4 << 20
+#: What a large command may write before a lack of space is noticed.
+LARGE_COMMAND_BYTES: Final = 2 * COMMIT_BYTES
 
 
 def default_quota_bytes(volume_bytes: int) -> int:
