@@ -56,8 +56,11 @@ test-quick: $(DEV) ## test consensus, store and node class: under 30 seconds
 test: $(DEV) ## lint, and run the tests that need no Kubernetes: under four minutes
 	@$(MAKE) --no-print-directory -j 2 lint test-default
 
+# Modules without any default test are not even imported.
+test-default: IGNORED = $(addprefix --ignore=,$(shell grep -rlE --include='*.py' \
+  '^pytestmark = .*mark\.(e2e|browser|slow|long)' tests))
 test-default: $(COMPILED)
-	$(BIN)/python $(PYTEST) --durations=20 -m "$(DEFAULT_TESTS)" tests
+	@$(BIN)/python $(PYTEST) --durations=20 -m "$(DEFAULT_TESTS)" $(IGNORED) tests
 
 lint: $(DEV) ## run ruff, mypy and import-linter, and check the generated protobuf code
 	@rm -rf build/proto && mkdir -p build/proto
@@ -135,7 +138,7 @@ test-go-client: $(DEV) ## change a cluster in every way under etcd's Go client (
 test-operator: $(DEV) ## crash the operator before and after each action of each change
 	$(BIN)/python -m pytest -n auto -m slow tests/operator
 
-e2e-long: $(DEV) ## crash the operator and scale repeatedly on a real Kubernetes: hours
+e2e-long: $(DEV) ## crash the operator and scale repeatedly on a real Kubernetes: two hours
 	$(BIN)/python -m tests.e2e --long --report build/e2e-long.md
 
 # The fuzzer has wheels for Linux on x86-64 only, so it is not in dev.lock.
@@ -266,14 +269,16 @@ $(RUNTIME): requirements/runtime.lock requirements/build.lock pyproject.toml
 	$(call install_project,$(VENV))
 	@touch $@
 
+# pip uses one core, so two processes each install every other package.
 $(DEV): $(RUNTIME) requirements/dev.lock
-	$(call install,$(VENV),requirements/dev.lock)
+	@awk '/^[a-z]/ { count++ } { print > ("$(VENV)/dev-" count % 2 ".lock") }' requirements/dev.lock
+	ls $(VENV)/dev-?.lock | xargs -n 1 -P 2 $(call install,$(VENV)) -r
 	$(BIN)/python -m pip check
 	@touch $@
 
 # Collecting the tests compiles them and their imports. Otherwise every worker would do that at once.
 $(COMPILED): $(DEV)
-	-@$(BIN)/python -m pytest --collect-only -p no:cacheprovider tests >/dev/null
+	-@$(BIN)/python -m pytest --collect-only -p no:cacheprovider $(IGNORED) tests >/dev/null
 	@touch $@
 
 $(VENV)-lowest/.installed: requirements/dev.lock requirements/lowest.lock pyproject.toml

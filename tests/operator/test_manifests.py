@@ -125,7 +125,7 @@ def test_example_cluster_is_valid() -> None:
 
 # ---- the chart, as it stands in install.yaml ------------------------------------------------
 
-INSTALLED = [item for item in yaml.safe_load_all(rendered.INSTALL.read_text()) if item]
+INSTALLED = [item for item in yaml.load_all(rendered.INSTALL.read_text(), yaml.CSafeLoader) if item]
 ROLES = [item for item in INSTALLED if item["kind"] in ("ClusterRole", "Role")]
 
 
