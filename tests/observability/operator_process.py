@@ -3,7 +3,7 @@
     python -m tests.observability.operator_process PORT FILE
 
 It uses the real work queue, reconciler and metrics, with the unit tests' fake Kubernetes and fake
-nodes over HTTP. FILE holds JSON and is reloaded before each observation: {"is_refusing": true,
+nodes over HTTP. FILE holds JSON and is reloaded before each observation: {"refuses": "SERVICE",
 "is_silent": true, "has_old_backups": true, "is_growing": true}.
 """
 
@@ -21,7 +21,6 @@ from tests.operator.fake_kubernetes import RefusedError
 from tests.operator.world import KEY, World, new_world
 
 LOOK_SECONDS = 0.5
-REFUSED = "PATCH services/demo"
 
 
 def follow(world: World, path: Path) -> None:
@@ -30,12 +29,12 @@ def follow(world: World, path: Path) -> None:
         faults = json.loads(path.read_text())
     except (OSError, ValueError):
         faults = {}
-    if faults.get("is_refusing"):
-        world.kubernetes.rejections[REFUSED] = RefusedError(403, "Forbidden", "no such right")
-        if world.kubernetes.get("services", "demo") is not None:
-            world.kubernetes.remove("services", "demo")
-    else:
-        world.kubernetes.rejections.pop(REFUSED, None)
+    world.kubernetes.rejections.clear()
+    if service := faults.get("refuses"):
+        refusal = RefusedError(403, "Forbidden", "no such right")
+        world.kubernetes.rejections[f"PATCH services/{service}"] = refusal
+        if world.kubernetes.get("services", service) is not None:
+            world.kubernetes.remove("services", service)
     if faults.get("is_silent"):
         world.nodes.silent |= {pod["metadata"]["name"] for pod in world.kubernetes.of("pods")}
     else:
@@ -74,6 +73,7 @@ async def run(port: int, path: Path) -> None:
         while True:
             follow(world, path)
             world.sync_readiness()
+            world.kubernetes.run_endpoint_slices()
             await operator.see()
             queue.wake(KEY)
             await asyncio.sleep(LOOK_SECONDS)

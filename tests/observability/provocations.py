@@ -243,8 +243,8 @@ def token_line(token: str) -> str:
 
 @asynccontextmanager
 async def permission_revoked(lab: Lab) -> AsyncIterator[None]:
-    """Make the API server reject the operator's repair of a Service."""
-    lab.operator_faults.write_text('{"is_refusing": true}')
+    """Make the API server reject the operator's repair of a Service that clients do not use."""
+    lab.operator_faults.write_text('{"refuses": "demo-peers"}')
     yield
     lab.operator_faults.write_text("{}")
 

@@ -34,8 +34,8 @@ NOTE = (
     " is killed and comes back."
 )
 NOTE_OPERATOR = (
-    "Drawn from the dashboard's own queries, not by Grafana. The operator's loop on a Kubernetes of"
-    " the tests; for a while it may not repair a Service."
+    "Drawn from the dashboard's own queries, not by Grafana. The operator on a simulated"
+    " Kubernetes, which refuses the repair of a Service for a while."
 )
 _CHROMIUM_SECONDS_MAX = 120.0
 
@@ -111,7 +111,7 @@ async def run(directory: Path) -> int:
             leader = await cluster.wait_leader()
             leader.send_signal(signal.SIGKILL)
             await cluster.wait_exit(leader, 10.0)
-            operator.faults.write_text('{"is_refusing": true}')
+            operator.faults.write_text('{"refuses": "demo"}')
             say(f"killed {leader.name}, the leader")
             await asyncio.sleep(SHOWN_SECONDS * 0.2)
             leader.start()
