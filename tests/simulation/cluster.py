@@ -41,11 +41,11 @@ from raftkv.node.replica.opening import Core
 from raftkv.node.settings import NodeSettings
 from raftkv.raft import Ready
 from raftkv.raft.messages import Entry, Member, NodeId
-from raftkv.storage.disk import DiskError, DiskOps, DiskResult
+from raftkv.storage.disk import DiskError, DiskOps, DiskResult, Lane
 from raftkv.storage.recovery import Recovered
 from tests.simulation.damage import Harm
 from tests.simulation.disk import Crash, SimDisk
-from tests.simulation.engines import SimulatedEngines, make_engines
+from tests.simulation.engines import LmdbEngines, SimulatedEngines, make_engines
 from tests.simulation.network import Network, Weather
 from tests.simulation.old_formats import older_version
 from tests.simulation.page_cache import SimulatedPageCache
@@ -432,6 +432,13 @@ class Cluster:
             if machine.hung is not None:
                 machine.hung.append(complete)
                 return
+            # Submissions may overtake each other, which is harsher than a real lane. But the tasks
+            # of a real store share the directory env.new, and rely on the order of the bulk lane.
+            if submission.lane is Lane.BULK and isinstance(machine.engines, LmdbEngines):
+                queue = (each for each in process.pending_disk.values() if each.lane is Lane.BULK)
+                if next(queue) is not submission:
+                    self.world.after(0.001, complete)
+                    return
             del process.pending_disk[submission.submission]
             results: list[DiskResult] | DiskError
             try:
