@@ -397,12 +397,49 @@ def test_a_rewrite_waits_for_a_large_command(sparse):
     assert (alone.replies[100], alone.store.key_count) == (Defragmented(), 102)
 
 
-def test_a_large_delete_waits_instead_of_filling_the_volume(tmp_path):
+@pytest.fixture
+def long_keys(tmp_path):
     engines = LmdbEngines(tmp_path)
     alone = Stepped(engines)
     alone.raise_level()
     for number in range(100):
         alone.write(number + 1, Put((b"k%d" % number).ljust(5000), b""))
+    yield alone
+    engines._close()
+
+
+def test_a_large_delete_ends_a_rewrite_that_nobody_asked_for(long_keys):
+    alone = long_keys
+    alone.node.space._start_rewrite(alone.node.core)
+    alone.write(101, DeleteRange(b"k", b"l", 1000))
+    assert alone.store.rewrite is not None
+    for _ in range(10):
+        alone.tick()
+    assert (alone.store.is_paused, alone.store.rewrite) == (True, None)
+
+
+def test_a_rewrite_gives_up_the_space_that_a_large_command_waits_for(long_keys):
+    alone = long_keys
+    alone.handle(DefragmentRequest(200))
+    alone.tick()
+    alone.write(101, DeleteRange(b"k", b"l", 1000))
+    alone.handle(VolumeMeasured(100 * MIB, 3 * MIB // 2, 10 * MIB))
+    alone.tick()
+    assert alone.replies[200].code is FailureCode.QUOTA
+
+
+def test_a_wait_is_counted_in_full_if_the_ticks_are_late(long_keys):
+    alone = long_keys
+    alone.write(101, DeleteRange(b"k", b"l", 1000))
+    alone.tick()
+    alone.now += 0.1
+    alone.tick()
+    waited_seconds = alone.node.waited_seconds["apply", "large_command"]
+    assert waited_seconds == pytest.approx(0.1 + 2 * SETTINGS.tick_seconds)
+
+
+def test_a_large_delete_waits_instead_of_filling_the_volume(long_keys):
+    alone = long_keys
     alone.write(101, DeleteRange(b"k", b"l", 1000), seconds=1.0)
     alone.handle(VolumeMeasured(100 * MIB, MIB // 2, 10 * MIB))
     size_bytes = alone.store.engine.size_bytes()
@@ -415,7 +452,6 @@ def test_a_large_delete_waits_instead_of_filling_the_volume(tmp_path):
     for _ in range(200):
         alone.tick()
     assert (alone.store.key_count, alone.stops()) == (0, [])
-    engines._close()
 
 
 @pytest.mark.parametrize("calls_before_crash", range(8))

@@ -187,6 +187,11 @@ class Store:
         return self._paused is not None
 
     @property
+    def paused_deletions(self) -> int:
+        """By how many keys the paused entry has shrunk the store so far."""
+        return 0 if self._paused is None else self.key_count - self._paused[0].key_count
+
+    @property
     def swept_revision(self) -> int:
         """The last revision whose changes no longer keep any old value in the store."""
         return compaction.swept_revision(self.swept_position)

@@ -128,10 +128,10 @@ class Node:
     __slots__ = (
         "_commit_notices", "_disk", "_effects", "_engine_factory", "_handlers", "_is_tick_taken",
         "_joining", "_now", "_outbox", "_prefetches", "_reported_revision", "_reported_users",
-        "_rng", "_scrubber", "_slow_tick_at", "_submissions", "_wal_writes", "admin", "applying",
-        "core", "frames_dropped", "hand_over", "hash_check", "health", "is_stopped",
-        "leader_seen_at", "reads", "reports", "round_trips", "settings", "snapshots", "space",
-        "supervisor", "versions", "waited_seconds", "writes",
+        "_rng", "_scrubber", "_slow_tick_at", "_submissions", "_waiting_at", "_wal_writes",
+        "admin", "applying", "core", "frames_dropped", "hand_over", "hash_check", "health",
+        "is_stopped", "leader_seen_at", "reads", "reports", "round_trips", "settings", "snapshots",
+        "space", "supervisor", "versions", "waited_seconds", "writes",
     )  # fmt: skip
 
     def __init__(self, settings: NodeSettings, engine_factory: EngineFactory, rng: Rng) -> None:
@@ -213,6 +213,7 @@ class Node:
         self._slow_tick_at = -inf  # when the next one is due
         #: For how long writes have waited, by stage and reason: ("propose", "space").
         self.waited_seconds: defaultdict[tuple[str, str], float] = defaultdict(float)
+        self._waiting_at: float | None = None  # the last tick, if it found a wait
         self.leader_seen_at: float | None = None
         self.is_stopped = False
         self._handlers: dict[type, Callable[..., None]] = {
@@ -470,10 +471,15 @@ class Node:
             self.admin.promote_learners(core.raft)
             if self.hand_over.is_draining or self.health.must_hand_over:
                 self._hand_over(core)
+        # A large command delays the ticks. Before a wait, the node may have slept.
+        seconds = self._now - (self._waiting_at or self._now - self.settings.tick_seconds)
+        self._waiting_at = None
         if wait := self.writes.waits_for:
-            self.waited_seconds["propose", wait] += self.settings.tick_seconds
+            self.waited_seconds["propose", wait] += seconds
+            self._waiting_at = self._now
         if wait := self.applying.waits_for(core.store, self._now):
-            self.waited_seconds["apply", wait] += self.settings.tick_seconds
+            self.waited_seconds["apply", wait] += seconds
+            self._waiting_at = self._now
 
     def _on_slow_tick(self, core: Core, *, probes_members: bool) -> None:
         now = self._now

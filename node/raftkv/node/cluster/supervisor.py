@@ -12,14 +12,13 @@ heartbeats, and replication resumes by itself once the member responds to an App
 
 from math import inf
 
-from raftkv.kv.store import Store
 from raftkv.node.cluster.health import Health
 from raftkv.node.cluster.reports import Reports
 from raftkv.node.messages import ALL_IS_WELL, Condition
 from raftkv.node.replica.opening import Core
 from raftkv.node.settings import NodeSettings
 from raftkv.node.snapshots.lifecycle import Snapshots
-from raftkv.node.space.budget import COMMIT_BYTES, LARGE_COMMAND_BYTES
+from raftkv.node.space.budget import COMMIT_BYTES
 from raftkv.node.space.housekeeping import Space
 from raftkv.node.space.quota import Quota
 from raftkv.node.space.verdict import Level, Pressure, Volume, capacity_of
@@ -86,7 +85,11 @@ class Supervisor:
             space.volume.pressure is Pressure.FULL and space.free_bytes < settings.segment_bytes
         )
         self.takes_entries = not (self._has_failed or is_exhausted or is_behind)
-        self.applies_entries = space.free_bytes >= self._growth_bytes(core.store)
+        self.applies_entries = space.free_bytes >= max(
+            COMMIT_BYTES * self._has_failed,
+            space.margin_bytes * self._snapshots.is_copying,  # the store reuses no page until then
+            space.large_command_bytes * core.store.is_paused,
+        )
         self.announce(core, now)
 
     def announce(self, core: Core, now: float) -> None:
@@ -106,17 +109,6 @@ class Supervisor:
     @property
     def _has_failed(self) -> bool:
         return self._space.volume.pressure is Pressure.FULL and not self._is_needed
-
-    def _growth_bytes(self, store: Store) -> int:
-        """Return the free space that applying needs. Small commands use the store's free pages."""
-        growth_bytes = COMMIT_BYTES * self._has_failed
-        if self._snapshots.is_copying:  # no page is reused while a snapshot reads the store
-            return max(growth_bytes, self._space.margin_bytes)
-        if store.is_paused:
-            # A large delete records each key, so the store may double before a sweep shrinks it.
-            # Free pages are no help for long records, which need adjacent ones.
-            return max(growth_bytes, min(LARGE_COMMAND_BYTES, store.engine.used_bytes()))
-        return growth_bytes
 
     def _volumes(self, raft: RawNode, others: dict[NodeId, Condition]) -> dict[NodeId, Volume]:
         """Return the volumes of the voters that respond to this leader."""

@@ -119,6 +119,10 @@ class Space:
         if self._snapshots.is_creating:
             return False  # a backup or a follower needed it, and it reads the current engine
         if core.store.is_paused:
+            # Mirroring a large delete would double its time, for a copy that is sparse again.
+            is_futile = 16 * core.store.paused_deletions > core.store.key_count and not self._served
+            if is_futile or self.free_bytes < self.large_command_bytes:
+                self.reclaiming.cancel(core.store)
             return False  # all writes and renewals wait for that entry
         is_needed = self._served or self.is_tight or self.is_nearly_full
         is_hurried = bool(is_needed) and not is_writing
@@ -138,6 +142,15 @@ class Space:
         capacity_bytes = self.volume.capacity_bytes
         is_limited = capacity_bytes is not None
         return is_limited and self._logical_bytes >= NEARLY_FULL_SHARE * (capacity_bytes or 0)
+
+    @property
+    def large_command_bytes(self) -> int:
+        """The free space without which a large command waits.
+
+        A delete records each key, so the store may double before a sweep shrinks it. Free pages are
+        no help for long records, which need adjacent ones.
+        """
+        return min(budget.LARGE_COMMAND_BYTES, self._used_bytes)
 
     def _measure(self, core: Core) -> None:
         store, snapshots, measured = core.store, self._snapshots, self.measured
