@@ -349,7 +349,7 @@ def test_a_snapshot_releases_the_store_before_it_is_verified(sparse):
     assert alone.store.engine._copies == set()
 
 
-@pytest.mark.parametrize(("free_mebibytes", "waits"), [(5, True), (50, False)])
+@pytest.mark.parametrize(("free_mebibytes", "waits"), [(5, True), (7, True), (50, False)])
 def test_entries_wait_for_the_copy_if_the_volume_is_nearly_full(sparse, free_mebibytes, waits):
     alone, _ = sparse
     alone.handle(SnapshotRequest(100))

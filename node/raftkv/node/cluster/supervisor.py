@@ -85,10 +85,10 @@ class Supervisor:
             space.volume.pressure is Pressure.FULL and space.free_bytes < settings.segment_bytes
         )
         self.takes_entries = not (self._has_failed or is_exhausted or is_behind)
-        self.applies_entries = space.free_bytes >= max(
-            COMMIT_BYTES * self._has_failed,
-            space.margin_bytes * self._snapshots.is_copying,  # the store reuses no page until then
-            space.large_command_bytes * core.store.is_paused,
+        # The store's file grows with every write while a snapshot reads it.
+        is_outgrowing = self._snapshots.is_copying and space.volume.pressure >= Pressure.SHORT
+        self.applies_entries = not is_outgrowing and space.free_bytes >= max(
+            COMMIT_BYTES * self._has_failed, space.large_command_bytes * core.store.is_paused
         )
         self.announce(core, now)
 
