@@ -25,9 +25,6 @@ _KINDS = (
     "networkpolicies,persistentvolumeclaims,pods"
 )
 REQUESTS_MAX = 2.0  # per cluster and minute, excluding watches
-# A stalled cluster also gets two passes a minute, each with up to three requests that look for the
-# reason, such as its pod's Events and the CA's Secret.
-STALLED_REQUESTS = 6.0
 CPU_MAX_PERCENT = 0.1  # of one core, per cluster
 _FORM_SECONDS = 1800.0
 _BACKOFF_SECONDS = 330.0  # until a stalled cluster is polled at the lowest rate
@@ -84,9 +81,8 @@ def main() -> int:
         _say(f"cannot measure: {error}")
         return 1
     _say(json.dumps(asdict(result), indent=1))
-    requests_max = REQUESTS_MAX + (STALLED_REQUESTS if options.stalled else 0)
     is_cheap = (
-        result.requests_beyond_watches_per_cluster_minute <= requests_max
+        result.requests_beyond_watches_per_cluster_minute <= REQUESTS_MAX
         and result.operator_cpu_percent_of_core <= CPU_MAX_PERCENT * result.clusters
         and result.objects_changed == 0
     )
