@@ -16,7 +16,6 @@ The clients in `observers.py` check leases, watches, lists and resources all the
 
 import asyncio
 import os
-import shutil
 import signal
 from collections.abc import Sequence
 from contextlib import suppress
@@ -29,6 +28,7 @@ import pytest
 
 from raftkv.node.space.budget import default_quota_bytes
 from raftkv.server.etcd import rpc_pb2 as rpc
+from raftkv.server.volume import volume_bytes
 from tests.endurance.members import MIB, PATIENCE_SECONDS, Members, NoSpaceError, running_members
 from tests.endurance.observers import LEASE_DELAY_SECONDS_MAX, Observers, Usage, prefix
 from tests.process.cluster import wait_until
@@ -94,7 +94,7 @@ async def fill(members: Members, shape: Shape) -> int:
         except NoSpaceError:
             break
     status = await members.status(members.oldest)
-    quota_bytes = default_quota_bytes(shutil.disk_usage(members.oldest.node.data).total)
+    quota_bytes = default_quota_bytes(volume_bytes(members.oldest.node.data))
     assert status["logical_bytes"] > USABLE_PART_MIN * quota_bytes, status
     return number
 

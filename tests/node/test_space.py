@@ -327,18 +327,24 @@ def test_the_quota_is_reached_when_the_pages_fill_their_share():
 
 
 @pytest.fixture
-def sparse(tmp_path):
-    """A node whose store has a few keys, and mostly free pages."""
+def empty(tmp_path):
     engines = LmdbEngines(tmp_path)
     alone = Stepped(engines)
     alone.raise_level()
+    yield alone, engines
+    engines._close()
+
+
+@pytest.fixture
+def sparse(empty):
+    """A node whose store has a few keys, and mostly free pages."""
+    alone, engines = empty
     for number in range(40):
         alone.write(number + 1, Put(b"k%d" % (number % 2), bytes(200_000)))
     alone.write(50, Compact(alone.store.revision))
     while not alone.store.is_swept:
         alone.tick()
-    yield alone, engines
-    engines._close()
+    return alone, engines
 
 
 def test_a_snapshot_releases_the_store_before_it_is_verified(sparse):
@@ -398,14 +404,11 @@ def test_a_rewrite_waits_for_a_large_command(sparse):
 
 
 @pytest.fixture
-def long_keys(tmp_path):
-    engines = LmdbEngines(tmp_path)
-    alone = Stepped(engines)
-    alone.raise_level()
+def long_keys(empty):
+    alone, _ = empty
     for number in range(100):
         alone.write(number + 1, Put((b"k%d" % number).ljust(5000), b""))
-    yield alone
-    engines._close()
+    return alone
 
 
 def test_a_large_delete_ends_a_rewrite_that_nobody_asked_for(long_keys):
