@@ -63,7 +63,7 @@ from raftkv.kv.records import (
     encode_number,
 )
 from raftkv.kv.slice import FIRST_CHUNK_KEYS, TIME_MS_MAX, Slice, Steps
-from raftkv.kv.txn import compares, number_of
+from raftkv.kv.txn import is_met
 from raftkv.kv.users import Users
 
 T = TypeVar("T")
@@ -196,7 +196,7 @@ class Transaction:
         succeeded = True
         for compare in branch.compares:
             if compare.end == SINGLE_KEY:
-                succeeded = self._holds(self._slice.look_up(compare.start), compare)
+                succeeded = is_met(self._slice, self._slice.look_up(compare.start), compare)
             else:
                 succeeded = yield from self._holds_in_range(compare)
             if not succeeded:
@@ -217,20 +217,10 @@ class Transaction:
         for _, versions in self._slice.chunks(Table.CUR, compare.start, compare.end):
             is_empty = False
             for version in versions:
-                if not self._holds(decode_current(version), compare):
+                if not is_met(self._slice, decode_current(version), compare):
                     return False
                 yield
-        return not is_empty or self._holds(None, compare)
-
-    def _holds(self, current: Current | None, compare: EtcdCompare) -> bool:
-        target, operand = compare.target, compare.value
-        if target is Target.VALUE:
-            if current is None or not isinstance(operand, bytes):
-                return False
-            return compares(self._slice.value(current), compare.comparison, operand)
-        if not isinstance(operand, int):
-            return False
-        return compares(number_of(current, target), compare.comparison, operand)
+        return not is_empty or is_met(self._slice, None, compare)
 
     # ---- operations -------------------------------------------------------------------------
 

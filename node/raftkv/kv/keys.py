@@ -27,22 +27,13 @@ from raftkv.kv.outcomes import (
     Returned,
     TooLarge,
     TooManyKeys,
+    TxnReason,
     Written,
 )
 from raftkv.kv.records import Current
 from raftkv.kv.slice import Slice, Steps
 
-KeyOutcome = (
-    Written
-    | Deleted
-    | Incremented
-    | ConditionFailed
-    | TooLarge
-    | NotACounter
-    | CounterOverflow
-    | LeaseNotFound
-    | LeaseFull
-)
+KeyOutcome = Written | Deleted | Incremented | TxnReason
 
 _COUNTER: Final = re.compile(rb"-?[0-9]{1,19}\Z")
 _COUNTER_MIN: Final = -(2**63)
@@ -57,7 +48,9 @@ def do_key_command(slice_: Slice, command: KeyCommand) -> KeyOutcome:
         return _condition_failed(slice_, current)
     match command:
         case Delete():
-            return _delete(slice_, command, current)
+            if current is not None:
+                slice_.remove(command.key, current)
+            return Deleted(slice_.revision, int(current is not None))
         case Append():
             return _append(slice_, command, current)
         case Increment():
@@ -108,13 +101,6 @@ def _append(slice_: Slice, command: Append, current: Current | None) -> Written 
     if len(value) > command.value_bytes_max:
         return TooLarge(slice_.revision, len(value))
     return slice_.store(command.key, value, current, _lease(current))
-
-
-def _delete(slice_: Slice, command: Delete, current: Current | None) -> Deleted:
-    if current is None:
-        return Deleted(slice_.revision, 0)
-    slice_.remove(command.key, current)
-    return Deleted(slice_.revision, 1)
 
 
 def _increment(

@@ -289,17 +289,11 @@ class EtcdRefused(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=33
 PlainOutcome = (
     Written
     | Deleted
-    | ConditionFailed
-    | TooLarge
-    | Returned
     | Incremented
-    | NotACounter
-    | CounterOverflow
-    | TooManyKeys
+    | Returned
+    | TxnReason
     | TxnDone
     | TxnFailed
-    | LeaseNotFound
-    | LeaseFull
     | LeaseGranted
     | LeaseRevoked
     | LeaseForbidden

@@ -5,7 +5,9 @@ of the previous ones. Their changes share one revision and differ in their sub-r
 be changed more than once: the last change wins, and its history and version count all of them.
 """
 
-from typing import TypeVar
+import operator
+from collections.abc import Callable
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -13,6 +15,7 @@ from raftkv.kv.commands import (
     Compare,
     Comparison,
     DeleteRange,
+    EtcdCompare,
     ReadKey,
     Target,
     Txn,
@@ -32,7 +35,13 @@ from raftkv.kv.outcomes import (
 from raftkv.kv.records import Current
 from raftkv.kv.slice import Slice, Steps
 
-Comparable = TypeVar("Comparable", bytes, int)
+_FIELDS: Final = {target: target.name.lower() for target in Target}  # of `Current`
+_OPERATORS: Final[dict[Comparison, Callable[..., bool]]] = {
+    Comparison.EQUAL: operator.eq,
+    Comparison.NOT_EQUAL: operator.ne,
+    Comparison.LESS: operator.lt,
+    Comparison.GREATER: operator.gt,
+}
 
 
 def transact(slice_: Slice, txn: Txn) -> Steps[TxnDone | TxnFailed]:
@@ -40,7 +49,7 @@ def transact(slice_: Slice, txn: Txn) -> Steps[TxnDone | TxnFailed]:
 
     If any operation fails, including on its own condition, the whole transaction is rolled back.
     """
-    succeeded = all(_is_met(slice_, compare) for compare in txn.compares)
+    succeeded = all(is_met(slice_, slice_.look_up(each.key), each) for each in txn.compares)
     results: list[OpOutcome] = []
     gathered_bytes = 0
     slice_.set_savepoint()
@@ -63,7 +72,7 @@ def transact(slice_: Slice, txn: Txn) -> Steps[TxnDone | TxnFailed]:
     return TxnDone(slice_.revision, succeeded, tuple(results))
 
 
-def _do(slice_: Slice, op: TxnOp, keys_max: int) -> Steps[KeyOutcome | Got | TooManyKeys]:
+def _do(slice_: Slice, op: TxnOp, keys_max: int) -> Steps[KeyOutcome | Got]:
     match op:
         case ReadKey():
             return Got(slice_.item(op.key))
@@ -84,44 +93,15 @@ def _after_rollback(slice_: Slice, op: TxnOp, reason: TxnReason) -> TxnReason:
     return reason
 
 
-def _is_met(slice_: Slice, compare: Compare) -> bool:
+def is_met(slice_: Slice, current: Current | None, compare: Compare | EtcdCompare) -> bool:
     """Return whether a comparison holds. Comparing bytes with a number is always false."""
-    current = slice_.look_up(compare.key)
+    found: bytes | int
+    if compare.target is not Target.VALUE:
+        found = 0 if current is None else getattr(current, _FIELDS[compare.target])
+    elif current is None:
+        # A missing value differs from every other one, but not in etcd's API.
+        return isinstance(compare, Compare) and compare.comparison is Comparison.NOT_EQUAL
+    else:
+        found = slice_.value(current)
     expected = compare.value
-    if compare.target is Target.VALUE:
-        if current is None:
-            return compare.comparison is Comparison.NOT_EQUAL
-        return isinstance(expected, bytes) and compares(
-            slice_.value(current), compare.comparison, expected
-        )
-    found = number_of(current, compare.target)
-    return isinstance(expected, int) and compares(found, compare.comparison, expected)
-
-
-def number_of(current: Current | None, target: Target) -> int:
-    """Return the numeric ``target`` of a key, or 0 if the key does not exist."""
-    if current is None:
-        return 0
-    match target:
-        case Target.VERSION:
-            return current.version
-        case Target.CREATE_REVISION:
-            return current.create_revision
-        case Target.MOD_REVISION:
-            return current.mod_revision
-        case Target.LEASE:
-            return current.lease
-        case Target.VALUE:
-            raise AssertionError("a value is not a number")
-
-
-def compares(found: Comparable, comparison: Comparison, expected: Comparable) -> bool:
-    match comparison:
-        case Comparison.EQUAL:
-            return found == expected
-        case Comparison.NOT_EQUAL:
-            return found != expected
-        case Comparison.LESS:
-            return found < expected
-        case Comparison.GREATER:
-            return found > expected
+    return isinstance(expected, type(found)) and _OPERATORS[compare.comparison](found, expected)
