@@ -64,7 +64,7 @@ from raftkv.kv.records import (
 )
 from raftkv.kv.slice import FIRST_CHUNK_KEYS, TIME_MS_MAX, Slice, Steps
 from raftkv.kv.txn import is_met
-from raftkv.kv.users import Users
+from raftkv.kv.users import Users, encode_users
 
 T = TypeVar("T")
 
@@ -83,7 +83,7 @@ def enable_etcd_api(slice_: Slice, _: EnableEtcd) -> Applied:
     """Enable etcd's commands. An empty store moves to revision 1, where etcd starts."""
     if not slice_.etcd_enabled:
         slice_.etcd_enabled = True
-        slice_.effects.note(Table.META, ETCD_KEY, b"1")
+        slice_.set_meta(ETCD_KEY, b"1")
         if slice_.revision == 0:
             slice_.take_revision()
     return Applied(slice_.revision, 0)
@@ -122,7 +122,7 @@ def change_users(slice_: Slice, command: ChangeUsers) -> Applied | EtcdRefused:
         {name: user for name, user in users.items() if user is not None},
         {name: role for name, role in roles.items() if role is not None},
     )
-    slice_.effects.note(Table.META, USERS_KEY, encode_number(slice_.users.revision))
+    slice_.set_meta(USERS_KEY, encode_users(slice_.users), encode_number(slice_.users.revision))
     return Applied(slice_.revision, 0)
 
 
@@ -131,12 +131,8 @@ def set_alarm(slice_: Slice, command: SetAlarm) -> Applied:
     if (command.member in slice_.alarms) == command.is_raised:
         return Applied(slice_.revision, 0)
     slice_.alarms = tuple(sorted({*slice_.alarms} ^ {command.member}))
-    slice_.effects.note(Table.META, ALARMS_KEY, encode_alarms(slice_.alarms))
+    slice_.set_meta(ALARMS_KEY, b"".join(map(encode_number, slice_.alarms)))
     return Applied(slice_.revision, 1)
-
-
-def encode_alarms(alarms: tuple[int, ...]) -> bytes:
-    return b"".join(map(encode_number, alarms))
 
 
 def decode_alarms(data: bytes) -> tuple[int, ...]:

@@ -389,6 +389,11 @@ class Slice:
         """Store ``value`` under ``key`` in a side table. None deletes the key."""
         self._replace(table, key, self.buffer.get(table, key), value)
 
+    def set_meta(self, key: bytes, value: bytes, hashed: bytes | None = None) -> None:
+        """Store a record of META, outside the quota. ``hashed`` stands for it in the chain hash."""
+        self.buffer.changes[Table.META][key] = value
+        self.effects.note(Table.META, key, hashed or value)
+
     def _replace(self, table: Table, key: bytes, before: bytes | None, value: bytes | None) -> None:
         self.buffer.changes[table][key] = value
         if before is not None:

@@ -97,7 +97,7 @@ from raftkv.kv.records import (
 from raftkv.kv.rewrite import Rewrite
 from raftkv.kv.slice import CHUNK_KEYS, FIRST_CHUNK_KEYS, Slice, Steps
 from raftkv.kv.txn import transact
-from raftkv.kv.users import NO_USERS, Users, decode_users, encode_users
+from raftkv.kv.users import NO_USERS, Users, decode_users
 from raftkv.raft.messages import Entry, EntryType
 
 __all__ = ["AppliedEntry", "ApplyError", "RevisionCompacted", "Store", "StoreError"]
@@ -300,6 +300,7 @@ class Store:
                 slice_.grants.clear()
                 if index % HASH_INTERVAL == 0:
                     hashes = (*hashes, (index, chain_hash))[-_HASHES_KEPT:]
+                    writer.put(Table.META, HASHES_KEY, encode_hashes(hashes))
                 size_bytes += len(entry.data) + len(encoded)
                 # Some reads and all snapshots wait for a store that is not paused. They would
                 # starve if the next large entry started in the slice that ends a paused one.
@@ -319,7 +320,7 @@ class Store:
                 writer.put(Table.META, PAUSED_KEY, b"1")
             elif was_paused:
                 writer.delete(Table.META, (PAUSED_KEY,))
-            self._write_meta(writer, slice_, meta, hashes)
+            writer.put(Table.META, META_KEY, encode_meta(meta))
         # Update the cached state only now, because ending the write can fail too.
         self._paused = None if steps is None else (slice_, steps)
         self._publish(meta)
@@ -340,21 +341,6 @@ class Store:
             chunk_keys=self.chunk_keys,
             pins=self.pins,
         )
-
-    def _write_meta(
-        self, writer: EngineWriter, slice_: Slice, meta: Meta, hashes: tuple[tuple[int, bytes], ...]
-    ) -> None:
-        writer.put(Table.META, META_KEY, encode_meta(meta))
-        if hashes is not self.hashes:
-            writer.put(Table.META, HASHES_KEY, encode_hashes(hashes))
-        if slice_.etcd_enabled and not self.etcd_enabled:
-            writer.put(Table.META, ETCD_KEY, b"1")
-        if slice_.users is not self.users:
-            writer.put(Table.META, USERS_KEY, encode_users(slice_.users))
-        if slice_.alarms is not self.alarms:
-            writer.put(Table.META, ALARMS_KEY, etcd.encode_alarms(slice_.alarms))
-        if slice_.command_level != self.command_level:
-            writer.put(Table.META, LEVEL_KEY, bytes((slice_.command_level,)))
 
     def read_txn(self, txn: EtcdTxn) -> Branched | EtcdRefused:
         """Evaluate a transaction that is read-only in every branch, in one step.
@@ -502,7 +488,7 @@ def _stamp(slice_: Slice, command: Stamp) -> Applied:
 
 def _raise_level(slice_: Slice, command: RaiseLevel) -> Applied:
     slice_.command_level = max(slice_.command_level, command.level)
-    slice_.effects.note(Table.META, LEVEL_KEY, bytes((slice_.command_level,)))
+    slice_.set_meta(LEVEL_KEY, bytes((slice_.command_level,)))
     return Applied(slice_.revision, 0)
 
 
