@@ -23,11 +23,9 @@ from raftkv.kv.engine import Engine, EngineError
 from raftkv.kv.environment import (
     Circumstances,
     EnvironmentState,
-    Rebuild,
-    Reuse,
-    decide,
     decode_state,
     encode_state,
+    why_rebuild,
 )
 from raftkv.kv.records import FORMAT
 from raftkv.kv.store import Store
@@ -61,27 +59,27 @@ OTHERS: Final = [
 
 
 def test_reused_when_every_field_matches() -> None:
-    assert decide(EnvironmentState(FORMAT, False, SAME), SAME) == Reuse()
+    assert why_rebuild(EnvironmentState(FORMAT, False, SAME), SAME) is None
 
 
 @pytest.mark.parametrize("present", OTHERS)
 def test_one_changed_field_is_enough_to_rebuild(present: Circumstances) -> None:
-    assert isinstance(decide(EnvironmentState(FORMAT, False, SAME), present), Rebuild)
+    assert why_rebuild(EnvironmentState(FORMAT, False, SAME), present)
 
 
 @pytest.mark.parametrize("present", [SAME, *OTHERS])
 def test_always_reused_after_a_clean_close(present: Circumstances) -> None:
-    assert decide(EnvironmentState(FORMAT, True, SAME), present) == Reuse()
+    assert why_rebuild(EnvironmentState(FORMAT, True, SAME), present) is None
 
 
 @pytest.mark.parametrize("is_clean", [False, True])
 def test_rebuilt_when_missing_unreadable_or_of_another_format(is_clean: bool) -> None:
     recorded = EnvironmentState(FORMAT, is_clean, SAME)
-    assert isinstance(decide(None, SAME), Rebuild)
-    assert isinstance(decide(None, None), Rebuild)
-    assert isinstance(decide(recorded, None), Rebuild)
+    assert why_rebuild(None, SAME)
+    assert why_rebuild(None, None)
+    assert why_rebuild(recorded, None)
     other = msgspec.structs.replace(recorded, record_format=FORMAT + 1)
-    assert isinstance(decide(other, SAME), Rebuild)
+    assert why_rebuild(other, SAME)
 
 
 def test_incomplete_env_state_is_unreadable() -> None:
@@ -103,8 +101,8 @@ def test_flipped_bit_in_env_state_never_causes_a_wrong_reuse(
         for bit in range(8):
             damaged = bytearray(data)
             damaged[offset] ^= 1 << bit
-            verdict = decide(decode_state(bytes(damaged)), SAME)
-            assert isinstance(verdict, Rebuild) or is_clean
+            verdict = why_rebuild(decode_state(bytes(damaged)), SAME)
+            assert verdict or is_clean
 
 
 # ---- crash points ---------------------------------------------------------------------------

@@ -10,7 +10,7 @@ its own outcome and revision; batching only amortizes the cost of an entry.
 The limits named ``keys_max`` apply only below command level 2 (see `RaiseLevel`).
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from enum import IntEnum
 from typing import Annotated, Final, get_args
 
@@ -460,19 +460,13 @@ Command = ClientCommand | EtcdCommand | LeaderCommand
 
 
 _ENCODER: Final = msgspec.msgpack.Encoder()
-_COMMAND_DECODER: Final[msgspec.msgpack.Decoder[Command]] = msgspec.msgpack.Decoder(Command)
-_BATCH_DECODER: Final[msgspec.msgpack.Decoder[tuple[Command, ...]]] = msgspec.msgpack.Decoder(
-    tuple[Command, ...]
-)
+# Both raise ``ValueError`` if the data is malformed.
+decode_command: Final[Callable[[bytes], Command]] = msgspec.msgpack.Decoder(Command).decode
+decode_batch: Final = msgspec.msgpack.Decoder(tuple[Command, ...]).decode
 
 
 def encode_command(command: Command) -> bytes:
     return _ENCODER.encode(command)
-
-
-def decode_command(data: bytes) -> Command:
-    """Decode a command. Raise ``ValueError`` if it is malformed."""
-    return _COMMAND_DECODER.decode(data)
 
 
 def join_batch(commands: Sequence[bytes]) -> bytes:
@@ -492,11 +486,6 @@ def count_commands(data: bytes) -> int:
     if data[0] == 0xDC:
         return int.from_bytes(data[1:3], "big")
     return data[0] & 0x0F
-
-
-def decode_batch(data: bytes) -> tuple[Command, ...]:
-    """Decode a batch. Raise ``ValueError`` if it is malformed."""
-    return _BATCH_DECODER.decode(data)
 
 
 _TAG_AT: Final = 1  # in an encoded command, after the one-byte header of a msgpack fixarray

@@ -134,16 +134,6 @@ class EnvironmentState(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     circumstances: Circumstances  # at the time it was opened
 
 
-class Reuse(msgspec.Struct, frozen=True):
-    """The environment holds exactly what was committed to it, and can be reused."""
-
-
-class Rebuild(msgspec.Struct, frozen=True):
-    """The environment must be discarded. ``reason`` is logged."""
-
-    reason: str
-
-
 _DECODER: Final = msgspec.json.Decoder(EnvironmentState)
 
 
@@ -160,23 +150,23 @@ def decode_state(data: bytes) -> EnvironmentState | None:
         return None
 
 
-def decide(recorded: EnvironmentState | None, present: Circumstances | None) -> Reuse | Rebuild:
-    """Decide whether the environment can be reused.
+def why_rebuild(recorded: EnvironmentState | None, present: Circumstances | None) -> str | None:
+    """Return why the environment must be discarded, or None if it holds what was committed.
 
     Args:
         recorded: The content of ``env.state``, or None if it is missing or unreadable.
         present: The current circumstances, or None if there is no environment.
     """
     if recorded is None:
-        return Rebuild("env.state is missing or unreadable")
+        return "env.state is missing or unreadable"
     if present is None:
-        return Rebuild("there is no environment")
+        return "there is no environment"
     if recorded.record_format != FORMAT:
-        return Rebuild(f"records have format {recorded.record_format}, this version has {FORMAT}")
+        return f"records have format {recorded.record_format}, this version has {FORMAT}"
     if recorded.is_clean:
-        return Reuse()
+        return None
     for field in Circumstances.__struct_fields__:
         was, now = getattr(recorded.circumstances, field), getattr(present, field)
         if was != now:
-            return Rebuild(f"not closed cleanly, and the {field} changed from {was} to {now}")
-    return Reuse()
+            return f"not closed cleanly, and the {field} changed from {was} to {now}"
+    return None

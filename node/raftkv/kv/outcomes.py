@@ -4,6 +4,7 @@ Every outcome carries the store's revision after the command. "Nothing changed" 
 revision was not incremented.
 """
 
+from collections.abc import Callable
 from enum import IntEnum
 from typing import Final
 
@@ -330,14 +331,6 @@ class LockGrant(msgspec.Struct, frozen=True, gc=False):
     ttl_ms: int
 
 
-_ENCODER: Final = msgspec.msgpack.Encoder()
-_OUTCOME_DECODER: Final[msgspec.msgpack.Decoder[Outcome]] = msgspec.msgpack.Decoder(Outcome)
-
-
-def encode_outcome(outcome: Outcome) -> bytes:
-    return _ENCODER.encode(outcome)
-
-
-def decode_outcome(data: bytes) -> Outcome:
-    """Decode an outcome. Raise ``ValueError`` if it is malformed."""
-    return _OUTCOME_DECODER.decode(data)
+encode_outcome: Final[Callable[[Outcome], bytes]] = msgspec.msgpack.Encoder().encode
+#: Raises ``ValueError`` if the outcome is malformed.
+decode_outcome: Final[Callable[[bytes], Outcome]] = msgspec.msgpack.Decoder(Outcome).decode

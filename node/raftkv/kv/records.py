@@ -7,7 +7,7 @@ Fixed layouts use struct, which packs twice as fast as msgpack and gives each fi
 """
 
 import struct
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 import msgspec
@@ -52,9 +52,6 @@ _ONCE: Final = struct.Struct(">Q16s")
 _SENDER: Final = struct.Struct(">B16s16s")
 _HAS_SENDER: Final = 0xC1  # msgpack never uses this byte, so no outcome starts with it
 _HASH: Final = struct.Struct(f">Q{CHAIN_HASH_BYTES}s")
-# Eight-byte times and ids, used in the keys of tables that are ordered by them.
-_NUMBER: Final = struct.Struct(">Q")
-_TWO_NUMBERS: Final = struct.Struct(">QQ")
 
 _TOMBSTONE: Final = 0
 _STORED: Final = 1
@@ -143,10 +140,6 @@ def decode_current(data: bytes) -> Current:
 def current_rev_key(data: bytes) -> bytes:
     """Extract `Current.rev_key` from an encoded CUR record. A plain read needs nothing else."""
     return data[:REV_KEY_BYTES] + data[_CUR_BYTES:]
-
-
-def current_rev_keys(records: list[bytes]) -> list[bytes]:
-    return [data[:REV_KEY_BYTES] + data[_CUR_BYTES:] for data in records]
 
 
 def current_create_revision(data: bytes) -> int:
@@ -298,8 +291,12 @@ class OnceRecord(msgspec.Struct, frozen=True, gc=False):
     scope: bytes = b""
 
 
-_LOCK_ENCODER: Final = msgspec.msgpack.Encoder()
-_LOCK_DECODER: Final = msgspec.msgpack.Decoder(Lock)
+encode_lock: Final[Callable[[Lock], bytes]] = msgspec.msgpack.Encoder().encode
+decode_lock: Final = msgspec.msgpack.Decoder(Lock).decode
+#: Encodes eight bytes: a LEASE key, or a bound in a table that is ordered by time.
+encode_number: Final[Callable[[int], bytes]] = struct.Struct(">Q").pack
+#: Returns a DEADLINE key: the expiry and the lease, each in the format of `encode_number`.
+deadline_key: Final[Callable[[int, int], bytes]] = struct.Struct(">QQ").pack
 
 
 def encode_lease(lease: Lease) -> bytes:
@@ -318,14 +315,6 @@ def decode_lease(data: bytes) -> Lease:
     return Lease(ttl_ms, ends_at_ms, keys_max, count, bool(flags & _IS_PRIVATE), tail)
 
 
-def encode_lock(lock: Lock) -> bytes:
-    return _LOCK_ENCODER.encode(lock)
-
-
-def decode_lock(data: bytes) -> Lock:
-    return _LOCK_DECODER.decode(data)
-
-
 def encode_once(record: OnceRecord) -> bytes:
     sender = _SENDER.pack(_HAS_SENDER, record.caller, record.scope) if record.caller else b""
     return _ONCE.pack(record.ends_at_ms, record.fingerprint) + sender + record.outcome
@@ -340,11 +329,6 @@ def decode_once(data: bytes) -> OnceRecord:
     return OnceRecord(ends_at_ms, fingerprint, rest[_SENDER.size :], caller, scope)
 
 
-def encode_number(number: int) -> bytes:
-    """Encode eight bytes: a LEASE key, or a bound in a table that is ordered by time."""
-    return _NUMBER.pack(number)
-
-
 def attached_range(lease: int) -> tuple[bytes, bytes | None]:
     """Return the half-open range of ATTACHED that holds the keys of a lease."""
     end = lease + 1
@@ -354,11 +338,6 @@ def attached_range(lease: int) -> tuple[bytes, bytes | None]:
 def decode_number(data: bytes) -> int:
     """Decode the number in the first eight bytes of ``data``."""
     return int.from_bytes(data[:8], "big")
-
-
-def deadline_key(ends_at_ms: int, lease: int) -> bytes:
-    """Return a DEADLINE key: two numbers in the format of `encode_number`."""
-    return _TWO_NUMBERS.pack(ends_at_ms, lease)
 
 
 def encode_hashes(hashes: tuple[tuple[int, bytes], ...]) -> bytes:

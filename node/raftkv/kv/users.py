@@ -50,8 +50,8 @@ _BCRYPT_HASH: Final = re.compile(rb"\$2[aby]\$([0-9]{2})\$[./A-Za-z0-9]{21}[.Oeu
 BCRYPT_SETTING_BYTES: Final = 29  # version, cost and salt
 
 # Sorted keys give every replica the same bytes, whatever the order of insertion.
-_ENCODER: Final = msgspec.msgpack.Encoder(order="deterministic")
-_DECODER: Final = msgspec.msgpack.Decoder(Users)
+encode_users: Final = msgspec.msgpack.Encoder(order="deterministic").encode
+decode_users: Final = msgspec.msgpack.Decoder(Users).decode  # raises ValueError if malformed
 
 
 def user_of_bcrypt_hash(hashed: bytes, nonce: bytes) -> User:
@@ -69,13 +69,3 @@ def user_of_bcrypt_hash(hashed: bytes, nonce: bytes) -> User:
         raise ValueError(f"the bcrypt cost must be between 4 and {BCRYPT_COST_MAX}")
     salt = hashed[:BCRYPT_SETTING_BYTES] + nonce
     return User((), salt, hashlib.sha256(hmac.digest(salt, hashed, "sha256")).digest())
-
-
-def encode_users(users: Users) -> bytes:
-    """Encode the record for the META table."""
-    return _ENCODER.encode(users)
-
-
-def decode_users(data: bytes) -> Users:
-    """Decode the record. Raise ValueError if it is malformed."""
-    return _DECODER.decode(data)

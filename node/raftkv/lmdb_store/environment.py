@@ -27,10 +27,9 @@ from raftkv.kv.engine import Engine, EngineError
 from raftkv.kv.environment import (
     Circumstances,
     EnvironmentState,
-    Rebuild,
-    decide,
     decode_state,
     encode_state,
+    why_rebuild,
 )
 from raftkv.kv.records import FORMAT
 from raftkv.lmdb_store.engine import MAP_BYTES_DEFAULT, NAME, LmdbEngine, check_copied
@@ -196,9 +195,8 @@ class LmdbEngineFactory:
             fault = self._last_fault()
             if fault is not None:
                 return self._rebuild(f"the previous process crashed while using it: {fault}")
-            verdict = decide(self._recorded_state(), self._circumstances())
-            if isinstance(verdict, Rebuild):
-                return self._rebuild(verdict.reason)
+            if reason := why_rebuild(self._recorded_state(), self._circumstances()):
+                return self._rebuild(reason)
             # Left over from an interrupted install.
             self._files.remove_tree(self._new_environment)
             # Clear the clean flag before the first write. Reuse now depends on `Circumstances`.
