@@ -11,7 +11,7 @@ from raftkv.backup import bbolt, etcd_export, etcd_files, etcd_snapshot
 from raftkv.kv import restoring
 from raftkv.kv.commands import COMMAND_LEVEL, ETCD_LEASE, ChangeUsers, Put, RaiseLevel
 from raftkv.kv.engine import Table
-from raftkv.kv.listing import find_lease, list_leases
+from raftkv.kv.listing import GetLease, ListLeases, list_leases, read_lease
 from raftkv.kv.store import Store
 from raftkv.kv.users import Permission, User
 from tests.kv.memory_engine import MemoryEngine
@@ -25,10 +25,9 @@ def contents(store):
     """Return what both systems can store. etcd has no locks, and counts TTLs in seconds."""
     with store.engine.read() as reader:
         keys = [key for key, _ in reader.scan(Table.CUR, b"", None)]
-    leases = {
-        lease: (math.ceil(record.ttl_ms / 1000), sorted(find_lease(store.engine, lease)[1]))
-        for lease, record in list_leases(store.engine, 0, 1000)
-    }
+    listed = list_leases(store, ListLeases()).leases
+    found = [read_lease(store, GetLease(each.lease)).lease for each in listed]
+    leases = {each.lease: (math.ceil(each.ttl_ms / 1000), sorted(each.keys)) for each in found}
     users = {
         name: (user.roles, bool(user.proof_digest)) for name, user in store.users.users.items()
     }

@@ -8,9 +8,17 @@ from msgspec.structs import replace
 
 from raftkv.kv.commands import Command
 from raftkv.kv.engine import Engine, Table
-from raftkv.kv.listing import find_lease, find_lock, list_leases, list_locks
+from raftkv.kv.listing import (
+    GetLease,
+    ListLeases,
+    ListLocks,
+    find_lock,
+    list_leases,
+    list_locks,
+    read_lease,
+)
 from raftkv.kv.outcomes import Applied, Outcome
-from raftkv.kv.records import Lease
+from raftkv.kv.records import Lease, decode_lease, encode_number
 from raftkv.kv.store import RevisionCompacted, Store
 from raftkv.kv.users import Users
 from raftkv.raft.messages import Entry, EntryType
@@ -101,30 +109,29 @@ def without_swept_history(
 
 
 def check_leases_and_locks(store: Store, model: Model) -> None:
-    listed = dict(list_leases(store.engine, 0, 1000))
+    listed = {each.lease: each for each in list_leases(store, ListLeases()).leases}
     assert listed.keys() == model.leases.keys()
     for lease, known in model.leases.items():
         keys = {key for key, item in model.items.items() if item.lease == lease}
-        found = find_lease(store.engine, lease)
-        assert found is not None
-        assert found[0] == listed[lease]
-        assert set(found[1]) == keys
-        assert len(found[1]) == len(keys)
-        assert found[0] == Lease(
+        assert read_lease(store, GetLease(lease, keys_max=0)).lease == listed[lease]
+        assert sorted(read_lease(store, GetLease(lease)).lease.keys) == sorted(keys)
+        with store.engine.read() as reader:
+            record = decode_lease(reader.get(Table.LEASE, encode_number(lease)))
+        assert record == Lease(
             known.ttl_ms, known.ends_at_ms, known.keys_max, len(keys), known.is_private, known.lock
         )
-    assert [held.name for held in list_locks(store.engine, b"", 1000)] == sorted(model.locks)
+    assert [held.name for held in list_locks(store, ListLocks()).locks] == sorted(model.locks)
     for name, lock in model.locks.items():
-        held = find_lock(store.engine, name)
+        held = find_lock(store, name)
         assert held is not None
-        assert (held.lock.token, held.lock.owner, held.lock.ttl_ms, held.lock.ticket) == (
+        assert (held.token, held.owner, held.ttl_ms, held.ticket) == (
             lock.token,
             lock.owner,
             lock.ttl_ms,
             lock.ticket,
         )
         now = model.log_time_ms
-        assert [(w.ticket, w.until_ms) for w in held.lock.waiters if w.until_ms > now] == [
+        assert [(w.ticket, w.until_ms) for w in held.waiters if w.until_ms > now] == [
             (w.ticket, w.until_ms) for w in lock.waiters if w.until_ms > now
         ]
 
@@ -139,5 +146,5 @@ def check_due(store: Store, model: Model) -> None:
             break
         run(store, *requested)
     assert store.due(now, 3) == []
-    assert all(lease.ends_at_ms > now for _, lease in list_leases(store.engine, 0, 1000))
+    assert all(lease.remaining_ms > 0 for lease in list_leases(store, ListLeases()).leases)
     assert store.once_count == sum(once.ends_at_ms > now for once in model.once.values())

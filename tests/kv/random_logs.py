@@ -7,7 +7,7 @@ commands therefore refer to keys, leases and revisions that exist, and many hit 
 from random import Random
 
 from raftkv.kv import commands as c
-from raftkv.kv.listing import list_leases, list_locks
+from raftkv.kv.listing import ListLeases, ListLocks, list_leases, list_locks
 from raftkv.kv.store import Store
 from raftkv.raft.messages import Entry
 from tests.kv.memory_engine import MemoryEngine
@@ -60,7 +60,8 @@ class Generator:
         return self.pick(b"", b"1", b"2", b"value", b"v" * 30)
 
     def lease(self):
-        return self.pick(*[lease for lease, _ in list_leases(self.store.engine, 0, 100)] or [7])
+        leases = list_leases(self.store, ListLeases(limit=100)).leases
+        return self.pick(*[each.lease for each in leases] or [7])
 
     def revision(self):
         return self.random.randint(max(self.store.compacted_revision - 1, 1), self.store.revision)
@@ -139,7 +140,7 @@ class Generator:
         return c.EtcdTxn(c.EtcdBranch((), puts), 1000, 1000, 1 << 20)
 
     def on_leases(self):
-        locks = list_locks(self.store.engine, b"", 1)
+        locks = list_locks(self.store, ListLocks(limit=1)).locks
         return self.pick(
             c.GrantLease(self.pick(20, 500), self.pick(2, 1000)),
             c.EtcdGrant(c.ETCD_LEASE + self.pick(1, 2, 3), self.pick(20, 500)),
@@ -149,7 +150,7 @@ class Generator:
             c.Expire(self.lease()),
             c.Stamp(self.pick(1, 30)),
             c.AcquireLock(b"a", self.pick(b"x", b"y"), 50, 100, 2),
-            c.ReleaseLock(b"a", locks[0].lock.token if locks else 1),
+            c.ReleaseLock(b"a", locks[0].token if locks else 1),
         )
 
     def once(self):

@@ -36,7 +36,7 @@ from raftkv.kv.commands import (
     Txn,
 )
 from raftkv.kv.history import last_deletion
-from raftkv.kv.listing import find_lease
+from raftkv.kv.listing import GetLease, read_lease
 from raftkv.kv.outcomes import (
     Applied,
     Branched,
@@ -248,9 +248,9 @@ def test_leases_take_no_revision_unless_keys_end_with_them(store: Store) -> None
         LeaseRevoked(1, 0),
     ]
     run(store, *(Put(key, b"", None, other) for key in (b"z", b"b", b"a")))
-    found = find_lease(store.engine, other)
+    found = read_lease(store, GetLease(other)).lease
     assert found is not None
-    assert found[1] == (b"z", b"b", b"a")
+    assert found.keys == (b"z", b"b", b"a")
     assert run(store, Stamp(1000), Expire(other)) == [Applied(4, 0), LeaseRevoked(5, 3)]
     changes = read_changes(store.engine, 5, ChangesAfter(4)).changes
     assert [(change.key, change.revision) for change in changes] == [

@@ -182,12 +182,12 @@ def test_immediate_holder_releases_on_leave_unless_it_asked_again() -> None:
         assert run(store, LeaveLock(LOCK, ticket, releases=True)) == [LockReleased(1)]
     assert run(store, LeaveLock(LOCK, 1, releases=False)) == [LockHeld(1, 1, 100)]
     assert run(store, LeaveLock(LOCK, 1, releases=True)) == [LockReleased(2)]
-    assert find_lock(store.engine, LOCK) is None
+    assert find_lock(store, LOCK) is None
     # An abandoned request, and a retry through another node that was granted the lock.
     assert run(store, acquire(b"a"), acquire(b"a")) == [LockHeld(3, 3, 100)] * 2
     for ticket in (0, 3):
         assert run(store, LeaveLock(LOCK, ticket, releases=True)) == [LockReleased(3)]
-    assert find_lock(store.engine, LOCK) is not None
+    assert find_lock(store, LOCK) is not None
 
 
 def test_fenced_write_succeeds_only_while_the_lock_is_held_under_its_token() -> None:

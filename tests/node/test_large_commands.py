@@ -20,13 +20,12 @@ from raftkv.kv.commands import (
     Txn,
     encode_command,
 )
+from raftkv.kv.listing import GetLease, ListLeases
 from raftkv.kv.outcomes import Deleted, LeaseGranted, LeaseRevoked, LockHeld, Written
 from raftkv.node.events import (
     CancelRequest,
     Consistency,
     Get,
-    GetLease,
-    ListLeases,
     LockRequest,
     ReadRequest,
     Reply,

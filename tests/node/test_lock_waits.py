@@ -16,14 +16,7 @@ from raftkv.kv.commands import (
     encode_command,
 )
 from raftkv.kv.listing import find_lock
-from raftkv.kv.outcomes import (
-    LockBusy,
-    LockGrant,
-    LockHeld,
-    LockQueued,
-    LockReleased,
-    Replayed,
-)
+from raftkv.kv.outcomes import LockBusy, LockGrant, LockHeld, LockQueued, LockReleased, Replayed
 from raftkv.kv.records import Lock, Waiter
 from raftkv.node.events import CancelRequest, DrainRequest, LockRequest, Result, WriteRequest
 from raftkv.node.messages import Failure, FailureCode, RequestId
@@ -344,8 +337,8 @@ def _waiting(script: Script, machine: Machine) -> int:
     """Waiters for the lock, as the machine has applied it."""
     assert machine.process is not None
     assert machine.process.node.core is not None
-    lock = find_lock(machine.process.node.core.store.engine, NAME)
-    return 0 if lock is None else len(lock.lock.waiters)
+    lock = find_lock(machine.process.node.core.store, NAME)
+    return 0 if lock is None else len(lock.waiters)
 
 
 def test_the_end_of_a_wait_and_the_end_of_a_client_leave_the_queue_empty() -> None:

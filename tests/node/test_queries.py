@@ -2,10 +2,7 @@
 
 from raftkv.kv.budget import Budget
 from raftkv.kv.commands import AcquireLock, Compact, GrantLease, Put, Stamp
-from raftkv.kv.ranges import Page, Range
-from raftkv.kv.store import SLICE_BYTES_MAX, Store
-from raftkv.node.events import (
-    Get,
+from raftkv.kv.listing import (
     GetLease,
     GetLock,
     LeaseFound,
@@ -16,9 +13,10 @@ from raftkv.node.events import (
     LockFound,
     LockInfo,
     LocksFound,
-    Query,
-    ReadResult,
 )
+from raftkv.kv.ranges import Page, Range
+from raftkv.kv.store import SLICE_BYTES_MAX, Store
+from raftkv.node.events import Get, Query, ReadResult
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.node.requests.reads import run_queries, run_query
 from tests.kv.memory_engine import MemoryEngine

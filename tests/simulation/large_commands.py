@@ -26,6 +26,7 @@ from raftkv.kv.commands import (
     Txn,
     encode_command,
 )
+from raftkv.kv.listing import GetLease, LeaseFound
 from raftkv.kv.outcomes import Branched, Deferred, Removed, TxnFailed, Written
 from raftkv.kv.ranges import Page, Range
 from raftkv.kv.store import Store
@@ -33,8 +34,6 @@ from raftkv.node.events import (
     Consistency,
     Event,
     Get,
-    GetLease,
-    LeaseFound,
     PollMembers,
     Query,
     ReadRequest,

@@ -7,8 +7,9 @@ from random import Random
 
 from raftkv.kv.changes import ChangesAfter
 from raftkv.kv.commands import COMMAND_LEVEL, encode_command
+from raftkv.kv.listing import GetLease
 from raftkv.kv.store import Store
-from raftkv.node.events import Consistency, Get, GetLease, ReadRequest, Stale, WriteRequest
+from raftkv.node.events import Consistency, Get, ReadRequest, Stale, WriteRequest
 from raftkv.node.status import problems_of, status_of
 from raftkv.server.http.probes import readiness
 from tests.simulation.checkers import InvariantError

@@ -467,7 +467,7 @@ def range_sees_an_incomplete_revision() -> Iterator[None]:
 @contextmanager
 def lease_read_while_paused() -> Iterator[None]:
     """Reads of leases do not wait for a paused entry."""
-    with patch.object(reads, "_VERSIONED", object):
+    with patch.object(reads, "VersionedQuery", object):
         yield
 
 

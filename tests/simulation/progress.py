@@ -17,8 +17,9 @@ from random import Random
 
 from raftkv.kv import commands as c
 from raftkv.kv.changes import Changes, ChangesAfter
+from raftkv.kv.listing import GetLease
 from raftkv.kv.outcomes import Deleted, LeaseGranted, Written
-from raftkv.node.events import GetLease, PollMembers
+from raftkv.node.events import PollMembers
 from raftkv.node.messages import Failure, FailureCode
 from tests.simulation.checkers import InvariantError
 from tests.simulation.cluster import Climate, Machine

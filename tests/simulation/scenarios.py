@@ -17,6 +17,7 @@ from raftkv.kv.commands import (
     Txn,
     encode_command,
 )
+from raftkv.kv.listing import GetLease
 from raftkv.kv.outcomes import TxnFailed
 from raftkv.kv.ranges import Page, Range
 from raftkv.kv.store import Store
@@ -26,7 +27,6 @@ from raftkv.node.events import (
     Consistency,
     Event,
     Get,
-    GetLease,
     PollMembers,
     ReadRequest,
     ReadResult,

@@ -10,9 +10,9 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 
+from raftkv.kv import listing
 from raftkv.kv.changes import Changes, ChangesAfter, LastChange, LastChanged
 from raftkv.kv.commands import EtcdTxn
-from raftkv.kv.listing import LEASE_KEYS_PER_PAGE
 from raftkv.kv.outcomes import Branched, EtcdRefused, Item, Outcome
 from raftkv.kv.prefetch import Fetch, Residency, Urgency
 from raftkv.kv.ranges import GetEach, Page, Range
@@ -33,59 +33,6 @@ class ReadResult(msgspec.Struct, frozen=True):
     revision: int
 
 
-class LeaseInfo(msgspec.Struct, frozen=True):
-    lease: int
-    ttl_ms: int
-    remaining_ms: int  # in log time, so a lower bound
-    keys: tuple[bytes, ...]
-    lock: bytes = b""  # the name of the lock that it holds, if any
-
-    @property
-    def names(self) -> tuple[bytes, ...]:
-        """The lease's keys and lock name. Access to the lease requires permission on these."""
-        return (*self.keys, self.lock) if self.lock else self.keys
-
-
-class LeaseFound(msgspec.Struct, frozen=True):
-    """The result of `GetLease`. ``lease`` is None if it does not exist."""
-
-    lease: LeaseInfo | None
-    revision: int
-    resume: bytes | None = None  # the ``start`` of the next page of keys, if there is one
-
-
-class LeasesFound(msgspec.Struct, frozen=True):
-    """The result of `ListLeases`, without keys. ``next_after`` is None on the last page."""
-
-    leases: tuple[LeaseInfo, ...]
-    revision: int
-    next_after: int | None
-
-
-class LockInfo(msgspec.Struct, frozen=True):
-    name: bytes
-    owner: bytes
-    token: int  # also the id of its lease
-    ttl_ms: int
-    remaining_ms: int
-    waiters: tuple[bytes, ...]  # their owners, in queue order
-
-
-class LockFound(msgspec.Struct, frozen=True):
-    """The result of `GetLock`. ``lock`` is None if it is not held."""
-
-    lock: LockInfo | None
-    revision: int
-
-
-class LocksFound(msgspec.Struct, frozen=True):
-    """The result of `ListLocks`. ``next_after`` is None on the last page."""
-
-    locks: tuple[LockInfo, ...]
-    revision: int
-    next_after: bytes | None
-
-
 class TxnFound(msgspec.Struct, frozen=True):
     """The result of `ReadTxn`."""
 
@@ -93,17 +40,7 @@ class TxnFound(msgspec.Struct, frozen=True):
     revision: int
 
 
-Found = (
-    ReadResult
-    | Page
-    | Changes
-    | LastChanged
-    | LeaseFound
-    | LeasesFound
-    | LockFound
-    | LocksFound
-    | TxnFound
-)
+Found = ReadResult | Page | Changes | LastChanged | TxnFound | listing.Found
 
 
 class Stale(msgspec.Struct, frozen=True):
@@ -184,51 +121,15 @@ class Get(msgspec.Struct, frozen=True):
     revision: int = 0
 
 
-class GetLease(msgspec.Struct, frozen=True):
-    """A query for a lease and a page of its keys."""
-
-    lease: int
-    keys_max: int = LEASE_KEYS_PER_PAGE
-    start: bytes = b""
-
-
-class ListLeases(msgspec.Struct, frozen=True):
-    """A query for the leases with ids greater than ``after``."""
-
-    after: int = 0
-    limit: int = 1000
-
-
-class GetLock(msgspec.Struct, frozen=True):
-    name: bytes
-
-
-class ListLocks(msgspec.Struct, frozen=True):
-    """A query for the held locks whose names sort after ``after``."""
-
-    after: bytes = b""
-    limit: int = 1000
-
-
 class ReadTxn(msgspec.Struct, frozen=True):
     """A query that evaluates a read-only transaction."""
 
     txn: EtcdTxn
 
 
-Query = (
-    Get
-    | GetEach
-    | Range
-    | ChangesAfter
-    | LastChange
-    | GetLease
-    | ListLeases
-    | GetLock
-    | ListLocks
-    | ReadTxn
-)
-
+#: Queries that read at a revision. Leases and locks have only a current state.
+VersionedQuery = Get | GetEach | Range | ChangesAfter | LastChange
+Query = VersionedQuery | ReadTxn | listing.Query
 
 Result_co = TypeVar("Result_co", covariant=True)
 

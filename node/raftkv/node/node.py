@@ -15,10 +15,12 @@ produces a `Stop` effect: the process exits, and the next one recovers from the 
 
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from math import inf
 
 from raftkv.kv.engine import DamagedError
 from raftkv.kv.environment import EngineFactory
+from raftkv.kv.listing import find_lock
 from raftkv.kv.store import Store, StoreError
 from raftkv.kv.users import Users
 from raftkv.node.cluster.bootstrap import Joining
@@ -697,7 +699,7 @@ class Node:
             self.writes.skip_to(write.snapshot.last.index)
 
             def installed() -> None:
-                self.writes.installed(core.store)
+                self.writes.locks.reconcile(core.store.revision, partial(find_lock, core.store))
                 durable()
 
             self.snapshots.install(core, write, installed)

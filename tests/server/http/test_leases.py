@@ -5,6 +5,7 @@ import json
 import pytest
 
 from raftkv.kv.commands import GrantLease, KeepLeaseAlive, Put, RevokeLease
+from raftkv.kv.listing import GetLease, LeaseFound, LeaseInfo, LeasesFound, ListLeases
 from raftkv.kv.outcomes import (
     Item,
     LeaseForbidden,
@@ -13,16 +14,7 @@ from raftkv.kv.outcomes import (
     LeaseNotFound,
     LeaseRevoked,
 )
-from raftkv.node.events import (
-    Consistency,
-    Get,
-    GetLease,
-    LeaseFound,
-    LeaseInfo,
-    LeasesFound,
-    ListLeases,
-    ReadResult,
-)
+from raftkv.node.events import Consistency, Get, ReadResult
 from raftkv.node.messages import Failure, FailureCode
 from tests.server.http.fake_driver import LEADER_ID
 from tests.server.http.harness import Served

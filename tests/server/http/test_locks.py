@@ -8,8 +8,8 @@ import pytest
 
 from raftkv.kv.commands import AcquireLock, KeepLockAlive, Once, ReleaseLock
 from raftkv.kv.engine import KEY_BYTES_MAX
+from raftkv.kv.listing import GetLock, ListLocks, LockFound, LockInfo, LocksFound
 from raftkv.kv.outcomes import LockBusy, LockHeld, LockLost, LockQueued, LockReleased, Replayed
-from raftkv.node.events import GetLock, ListLocks, LockFound, LockInfo, LocksFound
 from raftkv.node.status import State
 from tests.server.http.fake_driver import LEADER_ID, FakeDriver
 from tests.server.http.harness import Served, serving, until

@@ -13,7 +13,7 @@ import pytest
 from multidict import CIMultiDict
 
 from raftkv.kv.commands import AcquireLock, GrantLease, Put, RevokeLease, encode_command
-from raftkv.node.events import GetLease, LeaseFound, LeaseInfo
+from raftkv.kv.listing import GetLease, LeaseFound, LeaseInfo
 from raftkv.server.api import watches
 from raftkv.server.api.problems import Refused
 from raftkv.server.api.service import Service

@@ -21,10 +21,9 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from raftkv.kv import listing
 from raftkv.kv.changes import ChangesAfter, LastChange, last_change, read_changes
-from raftkv.kv.listing import HeldLock, find_lease, find_lock, list_leases, list_locks
 from raftkv.kv.ranges import GetEach, Range, read_each, read_range
-from raftkv.kv.records import Lease
 from raftkv.kv.slice import CHUNK_KEYS
 from raftkv.kv.store import SLICE_BYTES_MAX, RevisionCompacted, Store
 from raftkv.kv.users import NO_USERS
@@ -32,16 +31,6 @@ from raftkv.node.events import (
     Consistency,
     Found,
     Get,
-    GetLease,
-    GetLock,
-    LeaseFound,
-    LeaseInfo,
-    LeasesFound,
-    ListLeases,
-    ListLocks,
-    LockFound,
-    LockInfo,
-    LocksFound,
     Query,
     ReadRequest,
     ReadResult,
@@ -49,6 +38,7 @@ from raftkv.node.events import (
     Result,
     Stale,
     TxnFound,
+    VersionedQuery,
 )
 from raftkv.node.messages import Failure, FailureCode, RequestId
 from raftkv.node.replica.prefetches import Prefetches
@@ -61,9 +51,6 @@ _LATE: Final = Failure(FailureCode.DEADLINE, "the deadline passed before the rea
 _LAGGING: Final = Failure(
     FailureCode.DEADLINE, "the deadline passed before this node had applied what the read needs"
 )
-
-# Queries that read at a revision. Leases and locks have only a current state.
-_VERSIONED: Final = (Get, GetEach, Range, ChangesAfter, LastChange)
 
 
 class _Round(msgspec.Struct):
@@ -182,7 +169,7 @@ class Reads:
                 self.waiting.append(replace(request, consistency=Consistency.LINEARIZABLE))
             elif (
                 request.min_revision > revision
-                or (is_paused and not isinstance(request.query, _VERSIONED))
+                or (is_paused and not isinstance(request.query, VersionedQuery))
                 or (needs_users and not self._knows_users())
             ):
                 kept.append(request)
@@ -310,27 +297,16 @@ def run_query(store: Store, query: Query) -> Found | Failure:
             return _read_at_revision(store, query)
         case LastChange():
             return last_change(store.engine, store.revision, store.compacted_revision, query)
-        case GetLease():
-            found = find_lease(store.engine, query.lease, query.keys_max, query.start)
-            if found is None:
-                return LeaseFound(None, store.revision)
-            record, keys, resume = found
-            return LeaseFound(_lease_info(store, query.lease, record, keys), store.revision, resume)
-        case ListLeases():
-            leases = list_leases(store.engine, query.after, query.limit + 1)
-            listed = tuple(_lease_info(store, *pair) for pair in leases[: query.limit])
-            next_lease = listed[-1].lease if listed and len(leases) > query.limit else None
-            return LeasesFound(listed, store.revision, next_lease)
         case ReadTxn():
             return TxnFound(store.read_txn(query.txn), store.revision)
-        case GetLock():
-            lock = find_lock(store.engine, query.name)
-            return LockFound(None if lock is None else _lock_info(store, lock), store.revision)
-        case ListLocks():
-            locks = list_locks(store.engine, query.after, query.limit + 1)
-            held = tuple(_lock_info(store, lock) for lock in locks[: query.limit])
-            next_name = held[-1].name if held and len(locks) > query.limit else None
-            return LocksFound(held, store.revision, next_name)
+        case listing.GetLease():
+            return listing.read_lease(store, query)
+        case listing.ListLeases():
+            return listing.list_leases(store, query)
+        case listing.GetLock():
+            return listing.read_lock(store, query)
+        case listing.ListLocks():
+            return listing.list_locks(store, query)
 
 
 def _read_at_revision(store: Store, query: Get | GetEach | Range | ChangesAfter) -> Found | Failure:
@@ -350,19 +326,3 @@ def _read_at_revision(store: Store, query: Get | GetEach | Range | ChangesAfter)
     except RevisionCompacted as gone:
         detail = f"revision {at} is compacted: the oldest that can be read is {gone.oldest}"
         return Failure(FailureCode.COMPACTED, detail, revision=gone.oldest)
-
-
-def _lease_info(store: Store, lease: int, record: Lease, keys: tuple[bytes, ...] = ()) -> LeaseInfo:
-    return LeaseInfo(lease, record.ttl_ms, _remaining_ms(store, record), keys, record.lock)
-
-
-def _lock_info(store: Store, held: HeldLock) -> LockInfo:
-    lock = held.lock
-    # Waiters that have timed out stay in the record until it next changes.
-    waiters = tuple(w.owner for w in lock.waiters if store.log_time_ms < w.until_ms)
-    remaining_ms = _remaining_ms(store, held.lease)
-    return LockInfo(held.name, lock.owner, lock.token, lock.ttl_ms, remaining_ms, waiters)
-
-
-def _remaining_ms(store: Store, lease: Lease) -> int:
-    return max(0, lease.ends_at_ms - store.log_time_ms)

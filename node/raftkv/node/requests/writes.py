@@ -23,9 +23,7 @@ from raftkv.kv.commands import (
     is_change_of_users,
     join_batch,
 )
-from raftkv.kv.listing import find_lock
 from raftkv.kv.outcomes import Replayed, decode_outcome, encode_outcome
-from raftkv.kv.records import Lock
 from raftkv.kv.store import AppliedEntry, Store
 from raftkv.kv.users import NO_USERS
 from raftkv.node.cluster.upkeep import NO_HOUSEKEEPING, Housekeeping, Upkeep
@@ -319,15 +317,6 @@ class Writes:
                 self._settle(write, _SKIPPED)
             else:
                 self.replies.add(write.origin, FailureCode.UNKNOWN)
-
-    def installed(self, store: Store) -> None:
-        """Reconcile the lock waiters with a store that was restored from a snapshot."""
-
-        def find(name: bytes) -> Lock | None:
-            held = find_lock(store.engine, name)
-            return None if held is None else held.lock
-
-        self.locks.reconcile(store.revision, find)
 
     # ---- helpers ----------------------------------------------------------------------------
 

@@ -16,15 +16,8 @@ import msgspec
 
 from raftkv.kv.changes import Changes, ChangesAfter
 from raftkv.kv.commands import AcquireLock, Command, encode_command
-from raftkv.kv.outcomes import (
-    Item,
-    LockQueued,
-    Outcome,
-    PlainOutcome,
-    Replayed,
-    Returned,
-    Written,
-)
+from raftkv.kv.listing import GetLease, LeaseFound
+from raftkv.kv.outcomes import Item, LockQueued, Outcome, PlainOutcome, Replayed, Returned, Written
 from raftkv.kv.ranges import Page, Range
 from raftkv.kv.users import NO_USERS, Users
 from raftkv.node.events import (
@@ -35,8 +28,6 @@ from raftkv.node.events import (
     Consistency,
     Found,
     Get,
-    GetLease,
-    LeaseFound,
     LockRequest,
     Query,
     Stale,

@@ -19,8 +19,9 @@ from raftkv.kv.commands import (
     RevokeLease,
     encode_command,
 )
+from raftkv.kv.listing import LeasesFound, ListLeases
 from raftkv.kv.outcomes import LeaseGranted, LeaseRevoked
-from raftkv.node.events import LeasesFound, ListLeases, Result
+from raftkv.node.events import Result
 from raftkv.server.api.problems import LEASE_NOT_FOUND, OVERLOADED, UNKNOWN, Refused
 from raftkv.server.auth.access import (
     Caller,

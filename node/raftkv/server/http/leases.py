@@ -5,13 +5,9 @@ from typing import Final
 import msgspec
 
 from raftkv.kv.commands import GrantLease, KeepLeaseAlive, RevokeLease
+from raftkv.kv.listing import LeaseInfo, LeasesFound, ListLeases
 from raftkv.kv.outcomes import LeaseGranted, LeaseRevoked
-from raftkv.node.events import (
-    Consistency,
-    LeaseInfo,
-    LeasesFound,
-    ListLeases,
-)
+from raftkv.node.events import Consistency
 from raftkv.server.api import problems as p
 from raftkv.server.api.service import LEASE_KEYS_MAX, Done, Reading, Service
 from raftkv.server.auth.access import (

@@ -7,8 +7,8 @@ from typing import Final
 import msgspec
 
 from raftkv.kv.commands import KeepLockAlive, ReleaseLock
+from raftkv.kv.listing import GetLock, ListLocks, LockFound, LockInfo, LocksFound
 from raftkv.kv.outcomes import LockHeld, LockReleased
-from raftkv.node.events import GetLock, ListLocks, LockFound, LockInfo, LocksFound
 from raftkv.server.api import problems as p
 from raftkv.server.api.problems import BAD_BODY, BAD_PARAMETER, Refused, quoted
 from raftkv.server.api.service import Done, Service, acquire_command
