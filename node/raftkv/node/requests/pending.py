@@ -123,10 +123,7 @@ class ForwardingQueue(Generic[P]):
     def lose_peer(self, peer: NodeId) -> list[P]:
         """Remove and return the requests forwarded to ``peer``, whose connection broke."""
         self._connected.discard(peer)
-        lost = [item for leader, item in self.forwarded.values() if leader == peer]
-        for item in lost:
-            self._not_forwarded(item)
-        return lost
+        return [self._take_back(item) for to, item in [*self.forwarded.values()] if to == peer]
 
     def sent(self, leader: NodeId, items: list[P]) -> None:
         """Mark requests as forwarded. From now on, losing them means an unknown outcome."""
@@ -142,10 +139,9 @@ class ForwardingQueue(Generic[P]):
         forwarded_to, item = self.forwarded.get(reply_id, (None, None))
         if item is None or forwarded_to != leader:
             return None
-        self._not_forwarded(item)
         if is_returned:
             self._declined_by = leader
-        return item
+        return self._take_back(item)
 
     def settle(self, item: P) -> bool:
         """Unregister a finished request, and return whether its client is still waiting."""
@@ -173,9 +169,7 @@ class ForwardingQueue(Generic[P]):
     def expire_forwarded(self, now: float) -> list[P]:
         """Remove the forwarded requests whose deadline has passed. Their outcome is unknown."""
         expired = [item for _, item in self.forwarded.values() if item.deadline <= now]
-        for item in expired:
-            self._not_forwarded(item)
-        return expired
+        return [self._take_back(item) for item in expired]
 
     def _take_held(self, predicate: Callable[[P], bool]) -> list[P]:
         taken = [item for item in self.held if predicate(item)]
@@ -190,9 +184,10 @@ class ForwardingQueue(Generic[P]):
         self.held_count -= 1
         self.held_bytes -= len(item.command)
 
-    def _not_forwarded(self, item: P) -> None:
+    def _take_back(self, item: P) -> P:
         del self.forwarded[item.id]
         self.forwarded_bytes -= len(item.command)
+        return item
 
 
 class Proposal(msgspec.Struct, eq=False):
@@ -202,9 +197,6 @@ class Proposal(msgspec.Struct, eq=False):
     writes: list[PendingWrite]
     own_count: int = 0  # the number of leader commands, which come first
     size_bytes: int = 0
-    # This node's proposal at the same index in an earlier term. It has been truncated here, but
-    # another node may still get it committed. Only the entry that is applied decides.
-    older: "Proposal | None" = None
 
 
 class PendingWrites(ForwardingQueue[PendingWrite]):
@@ -212,7 +204,9 @@ class PendingWrites(ForwardingQueue[PendingWrite]):
 
     def __init__(self) -> None:
         super().__init__()
-        self.proposed: dict[Index, Proposal] = {}
+        # An index may also have proposals of earlier terms. They have been truncated here, but
+        # another node may still get one committed. Only the entry that is applied decides.
+        self.proposed: dict[Index, list[Proposal]] = {}
         self.proposed_bytes = 0
         #: Local writes that wait for space or an upgrade, apart so that they delay no others.
         self.parked: deque[PendingWrite] = deque()
@@ -220,7 +214,7 @@ class PendingWrites(ForwardingQueue[PendingWrite]):
 
     def __len__(self) -> int:
         """Count the pending writes, including forwarded ones that were proposed here."""
-        proposed = sum(len(proposal.writes) for proposal in self._proposals())
+        proposed = sum(len(proposal.writes) for proposal in chain(*self.proposed.values()))
         return self.held_count + len(self.parked) + len(self.forwarded) + proposed
 
     @property
@@ -289,9 +283,9 @@ class PendingWrites(ForwardingQueue[PendingWrite]):
         self, entry: EntryId, batch: list[PendingWrite], own_count: int = 0, size_bytes: int = 0
     ) -> None:
         """Record that ``batch`` is in ``entry``, after ``own_count`` leader commands."""
-        older = self.proposed.get(entry.index)
         self.proposed_bytes += size_bytes
-        self.proposed[entry.index] = Proposal(entry.term, batch, own_count, size_bytes, older)
+        proposal = Proposal(entry.term, batch, own_count, size_bytes)
+        self.proposed[entry.index] = [proposal, *self.proposed.get(entry.index, ())]
 
     def applied(self, index: Index, term: Term) -> tuple[Proposal | None, list[PendingWrite]]:
         """Resolve the proposals at ``index``, where an entry of ``term`` has been applied.
@@ -301,14 +295,12 @@ class PendingWrites(ForwardingQueue[PendingWrite]):
         """
         ours: Proposal | None = None
         lost: list[PendingWrite] = []
-        proposal = self.proposed.pop(index, None)
-        while proposal is not None:
+        for proposal in self.proposed.pop(index, ()):
             self.proposed_bytes -= proposal.size_bytes
             if proposal.term == term:
                 ours = proposal
             else:
                 lost += proposal.writes
-            proposal = proposal.older
         return ours, lost
 
     def skip_to(self, index: Index) -> list[PendingWrite]:
@@ -316,14 +308,8 @@ class PendingWrites(ForwardingQueue[PendingWrite]):
 
         Their outcome is unknown.
         """
-        skipped: list[PendingWrite] = []
-        for at in [at for at in self.proposed if at <= index]:
-            proposal: Proposal | None = self.proposed.pop(at)
-            while proposal is not None:
-                self.proposed_bytes -= proposal.size_bytes
-                skipped += proposal.writes
-                proposal = proposal.older
-        return skipped
+        skipped = [at for at in self.proposed if at <= index]
+        return [write for at in skipped for write in self.applied(at, term=0)[1]]
 
     def drop_foreign_held(self) -> list[PendingWrite]:
         """Remove the held writes that peers forwarded, because only a leader may keep them."""
@@ -348,18 +334,9 @@ class PendingWrites(ForwardingQueue[PendingWrite]):
             if write.deadline <= now and not write.cancelled
         ]
 
-    def _proposals(self) -> Iterator[Proposal]:
-        for newest in self.proposed.values():
-            proposal: Proposal | None = newest
-            while proposal is not None:
-                yield proposal
-                proposal = proposal.older
-
     def _proposed_local(self) -> Iterator[PendingWrite]:
-        for proposal in self._proposals():
-            for write in proposal.writes:
-                if write.origin is None:
-                    yield write
+        for proposal in chain(*self.proposed.values()):
+            yield from (write for write in proposal.writes if write.origin is None)
 
 
 class ReplyBuffer:
