@@ -32,7 +32,7 @@ from raftkv.node.node import Node
 from raftkv.node.replica.disk_tasks import DiskTasks
 from raftkv.node.replica.opening import Core
 from raftkv.node.requests import reads
-from raftkv.node.requests.admin import AdminRequests, _RunningChange
+from raftkv.node.requests.admin import AdminRequests, _AdminRequest
 from raftkv.node.requests.authorization import UserTracker
 from raftkv.node.requests.pending import Origin
 from raftkv.node.requests.reads import Reads
@@ -392,8 +392,8 @@ def log_time_runs_ahead() -> Iterator[None]:
 def change_confirmed_when_appended() -> Iterator[None]:
     """A membership change is confirmed before it is committed."""
 
-    def follow(self: AdminRequests, change: _RunningChange, _raft: RawNode) -> None:
-        self._end(change, ConfigChanged(change.entry.index))
+    def follow(self: AdminRequests, change: _AdminRequest, _raft: RawNode) -> None:
+        self._end(change, ConfigChanged(change.index))
 
     with patch.object(AdminRequests, "_follow_change", follow):
         yield

@@ -38,7 +38,7 @@ from raftkv.raft.configuration import (
     encode_config_change,
 )
 from raftkv.raft.errors import ConfigChangeRefused, RefusalReason
-from raftkv.raft.messages import EntryId, Term
+from raftkv.raft.messages import Index, Term
 
 # Reasons to refuse a transfer, in addition to the core's.
 NOT_TRANSFERRED: Final = "not_transferred"
@@ -67,17 +67,8 @@ class _AdminRequest(Pending, eq=False):
     target: NodeId | None = None  # the transfer's target; None picks the best voter
     # The leader's latest temporary refusal, reported if the deadline passes.
     refusal: Failure | None = None
-
-
-class _RunningChange(msgspec.Struct, eq=False):
-    admin: _AdminRequest
-    entry: EntryId
-
-
-class _RunningTransfer(msgspec.Struct, eq=False):
-    admin: _AdminRequest
-    target: NodeId
-    term: Term  # the outgoing leader's term
+    term: Term = 0  # in which the leader has started it
+    index: Index = 0  # of a started change's entry
 
 
 class AdminRequests:
@@ -106,25 +97,20 @@ class AdminRequests:
         self._respond = respond
         self._send = send
         self.pending: ForwardingQueue[_AdminRequest] = ForwardingQueue()
-        self.running_requests: list[_RunningChange | _RunningTransfer] = []  # on this leader
+        self.running_requests: list[_AdminRequest] = []  # on this leader
 
     def __len__(self) -> int:
         return self.pending.held_count + len(self.pending.forwarded) + len(self.running_requests)
 
     # ---- events -----------------------------------------------------------------------------
 
-    def on_change(self, request: ConfigChangeRequest) -> None:
-        change = encode_config_change(request.change)
-        admin = _AdminRequest(request.id, change, request.deadline, authorize=request.authorize)
-        admin.config_index = request.config_index
-        self._hold(admin)
-
-    def on_transfer(self, request: TransferRequest) -> None:
+    def on_request(self, request: ConfigChangeRequest | TransferRequest) -> None:
         admin = _AdminRequest(request.id, b"", request.deadline, authorize=request.authorize)
-        admin.target = request.target
-        self._hold(admin)
-
-    def _hold(self, admin: _AdminRequest) -> None:
+        if isinstance(request, TransferRequest):
+            admin.target = request.target
+        else:
+            admin.command = encode_config_change(request.change)
+            admin.config_index = request.config_index
         if len(self) >= _PENDING_MAX:
             self._respond(admin.id, _FULL)
         else:
@@ -138,10 +124,8 @@ class AdminRequests:
     def on_forward(self, sender: NodeId, message: ForwardAdmin, raft: RawNode, now: float) -> None:
         """Start a forwarded request now, or return it to its sender."""
         origin = Origin(sender, message.incarnation, message.id, message.users_revision)
-        admin = _AdminRequest(
-            message.id, message.change, now, origin, config_index=message.config_index
-        )
-        admin.target = message.target
+        admin = _AdminRequest(message.id, message.change, now, origin)
+        admin.config_index, admin.target = message.config_index, message.target
         if raft.role.kind is not Role.LEADER or not self._start(admin, raft):
             self._send(sender, AdminReply(message.incarnation, message.id, admin.refusal, True))
 
@@ -173,7 +157,7 @@ class AdminRequests:
             self._settle(admin, _UNKNOWN)
         for running in self.running_requests.copy():
             # The deadline of a forwarded request is enforced by its sender.
-            if running.admin.origin is None and running.admin.deadline <= now:
+            if running.origin is None and running.deadline <= now:
                 self._end(running, _UNKNOWN)
 
     # ---- once per turn ----------------------------------------------------------------------
@@ -183,7 +167,7 @@ class AdminRequests:
         if self.pending.held_count:
             self._offer(raft)
         for running in self.running_requests.copy():
-            if isinstance(running, _RunningChange):
+            if running.command:
                 self._follow_change(running, raft)
             else:
                 self._follow_transfer(running, raft)
@@ -260,7 +244,8 @@ class AdminRequests:
                 return False
             self._settle(admin, admin.refusal)
             return True
-        self.running_requests.append(_RunningChange(admin, entry))
+        admin.term, admin.index = entry.term, entry.index
+        self.running_requests.append(admin)
         return True
 
     def _start_transfer(self, admin: _AdminRequest, raft: RawNode) -> bool:
@@ -276,7 +261,8 @@ class AdminRequests:
         else:
             assert target is not None
             raft.transfer_leader(target)
-            self.running_requests.append(_RunningTransfer(admin, target, raft.term))
+            admin.term, admin.target = raft.term, target
+            self.running_requests.append(admin)
         return True
 
     def _check_target(self, target: NodeId | None, raft: RawNode) -> Failure | None:
@@ -297,14 +283,14 @@ class AdminRequests:
 
     # ---- requests in progress ---------------------------------------------------------------
 
-    def _follow_change(self, change: _RunningChange, raft: RawNode) -> None:
-        index = change.entry.index
+    def _follow_change(self, change: _AdminRequest, raft: RawNode) -> None:
+        index = change.index
         if raft.commit_index < index:
             return
         term = raft.term_of(index)
         if term is None:
             result: Result = _UNKNOWN  # a snapshot has replaced that part of the log
-        elif term != change.entry.term:
+        elif term != change.term:
             result = _OVERWRITTEN
         elif raft.conf_state.is_joint and raft.config_index == index:
             return
@@ -314,7 +300,7 @@ class AdminRequests:
             result = ConfigChanged(raft.config_index)
         self._end(change, result)
 
-    def _follow_transfer(self, transfer: _RunningTransfer, raft: RawNode) -> None:
+    def _follow_transfer(self, transfer: _AdminRequest, raft: RawNode) -> None:
         result: Result
         if raft.term == transfer.term:
             if raft.role.kind is not Role.LEADER or raft.transferee == transfer.target:
@@ -324,14 +310,14 @@ class AdminRequests:
         elif raft.leader_id is None or not _has_committed_in_term(raft):
             return
         elif raft.leader_id == transfer.target:
-            result = Transferred(transfer.target, raft.term)
+            result = Transferred(raft.leader_id, raft.term)
         else:
             result = _refusal(NOT_TRANSFERRED, f"member {raft.leader_id:016x} became the leader")
         self._end(transfer, result)
 
-    def _end(self, running: _RunningChange | _RunningTransfer, result: Result) -> None:
+    def _end(self, running: _AdminRequest, result: Result) -> None:
         self.running_requests.remove(running)
-        self._settle(running.admin, result)
+        self._settle(running, result)
 
     def _settle(self, admin: _AdminRequest, result: Result) -> None:
         if admin.origin is None:

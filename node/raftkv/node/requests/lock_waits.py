@@ -37,11 +37,14 @@ class _Wait(msgspec.Struct, eq=False):
     name: bytes
     wait_deadline: float
     is_once: bool  # a retry with the same idempotency key replays this outcome
-    is_acquiring: bool = True
     is_leaving: bool = False
     is_cancelled: bool = False
     is_finished: bool = False
-    queued: LockQueued | None = None
+    queued: LockQueued = LockQueued(revision=0, ticket=0)  # no real ticket is 0
+
+    @property
+    def ticket(self) -> Ticket:
+        return self.name, self.queued.ticket
 
 
 class LockWaits:
@@ -58,7 +61,7 @@ class LockWaits:
         self._requests: dict[RequestId, _Wait] = {}
         self._by_ticket: dict[Ticket, list[_Wait]] = {}
         # In-flight acquires per lock, and grants of those locks to tickets not yet known here.
-        self._acquiring: dict[bytes, int] = {}
+        self._acquiring: dict[bytes, set[RequestId]] = {}
         self._early: dict[Ticket, LockGrant] = {}
 
     def __len__(self) -> int:
@@ -68,7 +71,7 @@ class LockWaits:
         """Register a request, and return the callback for the outcome of its command."""
         wait = _Wait(request.id, request.name, request.wait_deadline, is_once(request.command))
         self._requests[request.id] = wait
-        self._acquiring[request.name] = self._acquiring.get(request.name, 0) + 1
+        self._acquiring.setdefault(request.name, set()).add(request.id)
         return lambda result: self._on_acquired(wait, result)
 
     def cancel(self, request: RequestId, *, is_dropped: bool) -> None:
@@ -79,7 +82,7 @@ class LockWaits:
         wait.is_cancelled = True
         if is_dropped:
             self._stop_acquiring(wait)
-        elif wait.queued is not None:
+        elif wait.queued.ticket:
             self._abandon(wait)
 
     def granted(self, grants: tuple[LockGrant, ...]) -> None:
@@ -137,7 +140,7 @@ class LockWaits:
             self._finish(wait, LockHeld(grant.token, grant.token, grant.ttl_ms))
         else:
             wait.queued = result
-            self._by_ticket.setdefault((wait.name, result.ticket), []).append(wait)
+            self._by_ticket.setdefault(wait.ticket, []).append(wait)
 
     def _undo_acquire(self, wait: _Wait, result: Result) -> None:
         """Undo an acquire whose client is no longer waiting."""
@@ -156,26 +159,22 @@ class LockWaits:
             self._write(encode_command(leave), _ignore)
 
     def _abandon(self, wait: _Wait) -> None:
-        assert wait.queued is not None
-        ticket = (wait.name, wait.queued.ticket)
         self._remove(wait)
-        if ticket not in self._by_ticket:
-            self._write(encode_command(LeaveLock(*ticket, releases=True)), _ignore)
+        if wait.ticket not in self._by_ticket:
+            self._write(encode_command(LeaveLock(*wait.ticket, releases=True)), _ignore)
 
     def _leave(self, wait: _Wait) -> None:
-        assert wait.queued is not None
         wait.is_leaving = True
-        if any(other.wait_deadline > wait.wait_deadline for other in self._companions(wait)):
+        if any(other.wait_deadline > wait.wait_deadline for other in self._by_ticket[wait.ticket]):
             # Another request of the same owner is still waiting, and keeps the place.
             self._finish(wait, wait.queued)
             return
-        leave = LeaveLock(wait.name, wait.queued.ticket, releases=False)
+        leave = LeaveLock(*wait.ticket, releases=False)
         self._write(encode_command(leave), lambda result: self._on_left(wait, result))
 
     def _on_left(self, wait: _Wait, result: Result) -> None:
         if wait.is_cancelled or wait.is_finished:
             return
-        assert wait.queued is not None
         match result:
             case LockReleased(revision=revision):
                 self._finish(wait, LockQueued(revision, wait.queued.ticket))
@@ -192,27 +191,17 @@ class LockWaits:
 
     # ---- helpers ----------------------------------------------------------------------------
 
-    def _companions(self, wait: _Wait) -> list[_Wait]:
-        assert wait.queued is not None
-        return self._by_ticket.get((wait.name, wait.queued.ticket), [])
-
     def _remove(self, wait: _Wait) -> None:
-        if wait.queued is None:
-            return
-        ticket = (wait.name, wait.queued.ticket)
-        waits = self._by_ticket.get(ticket, [])
-        if wait in waits:
+        if wait in (waits := self._by_ticket.get(wait.ticket, [])):
             waits.remove(wait)
             if not waits:
-                del self._by_ticket[ticket]
+                del self._by_ticket[wait.ticket]
 
     def _stop_acquiring(self, wait: _Wait) -> None:
-        if not wait.is_acquiring:
-            return
-        wait.is_acquiring = False
-        self._acquiring[wait.name] -= 1
-        if self._acquiring[wait.name] == 0:
-            del self._acquiring[wait.name]
+        acquiring = self._acquiring.get(wait.name, set())
+        acquiring.discard(wait.id)
+        if not acquiring:
+            self._acquiring.pop(wait.name, None)
             for ticket in [ticket for ticket in self._early if ticket[0] == wait.name]:
                 del self._early[ticket]
 

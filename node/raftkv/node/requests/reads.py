@@ -57,7 +57,6 @@ class _Round(msgspec.Struct):
     context: int
     requests: list[ReadRequest]
     started_at: float  # just before the request was sent
-    is_barrier: bool  # whether it also establishes that the node has caught up
     index: Index = 0  # known once the round is confirmed
 
 
@@ -223,7 +222,7 @@ class Reads:
         """Move all waiting reads into a new round, and return its unique context."""
         context = self._next_context
         self._next_context += 1
-        self._round = _Round(context, self.waiting, now, is_barrier=self.needs_barrier)
+        self._round = _Round(context, self.waiting, now)
         self.waiting = []
         return context
 
@@ -251,7 +250,7 @@ class Reads:
         """
         if self._round is None or self._round.context != context:
             return
-        if self._round.is_barrier:
+        if self.needs_barrier:  # the first round also establishes that the node has caught up
             self.needs_barrier = False
             self.barrier_index = index
         self._round.index = index
