@@ -291,6 +291,7 @@ class Node:
                 log_bytes_max=self.settings.log_bytes_max,
             ),
             self._on_recovered,
+            lane=Lane.WAL,
         )
         return self._take_effects()
 
@@ -392,7 +393,6 @@ class Node:
         self._disk.start(
             open_store(recovered, self._engine_factory, recovered.base.index),
             lambda store: self._start_core(recovered, store),
-            lane=Lane.BULK,
         )
 
     def _start_core(self, recovered: Recovered, store: Store) -> None:

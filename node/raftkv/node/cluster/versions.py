@@ -43,6 +43,7 @@ from raftkv.node.tuning import (
     STALE_SECONDS,
 )
 from raftkv.raft import Member, NodeId, RawNode, Role
+from raftkv.storage.disk import Lane
 from raftkv.storage.recovery import Recovered
 from raftkv.storage.upgrade_files import Progress, mark_finalized, write_progress
 
@@ -296,7 +297,8 @@ class Versions:
                 self._saved = progress
 
         self._is_writing = True
-        self._disk.start(mark_finalized() if is_finalized else write_progress(progress), written)
+        task = mark_finalized() if is_finalized else write_progress(progress)
+        self._disk.start(task, written, lane=Lane.WAL)
 
     def _is_save_due(self) -> bool:
         progress, saved = self._progress, self._saved

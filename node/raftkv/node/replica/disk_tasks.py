@@ -41,9 +41,9 @@ class DiskTasks:
     def start(
         self,
         task: DiskTask[T],
-        done: Callable[[T], None],
+        done: Callable[[T], None] = lambda _: None,
         *,
-        lane: Lane = Lane.WAL,
+        lane: Lane = Lane.BULK,
         refused: Callable[[Refusal], None] | None = None,
     ) -> None:
         """Run ``task`` up to its first operation, and call ``done`` with its result when it ends.
@@ -61,7 +61,7 @@ class DiskTasks:
         def task() -> DiskTask[None]:
             yield (Run(function),)
 
-        self.start(task(), lambda _: done(), lane=Lane.BULK)
+        self.start(task(), lambda _: done())
 
     def complete(self, event: DiskDone) -> None:
         """Resume the task that waited for this submission.
@@ -130,4 +130,4 @@ class WalWrites:
             done(result)
             self._next()
 
-        self._disk.start(make_task(), ended)
+        self._disk.start(make_task(), ended, lane=Lane.WAL)

@@ -20,7 +20,6 @@ from raftkv.node.replica.opening import Core
 from raftkv.raft import AppendResp, Entry, EntryId, NodeId, RawNode, Role, SnapshotNeeded
 from raftkv.raft.messages import ENTRY_MEMORY_BYTES, Index, Term
 from raftkv.raft.progress import ProgressState
-from raftkv.storage.disk import Lane
 from raftkv.storage.log_reader import LogReader
 
 #: A follower no longer holds back the log after this many election timeouts of silence.
@@ -151,7 +150,7 @@ class CatchUp:
 
         stream.is_reading = True
         reading = stream.reader.read(min(raft.config.append_bytes_max, _WINDOW_BYTES // 4))
-        self._disk.start(reading, send, lane=Lane.BULK, refused=refused)
+        self._disk.start(reading, send, refused=refused)
 
     def _close(self, peer: NodeId) -> None:
         stream = self.streams.pop(peer, None)
@@ -159,7 +158,7 @@ class CatchUp:
             self._release(stream)
 
     def _release(self, stream: "LogStream") -> None:
-        self._disk.start(stream.reader.close(), lambda _: None, lane=Lane.BULK)
+        self._disk.start(stream.reader.close())
 
     def _is_current(self, raft: RawNode, peer: NodeId) -> bool:
         return self.streams[peer].term == raft.term and _awaits_host(raft, peer)

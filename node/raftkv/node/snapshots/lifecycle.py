@@ -40,7 +40,6 @@ from raftkv.node.messages import (
     PeerMessage,
     RequestId,
     SnapshotAck,
-    SnapshotChunk,
     SnapshotMessage,
     SnapshotOffer,
 )
@@ -51,7 +50,7 @@ from raftkv.node.snapshots.catch_up import SILENT_TIMEOUTS, CatchUp, is_waiting
 from raftkv.node.snapshots.transfer import WINDOW_BYTES, IncomingSnapshot, OutgoingSnapshot
 from raftkv.node.tuning import REPORT_SECONDS, REQUEST_SECONDS, RETRY_SECONDS
 from raftkv.raft import EntryId, InstallSnapshot, NodeId, RawNode, Rng, Role, SnapshotNeeded, Write
-from raftkv.storage.disk import Handle, Lane
+from raftkv.storage.disk import Handle
 from raftkv.storage.errors import CorruptionError
 from raftkv.storage.snapshots import (
     SnapshotInfo,
@@ -173,10 +172,10 @@ class Snapshots:
     def on_message(self, core: Core, sender: NodeId, message: SnapshotMessage) -> None:
         if isinstance(message, SnapshotOffer):
             self.on_offer(core, sender, message)
-        elif isinstance(message, SnapshotChunk):
-            self.on_chunk(message)
-        else:
+        elif isinstance(message, SnapshotAck):
             self.on_ack(core, sender, message)
+        elif self._incoming is not None:
+            self._incoming.take(message)
 
     # ---- creating ------------------------------------------------------------------------------
 
@@ -273,14 +272,8 @@ class Snapshots:
                 meta, copy, keep_free_bytes=keep_free_bytes, allocated=allocated, copied=copied
             ),
             written,
-            lane=Lane.BULK,
             refused=refused,
         )
-
-    def verify_newest(self) -> None:
-        """Verify the latest snapshot's file, and replace it if it is damaged."""
-        if self.newest is not None:
-            self._verify(self.newest)
 
     def _is_superseded(self, info: SnapshotInfo) -> bool:
         """Return whether a newer snapshot was installed while ``info`` was being created."""
@@ -310,7 +303,7 @@ class Snapshots:
             self.on_needed(core, need)
 
     def _remove_older(self, core: Core, info: SnapshotInfo) -> None:
-        self._disk.start(remove_older_than(info.name), lambda _: None, lane=Lane.BULK)
+        self._disk.start(remove_older_than(info.name))
         self._drop_segments(core)
 
     def _drop_segments(self, core: Core) -> None:
@@ -324,7 +317,7 @@ class Snapshots:
             if needed_after is not None:
                 index = needed_after - 1  # the entry itself is needed for its term
         if wal.can_drop_before(index):
-            self._disk.start(wal.drop_before(index), lambda _: None, lane=Lane.BULK)
+            self._disk.start(wal.drop_before(index))
 
     # ---- sending -------------------------------------------------------------------------------
 
@@ -359,15 +352,14 @@ class Snapshots:
             return
         if ack.received_bytes is None:
             # The follower's disk is full, or the file was corrupted here or in transit.
-            del self.sending[sender]
-            transfer.end()
+            self.sending.pop(sender).end()
             self._retry_at[sender] = self._clock() + REQUEST_SECONDS
-            self._verify(transfer.offer.info)
+            if transfer.offer.info is self.newest:
+                self.verify_newest()
             return
         transfer.acknowledged(ack.transfer, ack.received_bytes, self._clock())
         if transfer.is_complete:
-            del self.sending[sender]
-            transfer.end()
+            self.sending.pop(sender).end()
             last = transfer.offer.info.meta.last
             core.raft.snapshot_sent(sender, last.index)
             if transfer.offer.term == core.raft.term:
@@ -380,9 +372,10 @@ class Snapshots:
         if transfer is not None:
             self._end_outgoing(core, transfer)
 
-    def _verify(self, info: SnapshotInfo) -> None:
-        """Check that a snapshot is not damaged on this node's disk."""
-        if self._is_verifying or info is not self.newest:
+    def verify_newest(self) -> None:
+        """Verify the latest snapshot's file, and replace it if it is damaged."""
+        info = self.newest
+        if self._is_verifying or info is None:
             return
         self._is_verifying = True
 
@@ -395,7 +388,7 @@ class Snapshots:
                 self.last_refusal = str(refusal)
                 self.newest, self._is_replacement_due = None, True
 
-        self._disk.start(verify_snapshot(info.name), verified, lane=Lane.BULK, refused=refused)
+        self._disk.start(verify_snapshot(info.name), verified, refused=refused)
 
     def _end_outgoing(self, core: Core, transfer: OutgoingSnapshot) -> None:
         if self.sending.get(transfer.peer) is transfer:
@@ -431,10 +424,6 @@ class Snapshots:
             self._next_offer = (sender, offer)
             incoming.abort()
 
-    def on_chunk(self, chunk: SnapshotChunk) -> None:
-        if self._incoming is not None:
-            self._incoming.take(chunk)
-
     def _start_incoming(self, core: Core, sender: NodeId, offer: SnapshotOffer) -> None:
         # Installing it builds a store of the same size, after the last snapshot has been removed.
         freed_bytes = 0 if self.newest is None else self.newest.size_bytes
@@ -468,7 +457,7 @@ class Snapshots:
             # The log never refers to it, so nothing else would remove it. But a file of the same
             # name may be, or be about to become, this node's own snapshot.
             if not self.is_creating and last.index != core.wal.base_index:
-                self._disk.start(remove(obsolete.name), lambda _: None, lane=Lane.BULK)
+                self._disk.start(remove(obsolete.name))
 
     def _step(self, core: Core, sender: NodeId, offer: SnapshotOffer) -> None:
         raft, meta = core.raft, offer.info.meta
@@ -499,11 +488,9 @@ class Snapshots:
 
         def recorded(_: None) -> None:
             # Free space: the old store, this snapshot and the new store are on the volume together.
-            self._disk.start(remove_older_than(info.name), lambda _: None, lane=Lane.BULK)
+            self._disk.start(remove_older_than(info.name))
             install = self._engines.start_install()
-            self._disk.start(
-                load(info.name, install), lambda _: installed(install.switch()), lane=Lane.BULK
-            )
+            self._disk.start(load(info.name, install), lambda _: installed(install.switch()))
 
         def installed(engine: Engine) -> None:
             self._disk.run_in_bulk(self._engines.clean_up_rewrite)
@@ -605,7 +592,7 @@ class Backups:
         def refused(refusal: Refusal) -> None:
             self.refuse(request, Failure(FailureCode.REFUSED, str(refusal), "no_snapshot"))
 
-        self._disk.start(open_snapshot(taken.name), opened, lane=Lane.BULK, refused=refused)
+        self._disk.start(open_snapshot(taken.name), opened, refused=refused)
 
     def on_read(self, request: BackupReadRequest) -> None:
         if request.handle not in self._open:
@@ -617,12 +604,13 @@ class Backups:
         self._disk.start(
             read_chunk(handle, request.offset, min(request.size, WINDOW_BYTES)),
             lambda data: self._respond(request.id, BackupChunk(data)),
-            lane=Lane.BULK,
         )
 
     def on_end(self, request: BackupEndRequest) -> None:
         if request.handle in self._open:
-            self._close(request.handle)
+            handle, _, _ = self._open.pop(request.handle)
+            self._count -= 1
+            self._disk.start(close_snapshot(handle))
 
     def bytes_besides(self, newest: SnapshotInfo | None) -> int:
         """Return the size of the snapshots that only a download keeps on the volume."""
@@ -633,9 +621,4 @@ class Backups:
         now = self._clock()
         for number, (_, read_at, _) in list(self._open.items()):
             if now - read_at > IDLE_SECONDS:
-                self._close(number)
-
-    def _close(self, number: int) -> None:
-        handle, _, _ = self._open.pop(number)
-        self._count -= 1
-        self._disk.start(close_snapshot(handle), lambda _: None, lane=Lane.BULK)
+                self.on_end(BackupEndRequest(number))

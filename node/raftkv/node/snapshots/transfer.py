@@ -26,7 +26,7 @@ from msgspec.structs import replace
 from raftkv.node.messages import SnapshotAck, SnapshotChunk, SnapshotOffer
 from raftkv.node.replica.disk_tasks import DiskTasks, Refusal
 from raftkv.raft.messages import NodeId
-from raftkv.storage.disk import DiskTask, Handle, Lane
+from raftkv.storage.disk import DiskTask, Handle
 from raftkv.storage.snapshots import (
     SnapshotInfo,
     SnapshotReceiver,
@@ -82,9 +82,7 @@ class OutgoingSnapshot:
             else:
                 self._send(self.offer)
 
-        self._disk.start(
-            open_snapshot(self.offer.info.name), opened, lane=Lane.BULK, refused=refused
-        )
+        self._disk.start(open_snapshot(self.offer.info.name), opened, refused=refused)
 
     def has_offered(self, transfer: int) -> bool:
         return self._first_id <= transfer <= self.offer.transfer
@@ -132,12 +130,12 @@ class OutgoingSnapshot:
                 self._send(SnapshotChunk(self.offer.transfer, offset, data))
             self._pump()
 
-        self._disk.start(read_chunk(self._handle, offset, CHUNK_BYTES), read, lane=Lane.BULK)
+        self._disk.start(read_chunk(self._handle, offset, CHUNK_BYTES), read)
 
     def _close(self) -> None:
         if self._handle is not None:
             handle, self._handle = self._handle, None
-            self._disk.start(close_snapshot(handle), lambda _: None, lane=Lane.BULK)
+            self._disk.start(close_snapshot(handle))
 
 
 class IncomingSnapshot:
@@ -219,7 +217,7 @@ class IncomingSnapshot:
             self._is_busy = False
             done(result)
 
-        self._disk.start(task, ended, lane=Lane.BULK, refused=self._refused)
+        self._disk.start(task, ended, refused=self._refused)
 
     def _written(self, transfer: int, received_bytes: int) -> None:
         if received_bytes < self.offer.info.size_bytes and not self.is_aborted:
