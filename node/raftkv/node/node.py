@@ -314,7 +314,7 @@ class Node:
                     self._watch_disk(self.core)
                 if not self.is_stopped:
                     ready = self._offer(self.core)
-                    has_entries = self.applying.has_any
+                    has_entries = bool(self.applying.waiting)
                     if has_entries and (self._submissions or self._outbox):
                         yield from self._take_effects()
                     is_writing = self._wal_writes.started_at is not None
@@ -351,7 +351,7 @@ class Node:
             return (
                 not isinstance(event.results, DiskError)
                 and len(self._disk) == 1  # only the WAL write is running
-                and not self._wal_writes.has_waiting
+                and not self._wal_writes.waiting
                 and self.core.raft.can_defer_write_completion()
             )
         return type(event) is FrameReceived and _is_idle_ack(self.core, event.frame)
@@ -633,7 +633,7 @@ class Node:
         """Apply committed entries and respond to waiting requests, given this turn's `Ready`."""
         reads, writes = self.reads, self.writes
         # Applying entries or starting a snapshot calls the core, which may produce another `Ready`.
-        has_entries = self.applying.has_any
+        has_entries = bool(self.applying.waiting)
         core_has_input = has_entries or bool(ready and ready.snapshots_needed)
         if has_entries and self.applying.slice(core, self._now):
             self._effects.append(HistoryCompacted(core.store.compacted_revision))
@@ -678,7 +678,7 @@ class Node:
             self._start_write(core, ready.write)
         for need in ready.snapshots_needed:
             self.snapshots.on_needed(core, need)
-        self.applying.add(ready.committed_entries)
+        self.applying.waiting += ready.committed_entries
         for read_state in ready.read_states:
             self.reads.confirm(read_state.context, read_state.index)
         for context in ready.reads_dropped:
@@ -694,7 +694,7 @@ class Node:
 
         if write.snapshot is not None:
             # The snapshot replaces the whole state, so unapplied entries are obsolete.
-            self.applying.clear()
+            self.applying.waiting.clear()
             self.space.reclaiming.cancel(core.store)
             self.writes.skip_to(write.snapshot.last.index)
 

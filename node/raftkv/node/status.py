@@ -191,11 +191,8 @@ def status_of(node: Node, now: float) -> Status:
 
 def vitals_of(node: Node) -> Vitals:
     volume = node.space.measured
-    if volume is None:
-        return Vitals(node.health.lag_seconds, None, None, node.waited_seconds)
-    return Vitals(
-        node.health.lag_seconds, volume.total_bytes, volume.free_bytes, node.waited_seconds
-    )
+    sizes = (None, None) if volume is None else (volume.total_bytes, volume.free_bytes)
+    return Vitals(node.health.lag_seconds, *sizes, node.waited_seconds)
 
 
 def alarms_of(node: Node) -> tuple[NodeId, ...]:

@@ -25,16 +25,12 @@ from raftkv.window import WINDOW_BYTES_MIN
 
 T = TypeVar("T")
 
-_BULK_MESSAGES: Final = (
-    Append,
-    AppendResp,
-    ForwardWrites,
-    ForwardReplies,
-    ForwardAdmin,
-    AdminReply,
-)
-_SNAPSHOT_MESSAGES: Final = (SnapshotOffer, SnapshotChunk, SnapshotAck)
-
+# All other messages use the control channel.
+_CHANNELS: Final[dict[type, Channel]] = {
+    **dict.fromkeys((Append, AppendResp, ForwardWrites, ForwardReplies), Channel.BULK),
+    **dict.fromkeys((ForwardAdmin, AdminReply), Channel.BULK),
+    **dict.fromkeys((SnapshotOffer, SnapshotChunk, SnapshotAck), Channel.SNAPSHOT),
+}
 # Payload limit per frame. A single message or entry may exceed it; peers accept up to 64 MiB.
 FRAME_BYTES_MAX: Final = 8 << 20
 # Where commits are slow, so is a client's next write. A commit notification therefore waits up to
@@ -54,14 +50,9 @@ class Outbox:
         return len(self._messages)
 
     def add(self, receiver: NodeId, message: PeerMessage) -> None:
+        channel = _CHANNELS.get(type(message), Channel.CONTROL)
         if type(message) is ForwardReplies and _data_bytes(message) < WINDOW_BYTES_MIN:
             channel = Channel.CONTROL  # a renewal's response must not wait behind entries
-        elif isinstance(message, _BULK_MESSAGES):
-            channel = Channel.BULK
-        elif isinstance(message, _SNAPSHOT_MESSAGES):
-            channel = Channel.SNAPSHOT
-        else:
-            channel = Channel.CONTROL
         self._messages.setdefault((receiver, channel), []).append(message)
 
     def take(self, cluster_id: str | None, sender: NodeId) -> list[Send]:

@@ -251,13 +251,8 @@ def role_of(raft: RawNode) -> str:
 
 
 def own_report(raft: RawNode, store: Store) -> Report:
-    matches: tuple[tuple[NodeId, Index], ...] = ()
-    if raft.role.kind is Role.LEADER:
-        followers = ((member, progress.match) for member, progress in raft.progress.items())
-        matches = tuple(
-            (member, raft.durable_index if member == raft.id else match)
-            for member, match in followers
-        )
+    progress = raft.progress.items() if raft.role.kind is Role.LEADER else ()
+    matches = ((peer, raft.durable_index if peer == raft.id else at.match) for peer, at in progress)
     return Report(
         role=role_of(raft),
         term=raft.term,
@@ -266,6 +261,6 @@ def own_report(raft: RawNode, store: Store) -> Report:
         commit_index=raft.commit_index,
         applied_index=raft.applied_index,
         revision=store.revision,
-        matches=matches,
+        matches=tuple(matches),
         command_level=COMMAND_LEVEL,
     )

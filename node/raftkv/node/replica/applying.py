@@ -33,7 +33,7 @@ class Applying:
         self._slice_commands_max = slice_commands_max
         self._reads = reads
         self._writes = writes
-        self._waiting: list[Entry] = []  # handed out by the core
+        self.waiting: list[Entry] = []  # handed out by the core
         self._goal = 0  # apply without deferring until this index is reached
         #: Whether the volume has no space for the store to grow (`cluster.supervisor`).
         self.is_held = False
@@ -43,25 +43,14 @@ class Applying:
         self._watch_wait_seconds = 0.0  # from then on
 
     @property
-    def has_any(self) -> bool:
-        return bool(self._waiting)
-
-    @property
     def can_continue(self) -> bool:
         """Whether another turn would make progress without a further event."""
-        if not self._waiting or self.is_held:
+        if not self.waiting or self.is_held:
             return False
-        return not self._is_prefetching or self._waiting[0].index <= self._prefetched_index
-
-    def add(self, entries: list[Entry]) -> None:
-        self._waiting += entries
+        return not self._is_prefetching or self.waiting[0].index <= self._prefetched_index
 
     def await_watches(self, event: AwaitWatches) -> None:
         self._watch_wait_seconds = event.seconds
-
-    def clear(self) -> None:
-        """Drop the unapplied entries, which a snapshot replaces."""
-        self._waiting.clear()
 
     def should_defer(self, raft: RawNode, *, is_ticking: bool, is_writing: bool) -> bool:
         """Return whether to defer applying the committed entries to a later turn.
@@ -85,13 +74,13 @@ class Applying:
 
     def waits_for(self, store: Store, now: float) -> Wait | None:
         """Return why committed entries are waiting, if any are."""
-        if not self._waiting:
+        if not self.waiting:
             return None
         if self.is_held:
             return Wait.SPACE
         if now < self._compacted_at + self._watch_wait_seconds:
             return Wait.WATCHERS
-        if self._is_prefetching and self._waiting[0].index > self._prefetched_index:
+        if self._is_prefetching and self.waiting[0].index > self._prefetched_index:
             return Wait.COLD_STORE
         return Wait.LARGE_COMMAND if store.is_paused else None
 
@@ -117,7 +106,7 @@ class Applying:
             self._compacted_at = now
         for applied in applied_entries:
             self._writes.settle_entry(applied)
-        del self._waiting[: len(applied_entries)]
+        del self.waiting[: len(applied_entries)]
         core.raft.applied(core.store.applied_index)
         self._writes.upkeep.applied(core.store)
         return has_compacted
@@ -137,8 +126,8 @@ class Applying:
 
     def _next_slice(self) -> list[Entry]:
         commands, end = 0, 0
-        while end < len(self._waiting) and commands < self._slice_commands_max:
-            entry = self._waiting[end]
+        while end < len(self.waiting) and commands < self._slice_commands_max:
+            entry = self.waiting[end]
             commands += count_commands(entry.data) if entry.type is EntryType.NORMAL else 1
             end += 1
-        return self._waiting[:end]
+        return self.waiting[:end]

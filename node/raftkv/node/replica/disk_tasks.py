@@ -102,27 +102,23 @@ class WalWrites:
     def __init__(self, disk: DiskTasks, clock: Callable[[], float]) -> None:
         self._disk = disk
         self._clock = clock
-        self._waiting: deque[tuple[Callable[[], DiskTask[Any]], Callable[[Any], None]]] = deque()
+        #: The tasks that are queued behind the running one.
+        self.waiting: deque[tuple[Callable[[], DiskTask[Any]], Callable[[Any], None]]] = deque()
         # When the running task started, or None if the log is idle.
         self.started_at: float | None = None
-
-    @property
-    def has_waiting(self) -> bool:
-        """Whether another task is queued behind the running one."""
-        return bool(self._waiting)
 
     def run(self, make_task: Callable[[], DiskTask[T]], done: Callable[[T], None]) -> None:
         """Run a task once the log is idle. ``done`` may queue another.
 
         The task is created only then, because it may depend on where the log ends.
         """
-        self._waiting.append((make_task, done))
+        self.waiting.append((make_task, done))
         self._next()
 
     def _next(self) -> None:
-        if self.started_at is not None or not self._waiting:
+        if self.started_at is not None or not self.waiting:
             return
-        make_task, done = self._waiting.popleft()
+        make_task, done = self.waiting.popleft()
         self.started_at = self._clock()
 
         def ended(result: Any) -> None:  # noqa: ANN401 - the type depends on the task

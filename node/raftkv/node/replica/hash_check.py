@@ -1,5 +1,6 @@
 """The comparison of state hashes, which detects replicas that have diverged."""
 
+from collections import deque
 from collections.abc import Callable
 from math import inf
 from typing import Final
@@ -32,7 +33,7 @@ class HashCheck:
         # The leader and index of the last completed comparison.
         self._compared: tuple[NodeId, Index] | None = None
         #: The distinct (peer, index) mismatches found. The oldest may be evicted.
-        self.mismatches: dict[tuple[NodeId, Index], None] = {}
+        self.mismatches: deque[tuple[NodeId, Index]] = deque(maxlen=_MISMATCHES_MAX)
         self.mismatch_count = 0
 
     def slow_tick(self, store: Store, leader: NodeId | None, own_id: NodeId, now: float) -> None:
@@ -49,8 +50,10 @@ class HashCheck:
         own = dict(store.hashes).get(message.index)
         if own is None:
             return
-        if own != message.chain_hash:
-            self._record_mismatch(sender, message.index)
+        if own != message.chain_hash and (sender, message.index) not in self.mismatches:
+            self.mismatches.append((sender, message.index))
+            self.mismatch_count += 1
+            self._report(Diverged(sender, message.index))
         if message.is_response:
             self._compared = (sender, message.index)
         else:
@@ -59,12 +62,3 @@ class HashCheck:
     def differs_from(self, peer: NodeId) -> bool:
         """Return whether this process has found a mismatch with ``peer``."""
         return any(found == peer for found, _ in self.mismatches)
-
-    def _record_mismatch(self, peer: NodeId, index: Index) -> None:
-        if (peer, index) in self.mismatches:
-            return
-        if len(self.mismatches) >= _MISMATCHES_MAX:
-            del self.mismatches[next(iter(self.mismatches))]
-        self.mismatches[peer, index] = None
-        self.mismatch_count += 1
-        self._report(Diverged(peer, index))

@@ -13,7 +13,6 @@ from raftkv.kv import idempotency
 from raftkv.kv.commands import (
     AcquireLock,
     Append,
-    Command,
     EtcdBranch,
     EtcdGrant,
     EtcdGrantNegative,
@@ -149,25 +148,16 @@ class Quota:
             return idempotency.find(reader.get, once)[1] is None
 
 
-def _needs_space(command: Command) -> bool:
-    match command:
-        case Put() | Append() | Increment() | GrantLease() | AcquireLock():
-            return True
-        case EtcdGrant() | EtcdGrantNegative():
-            return True
+def _needs_space(part: object) -> bool:
+    """Return whether a command, or a part of a transaction, may add data."""
+    match part:
+        case Txn() | EtcdBranch():
+            return any(map(_needs_space, (*part.success, *part.failure)))
         case EtcdTxn():
-            return _puts_any(command.branch)
+            return _needs_space(part.branch)
         case Once() | Fenced() | ReturnPrevious():
-            return _needs_space(command.command)
-        case Txn():
-            ops = (*command.success, *command.failure)
-            return any(isinstance(op, Put | Append | Increment) for op in ops)
+            return _needs_space(part.command)
+        case Put() | EtcdPut() | Append() | Increment() | AcquireLock():
+            return True
         case _:
-            return False
-
-
-def _puts_any(branch: EtcdBranch) -> bool:
-    return any(
-        isinstance(op, EtcdPut) or (isinstance(op, EtcdBranch) and _puts_any(op))
-        for op in (*branch.success, *branch.failure)
-    )
+            return isinstance(part, GrantLease | EtcdGrant | EtcdGrantNegative)
