@@ -43,7 +43,9 @@ class PlainClients:
         address = str(peer[0]) if isinstance(peer, tuple) else _OTHERS
         client = self._clients.get(address)
         if client is None:
-            self._evict_oldest()
+            if len(self._clients) >= CLIENTS_MAX:
+                oldest = min(self._clients, key=lambda each: self._clients[each].seen_at)
+                self._others_requests += self._clients.pop(oldest).requests
             client = self._clients[address] = PlainClient()
         return client
 
@@ -63,9 +65,3 @@ class PlainClients:
         if self._others_requests:
             family.add_metric([_OTHERS], self._others_requests)
         yield family
-
-    def _evict_oldest(self) -> None:
-        if len(self._clients) < CLIENTS_MAX:
-            return
-        oldest = min(self._clients, key=lambda address: self._clients[address].seen_at)
-        self._others_requests += self._clients.pop(oldest).requests

@@ -119,6 +119,9 @@ _BY_FAILURE: Final = {
 
 
 _BY_OUTCOME: Final[dict[type[PlainOutcome], tuple[Kind, str]]] = {
+    TooLarge: (TOO_LARGE, "the result would have {0.value_bytes} bytes"),
+    CounterOverflow: (COUNTER_OVERFLOW, "the sum with {0.value} would overflow 64 bits"),
+    NotYetReached: (FUTURE_REVISION, "the store is at revision {0.revision}"),
     NotACounter: (NOT_A_COUNTER, "the value is not an integer"),
     TooManyKeys: (TOO_MANY_KEYS, "the command would change too many keys"),
     LeaseNotFound: (LEASE_NOT_FOUND, "the lease does not exist"),
@@ -181,20 +184,13 @@ def problem_of_outcome(outcome: PlainOutcome) -> ApiProblem | None:
         case ConditionFailed(mod_revision=current):
             detail = f"the key is at revision {current}" if current else "no such key"
             return ApiProblem(CONDITION_FAILED, detail, revision, mod_revision=current)
-        case TooLarge():
-            detail = f"the result would have {outcome.value_bytes} bytes"
-            return ApiProblem(TOO_LARGE, detail, revision=revision)
-        case CounterOverflow():
-            detail = f"the sum with {outcome.value} would overflow 64 bits"
-            return ApiProblem(COUNTER_OVERFLOW, detail, revision=revision)
         case TxnFailed():
             return _problem_of_txn(outcome)
-        case NotYetReached():
-            detail = f"the store is at revision {revision}"
-            return ApiProblem(FUTURE_REVISION, detail, revision=revision)
+        case _ if type(outcome) in _BY_OUTCOME:
+            kind, template = _BY_OUTCOME[type(outcome)]
+            return ApiProblem(kind, template.format(outcome), revision)
         case _:
-            refusal = _BY_OUTCOME.get(type(outcome))
-            return None if refusal is None else ApiProblem(*refusal, revision)
+            return None
 
 
 def _problem_of_txn(failed: TxnFailed) -> ApiProblem:
