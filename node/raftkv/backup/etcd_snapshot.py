@@ -18,7 +18,7 @@ from raftkv.backup import bbolt, etcd_files
 from raftkv.kv import records
 from raftkv.kv.commands import ETCD_LEASE, NEGATIVE_LEASE_MIN
 from raftkv.kv.engine import KEY_BYTES_MAX, Engine, EngineWriter, Table
-from raftkv.kv.history import record_at
+from raftkv.kv.history import item_of
 from raftkv.kv.records import Lease, Meta
 from raftkv.kv.users import Permission, User, Users, encode_users, user_of_bcrypt_hash
 
@@ -199,7 +199,7 @@ def _clear_lease(writer: EngineWriter, key: bytes) -> None:
     assert data is not None
     current = records.decode_current(data)
     at, metadata = current.rev_key, (current.create_revision, current.version, 0)
-    value = records.decode_value(record_at(writer, at))
+    value = item_of(writer, data).value
     writer.put(Table.CUR, key, records.encode_current(at, *metadata))
     writer.put(Table.REV, at, records.encode_stored(key, value, *metadata))
 

@@ -67,10 +67,12 @@ class Chunk(NamedTuple):
     resume: bytes | None
 
 
-class EngineReader(Protocol):
-    """A view of everything written so far, committed or not. Reads may raise `DamagedError`."""
-
+class Lookup(Protocol):
     def get(self, table: Table, key: bytes) -> bytes | None: ...
+
+
+class EngineReader(Lookup, Protocol):
+    """A view of everything written so far, committed or not. Reads may raise `DamagedError`."""
 
     def scan(
         self, table: Table, start: bytes, end: bytes | None, *, reverse: bool = False

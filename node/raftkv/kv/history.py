@@ -20,11 +20,11 @@ Most keys have not changed since then, so a historical read costs little more th
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
-from typing import Final
 
-from raftkv.kv.engine import Chunk, EngineReader, StoreError, Table
+from raftkv.kv.engine import Chunk, EngineReader, Lookup, StoreError, Table
 from raftkv.kv.outcomes import Item
 from raftkv.kv.records import (
+    AFTER_ALL,
     META_KEY,
     SKIPPED_KEY,
     Meta,
@@ -43,8 +43,6 @@ from raftkv.kv.records import (
     revision_of,
     split_history_key,
 )
-
-_AFTER_ALL: Final = b"\xff"  # greater than every position
 
 
 class RevisionCompacted(StoreError):  # noqa: N818 - the result of a read, not a fault
@@ -95,14 +93,14 @@ def skipped_revisions(reader: EngineReader) -> range:
 # ---- single keys ----------------------------------------------------------------------------
 
 
-def record_at(reader: EngineReader, at: bytes) -> bytes:
+def record_at(reader: Lookup, at: bytes) -> bytes:
     """Return the REV record that another table refers to."""
     record = reader.get(Table.REV, at)
     assert record is not None, "a table refers to a record missing from REV"
     return record
 
 
-def item_of(reader: EngineReader, cur_record: bytes) -> Item:
+def item_of(reader: Lookup, cur_record: bytes) -> Item:
     """Return the item of a version, which is a record of CUR, REPLACED or DELETED."""
     at = current_rev_key(cur_record)
     item = decode_item(at, record_at(reader, at))
@@ -129,7 +127,7 @@ def version_before(reader: EngineReader, key: bytes, before: bytes) -> bytes | N
     cur_record = reader.get(Table.CUR, key)
     if cur_record is not None and current_rev_key(cur_record) < before:
         return cur_record
-    start, end = history_key(key, before), history_key(key, _AFTER_ALL)
+    start, end = history_key(key, before), history_key(key, AFTER_ALL)
     for table in (Table.REPLACED, Table.DELETED):
         for _, cur_record in reader.scan(table, start, end):
             if current_rev_key(cur_record) < before:
@@ -192,7 +190,7 @@ def versions_before(
     if deleted.resume is not None:
         # The chunk ends at the key that DELETED was cut off in, which is looked up in full.
         last, _ = split_history_key(deleted.keys[-1])
-        candidates[last] = _AFTER_ALL
+        candidates[last] = AFTER_ALL
         if reverse:
             ordered, resume = [last, *ordered[bisect_right(ordered, last) :]], last
         else:
@@ -213,10 +211,10 @@ def first_change(
 ) -> bytes:
     """Return a position, from ``at`` on, before which no key of ``ranges`` changes.
 
-    If the ranges have up to ``limit`` versions, that is their next change, or `_AFTER_ALL`. This
+    If the ranges have up to ``limit`` versions, that is their next change, or `AFTER_ALL`. This
     takes the same time however long the history is. Otherwise it is ``at``.
     """
-    positions = [_AFTER_ALL]
+    positions = [AFTER_ALL]
     for start, end in ranges:
         for table in (Table.CUR, Table.REPLACED, Table.DELETED):
             bounds = (start, end) if table is Table.CUR else history_range(start, end)

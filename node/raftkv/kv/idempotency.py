@@ -18,13 +18,12 @@ that would survive its replacement. Its ``caller`` is the token and its ``scope`
 a retry is recognized if either is unchanged.
 """
 
-from collections.abc import Callable
 from itertools import islice
 
 from msgspec.structs import replace
 
 from raftkv.kv.commands import Once, ScopedOnce
-from raftkv.kv.engine import Table
+from raftkv.kv.engine import Lookup, Table
 from raftkv.kv.outcomes import (
     Got,
     IdempotencyMismatch,
@@ -41,16 +40,14 @@ from raftkv.kv.records import OnceRecord, decode_once, encode_number, encode_onc
 from raftkv.kv.slice import Slice, Steps
 
 
-def find(
-    get: Callable[[Table, bytes], bytes | None], once: Once
-) -> tuple[bytes, OnceRecord | None]:
+def find(reader: Lookup, once: Once) -> tuple[bytes, OnceRecord | None]:
     """Return the key of the caller's record in ONCE, and the record if it exists."""
-    data = get(Table.ONCE, once.key)
+    data = reader.get(Table.ONCE, once.key)
     first = None if data is None else decode_once(data)
     if not isinstance(once, ScopedOnce):
         return once.key, first
     scoped_key = once.key + b"\0" + once.scope
-    if (data := get(Table.ONCE, scoped_key)) is not None:
+    if (data := reader.get(Table.ONCE, scoped_key)) is not None:
         return scoped_key, decode_once(data)
     if first is None or first.caller == once.caller:
         return once.key, first
@@ -60,7 +57,7 @@ def find(
 
 def recall(slice_: Slice, once: Once) -> Replayed | IdempotencyMismatch | None:
     """Return the outcome for a key that was used before, or None if the key is new."""
-    _, record = find(slice_.buffer.get, once)
+    _, record = find(slice_.buffer, once)
     if record is None:
         return None
     if record.fingerprint != once.fingerprint:
@@ -82,7 +79,7 @@ def remember(slice_: Slice, once: Once, outcome: PlainOutcome) -> None:
     stored = OnceRecord(ends_at_ms, once.fingerprint, encode_outcome(_without_values(outcome)))
     key = once.key
     if isinstance(once, ScopedOnce):
-        key, _ = find(slice_.buffer.get, once)
+        key, _ = find(slice_.buffer, once)
         stored = replace(stored, caller=once.caller, scope=once.scope)
     before = slice_.logical_bytes
     slice_.set(Table.ONCE, key, encode_once(stored))

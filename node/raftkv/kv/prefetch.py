@@ -18,6 +18,7 @@ from raftkv.kv.engine import EngineReader, Table
 from raftkv.kv.history import item_before, previous_item, versions_before
 from raftkv.kv.ranges import Range
 from raftkv.kv.records import (
+    AFTER_ALL,
     attached_range,
     current_rev_key,
     encode_number,
@@ -38,7 +39,6 @@ _GROUP_RECORDS: Final = 8  # read by one thread, one after the other
 # A command on more keys reads the others on the event loop, in turns that are bounded by time.
 _COMMAND_KEYS_MAX: Final = 4096
 _COMMAND_BYTES_MAX: Final = 4 << 20
-_AFTER_ALL: Final = b"\xff"  # greater than every position
 
 
 class Residency(Enum):
@@ -237,7 +237,7 @@ def _read_key(reader: EngineReader, key: bytes, history: Table | None, *, with_v
     if version is None:
         return 0
     if history is not None:
-        reader.get(history, history_key(key, _AFTER_ALL))
+        reader.get(history, history_key(key, AFTER_ALL))
     return _read_value(reader, version) if with_value else 0
 
 

@@ -36,6 +36,7 @@ PAUSED_KEY: Final = b"paused"
 CHAIN_HASH_BYTES: Final = 32
 
 REV_KEY_BYTES: Final = 10
+AFTER_ALL: Final = b"\xff"  # greater than every position
 _REV_KEY: Final = struct.Struct(">QH")
 # Later sub-revisions sort between the last short one and `rev_key_last`. In a record with a fixed
 # layout, their four additional bytes come at the end.
@@ -240,11 +241,6 @@ def is_tombstone(data: bytes) -> bool:
 def is_first_version(data: bytes) -> bool:
     """Return whether the REV record of a write created its key."""
     return data[9:17] == _FIRST_VERSION
-
-
-def decode_value(data: bytes) -> bytes:
-    """Extract the value from the REV record of a write."""
-    return data[_REV.size + int.from_bytes(data[_REV.size - 2 : _REV.size], "big") :]
 
 
 # ---- leases, locks, idempotency records -----------------------------------------------------

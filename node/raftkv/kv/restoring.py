@@ -13,7 +13,6 @@ Nothing else that clients hold from the old cluster may remain valid by accident
 """
 
 from collections.abc import Iterable, Iterator
-from itertools import islice
 from typing import Final
 
 import msgspec
@@ -241,15 +240,11 @@ def _reissue_lock(slice_: Slice, name: bytes, lock: Lock) -> None:
 
 def _batches(engine: Engine, table: Table) -> Iterator[list[Pair]]:
     """Scan a table in batches, between which the engine may be written."""
-    last = None
-    while True:
+    start: bytes | None = b""
+    while start is not None:
         with engine.read() as reader:
-            pairs = (pair for pair in reader.scan(table, last or b"", None) if pair[0] != last)
-            batch = list(islice(pairs, _BATCH_RECORDS))
-        if not batch:
-            return
-        yield batch
-        last = batch[-1][0]
+            keys, values, start = reader.chunk(table, start, None, _BATCH_RECORDS)
+        yield list(zip(keys, values, strict=True))
 
 
 def _clear(engine: Engine, table: Table) -> int:

@@ -22,6 +22,7 @@ from google_crc32c import extend as crc32c
 
 from raftkv.kv.commands import LEVEL_WITHOUT_LIMITS, NEGATIVE_LEASE_MIN
 from raftkv.kv.engine import EngineWriter, Pair, Table
+from raftkv.kv.history import item_of
 from raftkv.kv.outcomes import Item, LockGrant, Written
 from raftkv.kv.pins import Pins
 from raftkv.kv.records import (
@@ -33,9 +34,7 @@ from raftkv.kv.records import (
     current_rev_key,
     deadline_key,
     decode_current,
-    decode_item,
     decode_lease,
-    decode_value,
     encode_current,
     encode_lease,
     encode_number,
@@ -182,12 +181,12 @@ class Slice:
         return current
 
     def value(self, current: Current) -> bytes:
-        return decode_value(self._record_of(current))
+        return item_of(self.buffer, current.encoded).value
 
     def item(self, key: bytes) -> Item | None:
         """Return the item under ``key``, or None if it does not exist."""
         current = self.look_up(key)
-        return None if current is None else decode_item(current.rev_key, self._record_of(current))
+        return None if current is None else item_of(self.buffer, current.encoded)
 
     def store(self, key: bytes, value: bytes, current: Current | None, lease: int = 0) -> Written:
         """Store ``value`` under ``key``, whose record is ``current``.
@@ -241,11 +240,6 @@ class Slice:
                     self._detach(key, current_rev_key(cur_record), lease)
                     if lease != ended_lease:
                         self._count_key(lease, -1)
-
-    def _record_of(self, current: Current) -> bytes:
-        record = self.buffer.get(Table.REV, current.rev_key)
-        assert record is not None, "CUR refers to a record missing from REV"
-        return record
 
     # ---- ranges -----------------------------------------------------------------------------
 

@@ -59,7 +59,7 @@ from raftkv.kv.commands import (
 )
 from raftkv.kv.engine import Engine, EngineReader, EngineWriter, StoreError, Table
 from raftkv.kv.etcd_level0 import LimitedTransaction
-from raftkv.kv.history import RevisionCompacted, check_not_compacted, item_before
+from raftkv.kv.history import RevisionCompacted, check_not_compacted, item_before, item_of
 from raftkv.kv.outcomes import (
     Applied,
     Branched,
@@ -82,9 +82,7 @@ from raftkv.kv.records import (
     PAUSED_KEY,
     USERS_KEY,
     Meta,
-    current_rev_key,
     decode_hashes,
-    decode_item,
     decode_lease,
     decode_meta,
     decode_number,
@@ -395,12 +393,7 @@ class Store:
         if self._paused is not None:
             return item_before(reader, key, rev_key(self.revision + 1, 0))
         version = reader.get(Table.CUR, key)
-        if version is None:
-            return None
-        at = current_rev_key(version)
-        record = reader.get(Table.REV, at)
-        assert record is not None, "CUR refers to a record missing from REV"
-        return decode_item(at, record)
+        return None if version is None else item_of(reader, version)
 
 
 # ---- running an entry's commands ------------------------------------------------------------

@@ -191,8 +191,8 @@ def status_of(node: Node, now: float) -> Status:
 
 def vitals_of(node: Node) -> Vitals:
     volume = node.space.measured
-    sizes = (None, None) if volume is None else (volume.total_bytes, volume.free_bytes)
-    return Vitals(node.health.lag_seconds, *sizes, node.waited_seconds)
+    total, free = (None, None) if volume is None else (volume.total_bytes, volume.free_bytes)
+    return Vitals(node.health.lag_seconds, total, free, node.waited_seconds)
 
 
 def alarms_of(node: Node) -> tuple[NodeId, ...]:

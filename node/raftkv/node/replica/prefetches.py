@@ -21,11 +21,10 @@ from raftkv.kv.prefetch import (
     fetches_of,
 )
 from raftkv.kv.ranges import GetEach, Range
-from raftkv.kv.records import rev_key_last
+from raftkv.kv.records import AFTER_ALL, rev_key_last
 from raftkv.node.events import Get, Prefetch, Prefetched, Query, ReadTxn
 
 _HOT_KEYS: Final = 4096  # in each of two generations
-_LATEST: Final = b"\xff" * 8  # greater than every position
 
 
 class Prefetches:
@@ -89,7 +88,7 @@ def _fetch_of(query: Query) -> Fetch | None:
         case Get():
             return fetch_items([query.key], _before(query.revision), 0)
         case LastChange():
-            return fetch_items([query.key], _LATEST, 0)
+            return fetch_items([query.key], AFTER_ALL, 0)
         case GetEach():
             return fetch_items(query.keys, _before(query.revision), query.bytes_max)
         case Range() if query.end is None or query.start < query.end:
@@ -104,4 +103,4 @@ def _fetch_of(query: Query) -> Fetch | None:
 
 def _before(revision: int) -> bytes:
     """Return the position after ``revision``, where 0 means the latest."""
-    return rev_key_last(revision) if revision > 0 else _LATEST
+    return rev_key_last(revision) if revision > 0 else AFTER_ALL

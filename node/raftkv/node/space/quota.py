@@ -145,7 +145,7 @@ class Quota:
         if store.once_count < self._once_count_max and store.once_bytes < self._once_bytes_max:
             return False
         with store.engine.read() as reader:
-            return idempotency.find(reader.get, once)[1] is None
+            return idempotency.find(reader, once)[1] is None
 
 
 def _needs_space(part: object) -> bool:
