@@ -21,14 +21,7 @@ from msgspec.structs import replace
 
 from raftkv.kv.commands import AcquireLock, KeepLockAlive, LeaveLock
 from raftkv.kv.engine import Table
-from raftkv.kv.outcomes import (
-    LockBusy,
-    LockGrant,
-    LockHeld,
-    LockLost,
-    LockQueued,
-    LockReleased,
-)
+from raftkv.kv.outcomes import LockBusy, LockGrant, LockHeld, LockLost, LockQueued, LockReleased
 from raftkv.kv.records import Lock, Waiter, decode_lock, encode_lock
 from raftkv.kv.slice import Slice
 

@@ -18,29 +18,11 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from raftkv.kv import records
 from raftkv.kv.archive import Revision, Segment
 from raftkv.kv.commands import COMMAND_LEVEL, ETCD_LEASE
 from raftkv.kv.engine import Engine, Pair, StoreError, Table
-from raftkv.kv.records import (
-    ALARMS_KEY,
-    CHAIN_HASH_BYTES,
-    ETCD_KEY,
-    HASHES_KEY,
-    LEVEL_KEY,
-    META_KEY,
-    SKIPPED_KEY,
-    Lease,
-    Lock,
-    Meta,
-    decode_lease,
-    decode_lock,
-    decode_meta,
-    decode_number,
-    encode_lease,
-    encode_lock,
-    encode_meta,
-    encode_number,
-)
+from raftkv.kv.records import Lease, Lock, Meta, decode_number, encode_lease, encode_number
 from raftkv.kv.slice import Slice
 from raftkv.kv.store import SLICE_BYTES_MAX
 
@@ -117,16 +99,16 @@ def restore(
         StoreError: the engine fails or is empty, or the segments do not continue its state.
     """
     with engine.read() as reader:
-        data = reader.get(Table.META, META_KEY)
+        data = reader.get(Table.META, records.META_KEY)
     if data is None:
         raise StoreError("there is no state to restore")
-    meta = decode_meta(data)
+    meta = records.decode_meta(data)
     freed_bytes = _clear(engine, Table.ONCE) + _clear(engine, Table.ONCE_END)
     meta = replace(
         meta,
         applied_index=applied_index,
         logical_bytes=meta.logical_bytes - freed_bytes,
-        chain_hash=bytes(CHAIN_HASH_BYTES),
+        chain_hash=bytes(records.CHAIN_HASH_BYTES),
         once_count=0,
         once_bytes=0,
     )
@@ -138,18 +120,21 @@ def restore(
     ancestors = (*(previous.ancestors if previous else ()), parent_id)[-_ANCESTORS_MAX:]
     with engine.write() as writer:
         # Alarms name members of the old cluster. The first etcd client enables its API again.
-        writer.delete(Table.META, (HASHES_KEY, ETCD_KEY, ALARMS_KEY, SKIPPED_KEY))
+        writer.delete(
+            Table.META,
+            (records.HASHES_KEY, records.ETCD_KEY, records.ALARMS_KEY, records.SKIPPED_KEY),
+        )
         if keeps_history:
             # Without this, the first sweep would remove the changes at the compacted revision.
-            writer.put(Table.META, ETCD_KEY, b"1")
+            writer.put(Table.META, records.ETCD_KEY, b"1")
             skipped = encode_number(first_skipped) + encode_number(meta.revision)
-            writer.put(Table.META, SKIPPED_KEY, skipped)
+            writer.put(Table.META, records.SKIPPED_KEY, skipped)
         else:
             meta = replace(meta, compacted_revision=meta.revision)
-        writer.put(Table.META, META_KEY, encode_meta(meta))
+        writer.put(Table.META, records.META_KEY, records.encode_meta(meta))
         writer.put(Table.META, _ORIGIN_KEY, msgspec.msgpack.encode(Origin(ancestors, now_ms)))
         # The keys may need this level, and only this version can read the new cluster's snapshot.
-        writer.put(Table.META, LEVEL_KEY, bytes((COMMAND_LEVEL,)))
+        writer.put(Table.META, records.LEVEL_KEY, bytes((COMMAND_LEVEL,)))
 
 
 def check_continuity(
@@ -220,9 +205,9 @@ def _restart_leases(engine: Engine, meta: Meta) -> Meta:
                 slice_ = Slice(writer, meta)
                 for key, value in batch:
                     if table is Table.LEASE:
-                        slice_.renew_lease(decode_number(key), decode_lease(value))
+                        slice_.renew_lease(decode_number(key), records.decode_lease(value))
                     else:
-                        _reissue_lock(slice_, key, decode_lock(value))
+                        _reissue_lock(slice_, key, records.decode_lock(value))
                 slice_.write()
                 meta = slice_.meta(meta.applied_index, meta.chain_hash)
     return meta
@@ -235,7 +220,7 @@ def _reissue_lock(slice_: Slice, name: bytes, lock: Lock) -> None:
     slice_.set(Table.LEASE, encode_number(lock.token), encode_lease(replace(old, lock=b"")))
     slice_.start_command()
     token = slice_.add_lease(lock.ttl_ms, old.keys_max, lock=name)
-    slice_.set(Table.LOCK, name, encode_lock(Lock(token, lock.owner, lock.ttl_ms)))
+    slice_.set(Table.LOCK, name, records.encode_lock(Lock(token, lock.owner, lock.ttl_ms)))
 
 
 def _batches(engine: Engine, table: Table) -> Iterator[list[Pair]]:

@@ -21,42 +21,8 @@ from typing import Any, Final, cast
 
 import msgspec
 
-from raftkv.kv import compaction, etcd, idempotency, keys, leases, locks
-from raftkv.kv.commands import (
-    COMMAND_LEVEL,
-    AcquireLock,
-    Append,
-    ChangeUsers,
-    Command,
-    Compact,
-    Delete,
-    DeleteRange,
-    EnableEtcd,
-    EtcdCompact,
-    EtcdGrant,
-    EtcdGrantNegative,
-    EtcdSweep,
-    EtcdTxn,
-    Expire,
-    Fenced,
-    GrantLease,
-    Increment,
-    KeepLeaseAlive,
-    KeepLockAlive,
-    LeaderCommand,
-    LeaveLock,
-    Once,
-    Put,
-    RaiseLevel,
-    ReleaseLock,
-    ReturnPrevious,
-    RevokeLease,
-    SetAlarm,
-    Stamp,
-    Sweep,
-    Txn,
-    decode_batch,
-)
+from raftkv.kv import commands, compaction, etcd, idempotency, keys, leases, locks, records
+from raftkv.kv.commands import COMMAND_LEVEL, Command, EtcdSweep, LeaderCommand, Sweep, decode_batch
 from raftkv.kv.engine import Engine, EngineReader, EngineWriter, StoreError, Table
 from raftkv.kv.etcd_level0 import LimitedTransaction
 from raftkv.kv.history import RevisionCompacted, check_not_compacted, item_before, item_of
@@ -73,25 +39,7 @@ from raftkv.kv.outcomes import (
     PlainOutcome,
 )
 from raftkv.kv.pins import Pins
-from raftkv.kv.records import (
-    ALARMS_KEY,
-    ETCD_KEY,
-    HASHES_KEY,
-    LEVEL_KEY,
-    META_KEY,
-    PAUSED_KEY,
-    USERS_KEY,
-    Meta,
-    decode_hashes,
-    decode_lease,
-    decode_meta,
-    decode_number,
-    encode_hashes,
-    encode_meta,
-    encode_number,
-    rev_key,
-    revision_of,
-)
+from raftkv.kv.records import HASHES_KEY, META_KEY, PAUSED_KEY, Meta, decode_number, encode_number
 from raftkv.kv.rewrite import Rewrite
 from raftkv.kv.slice import CHUNK_KEYS, FIRST_CHUNK_KEYS, Slice, Steps
 from raftkv.kv.txn import transact
@@ -149,20 +97,20 @@ class Store:
             if reader.get(Table.META, PAUSED_KEY) is not None:
                 raise StoreError("the previous process stopped in the middle of an entry")
             #: The level that all members support (`raftkv.kv.commands.RaiseLevel`), or 0.
-            self.command_level = int.from_bytes(reader.get(Table.META, LEVEL_KEY) or b"")
+            self.command_level = int.from_bytes(reader.get(Table.META, records.LEVEL_KEY) or b"")
             data = reader.get(Table.META, META_KEY)
             hashes = reader.get(Table.META, HASHES_KEY)
             #: Whether etcd's API is enabled, which requires that all members support it.
-            self.etcd_enabled = reader.get(Table.META, ETCD_KEY) is not None
-            users = reader.get(Table.META, USERS_KEY)
+            self.etcd_enabled = reader.get(Table.META, records.ETCD_KEY) is not None
+            users = reader.get(Table.META, records.USERS_KEY)
             #: The members with a raised NOSPACE alarm.
-            self.alarms = etcd.decode_alarms(reader.get(Table.META, ALARMS_KEY) or b"")
-        self._publish(Meta() if data is None else decode_meta(data))
+            self.alarms = etcd.decode_alarms(reader.get(Table.META, records.ALARMS_KEY) or b"")
+        self._publish(Meta() if data is None else records.decode_meta(data))
         #: The last revision that a client of etcd's API may have compacted, as opposed to the
         #: leader. The tables do not record that, so all earlier compactions count.
         self.client_compaction = self.compacted_revision
         #: Index and chain hash at the last multiples of `HASH_INTERVAL`, ascending.
-        self.hashes = () if hashes is None else decode_hashes(hashes)
+        self.hashes = () if hashes is None else records.decode_hashes(hashes)
         #: Users, roles and permissions of etcd's API.
         self.users: Users = NO_USERS if users is None else decode_users(users)
 
@@ -202,7 +150,7 @@ class Store:
 
     def _sweep_command(self) -> type[Sweep | EtcdSweep]:
         """`EtcdSweep` keeps the compacted revision, unless a `Sweep` has started to remove it."""
-        is_started = revision_of(self.swept_position) == self.compacted_revision > 0
+        is_started = records.revision_of(self.swept_position) == self.compacted_revision > 0
         return EtcdSweep if self.etcd_enabled and not is_started else Sweep
 
     @property
@@ -238,22 +186,22 @@ class Store:
         if limit <= 0 or not (needs_sweep or self.is_time_needed):
             return []
         end = encode_number(now_ms + 1)
-        commands: list[LeaderCommand] = []
+        due: list[LeaderCommand] = []
         with self.engine.read() as reader:
             if needs_sweep or next(reader.scan(Table.ONCE_END, b"", end), None) is not None:
-                commands.append(self._sweep_command()(SWEEP_RECORDS))
-            ended = islice(reader.scan(Table.DEADLINE, b"", end), limit - len(commands))
+                due.append(self._sweep_command()(SWEEP_RECORDS))
+            ended = islice(reader.scan(Table.DEADLINE, b"", end), limit - len(due))
             key_count = 0
             for deadline, _ in ended:
                 if key_count >= KEYS_EXPIRED_TOGETHER:
                     break
                 record = reader.get(Table.LEASE, deadline[8:])
                 assert record is not None, "DEADLINE refers to a lease that does not exist"
-                lease = decode_lease(record)
+                lease = records.decode_lease(record)
                 if not spares(now_ms - lease.ends_at_ms, lease.ttl_ms):
-                    commands.append(Expire(decode_number(deadline[8:])))
+                    due.append(commands.Expire(decode_number(deadline[8:])))
                     key_count += lease.key_count
-        return commands
+        return due
 
     def apply(
         self, entries: Sequence[Entry], *, stops_at_compaction: bool = False
@@ -298,7 +246,7 @@ class Store:
                 slice_.grants.clear()
                 if index % HASH_INTERVAL == 0:
                     hashes = (*hashes, (index, chain_hash))[-_HASHES_KEPT:]
-                    writer.put(Table.META, HASHES_KEY, encode_hashes(hashes))
+                    writer.put(Table.META, HASHES_KEY, records.encode_hashes(hashes))
                 size_bytes += len(entry.data) + len(encoded)
                 # Some reads and all snapshots wait for a store that is not paused. They would
                 # starve if the next large entry started in the slice that ends a paused one.
@@ -318,7 +266,7 @@ class Store:
                 writer.put(Table.META, PAUSED_KEY, b"1")
             elif was_paused:
                 writer.delete(Table.META, (PAUSED_KEY,))
-            writer.put(Table.META, META_KEY, encode_meta(meta))
+            writer.put(Table.META, META_KEY, records.encode_meta(meta))
         # Update the cached state only now, because ending the write can fail too.
         self._paused = None if steps is None else (slice_, steps)
         self._publish(meta)
@@ -340,7 +288,7 @@ class Store:
             pins=self.pins,
         )
 
-    def read_txn(self, txn: EtcdTxn) -> Branched | EtcdRefused:
+    def read_txn(self, txn: commands.EtcdTxn) -> Branched | EtcdRefused:
         """Evaluate a transaction that is read-only in every branch, in one step.
 
         One that takes too long for that is refused, and must go through the log.
@@ -387,11 +335,11 @@ class Store:
         """Return the item under ``key`` at ``revision``, or raise `RevisionCompacted`."""
         with self.engine.read() as reader:
             check_not_compacted(reader, revision)
-            return item_before(reader, key, rev_key(revision + 1, 0))
+            return item_before(reader, key, records.rev_key(revision + 1, 0))
 
     def _get(self, reader: EngineReader, key: bytes) -> Item | None:
         if self._paused is not None:
-            return item_before(reader, key, rev_key(self.revision + 1, 0))
+            return item_before(reader, key, records.rev_key(self.revision + 1, 0))
         version = reader.get(Table.CUR, key)
         return None if version is None else item_of(reader, version)
 
@@ -405,27 +353,27 @@ def _execute(slice_: Slice, entry: Entry) -> _EntrySteps:
     if entry.type != EntryType.NORMAL:
         return None
     try:
-        commands = decode_batch(entry.data)
+        batch = decode_batch(entry.data)
     except ValueError as error:
         raise ApplyError(f"entry {entry.index} cannot be decoded: {error}") from error
     outcomes: list[Outcome] = []
-    for command in commands:
+    for command in batch:
         slice_.start_command()
         ends_chunk = not slice_.command_count % FIRST_CHUNK_KEYS
         if ends_chunk:
             slice_.write()  # modifying a page may wait for the disk, which the budget must see
-        if outcomes and (ends_chunk or type(command) is not Put):  # a put reads no value
+        if outcomes and (ends_chunk or type(command) is not commands.Put):  # a put reads no value
             yield
         if (do := _IN_ONE_STEP.get(type(command))) is not None:
             outcomes.append(do(slice_, command))
-        elif isinstance(command, Once):
+        elif isinstance(command, commands.Once):
             outcomes.append((yield from _do_once(slice_, command)))
         else:
             outcomes.append((yield from _do(slice_, command)))
     return tuple(outcomes)
 
 
-def _do_once(slice_: Slice, command: Once) -> Steps[Outcome]:
+def _do_once(slice_: Slice, command: commands.Once) -> Steps[Outcome]:
     recalled = idempotency.recall(slice_, command)
     if recalled is not None:
         return recalled
@@ -437,22 +385,22 @@ def _do_once(slice_: Slice, command: Once) -> Steps[Outcome]:
 def _do(slice_: Slice, command: Command) -> Steps[PlainOutcome]:
     """Apply a command. Those that may touch any number of keys do so in steps."""
     match command:
-        case EtcdTxn():
+        case commands.EtcdTxn():
             kind = LimitedTransaction if slice_.has_key_limits else etcd.Transaction
             return (yield from kind(slice_, command).run())
-        case Txn():
+        case commands.Txn():
             return (yield from transact(slice_, command))
-        case DeleteRange():
+        case commands.DeleteRange():
             return (yield from keys.delete_range(slice_, command, command.keys_max))
-        case RevokeLease():
+        case commands.RevokeLease():
             return (yield from leases.revoke(slice_, command))
-        case Expire():
+        case commands.Expire():
             return (yield from leases.expire(slice_, command))
-        case ReleaseLock() | LeaveLock():
+        case commands.ReleaseLock() | commands.LeaveLock():
             return (yield from _release(slice_, command))
         case Sweep() | EtcdSweep():
             return (yield from compaction.sweep(slice_, command))
-        case Fenced():
+        case commands.Fenced():
             if not locks.is_held(slice_, command.name, command.token):
                 return LockLost(slice_.revision)
             return (yield from _do(slice_, command.command))
@@ -460,8 +408,10 @@ def _do(slice_: Slice, command: Command) -> Steps[PlainOutcome]:
             return _IN_ONE_STEP[type(command)](slice_, command)
 
 
-def _release(slice_: Slice, command: ReleaseLock | LeaveLock) -> Steps[PlainOutcome]:
-    if isinstance(command, LeaveLock):
+def _release(
+    slice_: Slice, command: commands.ReleaseLock | commands.LeaveLock
+) -> Steps[PlainOutcome]:
+    if isinstance(command, commands.LeaveLock):
         token = locks.leave(slice_, command)
         if not isinstance(token, int):
             return token
@@ -473,35 +423,35 @@ def _release(slice_: Slice, command: ReleaseLock | LeaveLock) -> Steps[PlainOutc
     return LockReleased(slice_.revision)
 
 
-def _stamp(slice_: Slice, command: Stamp) -> Applied:
+def _stamp(slice_: Slice, command: commands.Stamp) -> Applied:
     slice_.log_time_ms = slice_.after(command.elapsed_ms)
     slice_.effects.note(Table.META, _LOG_TIME_KEY, encode_number(slice_.log_time_ms))
     return Applied(slice_.revision, 0)
 
 
-def _raise_level(slice_: Slice, command: RaiseLevel) -> Applied:
+def _raise_level(slice_: Slice, command: commands.RaiseLevel) -> Applied:
     slice_.command_level = max(slice_.command_level, command.level)
-    slice_.set_meta(LEVEL_KEY, bytes((slice_.command_level,)))
+    slice_.set_meta(records.LEVEL_KEY, bytes((slice_.command_level,)))
     return Applied(slice_.revision, 0)
 
 
 _IN_ONE_STEP: Final[dict[type, Callable[[Slice, Any], PlainOutcome]]] = {
-    Put: keys.put,
-    Delete: keys.do_key_command,
-    Append: keys.do_key_command,
-    Increment: keys.do_key_command,
-    ReturnPrevious: keys.return_previous,
-    GrantLease: leases.grant,
-    KeepLeaseAlive: leases.keep_alive,
-    AcquireLock: locks.acquire,
-    KeepLockAlive: locks.keep_alive,
-    Stamp: _stamp,
-    Compact: compaction.compact,
-    RaiseLevel: _raise_level,
-    EnableEtcd: etcd.enable_etcd_api,
-    EtcdGrant: etcd.grant,
-    EtcdGrantNegative: etcd.grant,
-    EtcdCompact: etcd.compact,
-    ChangeUsers: etcd.change_users,
-    SetAlarm: etcd.set_alarm,
+    commands.Put: keys.put,
+    commands.Delete: keys.do_key_command,
+    commands.Append: keys.do_key_command,
+    commands.Increment: keys.do_key_command,
+    commands.ReturnPrevious: keys.return_previous,
+    commands.GrantLease: leases.grant,
+    commands.KeepLeaseAlive: leases.keep_alive,
+    commands.AcquireLock: locks.acquire,
+    commands.KeepLockAlive: locks.keep_alive,
+    commands.Stamp: _stamp,
+    commands.Compact: compaction.compact,
+    commands.RaiseLevel: _raise_level,
+    commands.EnableEtcd: etcd.enable_etcd_api,
+    commands.EtcdGrant: etcd.grant,
+    commands.EtcdGrantNegative: etcd.grant,
+    commands.EtcdCompact: etcd.compact,
+    commands.ChangeUsers: etcd.change_users,
+    commands.SetAlarm: etcd.set_alarm,
 }

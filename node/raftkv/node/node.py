@@ -23,6 +23,7 @@ from raftkv.kv.environment import EngineFactory
 from raftkv.kv.listing import find_lock
 from raftkv.kv.store import Store, StoreError
 from raftkv.kv.users import Users
+from raftkv.node import events
 from raftkv.node.cluster.bootstrap import Joining
 from raftkv.node.cluster.outbox import CommitNotices, Outbox, RoundTrips
 from raftkv.node.cluster.reports import Reports
@@ -30,44 +31,16 @@ from raftkv.node.cluster.supervisor import Supervisor
 from raftkv.node.cluster.versions import Versions
 from raftkv.node.events import (
     Advanced,
-    AwaitWatches,
-    BackupEndRequest,
-    BackupReadRequest,
-    BackupRequest,
-    BootstrapRequest,
-    CancelRequest,
-    CommitTimerExpired,
-    ConfigChangeRequest,
     Continue,
-    DefragmentRequest,
-    DiskDone,
-    Drained,
-    DrainRequest,
     Effect,
-    Event,
-    FinalizeUpgrade,
-    FrameReceived,
     HistoryCompacted,
-    HoldUpgrade,
-    IdAssigned,
-    LockRequest,
-    PeerDown,
     PeersChanged,
-    PeerUp,
-    PollMembers,
-    Prefetched,
-    ReadRequest,
     Reply,
     Result,
     RoleChanged,
-    SnapshotRequest,
     Stop,
     SubmitDisk,
-    Tick,
-    TransferRequest,
     UsersKnown,
-    VolumeMeasured,
-    WriteRequest,
 )
 from raftkv.node.messages import (
     AdminReply,
@@ -219,32 +192,32 @@ class Node:
         self.leader_seen_at: float | None = None
         self.is_stopped = False
         self._handlers: dict[type, Callable[..., None]] = {
-            Tick: self._on_tick,
-            CommitTimerExpired: self._on_commit_timer,
-            AwaitWatches: self.applying.await_watches,
-            FrameReceived: self._on_frame,
-            IdAssigned: self._on_id_assigned,
-            PeerUp: self._on_peer_up,
-            PeerDown: self._on_peer_down,
-            DiskDone: self._disk.complete,
-            Prefetched: self._prefetches.on_done,
-            WriteRequest: self.writes.on_write,
-            LockRequest: self.writes.on_lock,
-            ReadRequest: self.reads.on_read,
-            CancelRequest: self._on_cancel,
-            ConfigChangeRequest: self.admin.on_request,
-            TransferRequest: self.admin.on_request,
-            BootstrapRequest: self._on_bootstrap,
-            DrainRequest: self._on_drain,
-            SnapshotRequest: self._on_snapshot_request,
-            BackupRequest: self._on_snapshot_request,
-            DefragmentRequest: self._on_defragment,
-            VolumeMeasured: self._on_volume_measured,
-            BackupReadRequest: self.snapshots.backups.on_read,
-            BackupEndRequest: self.snapshots.backups.on_end,
-            PollMembers: self._on_poll_members,
-            HoldUpgrade: self.versions.on_hold,
-            FinalizeUpgrade: self._on_finalize,
+            events.Tick: self._on_tick,
+            events.CommitTimerExpired: self._on_commit_timer,
+            events.AwaitWatches: self.applying.await_watches,
+            events.FrameReceived: self._on_frame,
+            events.IdAssigned: self._on_id_assigned,
+            events.PeerUp: self._on_peer_up,
+            events.PeerDown: self._on_peer_down,
+            events.DiskDone: self._disk.complete,
+            events.Prefetched: self._prefetches.on_done,
+            events.WriteRequest: self.writes.on_write,
+            events.LockRequest: self.writes.on_lock,
+            events.ReadRequest: self.reads.on_read,
+            events.CancelRequest: self._on_cancel,
+            events.ConfigChangeRequest: self.admin.on_request,
+            events.TransferRequest: self.admin.on_request,
+            events.BootstrapRequest: self._on_bootstrap,
+            events.DrainRequest: self._on_drain,
+            events.SnapshotRequest: self._on_snapshot_request,
+            events.BackupRequest: self._on_snapshot_request,
+            events.DefragmentRequest: self._on_defragment,
+            events.VolumeMeasured: self._on_volume_measured,
+            events.BackupReadRequest: self.snapshots.backups.on_read,
+            events.BackupEndRequest: self.snapshots.backups.on_end,
+            events.PollMembers: self._on_poll_members,
+            events.HoldUpgrade: self.versions.on_hold,
+            events.FinalizeUpgrade: self._on_finalize,
         }
 
     # ---- the host's interface ---------------------------------------------------------------
@@ -295,7 +268,7 @@ class Node:
         )
         return self._take_effects()
 
-    def handle(self, events: Sequence[Event], now: float) -> Iterator[Effect]:
+    def handle(self, inputs: Sequence[events.Event], now: float) -> Iterator[Effect]:
         """Process the events of one loop turn, and yield the resulting effects.
 
         The caller must perform every effect as it is yielded. Messages and disk writes come before
@@ -306,7 +279,7 @@ class Node:
             return
         self._now = now
         try:
-            for event in events:
+            for event in inputs:
                 self._handlers[type(event)](event)
             if self.core is not None:
                 is_ticking, self._is_tick_taken = self._is_tick_taken, False
@@ -338,7 +311,7 @@ class Node:
             raise
         yield from self._take_effects()
 
-    def may_wait(self, event: Event) -> bool:
+    def may_wait(self, event: events.Event) -> bool:
         """Return whether ``event`` causes no work, and so can be delivered with the next one.
 
         This applies to a follower's acknowledgment and to the completion of the leader's own
@@ -347,14 +320,14 @@ class Node:
         """
         if self.core is None:
             return False
-        if type(event) is DiskDone:
+        if type(event) is events.DiskDone:
             return (
                 not isinstance(event.results, DiskError)
                 and len(self._disk) == 1  # only the WAL write is running
                 and not self._wal_writes.waiting
                 and self.core.raft.can_defer_write_completion()
             )
-        return type(event) is FrameReceived and _is_idle_ack(self.core, event.frame)
+        return type(event) is events.FrameReceived and _is_idle_ack(self.core, event.frame)
 
     def idle_ticks(self) -> int:
         """Return how many ticks the host may sleep through, or 0 if anything waits for ticks.
@@ -421,10 +394,10 @@ class Node:
         if raft.contacts:
             self._peers_changed(self.core)
 
-    def _on_bootstrap(self, request: BootstrapRequest) -> None:
+    def _on_bootstrap(self, request: events.BootstrapRequest) -> None:
         self._joining.bootstrap(self.core, request, self._peers_changed)
 
-    def _on_id_assigned(self, assigned: IdAssigned) -> None:
+    def _on_id_assigned(self, assigned: events.IdAssigned) -> None:
         if self.core is not None:
             self._joining.take_id(self.core, assigned, self._restart_empty_core)
 
@@ -443,7 +416,7 @@ class Node:
 
     # ---- events -----------------------------------------------------------------------------
 
-    def _on_tick(self, tick: Tick) -> None:
+    def _on_tick(self, tick: events.Tick) -> None:
         core = self.core
         self.applying.is_watched = tick.is_watched
         self.writes.is_slowed = tick.slows_writes
@@ -476,12 +449,11 @@ class Node:
         # A large command delays the ticks. Before a wait, the node may have slept.
         seconds = self._now - (self._waiting_at or self._now - self.settings.tick_seconds)
         self._waiting_at = None
-        if wait := self.writes.waits_for:
-            self.waited_seconds["propose", wait] += seconds
-            self._waiting_at = self._now
-        if wait := self.applying.waits_for(core.store, self._now):
-            self.waited_seconds["apply", wait] += seconds
-            self._waiting_at = self._now
+        applying = self.applying.waits_for(core.store, self._now)
+        for stage, wait in (("propose", self.writes.waits_for), ("apply", applying)):
+            if wait:
+                self.waited_seconds[stage, wait] += seconds
+                self._waiting_at = self._now
 
     def _on_slow_tick(self, core: Core, *, probes_members: bool) -> None:
         now = self._now
@@ -493,11 +465,11 @@ class Node:
         if core.identity.cluster_id is not None:
             self.supervisor.slow_tick(core, now)
 
-    def _on_commit_timer(self, _: CommitTimerExpired) -> None:
+    def _on_commit_timer(self, _: events.CommitTimerExpired) -> None:
         for message in self._commit_notices.take_all():
             self._send(message.receiver, message)
 
-    def _on_frame(self, event: FrameReceived) -> None:
+    def _on_frame(self, event: events.FrameReceived) -> None:
         core, frame = self.core, event.frame
         if core is None:
             return
@@ -563,54 +535,54 @@ class Node:
         if self.snapshots.catch_up.streams and type(message) is AppendResp:
             self.snapshots.catch_up.on_response(core.raft, message)
 
-    def _on_peer_up(self, event: PeerUp) -> None:
+    def _on_peer_up(self, event: events.PeerUp) -> None:
         self.writes.pending.peer_up(event.peer)
         self.admin.pending.peer_up(event.peer)
 
-    def _on_peer_down(self, event: PeerDown) -> None:
+    def _on_peer_down(self, event: events.PeerDown) -> None:
         self.writes.on_peer_down(event.peer)
         self.admin.on_peer_down(event.peer)
         if self.core is not None:
             self.snapshots.on_peer_down(self.core, event.peer)
 
-    def _on_cancel(self, request: CancelRequest) -> None:
+    def _on_cancel(self, request: events.CancelRequest) -> None:
         self.reads.cancel(request.id)
         self.writes.on_cancel(request.id)
         self.admin.pending.cancel(request.id)
         self.space.on_cancel(request.id)
 
-    def _on_snapshot_request(self, request: SnapshotRequest | BackupRequest) -> None:
+    def _on_snapshot_request(self, request: events.SnapshotRequest | events.BackupRequest) -> None:
         if self.core is None:
             self._reply(request.id, Failure(FailureCode.UNINITIALISED, "the node is starting"))
         else:
             self.snapshots.on_request(self.core, request)
 
-    def _on_defragment(self, request: DefragmentRequest) -> None:
+    def _on_defragment(self, request: events.DefragmentRequest) -> None:
         if self.core is None or self.core.identity.cluster_id is None:
             self._reply(request.id, NO_CLUSTER)
         else:
             self.space.on_request(request, self._now)
 
-    def _on_volume_measured(self, volume: VolumeMeasured) -> None:
+    def _on_volume_measured(self, volume: events.VolumeMeasured) -> None:
         if self.core is not None:
             self.space.on_measured(self.core, volume)
 
-    def _on_poll_members(self, event: PollMembers) -> None:
+    def _on_poll_members(self, event: events.PollMembers) -> None:
         if self.core is not None:
             if event.wants_etcd:
                 self.versions.request_etcd(self.core.raft, self._now)
             else:
                 self.reports.poll(self.core.raft, self._now)
 
-    def _on_finalize(self, _: FinalizeUpgrade) -> None:
+    def _on_finalize(self, _: events.FinalizeUpgrade) -> None:
         if self.core is not None:
             self.versions.request_finalize(self.core.raft, self._now)
 
-    def _on_drain(self, request: DrainRequest) -> None:
+    def _on_drain(self, request: events.DrainRequest) -> None:
         self.hand_over.drain(request.avoid, draining=request.draining)
         if request.draining and self.core is not None:
             self._hand_over(self.core)
-        self._reply(request.id, Drained(request.draining))
+        self._reply(request.id, events.Drained(request.draining))
 
     # ---- one turn ---------------------------------------------------------------------------
 

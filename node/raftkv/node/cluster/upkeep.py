@@ -13,14 +13,7 @@ from typing import Final
 
 import msgspec
 
-from raftkv.kv.commands import (
-    Compact,
-    EnableEtcd,
-    LeaderCommand,
-    RaiseLevel,
-    Stamp,
-    encode_command,
-)
+from raftkv.kv.commands import Compact, EnableEtcd, LeaderCommand, RaiseLevel, Stamp, encode_command
 from raftkv.kv.store import Store
 from raftkv.node.cluster.log_time import Delays, LogClock
 from raftkv.node.settings import NodeSettings

@@ -9,25 +9,8 @@ are not decoded while there is space.
 
 from typing import Final
 
-from raftkv.kv import idempotency
-from raftkv.kv.commands import (
-    AcquireLock,
-    Append,
-    EtcdBranch,
-    EtcdGrant,
-    EtcdGrantNegative,
-    EtcdPut,
-    EtcdTxn,
-    Fenced,
-    GrantLease,
-    Increment,
-    Once,
-    Put,
-    ReturnPrevious,
-    Txn,
-    decode_command,
-    is_once,
-)
+from raftkv.kv import commands, idempotency
+from raftkv.kv.commands import Once, decode_command, is_once
 from raftkv.kv.store import Store
 from raftkv.node.messages import FailureCode
 from raftkv.node.problems import ProblemCode
@@ -151,13 +134,21 @@ class Quota:
 def _needs_space(part: object) -> bool:
     """Return whether a command, or a part of a transaction, may add data."""
     match part:
-        case Txn() | EtcdBranch():
+        case commands.Txn() | commands.EtcdBranch():
             return any(map(_needs_space, (*part.success, *part.failure)))
-        case EtcdTxn():
+        case commands.EtcdTxn():
             return _needs_space(part.branch)
-        case Once() | Fenced() | ReturnPrevious():
+        case Once() | commands.Fenced() | commands.ReturnPrevious():
             return _needs_space(part.command)
-        case Put() | EtcdPut() | Append() | Increment() | AcquireLock():
+        case (
+            commands.Put()
+            | commands.EtcdPut()
+            | commands.Append()
+            | commands.Increment()
+            | commands.AcquireLock()
+        ):
             return True
         case _:
-            return isinstance(part, GrantLease | EtcdGrant | EtcdGrantNegative)
+            return isinstance(
+                part, commands.GrantLease | commands.EtcdGrant | commands.EtcdGrantNegative
+            )

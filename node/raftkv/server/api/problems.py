@@ -10,24 +10,8 @@ client would then repeat it.
 from dataclasses import dataclass
 from typing import Final, Literal, NamedTuple
 
-from raftkv.kv.outcomes import (
-    ConditionFailed,
-    CounterOverflow,
-    IdempotencyMismatch,
-    LeaseForbidden,
-    LeaseFull,
-    LeaseNotFound,
-    LockBusy,
-    LockLost,
-    LockQueued,
-    NotACounter,
-    NotYetReached,
-    PlainOutcome,
-    Returned,
-    TooLarge,
-    TooManyKeys,
-    TxnFailed,
-)
+from raftkv.kv import outcomes
+from raftkv.kv.outcomes import PlainOutcome
 from raftkv.node.messages import Failure, FailureCode
 
 CommitOutcome = Literal["not_committed", "committed", "unknown"]
@@ -119,18 +103,18 @@ _BY_FAILURE: Final = {
 
 
 _BY_OUTCOME: Final[dict[type[PlainOutcome], tuple[Kind, str]]] = {
-    TooLarge: (TOO_LARGE, "the result would have {0.value_bytes} bytes"),
-    CounterOverflow: (COUNTER_OVERFLOW, "the sum with {0.value} would overflow 64 bits"),
-    NotYetReached: (FUTURE_REVISION, "the store is at revision {0.revision}"),
-    NotACounter: (NOT_A_COUNTER, "the value is not an integer"),
-    TooManyKeys: (TOO_MANY_KEYS, "the command would change too many keys"),
-    LeaseNotFound: (LEASE_NOT_FOUND, "the lease does not exist"),
-    LeaseFull: (LEASE_FULL, "the lease has the maximum number of keys"),
-    LeaseForbidden: (FORBIDDEN, "the token does not allow this"),
-    LockBusy: (LOCK_HELD, "another owner holds the lock"),
-    LockQueued: (LOCK_HELD, "another owner holds the lock"),
-    LockLost: (LOCK_LOST, "the lock is not currently held with this token"),
-    IdempotencyMismatch: (
+    outcomes.TooLarge: (TOO_LARGE, "the result would have {0.value_bytes} bytes"),
+    outcomes.CounterOverflow: (COUNTER_OVERFLOW, "the sum with {0.value} would overflow 64 bits"),
+    outcomes.NotYetReached: (FUTURE_REVISION, "the store is at revision {0.revision}"),
+    outcomes.NotACounter: (NOT_A_COUNTER, "the value is not an integer"),
+    outcomes.TooManyKeys: (TOO_MANY_KEYS, "the command would change too many keys"),
+    outcomes.LeaseNotFound: (LEASE_NOT_FOUND, "the lease does not exist"),
+    outcomes.LeaseFull: (LEASE_FULL, "the lease has the maximum number of keys"),
+    outcomes.LeaseForbidden: (FORBIDDEN, "the token does not allow this"),
+    outcomes.LockBusy: (LOCK_HELD, "another owner holds the lock"),
+    outcomes.LockQueued: (LOCK_HELD, "another owner holds the lock"),
+    outcomes.LockLost: (LOCK_LOST, "the lock is not currently held with this token"),
+    outcomes.IdempotencyMismatch: (
         IDEMPOTENCY_MISMATCH,
         "this Idempotency-Key was used for another request",
     ),
@@ -177,14 +161,14 @@ def problem_of(failure: Failure) -> ApiProblem:
 
 def problem_of_outcome(outcome: PlainOutcome) -> ApiProblem | None:
     """Return why an applied command changed nothing, or None if it succeeded."""
-    if isinstance(outcome, Returned):
+    if isinstance(outcome, outcomes.Returned):
         return None
     revision = outcome.revision
     match outcome:
-        case ConditionFailed(mod_revision=current):
+        case outcomes.ConditionFailed(mod_revision=current):
             detail = f"the key is at revision {current}" if current else "no such key"
             return ApiProblem(CONDITION_FAILED, detail, revision, mod_revision=current)
-        case TxnFailed():
+        case outcomes.TxnFailed():
             return _problem_of_txn(outcome)
         case _ if type(outcome) in _BY_OUTCOME:
             kind, template = _BY_OUTCOME[type(outcome)]
@@ -193,7 +177,7 @@ def problem_of_outcome(outcome: PlainOutcome) -> ApiProblem | None:
             return None
 
 
-def _problem_of_txn(failed: TxnFailed) -> ApiProblem:
+def _problem_of_txn(failed: outcomes.TxnFailed) -> ApiProblem:
     branch = "success" if failed.succeeded else "failure"
     reason = problem_of_outcome(failed.reason)
     assert reason is not None, "only a failed operation can fail a transaction"
