@@ -144,6 +144,14 @@ def test_a_sweep_is_fetched_if_a_revision_has_many_changes(cold):
     assert needed <= fetched
 
 
+def test_the_fetch_for_a_range_of_long_keys_is_bounded_by_their_size(cold):
+    run(cold.store, *(c.Put(b"long/%04d" % each + bytes(8000), b"") for each in range(1000)))
+    delete = entry(1, c.DeleteRange(b"long/", b"long0", 0))
+    with looked_up() as fetched, cold.store.engine.read() as reader:
+        run_fetch(fetch_entries([delete], b""), reader)
+    assert 2 << 20 < sum(len(key) for _, key in fetched) <= 4 << 20
+
+
 def test_the_rest_of_an_entry_is_fetched_once_it_has_waited_for_the_disk(cold):
     cold.handle(Tick())
     cold.write(REQUEST + 1, c.Compact(cold.store.revision))

@@ -182,7 +182,10 @@ def _touch_range(
     *,
     with_value: bool,
 ) -> Iterable[Fetch]:
-    keys = reader.chunk(Table.CUR, start, end, _COMMAND_KEYS_MAX).keys
+    keys, _, resume = reader.chunk(Table.CUR, start, end, _GROUP_RECORDS)
+    if resume is not None:  # the time to read a key grows with its length
+        count = min(_COMMAND_KEYS_MAX, _COMMAND_BYTES_MAX // max(map(len, keys)))
+        keys += reader.chunk(Table.CUR, resume, end, count - len(keys)).keys
     if not with_value:
         keys = keys[::_GROUP_RECORDS]  # neighbors share their pages
     read = partial(_read_key, history=history, with_value=with_value)
