@@ -22,7 +22,7 @@ from raftkv.kv import records
 from raftkv.kv.archive import Revision, Segment
 from raftkv.kv.commands import COMMAND_LEVEL, ETCD_LEASE
 from raftkv.kv.engine import Engine, Pair, StoreError, Table
-from raftkv.kv.records import Lease, Lock, Meta, decode_number, encode_lease, encode_number
+from raftkv.kv.records import Lease, Lock, Meta
 from raftkv.kv.slice import Slice
 from raftkv.kv.store import SLICE_BYTES_MAX
 
@@ -127,7 +127,7 @@ def restore(
         if keeps_history:
             # Without this, the first sweep would remove the changes at the compacted revision.
             writer.put(Table.META, records.ETCD_KEY, b"1")
-            skipped = encode_number(first_skipped) + encode_number(meta.revision)
+            skipped = records.encode_number(first_skipped) + records.encode_number(meta.revision)
             writer.put(Table.META, records.SKIPPED_KEY, skipped)
         else:
             meta = replace(meta, compacted_revision=meta.revision)
@@ -193,7 +193,9 @@ def _ensure_lease(slice_: Slice, lease: int, ttl_ms: int | None, revision: int) 
         slice_.store_lease(lease, Lease(ttl_ms, slice_.after(ttl_ms), keys_max, 0, is_private))
     elif ttl_ms and ttl_ms != existing.ttl_ms:  # an etcd client has granted the same id again
         slice_.set(
-            Table.LEASE, encode_number(lease), encode_lease(replace(existing, ttl_ms=ttl_ms))
+            Table.LEASE,
+            records.encode_number(lease),
+            records.encode_lease(replace(existing, ttl_ms=ttl_ms)),
         )
 
 
@@ -205,7 +207,7 @@ def _restart_leases(engine: Engine, meta: Meta) -> Meta:
                 slice_ = Slice(writer, meta)
                 for key, value in batch:
                     if table is Table.LEASE:
-                        slice_.renew_lease(decode_number(key), records.decode_lease(value))
+                        slice_.renew_lease(records.decode_number(key), records.decode_lease(value))
                     else:
                         _reissue_lock(slice_, key, records.decode_lock(value))
                 slice_.write()
@@ -217,7 +219,9 @@ def _reissue_lock(slice_: Slice, name: bytes, lock: Lock) -> None:
     # The old lease keeps its keys, but no longer holds the lock.
     old = slice_.lease(lock.token)
     assert old is not None, "a held lock must have a lease"
-    slice_.set(Table.LEASE, encode_number(lock.token), encode_lease(replace(old, lock=b"")))
+    slice_.set(
+        Table.LEASE, records.encode_number(lock.token), records.encode_lease(replace(old, lock=b""))
+    )
     slice_.start_command()
     token = slice_.add_lease(lock.ttl_ms, old.keys_max, lock=name)
     slice_.set(Table.LOCK, name, records.encode_lock(Lock(token, lock.owner, lock.ttl_ms)))

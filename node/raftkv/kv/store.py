@@ -39,7 +39,6 @@ from raftkv.kv.outcomes import (
     PlainOutcome,
 )
 from raftkv.kv.pins import Pins
-from raftkv.kv.records import HASHES_KEY, META_KEY, PAUSED_KEY, Meta, decode_number, encode_number
 from raftkv.kv.rewrite import Rewrite
 from raftkv.kv.slice import CHUNK_KEYS, FIRST_CHUNK_KEYS, Slice, Steps
 from raftkv.kv.txn import transact
@@ -94,18 +93,18 @@ class Store:
         self.pins = Pins()
         self._paused: tuple[Slice, _EntrySteps] | None = None
         with engine.read() as reader:
-            if reader.get(Table.META, PAUSED_KEY) is not None:
+            if reader.get(Table.META, records.PAUSED_KEY) is not None:
                 raise StoreError("the previous process stopped in the middle of an entry")
             #: The level that all members support (`raftkv.kv.commands.RaiseLevel`), or 0.
             self.command_level = int.from_bytes(reader.get(Table.META, records.LEVEL_KEY) or b"")
-            data = reader.get(Table.META, META_KEY)
-            hashes = reader.get(Table.META, HASHES_KEY)
+            data = reader.get(Table.META, records.META_KEY)
+            hashes = reader.get(Table.META, records.HASHES_KEY)
             #: Whether etcd's API is enabled, which requires that all members support it.
             self.etcd_enabled = reader.get(Table.META, records.ETCD_KEY) is not None
             users = reader.get(Table.META, records.USERS_KEY)
             #: The members with a raised NOSPACE alarm.
             self.alarms = etcd.decode_alarms(reader.get(Table.META, records.ALARMS_KEY) or b"")
-        self._publish(Meta() if data is None else records.decode_meta(data))
+        self._publish(records.Meta() if data is None else records.decode_meta(data))
         #: The last revision that a client of etcd's API may have compacted, as opposed to the
         #: leader. The tables do not record that, so all earlier compactions count.
         self.client_compaction = self.compacted_revision
@@ -114,7 +113,7 @@ class Store:
         #: Users, roles and permissions of etcd's API.
         self.users: Users = NO_USERS if users is None else decode_users(users)
 
-    def _publish(self, meta: Meta) -> None:
+    def _publish(self, meta: records.Meta) -> None:
         """Make a state visible. `Meta` explains these attributes, which others only read."""
         self._meta = meta
         self.applied_index, self.chain_hash = meta.applied_index, meta.chain_hash
@@ -172,7 +171,7 @@ class Store:
             firsts = (
                 islice(reader.scan(t, b"", None), 1) for t in (Table.DEADLINE, Table.ONCE_END)
             )
-            return min(decode_number(key) for first in firsts for key, _ in first)
+            return min(records.decode_number(key) for first in firsts for key, _ in first)
 
     def due(
         self, now_ms: int, limit: int, spares: Callable[[int, int], bool] = lambda *_: False
@@ -185,7 +184,7 @@ class Store:
         needs_sweep = not self.is_swept
         if limit <= 0 or not (needs_sweep or self.is_time_needed):
             return []
-        end = encode_number(now_ms + 1)
+        end = records.encode_number(now_ms + 1)
         due: list[LeaderCommand] = []
         with self.engine.read() as reader:
             if needs_sweep or next(reader.scan(Table.ONCE_END, b"", end), None) is not None:
@@ -199,7 +198,7 @@ class Store:
                 assert record is not None, "DEADLINE refers to a lease that does not exist"
                 lease = records.decode_lease(record)
                 if not spares(now_ms - lease.ends_at_ms, lease.ttl_ms):
-                    due.append(commands.Expire(decode_number(deadline[8:])))
+                    due.append(commands.Expire(records.decode_number(deadline[8:])))
                     key_count += lease.key_count
         return due
 
@@ -246,7 +245,7 @@ class Store:
                 slice_.grants.clear()
                 if index % HASH_INTERVAL == 0:
                     hashes = (*hashes, (index, chain_hash))[-_HASHES_KEPT:]
-                    writer.put(Table.META, HASHES_KEY, records.encode_hashes(hashes))
+                    writer.put(Table.META, records.HASHES_KEY, records.encode_hashes(hashes))
                 size_bytes += len(entry.data) + len(encoded)
                 # Some reads and all snapshots wait for a store that is not paused. They would
                 # starve if the next large entry started in the slice that ends a paused one.
@@ -263,10 +262,10 @@ class Store:
                     key_count=self.key_count,
                     logical_bytes=self.logical_bytes,
                 )
-                writer.put(Table.META, PAUSED_KEY, b"1")
+                writer.put(Table.META, records.PAUSED_KEY, b"1")
             elif was_paused:
-                writer.delete(Table.META, (PAUSED_KEY,))
-            writer.put(Table.META, META_KEY, records.encode_meta(meta))
+                writer.delete(Table.META, (records.PAUSED_KEY,))
+            writer.put(Table.META, records.META_KEY, records.encode_meta(meta))
         # Update the cached state only now, because ending the write can fail too.
         self._paused = None if steps is None else (slice_, steps)
         self._publish(meta)
@@ -425,7 +424,7 @@ def _release(
 
 def _stamp(slice_: Slice, command: commands.Stamp) -> Applied:
     slice_.log_time_ms = slice_.after(command.elapsed_ms)
-    slice_.effects.note(Table.META, _LOG_TIME_KEY, encode_number(slice_.log_time_ms))
+    slice_.effects.note(Table.META, _LOG_TIME_KEY, records.encode_number(slice_.log_time_ms))
     return Applied(slice_.revision, 0)
 
 

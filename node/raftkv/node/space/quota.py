@@ -9,8 +9,25 @@ are not decoded while there is space.
 
 from typing import Final
 
-from raftkv.kv import commands, idempotency
-from raftkv.kv.commands import Once, decode_command, is_once
+from raftkv.kv import idempotency
+from raftkv.kv.commands import (
+    AcquireLock,
+    Append,
+    EtcdBranch,
+    EtcdGrant,
+    EtcdGrantNegative,
+    EtcdPut,
+    EtcdTxn,
+    Fenced,
+    GrantLease,
+    Increment,
+    Once,
+    Put,
+    ReturnPrevious,
+    Txn,
+    decode_command,
+    is_once,
+)
 from raftkv.kv.store import Store
 from raftkv.node.messages import FailureCode
 from raftkv.node.problems import ProblemCode
@@ -134,21 +151,13 @@ class Quota:
 def _needs_space(part: object) -> bool:
     """Return whether a command, or a part of a transaction, may add data."""
     match part:
-        case commands.Txn() | commands.EtcdBranch():
+        case Txn() | EtcdBranch():
             return any(map(_needs_space, (*part.success, *part.failure)))
-        case commands.EtcdTxn():
+        case EtcdTxn():
             return _needs_space(part.branch)
-        case Once() | commands.Fenced() | commands.ReturnPrevious():
+        case Once() | Fenced() | ReturnPrevious():
             return _needs_space(part.command)
-        case (
-            commands.Put()
-            | commands.EtcdPut()
-            | commands.Append()
-            | commands.Increment()
-            | commands.AcquireLock()
-        ):
+        case Put() | EtcdPut() | Append() | Increment() | AcquireLock():
             return True
         case _:
-            return isinstance(
-                part, commands.GrantLease | commands.EtcdGrant | commands.EtcdGrantNegative
-            )
+            return isinstance(part, GrantLease | EtcdGrant | EtcdGrantNegative)
