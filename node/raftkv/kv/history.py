@@ -93,7 +93,7 @@ def skipped_revisions(reader: EngineReader) -> range:
 # ---- single keys ----------------------------------------------------------------------------
 
 
-def record_at(reader: Lookup, at: bytes) -> bytes:
+def record_at(reader: EngineReader, at: bytes) -> bytes:
     """Return the REV record that another table refers to."""
     record = reader.get(Table.REV, at)
     assert record is not None, "a table refers to a record missing from REV"
@@ -103,8 +103,9 @@ def record_at(reader: Lookup, at: bytes) -> bytes:
 def item_of(reader: Lookup, cur_record: bytes) -> Item:
     """Return the item of a version, which is a record of CUR, REPLACED or DELETED."""
     at = current_rev_key(cur_record)
-    item = decode_item(at, record_at(reader, at))
-    assert item is not None, "a version refers to a tombstone"
+    record = reader.get(Table.REV, at)
+    item = None if record is None else decode_item(at, record)
+    assert item is not None, "a version refers to a missing record or a tombstone"
     return item
 
 
