@@ -11,7 +11,9 @@ import os
 import shutil
 import threading
 from collections.abc import Callable
+from math import inf
 from pathlib import Path
+from time import monotonic
 from typing import Final
 
 from raftkv.node.events import VolumeMeasured
@@ -21,6 +23,10 @@ from raftkv.storage.layout import IDENTITY, SNAPSHOTS, TEMPORARY_SUFFIX, WAL
 _LOG: Final = logging.getLogger(__name__)
 
 _MEASURE_SECONDS: Final = 0.2
+# A busy node writes megabytes between two measurements. For a while after its files have changed in
+# size, it therefore reads the free space more often, which is cheap.
+_BUSY_CHECK_SECONDS: Final = 0.025
+_BUSY_SECONDS: Final = 10.0
 _RESERVE: Final = "reserve"
 _BLOCK_BYTES: Final = 512  # the unit of `st_blocks`
 
@@ -61,6 +67,7 @@ class VolumeMonitor:
         self._reserve = data / _RESERVE
         self._segment_bytes = segment_bytes
         self._last: VolumeMeasured | None = None
+        self._measured_at = self._changed_at = -inf
         self._closed = threading.Event()
 
     def start(self, report: Callable[[VolumeMeasured], object]) -> None:
@@ -70,7 +77,25 @@ class VolumeMonitor:
     def close(self) -> None:
         self._closed.set()
 
-    def measure(self) -> VolumeMeasured:
+    def check(self, report: Callable[[VolumeMeasured], object], now: float) -> None:
+        """Adjust the reserve, and report a measurement if one is due."""
+        total_bytes, _, free_bytes = shutil.disk_usage(self._data)
+        if not total_bytes:  # some file systems report no size
+            return
+        last = self._last
+        if last and last.free_bytes - free_bytes > budget.reserve_bytes(self._segment_bytes):
+            # This cannot wait until the node's own files have been added up.
+            report(VolumeMeasured(total_bytes, free_bytes, last.own_bytes))
+            self._measured_at = -inf
+        with contextlib.suppress(OSError):  # another program may have taken the space first
+            self._adjust_reserve(total_bytes, free_bytes)
+        if now - self._measured_at >= _MEASURE_SECONDS:
+            self._measured_at, self._last = now, self._measure()
+            if last and last.own_bytes != self._last.own_bytes:
+                self._changed_at = now
+            report(self._last)
+
+    def _measure(self) -> VolumeMeasured:
         volume, last = shutil.disk_usage(self._data), self._last
         if last is not None and (last.total_bytes, last.free_bytes) == (volume.total, volume.free):
             return last  # no file has grown or shrunk
@@ -79,19 +104,16 @@ class VolumeMonitor:
             own_bytes += self._reserve.stat().st_blocks * _BLOCK_BYTES
         # A busy event loop slows this thread down, and may have written megabytes by now.
         free_bytes = min(volume.free, shutil.disk_usage(self._data).free)
-        self._last = VolumeMeasured(volume.total, free_bytes, own_bytes)
-        return self._last
+        return VolumeMeasured(volume.total, free_bytes, own_bytes)
 
-    def adjust_reserve(self, volume: VolumeMeasured) -> None:
+    def _adjust_reserve(self, total_bytes: int, free_bytes: int) -> None:
         reserve_bytes = budget.reserve_bytes(self._segment_bytes)
         exists = self._reserve.exists()
         needed_bytes = max(self._segment_bytes + budget.COMMIT_BYTES, budget.LARGE_COMMAND_BYTES)
-        if exists and volume.free_bytes < needed_bytes:
+        if exists and free_bytes < needed_bytes:
             _LOG.warning("the volume is full: removing %s to keep running", self._reserve)
             self._reserve.unlink()
-        elif not exists and volume.free_bytes > 2 * reserve_bytes + budget.margin_bytes(
-            volume.total_bytes
-        ):
+        elif not exists and free_bytes > 2 * reserve_bytes + budget.margin_bytes(total_bytes):
             descriptor = os.open(self._reserve, os.O_WRONLY | os.O_CREAT, 0o600)
             with os.fdopen(descriptor, "wb"):
                 if hasattr(os, "posix_fallocate"):  # not on macOS
@@ -101,11 +123,9 @@ class VolumeMonitor:
         while True:
             # The log reports a disk that fails. RuntimeError means that the event loop has closed.
             with contextlib.suppress(OSError, RuntimeError):
-                volume = self.measure()
-                if volume.total_bytes:  # some file systems report no size
-                    report(volume)
-                    self.adjust_reserve(volume)
-            if self._closed.wait(_MEASURE_SECONDS):
+                self.check(report, monotonic())
+            is_busy = monotonic() - self._changed_at < _BUSY_SECONDS
+            if self._closed.wait(_BUSY_CHECK_SECONDS if is_busy else _MEASURE_SECONDS):
                 return
 
 
