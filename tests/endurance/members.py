@@ -77,7 +77,7 @@ class Members:
     def _equip(self, node: NodeProcess) -> Member:
         cleanup = self._cleanups[node.name] = AsyncExitStack()
         self._stack.push_async_callback(cleanup.aclose)
-        volume = Volume(node.data, VOLUME_BYTES)
+        volume = Volume(node.data, VOLUME_BYTES, can_stall=False)
         cleanup.callback(volume.remove)
         memory = cleanup.enter_context(memory_group(node.name))
         memory.limit(MEMORY_BYTES)

@@ -26,10 +26,10 @@ def _run(*command: str, may_fail: bool = False) -> str:
     return ended.stdout.strip()
 
 
-def _make_ext4(image: Path, size_bytes: int) -> None:
+def _make_ext4(image: Path, size_bytes: int, *options: str) -> None:
     with image.open("wb") as file:
         file.truncate(size_bytes)
-    _run("mkfs.ext4", "-q", "-m", "0", str(image))
+    _run("mkfs.ext4", "-q", "-m", "0", *options, str(image))
 
 
 class Volume:
@@ -37,9 +37,12 @@ class Volume:
 
     Freezing the outer one simulates a hung device. Freezing the inner one, as backup tools do,
     blocks every write, even to the page cache. On an error the file system becomes read-only.
+
+    A volume that need not stall is closer to a real one. It has a single image and blocks of 4 KiB,
+    so that the kernel takes less CPU time from the nodes.
     """
 
-    def __init__(self, place: Path, size_bytes: int) -> None:
+    def __init__(self, place: Path, size_bytes: int, *, can_stall: bool = True) -> None:
         if os.geteuid() != 0:
             pytest.skip("only the superuser may mount a file system")
         missing = [tool for tool in _TOOLS if shutil.which(tool) is None]
@@ -50,15 +53,17 @@ class Volume:
         self._outer_image = place.with_suffix(".disk.ext4")
         self._image = self._outer / "image.ext4"
         self._filler = place / ".snapshot"  # a name that nodes ignore
-        _make_ext4(self._outer_image, size_bytes + (64 << 20))
         self._outer.mkdir()
         place.mkdir()
         try:
-            _run("mount", "-o", "loop", str(self._outer_image), str(self._outer))
+            if can_stall:
+                _make_ext4(self._outer_image, size_bytes + (64 << 20))
+                _run("mount", "-o", "loop", str(self._outer_image), str(self._outer))
+            _make_ext4(self._image, size_bytes, *(() if can_stall else ("-b4096", "-Jsize=8")))
+            self._mount()
         except AssertionError as error:
+            self.remove()
             pytest.skip(f"no loop device can be mounted here: {error}")
-        _make_ext4(self._image, size_bytes)
-        self._mount()
 
     def _mount(self) -> None:
         # Disable periodic journal commits. They would hang with the disk and block any writer that
@@ -92,6 +97,7 @@ class Volume:
 
     def stall(self) -> None:
         """Make the disk hang until `resume`."""
+        assert self._outer.is_mount(), "this would freeze the host's file system"
         _run("fsfreeze", "-f", str(self._outer))
 
     def freeze(self) -> None:
@@ -100,8 +106,9 @@ class Volume:
 
     def resume(self) -> None:
         """Undo `stall` and `freeze`."""
-        _run("fsfreeze", "-u", str(self._outer), may_fail=True)
-        _run("fsfreeze", "-u", str(self.place), may_fail=True)
+        for place in (self._outer, self.place):
+            if place.is_mount():
+                _run("fsfreeze", "-u", str(place), may_fail=True)
 
     def fail(self) -> None:
         """Trigger a file system error: reads still work, and writes fail with EROFS or EIO."""
@@ -124,6 +131,7 @@ class Volume:
             if place.is_mount():
                 _run("umount", "-l", str(place))
         self._outer_image.unlink(missing_ok=True)
+        self._image.unlink(missing_ok=True)
 
 
 class Volumes:
