@@ -8,6 +8,7 @@ from itertools import pairwise
 import pytest
 
 from raftkv.kv.commands import Compact, Put, Sweep
+from raftkv.kv.engine import Table
 from raftkv.kv.prefetch import Residency, Urgency, fetch_page
 from raftkv.kv.ranges import Range
 from raftkv.kv.store import Store
@@ -112,6 +113,18 @@ def test_a_prefetch_ends_even_if_the_store_was_closed(evicted, tmp_path):
     evicted.engine.close()
     prefetch(cache, calls.append)
     assert not calls
+
+
+@pytest.mark.parametrize("key_bytes", [4, 5000])
+def test_a_prefetch_is_cut_short_once_it_keeps_pages_from_being_reused(tmp_path, key_bytes):
+    with closing(LmdbEngine(str(tmp_path))) as engine:
+        run(Store(engine), *(Put(key.ljust(key_bytes), b"") for key in KEYS))
+        engine.commit()
+        with engine.read_committed() as reader:
+            engine.commit()
+            assert len(reader.chunk(Table.CUR, b"", None, 1000).keys) == len(KEYS)
+            engine.commit()
+            assert len(reader.chunk(Table.CUR, b"", None, 1000).keys) < 10
 
 
 def test_closing_waits_for_a_thread_that_is_reading(tmp_path):

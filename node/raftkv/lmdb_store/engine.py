@@ -164,6 +164,7 @@ class LmdbEngine:
         self.path = path  # updated by the code that renames the directory
         self.budget = Budget()
         self._other_threads = _OtherThreads()
+        self._commit_count = 0
         try:
             self.env = lmdb.open(
                 path,
@@ -199,11 +200,16 @@ class LmdbEngine:
 
     @contextmanager
     def read_committed(self) -> Iterator[EngineReader]:
-        """Open a brief view of the last commit, in any thread. It may raise LMDB's errors."""
+        """Open a brief view of the last commit, in any thread. It may raise LMDB's errors.
+
+        No page is reused while the view is open, so the file grows with each commit. Beside a busy
+        event loop, a thread may need seconds for a chunk, which therefore ends after two commits.
+        """
+        late_count = self._commit_count + 2
         with self._other_threads.reading():
             self._check_open()
             with self.env.begin() as txn:
-                yield LmdbTables(txn, self.databases)
+                yield LmdbTables(txn, self.databases, lambda: self._commit_count >= late_count)
 
     @contextmanager
     def write(self) -> Iterator[EngineWriter]:
@@ -221,6 +227,7 @@ class LmdbEngine:
 
     def commit(self) -> None:
         """Commit, so that the writes survive this process (but not a power loss)."""
+        self._commit_count += 1
         try:
             self._txn.commit()
         except lmdb.Error as error:
@@ -235,7 +242,7 @@ class LmdbEngine:
                 with self._other_threads.excluded():
                     self.env.set_mapsize(self.map_bytes)
             self._txn = self.env.begin(write=True)
-            self._transaction = LmdbTables(self._txn, self.databases, self.budget)
+            self._transaction = LmdbTables(self._txn, self.databases, self.budget.is_overdrawn)
         except lmdb.Error as error:
             raise EngineError(f"LMDB: {error}") from error
 

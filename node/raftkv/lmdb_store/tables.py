@@ -15,7 +15,7 @@ py-lmdb releases the GIL on every call, so the bulk methods make as few calls as
 
 import struct
 from bisect import bisect_left
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from hashlib import blake2b
 from itertools import islice
 from operator import itemgetter
@@ -24,7 +24,6 @@ from typing import Any, Final, TypeAlias
 import lmdb
 from google_crc32c import value as crc32c
 
-from raftkv.kv.budget import Budget
 from raftkv.kv.engine import Chunk, DamagedError, EngineError, Pair, Table, chunk_of, end_of_prefix
 
 # The number of the database for the remainders of long keys. Stored keys contain a hash of it.
@@ -52,9 +51,9 @@ class LmdbTables:
     __slots__ = ("_databases", "_has_long_keys", "_is_late", "_txn", "written_bytes")
 
     def __init__(
-        self, txn: lmdb.Transaction, databases: Sequence[Any], budget: Budget | None = None
+        self, txn: lmdb.Transaction, databases: Sequence[Any], is_late: Callable[[], bool] = bool
     ) -> None:
-        self._is_late = (budget or Budget()).is_overdrawn
+        self._is_late = is_late  # whether to end a chunk early
         self._txn: Any = txn  # its type hints allow for buffers, which are not used here
         self._databases = databases
         self._has_long_keys: bool = txn.cursor(databases[_LONG]).first()
