@@ -7,7 +7,16 @@ from itertools import count
 import pytest
 
 from raftkv.kv.budget import Budget
-from raftkv.kv.commands import LEVEL_3, Compact, Delete, DeleteRange, Put, Txn, encode_command
+from raftkv.kv.commands import (
+    LEVEL_3,
+    Compact,
+    Condition,
+    Delete,
+    DeleteRange,
+    Put,
+    Txn,
+    encode_command,
+)
 from raftkv.kv.store import Store
 from raftkv.node.events import (
     BackupRequest,
@@ -409,6 +418,28 @@ def long_keys(empty):
     for number in range(100):
         alone.write(number + 1, Put((b"k%d" % number).ljust(5000), b""))
     return alone
+
+
+def run_on_a_volume(alone, total_mebibytes, free_mebibytes):
+    """Let three seconds pass on a volume without other files."""
+    space = alone.node.space
+    space._settings = replace(space._settings, segment_bytes=64 << 10, snapshot_bytes_min=64 * MIB)
+    total_bytes, free_bytes = total_mebibytes * MIB, free_mebibytes * MIB
+    until = alone.now + 3
+    while alone.now < until:
+        alone.handle(VolumeMeasured(total_bytes, free_bytes, total_bytes - free_bytes))
+        alone.tick()
+
+
+def test_a_tight_volume_gets_a_snapshot_only_if_that_frees_space(long_keys):
+    alone, space = long_keys, long_keys.node.space
+    space._rewrite_not_before = float("inf")  # a snapshot would follow it
+    run_on_a_volume(alone, 200, 24)
+    assert (space.is_tight, alone.node.snapshots.made_count) == (True, 0)
+    for number in range(101, 121):  # these fill only the log
+        alone.write(number, Put(b"absent", bytes(200_000), Condition(exists=True)))
+    run_on_a_volume(alone, 200, 24)
+    assert alone.node.snapshots.made_count == 1
 
 
 def test_a_large_delete_ends_a_rewrite_that_nobody_asked_for(long_keys):

@@ -258,8 +258,10 @@ class Space:
         if self._usable:
             least_bytes = min(least_bytes, budget.log_bytes_max(max(self._usable)))
         usual = max(1, least_bytes, self._snapshot_bytes // 2)
-        # If space is tight, a snapshot is worth its cost as soon as it frees a segment.
-        return min(usual, self._settings.segment_bytes) if self.is_tight else usual
+        # If space is tight, a snapshot is worth its cost as soon as it frees a segment. It also
+        # takes what the store has gained since the last one, such as the records of a large delete.
+        grown_bytes = max(0, self._used_bytes - self._snapshot_bytes)
+        return min(usual, self._settings.segment_bytes + grown_bytes) if self.is_tight else usual
 
     def _is_rewrite_due(self, core: Core) -> bool:
         store, now, used_bytes = core.store, self._now, self._used_bytes
