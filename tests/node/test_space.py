@@ -442,6 +442,18 @@ def test_a_tight_volume_gets_a_snapshot_only_if_that_frees_space(long_keys):
     assert alone.node.snapshots.made_count == 1
 
 
+@pytest.mark.parametrize(("free_mebibytes", "is_compacted"), [(2, True), (4, False)])
+def test_history_ends_if_it_keeps_a_sparse_store_from_being_rewritten(
+    sparse, free_mebibytes, is_compacted
+):
+    alone, _ = sparse
+    compacted_revision = alone.store.compacted_revision
+    for number in range(101, 111):
+        alone.write(number, Put(b"k0", bytes(200_000)))
+    run_on_a_volume(alone, 22, free_mebibytes)
+    assert (alone.store.compacted_revision > compacted_revision) == is_compacted
+
+
 def test_a_large_delete_ends_a_rewrite_that_nobody_asked_for(long_keys):
     alone = long_keys
     alone.node.space._start_rewrite(alone.node.core)

@@ -170,10 +170,14 @@ class Space:
         elif snapshots.allocated_bytes:
             # The one after it can use the space of the last one, which is about to be removed.
             needed_bytes -= self._snapshot_bytes
-        segment_bytes = self._settings.segment_bytes
-        share_bytes = budget.store_share_bytes(
-            max(self._usable), measured.total_bytes, segment_bytes
-        )
+        segment_bytes, usable_bytes = self._settings.segment_bytes, max(self._usable)
+        # A member without space takes no writes, so two segments are enough for the log. A small
+        # store may use even those, or deleting keys could never free a full volume.
+        snapshots.keep_free_bytes = min(2 * segment_bytes, used_bytes)
+        if not (snapshots.is_creating or store.rewrite or self._has_space_for_copy()):
+            # Only a rewrite gives the free pages back, and the store must shrink before one fits.
+            usable_bytes -= max(0, store.engine.size_bytes() - used_bytes)
+        share_bytes = budget.store_share_bytes(usable_bytes, measured.total_bytes, segment_bytes)
         # A default quota is that of the largest volume, which may be another member's.
         is_default = self._settings.quota_follows_volume
         quota_bytes = budget.QUOTA_BYTES_DEFAULT if is_default else self.quota_bytes
@@ -183,9 +187,6 @@ class Space:
             budget.capacity_bytes(share_bytes, used_bytes, logical_bytes),
             Usage(quota_bytes, logical_bytes),
         )
-        # A member without space takes no writes, so two segments are enough for the log. A small
-        # store may use even those, or deleting keys could never free a full volume.
-        snapshots.keep_free_bytes = min(2 * segment_bytes, used_bytes)
         snapshots.may_keep_log = not self.is_tight
         if self.is_tight and snapshots.last_refusal and store.applied_index:
             self._is_snapshot_pending = True  # only a success ends the problem `SnapshotFailed`
