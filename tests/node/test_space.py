@@ -163,6 +163,18 @@ def test_a_small_volume_stops_only_its_member_until_it_is_enlarged(start, role, 
     assert store(small).compacted_revision == 0
 
 
+@pytest.mark.parametrize(("role", "applies"), [("leader", True), ("follower", False)])
+def test_a_full_follower_stops_applying_before_its_last_megabytes(start, role, applies):
+    script = start(3)
+    full = script.first if role == "leader" else script.followers[0]
+    script.volumes.size_bytes[full] *= 4
+    assert all(script.put(number, 16, 99_000) for number in range(20))
+    script.volumes.fill(full, budget.COMMIT_BYTES + MIB)
+    script.wait(0.5)
+    supervisor = node(full).supervisor
+    assert (supervisor.takes_entries, supervisor.applies_entries) == (False, applies)
+
+
 @pytest.mark.parametrize("role", ["leader", "follower"])
 def test_a_member_with_a_full_volume_fails_alone_and_says_why(start, role):
     script = start(3)

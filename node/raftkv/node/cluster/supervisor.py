@@ -87,9 +87,12 @@ class Supervisor:
         self.takes_entries = not (self._has_failed or is_exhausted or is_behind)
         # The store's file grows with every write while a snapshot reads it.
         is_outgrowing = self._snapshots.is_copying and space.volume.pressure >= Pressure.SHORT
-        self.applies_entries = not is_outgrowing and space.free_bytes >= max(
-            COMMIT_BYTES * self._has_failed, space.large_command_bytes * core.store.is_paused
-        )
+        large_bytes = space.large_command_bytes
+        needed_bytes = max(COMMIT_BYTES * self._has_failed, large_bytes * core.store.is_paused)
+        if self._has_failed and raft.role.kind is not Role.LEADER:
+            # Its backlog can write as much as a large command, and no other member waits for it.
+            needed_bytes = COMMIT_BYTES + large_bytes
+        self.applies_entries = not is_outgrowing and space.free_bytes >= needed_bytes
         self.announce(core, now)
 
     def announce(self, core: Core, now: float) -> None:
