@@ -18,7 +18,7 @@ from raftkv.kv.engine import Chunk, Engine, EngineReader, Table, end_of_prefix
 from raftkv.kv.history import check_not_compacted, count_at, item_before, versions_before
 from raftkv.kv.outcomes import Item
 from raftkv.kv.pins import Pins
-from raftkv.kv.records import PAUSED_KEY, REV_HEADER_BYTES, current_rev_key, decode_items, rev_key
+from raftkv.kv.records import PAUSED_KEY, REV_HEADER_BYTES, current_rev_keys, decode_items, rev_key
 
 __all__ = ["COUNTED_KEYS", "GetEach", "Page", "Range", "end_of_prefix", "read_each", "read_range"]
 
@@ -235,7 +235,7 @@ class _PageReader:
     def _take_values(self, keys: list[bytes], cur_records: list[bytes]) -> int:
         get, table, values = self._reader.get, Table.REV, self._values
         bytes_left, count_before = self._bytes_left, len(values)
-        for key, at in zip(keys, map(current_rev_key, cur_records), strict=False):
+        for key, at in zip(keys, current_rev_keys(cur_records), strict=False):
             record = get(table, at)
             assert record is not None, "a version refers to a record missing from REV"
             size = len(record) - REV_HEADER_BYTES

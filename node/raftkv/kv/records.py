@@ -143,6 +143,11 @@ def current_rev_key(data: bytes) -> bytes:
     return data[:REV_KEY_BYTES] + data[_CUR_BYTES:]
 
 
+def current_rev_keys(records: list[bytes]) -> list[bytes]:
+    """Like `current_rev_key`, without a call for each key of a list."""
+    return [data[:REV_KEY_BYTES] + data[_CUR_BYTES:] for data in records]
+
+
 def current_create_revision(data: bytes) -> int:
     return int.from_bytes(data[REV_KEY_BYTES : REV_KEY_BYTES + 8], "big")
 
