@@ -32,6 +32,14 @@ def _make_ext4(image: Path, size_bytes: int, *options: str) -> None:
     _run("mkfs.ext4", "-q", "-m", "0", *options, str(image))
 
 
+@contextlib.contextmanager
+def _first_mount() -> Iterator[None]:
+    try:
+        yield
+    except AssertionError as error:
+        pytest.skip(f"no loop device can be mounted here: {error}")
+
+
 class Volume:
     """An ext4 image nested inside another ext4 image, mounted at ``place``.
 
@@ -55,15 +63,16 @@ class Volume:
         self._filler = place / ".snapshot"  # a name that nodes ignore
         self._outer.mkdir()
         place.mkdir()
-        try:
-            if can_stall:
-                _make_ext4(self._outer_image, size_bytes + (64 << 20))
+        if can_stall:
+            _make_ext4(self._outer_image, size_bytes + (64 << 20))
+            with _first_mount():
                 _run("mount", "-o", "loop", str(self._outer_image), str(self._outer))
-            _make_ext4(self._image, size_bytes, *(() if can_stall else ("-b4096", "-Jsize=8")))
+            _make_ext4(self._image, size_bytes)
             self._mount()
-        except AssertionError as error:
-            self.remove()
-            pytest.skip(f"no loop device can be mounted here: {error}")
+        else:
+            _make_ext4(self._image, size_bytes, "-b4096", "-Jsize=8")
+            with _first_mount():
+                self._mount()
 
     def _mount(self) -> None:
         # Disable periodic journal commits. They would hang with the disk and block any writer that
