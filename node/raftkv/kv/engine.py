@@ -82,7 +82,6 @@ class EngineReader(Lookup, Protocol):
         An empty ``start`` and an ``end`` of None are unbounded. The next write invalidates the
         iterator.
         """
-        ...
 
     def chunk(
         self, table: Table, start: bytes, end: bytes | None, limit: int, *, reverse: bool = False
@@ -91,7 +90,6 @@ class EngineReader(Lookup, Protocol):
 
         The chunk is shorter if the budget is overdrawn, but it is empty only if the range is.
         """
-        ...
 
     def skim(
         self, table: Table, start: bytes, end: bytes | None, limit: int
@@ -100,7 +98,6 @@ class EngineReader(Lookup, Protocol):
 
         The values may have trailing bytes.
         """
-        ...
 
 
 class EngineWriter(EngineReader, Protocol):
@@ -110,7 +107,6 @@ class EngineWriter(EngineReader, Protocol):
 
     def putmulti(self, table: Table, pairs: Sequence[Pair]) -> None:
         """Store pairs with distinct keys in one call."""
-        ...
 
     def append(self, table: Table, pairs: Sequence[Pair]) -> None:
         """Store pairs whose keys ascend, and are greater than every key in ``table``.
@@ -118,11 +114,9 @@ class EngineWriter(EngineReader, Protocol):
         Unlike `putmulti`, this fills pages completely. Raise `EngineError` if a key is out of order
         or longer than `APPENDED_KEY_BYTES_MAX`.
         """
-        ...
 
     def delete(self, table: Table, keys: Sequence[bytes]) -> None:
         """Remove the ``keys`` that exist."""
-        ...
 
 
 class EngineCopy(Protocol):
@@ -143,18 +137,15 @@ class EngineCopy(Protocol):
             OSError: The file cannot be written.
             EngineError: The state cannot be read.
         """
-        ...
 
     def verify(self, size_bytes: int) -> CopyReads:
         """Verify the records in the ``size_bytes`` that were written, or raise `DamagedError`.
 
         This reads only the file, so close the copy first.
         """
-        ...
 
     def close(self) -> None:
         """Release the state. Call this from the engine's thread, and not during `write_to`."""
-        ...
 
 
 class Engine(Protocol):
@@ -168,11 +159,9 @@ class Engine(Protocol):
         No other writer or reader may be open. An exception inside the block rolls the engine back
         to its last commit, and so does an `EngineError` on exit.
         """
-        ...
 
     def read(self) -> AbstractContextManager[EngineReader]:
         """Open a view of everything written. It must not outlive one slice."""
-        ...
 
     def start_copy(self, *, in_format_3: bool = False) -> EngineCopy:
         """Commit and pin the state, to be copied while writes continue.
@@ -180,19 +169,15 @@ class Engine(Protocol):
         The caller must limit the number of open copies. ``in_format_3`` makes the copy readable by
         release 0.1, and requires a store below command level 2.
         """
-        ...
 
     def size_bytes(self) -> int:
         """Return the size of the engine's file, which never shrinks."""
-        ...
 
     def used_bytes(self) -> int:
         """Return the bytes of the pages that hold records, which is about the size of a copy."""
-        ...
 
     def close(self) -> None:
         """Close the store. Committed data remains for the next process."""
-        ...
 
 
 def end_of_prefix(prefix: bytes) -> bytes | None:

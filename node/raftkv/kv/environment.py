@@ -36,7 +36,6 @@ class EngineInstall(Protocol):
             OSError: The file cannot be read, or the data directory cannot be written.
             EngineError: This engine cannot use the copy.
         """
-        ...
 
     def finish(self) -> Engine:
         """Close the current engine and replace it with this one.
@@ -47,7 +46,6 @@ class EngineInstall(Protocol):
         Raises:
             EngineError: The disk failed. There may be no engine now, so the node must stop.
         """
-        ...
 
     def switch(self) -> Engine:
         """Like `finish`, but do not wait for the disk.
@@ -55,11 +53,9 @@ class EngineInstall(Protocol):
         The caller must then run `EngineFactory.clean_up_rewrite`. A crash before that leaves the
         previous engine.
         """
-        ...
 
     def abort(self) -> None:
         """Discard what was read, leaving the current engine untouched."""
-        ...
 
 
 class EngineFactory(Protocol):
@@ -71,50 +67,39 @@ class EngineFactory(Protocol):
 
     def open(self) -> Engine:
         """Return the previous process's engine if it can be trusted, otherwise an empty one."""
-        ...
 
     def rebuild(self, reason: str) -> Engine:
         """Replace the engine with an empty one, and log ``reason``."""
-        ...
 
     def start_install(self) -> EngineInstall:
         """Start restoring a replacement engine from a copy. Only one install may run at a time."""
-        ...
 
     # A rewrite (`raftkv.kv.rewrite`) calls these in order, and never during an install. The first
     # and the last wait for the disk, and may run in any thread.
 
     def prepare_rewrite(self) -> None:
         """Create an empty engine alongside the current one."""
-        ...
 
     def open_rewrite(self) -> Engine:
         """Open that engine."""
-        ...
 
     def finish_rewrite(self) -> Engine:
         """Make it the current engine, and close the previous one, which must have no open copy."""
-        ...
 
     def abort_rewrite(self) -> None:
         """Close it instead."""
-        ...
 
     def clean_up_rewrite(self) -> None:
         """Remove the closed engine. A crash before this returns leaves one of the two, or none."""
-        ...
 
     def close_clean(self, engine: Engine) -> None:
         """Make ``engine`` durable, close it, and record that the next `open` may trust it."""
-        ...
 
     def check_written(self) -> None:
         """Raise `EngineError` if write-back of the open engine has failed. This is cheap."""
-        ...
 
     def distrust(self) -> None:
         """Make the next `open` rebuild the engine, after a failure. This never raises."""
-        ...
 
 
 class Circumstances(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
