@@ -1,6 +1,8 @@
 """Admission control at a listener's connection limit."""
 
 import asyncio
+import math
+import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
@@ -52,8 +54,14 @@ def counted(served: Served, name: str) -> float:
 
 @pytest.mark.parametrize("request_of_first", [GET, STATUS])
 async def test_new_client_evicts_the_longest_idle_one(
-    request_of_first: bytes,
+    request_of_first: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    def after_a_pause(each, is_evictable=connection._is_evictable):
+        # A process that is preempted during the scan must find the same order.
+        time.sleep(0.01)  # noqa: TID251
+        return is_evictable(each)
+
+    monkeypatch.setattr(connection, "_is_evictable", after_a_pause)
     async with full() as (served, first, second):
         assert await ask(first, request_of_first) in (200, 404)
         await asyncio.sleep(0.08)
@@ -138,6 +146,6 @@ async def test_closing_connection_is_not_idle() -> None:
     async with full() as (served, _, _):
         await asyncio.sleep(0.08)
         for each in served.server.each_connection():
-            assert each.idle_seconds > 0.05
+            assert time.perf_counter() - each.idle_since > 0.05
             each.force_close()
-            assert each.idle_seconds == 0.0
+            assert each.idle_since == math.inf

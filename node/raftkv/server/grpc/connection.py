@@ -14,6 +14,7 @@ import struct
 from collections import deque
 from collections.abc import Callable, Mapping
 from functools import cached_property
+from math import inf
 from time import perf_counter
 from typing import Final, cast
 
@@ -172,10 +173,10 @@ class GrpcConnection(asyncio.Protocol):
         return self._transport is None or not self._transport.get_write_buffer_size()
 
     @property
-    def idle_seconds(self) -> float:
+    def idle_since(self) -> float:
         if not self.is_idle or self._transport is None or self._transport.is_closing():
-            return 0.0
-        return perf_counter() - self._idle_since
+            return inf
+        return self._idle_since
 
     @property
     def has_requested(self) -> bool:

@@ -9,6 +9,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from heapq import nsmallest
+from math import inf
 from time import perf_counter
 from typing import Final, Protocol, cast
 
@@ -55,8 +56,8 @@ class ClientConnection(Protocol):
         ...
 
     @property
-    def idle_seconds(self) -> float:
-        """How long the connection has been idle; 0 if it is busy or closing."""
+    def idle_since(self) -> float:
+        """When the connection became idle, by `perf_counter`; infinity if it is busy or closing."""
         ...
 
     @property
@@ -100,8 +101,8 @@ class LimitedServer(web.Server):
         self.metrics = metrics
         # The eviction candidates from the last scan, with the best candidate last.
         self._idle: list[ClientConnection] = []
-        self._scanned_at = float("-inf")
-        self._logged_at = float("-inf")  # when reaching the limit was last logged
+        self._scanned_at = -inf
+        self._logged_at = -inf  # when reaching the limit was last logged
 
     @override
     def __call__(self) -> asyncio.Protocol:  # type: ignore[override]  # asyncio needs no more
@@ -189,7 +190,7 @@ class LimitedServer(web.Server):
         self._idle = nsmallest(
             _CANDIDATES_MAX,
             filter(_is_evictable, self.each_connection()),
-            key=lambda each: (each.has_requested, -each.idle_seconds),
+            key=lambda each: (each.has_requested, each.idle_since),
         )
         self._idle.reverse()
         return self._evict_candidate()
@@ -205,12 +206,13 @@ class LimitedServer(web.Server):
 
 def _is_evictable(connection: ClientConnection) -> bool:
     seconds_min = IDLE_SECONDS_MIN if connection.has_requested else SILENT_SECONDS_MIN
-    return connection.idle_seconds >= seconds_min
+    return perf_counter() - connection.idle_since >= seconds_min
 
 
 class Connection(RequestHandler):
     __slots__ = (
-        "_first_header_seconds", "_header_deadline", "_limits", "_server", "is_guest", "needs_tls"
+        "_first_header_seconds", "_header_deadline", "_idle_since", "_limits", "_server",
+        "is_guest", "needs_tls",
     )  # fmt: skip
 
     def __init__(
@@ -242,6 +244,7 @@ class Connection(RequestHandler):
         self.needs_tls = needs_tls
         self._server = server
         self._limits = limits
+        self._idle_since = perf_counter()
         # Runs while headers are expected: after connecting, and from a request's first byte.
         self._header_deadline: asyncio.TimerHandle | None = None
         self._first_header_seconds = header_seconds_max or limits.header_seconds_max
@@ -254,12 +257,8 @@ class Connection(RequestHandler):
         return not self.transport.get_write_buffer_size()
 
     @property
-    def idle_seconds(self) -> float:
-        if not self.is_idle:
-            return 0.0
-        # aiohttp sets its keep-alive deadline whenever it starts waiting for a request.
-        idle_since = self._next_keepalive_close_time - self._keepalive_timeout
-        return self._loop.time() - idle_since
+    def idle_since(self) -> float:
+        return self._idle_since if self.is_idle else inf
 
     @property
     def has_requested(self) -> bool:
@@ -309,6 +308,14 @@ class Connection(RequestHandler):
             self._header_deadline.cancel()
             self._header_deadline = None
         super().connection_lost(exc)
+
+    @override
+    async def finish_response(
+        self, request: web.BaseRequest, resp: web.StreamResponse, start_time: float | None
+    ) -> tuple[web.StreamResponse, bool]:
+        finished = await super().finish_response(request, resp, start_time)
+        self._idle_since = perf_counter()
+        return finished
 
     @override
     def handle_error(

@@ -8,6 +8,7 @@ not parsed, and beyond `READ_BUFFER_BYTES` not read.
 import asyncio
 from collections import deque
 from collections.abc import Callable
+from math import inf
 from time import perf_counter
 from typing import Final, cast
 
@@ -98,10 +99,10 @@ class FastConnection(asyncio.Protocol):
         return not (self._out or self._transport.get_write_buffer_size())
 
     @property
-    def idle_seconds(self) -> float:
+    def idle_since(self) -> float:
         if not self.is_idle or self._transport is None or self._transport.is_closing():
-            return 0.0
-        return perf_counter() - self._idle_since
+            return inf
+        return self._idle_since
 
     @property
     def has_requested(self) -> bool:
