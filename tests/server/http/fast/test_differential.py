@@ -268,7 +268,11 @@ good_requests = st.builds(
 @given(st.lists(good_requests, min_size=2, max_size=40), st.lists(st.integers(0, 9999), max_size=5))
 def test_pipelined_requests(both: Both, asked: list[bytes], cuts: list[int]) -> None:
     both.pair.reset()
-    both.compare((pieces(b"".join(asked), cuts), len(asked)))
+    data = b"".join(asked)
+    # A route that ignores its body closes the connection if the body has not arrived, and behind
+    # other requests that is a race. `test_generated_requests` separates headers from bodies.
+    cuts = [cut for cut in cuts if not data[: cut % (len(data) + 1) + 1].endswith(b"\r\n\r\nv")]
+    both.compare((pieces(data, cuts), len(asked)))
 
 
 @settings(max_examples=40, deadline=None)
