@@ -499,6 +499,22 @@ def test_a_disk_that_fills_up_while_receiving_costs_the_snapshot_only(
         assert not open_snapshots(disk)
 
 
+def test_a_download_is_rejected_if_the_space_to_install_it_is_gone(disk, sent) -> None:
+    used = sum(len(disk.read(path)) for path in disk.paths())
+
+    def download(left_bytes):
+        disk.capacity_bytes = used + 2 * len(sent.content)
+        receiver = SnapshotReceiver(sent.info, keep_free_bytes=100)
+        yield from receiver.start()
+        yield from receiver.write(0, sent.content)
+        disk.capacity_bytes = used + len(sent.content) + left_bytes
+        return (yield from receiver.finish())
+
+    nothing_changed(disk, download(99), "installing it needs 100 free bytes, and 99 are left")
+    assert not open_snapshots(disk)
+    assert run_task(disk, download(100)) == sent.info
+
+
 def test_an_abandoned_transfer_leaves_nothing(disk: SimDisk, sent: Sent) -> None:
     before = disk.paths()
     run_task(disk, started(sent, SnapshotReceiver.abandon))

@@ -46,17 +46,8 @@ from raftkv.storage.disk import (
     Unlink,
     WriteFrom,
 )
-from raftkv.storage.errors import (
-    CorruptionError,
-    SnapshotMissingError,
-    SnapshotRefusedError,
-)
-from raftkv.storage.layout import (
-    SNAPSHOTS,
-    TEMPORARY_SUFFIX,
-    parse_snapshot_name,
-    snapshot_name,
-)
+from raftkv.storage.errors import CorruptionError, SnapshotMissingError, SnapshotRefusedError
+from raftkv.storage.layout import SNAPSHOTS, TEMPORARY_SUFFIX, parse_snapshot_name, snapshot_name
 from raftkv.storage.trailer import (
     DIGEST_BYTES,
     HEADER_BYTES,
@@ -418,7 +409,7 @@ class SnapshotReceiver:
     def finish(self) -> DiskTask[SnapshotInfo]:
         """Verify the file and durably give it its final name.
 
-        Raise `SnapshotRefusedError` if it does not match the offer.
+        Raise `SnapshotRefusedError` if it does not match the offer, or too little space is left.
         """
         assert self._handle is not None, "start() must be called first"
         offer, handle = self.offer, self._handle
@@ -431,6 +422,12 @@ class SnapshotReceiver:
             raise (yield from self._refused(str(error))) from None
         if info != offer:
             raise (yield from self._refused("it is not the one that was offered"))
+        # Other files may have grown during the download, and a failed install stops the node.
+        (free_bytes,) = yield (FreeBytes(SNAPSHOTS),)
+        assert isinstance(free_bytes, int)
+        if free_bytes < (needed_bytes := self._keep_free_bytes):
+            reason = f"installing it needs {needed_bytes} free bytes, and {free_bytes} are left"
+            raise (yield from self._refused(reason))
         self._handle = None
         yield (
             Fdatasync(handle),
