@@ -116,6 +116,7 @@ class CrashingFiles(Files):
     """Crashes before effect number ``crash_at``, and tracks what is durable."""
 
     def __init__(self, root: Path, boot_id: str, crash_at: int | None = None) -> None:
+        super().__init__()
         self.state_file = root / "env.state"
         self.root = root
         self.boot = boot_id

@@ -5,14 +5,18 @@ cannot continue exits with a reason, and the others keep serving.
 """
 
 import asyncio
+import io
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
 from time import monotonic
 
 import aiohttp
 import pytest
 
+from raftkv.kv.engine import Table
+from raftkv.lmdb_store.environment import Files, LmdbEngineFactory
+from raftkv.server.volume import VolumeMonitor
 from tests.process.cluster import Cluster, NodeProcess, wait_until
 from tests.process.judge import check_history
 from tests.process.load import Load
@@ -155,6 +159,52 @@ async def test_a_large_delete_on_a_full_disk_waits_for_space(tmp_path: Path) -> 
         made.of(node).free()
         await wait_for_writes(node)
         assert (await cluster.status(node))["keys"] == 1
+
+
+@pytest.mark.parametrize(("left_bytes", "keeps_reserve"), [(0, False), (20 * MIB, True)])
+def test_a_commit_gets_the_reserve_before_the_next_check(tmp_path, left_bytes, keeps_reserve):
+    reports = []
+    with ExitStack() as stack:
+        volume = Volume(tmp_path / "data", 100 * MIB, can_stall=False)
+        stack.callback(volume.remove)
+        monitor = VolumeMonitor(volume.place, MIB, reports.append)
+        monitor.check(now=0.0)
+        store = str(volume.place / "store")
+        engines = LmdbEngineFactory(store, str(tmp_path), guard=monitor.guard)
+        stack.callback(engines._close)
+        engine = engines.open()
+        volume.fill(left_bytes)
+        with engine.write() as writer:
+            writer.put(Table.CUR, b"key", bytes(3 * MIB))
+        engine.commit()
+        assert (volume.place / "reserve").exists() == keeps_reserve
+        assert reports[-1].free_bytes == pytest.approx(volume.free_bytes, abs=MIB)
+
+
+async def test_an_install_waits_for_space_that_another_program_has_taken(tmp_path, caplog):
+    class Snapshot(io.BytesIO):
+        def read(self, size):
+            if self.tell() == 5 * MIB:
+                volume.fill(3 * MIB)
+            return super().read(size)
+
+    async def is_waiting():
+        assert not copying.done(), copying.result()
+        return "installing a snapshot waits" in caplog.text or None
+
+    with ExitStack() as stack:
+        volume = Volume(tmp_path / "data", 100 * MIB, can_stall=False)
+        stack.callback(volume.remove)
+        monitor = VolumeMonitor(volume.place, MIB, lambda _: None)
+        monitor.check(now=0.0)
+        data, target = VALUE * 120, volume.place / "copy"
+        copy = Files(monitor.wait_for_space).copy_from
+        copying = asyncio.create_task(asyncio.to_thread(copy, Snapshot(data), len(data), target))
+        await wait_until("the install waits", is_waiting, 60.0)
+        assert volume.free_bytes > MIB
+        volume.free()
+        assert await copying == len(data)
+        assert target.read_bytes() == data
 
 
 async def purge(cluster: Cluster, node: NodeProcess, prefix: str) -> None:

@@ -12,12 +12,14 @@ MIB = 1 << 20
 @pytest.fixture
 def check(tmp_path, monkeypatch):
     """Return a function that checks a volume with so many free MiB, and returns those reported."""
-    monitor, usage = VolumeMonitor(tmp_path, segment_bytes=MIB), shutil.disk_usage(tmp_path)
+    reports = []
+    monitor, usage = VolumeMonitor(tmp_path, MIB, reports.append), shutil.disk_usage(tmp_path)
 
     def check(free_mebibytes, now):
-        current, reports = usage._replace(total=400 * MIB, free=free_mebibytes * MIB), []
+        reports.clear()
+        current = usage._replace(total=400 * MIB, free=free_mebibytes * MIB)
         monkeypatch.setattr(shutil, "disk_usage", lambda _: current)
-        monitor.check(reports.append, now)
+        monitor.check(now)
         return {report.free_bytes // MIB for report in reports}
 
     assert check(200, now=0.0) == {200}
@@ -29,6 +31,11 @@ def test_only_a_sudden_loss_of_space_is_reported_between_measurements(check):
     assert check(12, now=0.1) == {12}
     assert check(11, now=0.15) == set()
     assert check(11, now=0.35) == {11}
+
+
+def test_a_smaller_loss_is_reported_if_little_is_left(check):
+    assert check(12, now=0.05) == {12}
+    assert check(7, now=0.1) == {7}
 
 
 def test_the_reserve_is_removed_between_measurements(check, tmp_path):

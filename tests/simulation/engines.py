@@ -43,6 +43,7 @@ class _Files(Files):
     """The real file system with a simulated boot id. Syncs are skipped for speed."""
 
     def __init__(self) -> None:
+        super().__init__()
         self.boots = 1
 
     @override

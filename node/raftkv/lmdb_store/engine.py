@@ -13,8 +13,8 @@ import io
 import shutil
 import tempfile
 import threading
-from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import BinaryIO, Final
 
 import lmdb
@@ -45,6 +45,9 @@ _PAGES_WITHOUT_RECORDS: Final = 3  # two meta pages and the list of tables
 _COPIED_BYTES: Final = 1 << 20  # per read
 # A failed write is attributed to a full disk below this much free space (more than a slice uses).
 _LOW_SPACE_BYTES: Final = 16 << 20
+
+#: Returns the context in which a commit runs, given an estimate of its size.
+CommitGuard = Callable[[int], AbstractContextManager[object]]
 
 
 class _LmdbCopy:
@@ -160,11 +163,18 @@ class LmdbEngine:
     opened.
     """
 
-    def __init__(self, path: str, *, map_bytes: int = MAP_BYTES_DEFAULT) -> None:
+    def __init__(
+        self,
+        path: str,
+        *,
+        map_bytes: int = MAP_BYTES_DEFAULT,
+        guard: CommitGuard = nullcontext,
+    ) -> None:
         self.path = path  # updated by the code that renames the directory
         self.budget = Budget()
         self._other_threads = _OtherThreads()
         self._commit_count = 0
+        self._guard = guard
         try:
             self.env = lmdb.open(
                 path,
@@ -229,7 +239,8 @@ class LmdbEngine:
         """Commit, so that the writes survive this process (but not a power loss)."""
         self._commit_count += 1
         try:
-            self._txn.commit()
+            with self._guard(self._transaction.written_bytes):
+                self._txn.commit()
         except lmdb.Error as error:
             raise self._failed(error) from error
         finally:

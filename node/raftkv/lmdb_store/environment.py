@@ -16,6 +16,8 @@ import os
 import shutil
 import tempfile
 import threading
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import BinaryIO, Final
 
@@ -32,7 +34,7 @@ from raftkv.kv.environment import (
     why_rebuild,
 )
 from raftkv.kv.records import FORMAT
-from raftkv.lmdb_store.engine import MAP_BYTES_DEFAULT, NAME, LmdbEngine, check_copied
+from raftkv.lmdb_store.engine import MAP_BYTES_DEFAULT, NAME, CommitGuard, LmdbEngine, check_copied
 from raftkv.lmdb_store.format3 import upgrade
 from raftkv.lmdb_store.page_cache import PageCache
 from raftkv.lmdb_store.write_back import WriteBack
@@ -49,6 +51,9 @@ _DISTRUST_SECONDS_MAX: Final = 2.0
 
 class Files:
     """All file system access of `LmdbEngineFactory`, so that tests can crash between calls."""
+
+    def __init__(self, wait_for_space: Callable[[int], None] = lambda _: None) -> None:
+        self._wait_for_space = wait_for_space  # for so many more bytes of a copy
 
     def read(self, path: Path) -> bytes | None:
         """Return a file's content, or None if it cannot be read for any reason."""
@@ -87,6 +92,7 @@ class Files:
         descriptor = os.open(target, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         with os.fdopen(descriptor, "wb", buffering=0) as copy:
             while left:
+                self._wait_for_space(left)
                 data = memoryview(file.read(min(left, _COPIED_BYTES)))
                 if not data:
                     break
@@ -149,6 +155,7 @@ class LmdbEngineFactory:
             in a pod. Defaults to the system's temporary directory.
         force_rebuild: Discard the existing environment at the first `open`.
         map_bytes: See `LmdbEngine`.
+        guard: See `CommitGuard`.
         catches_faults: Make the next process rebuild after a SIGSEGV or SIGBUS in this one. Only
             one factory per process may set this.
         page_cache: Warms and prefetches each engine, and limits the time of its work.
@@ -162,6 +169,7 @@ class LmdbEngineFactory:
         *,
         force_rebuild: bool = False,
         map_bytes: int = MAP_BYTES_DEFAULT,
+        guard: CommitGuard = contextlib.nullcontext,
         catches_faults: bool = False,
         page_cache: PageCache | None = None,
         files: Files | None = None,
@@ -172,7 +180,7 @@ class LmdbEngineFactory:
         self._state_file = self._path / "env.state"
         self._runtime_dir = Path(runtime_dir or tempfile.gettempdir())
         self._force_rebuild = force_rebuild
-        self._map_bytes = map_bytes
+        self._open_engine = partial(LmdbEngine, map_bytes=map_bytes, guard=guard)
         self._catches_faults = catches_faults
         self._page_cache = page_cache
         self._pacer = None if page_cache is None else page_cache.pacer
@@ -227,7 +235,7 @@ class LmdbEngineFactory:
             raise EngineError(f"the copy ends {left - copied} bytes early")
         check_copied(str(target), copied)
         # Validate the tables by opening them here, where that cannot block the event loop.
-        engine = LmdbEngine(str(self._new_environment), map_bytes=self._map_bytes)
+        engine = self._open_engine(str(self._new_environment))
         with contextlib.closing(engine):
             if record_format != FORMAT:
                 upgrade(str(target), engine)
@@ -257,10 +265,10 @@ class LmdbEngineFactory:
     def prepare_rewrite(self) -> None:
         self._files.remove_tree(self._new_environment)
         self._files.make_directory(self._new_environment)
-        LmdbEngine(str(self._new_environment), map_bytes=self._map_bytes).close()
+        self._open_engine(str(self._new_environment)).close()
 
     def open_rewrite(self) -> LmdbEngine:
-        engine = LmdbEngine(str(self._new_environment), map_bytes=self._map_bytes)
+        engine = self._open_engine(str(self._new_environment))
         self._rewrite = engine, self._watch(self._new_environment)
         return engine
 
@@ -347,7 +355,7 @@ class LmdbEngineFactory:
             self._remove_state()
             files.remove_tree(self._new_environment)
             files.make_directory(self._new_environment)
-            LmdbEngine(str(self._new_environment), map_bytes=self._map_bytes).close()
+            self._open_engine(str(self._new_environment)).close()
             self._replace_environment()
         except OSError as error:
             raise EngineError(f"the state machine in {self._path}: {error}") from error
@@ -374,7 +382,7 @@ class LmdbEngineFactory:
         self._write_back = self._watch(self._environment)
         # Catch write-back errors that the previous process never saw.
         self.check_written()
-        self._engine = LmdbEngine(str(self._environment), map_bytes=self._map_bytes)
+        self._engine = self._open_engine(str(self._environment))
         if self._page_cache is not None:
             self._page_cache.attach(self._environment / _DATA_FILE, self._engine)
         self.rebuild_reason = rebuild_reason

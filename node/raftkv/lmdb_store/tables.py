@@ -17,7 +17,7 @@ import struct
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from hashlib import blake2b
-from itertools import islice
+from itertools import chain, islice
 from operator import itemgetter
 from typing import Any, Final, TypeAlias
 
@@ -246,7 +246,10 @@ class LmdbTables:
         _, added = self._txn.cursor(self._databases[table]).putmulti(sealed, append=True)
         if added != len(pairs):
             raise EngineError("LMDB: the keys are not in ascending order")
-        self.written_bytes += _PAGE_BYTES + sum(map(len, map(_value, sealed)))
+        size_bytes = sum(map(len, chain.from_iterable(sealed)))
+        # A record of just over half a page takes a whole one.
+        unused_bytes = min(size_bytes, added * _PAGE_BYTES)
+        self.written_bytes += _PAGE_BYTES + size_bytes + unused_bytes
 
     def delete(self, table: Table, keys: Sequence[bytes]) -> None:
         delete, database = self._txn.delete, self._databases[table]

@@ -23,7 +23,7 @@ from typing import Final
 
 from raftkv import __version__
 from raftkv.backup import restore
-from raftkv.lmdb_store.environment import LmdbEngineFactory
+from raftkv.lmdb_store.environment import Files, LmdbEngineFactory
 from raftkv.lmdb_store.page_cache import PageCache
 from raftkv.node.events import RoleChanged
 from raftkv.node.node import Node
@@ -148,12 +148,20 @@ class NodeProcess:
         page_cache = PageCache(cache_bytes(memory_bytes()), pacer)
         self._disk = OsDisk(str(settings.data), DescriptorWait(), pacer)
         node_settings = settings.node_settings(__version__)
+        loop = asyncio.get_running_loop()
+        self._volume = VolumeMonitor(
+            settings.data,
+            node_settings.segment_bytes,
+            lambda volume: loop.call_soon_threadsafe(driver.post, volume),
+        )
         self._engines = engine_factory = LmdbEngineFactory(
             str(settings.data / "store"),
             None if settings.runtime_dir is None else str(settings.runtime_dir),
             force_rebuild=settings.rebuild,
+            guard=self._volume.guard,
             catches_faults=True,
             page_cache=page_cache,
+            files=Files(self._volume.wait_for_space),
         )
         node = Node(
             node_settings,
@@ -184,7 +192,6 @@ class NodeProcess:
         )
         self._stall_exit_seconds = node_settings.disk_stall_exit_seconds
         self._watchdog: Watchdog | None = None
-        self._volume = VolumeMonitor(settings.data, node_settings.segment_bytes)
         self._listeners = _Listeners()
         self._server: ApiServer | None = None  # the client listener
         self._plain_clients = None if settings.ca_dir is None else PlainClients()
@@ -351,8 +358,7 @@ class NodeProcess:
         identity = self._driver.identity
         if identity is None:
             return  # the node stopped during recovery
-        loop = asyncio.get_running_loop()
-        self._volume.start(lambda volume: loop.call_soon_threadsafe(self._driver.post, volume))
+        self._volume.start()
         self._watch_loop()
         self._tune_gc()
         _LOG.info(

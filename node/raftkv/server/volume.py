@@ -10,10 +10,10 @@ import logging
 import os
 import shutil
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from math import inf
 from pathlib import Path
-from time import monotonic
+from time import monotonic, sleep  # noqa: TID251 - only a thread sleeps
 from typing import Final
 
 from raftkv.node.events import VolumeMeasured
@@ -62,38 +62,84 @@ def make_room_to_start(data: Path) -> None:
 class VolumeMonitor:
     """A thread that measures the volume, and creates or removes the reserve."""
 
-    def __init__(self, data: Path, segment_bytes: int) -> None:
+    def __init__(
+        self, data: Path, segment_bytes: int, report: Callable[[VolumeMeasured], object]
+    ) -> None:
+        self._report = report  # called in any thread
         self._data = data
         self._reserve = data / _RESERVE
         self._segment_bytes = segment_bytes
         self._last: VolumeMeasured | None = None
         self._measured_at = self._changed_at = -inf
         self._closed = threading.Event()
+        self._removing = threading.Lock()  # the reserve's name disappears before its space is free
 
-    def start(self, report: Callable[[VolumeMeasured], object]) -> None:
-        """Call ``report`` from the thread with each measurement."""
-        threading.Thread(None, self._run, "volume", (report,), daemon=True).start()
+    def start(self) -> None:
+        threading.Thread(None, self._run, "volume", daemon=True).start()
 
     def close(self) -> None:
         self._closed.set()
 
-    def check(self, report: Callable[[VolumeMeasured], object], now: float) -> None:
+    def check(self, now: float) -> None:
         """Adjust the reserve, and report a measurement if one is due."""
-        total_bytes, _, free_bytes = shutil.disk_usage(self._data)
-        if not total_bytes:  # some file systems report no size
+        self._check_free_space()
+        if now - self._measured_at < _MEASURE_SECONDS:
             return
-        last = self._last
-        if last and last.free_bytes - free_bytes > budget.reserve_bytes(self._segment_bytes):
-            # This cannot wait until the node's own files have been added up.
-            report(VolumeMeasured(total_bytes, free_bytes, last.own_bytes))
-            self._measured_at = -inf
-        with contextlib.suppress(OSError):  # another program may have taken the space first
-            self._adjust_reserve(total_bytes, free_bytes)
-        if now - self._measured_at >= _MEASURE_SECONDS:
-            self._measured_at, self._last = now, self._measure()
-            if last and last.own_bytes != self._last.own_bytes:
-                self._changed_at = now
-            report(self._last)
+        last, measured = self._last, self._measure()
+        self._measured_at, self._last = now, measured
+        if not measured.total_bytes:  # some file systems report no size
+            return
+        if last and last.own_bytes != measured.own_bytes:
+            self._changed_at = now
+        self._report(measured)
+        self._create_reserve_if_it_fits(measured.total_bytes, measured.free_bytes)
+
+    @contextlib.contextmanager
+    def guard(self, write_bytes: int) -> Iterator[None]:
+        """Check the free space before and after a write, in the thread that writes.
+
+        The store cannot repeat a failed commit, and makes several before the next check. Only the
+        removal of the reserve may wait for the disk, and without that the node would stop.
+        """
+        self._check_free_space(write_bytes)
+        yield
+        self._check_free_space()
+
+    def wait_for_space(self, size_bytes: int) -> None:
+        """Block the calling thread until the rest of a snapshot's install fits.
+
+        The space was checked beforehand, but another program may have taken it. The log already
+        refers to the snapshot, so the install cannot be abandoned.
+        """
+        if self._last is None or not self._last.total_bytes:
+            return  # recovery reports a full volume by failing
+        needed_bytes = size_bytes + min(size_bytes, budget.LARGE_COMMAND_BYTES)
+
+        def fits() -> bool:
+            self._check_free_space(needed_bytes)
+            return shutil.disk_usage(self._data).free >= needed_bytes
+
+        if not fits():
+            _LOG.warning("installing a snapshot waits for %d free bytes", needed_bytes)
+            while not fits():
+                sleep(_MEASURE_SECONDS)
+
+    def _check_free_space(self, write_bytes: int = 0) -> None:
+        """Report a sudden loss of space, and remove the reserve if the next write may need it."""
+        with contextlib.suppress(OSError):  # the reserve is gone, or a write will fail too
+            (total_bytes, _, free_bytes), last = shutil.disk_usage(self._data), self._last
+            if not total_bytes:
+                return
+            sudden_bytes = min(budget.reserve_bytes(self._segment_bytes), free_bytes // 2)
+            if last and last.free_bytes - free_bytes > sudden_bytes:
+                # This cannot wait until the node's own files have been added up.
+                self._report(VolumeMeasured(total_bytes, free_bytes, last.own_bytes))
+                self._measured_at = -inf
+            needed_bytes = max(self._segment_bytes, write_bytes) + budget.COMMIT_BYTES
+            if free_bytes < max(needed_bytes, budget.LARGE_COMMAND_BYTES):
+                with self._removing:
+                    self._reserve.unlink()
+                _LOG.warning("the volume is full: removing %s to keep running", self._reserve)
 
     def _measure(self) -> VolumeMeasured:
         volume, last = shutil.disk_usage(self._data), self._last
@@ -106,24 +152,20 @@ class VolumeMonitor:
         free_bytes = min(volume.free, shutil.disk_usage(self._data).free)
         return VolumeMeasured(volume.total, free_bytes, own_bytes)
 
-    def _adjust_reserve(self, total_bytes: int, free_bytes: int) -> None:
+    def _create_reserve_if_it_fits(self, total_bytes: int, free_bytes: int) -> None:
         reserve_bytes = budget.reserve_bytes(self._segment_bytes)
-        exists = self._reserve.exists()
-        needed_bytes = max(self._segment_bytes + budget.COMMIT_BYTES, budget.LARGE_COMMAND_BYTES)
-        if exists and free_bytes < needed_bytes:
-            _LOG.warning("the volume is full: removing %s to keep running", self._reserve)
-            self._reserve.unlink()
-        elif not exists and free_bytes > 2 * reserve_bytes + budget.margin_bytes(total_bytes):
+        fits = free_bytes > 2 * reserve_bytes + budget.margin_bytes(total_bytes)
+        if fits and not self._reserve.exists():
             descriptor = os.open(self._reserve, os.O_WRONLY | os.O_CREAT, 0o600)
             with os.fdopen(descriptor, "wb"):
                 if hasattr(os, "posix_fallocate"):  # not on macOS
                     os.posix_fallocate(descriptor, 0, reserve_bytes)
 
-    def _run(self, report: Callable[[VolumeMeasured], object]) -> None:
+    def _run(self) -> None:
         while True:
             # The log reports a disk that fails. RuntimeError means that the event loop has closed.
             with contextlib.suppress(OSError, RuntimeError):
-                self.check(report, monotonic())
+                self.check(monotonic())
             is_busy = monotonic() - self._changed_at < _BUSY_SECONDS
             if self._closed.wait(_BUSY_CHECK_SECONDS if is_busy else _MEASURE_SECONDS):
                 return
