@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from raftkv.node.messages import Failure, FailureCode
 from raftkv.server.etcd import rpc_pb2 as rpc
 from raftkv.server.grpc import call
 from tests.server.etcd.client import RpcError, etcd
@@ -39,3 +40,13 @@ async def test_a_node_without_a_leader_does_not_use_up_a_long_deadline(monkeypat
         with pytest.raises(RpcError, match="request timed out"):
             await client.call(*CALLS[0], **{"grpc-timeout": "1H"})
         assert client.driver.cancelled == 1
+
+
+async def test_a_member_that_is_behind_can_be_defragmented(monkeypatch):
+    async def time_out(_request):
+        return Failure(FailureCode.DEADLINE, "this node has not applied what the read needs")
+
+    async with etcd() as client:
+        monkeypatch.setattr(client.driver, "read", time_out)
+        response = await client.call("Maintenance/Defragment", rpc.DefragmentRequest())
+        assert response.header.revision == client.driver.revision

@@ -12,6 +12,7 @@ from raftkv.kv.outcomes import Applied
 from raftkv.kv.ranges import Page, Range
 from raftkv.node import events
 from raftkv.node.events import TransferRequest
+from raftkv.server.api.problems import DEADLINE, Refused
 from raftkv.server.api.service import unless_failed
 from raftkv.server.auth.access import Admin, AnyRole, Caller
 from raftkv.server.driver import LINEARIZABLE
@@ -119,8 +120,13 @@ class Maintenance:
         caller.must_be_allowed(Admin())
         driver = self._driver
         if driver.status().leader is not None:
-            # This member must have applied the compaction that usually precedes the call.
-            await self._etcd.service.barrier(TIMEOUT_SECONDS, caller)
+            # Wait for the compaction that usually precedes the call. A member that is full or
+            # lagging may not reach it. As in etcd, that one rewrites the store as it is.
+            try:
+                await self._etcd.service.barrier(TIMEOUT_SECONDS, caller)
+            except Refused as refused:
+                if refused.problem.kind is not DEADLINE:
+                    raise
         unless_failed(await driver.ask(events.DefragmentRequest(driver.next_id())))
         return DefragmentResponse(header=self._etcd.header(self._etcd.service.revision))
 
