@@ -28,7 +28,7 @@ from raftkv.node.events import (
     VolumeMeasured,
     WriteRequest,
 )
-from raftkv.node.messages import Failure, FailureCode
+from raftkv.node.messages import Failure, FailureCode, SnapshotOffer
 from raftkv.node.space import budget
 from raftkv.node.status import alarms_of, cluster_of, problems_of, status_of
 from raftkv.raft import AddLearner, PromoteLearner
@@ -171,8 +171,49 @@ def test_a_full_follower_stops_applying_before_its_last_megabytes(start, role, a
     assert all(script.put(number, 16, 99_000) for number in range(20))
     script.volumes.fill(full, budget.COMMIT_BYTES + MIB)
     script.wait(0.5)
-    supervisor = node(full).supervisor
-    assert (supervisor.takes_entries, supervisor.applies_entries) == (False, applies)
+    assert not node(full).supervisor.takes_entries
+    assert node(full).applying.is_held != applies
+
+
+@pytest.mark.parametrize(("seconds", "applies"), [(0.5, False), (6.0, True)])
+def test_a_follower_keeps_its_last_megabytes_until_writes_are_refused(start, seconds, applies):
+    script = start(3)
+    full, other = script.followers
+    script.volumes.size_bytes[full] *= 4
+    assert all(script.put(number, 16, 99_000) for number in range(20))
+    script.wait(1.0)
+    store(other).engine.commit()
+    script.volumes.fill(full, budget.COMMIT_BYTES + MIB)
+    script.volumes.fill(other, MIB)
+    script.wait(seconds)
+    assert not isinstance(script.apply(Delete(b"k00000/000".ljust(16))), Failure)
+    script.wait(0.5)
+    assert store(full).key_count == 20 - applies
+    assert not node(other).supervisor.takes_entries, "the store's next commit needs that space"
+
+
+def test_a_slow_follower_does_not_fill_its_volume_with_unapplied_entries(start):
+    script = start(3)
+    slow = script.followers[0]
+    assert all(script.put(number, 16, 99_000) for number in range(20))
+    script.wait(1.0)
+    node(slow).applying._is_prefetching = True  # it waits for its disk
+    assert all(script.put(number % 20, 16, 99_000) for number in range(120))
+    assert node(slow).core.wal.bytes_from(store(slow).applied_index) < VOLUME_BYTES // 8
+    node(slow).applying._is_prefetching = False
+    script.until(lambda: store(slow).revision == store(script.first).revision, "it to catch up")
+
+
+def test_entries_that_were_unapplied_at_the_last_snapshot_count_toward_the_next(start):
+    script = start()
+    space, wal = node(script.first).space, node(script.first).core.wal
+    space._settings = replace(space._settings, snapshot_bytes_min=MIB)
+    base_index = wal.base_index
+    for _ in range(40):
+        assert script.put(0, 16, 99_000)
+        wal.bytes_since_snapshot = 0  # as if the entry were older than the snapshot's record
+    script.wait(1.0)
+    assert wal.base_index > base_index
 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
@@ -323,6 +364,50 @@ def test_members_give_space_back_by_themselves_one_at_a_time(start):
     assert busy_counts == {0, 1}
 
 
+@pytest.fixture
+def behind(start):
+    """A follower that is cut off, and a function that offers it the leader's snapshot."""
+    script = start(3)
+    follower = script.followers[0]
+    assert all(script.put(number, 16, 99_000) for number in range(20))
+    script.only_links([script.first, script.followers[1]])
+    assert script.put(20)
+    script.call(script.first, lambda request, _: SnapshotRequest(request))
+    script.wait(1.0)
+    message = SnapshotOffer(
+        1, script.raft(script.first).term, 0, node(script.first).snapshots.newest
+    )
+
+    def offer():
+        node(follower).snapshots.on_message(
+            node(follower).core, script.raft(script.first).id, message
+        )
+        return node(follower).snapshots._incoming is not None
+
+    return script, follower, offer
+
+
+@pytest.mark.parametrize("request_type", [SnapshotRequest, DefragmentRequest])
+def test_a_download_waits_for_another_copy_of_the_store(behind, request_type):
+    script, follower, offer = behind
+    results = script.ask(follower, lambda request, _: request_type(request))
+    while not (store(follower).rewrite or node(follower).snapshots.is_creating):
+        assert not results
+        script.wait(0.0001)
+    assert not offer()
+    script.until(lambda: bool(results), "the copy")
+    assert offer()
+
+
+def test_a_rewrite_waits_for_a_download_until_the_leader_is_silent(behind):
+    script, follower, offer = behind
+    assert offer()
+    results = script.ask(follower, lambda request, _: DefragmentRequest(request))
+    script.wait(3.0)
+    assert not results
+    script.until(lambda: results == [Defragmented()], "the rewrite")
+
+
 def test_the_default_quota_follows_a_grown_volume():
     alone = Stepped()
     space = alone.node.space
@@ -376,6 +461,35 @@ def test_a_snapshot_releases_the_store_before_it_is_verified(sparse):
     assert alone.store.engine._copies == set()
 
 
+@pytest.mark.parametrize("is_measured_meanwhile", [True, False])
+def test_the_space_of_a_replaced_snapshot_is_used_only_once_it_is_measured(
+    empty, is_measured_meanwhile
+):
+    alone, _ = empty
+    for number in range(12):
+        alone.write(number + 1, Put(b"k%d" % number, bytes(MIB)))
+    alone.handle(SnapshotRequest(100))
+    alone.settle()
+    alone.write(101, Delete(b"k0"))
+    alone.handle(VolumeMeasured(100 * MIB, 40 * MIB, 50 * MIB), SnapshotRequest(102))
+    while not alone.node.snapshots.allocated_bytes:
+        alone.complete()
+    if is_measured_meanwhile:
+        alone.handle(VolumeMeasured(100 * MIB, 28 * MIB, 62 * MIB))
+    alone.handle(DefragmentRequest(103))
+    alone.settle()
+    alone.tick()
+    assert isinstance(alone.replies[102], SnapshotTaken)
+    assert alone.node.space.free_bytes <= 28 * MIB
+    assert not alone.node.space.reclaiming.is_running
+    assert 103 not in alone.replies
+
+    alone.handle(VolumeMeasured(100 * MIB, 40 * MIB, 50 * MIB))
+    while 103 not in alone.replies:
+        alone.tick()
+    assert alone.replies[103] == Defragmented()
+
+
 @pytest.mark.parametrize(("free_mebibytes", "waits"), [(5, True), (7, True), (50, False)])
 def test_entries_wait_for_the_copy_if_the_volume_is_nearly_full(sparse, free_mebibytes, waits):
     alone, _ = sparse
@@ -390,6 +504,16 @@ def test_entries_wait_for_the_copy_if_the_volume_is_nearly_full(sparse, free_meb
     alone.settle()
     alone.tick()
     assert alone.store.key_count == 1
+
+
+@pytest.mark.parametrize(("free_mebibytes", "waits"), [(20, True), (900, False)])
+def test_a_lagging_member_on_a_small_volume_copies_before_it_applies(sparse, free_mebibytes, waits):
+    alone, _ = sparse
+    alone.handle(SnapshotRequest(100))
+    alone.node.health.is_lagging = True
+    alone.handle(VolumeMeasured((free_mebibytes + 10) * MIB, free_mebibytes * MIB, 0))
+    assert not alone.node.space.is_tight
+    assert alone.node.applying.is_held == waits
 
 
 def test_defragment_shrinks_the_file_and_keeps_concurrent_writes(sparse):
@@ -443,6 +567,18 @@ def run_on_a_volume(alone, total_mebibytes, free_mebibytes):
         alone.tick()
 
 
+def test_a_lagging_member_postpones_the_rewrite_of_a_sparse_store(sparse, monkeypatch):
+    alone, _ = sparse
+    with monkeypatch.context() as patch:
+        patch.setattr(type(alone.node.health), "slow_tick", lambda *_: None)
+        alone.node.health.is_lagging = True
+        for _ in range(7):
+            run_on_a_volume(alone, 1000, 900)
+    assert alone.node.space.reclaiming.count == 0
+    run_on_a_volume(alone, 1000, 900)
+    assert alone.node.space.reclaiming.count == 1
+
+
 def test_a_tight_volume_gets_a_snapshot_only_if_that_frees_space(long_keys):
     alone, space = long_keys, long_keys.node.space
     space._rewrite_not_before = float("inf")  # a snapshot would follow it
@@ -484,6 +620,19 @@ def test_a_rewrite_gives_up_the_space_that_a_large_command_waits_for(long_keys):
     alone.handle(VolumeMeasured(100 * MIB, 3 * MIB // 2, 10 * MIB))
     alone.tick()
     assert alone.replies[200].code is FailureCode.QUOTA
+
+
+@pytest.mark.parametrize(("free_share", "result"), [(1.0, Failure), (2.0, Defragmented)])
+def test_a_rewrite_ends_as_soon_as_its_remainder_does_not_fit(long_keys, free_share, result):
+    alone = long_keys
+    alone.handle(DefragmentRequest(200))
+    alone.tick()
+    free_bytes = int(free_share * alone.store.engine.used_bytes())
+    alone.handle(VolumeMeasured(100 * MIB, free_bytes, 10 * MIB))
+    assert (alone.store.rewrite is None) == (result is Failure)
+    while 200 not in alone.replies:
+        alone.tick()
+    assert type(alone.replies[200]) is result
 
 
 def test_a_wait_is_counted_in_full_if_the_ticks_are_late(long_keys):

@@ -158,8 +158,12 @@ class Node:
         self.versions: Versions = Versions(
             settings.finalize_after_seconds, self._disk, self.reports, self._send
         )
+        self.applying = Applying(
+            settings.slice_commands_max, self.reads, self.writes, self._prefetches
+        )
+        quota = self.writes.quota
         self.supervisor = Supervisor(
-            settings, self.space, self.writes.quota, self.snapshots, self.reports
+            settings, self.space, quota, self.snapshots, self.reports, applying=self.applying
         )
         self.health = self.supervisor.health
         self.admin = AdminRequests(
@@ -179,9 +183,6 @@ class Node:
         self.hand_over = HandOver()
         self.round_trips = RoundTrips()
         self._commit_notices = CommitNotices(settings.commit_notice_seconds, self._emit)
-        self.applying = Applying(
-            settings.slice_commands_max, self.reads, self.writes, self._prefetches
-        )
         self._reported_revision = 0  # last reported in `Advanced`
         self._reported_users: Users | None = None
         self._is_tick_taken = False  # whether this turn has already processed a tick
@@ -439,7 +440,6 @@ class Node:
             self._on_slow_tick(core, probes_members=tick.probes_members)
         elif self.space.needs_check(core):
             self.supervisor.check(core, self._now)
-        self.applying.is_held = not self.supervisor.applies_entries
         self.snapshots.tick(core)
         if core.raft.role.kind is Role.LEADER:
             self.writes.upkeep.new_commands = self.versions.due(core, self._now)
@@ -566,6 +566,8 @@ class Node:
     def _on_volume_measured(self, volume: events.VolumeMeasured) -> None:
         if self.core is not None:
             self.space.on_measured(self.core, volume)
+            if self.space.is_notable(volume.free_bytes - self.space.free_bytes):
+                self.supervisor.check(self.core, self._now)
 
     def _on_poll_members(self, event: events.PollMembers) -> None:
         if self.core is not None:

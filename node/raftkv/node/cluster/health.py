@@ -50,7 +50,7 @@ class Health:
         self.problem: NodeProblem | None = None
         self.lag_seconds = 0.0
         self._reports = reports
-        self._is_lagging = False
+        self.is_lagging = False
         # (time, what the leader had applied then), for what this member has not applied yet.
         self._goals: deque[tuple[float, Index]] = deque(maxlen=4096)
         # These count slow ticks, so a pause of this process is no evidence of a problem.
@@ -73,7 +73,7 @@ class Health:
         # A busy member is full for a moment while its own snapshot is freeing space.
         if self._full_seconds > HAND_OVER_SECONDS:
             self.problem = NodeProblem(ProblemCode.DISK_FULL, Severity.ERROR, lack_of_space)
-        elif self._is_lagging:
+        elif self.is_lagging:
             message = (
                 f"this member is {self.lag_seconds:.0f} s behind the leader: check its disk, "
                 "its CPU limit, and the bandwidth and MTU of its link to the leader"
@@ -96,7 +96,7 @@ class Health:
             goals.popleft()
         self.lag_seconds = now - goals[0][0] if goals else 0.0
         # The way back is longer, so that a member near the limit does not flap.
-        self._is_lagging = self.lag_seconds > UNHEALTHY_SECONDS / (2 if self._is_lagging else 1)
+        self.is_lagging = self.lag_seconds > UNHEALTHY_SECONDS / (2 if self.is_lagging else 1)
 
     def _measure_stall(self, raft: RawNode, now: float) -> None:
         """Resign if this leader cannot commit, but the other voters probably could.

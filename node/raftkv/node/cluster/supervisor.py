@@ -3,7 +3,7 @@
     the member                                     does this
     is not healthy (`health`)                      declines leadership, and hands it over
     is full, and a majority has space (`verdict`)  takes no entries
-    is far behind in applying its log              takes no entries, which bounds its memory
+    is far behind in applying its log              takes no entries, which bounds its memory and log
     has no free space for the store to grow        applies no entries
 
 To the leader, a member that takes no entries is like one whose messages are lost. It keeps sending
@@ -15,6 +15,7 @@ from math import inf
 from raftkv.node.cluster.health import Health
 from raftkv.node.cluster.reports import Reports
 from raftkv.node.messages import ALL_IS_WELL, Condition
+from raftkv.node.replica.applying import Applying
 from raftkv.node.replica.opening import Core
 from raftkv.node.settings import NodeSettings
 from raftkv.node.snapshots.lifecycle import Snapshots
@@ -34,16 +35,18 @@ class Supervisor:
         quota: Quota,
         snapshots: Snapshots,
         reports: Reports,
+        *,
+        applying: Applying,
     ) -> None:
         self.health = Health(reports)
         self.takes_entries = True
-        self.applies_entries = True
         self.announced_verdict = quota.verdict
         self._settings = settings
         self._space = space
         self._quota = quota
         self._snapshots = snapshots
         self._reports = reports
+        self._applying = applying
         self._is_needed = False  # no majority has space without this member
 
     def slow_tick(self, core: Core, now: float) -> None:
@@ -64,8 +67,9 @@ class Supervisor:
 
     def check(self, core: Core, now: float) -> None:
         """Renew the verdict on space, and what follows from it."""
-        raft, space, quota, settings = core.raft, self._space, self._quota, self._settings
+        raft, space, quota = core.raft, self._space, self._quota
         others = self._reports.conditions(now)
+        space.is_lagging = self.health.is_lagging
         space.check(core, others, now)
         if raft.role.kind is Role.LEADER:
             volumes = self._volumes(raft, others)
@@ -78,22 +82,38 @@ class Supervisor:
             quota.quota_bytes = space.quota_bytes
             quota.follow(core.store, others.get(raft.leader_id or 0, ALL_IS_WELL).verdict)
             self._is_needed = not quota.verdict.limit_bytes and raft.id in quota.verdict.members
-        is_behind = raft.applied_index < raft.commit_index and (
-            raft.log.memory_bytes > settings.log_bytes_max + settings.uncommitted_bytes_max
-        )
-        is_exhausted = (
-            space.volume.pressure is Pressure.FULL and space.free_bytes < settings.segment_bytes
-        )
-        self.takes_entries = not (self._has_failed or is_exhausted or is_behind)
-        # The store's file grows with every write while a snapshot reads it.
-        is_outgrowing = self._snapshots.is_copying and space.volume.pressure >= Pressure.SHORT
-        large_bytes = space.large_command_bytes
-        needed_bytes = max(COMMIT_BYTES * self._has_failed, large_bytes * core.store.is_paused)
-        if self._has_failed and raft.role.kind is not Role.LEADER:
-            # Its backlog can write as much as a large command, and no other member waits for it.
-            needed_bytes = COMMIT_BYTES + large_bytes
-        self.applies_entries = not is_outgrowing and space.free_bytes >= needed_bytes
+        self.takes_entries = not (self._has_failed or self._is_log_full(core))
+        self._applying.is_held = self._must_hold_store(core)
         self.announce(core, now)
+
+    def _is_log_full(self, core: Core) -> bool:
+        raft, wal, space, settings = core.raft, core.wal, self._space, self._settings
+        if raft.applied_index < raft.commit_index:
+            if raft.log.memory_bytes > settings.log_bytes_max + settings.uncommitted_bytes_max:
+                return True
+            # No snapshot frees these entries, so they could take the space that the next one needs.
+            backlog_bytes = wal.bytes_from(raft.applied_index) - wal.bytes_from(raft.commit_index)
+            if space.measured and backlog_bytes > max(space.margin_bytes, settings.segment_bytes):
+                return True
+        # The next segment must leave space for the store's next commit.
+        needed_bytes = settings.segment_bytes + min(COMMIT_BYTES, space.large_command_bytes)
+        return space.volume.pressure is Pressure.FULL and space.free_bytes < needed_bytes
+
+    def _must_hold_store(self, core: Core) -> bool:
+        volume, large_bytes = self._space.volume, self._space.large_command_bytes
+        # The store's file grows with every write while a snapshot reads it. A member that is
+        # catching up would double it each time, and then spend its time on freeing that space.
+        would_outgrow = self.health.is_lagging and volume.capacity_bytes is not None
+        if self._snapshots.is_copying and (would_outgrow or volume.pressure >= Pressure.SHORT):
+            return True
+        needed_bytes = max(COMMIT_BYTES * self._has_failed, large_bytes * core.store.is_paused)
+        # A follower's backlog can write as much as a large command, and no other member waits for
+        # it. The last space is kept for the deletes that follow when the cluster refuses writes.
+        awaits_deletes = self._is_needed and self._quota.verdict.level is Level.REFUSED
+        is_leader = core.raft.role.kind is Role.LEADER
+        if volume.pressure is Pressure.FULL and not (is_leader or awaits_deletes):
+            needed_bytes = COMMIT_BYTES + large_bytes
+        return self._space.free_bytes < needed_bytes
 
     def announce(self, core: Core, now: float) -> None:
         verdict = self.announced_verdict = self._quota.verdict
@@ -106,8 +126,7 @@ class Supervisor:
         """Return the quota, or less if no majority can hold that much. Alerts divide by it."""
         volumes = {member: each.volume for member, each in self._reports.conditions(now).items()}
         volumes[raft.id] = self._space.volume
-        limit_bytes, _ = capacity_of(self._quota.quota_bytes, raft.quorum, volumes)
-        return max(1, limit_bytes)
+        return max(1, capacity_of(self._quota.quota_bytes, raft.quorum, volumes)[0])
 
     @property
     def _has_failed(self) -> bool:

@@ -78,7 +78,7 @@ class Snapshots:
         "_send", "_settings", "_waiting", "_wal_writes", "allocated_bytes", "backups", "catch_up",
         "duration_seconds", "installed_count", "is_copying", "is_creating", "is_installing",
         "keep_free_bytes", "last_refusal", "made_count", "may_keep_log", "newest", "sending",
-        "taken_at",
+        "taken_at", "transfer_expires_at",
     )  # fmt: skip
 
     def __init__(
@@ -104,6 +104,9 @@ class Snapshots:
         self.is_creating = False
         self.is_copying = False  # the store cannot reuse its pages
         self.allocated_bytes = 0  # by the file of the snapshot that is being created
+        #: Until when more of a leader's snapshot is expected. The volume has space for one new copy
+        #: of the store (`space.budget`), so the node starts none by itself before then.
+        self.transfer_expires_at = float("-inf")
         #: The disk space that a snapshot must leave for the log.
         self.keep_free_bytes = settings.snapshot_keep_free_bytes
         #: Whether the volume has space for log that only a lagging follower needs.
@@ -175,6 +178,7 @@ class Snapshots:
         elif isinstance(message, SnapshotAck):
             self.on_ack(core, sender, message)
         elif self._incoming is not None:
+            self.transfer_expires_at = self._clock() + REQUEST_SECONDS
             self._incoming.take(message)
 
     # ---- creating ------------------------------------------------------------------------------
@@ -417,9 +421,10 @@ class Snapshots:
             return
         if self.is_installing:
             return  # the leader will repeat the offer
-        incoming = self._incoming
+        incoming, self.transfer_expires_at = self._incoming, self._clock() + REQUEST_SECONDS
         if incoming is None:
-            self._start_incoming(core, sender, offer)
+            if not (self.is_creating or core.store.rewrite):  # or accept a repeated offer
+                self._start_incoming(core, sender, offer)
         elif not incoming.renewed(sender, offer):
             self._next_offer = (sender, offer)
             incoming.abort()
@@ -440,7 +445,7 @@ class Snapshots:
         self._incoming.start()
 
     def _incoming_ended(self, core: Core) -> None:
-        self._incoming = None
+        self._incoming, self.transfer_expires_at = None, float("-inf")
         if self._next_offer is not None:
             (sender, offer), self._next_offer = self._next_offer, None
             self.on_offer(core, sender, offer)

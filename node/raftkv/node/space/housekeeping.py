@@ -50,12 +50,14 @@ class Space:
         #: The free space now, which may have fallen by megabytes since the measurement.
         self.free_bytes = inf
         self.margin_bytes = 0
+        self.is_lagging = False
         self.reclaiming = reclaiming
         self._settings = settings
         self._snapshots = snapshots
         self._respond = respond
         self._usable: deque[int] = deque(maxlen=_MEASUREMENTS_KEPT)
         self._written_when_measured = self._written_when_checked = self._snapshots_when_measured = 0
+        self._newest_when_measured = snapshots.newest
         self._used_bytes = self._logical_bytes = 0  # the store's sizes at the last check
         self._changed_bytes = 0  # how much those have changed, up or down, since the last rewrite
         self._dense_at = inf  # when the store's file was last mostly in use
@@ -65,20 +67,19 @@ class Space:
         self._requested_at = 0.0
         self._served: list[RequestId] = []  # by the running rewrite
         self._is_snapshot_pending = False  # the last one failed, or is from before a rewrite
-        self._is_outdated = False  # the free space has changed since the last check
         self._now = 0.0
 
     # ---- events --------------------------------------------------------------------------------
 
     def on_measured(self, core: Core, measured: VolumeMeasured) -> None:
         self.measured = measured
-        self._is_outdated |= self._is_notable(measured.free_bytes - self.free_bytes)
         self.margin_bytes = budget.margin_bytes(measured.total_bytes)
         # A download keeps its snapshot on the volume after a newer one has replaced it.
         removed_bytes = self._snapshots.backups.bytes_besides(self._snapshots.newest)
         self._usable.append(measured.free_bytes + measured.own_bytes + removed_bytes)
         self._written_when_measured = _written_bytes(core)
-        self._snapshots_when_measured = self._all_snapshots_bytes
+        self._snapshots_when_measured = self._snapshot_bytes + self._snapshots.allocated_bytes
+        self._newest_when_measured = self._snapshots.newest
         if self._settings.quota_follows_volume:
             self.quota_bytes = budget.default_quota_bytes(measured.total_bytes)
 
@@ -95,24 +96,24 @@ class Space:
 
     def needs_check(self, core: Core) -> bool:
         """Return whether `check` cannot wait for the slow tick."""
-        if self._is_outdated or self.volume.chore or self._requests or self._snapshots.is_creating:
+        if self.volume.chore or self._requests or self._snapshots.is_creating:
             return True
-        return self._is_notable(_written_bytes(core) - self._written_when_checked)
+        return self.is_notable(_written_bytes(core) - self._written_when_checked)
 
-    def _is_notable(self, changed_bytes: float) -> bool:
+    def is_notable(self, changed_bytes: float) -> bool:
         return 64 * abs(changed_bytes) > self._settings.segment_bytes
 
     def check(self, core: Core, others: Mapping[NodeId, Condition], now: float) -> None:
         """Assess the volume, and start the snapshot or the rewrite that is due."""
-        self._now, self._is_outdated = now, False
+        self._now = now
         self._measure(core)
         self.volume = replace(self.volume, chore=self._schedule(core, others))
 
     def continue_rewrite(self, core: Core, *, is_ticking: bool, is_writing: bool) -> bool:
         """Take a step of the running rewrite if one is due. Return whether to ask for another turn.
 
-        One step per tick copies up to 25 MB a second. If a client is waiting or space is tight,
-        the rewrite also gets the turns in which the log is idle.
+        One step per tick copies up to 25 MB a second. If a client or the leader is waiting, or
+        space is tight, the rewrite also gets the turns in which the log is idle.
         """
         rewrite = core.store.rewrite
         assert rewrite is not None
@@ -124,7 +125,7 @@ class Space:
             if is_futile or self.free_bytes < self.large_command_bytes:
                 self.reclaiming.cancel(core.store)
             return False  # all writes and renewals wait for that entry
-        is_needed = self._served or self.is_tight or self.is_nearly_full
+        is_needed = self._served or self._is_offered or self.is_tight or self.is_nearly_full
         is_hurried = bool(is_needed) and not is_writing
         if is_ticking or is_hurried or rewrite.is_falling_behind:
             self.reclaiming.step(core.store)
@@ -139,9 +140,8 @@ class Space:
     @property
     def is_nearly_full(self) -> bool:
         """Whether the store is near the size that this volume can hold."""
-        capacity_bytes = self.volume.capacity_bytes
-        is_limited = capacity_bytes is not None
-        return is_limited and self._logical_bytes >= NEARLY_FULL_SHARE * (capacity_bytes or 0)
+        capacity = self.volume.capacity_bytes
+        return capacity is not None and self._logical_bytes >= NEARLY_FULL_SHARE * capacity
 
     @property
     def large_command_bytes(self) -> int:
@@ -162,19 +162,21 @@ class Space:
         if measured is None:
             return
         grown_bytes = max(0, self._written_when_checked - self._written_when_measured)
-        grown_bytes += self._all_snapshots_bytes - self._snapshots_when_measured
-        self.free_bytes = measured.free_bytes - grown_bytes
-        needed_bytes = used_bytes  # for the next snapshot or rewrite
+        grown_bytes += self._replaced_bytes + self._snapshot_bytes + snapshots.allocated_bytes
+        self.free_bytes = measured.free_bytes + self._snapshots_when_measured - grown_bytes
+        needed_bytes = used_bytes - self._replaced_bytes  # for the next snapshot or rewrite
         if store.rewrite is not None:
             needed_bytes -= store.rewrite.target.size_bytes()
         elif snapshots.allocated_bytes:
             # The one after it can use the space of the last one, which is about to be removed.
             needed_bytes -= self._snapshot_bytes
+        left_bytes = self.free_bytes - max(0, needed_bytes)
         segment_bytes, usable_bytes = self._settings.segment_bytes, max(self._usable)
         # A member without space takes no writes, so two segments are enough for the log. A small
         # store may use even those, or deleting keys could never free a full volume.
         snapshots.keep_free_bytes = min(2 * segment_bytes, used_bytes)
-        if not (snapshots.is_creating or store.rewrite or self._has_space_for_copy()):
+        has_copy = snapshots.is_creating or self._replaced_bytes or store.rewrite
+        if not (has_copy or self._has_space_for_copy()):
             # Only a rewrite gives the free pages back, and the store must shrink before one fits.
             usable_bytes -= max(0, store.engine.size_bytes() - used_bytes)
         share_bytes = budget.store_share_bytes(usable_bytes, measured.total_bytes, segment_bytes)
@@ -182,7 +184,7 @@ class Space:
         is_default = self._settings.quota_follows_volume
         quota_bytes = budget.QUOTA_BYTES_DEFAULT if is_default else self.quota_bytes
         self.volume = volume_of(
-            self.free_bytes - max(0, needed_bytes) - self.margin_bytes,
+            left_bytes - self.margin_bytes,
             self.margin_bytes,
             budget.capacity_bytes(share_bytes, used_bytes, logical_bytes),
             Usage(quota_bytes, logical_bytes),
@@ -192,8 +194,8 @@ class Space:
             self._is_snapshot_pending = True  # only a success ends the problem `SnapshotFailed`
         if (self.is_tight or self._is_snapshot_pending) and self._has_space_for_copy():
             snapshots.retry_soon()
-        if store.rewrite is not None and self.free_bytes < snapshots.keep_free_bytes // 2:
-            self.reclaiming.cancel(store)
+        if store.rewrite is not None and left_bytes < snapshots.keep_free_bytes // 2:
+            self.reclaiming.cancel(store)  # it would fill the volume before it is complete
 
     def _has_space_for_copy(self) -> bool:
         return self.free_bytes - self._used_bytes > self._snapshots.keep_free_bytes
@@ -201,11 +203,16 @@ class Space:
     # ---- snapshots and rewrites ----------------------------------------------------------------
 
     def _schedule(self, core: Core, others: Mapping[NodeId, Condition]) -> Chore:
-        store, snapshots = core.store, self._snapshots
-        if snapshots.is_creating or snapshots.is_installing or self.reclaiming.is_running:
+        store, wal, snapshots = core.store, core.wal, self._snapshots
+        is_receiving = self._is_offered or snapshots.is_installing or core.raft.installing
+        is_creating = snapshots.is_creating or self._replaced_bytes
+        if is_creating or is_receiving or self.reclaiming.is_running:
             self._due_at = inf
             return Chore.RUNNING
-        log_share = core.wal.bytes_since_snapshot / self._log_bytes_max()
+        # The last snapshot may also have left older entries, which had not been applied yet.
+        applied_bytes = wal.bytes_from(wal.base_index) - wal.bytes_from(store.applied_index)
+        log_bytes = max(wal.bytes_since_snapshot, applied_bytes - self._settings.segment_bytes)
+        log_share = log_bytes / self._log_bytes_max()
         saved_bytes = self._snapshot_bytes - self._used_bytes
         is_outdated = self.is_tight and saved_bytes > 2 * self._settings.segment_bytes
         # A snapshot that is only meant to free space is smaller after the sweep.
@@ -221,7 +228,7 @@ class Space:
         if not (self._requests or self.is_tight or is_overdue or self._has_turn(core, others)):
             return Chore.DUE
         # If both are due, start with the one that frees more. A client must not starve.
-        frees_more = store.engine.size_bytes() - self._used_bytes > core.wal.bytes_since_snapshot
+        frees_more = store.engine.size_bytes() - self._used_bytes > log_bytes
         if is_rewrite_due and (frees_more or self._requests or not is_snapshot_due):
             self._start_rewrite(core)
         else:
@@ -239,13 +246,19 @@ class Space:
         )
 
     @property
+    def _is_offered(self) -> bool:
+        return self._now < self._snapshots.transfer_expires_at
+
+    @property
     def _snapshot_bytes(self) -> int:
         newest = self._snapshots.newest
         return 0 if newest is None else newest.size_bytes
 
     @property
-    def _all_snapshots_bytes(self) -> int:
-        return self._snapshot_bytes + self._snapshots.allocated_bytes
+    def _replaced_bytes(self) -> int:
+        """The size of a snapshot whose removal takes time, and has not been measured yet."""
+        last = self._newest_when_measured
+        return 0 if last is None or last == self._snapshots.newest else last.size_bytes
 
     def _log_bytes_max(self) -> int:
         """Return by how much the log may grow before a snapshot is due.
@@ -277,7 +290,9 @@ class Space:
             return False
         is_sparse = now - self._dense_at > _SPARSE_SECONDS
         is_wasteful = self.is_tight and gain_bytes > used_bytes // 8
-        return is_sparse or is_wasteful or (self._may_be_fragmented() and store.is_swept)
+        is_useful = is_sparse or (self._may_be_fragmented() and store.is_swept)
+        # During a rewrite, every entry is applied twice, and a lagging member would lose ground.
+        return is_wasteful or (is_useful and not self.is_lagging)
 
     def _may_be_fragmented(self) -> bool:
         """Return whether half-empty pages may be what fills the volume.

@@ -9,25 +9,7 @@ are not decoded while there is space.
 
 from typing import Final
 
-from raftkv.kv import idempotency
-from raftkv.kv.commands import (
-    AcquireLock,
-    Append,
-    EtcdBranch,
-    EtcdGrant,
-    EtcdGrantNegative,
-    EtcdPut,
-    EtcdTxn,
-    Fenced,
-    GrantLease,
-    Increment,
-    Once,
-    Put,
-    ReturnPrevious,
-    Txn,
-    decode_command,
-    is_once,
-)
+from raftkv.kv import commands, idempotency
 from raftkv.kv.store import Store
 from raftkv.node.messages import FailureCode
 from raftkv.node.problems import ProblemCode
@@ -95,10 +77,10 @@ class Quota:
             self._decide(store)  # a client must not see the alarm after its write was accepted
         has_space = store.logical_bytes + proposed_bytes <= self.verdict.limit_bytes
         has_space = has_space and not store.alarms
-        if has_space and not is_once(data):
+        if has_space and not commands.is_once(data):
             return None
-        command = decode_command(data)
-        if isinstance(command, Once) and self._is_once_refused(store, command):
+        command = commands.decode_command(data)
+        if isinstance(command, commands.Once) and self._is_once_refused(store, command):
             return FailureCode.IDEMPOTENCY_FULL
         if has_space or not _needs_space(command):
             return None
@@ -140,7 +122,7 @@ class Quota:
             verdict = verdict_of(usage, *self._voters)
         self.verdict = verdict
 
-    def _is_once_refused(self, store: Store, once: Once) -> bool:
+    def _is_once_refused(self, store: Store, once: commands.Once) -> bool:
         """Return whether a new record would exceed the limits. Retries are always admitted."""
         if store.once_count < self._once_count_max and store.once_bytes < self._once_bytes_max:
             return False
@@ -151,13 +133,21 @@ class Quota:
 def _needs_space(part: object) -> bool:
     """Return whether a command, or a part of a transaction, may add data."""
     match part:
-        case Txn() | EtcdBranch():
+        case commands.Txn() | commands.EtcdBranch():
             return any(map(_needs_space, (*part.success, *part.failure)))
-        case EtcdTxn():
+        case commands.EtcdTxn():
             return _needs_space(part.branch)
-        case Once() | Fenced() | ReturnPrevious():
+        case commands.Once() | commands.Fenced() | commands.ReturnPrevious():
             return _needs_space(part.command)
-        case Put() | EtcdPut() | Append() | Increment() | AcquireLock():
+        case (
+            commands.Put()
+            | commands.EtcdPut()
+            | commands.Append()
+            | commands.Increment()
+            | commands.AcquireLock()
+        ):
             return True
         case _:
-            return isinstance(part, GrantLease | EtcdGrant | EtcdGrantNegative)
+            return isinstance(
+                part, commands.GrantLease | commands.EtcdGrant | commands.EtcdGrantNegative
+            )
