@@ -165,14 +165,20 @@ async def wait_for_writes(written: list[int], size_bytes: int) -> None:
 async def fill_a_volume(members: Members, written: list[int]) -> None:
     """Fill a member's volume until it has missed some of the load, then free it."""
     member = members.random.choice(members.all)
+    reserve = member.node.data / "reserve"
     if members.random.random() < 0.5:
         await members.command("transfer", member.node.name)
 
     async def is_full() -> bool | None:
         # The member may free space by itself, for example by completing a snapshot.
-        if (taken_bytes := member.volume.free_bytes - LEFT_BYTES) > LEFT_BYTES:
-            member.foreign_bytes += taken_bytes
-            member.volume.take(taken_bytes)
+        if member.volume.free_bytes > 2 * LEFT_BYTES:
+            # One large allocation could wait for the disk, and then leave less than intended.
+            had_reserve = reserve.exists()
+            while (taken_bytes := min(MIB, member.volume.free_bytes - LEFT_BYTES)) > 0:
+                if had_reserve and not reserve.exists():
+                    break  # the volume has been fuller than intended already
+                member.foreign_bytes += taken_bytes
+                member.volume.take(taken_bytes)
         problems = (await members.status(member))["problems"]
         return any(problem["code"] == "DiskFull" for problem in problems) or None
 
