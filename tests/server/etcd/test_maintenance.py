@@ -5,6 +5,7 @@ import hashlib
 
 import pytest
 
+from raftkv.kv.outcomes import Written
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.server.etcd import rpc_pb2 as rpc
 from tests.server.etcd.client import RpcError, etcd
@@ -145,3 +146,18 @@ async def test_health_watch_reports_changes(client):
     assert (await stream.next()).status == rpc.HealthCheckResponse.SERVING
     client.driver.change(leader=None)
     assert (await stream.next()).status == rpc.HealthCheckResponse.NOT_SERVING
+
+
+@pytest.mark.parametrize(
+    ("method", "message"),
+    [
+        ("Status", rpc.StatusRequest()),
+        ("Alarm", rpc.AlarmRequest()),
+        ("Defragment", rpc.DefragmentRequest()),
+    ],
+)
+async def test_the_header_includes_a_write_that_is_not_applied_yet(client, method, message):
+    client.driver.outcomes.append(Written(revision=9, version=1))
+    await client.put(b"k")
+    assert client.driver.revision < 9
+    assert (await client.call(f"Maintenance/{method}", message)).header.revision == 9

@@ -79,7 +79,7 @@ class Concurrency:
 
     async def lock(self, caller: Caller, request: LockRequest) -> LockResponse:
         own = await self._wait_for_turn(caller, request.name, request.lease, None)
-        return LockResponse(header=self._etcd.header(self._etcd.service.revision), key=own.key)
+        return LockResponse(header=self._etcd.current_header(), key=own.key)
 
     async def unlock(self, caller: Caller, request: UnlockRequest) -> UnlockResponse:
         bounds(request.key, b"")
@@ -95,8 +95,7 @@ class Concurrency:
         leader = LeaderKey(
             name=request.name, key=own.key, rev=own.create_revision, lease=lease_to_wire(own.lease)
         )
-        header = self._etcd.header(self._etcd.service.revision)
-        return CampaignResponse(header=header, leader=leader)
+        return CampaignResponse(header=self._etcd.current_header(), leader=leader)
 
     async def proclaim(self, caller: Caller, request: ProclaimRequest) -> ProclaimResponse:
         leader = _leader_of(request)

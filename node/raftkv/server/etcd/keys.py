@@ -182,7 +182,7 @@ class Keys:
 
     def _range_end(self, query: EtcdRange, revision: int, total: int, has_more: bool) -> bytes:
         # The header has the store's current revision, even for a historical read.
-        header = self._etcd.header(self._service.revision if query.revision else revision)
+        header = self._etcd.current_header() if query.revision else self._etcd.header(revision)
         return RangeResponse(header=header, more=has_more, count=total).SerializeToString()
 
     def range_stream(self, call: Call, message: bytes) -> None:

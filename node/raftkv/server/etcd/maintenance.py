@@ -63,7 +63,7 @@ class Maintenance:
         # Tools compare `dbSize` with the quota, so it is the size that the quota applies to.
         size_bytes = max(status.logical_bytes, _PAGE_BYTES)
         return StatusResponse(
-            header=self._etcd.header(status.revision),
+            header=self._etcd.current_header(),
             version=API_VERSION,
             dbSize=size_bytes,
             leader=status.leader or 0,
@@ -92,7 +92,7 @@ class Maintenance:
                 await service.barrier(TIMEOUT_SECONDS, caller)
             members = self._driver.all_alarms()
         alarms = [AlarmMember(memberID=member, alarm=NOSPACE) for member in members]
-        return AlarmResponse(header=self._etcd.header(service.revision), alarms=alarms)
+        return AlarmResponse(header=self._etcd.current_header(), alarms=alarms)
 
     async def _set_alarm(self, caller: Caller, request: AlarmRequest) -> bool:
         """Raise or clear an alarm. Return False if there was none to clear."""
@@ -128,7 +128,7 @@ class Maintenance:
                 if refused.problem.kind is not DEADLINE:
                     raise
         unless_failed(await driver.ask(events.DefragmentRequest(driver.next_id())))
-        return DefragmentResponse(header=self._etcd.header(self._etcd.service.revision))
+        return DefragmentResponse(header=self._etcd.current_header())
 
     async def move_leader(self, caller: Caller, request: MoveLeaderRequest) -> MoveLeaderResponse:
         caller.must_be_allowed(Admin())
@@ -144,7 +144,7 @@ class Maintenance:
                 driver.next_id(), request.targetID, deadline, caller.authorize
             )
             unless_failed(await driver.ask(transfer))
-        return MoveLeaderResponse(header=self._etcd.header(status.revision))
+        return MoveLeaderResponse(header=self._etcd.current_header())
 
     def snapshot(self, call: Call, _message: bytes) -> None:
         """Stream a RaftKV backup with the padding and checksum that etcdctl verifies."""
@@ -196,7 +196,7 @@ class Maintenance:
                 checksum = crc32(item.value, checksum)
         status = self._driver.status()
         return HashKVResponse(
-            header=self._etcd.header(status.revision),
+            header=self._etcd.current_header(),
             hash=checksum,
             compact_revision=status.compacted_revision,
             hash_revision=first.revision,

@@ -96,6 +96,14 @@ class EtcdService:
         """Return a response header with the store's ``revision``."""
         return _header(self.driver.identity, revision, self.driver.term)
 
+    def current_header(self) -> ResponseHeader:
+        """Return a response header whose revision includes every write acknowledged here.
+
+        A follower acknowledges a write before it applies it, which etcd never does. Clients that
+        compact to the revision of `Status` would otherwise keep what they have just deleted.
+        """
+        return self.header(max(self.service.revision, self.service.acknowledged_revision))
+
     def header_field(self, revision: int) -> bytes:
         """Return `header` encoded as field 1, to which the other encoded fields can be appended."""
         key = self.driver.identity, revision, self.driver.term

@@ -80,7 +80,7 @@ class Accounts:
             if not caller.is_exempt:
                 has_no_password = user is not None and not user.proof_digest
                 raise EtcdError(errors.NO_PASSWORD if has_no_password else errors.AUTH_FAILED)
-        response = rpc.AuthenticateResponse(header=self._header(), token=token)
+        response = rpc.AuthenticateResponse(header=self._etcd.current_header(), token=token)
         call.respond(response.SerializeToString())
 
     async def _with_password(
@@ -116,7 +116,7 @@ class Accounts:
             caller.must_be_allowed(AnyRole())
         users = await self._users(NODE)
         return rpc.AuthStatusResponse(
-            header=self._etcd.header(0) if is_anonymous else self._header(),
+            header=self._etcd.header(0) if is_anonymous else self._etcd.current_header(),
             enabled=users.auth_enabled,
             # In etcd, enabling takes no revision, so a JWT that was signed before it stays valid.
             authRevision=users.revision if users.auth_enabled else users.revision + 1,
@@ -131,14 +131,16 @@ class Accounts:
         else:
             caller.must_be_allowed(Admin())
         user = _user(await self._users(caller), request.name)
-        return rpc.AuthUserGetResponse(header=self._header(), roles=user.roles)
+        return rpc.AuthUserGetResponse(header=self._etcd.current_header(), roles=user.roles)
 
     async def list_users(
         self, caller: Caller, _: rpc.AuthUserListRequest
     ) -> rpc.AuthUserListResponse:
         caller.must_be_allowed(Admin())
         users = await self._users(caller)
-        return rpc.AuthUserListResponse(header=self._header(), users=sorted(users.users))
+        return rpc.AuthUserListResponse(
+            header=self._etcd.current_header(), users=sorted(users.users)
+        )
 
     async def get_role(
         self, caller: Caller, request: rpc.AuthRoleGetRequest
@@ -153,7 +155,8 @@ class Accounts:
         permissions = map(_to_wire, _role(users, request.role))
         everything = rpc.Permission(permType=rpc.Permission.READWRITE, range_end=b"\0")
         return rpc.AuthRoleGetResponse(
-            header=self._header(), perm=[everything] if request.role == ROOT else permissions
+            header=self._etcd.current_header(),
+            perm=[everything] if request.role == ROOT else permissions,
         )
 
     async def list_roles(
@@ -161,10 +164,9 @@ class Accounts:
     ) -> rpc.AuthRoleListResponse:
         caller.must_be_allowed(Admin())
         users = await self._users(caller)
-        return rpc.AuthRoleListResponse(header=self._header(), roles=sorted(users.roles))
-
-    def _header(self) -> rpc.ResponseHeader:
-        return self._etcd.header(self._etcd.service.revision)
+        return rpc.AuthRoleListResponse(
+            header=self._etcd.current_header(), roles=sorted(users.roles)
+        )
 
     # ---- changes ----------------------------------------------------------------------------
 
@@ -217,7 +219,7 @@ class Accounts:
         # Apply the change on this node before responding, so that the next call sees it.
         await self._users(NODE)
         response = getattr(rpc, type(request).__name__.replace("Request", "Response"))
-        result: Message = response(header=self._header())
+        result: Message = response(header=self._etcd.current_header())
         return result
 
     async def _apply(self, users: Users, command: ChangeUsers, caller: Caller) -> bool:
