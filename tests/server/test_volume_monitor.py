@@ -22,6 +22,7 @@ def check(tmp_path, monkeypatch):
         monitor.check(now)
         return {report.free_bytes // MIB for report in reports}
 
+    check.monitor = monitor
     assert check(200, now=0.0) == {200}
     return check
 
@@ -43,3 +44,17 @@ def test_the_reserve_is_removed_between_measurements(check, tmp_path):
     assert (tmp_path / "reserve").exists()
     assert check(7, now=0.1) == set()
     assert not (tmp_path / "reserve").exists()
+
+
+def test_the_reserve_does_not_take_the_space_that_an_install_needs(check, tmp_path, monkeypatch):
+    checks = [(200, 1.0), (270, 2.0)]
+
+    def sleep(_seconds):
+        check(*checks.pop(0))
+        assert not (tmp_path / "reserve").exists()
+
+    monkeypatch.setattr("raftkv.server.volume.sleep", sleep)
+    check.monitor.wait_for_space(250 * MIB)
+    assert not checks
+    check(200, now=3.0)
+    assert (tmp_path / "reserve").exists()

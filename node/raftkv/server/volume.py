@@ -71,6 +71,7 @@ class VolumeMonitor:
         self._segment_bytes = segment_bytes
         self._last: VolumeMeasured | None = None
         self._measured_at = self._changed_at = -inf
+        self._is_install_waiting = False
         self._closed = threading.Event()
         self._removing = threading.Lock()  # the reserve's name disappears before its space is free
 
@@ -121,8 +122,10 @@ class VolumeMonitor:
 
         if not fits():
             _LOG.warning("installing a snapshot waits for %d free bytes", needed_bytes)
+            self._is_install_waiting = True
             while not fits():
                 sleep(_MEASURE_SECONDS)
+            self._is_install_waiting = False
 
     def _check_free_space(self, write_bytes: int = 0) -> None:
         """Report a sudden loss of space, and remove the reserve if the next write may need it."""
@@ -155,7 +158,7 @@ class VolumeMonitor:
     def _create_reserve_if_it_fits(self, total_bytes: int, free_bytes: int) -> None:
         reserve_bytes = budget.reserve_bytes(self._segment_bytes)
         fits = free_bytes > 2 * reserve_bytes + budget.margin_bytes(total_bytes)
-        if fits and not self._reserve.exists():
+        if fits and not (self._is_install_waiting or self._reserve.exists()):
             descriptor = os.open(self._reserve, os.O_WRONLY | os.O_CREAT, 0o600)
             with os.fdopen(descriptor, "wb"):
                 if hasattr(os, "posix_fallocate"):  # not on macOS
