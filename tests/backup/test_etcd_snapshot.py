@@ -166,7 +166,7 @@ async def test_keys_leases_and_users_move_to_a_running_node(etcd: str, tmp_path:
         node = cluster.new_node("r1", (free_port(), free_port()), ())
         node.start()
         try:
-            await wait_until("the node responds", lambda: cluster.status(node), 60)
+            await cluster.wait_recovered(node)
             command = ["restore", "run", "--from", str(file), "--endpoint", node.url]
             sending = await asyncio.create_subprocess_exec(*COMMAND, *command)
             await cluster.wait_exit(node, 60)

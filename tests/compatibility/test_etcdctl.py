@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.compatibility.programs import require, run
-from tests.process.cluster import Cluster, wait_until
+from tests.process.cluster import Cluster
 from tests.process.ports import free_port
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
@@ -100,7 +100,7 @@ async def test_administration(tmp_path: Path) -> None:
         new = cluster.new_node("n4", (free_port(), free_port()), ())
         new.start()
         try:
-            await wait_until("n4 listens", lambda: cluster.status(new), 30)
+            await cluster.wait_recovered(new)
             await etcdctl(f"member add n4 --learner --peer-urls=http://127.0.0.1:{new.peer_port}")
             added = (await members())["n4"]
             assert added["isLearner"]

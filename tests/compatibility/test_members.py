@@ -63,7 +63,7 @@ async def test_a_member_is_added_before_it_starts_and_replaced_after_losing_its_
             return "wrong_receiver" in new.log.read_text().rpartition("serves clients")[2] or None
 
         await wait_until("the members contact the empty node", was_contacted, 60)
-        status = await wait_until("n4 responds", lambda: cluster.status(new), 60)
+        status = await cluster.wait_recovered(new)
         assert status["cluster_id"] is None
         await client.remove_member(added.id)
         again = await client.add_member([url])

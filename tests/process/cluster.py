@@ -207,6 +207,15 @@ class Cluster:
     async def wait_leader(self, seconds: float = 10.0) -> NodeProcess:
         return await wait_until("some node leads", self.leader, seconds)
 
+    async def wait_recovered(self, node: NodeProcess) -> dict[str, Any]:
+        """Return a node's status once it has read its disk. It listens before that."""
+
+        async def poll() -> dict[str, Any] | None:
+            status = await self.status(node)
+            return status if status and int(status["member_id"], 16) else None
+
+        return await wait_until(f"{node.name} has read its disk", poll, 60.0)
+
     async def wait_ready(self, nodes: Sequence[NodeProcess] = (), seconds: float = 60.0) -> None:
         """Wait until /readyz returns 200 on ``nodes``, by default all of them."""
         waited_for = nodes or self.nodes

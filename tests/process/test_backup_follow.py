@@ -251,7 +251,7 @@ async def test_a_running_node_is_restored_to_a_point_in_time(tmp_path: Path) -> 
     node.start()
     try:
         async with empty, Client([node.url]) as client:
-            await wait_until("the node responds", lambda: empty.status(node), 60)
+            await empty.wait_recovered(node)
             command = [*COMMAND, "restore", "run", "--from", str(archive), "--before", before]
             command += ["--endpoint", node.url, "--timeout", "30s"]
             sending = await asyncio.create_subprocess_exec(*command)

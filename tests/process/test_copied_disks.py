@@ -7,7 +7,7 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from tests.process.cluster import Cluster, NodeProcess, wait_until
+from tests.process.cluster import Cluster, NodeProcess
 from tests.process.ports import free_port
 from tests.process.test_membership import join
 
@@ -42,7 +42,7 @@ async def test_a_copy_of_a_member_neither_leads_nor_follows_nor_writes(
         copy = copy_of(cluster, member)
         copy.start()
         try:
-            await wait_until("the copy", lambda: cluster.status(copy), 30.0)
+            await cluster.wait_recovered(copy)
             # Write to the copy while the original is down, and again after it returns.
             for number in range(2):
                 async with session.put(
@@ -77,8 +77,8 @@ async def test_single_member_can_move_with_its_disk_and_add_a_member(tmp_path: P
         second.start()
         try:
             await cluster.wait_ready([moved])
-            status = await wait_until("its id", lambda: identified(cluster, second), 20.0)
-            await join(session, f"{moved.url}/v1/cluster/members", second, status)
+            member_id = (await cluster.wait_recovered(second))["member_id"]
+            await join(session, f"{moved.url}/v1/cluster/members", second, member_id)
             await cluster.wait_ready([second])
             async with session.get(f"{second.url}/v1/kv/a") as response:
                 assert await response.read() == b"1"
@@ -87,8 +87,3 @@ async def test_single_member_can_move_with_its_disk_and_add_a_member(tmp_path: P
             assert members["n1"] == f"127.0.0.1:{moved.peer_port}"
         finally:
             await asyncio.gather(*(asyncio.to_thread(node.kill) for node in (moved, second)))
-
-
-async def identified(cluster: Cluster, node: NodeProcess) -> str | None:
-    status = await cluster.status(node)
-    return None if status is None or not int(status["member_id"], 16) else status["member_id"]
