@@ -87,7 +87,12 @@ async def test_three_machines_are_set_up_and_one_is_replaced(tmp_path):
         machines.copy_ca("n4")
         machines.start("n4", replacement)
         machines.environment |= dict(word.split("=") for word in machines.line("export")[1:])
-        status = await machines.succeed("raftkv status")
+
+        async def new_status():
+            status = machines.run("raftkv status")
+            return status if status and "uninitialised" in status else None
+
+        status = await wait_until("n4 has an ID", new_status, 90)
         (member_id,) = set(re.findall(r'"member_id": ?"(\w+)"', status))
         await machines.succeed("raftkv members add", member_id)
         await machines.succeed("raftkv members replace")
