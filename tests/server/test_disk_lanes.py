@@ -341,7 +341,7 @@ async def test_forbidden_kernel_aio_is_detected_at_startup(
     def forbidden(_: int) -> None:
         raise SystemError(errno.EPERM, "Operation not permitted")
 
-    monkeypatch.setattr("caio.linux_aio.Context", forbidden)
+    monkeypatch.setattr(os_disk, "linux_aio", SimpleNamespace(Context=forbidden))
     assert open_kernel_sync(file) is None
     monkeypatch.setattr(os_disk, "linux_aio", None)  # how caio reports it
     assert open_kernel_sync(file) is None
