@@ -11,19 +11,20 @@ checked.
 
 import argparse
 import asyncio
-import os
 import shutil
 import signal
 import sys
 import tempfile
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from random import Random
 from time import monotonic, monotonic_ns
 
+import psutil
 from yarl import URL
 
 from raftkv.client import Client, ClientError, RequestFailedError
@@ -184,19 +185,30 @@ async def drain_one(run: Run) -> None:
 
 async def pause_one(run: Run) -> None:
     node = await run.some(leader=run.random.random() < 0.7 or None)
+    async with paused(node):
+        await run.hold(0.3, 3.0)
+    run.seen["pause"] += 1
+
+
+@asynccontextmanager
+async def paused(node: NodeProcess) -> AsyncIterator[None]:
+    """Stop the node's process for the duration of the block."""
+
+    async def poll() -> bool | None:
+        return stands_still(node) or None
+
     node.send_signal(signal.SIGSTOP)
     try:
-        await run.hold(0.3, 3.0)
-        # It is stopped now, so it has been stopped throughout.
-        assert stands_still(node), f"{node.name} was not paused"
-        run.seen["pause"] += 1
+        await wait_until(f"{node.name} is paused", poll, READY_SECONDS)
+        yield
+        assert stands_still(node), f"{node.name} did not stay paused"
     finally:
         node.send_signal(signal.SIGCONT)
 
 
 def stands_still(node: NodeProcess) -> bool:
-    state = os.waitid(os.P_PID, node.pid, os.WSTOPPED | os.WNOHANG | os.WNOWAIT)
-    return state is not None and state.si_status == signal.SIGSTOP
+    # Only a parent can use `waitid`, and a forked node is a child of the nursery.
+    return psutil.Process(node.pid).status() == psutil.STATUS_STOPPED
 
 
 async def isolate_leader(run: Run) -> None:

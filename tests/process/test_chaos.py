@@ -18,7 +18,10 @@ from tests.process.chaos import (
     kill_one,
     one_after_the_other,
     one_way,
+    paused,
+    stands_still,
 )
+from tests.process.cluster import Cluster
 
 pytestmark = pytest.mark.process
 
@@ -39,3 +42,13 @@ async def test_invariants_hold_under_network_faults(
 
 def test_every_fault_has_an_observable_effect() -> None:
     assert set(HARMS) == set(EFFECTS)
+
+
+async def test_a_forked_node_is_paused_and_resumed(tmp_path: Path) -> None:
+    async with Cluster(tmp_path, 1) as cluster:
+        (node,) = cluster.nodes
+        assert not stands_still(node)
+        async with paused(node):
+            assert stands_still(node)
+        await cluster.wait_ready()
+        assert not stands_still(node)
