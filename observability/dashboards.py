@@ -1,10 +1,18 @@
 """The list of dashboards."""
 
+import json
+from typing import Final
+
 from grafana_foundation_sdk.cog.encoder import JSONEncoder
 
 from observability.cluster import cluster
 from observability.node import latency, storage, watches
 from observability.operator import operator
+from observability.panels import Layout
+
+# The SDK writes these into every variable. Its `id` is the same for all of them, and Grafana may
+# then keep only the last variable. The others apply only to variables of the type `interval`.
+_VARIABLE_DEFAULTS: Final = ("id", "auto", "auto_count", "auto_min")
 
 
 def dashboards() -> dict[str, str]:
@@ -16,7 +24,15 @@ def dashboards() -> dict[str, str]:
         "watches": watches(),
         "operator": operator(),
     }
-    return {
-        f"{name}.json": JSONEncoder(sort_keys=True, indent=2).encode(page.build()) + "\n"
-        for name, page in pages.items()
-    }
+    return {f"{name}.json": _encode(page) for name, page in pages.items()}
+
+
+def _encode(page: Layout) -> str:
+    """Return the JSON without the unsuitable defaults that the SDK's builders cannot unset."""
+    dashboard = json.loads(JSONEncoder().encode(page.build()))
+    del dashboard["style"]  # the theme is the user's choice
+    dashboard["annotations"] = {"list": []}  # the SDK omits the list
+    for variable in dashboard["templating"]["list"]:
+        for name in _VARIABLE_DEFAULTS:
+            del variable[name]
+    return json.dumps(dashboard, sort_keys=True, indent=2) + "\n"

@@ -21,6 +21,7 @@ from grafana_foundation_sdk.models.common import (
     GraphTresholdsStyleMode,
     LegendDisplayMode,
     LegendPlacement,
+    SortOrder,
     StackingMode,
     TooltipDisplayMode,
     VisibilityMode,
@@ -73,6 +74,11 @@ def _steps(thresholds: Mapping[float | None, str]) -> ThresholdsConfig:
     return ThresholdsConfig().mode(model.ThresholdsMode.ABSOLUTE).steps(steps)
 
 
+def _tooltip(mode: TooltipDisplayMode) -> common.VizTooltipOptions:
+    """List the series in the legend's order. The SDK would put the smallest value first."""
+    return common.VizTooltipOptions().mode(mode).sort(SortOrder.NONE)
+
+
 def graph(
     title: str,
     description: str,
@@ -99,7 +105,7 @@ def graph(
             .placement(LegendPlacement.BOTTOM)
             .show_legend(True)
         )
-        .tooltip(common.VizTooltipOptions().mode(TooltipDisplayMode.MULTI))
+        .tooltip(_tooltip(TooltipDisplayMode.MULTI))
     )
     if minimum is not None:
         panel = panel.min(minimum)
@@ -173,6 +179,7 @@ def timeline(
         .mappings([_mapping(names)])
         .show_value(VisibilityMode.NEVER)
         .row_height(0.8)
+        .tooltip(_tooltip(TooltipDisplayMode.SINGLE))
         .legend(
             common.VizLegendOptions()
             .display_mode(LegendDisplayMode.LIST)
@@ -271,4 +278,9 @@ class Layout:
 
     def build(self) -> model.Dashboard:
         """Return the dashboard, ready for the SDK's encoder."""
-        return self._dashboard.build()
+        dashboard = self._dashboard.build()
+        # The SDK gives every heading the ID 0, and Grafana derives the keys of its grid from IDs.
+        headings = [item for item in dashboard.panels or () if isinstance(item, model.RowPanel)]
+        for number_of_heading, heading in enumerate(headings, start=self._id + 1):
+            heading.id_val = number_of_heading
+        return dashboard

@@ -76,7 +76,7 @@ def test_every_metric_is_on_a_dashboard_or_in_an_alert() -> None:
 
 @pytest.mark.parametrize("name", sorted(DASHBOARDS))
 def test_dashboard_can_be_imported_anywhere(name: str) -> None:
-    """No data source is hard-coded, IDs are unique, and panels do not overlap."""
+    """No data source is hard-coded, and panels do not overlap."""
     dashboard = DASHBOARDS[name]
     variables = [item["name"] for item in dashboard["templating"]["list"]]
     assert variables == ["datasource", "job", "namespace", "name"]
@@ -94,9 +94,31 @@ def test_dashboard_can_be_imported_anywhere(name: str) -> None:
         assert not cells & taken, panel["title"]
         assert max(x for x, _ in cells) < 24
         taken |= cells
-    ids = [panel["id"] for panel in panels(dashboard)]
-    assert len(ids) == len(set(ids))
     assert all("$job" in query for query in queries(dashboard))
+
+
+@pytest.mark.parametrize("name", sorted(DASHBOARDS))
+def test_variables_have_no_id(name: str) -> None:
+    """Grafana may store variables by `id`, and then keeps one of those that share it."""
+    assert [item["name"] for item in DASHBOARDS[name]["templating"]["list"] if "id" in item] == []
+
+
+@pytest.mark.parametrize("name", sorted(DASHBOARDS))
+def test_each_panel_and_heading_has_its_own_id(name: str) -> None:
+    """Grafana derives the keys of its grid from them."""
+    ids = [panel["id"] for panel in DASHBOARDS[name]["panels"]]
+    assert sorted(ids) == list(range(1, len(ids) + 1))
+
+
+@pytest.mark.parametrize("name", sorted(DASHBOARDS))
+def test_no_unsuitable_default_of_the_sdk_is_written(name: str) -> None:
+    dashboard = DASHBOARDS[name]
+    assert "style" not in dashboard
+    assert dashboard["annotations"] == {"list": []}
+    for variable in dashboard["templating"]["list"]:
+        assert not variable.keys() & {"auto", "auto_count", "auto_min"}
+    tooltips = [panel["options"].get("tooltip") for panel in panels(dashboard)]
+    assert {tooltip["sort"] for tooltip in tooltips if tooltip} == {"none"}
 
 
 @pytest.mark.parametrize("name", sorted(DASHBOARDS))
