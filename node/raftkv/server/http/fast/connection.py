@@ -146,10 +146,14 @@ class FastConnection(asyncio.Protocol):
 
     @override
     def data_received(self, data: bytes) -> None:
-        if self._arrived:
-            self._process_arrived()  # a second read within one turn
-        self._arrived = data
-        self._server.turns.before(self._process_arrived)
+        if not self._arrived:
+            self._arrived = data
+            self._server.turns.before(self._process_arrived)
+            return
+        # A second read within one turn is processed now, so that reading can pause. It joins the
+        # first, because after that one the connection may belong to another protocol.
+        self._arrived += data
+        self._process_arrived()
 
     def _process_arrived(self) -> None:
         """Process the input of this turn. Called by `Turns`."""
@@ -205,7 +209,7 @@ class FastConnection(asyncio.Protocol):
             line = match_line(data, position)
             after_line = position if line is None else line.end()
             headers_end = data.find(END, max(position, after_line - 2))
-            if line is None and not self.has_requested and data.startswith(server.preface[:size]):
+            if line is None and self._may_be_preface(data):
                 self._start_http2(data)
                 return
             if line is None or headers_end < 0:
@@ -409,6 +413,11 @@ class FastConnection(asyncio.Protocol):
             self.force_close()
 
     # ---- handing over -----------------------------------------------------------------------
+
+    def _may_be_preface(self, data: bytes) -> bool:
+        """Return whether these are the connection's first bytes, and begin as HTTP/2 does."""
+        is_first = not (self.has_requested or self._queue)
+        return is_first and data.startswith(self._server.preface[: len(data)])
 
     def _start_http2(self, data: bytes) -> None:
         """Hand the connection to the gRPC server, once ``data`` has the whole HTTP/2 preface."""
