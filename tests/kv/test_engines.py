@@ -217,6 +217,13 @@ def test_size_grows_with_what_is_stored(kind: str) -> None:
         assert engine.size_bytes() >= before + (1 << 20)
 
 
+def test_lmdb_files_are_private_and_their_owner_can_enter_the_directory(tmp_path):
+    directory = tmp_path / "env"
+    LmdbEngine(str(directory)).close()
+    assert directory.stat().st_mode & 0o777 == 0o700
+    assert {file.stat().st_mode & 0o777 for file in directory.iterdir()} == {0o600}
+
+
 def test_lmdb_map_grows_on_demand(tmp_path: Path) -> None:
     engine = LmdbEngine(str(tmp_path / "env"), map_bytes=1 << 20)
     for number in range(64):

@@ -15,6 +15,7 @@ import tempfile
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from pathlib import Path
 from typing import BinaryIO, Final
 
 import lmdb
@@ -176,6 +177,8 @@ class LmdbEngine:
         self._commit_count = 0
         self._guard = guard
         try:
+            # `lmdb.open` would give the directory the files' mode, and only root could enter it.
+            Path(path).mkdir(mode=0o700, exist_ok=True)
             self.env = lmdb.open(
                 path,
                 map_size=map_bytes,
@@ -187,7 +190,7 @@ class LmdbEngine:
                 readahead=False,
                 lib_version=LIB_VERSION,
             )
-        except lmdb.Error as error:
+        except (OSError, lmdb.Error) as error:
             raise EngineError(f"LMDB in {path}: {error}") from error
         try:
             self.databases = tuple(self.env.open_db(name.encode()) for name in DATABASES)
