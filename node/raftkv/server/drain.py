@@ -108,7 +108,7 @@ async def drain(
         now = clock()
         progress = DrainProgress(
             signal_seconds=now - signalled_at,
-            drained_seconds=now - (node.draining_since or now),
+            drained_seconds=0.0 if node.draining_since is None else now - node.draining_since,
             finishing_seconds=None if finishing_at is None else now - finishing_at,
             forced_seconds=None if force.since is None else now - force.since,
             in_flight=listeners.in_flight() + node.pending_count,
