@@ -1,11 +1,13 @@
 """The event loops that a node may run on, and which of them a test uses."""
 
 import asyncio
+import selectors
 from collections.abc import Callable, Mapping
 from typing import Final
 
 import pytest
 import uvloop
+from typing_extensions import override
 
 LoopFactory = Callable[[], asyncio.AbstractEventLoop]
 
@@ -15,8 +17,41 @@ _LOOPS: Final[Mapping[str, LoopFactory]] = {
 }
 
 
+class VirtualLoop(asyncio.SelectorEventLoop):
+    """A loop whose clock stands still while it works, and jumps to the next timer when it is idle.
+
+    Timers do not wait for threads or other processes.
+    """
+
+    def __init__(self) -> None:
+        self.now = 0.0
+        super().__init__(_SkippingSelector(self))
+
+    @override
+    def time(self) -> float:
+        return self.now
+
+
+class _SkippingSelector(selectors.DefaultSelector):
+    def __init__(self, loop: VirtualLoop) -> None:
+        super().__init__()
+        self._loop = loop
+
+    @override
+    def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+        ready = super().select(None if timeout is None else 0)
+        if timeout and not ready:
+            self._loop.now += timeout
+        return ready
+
+
 def loops_for(item: pytest.Item, usual: str) -> Mapping[str, LoopFactory]:
-    """Return the ``usual`` loop, or both for socket tests, which set ``BOTH_LOOPS = True``."""
+    """Return the ``usual`` loop, or both for socket tests, which set ``BOTH_LOOPS = True``.
+
+    A test that uses the fixture `virtual_time` runs only on a `VirtualLoop`.
+    """
+    if "virtual_time" in getattr(item, "fixturenames", ()):
+        return {"virtual": VirtualLoop}
     module = item.getparent(pytest.Module)
     if module is not None and getattr(module.obj, "BOTH_LOOPS", False):
         return _LOOPS

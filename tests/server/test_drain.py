@@ -8,8 +8,16 @@ import pytest
 from raftkv.node.events import Drained
 from raftkv.node.status import ClusterStatus, Status
 from raftkv.raft.messages import Member
-from raftkv.server import drain as drain_module
-from raftkv.server.drain import DrainProgress, ForcedExit, drain, may_end, may_stop_listening
+from raftkv.server.drain import (
+    FINISH_SECONDS_MIN,
+    POLL_SECONDS,
+    DrainProgress,
+    ForcedExit,
+    drain,
+    may_end,
+    may_stop_listening,
+)
+from tests.server.event_loops import VirtualLoop
 from tests.server.fakes import cluster, status
 from tests.server.waiting import until
 
@@ -125,8 +133,7 @@ class Listeners:
 
 
 @pytest.fixture
-async def node(monkeypatch: pytest.MonkeyPatch) -> DrainingNode:
-    monkeypatch.setattr(drain_module, "POLL_SECONDS", 0.001)
+async def node(virtual_time: VirtualLoop) -> DrainingNode:
     return DrainingNode()
 
 
@@ -136,8 +143,7 @@ async def listeners() -> Listeners:
 
 
 async def some_polls() -> None:
-    for _ in range(5):
-        await asyncio.sleep(0.001)
+    await asyncio.sleep(5 * POLL_SECONDS)
 
 
 async def test_the_sequence(node: DrainingNode, listeners: Listeners) -> None:
@@ -163,12 +169,22 @@ async def test_the_sequence(node: DrainingNode, listeners: Listeners) -> None:
         await draining
 
 
+async def test_drain_lasts_as_long_as_configured(
+    node: DrainingNode, listeners: Listeners, virtual_time: VirtualLoop
+) -> None:
+    await drain(node, listeners, 8.0, ForcedExit())
+    assert listeners.closed_at is not None
+    assert 8.0 <= listeners.closed_at < 8.0 + 2 * POLL_SECONDS
+    assert 0 <= virtual_time.now - listeners.closed_at - FINISH_SECONDS_MIN < 2 * POLL_SECONDS
+
+
 async def test_earlier_drain_by_an_administrator_counts(
     node: DrainingNode, listeners: Listeners
 ) -> None:
     node.draining_since = asyncio.get_running_loop().time() - 9
     async with asyncio.timeout(5):
         await drain(node, listeners, 8.0, ForcedExit())
+    assert listeners.closed_at == 0
 
 
 async def test_drain_cancelled_during_shutdown_restarts(
@@ -185,8 +201,9 @@ async def test_node_that_was_never_ready_does_not_wait(
     node: DrainingNode, listeners: Listeners
 ) -> None:
     node.caught_up = False
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(1):
         await drain(node, listeners, 30.0, ForcedExit())
+    assert listeners.closed_at == 0
 
 
 async def test_second_signal_shortens_the_drain(node: DrainingNode, listeners: Listeners) -> None:
@@ -199,7 +216,7 @@ async def test_second_signal_shortens_the_drain(node: DrainingNode, listeners: L
     since = force.since
     force.record()
     assert force.since == since
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(1):
         await draining
 
 

@@ -42,6 +42,7 @@ from raftkv.server.addresses import Address
 from raftkv.server.driver import Driver
 from raftkv.server.peers.connection import PREAMBLE, Hello, encode
 from raftkv.storage.disk import DiskError, DiskOps, DiskResult, Fdatasync, FsyncDir, Lane
+from tests.server.event_loops import VirtualLoop
 from tests.server.fakes import FakeDisk, FakeMetrics, FakeNode
 from tests.server.waiting import until
 
@@ -170,17 +171,18 @@ async def test_event_without_consequences_waits_for_the_next_one(setting: Settin
 
 
 async def test_commit_timer_fires_once_after_its_last_extension(
-    setting: Setting,
+    setting: Setting, virtual_time: VirtualLoop
 ) -> None:
     effects: dict[type, Sequence[Effect]] = {Tick: [SetCommitTimer(0.01)]}
     node = FakeNode(react=lambda event: effects.get(type(event), ()))
     driver = setting.driver(node)
     for _ in range(3):
         driver.post(Tick())
-        await asyncio.sleep(0)
-    await until("told", lambda: node.events(CommitTimerExpired))
-    await asyncio.sleep(0.03)
-    assert node.events(CommitTimerExpired) == [CommitTimerExpired()]
+        await asyncio.sleep(0.009)
+    assert node.events(CommitTimerExpired) == []
+    for seconds in (0.002, 1.0):
+        await asyncio.sleep(seconds)
+        assert node.events(CommitTimerExpired) == [CommitTimerExpired()]
 
 
 async def test_postponed_timer_does_not_spin(
@@ -196,10 +198,12 @@ async def test_postponed_timer_does_not_spin(
 
     monkeypatch.setattr(Driver, "_on_commit_timer", count)
     effects: dict[type, Sequence[Effect]] = {Tick: [SetCommitTimer(0.002)]}
-    driver = setting.driver(FakeNode(react=lambda event: effects.get(type(event), ())))
+    node = FakeNode(react=lambda event: effects.get(type(event), ()))
+    driver = setting.driver(node)
     for _ in range(300):
         driver.post(Tick())
         await asyncio.sleep(0.0013)
+    await until("it expires", lambda: node.events(CommitTimerExpired))
     assert max(Counter(fired).values()) <= 2
 
 
@@ -436,11 +440,11 @@ async def test_idle_node_gets_its_ticks_together_and_before_any_input(setting: S
     await until("it is awake", lambda: [tick.count for tick in node.events(Tick)][-2:] == [1, 1])
 
 
-async def test_a_late_tick_counts_once(setting: Setting) -> None:
+async def test_a_late_tick_counts_once(setting: Setting, virtual_time: VirtualLoop) -> None:
     node = FakeNode()
     driver = setting.driver(node, tick_seconds=0.05)
     await driver.start()
-    threading.Event().wait(0.5)  # block the loop for ten ticks
+    virtual_time.now += 0.5  # the loop was blocked for ten ticks
     for _ in range(10):
         await asyncio.sleep(0)
     assert len(node.events(Tick)) == 1
