@@ -7,6 +7,7 @@ Some write a unique key once, so that the loss of any acknowledged write is visi
 import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from random import Random
 from types import TracebackType
 from typing import Self
@@ -15,10 +16,12 @@ import aiohttp
 
 from tests.linearizability.history import Certainty, Operation, OpKind
 from tests.linearizability.recorder import attempt, recording_session
+from tests.process.cluster import wait_until
 
 _WEIGHTS = {OpKind.PUT: 20, OpKind.GET: 40, OpKind.DELETE: 6, OpKind.APPEND: 16, OpKind.CAS: 18}
 _LEDGER_SHARE = 0.05
 _REQUEST_SECONDS_MAX = 4.0
+_READ_BACK_SECONDS_MAX = 30.0  # for each key
 
 
 @dataclass
@@ -81,11 +84,17 @@ class Load:
     async def _read_share(
         self, session: aiohttp.ClientSession, client: int, keys: Sequence[str]
     ) -> None:
+        async def read(url: str, key: str) -> Operation | None:
+            # An election can fail a read even after the faults have stopped.
+            done = await attempt(session, url, Operation(client, key, OpKind.GET, 0))
+            return done if done.certainty is Certainty.KNOWN else None
+
         for place, key in enumerate(keys):
             url = self.urls[(client + place) % len(self.urls)]
-            read = await attempt(session, url, Operation(client, key, OpKind.GET, 0))
-            assert read.certainty is Certainty.KNOWN, f"{url} did not respond for {key}"
-            self.history.append(read)
+            what = f"{url} responds for {key}"
+            self.history.append(
+                await wait_until(what, partial(read, url, key), _READ_BACK_SECONDS_MAX)
+            )
 
     async def _client(self, client: int) -> None:
         random = Random(self.seed * 1000 + client)

@@ -1,4 +1,8 @@
-"""Repeated leader kills under load lose no acknowledged write and cause no stale read."""
+"""Repeated leader kills under load lose no acknowledged write and cause no stale read.
+
+The time of a failover depends on the machine, so it is only reported here.
+`tests/node/test_failover.py` bounds it in virtual time.
+"""
 
 from pathlib import Path
 from statistics import median
@@ -15,7 +19,6 @@ pytestmark = pytest.mark.process
 
 # Kill counts for `make test`, `make test-long` and `make chaos`.
 KILLS = (2, pytest.param(8, marks=pytest.mark.long), pytest.param(20, marks=pytest.mark.slow))
-FAILOVER_SECONDS_MEDIAN_MAX = 1.0
 
 
 @pytest.mark.timeout(180)
@@ -40,7 +43,6 @@ async def test_repeated_leader_kills_lose_nothing(
             f"{median(gaps_seconds):.2f} s (median), {min(gaps_seconds):.2f} to "
             f"{max(gaps_seconds):.2f} s; {summary(load.history)}"
         )
-    assert median(gaps_seconds) <= FAILOVER_SECONDS_MEDIAN_MAX
 
 
 async def kill_and_time(load: Load, leader: NodeProcess) -> float:
