@@ -11,6 +11,7 @@ import threading
 import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -79,18 +80,30 @@ def no_descriptor_left() -> Iterator[None]:
 
 @pytest.mark.skipif(sys.platform != "linux", reason="counts descriptors in /proc")
 async def test_without_a_descriptor_connections_wait_and_the_process_does_not_spin(
-    caplog: pytest.LogCaptureFixture,
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    loop = asyncio.get_running_loop()
+    attempts: list[float] = []  # that failed for lack of a descriptor
+    accept = socket.socket.accept
+
+    def timed_accept(sock: socket.socket) -> tuple[socket.socket, Any]:
+        try:
+            return accept(sock)
+        except OSError as error:
+            if error.errno == errno.EMFILE:
+                attempts.append(loop.time())
+            raise
+
+    monkeypatch.setattr(socket.socket, "accept", timed_accept)
     async with echoing() as found:
         clients = [socket.socket() for _ in range(20)]
         with no_descriptor_left():
             for client in clients:
                 client.connect(("127.0.0.1", found.port))
                 client.sendall(b"hello")
-            began_at = time.process_time()
-            await asyncio.sleep(0.5)
-            assert time.process_time() - began_at < 0.25
-        loop = asyncio.get_running_loop()
+            await until("several attempts to accept", lambda: len(attempts) >= 5)
+            pauses = [later - earlier for earlier, later in pairwise(attempts)]
+            assert min(pauses) > listening.PAUSE_SECONDS / 2
         for client in clients:
             client.setblocking(False)
             async with asyncio.timeout(5):
@@ -102,21 +115,17 @@ async def test_without_a_descriptor_connections_wait_and_the_process_does_not_sp
 
 
 async def test_waiting_connections_are_admitted_in_order() -> None:
-    is_open = False
-    asked = 0
+    served_before: list[int] = []  # at each call of `admit`
 
     def admit(_: int) -> Echo | None:
-        nonlocal asked
-        asked += 1
-        return Echo() if is_open else None
+        served_before.append(sum(task.done() for task in waiting))
+        return Echo() if len(served_before) > 3 else None
 
     async with echoing(admit) as found:
         waiting = [asyncio.create_task(echo(found.port)) for _ in range(3)]
-        await until("asked again", lambda: asked == 3)
-        assert not any(task.done() for task in waiting)
-        is_open = True
         assert await asyncio.gather(*waiting) == [b"hello"] * 3
-        assert asked == 6
+    assert served_before[:4] == [0] * 4
+    assert len(served_before) == 6
 
 
 async def test_waiting_connection_is_closed_with_the_listener() -> None:
@@ -242,11 +251,11 @@ async def test_silent_client_does_not_block_others(own: tuple[ServerTls, ssl.SSL
     tls.context.on_silence = lambda: silences.append(1)
     async with echoing(tls=tls) as found:
         assert await echo(found.port, ssl=context) == b"hello"
-        threads = threading.active_count()
+        threads = set(threading.enumerate())
         silent = [await asyncio.open_connection("127.0.0.1", found.port) for _ in range(40)]
         assert await echo(found.port) == b"hello"
         assert await echo(found.port, ssl=context) == b"hello"
-        assert threading.active_count() == threads
+        assert set(threading.enumerate()) <= threads
         silent[0][1].write_eof()
         async with asyncio.timeout(5):
             assert await silent[0][0].read() == b""

@@ -5,6 +5,8 @@ import signal
 import subprocess
 import sys
 import threading
+from time import monotonic
+from types import SimpleNamespace
 
 import pytest
 
@@ -22,47 +24,54 @@ def test_hung_loop_terminates_the_process(capfd: pytest.CaptureFixture[str]) -> 
     assert "test_hung_loop" in capfd.readouterr().err
 
 
-def test_running_loop_is_left_alone() -> None:
-    ended, beats = threading.Event(), 0
-    watchdog = Watchdog(1000.0, ended.set, beat_seconds=0.001)
-    try:
-        while watchdog._missed < 20 and beats < 10_000:
-            beats += 1
-            ended.wait(0.001)
-        assert watchdog._missed >= 20
-        watchdog.beat()
-        assert watchdog._missed < 20
-        assert not ended.is_set()
-    finally:
-        watchdog.close()
+def test_running_loop_is_left_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The loop beats as rarely as it may, for many times the limit."""
+    ended, missed = threading.Event(), list[int]()
+    watchdog = Watchdog(3.0, ended.set, beat_seconds=3600.0)
+    watchdog.close()
+    watchdog._thread.join()
+
+    def wait(_seconds: float) -> bool:
+        missed.append(watchdog._missed)
+        if len(missed) % 3 == 1:
+            watchdog.beat()
+        return len(missed) > 30
+
+    monkeypatch.setattr(watchdog, "_closed", SimpleNamespace(wait=wait))
+    watchdog._run()
+    assert missed == [0, *[1, 2, 3] * 10]
+    assert not ended.is_set()
 
 
-STOPPED = """
-import sys, threading
-from raftkv.server.watchdog import Watchdog
-watchdog = Watchdog(20.0, beat_seconds=0.02)
-print("runs", flush=True)
-for line in sys.stdin:
-    watchdog.beat()
-    print("beats", flush=True)
+# The process never beats, and suspends itself when the watchdog starts to wait.
+SUSPENDED = """
+import signal, threading, types
+from raftkv.server import watchdog
+
+class Suspending(threading.Event):
+    signals = [signal.SIGSTOP]
+
+    def wait(self, timeout):
+        if self.signals:
+            signal.raise_signal(self.signals.pop())
+        return super().wait(timeout)
+
+watchdog.threading = types.SimpleNamespace(Event=Suspending, Thread=threading.Thread)
+watchdog.Watchdog(20.0, lambda: print("ended", flush=True), beat_seconds=0.01)._thread.join()
 """
 
 
-def test_suspended_process_survives() -> None:
-    with subprocess.Popen(
-        [sys.executable, "-c", STOPPED], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
-    ) as process:
-        assert process.stdin is not None
+def test_suspended_process_still_has_the_whole_limit_to_beat() -> None:
+    limit_seconds = 20 * 0.01
+    command = [sys.executable, "-c", SUSPENDED]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
-        assert process.stdout.readline() == "runs\n"
-        os.kill(process.pid, signal.SIGSTOP)
         try:
-            # Forty beats: twice the limit for a hung loop.
-            threading.Event().wait(0.8)
+            assert os.WIFSTOPPED(os.waitpid(process.pid, os.WUNTRACED)[1])
+            threading.Event().wait(2 * limit_seconds)
+            resumed_at = monotonic()
+            process.send_signal(signal.SIGCONT)
+            assert process.stdout.readline() == "ended\n"
+            assert monotonic() - resumed_at >= limit_seconds
         finally:
-            os.kill(process.pid, signal.SIGCONT)
-        process.stdin.write("\n")
-        process.stdin.flush()
-        assert process.stdout.readline() == "beats\n"
-        process.stdin.close()
-        assert process.wait(10) == 0
+            process.kill()

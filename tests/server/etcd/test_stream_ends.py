@@ -15,7 +15,7 @@ from raftkv.server.auth.access import Caller
 from raftkv.server.etcd import errors
 from raftkv.server.etcd import rpc_pb2 as rpc
 from raftkv.server.etcd.stream_ends import STREAM_ENDS, status_of_stream
-from raftkv.server.grpc.call import Code
+from raftkv.server.grpc.call import Call, Code
 from tests.server.auth.test_every_call import ENABLE, KEY, reset, token_of
 from tests.server.etcd.client import RpcError, etcd
 from tests.server.etcd.test_gateway import b64, post
@@ -138,8 +138,23 @@ def lock(client, timeout):
     return stream
 
 
-async def test_deadline_takes_a_lock_waiter_out_of_the_queue(client):
+@pytest.fixture
+def expire_only_after(monkeypatch):
+    """Hold back deadlines until a condition shows that the call has come far enough."""
+
+    def hold_back(condition, expire=Call._expire):
+        async def expire_later(call, seconds):
+            await until(condition)
+            await expire(call, seconds)
+
+        monkeypatch.setattr(Call, "_expire", expire_later)
+
+    return hold_back
+
+
+async def test_deadline_takes_a_lock_waiter_out_of_the_queue(client, expire_only_after):
     await hold_lock(client)
+    expire_only_after(lambda: b"lock/2" in client.driver.items)
     for timeout in ("60m", "70000u"):  # the headers of the second call come from the cache
         before = client.driver.revision
         with pytest.raises(RpcError) as late:
@@ -158,8 +173,9 @@ async def test_deadline_does_not_end_a_call_early(client):
     assert (await waiting.next()).key == b"lock/2"
 
 
-async def test_deadline_while_joining_the_queue_leaves_no_key(client):
+async def test_deadline_while_joining_the_queue_leaves_no_key(client, expire_only_after):
     await hold_lock(client)
+    expire_only_after(lambda: client.driver.waiting)
     before, client.driver.gate = client.driver.revision, asyncio.Event()
     with pytest.raises(RpcError):
         await lock(client, "30m").next()
@@ -168,8 +184,9 @@ async def test_deadline_while_joining_the_queue_leaves_no_key(client):
     assert list(client.driver.items) == [b"lock/1"]
 
 
-async def test_deadline_cancels_a_write_that_waits(client):
+async def test_deadline_cancels_a_write_that_waits(client, expire_only_after):
     await client.get(b"k")
+    expire_only_after(lambda: client.driver.waiting)
     client.driver.gate = asyncio.Event()
     with pytest.raises(RpcError, match="deadline exceeded"):
         await client.call("KV/Put", rpc.PutRequest(key=b"k"), **{"grpc-timeout": "30m"})

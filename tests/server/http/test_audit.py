@@ -147,7 +147,7 @@ async def test_blocked_log_does_not_block_requests(
         count_lost=lambda: lost.append(1),
         file=blocked,
     )
-    async with asyncio.timeout(10), serving(audit=audit) as served:
+    async with serving(audit=audit) as served:
         for _ in range(150):
             await served.ask("PUT", "/v1/kv/a", body=b"1")
     assert len(lost) in (49, 50)

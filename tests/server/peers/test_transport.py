@@ -98,7 +98,9 @@ StartHost = Callable[..., Awaitable[Host]]
 
 
 @pytest.fixture
-async def start() -> AsyncIterator[StartHost]:
+async def start(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[StartHost]:
+    # Tests count sweeps, so none may happen on its own.
+    monkeypatch.setattr(transport, "SWEEP_SECONDS", 3600.0)
     hosts: list[Host] = []
 
     async def start_host(
@@ -435,7 +437,6 @@ async def test_a_link_is_closed_when_its_receipts_stop(start: StartHost) -> None
     """The kernel of a frozen process, or a proxy, still acknowledges the keepalives."""
     left, right = await start(1), await start(2)
     await connect(left, right)
-    right.transport._sweep_timer.cancel()
     links = [link.connection for link in left.transport._peers[2].links.values()]
     for _ in range(2 * peer_connection.SILENT_SWEEPS_MAX):
         left.transport._sweep()
