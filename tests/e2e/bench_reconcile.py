@@ -3,6 +3,9 @@
 Creates single-node clusters, and waits until they settle. With `--stalled`, their pods cannot be
 scheduled, so they never do. It then measures the operator's CPU time, memory and API requests, and
 checks that no resourceVersion changes.
+
+The limits are for 100 clusters. The operator also has a fixed cost, such as renewing its Lease, so
+a run with another number first measures a baseline without clusters, and projects its cost to 100.
 """
 
 import argparse
@@ -25,9 +28,11 @@ _KINDS = (
     "networkpolicies,persistentvolumeclaims,pods"
 )
 REQUESTS_MAX = 2.0  # per cluster and minute, excluding watches
-CPU_MAX_PERCENT = 0.1  # of one core, per cluster
+CPU_MAX_PERCENT = 0.1  # of one core, per cluster; in all, the 100m that the chart requests
+_CLUSTERS = 100
+_BASELINE_SECONDS = 30.0
 _FORM_SECONDS = 1800.0
-_BACKOFF_SECONDS = 330.0  # until a stalled cluster is polled at the lowest rate
+BACKOFF_SECONDS = 330.0  # until a stalled cluster is polled at the lowest rate
 
 
 @dataclass(frozen=True)
@@ -53,7 +58,8 @@ class Result:
     operator_memory_mib: int
     passes: int
     requests_by_verb: Mapping[str, int]
-    requests_beyond_watches_per_cluster_minute: float
+    requests_beyond_watches_per_cluster_minute: float  # at 100 clusters
+    cpu_percent_per_cluster: float  # at 100 clusters
     objects: int
     objects_changed: int
     processors: int
@@ -64,7 +70,7 @@ class Result:
 def main() -> int:
     """Run the benchmark. Return 0 if the limits are met."""
     parser = argparse.ArgumentParser(prog="python -m tests.e2e.bench_reconcile")
-    parser.add_argument("--clusters", type=int, default=100)
+    parser.add_argument("--clusters", type=int, default=_CLUSTERS)
     parser.add_argument("--seconds", type=float, default=300)
     parser.add_argument("--stalled", action="store_true", help="no pod can be scheduled")
     parser.add_argument("--image", default="raftkv:dev")
@@ -83,7 +89,7 @@ def main() -> int:
     _say(json.dumps(asdict(result), indent=1))
     is_cheap = (
         result.requests_beyond_watches_per_cluster_minute <= REQUESTS_MAX
-        and result.operator_cpu_percent_of_core <= CPU_MAX_PERCENT * result.clusters
+        and result.cpu_percent_per_cluster <= CPU_MAX_PERCENT
         and result.objects_changed == 0
     )
     return 0 if is_cheap else 1
@@ -92,6 +98,7 @@ def main() -> int:
 def _measure(suite: Suite, count: int, seconds: float, is_stalled: bool) -> Result:
     suite.need_operator()
     suite.create_namespace(CLUSTERS_NAMESPACE)
+    fixed_requests, fixed_cpu = (0.0, 0.0) if count == _CLUSTERS else _baseline(suite)
     for number in range(count):
         suite.kubectl.apply(_cluster(suite, f"idle-{number:02}", is_stalled))
     if not is_stalled:
@@ -99,7 +106,7 @@ def _measure(suite: Suite, count: int, seconds: float, is_stalled: bool) -> Resu
             require = partial(_require, suite.kubectl, count, kind, reason)
             wait_until(f"all are {reason}", require, seconds=_FORM_SECONDS, interval_seconds=5)
     _say(f"{count} clusters are created")
-    hold(_BACKOFF_SECONDS if is_stalled else 30)  # endpoints and probes must settle too
+    hold(BACKOFF_SECONDS if is_stalled else 30)  # endpoints and probes must settle too
     before, first = _versions(suite.kubectl), _sample(suite)
     hold(seconds)
     last, after = _sample(suite), _versions(suite.kubectl)
@@ -107,25 +114,48 @@ def _measure(suite: Suite, count: int, seconds: float, is_stalled: bool) -> Resu
     requests = {
         verb: round(amount - first.requests.get(verb, 0)) for verb, amount in last.requests.items()
     }
-    # Lease renewals ("update") are included in the per-cluster figure.
-    beyond = sum(number for verb, number in requests.items() if verb != "watch")
+    requests_per_minute, cpu_percent = _rates(first, last)
     cpu_seconds = last.cpu_seconds - first.cpu_seconds
     return Result(
         variant="stalled" if is_stalled else "serving",
         clusters=count,
         seconds=round(elapsed, 1),
         operator_cpu_seconds=round(cpu_seconds, 2),
-        operator_cpu_percent_of_core=round(100 * cpu_seconds / elapsed, 2),
+        operator_cpu_percent_of_core=round(cpu_percent, 2),
         operator_memory_mib=round(last.memory_bytes / 2**20),
         passes=round(last.passes - first.passes),
         requests_by_verb=requests,
-        requests_beyond_watches_per_cluster_minute=round(beyond / count / elapsed * 60, 3),
+        requests_beyond_watches_per_cluster_minute=_per_cluster(
+            requests_per_minute, fixed_requests, count
+        ),
+        cpu_percent_per_cluster=_per_cluster(cpu_percent, fixed_cpu, count),
         objects=len(before),
         objects_changed=sum(after.get(key) != version for key, version in before.items()),
         processors=os.cpu_count() or 0,
         load_average=round(os.getloadavg()[1], 1),
         at=time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()),
     )
+
+
+def _baseline(suite: Suite) -> tuple[float, float]:
+    """Return the rates of an operator without clusters."""
+    hold(5)  # it has just started
+    first = _sample(suite)
+    hold(_BASELINE_SECONDS)
+    return _rates(first, _sample(suite))
+
+
+def _rates(first: Sample, last: Sample) -> tuple[float, float]:
+    """Return the requests per minute other than watches, and the percentage of a core."""
+    seconds = last.at - first.at
+    verbs = last.requests.keys() - {"watch"}
+    requests = sum(last.requests[verb] - first.requests.get(verb, 0) for verb in verbs)
+    return 60 * requests / seconds, 100 * (last.cpu_seconds - first.cpu_seconds) / seconds
+
+
+def _per_cluster(total: float, fixed: float, count: int) -> float:
+    """Return the cost of one of 100 clusters, including its share of the fixed cost."""
+    return round((total - fixed) / count + fixed / _CLUSTERS, 4)
 
 
 def _cluster(suite: Suite, name: str, is_stalled: bool) -> JsonObject:
