@@ -51,12 +51,15 @@ from raftkv_operator.nodes.client import Nodes
 from raftkv_operator.nodes.credentials import Identity
 from raftkv_operator.resources import (
     CLAIM,
+    CRON_JOB,
+    DEPLOYMENT,
     ENDPOINT_SLICE,
     JOB,
     OWNED_KINDS,
     POD,
     POD_DISRUPTION_BUDGET,
     POD_MONITOR,
+    SERVICE,
     STATEFUL_SET,
     claimed_keys,
 )
@@ -99,6 +102,11 @@ async def observe(
     )
     claims = await _claims(cluster, kube, caches)
     down_reasons = [await _down_reason(pod, claims, pod_failures, now) for pod in pods]
+    # A missing Secret can hold up only a pod that has a machine.
+    is_ca_awaited = any(
+        reason and not pod_status.is_unschedulable(pod)
+        for pod, reason in zip(pods, down_reasons, strict=True)
+    )
     keys = await identity.keys(cluster, now)
     job_cache = caches.of(JOB.name, cluster.namespace)
     assert job_cache is not None
@@ -132,7 +140,7 @@ async def observe(
         cluster_domain=cluster_domain,
         tokens=keys if isinstance(keys, TokenKeys) else None,
         tokens_refused=keys if isinstance(keys, str) else None,
-        is_ca_lost=await secrets.is_gone(cluster, now, is_awaited=any(down_reasons)),
+        is_ca_lost=await secrets.is_gone(cluster, now, is_awaited=is_ca_awaited),
         jobs=jobs,
     )
     return structs.replace(observed, stalled=await _stalled(observed, pod_failures, now))
@@ -162,6 +170,23 @@ def _is_never_created(cluster: Cluster, kind: ResourceKind) -> bool:
     record = cluster.status.bootstrap
     voters = [member.name for member in cluster.status.members if member.voter]
     return record is not None and len(voters or record.members) <= 1
+
+
+def _deferred(cluster: Cluster, pods: list[JsonObject]) -> set[ObjectKey]:
+    """Return the objects that wait for a bootstrap, if no pod is running to begin one.
+
+    Fetching them would cost a stalled cluster an API request each in every pass. A conflict over
+    their names is still found before they are created.
+    """
+    if cluster.status.bootstrap is not None or not pods:
+        return set()
+    if not all(map(pod_status.down_reason, pods)):
+        return set()
+    return {
+        ObjectKey(SERVICE.name, names.client_service(cluster.name)),
+        ObjectKey(CRON_JOB.name, names.backup_job(cluster.name)),
+        ObjectKey(DEPLOYMENT.name, names.archive(cluster.name)),
+    }
 
 
 async def _claims(cluster: Cluster, kube: Kube, caches: Caches) -> dict[str, JsonObject]:
@@ -195,11 +220,15 @@ async def _objects(cluster: Cluster, kube: Kube, caches: Caches) -> dict[ObjectK
         assert cache is not None
         for item in cache.of_cluster(cluster.namespace, cluster.name):
             objects[key_of(item)] = item
+    stateful_set = objects.get(ObjectKey(STATEFUL_SET.name, names.stateful_set(cluster.name)))
+    deferred = _deferred(cluster, _pods(cluster, caches, stateful_set))
     for kind, name in claimed_keys(cluster):
         key = ObjectKey(kind.name, name)
         cache = caches.of(kind.name, cluster.namespace)
         assert cache is not None
-        if key in objects or not cache.is_served or _is_never_created(cluster, kind):
+        if key in objects or key in deferred:
+            continue
+        if not cache.is_served or _is_never_created(cluster, kind):
             continue
         try:
             objects[key] = await kube.get(kind, cluster.namespace, name)

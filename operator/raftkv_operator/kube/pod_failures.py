@@ -21,6 +21,9 @@ from raftkv_operator.resources.stateful_set import live_template_hash
 # "create Pod demo-0 in StatefulSet demo failed error: ...", possibly after "Claim data-demo-0".
 _FAILED_CREATE = re.compile(r"Pod (\S+) in StatefulSet \S+ failed error: (.*)", re.DOTALL)
 _CACHE_SECONDS = 5.0
+# The Events of a waiting pod are read again after this share of its age.
+_AGE_SHARE = 0.1
+_CACHE_SECONDS_MAX = 120.0
 # A restarting pod is briefly missing, and old Events would give a wrong explanation.
 _MISSING_SECONDS = 1.0
 _EXPIRE_SECONDS = 60.0
@@ -37,6 +40,7 @@ class _Missing(Struct):
 
 class _Cached(Struct, frozen=True):
     at: datetime
+    seconds: float  # how long it stays valid
     events: list[JsonObject]  # newest first
 
 
@@ -87,10 +91,12 @@ class PodFailures:
         self, pod: JsonObject, claim: JsonObject | None, now: datetime
     ) -> str | None:
         """Return why a pod is waiting for its volume or sandbox, if an Event explains it."""
+        age_seconds = _age_seconds(pod, now)
+        cache_seconds = min(max(age_seconds * _AGE_SHARE, _CACHE_SECONDS), _CACHE_SECONDS_MAX)
         if claim is not None and claim.get("status", {}).get("phase") == "Pending":
-            events = await self._warnings(claim, now)
-        elif _age_seconds(pod, now) > STARTING_SECONDS:
-            events = await self._warnings(pod, now)
+            events = await self._warnings(claim, now, cache_seconds)
+        elif age_seconds > STARTING_SECONDS:
+            events = await self._warnings(pod, now, cache_seconds)
         else:
             events = []
         return str(events[0].get("message", ""))[:_TEXT_MAX] if events else None
@@ -128,26 +134,33 @@ class PodFailures:
             return f"{down_reason or 'Pending'}: {str(events[0].get('message', ''))[:_TEXT_MAX]}"
         return down_reason if pod_status.is_stuck(pod, now.timestamp()) else None
 
-    async def _warnings(self, item: JsonObject, now: datetime) -> list[JsonObject]:
+    async def _warnings(
+        self, item: JsonObject, now: datetime, cache_seconds: float = _CACHE_SECONDS
+    ) -> list[JsonObject]:
         metadata = item["metadata"]
-        return await self._list(metadata["namespace"], f"involvedObject.uid={metadata['uid']}", now)
+        fields = f"involvedObject.uid={metadata['uid']}"
+        return await self._list(metadata["namespace"], fields, now, cache_seconds)
 
-    async def _list(self, namespace: str, fields: str, now: datetime) -> list[JsonObject]:
+    async def _list(
+        self, namespace: str, fields: str, now: datetime, cache_seconds: float = _CACHE_SECONDS
+    ) -> list[JsonObject]:
         """Return the matching Warning Events, newest first, or none if they cannot be read."""
         self._cache = {
             key: cached
             for key, cached in self._cache.items()
-            if (now - cached.at).total_seconds() < _CACHE_SECONDS
+            if (now - cached.at).total_seconds() < cached.seconds
         }
         key = f"{namespace}/{fields}"
-        if key not in self._cache:
+        known = self._cache.get(key)
+        # A pod that replaces an old one must not wait as long for the Events of their claim.
+        if known is None or (now - known.at).total_seconds() >= cache_seconds:
             try:
                 events, _ = await self._kube.list(EVENT, namespace, fields=f"{fields},type=Warning")
             except KubeError:
-                events = []
+                events, cache_seconds = [], _CACHE_SECONDS
             events.sort(key=_last_time, reverse=True)
-            self._cache[key] = _Cached(now, events)
-        return self._cache[key].events
+            known = self._cache[key] = _Cached(now, cache_seconds, events)
+        return known.events
 
 
 def _claim_names(pod: JsonObject) -> Iterator[str]:

@@ -37,6 +37,11 @@ def is_pending(pod: JsonObject) -> bool:
     return all(item is not None and item.get("reason") in _STARTING_REASONS for item in waiting)
 
 
+def is_unschedulable(pod: JsonObject) -> bool:
+    condition = _condition(pod, "PodScheduled")
+    return condition is not None and condition["status"] == "False"
+
+
 def is_stuck(pod: JsonObject, now_seconds: float) -> bool:
     """Return whether the pod has been failing to start for longer than `STARTING_SECONDS`."""
     created = pod["metadata"].get("creationTimestamp")
