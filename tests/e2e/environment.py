@@ -9,6 +9,7 @@ Kubernetes API are shell commands in environment variables; a scenario reports a
 - `E2E_API_STOP` and `E2E_API_START` stop and resume the API server.
 """
 
+import json
 import os
 import tempfile
 from collections.abc import Callable, Iterator
@@ -22,6 +23,12 @@ from tests.e2e.kubectl import CommandError, E2EError, Kubectl, run_command
 _ROOT = Path(__file__).parents[2]
 _KIND_CLUSTER = "raftkv-e2e"
 _KIND_BUILD = 'docker build -t "$IMAGE" . && kind load docker-image "$IMAGE"'
+# The scenarios drain machines and spread members, which needs three machines that take pods.
+_KIND_CONFIG = {
+    "apiVersion": "kind.x-k8s.io/v1alpha4",
+    "kind": "Cluster",
+    "nodes": [{"role": role} for role in ("control-plane", "worker", "worker", "worker")],
+}
 _BUILD_SECONDS = 1800
 
 
@@ -119,12 +126,17 @@ def _create_kind_cluster(kubectl: Kubectl) -> None:
     _say("creating a kind cluster")
     node_image = os.environ.get("KIND_NODE_IMAGE")
     image = ("--image", node_image) if node_image else ()
-    _kind(kubectl, "create", "cluster", *image, "--wait", "180s", seconds=900)
+    options = (*image, "--config", "-", "--wait", "180s")
+    _kind(kubectl, "create", "cluster", *options, stdin=json.dumps(_KIND_CONFIG), seconds=900)
+    # kind waits only for the control plane.
+    kubectl("wait", "nodes", "--all", "--for=condition=Ready", "--timeout=180s", seconds=190)
 
 
-def _kind(kubectl: Kubectl, *args: str, seconds: float = 60) -> str:
+def _kind(kubectl: Kubectl, *args: str, stdin: str = "", seconds: float = 60) -> str:
     try:
-        return run_command("kind", *args, environment=kubectl.environment, seconds=seconds)
+        return run_command(
+            "kind", *args, environment=kubectl.environment, stdin=stdin, seconds=seconds
+        )
     except CommandError as error:
         raise E2EError(
             f"without KUBECONFIG these tests make a kind cluster, and that failed: {error}"
