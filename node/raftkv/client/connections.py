@@ -5,10 +5,12 @@ then still works, but only for new connections. So the kernel probes every idle 
 pooled connections of an endpoint are discarded as soon as one of them fails.
 """
 
+import asyncio
 import socket
 import ssl as ssl_module
 from contextlib import suppress
 from typing import Any, Final
+from weakref import WeakSet
 
 import aiohttp
 from aiohttp.connector import Connection
@@ -31,6 +33,7 @@ class Connector(aiohttp.TCPConnector):
     def __init__(self, home: Home, *, ssl: ssl_module.SSLContext | bool) -> None:
         super().__init__(ssl=ssl, limit=0, socket_factory=_create_socket)
         self._home = home
+        self._tls_transports: WeakSet[asyncio.Transport] = WeakSet()
 
     @override
     async def connect(
@@ -42,7 +45,19 @@ class Connector(aiohttp.TCPConnector):
         is_small = not req.chunked and int(req.headers.get("Content-Length", 0)) <= SMALL_BODY_BYTES
         if connection.transport and (opened := connection.transport.get_extra_info("socket")):
             _set_option(opened, "TCP_USER_TIMEOUT", _UNACKNOWLEDGED_MS if is_small else 0)
+        if connection.transport and req.is_ssl():
+            with suppress(TypeError):  # uvloop's transports allow no weak references
+                self._tls_transports.add(connection.transport)
         return connection
+
+    @override
+    async def close(self, *, abort_ssl: bool = False) -> None:
+        await super().close(abort_ssl=abort_ssl)
+        # The connection of a canceled request has left the pool, but still waits for the node's
+        # side of the TLS shutdown. Its socket would leak if the event loop ended first.
+        for transport in list(self._tls_transports):
+            with suppress(AttributeError):  # asyncio raises it if the connection is gone
+                transport.abort()
 
     def discard_idle(self, url: URL) -> None:
         """Make the next request to ``url`` open a new connection."""
