@@ -16,6 +16,7 @@ class Balancer:
     def __init__(self, backends):
         self.backends = list(backends)  # for new connections, in turn
         self.silent = set()
+        self.delayed = 0  # how many sends of clients have gone to a silent backend
         self.url = ""
         self._turns = itertools.count()
         self._handlers = set()
@@ -27,8 +28,10 @@ class Balancer:
         try:
             far_reader, far_writer = await asyncio.open_connection("127.0.0.1", URL(backend).port)
             writers.append(far_writer)
-            for source, target in ((reader, far_writer), (far_reader, writer)):
-                pumps.append(asyncio.create_task(self._pump(backend, source, target)))
+            pumps = [
+                asyncio.create_task(self._pump(backend, reader, far_writer, is_request=True)),
+                asyncio.create_task(self._pump(backend, far_reader, writer, is_request=False)),
+            ]
             await asyncio.wait(pumps, return_when=asyncio.FIRST_COMPLETED)
         except (OSError, asyncio.CancelledError):
             pass
@@ -39,10 +42,12 @@ class Balancer:
                 each.close()
             self._handlers.discard(asyncio.current_task())
 
-    async def _pump(self, backend, source, target):
+    async def _pump(self, backend, source, target, *, is_request):
         with suppress(OSError):
             while True:
                 data = await source.read(1 << 16)
+                if is_request and data and backend in self.silent:
+                    self.delayed += 1
                 while backend in self.silent:  # noqa: ASYNC110 - other threads change it
                     await asyncio.sleep(0.05)
                 if not data:

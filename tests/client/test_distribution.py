@@ -11,9 +11,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.conftest import in_a_thread
-from tests.client.contract_server import contract_server
-
 ROOT = Path(__file__).parents[2]
 PACKAGE = ROOT / "client-package"
 PROGRAMS = re.findall(
@@ -60,9 +57,8 @@ def test_shares_no_file_with_raftkv(installed: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("program", PROGRAMS, ids=["waiting", "asyncio"])
-def test_readme_programs_run(installed: Path, program: str) -> None:
-    with in_a_thread(contract_server) as server:
-        assert run(program.replace("http://127.0.0.1:7400", server.url), installed) == "b'hello'\n"
+def test_readme_programs_run(node, installed: Path, program: str) -> None:
+    assert run(program.replace("http://127.0.0.1:7400", node.url), installed) == "b'hello'\n"
 
 
 def test_wheel_is_self_contained(installed: Path) -> None:

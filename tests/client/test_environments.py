@@ -5,8 +5,7 @@ import sys
 
 import pytest
 
-from tests.cli.conftest import in_a_thread
-from tests.client.contract_server import contract_server
+from tests.addresses import REFUSED
 
 SETTINGS = """
 import os, sys, threading
@@ -102,7 +101,7 @@ FROZEN_CACHE = """
 import sys, freezegun
 from raftkv.client import SyncClient
 
-with SyncClient(sys.argv[1]) as client, client.cache("a/") as cache:
+with SyncClient(sys.argv[1], timeout_seconds=60) as client, client.cache("a/") as cache:
     with freezegun.freeze_time("2090-01-01"):
         print(cache.state)
 """
@@ -112,10 +111,9 @@ def output_of(program, endpoint):
     return subprocess.check_output([sys.executable, "-c", program, endpoint], text=True, timeout=60)
 
 
-def test_timeouts_fire_under_a_frozen_clock(unused_tcp_port):
-    assert output_of(FROZEN_TIMEOUT, f"127.0.0.1:{unused_tcp_port}") == "timed out\n"
+def test_timeouts_fire_under_a_frozen_clock():
+    assert output_of(FROZEN_TIMEOUT, REFUSED) == "timed out\n"
 
 
-def test_frozen_clock_does_not_age_a_cache():
-    with in_a_thread(contract_server) as server:
-        assert output_of(FROZEN_CACHE, server.url) == "live\n"
+def test_frozen_clock_does_not_age_a_cache(node):
+    assert output_of(FROZEN_CACHE, node.url) == "live\n"

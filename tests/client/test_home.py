@@ -7,13 +7,13 @@ import subprocess
 import sys
 import textwrap
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from dataclasses import make_dataclass
 from typing import Any
 
 import pytest
 
 from raftkv.client import Client, op
-from tests.cli.conftest import in_a_thread
-from tests.client.contract_server import ContractServer, Fault, contract_server
+from tests.client.real_node import real_node
 from tests.server.waiting import until
 
 ELSEWHERE = r"opened in another event loop.*open one with `async with Client\(\.\.\.\)`"
@@ -37,7 +37,7 @@ CALLS: dict[str, Callable[[Client], Any]] = {
     "commit_txn": lambda c: c.commit_txn(b"{}"),
     "watch": lambda c: c.watch(key=b"k"),
     "cache": lambda c: c.cache(b"k"),
-    "settings": lambda c: c.settings(b"k", Fault),
+    "settings": lambda c: c.settings(b"k", make_dataclass("Config", [])),
     "lease": lambda c: c.lease(5),
     "grant_lease": lambda c: c.grant_lease(5),
     "keep_lease_alive": lambda c: c.keep_lease_alive("1"),
@@ -80,11 +80,11 @@ async def used(made: Any) -> None:
         await anext(aiter(made))
 
 
-@pytest.fixture
-def server() -> Iterator[ContractServer]:
-    """Run the server in its own thread, because these tests create their own loops."""
-    with in_a_thread(contract_server) as served:
-        yield served
+@pytest.fixture(scope="module")
+def shared_node():
+    """One node for all tests that send nothing."""
+    with real_node() as node:
+        yield node
 
 
 @pytest.fixture
@@ -107,22 +107,21 @@ def test_every_client_method_is_covered() -> None:
 
 
 @pytest.mark.parametrize("name", CALLS)
-def test_calls_from_another_loop_send_nothing(
-    server: ContractServer, home: asyncio.Runner, name: str
-) -> None:
-    client = Client([server.url])
+def test_calls_from_another_loop_send_nothing(shared_node, home: asyncio.Runner, name: str) -> None:
+    shared_node.relay.requests.clear()
+    client = Client([shared_node.url])
     home.run(client.__aenter__())
     with pytest.raises(RuntimeError, match=ELSEWHERE):
         asyncio.run(used(CALLS[name](client)))
-    assert not server.requests
+    assert not shared_node.relay.requests
     home.run(client.__aexit__(None, None, None))
 
 
 @pytest.mark.usefixtures("leaks")
 @pytest.mark.filterwarnings("ignore::ResourceWarning")
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
-def test_client_can_be_reopened_in_a_new_loop(server: ContractServer) -> None:
-    client = Client([server.url])
+def test_client_can_be_reopened_in_a_new_loop(node) -> None:
+    client = Client([node.url], timeout_seconds=60)
 
     async def increment() -> int:
         async with client:
@@ -141,10 +140,8 @@ def test_client_can_be_reopened_in_a_new_loop(server: ContractServer) -> None:
     assert asyncio.run(increment()) == 5
 
 
-def test_client_cannot_be_reopened_while_its_loop_is_alive(
-    server: ContractServer, home: asyncio.Runner
-) -> None:
-    client = Client([server.url])
+def test_client_cannot_be_reopened_while_its_loop_is_alive(node, home: asyncio.Runner) -> None:
+    client = Client([node.url], timeout_seconds=60)
     home.run(client.__aenter__())
     for step in (client.__aenter__, lambda: client.__aexit__(None, None, None)):
         with pytest.raises(RuntimeError, match=ELSEWHERE):
@@ -153,9 +150,13 @@ def test_client_cannot_be_reopened_while_its_loop_is_alive(
     home.run(client.__aexit__(None, None, None))
 
 
+def watch_last_write(client):
+    return client.watch(prefix=b"", from_revision=client.revision - 1)
+
+
 USES: dict[str, tuple[Callable[[Client], Any], Callable[[Any], Any]]] = {
-    "watch": (lambda c: c.watch(prefix=b"", from_revision=100), lambda it: anext(aiter(it))),
-    "groups": (lambda c: c.watch(prefix=b"", from_revision=100), lambda it: anext(it.groups())),
+    "watch": (watch_last_write, lambda it: anext(aiter(it))),
+    "groups": (watch_last_write, lambda it: anext(it.groups())),
     "cache": (lambda c: c.cache(b""), lambda it: it.wait_for(1000)),
     "batch.put": (lambda c: c.batch(), lambda it: it.put(b"k", b"v")),
     "batch.delete": (lambda c: c.batch(), lambda it: it.delete(b"k")),
@@ -165,24 +166,22 @@ USES: dict[str, tuple[Callable[[Client], Any], Callable[[Any], Any]]] = {
     "writer.increment": (lambda c: c.writer(), lambda it: it.increment(b"k")),
     "writer.delete": (lambda c: c.writer(), lambda it: it.delete(b"k")),
     "backup": (lambda c: c.backup(), lambda it: anext(aiter(it))),
-    "lock": (lambda c: c.lock("jobs"), None),
-    "lease": (lambda c: c.lease(5), None),
+    "lock": (lambda c: c.lock("jobs", 600), None),
+    "lease": (lambda c: c.lease(600), None),
 }  # type: ignore[dict-item]
 
 
 @pytest.mark.parametrize("name", USES)
-def test_objects_opened_in_one_loop_raise_in_another(
-    server: ContractServer, home: asyncio.Runner, name: str
-) -> None:
+def test_objects_opened_in_one_loop_raise_in_another(node, home: asyncio.Runner, name: str) -> None:
     make, use = USES[name]
-    client = Client([server.url], prefer_leader=False)
+    client = Client([node.url], prefer_leader=False, timeout_seconds=60)
     home.run(client.__aenter__())
     home.run(client.put(b"k", b"v"))
     made = make(client)
     entered = home.run(made.__aenter__())
     if name == "cache":  # its watch request may still be in flight
-        home.run(until("a watch", lambda: server.requests[-1].path == "/v1/watch"))
-    asked = len(server.requests)
+        home.run(until("a watch", lambda: node.relay.requests[-1].path == "/v1/watch", 60))
+    asked = len(node.relay.requests)
 
     async def resume() -> None:
         await (use(entered) if use else made.__aexit__(None, None, None))
@@ -192,16 +191,14 @@ def test_objects_opened_in_one_loop_raise_in_another(
             asyncio.run(made.__aexit__(None, None, None))
     with pytest.raises(RuntimeError, match=ELSEWHERE):
         asyncio.run(resume())
-    assert len(server.requests) == asked
+    assert len(node.relay.requests) == asked
     home.run(made.__aexit__(None, None, None))
     home.run(client.__aexit__(None, None, None))
 
 
 @pytest.mark.parametrize("name", ["range", "stream"])
-def test_iterator_raises_in_another_loop_instead_of_ending_early(
-    server: ContractServer, name: str
-) -> None:
-    client = Client([server.url], prefer_leader=False)
+def test_iterator_raises_in_another_loop_instead_of_ending_early(node, name: str) -> None:
+    client = Client([node.url], prefer_leader=False, timeout_seconds=60)
     items: list[AsyncIterator[Any]] = []
 
     async def start() -> None:
@@ -220,19 +217,19 @@ def test_iterator_raises_in_another_loop_instead_of_ending_early(
         asyncio.run(resume())
 
 
-def test_forked_child_does_not_disturb_parent_connections(server: ContractServer) -> None:
+def test_forked_child_does_not_disturb_parent_connections(node) -> None:
     """The child exits normally, running all finalizers, and the parent's loop still works."""
     program = textwrap.dedent(
         """
         import asyncio, os, sys, threading
         from raftkv.client import Client
 
-        client = Client([sys.argv[1]], prefer_leader=False, timeout_seconds=5)
+        client = Client([sys.argv[1]], prefer_leader=False, timeout_seconds=60)
         loop = asyncio.new_event_loop()
         threading.Thread(target=loop.run_forever, daemon=True).start()
-        run = lambda call: asyncio.run_coroutine_threadsafe(call, loop).result(10)
+        run = lambda call: asyncio.run_coroutine_threadsafe(call, loop).result(60)
         run(client.__aenter__())
-        lock = client.lock("jobs")
+        lock = client.lock("jobs", 600)
         run(lock.__aenter__())
         child = os.fork()
         if not child:
@@ -249,14 +246,14 @@ def test_forked_child_does_not_disturb_parent_connections(server: ContractServer
         """
     )
     done = subprocess.run(
-        [sys.executable, "-W", "ignore", "-c", program, server.url],
+        [sys.executable, "-W", "ignore", "-c", program, node.url],
         capture_output=True,
         text=True,
-        timeout=60,
+        timeout=100,
         check=False,
     )
     assert (done.returncode, done.stderr) == (0, "")
     refused, total = done.stdout.splitlines()
     assert "open one with `async with Client(...)` in each process" in refused
     assert total == "1"
-    assert b"k" not in server.items
+    assert node.get("k") is None

@@ -1,18 +1,21 @@
 """Mounted credentials, and the arguments that override them."""
 
 import asyncio
+import hashlib
+import re
 import ssl
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
 
 from raftkv.cli.main import main
-from raftkv.client import Client, UnreachableError, ssl_context
+from raftkv.client import AccessError, Client, UnreachableError, ssl_context
 from raftkv.client import identity as module
 from tests.addresses import REFUSED
 from tests.certificates import Authority
-from tests.client.contract_server import ContractServer, contract_server
+from tests.client.real_node import real_node
 
 
 @pytest.fixture
@@ -37,22 +40,47 @@ def context(ca: Authority) -> ssl.SSLContext:
     return made
 
 
-def shown(server: ContractServer) -> str | None:
-    return server.requests[-1].headers.get("Authorization")
+def tls_flags(ca):
+    issued = ca.issue("node")
+    return {"tls_cert": issued.cert, "tls_key": issued.key}
+
+
+@contextmanager
+def node_with_tokens(directory, *tokens, **flags):
+    """Each token may use only the keys in "<token>/", so a success shows which one was sent."""
+    grants = {"root": "admin"} | {token: f"write {token}/" for token in tokens}
+    file = directory / f"tokens-{'-'.join(tokens)}"
+    file.write_text(
+        "".join(f"{hashlib.sha256(t.encode()).hexdigest()} {grants[t]}\n" for t in grants)
+    )
+    with real_node(auth_token_file=file, **flags) as node:
+        node.headers = {"Authorization": "Bearer root"}
+        yield node
+
+
+def served_routes(node):
+    """Return the routes of the requests that a node has served, except for this test's probes."""
+    status, metrics = node.call("GET", "/metrics")
+    routes = set(re.findall(r'raftkv_http_requests_total{.*route="(.*)"}', metrics.decode()))
+    assert (status, "/readyz" in routes) == (200, True)
+    return routes - {"/readyz", "/metrics"}
+
+
+def shown(node):
+    return {request.headers.get("Authorization") for request in node.relay.requests}
 
 
 async def test_endpoint_without_scheme_uses_https_and_the_mounted_token(
-    mounted: Path, ca: Authority
+    mounted: Path, ca: Authority, tmp_path: Path
 ) -> None:
-    async with contract_server(context(ca)) as server:
-        async with Client([server.url.removeprefix("https://")], fail_fast=True) as client:
+    with node_with_tokens(tmp_path, "first", **tls_flags(ca)) as node:
+        address = node.url.removeprefix("https://")
+        async with Client([address], fail_fast=True, timeout_seconds=60) as client:
             assert client.endpoints[0].scheme == "https"
-            await client.put(b"k", b"v")
-        assert shown(server) == "Bearer first"
-        arguments = ["get", "k", "--endpoint", server.url.removeprefix("https://")]
+            await client.put(b"first/k", b"v")
+        arguments = ["get", "first/k", "--endpoint", address, "--timeout", "60s"]
         found = await asyncio.to_thread(CliRunner().invoke, main, arguments)
         assert (found.exit_code, found.output) == (0, "v")
-        assert shown(server) == "Bearer first"
 
 
 async def test_rotated_token_and_ca_are_reloaded(
@@ -61,60 +89,59 @@ async def test_rotated_token_and_ca_are_reloaded(
     now = 0.0
     monkeypatch.setattr(module, "monotonic", lambda: now)
     other = Authority(tmp_path / "other", "other")
-    async with (
-        contract_server(context(ca)) as server,
-        contract_server(context(other)) as new,
-        Client([server.url, new.url], prefer_leader=False) as client,
+    with (
+        node_with_tokens(tmp_path, "first", "second", **tls_flags(ca)) as node,
+        node_with_tokens(tmp_path, "second", **tls_flags(other)) as new,
     ):
-        await client.put(b"k", b"v")
-        (mounted / "token").write_text("second")
-        (mounted / "ca.crt").write_bytes(other.cert.read_bytes())
-        now = 59.0
-        await client.put(b"k", b"v")
-        assert shown(server) == "Bearer first"
-        now = 61.0
-        await client.put(b"k", b"v")
-        assert shown(server) == "Bearer second"
-        await client.status(new.url)
-        assert shown(new) == "Bearer second"
-        # A partly written update must not discard the current credentials.
-        (mounted / "token").write_text("")
-        now = 122.0
-        await client.put(b"k", b"v")
-        assert shown(server) == "Bearer second"
+        async with Client([node.url], prefer_leader=False, timeout_seconds=60) as client:
+            await client.put(b"first/k", b"v")
+            (mounted / "token").write_text("second")
+            (mounted / "ca.crt").write_bytes(other.cert.read_bytes())
+            now = 59.0
+            await client.put(b"first/k", b"v")
+            now = 61.0
+            await client.put(b"second/k", b"v")
+            with pytest.raises(AccessError):
+                await client.put(b"first/k", b"v")
+            await client.status(new.url)
+            assert served_routes(new) == {"/v1/status"}
+            # A partly written update must not discard the current credentials.
+            (mounted / "token").write_text("")
+            now = 122.0
+            await client.put(b"second/k", b"v")
 
 
 async def test_arguments_override_mounted_credentials(
     mounted: Path, ca: Authority, tmp_path: Path
 ) -> None:
-    async with contract_server() as server:
-        async with Client([server.url], token="mine") as client:
+    with node_with_tokens(tmp_path, "first", "mine") as node:
+        async with Client([node.url], token="mine", timeout_seconds=60) as client:
             assert client.endpoints[0].scheme == "http"
-            await client.put(b"k", b"v")
-            assert shown(server) == "Bearer mine"
-        async with Client([server.url]) as client:
-            await client.put(b"k", b"v")
-            assert shown(server) == "Bearer first"
+            await client.put(b"mine/k", b"v")
+            assert shown(node) == {"Bearer mine"}
+        async with Client([node.url], timeout_seconds=60) as client:
+            await client.put(b"first/k", b"v")
     theirs = Authority(tmp_path / "theirs", "theirs")
-    async with contract_server(context(ca)) as server:
+    with real_node(**tls_flags(ca)) as node:
         given = ssl_context(cacert=theirs.cert)
-        async with Client([server.url], ssl=given, fail_fast=True) as client:
+        async with Client([node.url], ssl=given, fail_fast=True, timeout_seconds=60) as client:
             with pytest.raises(UnreachableError, match="certificate is not trusted"):
                 await client.put(b"k", b"v")
-        assert not server.requests, "nothing was said to a stranger"
+        assert not served_routes(node), "nothing was said to a stranger"
 
 
-async def test_no_mounted_credentials(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+async def test_no_mounted_credentials(
+    node, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     monkeypatch.setattr(module, "USUAL_PLACE", tmp_path / "none")
     for value in (None, ""):
         if value is None:
             monkeypatch.delenv("RAFTKV_IDENTITY", raising=False)
         else:
             monkeypatch.setenv("RAFTKV_IDENTITY", value)
-        async with contract_server() as server:
-            async with Client([server.url.removeprefix("http://")]) as client:
-                await client.put(b"k", b"v")
-            assert shown(server) is None
+        async with Client([node.url.removeprefix("http://")], timeout_seconds=60) as client:
+            await client.put(b"k", b"v")
+        assert shown(node) == {None}
 
 
 def test_invalid_credentials_name_the_file(mounted: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -23,8 +23,8 @@ from raftkv.client import (
     op,
 )
 from raftkv.client.settings_model import parse_settings
-from tests.cli.conftest import in_a_thread
-from tests.client.contract_server import Fault, contract_server
+from tests.client.fault_relay import Fault
+from tests.client.test_identity import node_with_tokens
 from tests.server.waiting import until
 
 
@@ -140,14 +140,8 @@ def test_client_does_not_import_pydantic():
 
 
 @pytest.fixture
-async def server():
-    async with contract_server() as served:
-        yield served
-
-
-@pytest.fixture
-async def client(server):
-    async with Client(server.url, prefer_leader=False, timeout_seconds=0.3) as opened:
+async def client(node):
+    async with Client(node.url, prefer_leader=False, timeout_seconds=60) as opened:
         yield opened
 
 
@@ -189,25 +183,27 @@ async def test_invalid_settings_at_start_raise_unless_there_is_a_default(client)
         assert settings.validation_error is not None
 
 
-async def test_start_from_the_default_during_an_outage(server, client):
-    await client.put("app/low", "1")
-    server.faults = lambda _: Fault(status=403, code="forbidden", retryable=False)
-    with pytest.raises(AccessError):
-        await client.settings("app/", Range, default=Range(0)).__aenter__()
-    server.faults = lambda _: Fault(before=True)
-    with pytest.raises(UnreachableError):
-        await client.settings("app/", Range).__aenter__()
-    changes = []
-    settings = client.settings(
-        "app/", Range, default=Range(0), on_change=lambda *both: changes.append(both)
-    )
-    async with settings:
-        assert (settings.value, settings.state) == (Range(0), "stale")
-        with pytest.raises(StaleCacheError):
-            settings.get("app/low")
-        server.faults = lambda _: None
-        await until("it is live", lambda: settings.state == "live" and changes)
-        assert changes == [(Range(0), Range(1))]
+async def test_start_from_the_default_during_an_outage(tmp_path):
+    with node_with_tokens(tmp_path, "app", "other") as node:
+        node.put("app/low", "1")
+        async with Client(node.url, token="other", timeout_seconds=60) as client:
+            with pytest.raises(AccessError):
+                await client.settings("app/", Range, default=Range(0)).__aenter__()
+        node.relay.faults = lambda _: Fault(before=True)
+        async with Client(node.url, token="app", timeout_seconds=0.3) as client:
+            with pytest.raises(UnreachableError):
+                await client.settings("app/", Range).__aenter__()
+            changes = []
+            settings = client.settings(
+                "app/", Range, default=Range(0), on_change=lambda *both: changes.append(both)
+            )
+            async with settings:
+                assert (settings.value, settings.state) == (Range(0), "stale")
+                with pytest.raises(StaleCacheError):
+                    settings.get("app/low")
+                node.relay.faults = lambda _: None
+                await until("it is live", lambda: settings.state == "live" and changes, 60)
+                assert changes == [(Range(0), Range(1))]
 
 
 async def test_invalid_arguments_are_rejected_early(client):
@@ -221,16 +217,16 @@ async def test_invalid_arguments_are_rejected_early(client):
             client.settings("app/", model, **options)
 
 
-def test_blocking_callback_can_use_the_client():
+def test_blocking_callback_can_use_the_client(node):
     seen = queue.SimpleQueue()
-    with in_a_thread(contract_server) as server, SyncClient(server.url) as client:
+    with SyncClient(node.url, timeout_seconds=60) as client:
 
         def on_change(_old, new):
             seen.put((new.port, client.get("db/port").text))
 
         settings = client.settings("db/", Database, on_change=on_change).open()
         client.put("db/port", "1")
-        assert seen.get(timeout=20) == (1, "1")
+        assert seen.get(timeout=60) == (1, "1")
         client.close()
         settings.close()
         assert settings.open().value == Database(port=1)

@@ -7,27 +7,32 @@ import asyncio
 import socket
 import sys
 
+import psutil
 import pytest
 
 from raftkv.client import Client
 from tests.client.balancer import balancer
-from tests.client.contract_server import contract_server
 from tests.client.test_locks import eventually, queued
-
-pytestmark = pytest.mark.process
+from tests.client.test_sync import skippable_clock
 
 
 @pytest.fixture
-async def service(raftkv_server):
-    """One URL, and a function that silences all connections made so far."""
-    async with balancer(raftkv_server.url) as doomed, balancer(doomed.url) as front:
+async def front(node):
+    """A balancer whose first backend will go silent."""
+    async with balancer(node.url) as doomed, balancer(doomed.url) as made:
+        yield made
 
-        def silence():
-            front.silent.add(doomed.url)
-            front.backends = [raftkv_server.url]
 
-        async with Client(front.url, timeout_seconds=600, prefer_leader=False) as client:
-            yield client, silence
+@pytest.fixture
+async def service(node, front):
+    """A client, and a function that silences all connections that it has made so far."""
+
+    def silence():
+        front.silent.update(front.backends)
+        front.backends = [node.url]
+
+    async with Client(front.url, timeout_seconds=600, prefer_leader=False) as client:
+        yield client, silence
 
 
 async def fill_pool(client):
@@ -35,63 +40,69 @@ async def fill_pool(client):
 
 
 @pytest.mark.long
-async def test_calls_move(service):
+async def test_calls_move(service, front):
     client, silence = service
     await fill_pool(client)
     silence()
-    async with asyncio.timeout(15):
-        assert await asyncio.gather(client.increment("n"), client.get("k")) == [1, None]
-        for number in range(2, 20):  # none of these may try another dead connection
-            assert await client.increment("n") == number
+    assert await asyncio.gather(client.increment("n"), client.get("k")) == [1, None]
+    for number in range(2, 20):
+        assert await client.increment("n") == number
+    assert front.delayed == 2  # no later call has tried another dead connection
 
 
-@pytest.mark.long
-async def test_short_locks_and_leases_survive(service):
+async def test_short_locks_and_leases_survive(service, front, node, monkeypatch):
+    """The TTL is short in comparison with the fixed intervals between attempts."""
+    for name in ("transport._HEDGE_SECONDS", "keepalive.RETRY_SECONDS"):
+        monkeypatch.setattr(f"raftkv.client.{name}", 3600)
     client, silence = service
-    async with client.lock("jobs", 3) as lock, client.lease(3) as lease:
+    skip = skippable_clock()
+    async with client.lock("jobs", 600) as lock, client.lease(600) as lease:
         await fill_pool(client)
         silence()
-        with pytest.raises(TimeoutError):
-            await asyncio.wait_for(lock.lost.wait(), 4)
-        assert not lease.is_lost
+        for _ in range(80):  # the client's time passes only as fast as the node works
+            skip(10)
+            await asyncio.to_thread(node.put, "tick", "")
+        assert (lock.is_lost, lease.is_lost) == (False, False)
+    assert front.delayed
 
 
 @pytest.mark.long
-async def test_waiters_and_watches_move(service, raftkv_server):
+async def test_waiters_and_watches_move(service, node, monkeypatch):
+    monkeypatch.setattr("raftkv.client.lock_queue._WAIT_SECONDS_MAX", 600)
+    monkeypatch.setattr("raftkv.client.watch._READ_TIMEOUT_SECONDS", 600)
     client, silence = service
 
     async def wait():
         async with client.lock("jobs", 600) as lock:
             return lock.token
 
-    async with raftkv_server.async_client() as other, client.watch(key="k") as watch:
+    async with Client(node.url, timeout_seconds=60) as other, client.watch(key="k") as watch:
         held = await other.acquire_lock("jobs", 600, owner="other")
         waiting = asyncio.create_task(wait())
         await queued(other, "jobs", 1)
         silence()
         await other.release_lock("jobs", held.token)
         await other.put("k", "")
-        async with asyncio.timeout(15):
-            token, event = await asyncio.gather(waiting, watch.get())
+        token, event = await asyncio.gather(waiting, watch.get())
         assert (token > held.token, event.key) == (True, b"k")
 
 
 @pytest.mark.long
-async def test_heartbeats_keep_an_idle_watch_on_its_connection(raftkv_server):
-    async with balancer(raftkv_server.url) as front, Client(front.url) as client:
+async def test_heartbeats_keep_an_idle_watch_on_its_connection(node):
+    async with balancer(node.url) as front, Client(front.url) as client:
         async with client.watch(key="k") as watch:
             with pytest.raises(TimeoutError):
                 await watch.get(4)
         assert next(front._turns) == 1
 
 
-async def test_slow_response_still_counts(raftkv_server, monkeypatch):
+async def test_slow_response_still_counts(node, monkeypatch):
     monkeypatch.setattr("raftkv.client.transport._HEDGE_SECONDS", 0.02)
     async with (
-        balancer(raftkv_server.url) as front,
+        balancer(node.url) as front,
         Client(front.url, timeout_seconds=600, prefer_leader=False) as client,
     ):
-        front.silent.add(raftkv_server.url)
+        front.silent.add(node.url)
         adding = asyncio.create_task(client.increment("n"))
 
         async def has_hedged():
@@ -104,11 +115,12 @@ async def test_slow_response_still_counts(raftkv_server, monkeypatch):
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="the options differ between platforms")
-async def test_kernel_probes_connections():
-    async with contract_server() as server, Client(server.url) as client:
+async def test_kernel_probes_connections(node):
+    async with Client(node.url, timeout_seconds=60) as client:
         await client.get("k")
-        ((protocol, _),) = next(iter(client._transport._connector._conns.values()))
-        option = protocol.transport.get_extra_info("socket").getsockopt
-        assert option(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
-        assert option(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) == 1
-        assert option(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == 3000
+        connections = psutil.Process().net_connections("tcp4")
+        fd = next(each.fd for each in connections if each.raddr == ("127.0.0.1", node.relay.port))
+        with socket.fromfd(fd, socket.AF_INET, socket.SOCK_STREAM) as pooled:
+            assert pooled.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+            assert pooled.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) == 1
+            assert pooled.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == 3000

@@ -35,20 +35,12 @@ from raftkv.client import (
 )
 from raftkv.client.loop_thread import ClosedError, HeldBlock, LoopThread
 from tests.addresses import REFUSED
-from tests.cli.conftest import in_a_thread
-from tests.client.contract_server import ContractServer, Fault, contract_server
+from tests.client.fault_relay import Fault, in_turn
 
 
 @pytest.fixture
-def server() -> Iterator[ContractServer]:
-    """Run the server in its own thread, because these tests block."""
-    with in_a_thread(contract_server) as served:
-        yield served
-
-
-@pytest.fixture
-def client(server: ContractServer) -> Iterator[SyncClient]:
-    with SyncClient([server.url], prefer_leader=False) as opened:
+def client(node) -> Iterator[SyncClient]:
+    with SyncClient([node.url], prefer_leader=False, timeout_seconds=60) as opened:
         yield opened
 
 
@@ -68,28 +60,62 @@ def loop_threads() -> int:
 
 def until(holds: Callable[[], object]) -> None:
     """Poll until another thread makes the condition true."""
-    end = time.monotonic() + 10
+    end = time.monotonic() + 60
     while not holds():
         assert time.monotonic() < end
         threading.Event().wait(0.01)
 
 
-def run(server: ContractServer, program: str, *, stop: bool = False) -> tuple[int, str, str]:
+def skippable_clock():
+    """Return a function that advances the running loop's clock, but not that of any node."""
+    loop, skipped = asyncio.get_running_loop(), []
+    now = loop.time
+    loop.time = lambda: now() + sum(skipped)
+    return skipped.append
+
+
+def renew_often(monkeypatch):
+    """Renew a TTL of 600 s every 50 ms, so that a loss is noticed soon and nothing expires."""
+    monkeypatch.setattr("raftkv.client.keepalive._RENEWALS_PER_TTL", 12_000)
+
+
+def lock_tokens(node):
+    return {lock["name"]: lock["token"] for lock in node.json("GET", "/v1/locks")["locks"]}
+
+
+def hold_lock(node, name):
+    node.json("POST", f"/v1/locks/{name}", {"ttl": "1h", "owner": "other"})
+
+
+def break_lock(node, name):
+    node.json("DELETE", f"/v1/locks/{name}?token={lock_tokens(node)[name]}")
+
+
+def requests_to(node, path):
+    return [request for request in node.relay.requests if request.path == path]
+
+
+def run(node, program: str, *, stop: bool = False) -> tuple[int, str, str]:
     """Run a program that has ``client``; return its exit code, stdout and stderr.
 
     With ``stop``, interrupt it with Ctrl-C.
     """
-    preamble = "import os, sys\nfrom raftkv.client import SyncClient\n"
-    preamble += f"client = SyncClient({server.url!r}, prefer_leader=False)\n"
+    preamble = "import os, signal, sys\nfrom raftkv.client import SyncClient\n"
+    # A shell starts its background jobs with SIGINT ignored, which their children inherit.
+    preamble += "signal.signal(signal.SIGINT, signal.default_int_handler)\n"
+    preamble += f"client = SyncClient({node.url!r}, prefer_leader=False, timeout_seconds=60)\n"
     command = [sys.executable, "-W", "ignore", "-c", preamble + textwrap.dedent(program)]
     with subprocess.Popen(
         command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
     ) as process:
-        if stop:
-            assert process.stdout is not None
-            assert process.stdout.readline() == "ready\n"
-            process.send_signal(signal.SIGINT)
-        output, errors = process.communicate(timeout=20)
+        try:
+            if stop:
+                assert process.stdout is not None
+                assert process.stdout.readline() == "ready\n"
+                process.send_signal(signal.SIGINT)
+            output, errors = process.communicate(timeout=100)
+        finally:
+            process.kill()
     return process.returncode, output, errors
 
 
@@ -139,60 +165,64 @@ def test_keys_ranges_and_transactions(client: SyncClient) -> None:
     assert done.succeeded
     assert client.revision == done.revision
     with pytest.raises(ConditionFailedError):
-        client.put("users/ann", "3", if_match=1)
+        client.put("users/ann", "3", if_match=done.revision)
 
 
-def test_errors_match_the_async_client(server: ContractServer, client: SyncClient) -> None:
+def test_errors_match_the_async_client(node, client: SyncClient) -> None:
     with pytest.raises(TypeError, match="store a number as text"):
         client.put("a", 1)  # type: ignore[arg-type]
     with pytest.raises(ValueError, match="at least one endpoint"):
         SyncClient([])
-    server.faults = lambda _: Fault(after=True)
-    with SyncClient([server.url], timeout_seconds=0.2) as hasty, pytest.raises(OutcomeUnknownError):
-        hasty.put("a", "1")
+    node.relay.faults = lambda _: Fault(after=True)
+    with (
+        SyncClient([node.url], retry_writes=False, timeout_seconds=60) as single_attempt,
+        pytest.raises(OutcomeUnknownError),
+    ):
+        single_attempt.put("a", "1")
     with SyncClient(REFUSED, fail_fast=True) as lost, pytest.raises(UnreachableError):
         lost.get("a")
 
 
-def test_long_range_is_complete(server: ContractServer, client: SyncClient) -> None:
+def test_long_range_is_complete(node, client: SyncClient) -> None:
     with client.batch() as batch:
         for number in range(950):
             batch.put(f"k/{number:03}", "x" * 5000)
-    assert batch.revision == server.revision
+    assert batch.revision == node.revision
     for items in (client.range("k/", page_size=300), client.stream("k/")):
         assert [item.key.decode() for item in items] == [f"k/{n:03}" for n in range(950)]
 
 
-def test_items_before_an_error_are_yielded(server: ContractServer, client: SyncClient) -> None:
+def test_items_before_an_error_are_yielded(node, client: SyncClient) -> None:
     for number in range(5):
         client.put(f"k/{number}", "")
-    server.faults = lambda request: (
-        Fault(status=410, code="compacted", retryable=False)
-        if "cursor" in request.query_string
-        else None
-    )
+    node.relay.faults = lambda request: Fault(before=True) if "cursor" in request.query else None
     items = client.range("k/", page_size=3)
-    assert [next(items).key for _ in range(3)] == [b"k/0", b"k/1", b"k/2"]
+    with ThreadPoolExecutor(1) as pool:
+        first_page = pool.submit(lambda: [next(items).key for _ in range(3)])
+        until(lambda: first_page.done() or "cursor" in node.relay.requests[-1].query)
+        node.json("POST", "/v1/maintenance/compact", {"revision": node.put("k/4", "newer")})
+        node.stop()  # until then, the node keeps the revision for the next page
+        node.start()
+        node.wait_ready()
+        node.relay.faults = lambda _: None
+        assert first_page.result() == [b"k/0", b"k/1", b"k/2"]
     with pytest.raises(RequestFailedError, match="compacted"):
         next(items)
 
 
-def test_backup_is_complete_or_raises(
-    server: ContractServer, client: SyncClient, tmp_path: Path
-) -> None:
+def test_backup_is_complete_or_raises(node, client: SyncClient, tmp_path: Path) -> None:
+    revision = node.put("a", "1")
     with client.backup() as backup, (tmp_path / "b").open("wb") as file:
         file.writelines(backup)
-    assert backup.revision == 105
-    assert (tmp_path / "b").read_bytes() == server.backup
-    server.backup = server.backup[:-5] + b"wrong"
-    with pytest.raises(DamagedBackupError), client.backup() as backup:
+    assert backup.revision == revision
+    assert (tmp_path / "b").read_bytes() == node.call("GET", "/v1/backup")[1]
+    node.relay.faults = in_turn(Fault(flipped_byte=1000))
+    with pytest.raises(DamagedBackupError, match="damaged"), client.backup() as backup:
         list(backup)
 
 
-def test_watch_resumes_after_a_broken_connection(
-    server: ContractServer, client: SyncClient
-) -> None:
-    server.cut_after = lambda number: 1 if number == 1 else None
+def test_watch_resumes_after_a_broken_connection(node, client: SyncClient) -> None:
+    node.relay.faults = in_turn(Fault(after_events=1))
     with client.watch(prefix="a/") as watch:
         for number in range(4):
             client.put(f"a/{number}", "")
@@ -207,46 +237,48 @@ def test_watch_resumes_after_a_broken_connection(
         client.txn().then(op.put("a/x", ""), op.put("a/y", "")).commit()
         assert [event.key for event in next(iter(watch.groups()))] == [b"a/x", b"a/y"]
         assert watch.revision == client.revision
+    assert "Last-Event-ID" in requests_to(node, "/v1/watch")[-1].headers
 
 
-def test_cache_reads_send_no_requests(server: ContractServer, client: SyncClient) -> None:
+def test_cache_reads_send_no_requests(node, client: SyncClient) -> None:
     client.put("a/1", "old")
     with client.cache("a/") as cache:
+        until(lambda: requests_to(node, "/v1/watch"))
         written = client.put("a/1", "new")
         cache.wait_for(written.revision)
-        asked = len(server.requests)
+        asked = len(node.relay.requests)
         item = cache.get("a/1")
         assert item is not None
         assert [item.value for item in cache.items()] == [item.value] == [b"new"]
         assert cache.revision == written.revision
-        assert len(server.requests) == asked
+        assert len(node.relay.requests) == asked
 
 
 # ---- leases and locks ----------------------------------------------------------------------
 
 
-def test_lock_is_renewed_and_released(server: ContractServer, client: SyncClient) -> None:
-    with client.lock("jobs", ttl_seconds=1.0) as lock, client.lease(10) as lease:
+def test_lock_is_renewed_and_released(node, client: SyncClient, monkeypatch) -> None:
+    renew_often(monkeypatch)
+    with client.lock("jobs", ttl_seconds=600) as lock, client.lease(600) as lease:
         client.put("report", "1", fence=lock.fence)
         client.put("worker", "1", lease=lease.id)
-        keepalives = lambda: sum("keepalive" in path for _, path in server.executed)  # noqa: E731
-        until(lambda: keepalives() > 3)
+        until(lambda: len(requests_to(node, "/v1/locks/jobs/keepalive")) > 3)
         assert not lock.is_lost
         assert not lock.lost.wait(0.01)
-        assert server.locks["jobs"]["token"] == lock.token
-    assert not server.locks
+        assert lock_tokens(node) == {"jobs": lock.token}
+    assert not lock_tokens(node)
     assert client.get("worker") is None
     with lock:  # again
-        assert server.locks["jobs"]["token"] == lock.token
+        assert lock_tokens(node) == {"jobs": lock.token}
 
 
-def test_lost_lock_raises_at_the_end_of_the_block(
-    server: ContractServer, client: SyncClient
-) -> None:
+def test_lost_lock_raises_at_the_end_of_the_block(node, client: SyncClient, monkeypatch) -> None:
+    renew_often(monkeypatch)
+
     def work(error: type[Exception] | None = None) -> None:
-        with client.lock("jobs", ttl_seconds=0.3) as lock:
-            server.locks.clear()
-            assert lock.lost.wait(10)
+        with client.lock("jobs", ttl_seconds=600) as lock:
+            break_lock(node, "jobs")
+            assert lock.lost.wait(60)
             assert lock.is_lost
             with pytest.raises(ConditionFailedError):
                 client.put("report", "1", fence=lock.fence)
@@ -257,25 +289,23 @@ def test_lost_lock_raises_at_the_end_of_the_block(
         work()
     with pytest.raises(ZeroDivisionError):  # the block's own exception takes precedence
         work(ZeroDivisionError)
-    with client.lock("jobs", ttl_seconds=0.3, cancel_on_loss=False) as lock:
-        server.locks.clear()
-        assert lock.lost.wait(10)
+    with client.lock("jobs", ttl_seconds=600, cancel_on_loss=False) as lock:
+        break_lock(node, "jobs")
+        assert lock.lost.wait(60)
 
 
-def test_failed_batch_is_not_flushed(server: ContractServer, client: SyncClient) -> None:
+def test_failed_batch_is_not_flushed(node, client: SyncClient) -> None:
     with suppress(KeyboardInterrupt), client.batch() as batch:
         batch.put("a", "1")
         raise KeyboardInterrupt
-    with pytest.raises(StopIteration), client.lock("jobs"):
+    with pytest.raises(StopIteration), client.lock("jobs", 600):
         raise StopIteration
-    assert not server.items
-    assert not server.locks
+    assert node.get("a") is None
+    assert not lock_tokens(node)
 
 
-def test_close_releases_locks_and_interrupts_calls(
-    server: ContractServer, client: SyncClient
-) -> None:
-    lock = client.lock("jobs")
+def test_close_releases_locks_and_interrupts_calls(node, client: SyncClient) -> None:
+    lock = client.lock("jobs", 600)
     lock.__enter__()
 
     def follow() -> None:
@@ -284,18 +314,18 @@ def test_close_releases_locks_and_interrupts_calls(
 
     with ThreadPoolExecutor(1) as pool:
         following = pool.submit(follow)
-        until(lambda: server.watch_ids)
+        until(lambda: requests_to(node, "/v1/watch"))
         client.close()
         with pytest.raises(RuntimeError, match="the client was closed"):
-            following.result(10)
-    assert not server.locks
+            following.result(60)
+    assert not lock_tokens(node)
     with pytest.raises(RuntimeError, match="the client was closed"):
         lock.__exit__(None, None, None)
     assert loop_threads() == 0
     assert client.increment("n") == 1  # opens it again
 
 
-def test_close_interrupts_a_block_that_is_being_entered(server: ContractServer) -> None:
+def test_close_interrupts_a_block_that_is_being_entered() -> None:
     entering = threading.Event()
 
     @contextlib.asynccontextmanager
@@ -303,18 +333,18 @@ def test_close_interrupts_a_block_that_is_being_entered(server: ContractServer) 
         entering.set()
         yield await asyncio.Event().wait()
 
-    thread = LoopThread(Client([server.url]))
+    thread = LoopThread(Client([REFUSED]))
     with ThreadPoolExecutor(1) as pool:
         entered = pool.submit(HeldBlock(thread, never_entered()).enter)
-        assert entering.wait(10)
+        assert entering.wait(60)
         thread.close()
-        assert isinstance(entered.exception(10), ClosedError)
+        assert isinstance(entered.exception(60), ClosedError)
 
 
 # ---- threads, processes, loops -------------------------------------------------------------
 
 
-def test_client_is_thread_safe(server: ContractServer, client: SyncClient) -> None:
+def test_client_is_thread_safe(node, client: SyncClient) -> None:
     with ThreadPoolExecutor(16) as pool, client.writer() as writer:
         sums = list(pool.map(lambda _: client.increment("n"), range(200)))
         versions = list(pool.map(lambda n: writer.put(f"k/{n}", "").version, range(200)))
@@ -324,11 +354,11 @@ def test_client_is_thread_safe(server: ContractServer, client: SyncClient) -> No
 
 
 @pytest.mark.long
-def test_unreferenced_client_is_closed(server: ContractServer) -> None:
-    lock = SyncClient([server.url]).lock("jobs")  # the lock keeps the client alive
+def test_unreferenced_client_is_closed(node) -> None:
+    lock = SyncClient([node.url], timeout_seconds=60).lock("jobs", 600)  # keeps the client alive
     with lock:
         gc.collect()
-        assert server.locks
+        assert lock_tokens(node)
     del lock
     gc.collect()
     until(lambda: not loop_threads())
@@ -360,12 +390,12 @@ def test_use_in_an_event_loop_suggests_the_async_client(client: SyncClient) -> N
     assert asyncio.run(in_a_thread_of_its_own()) is None
 
 
-def test_client_works_after_a_fork(server: ContractServer) -> None:
+def test_client_works_after_a_fork(node) -> None:
     done = run(
-        server,
+        node,
         """
         client.increment("n")
-        lock = client.lock("jobs")
+        lock = client.lock("jobs", 600)
         with lock:
             child = os.fork()
             if child:
@@ -394,32 +424,32 @@ def test_client_works_after_a_fork(server: ContractServer) -> None:
         "[None for _ in watch]",
         "client.lock('held', owner='me').__enter__()",
         "watch.groups().__next__()",
-        "client.lease(10).__enter__().lost.wait()",
+        "client.lease(600).__enter__().lost.wait()",
     ],
 )
-def test_ctrl_c_interrupts_blocking_calls(server: ContractServer, waiting: str) -> None:
-    server.locks["held"] = {"name": "held", "token": 1, "owner": "she", "lease": "1", "ttl": "9s"}
+def test_ctrl_c_interrupts_blocking_calls(node, waiting: str) -> None:
+    hold_lock(node, "held")
     program = f"""
         import threading
-        with client.watch(prefix="") as watch, client.lock("jobs"):
+        with client.watch(prefix="") as watch, client.lock("jobs", 600):
             threading.Timer(0.3, lambda: print("ready", flush=True)).start()
             {waiting}
         """
-    code, _, errors = run(server, program, stop=True)
+    code, _, errors = run(node, program, stop=True)
     assert code in (-signal.SIGINT, 130)
     assert errors.count("Traceback") == 1, errors
     assert errors.endswith("KeyboardInterrupt\n")
-    assert list(server.locks) == ["held"]
+    assert list(lock_tokens(node)) == ["held"]
 
 
-def test_program_exits_without_closing_the_client(server: ContractServer) -> None:
+def test_program_exits_without_closing_the_client(node) -> None:
     program = """
         import threading
-        client.lock("jobs").__enter__()
+        client.lock("jobs", 600).__enter__()
         watch = client.watch(prefix="").__enter__()
         threading.Thread(target=list, args=(watch,), daemon=True).start()
         print(client.increment("n"))
         """
-    code, output, _ = run(server, program)
+    code, output, _ = run(node, program)
     assert (code, output) == (0, "1\n")
-    assert not server.locks
+    assert not lock_tokens(node)

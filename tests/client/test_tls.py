@@ -1,15 +1,21 @@
 """Certificate verification and TLS error messages."""
 
-import ssl
+import gc
+import warnings
+from contextlib import closing
+from http.client import HTTPSConnection
 from pathlib import Path
 
 import pytest
+import uvloop
 from click.testing import CliRunner
 
 from raftkv.cli.main import main
-from raftkv.client import Client, OutcomeUnknownError, UnreachableError, ssl_context
+from raftkv.client import Client, OutcomeUnknownError, SyncClient, UnreachableError, ssl_context
 from tests.certificates import Authority, Issued, be_strict
-from tests.client.contract_server import contract_server
+from tests.client.real_node import RealNode, real_node
+from tests.client.test_identity import served_routes, tls_flags
+from tests.client.test_sync import skippable_clock
 
 
 @pytest.fixture
@@ -27,22 +33,29 @@ def theirs(tmp_path: Path) -> Authority:
     return Authority(tmp_path / "theirs")
 
 
-def server_context(ca: Authority, *, asks_clients: bool = False) -> ssl.SSLContext:
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    node = ca.issue("node")
-    context.load_cert_chain(node.cert, node.key)
-    if asks_clients:
-        context.load_verify_locations(str(ca.cert))
-        context.verify_mode = ssl.CERT_REQUIRED
-    return context
+@pytest.fixture
+def mutual_node(ours: Authority, mine: Issued, tmp_path: Path):
+    """A node that requires a client certificate."""
+
+    class MutualNode(RealNode):
+        def call(self, method, target, body=None):
+            context = ours.client_context(mine)
+            with closing(HTTPSConnection("127.0.0.1", self.port, context=context)) as connection:
+                connection.request(method, target, body)
+                response = connection.getresponse()
+                return response.status, response.read()
+
+    with MutualNode(tmp_path, tls_ca=ours.cert, **tls_flags(ours)) as node:
+        node.wait_ready()
+        yield node
 
 
-async def test_trusted_node_is_accepted(ours: Authority, mine: Issued) -> None:
-    async with contract_server(server_context(ours, asks_clients=True)) as server:
-        context = ssl_context(cacert=ours.cert, cert=mine.cert, key=mine.key)
-        async with Client([server.url], ssl=context) as client:
-            await client.put(b"k", b"v")
-        assert len(server.executed) == 1
+async def test_trusted_node_is_accepted(ours: Authority, mine: Issued, mutual_node) -> None:
+    before = mutual_node.revision
+    context = ssl_context(cacert=ours.cert, cert=mine.cert, key=mine.key)
+    async with Client([mutual_node.url], ssl=context, timeout_seconds=60) as client:
+        await client.put(b"k", b"v")
+    assert (mutual_node.get("k"), mutual_node.revision) == (b"v", before + 1)
 
 
 async def test_ca_without_key_identifiers_is_trusted(
@@ -50,55 +63,80 @@ async def test_ca_without_key_identifiers_is_trusted(
 ) -> None:
     be_strict(monkeypatch)
     old = Authority(tmp_path, is_old=True)
-    async with contract_server(server_context(old)) as server:
-        async with Client([server.url], ssl=ssl_context(cacert=old.cert), fail_fast=True) as client:
-            await client.put(b"k", b"v")
+    options = {"fail_fast": True, "timeout_seconds": 60}
+    with real_node(**tls_flags(old)) as node:
+        async with Client([node.url], ssl=ssl_context(cacert=old.cert), **options) as client:
+            await client.increment(b"n")
         monkeypatch.setenv("SSL_CERT_FILE", str(old.cert))  # stands in for a system CA
-        async with Client([server.url], fail_fast=True) as client:
-            await client.put(b"k", b"v")
-    assert len(server.executed) == 2
+        async with Client([node.url], **options) as client:
+            await client.increment(b"n")
+        assert node.get("n") == b"2"
 
 
 async def test_untrusted_node_receives_no_request(ours: Authority, theirs: Authority) -> None:
-    async with contract_server(server_context(theirs)) as server:
+    with real_node(**tls_flags(theirs)) as node:
         context = ssl_context(cacert=ours.cert)
-        async with Client([server.url], ssl=context, token="s3cret", fail_fast=True) as client:
+        async with Client(
+            [node.url], ssl=context, token="s3cret", fail_fast=True, timeout_seconds=60
+        ) as client:
             with pytest.raises(UnreachableError, match="certificate is not trusted"):
                 await client.put(b"k", b"v")
-        assert not server.requests
+        assert not served_routes(node)
 
 
 async def test_http_to_an_https_port_fails_immediately_with_a_hint(ours: Authority) -> None:
-    async with contract_server(server_context(ours)) as server:
-        plain = server.url.replace("https", "http")
-        pattern = f"{plain} requires https: use {server.url}"
-        async with Client([plain], timeout_seconds=30) as client:
+    skip = skippable_clock()
+    with real_node(**tls_flags(ours)) as node:
+        plain = node.url.replace("https", "http")
+        pattern = f"{plain} requires https: use {node.url}"
+        async with Client([plain], timeout_seconds=3600) as client:
             with pytest.raises(UnreachableError, match=pattern):
                 await client.get(b"k")
             with pytest.raises(OutcomeUnknownError, match=pattern):
                 await client.put(b"k", b"v")
-        async with Client([plain], timeout_seconds=0.3) as client:
+            watch = client.watch(key=b"k")  # it retries until its deadline
+            watch.on_status = lambda error: skip(3600 if pattern in str(error) else 0)
             with pytest.raises(UnreachableError, match=pattern):
-                await client.watch(key=b"k").__aenter__()
-        assert not server.requests
+                await watch.__aenter__()
+        assert not served_routes(node)
 
 
-async def test_https_to_an_http_port_fails_with_a_hint(ours: Authority) -> None:
-    async with contract_server() as server:
-        secure = server.url.replace("http", "https")
-        async with Client([secure], fail_fast=True) as client:
-            with pytest.raises(UnreachableError, match=f"not https: use {server.url}"):
-                await client.put(b"k", b"v")
-        assert not server.requests
+async def test_https_to_an_http_port_fails_with_a_hint(node) -> None:
+    secure = node.direct_url.replace("http", "https")
+    async with Client([secure], fail_fast=True, timeout_seconds=60) as client:
+        with pytest.raises(UnreachableError, match=f"not https: use {node.direct_url}"):
+            await client.put(b"k", b"v")
+    assert served_routes(node) <= {"(none)"}  # the handshake counts as a malformed request
 
 
-async def test_missing_client_certificate_fails(ours: Authority) -> None:
-    async with contract_server(server_context(ours, asks_clients=True)) as server:
+async def test_missing_client_certificate_fails(ours: Authority, mutual_node) -> None:
+    context = ssl_context(cacert=ours.cert)
+    async with Client([mutual_node.url], ssl=context, timeout_seconds=0.5) as client:
+        with pytest.raises(UnreachableError):
+            await client.get(b"k")
+    assert not served_routes(mutual_node)
+
+
+def test_closing_leaves_no_socket_of_an_interrupted_request(ours: Authority) -> None:
+    with real_node(**tls_flags(ours)) as node, warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always", ResourceWarning)
         context = ssl_context(cacert=ours.cert)
-        async with Client([server.url], ssl=context, timeout_seconds=0.5) as client:
-            with pytest.raises(UnreachableError):
-                await client.get(b"k")
-        assert not server.requests
+        for _ in range(10):  # the node's side of the TLS shutdown can happen to be in time
+            with SyncClient(node.url, ssl=context, timeout_seconds=60) as client:
+                client.put("k", "v")  # starts the search for the leader
+                client.watch(key="k").__enter__()
+        gc.collect()
+    assert [str(warning.message) for warning in caught] == []
+
+
+def test_tls_works_with_uvloop(ours: Authority) -> None:
+    async def read(url):
+        async with Client(url, ssl=ssl_context(cacert=ours.cert), timeout_seconds=60) as client:
+            return await client.get("k")
+
+    with real_node(**tls_flags(ours)) as node:
+        node.put("k", "v")
+        assert uvloop.run(read(node.url)).value == b"v"
 
 
 def test_invalid_files_are_named(ours: Authority, mine: Issued, theirs: Authority) -> None:

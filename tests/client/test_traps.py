@@ -24,13 +24,22 @@ from raftkv.client import (
 )
 from raftkv.client.defaults import LOCAL_ENDPOINTS
 from raftkv.client.loop_thread import ClosedError
-from raftkv.client.transport import NotSentError
 from tests.addresses import REFUSED
 from tests.certificates import Authority
-from tests.cli.conftest import in_a_thread
-from tests.client.contract_server import Fault, contract_server
-from tests.client.test_identity import context
-from tests.client.test_sync import run, until
+from tests.client.fault_relay import Fault, in_turn, refusal
+from tests.client.real_node import real_cluster
+from tests.client.test_identity import node_with_tokens, shown, tls_flags
+from tests.client.test_locks import queued
+from tests.client.test_sync import (
+    break_lock,
+    hold_lock,
+    lock_tokens,
+    renew_often,
+    requests_to,
+    run,
+    skippable_clock,
+    until,
+)
 
 
 @pytest.fixture(autouse=True)
@@ -40,18 +49,11 @@ def environment(monkeypatch):
 
 
 @pytest.fixture
-def server():
-    with in_a_thread(contract_server) as served:
-        yield served
-
-
-@pytest.fixture
-def client(server):
-    with SyncClient(server.url, prefer_leader=False, timeout_seconds=0.2) as opened:
+def client(node):
+    with SyncClient(node.url, prefer_leader=False, timeout_seconds=60) as opened:
         yield opened
 
 
-@pytest.mark.timeout(30)
 def test_wrong_arguments_raise_in_the_calling_thread(client):
     with client.batch() as batch, client.writer() as writer, client.cache("") as cache:
         for call in (client.put, client.get, client.status, batch.put, writer.put, cache.wait_for):
@@ -107,117 +109,130 @@ def test_default_endpoints_are_those_of_raftkv_local(monkeypatch):
 
 def test_client_without_endpoints_uses_the_environment(monkeypatch, tmp_path):
     ca = Authority(tmp_path / "ca")
-    with in_a_thread(lambda: contract_server(context(ca))) as server:
-        monkeypatch.setenv(
-            "RAFTKV_ENDPOINTS", f"\ufeff{REFUSED.replace('p:', 'ps:')}, {server.url}"
-        )
+    with node_with_tokens(tmp_path, "from-variable", "from-file", "given", **tls_flags(ca)) as node:
+        monkeypatch.setenv("RAFTKV_ENDPOINTS", f"\ufeff{REFUSED.replace('p:', 'ps:')}, {node.url}")
         monkeypatch.setenv("RAFTKV_CACERT", str(ca.cert))
         monkeypatch.setenv("RAFTKV_TOKEN", "from-variable\r\n")
 
-        def token(**options):
-            with SyncClient(**options) as client:
-                client.get("a")
-            return server.requests[-1].headers["Authorization"].removeprefix("Bearer ")
+        def write_as(name, **options):
+            with SyncClient(timeout_seconds=60, **options) as client:
+                client.put(f"{name}/a", "")
 
-        assert token() == "from-variable"
+        write_as("from-variable")
         monkeypatch.setenv("RAFTKV_TOKEN_FILE", str(tmp_path / "token"))
         with pytest.raises(ValueError, match="RAFTKV_TOKEN_FILE"):
-            token()
+            write_as("from-file")
         (tmp_path / "token").write_text("from-file\r\nmore", "utf-16")
-        assert token() == "from-file"
-        assert token(token="given") == "given"
+        write_as("from-file")
+        write_as("given", token="given")
 
 
-def test_explicit_endpoints_do_not_get_the_environments_token(server, monkeypatch):
+def test_explicit_endpoints_do_not_get_the_environments_token(node, monkeypatch):
     monkeypatch.setenv("RAFTKV_TOKEN", "for-another-cluster")
-    with SyncClient(server.url) as client:
+    with SyncClient(node.url, timeout_seconds=60) as client:
         client.get("a")
-    assert "Authorization" not in server.requests[-1].headers
+    assert shown(node) == {None}
 
 
-@pytest.mark.parametrize(
-    "fault", [Fault(before=True), Fault(status=503, code="no_leader")], ids=["down", "no leader"]
-)
+# A Retry-After beyond the client's timeout makes each call fail without delay.
+NO_LEADER = refusal(503, "no_leader", headers={"Retry-After": "3600"})
+
+
+@pytest.mark.parametrize("fault", [Fault(before=True), NO_LEADER], ids=["down", "no leader"])
 @pytest.mark.parametrize("fail_fast", [False, True])
-async def test_lock_waiter_outlives_an_outage(fault, fail_fast, monkeypatch, caplog):
-    monkeypatch.setattr("raftkv.client.lock_queue._WAIT_SECONDS_MAX", 0.05)
+async def test_lock_waiter_outlives_an_outage(node, fault, fail_fast, monkeypatch, caplog):
     monkeypatch.setattr("raftkv.client.lock_queue._RETRY_SECONDS", 0.01)
-    async with (
-        contract_server() as server,
-        Client(server.url, timeout_seconds=0.1, fail_fast=fail_fast) as client,
+    skip = skippable_clock()
+
+    async def wait():
+        async with client.lock("jobs", 3600, owner="me") as lock:
+            assert lock_tokens(node) == {"jobs": lock.token}
+
+    def is_retrying():
+        assert not waiting.done(), waiting.exception()
+        return sum(each.method == "POST" for each in requests_to(node, "/v1/locks/jobs")) > 2
+
+    hold_lock(node, "jobs")
+    async with Client(node.url, timeout_seconds=60, fail_fast=fail_fast) as client:
+        waiting = asyncio.create_task(wait())
+        await queued(client, "jobs", 1)
+        node.relay.faults = lambda _: fault
+        node.relay.requests.clear()
+        node.relay.disconnect()
+        await asyncio.to_thread(until, is_retrying)
+        if fault is not NO_LEADER:
+            skip(100)  # beyond the deadline of the call
+        await asyncio.to_thread(until, lambda: "still waiting" in caplog.text)  # a call has failed
+        break_lock(node, "jobs")
+        node.relay.faults = lambda _: None
+        await waiting
+
+
+def test_lock_wait_ends_on_permanent_errors_and_at_its_deadline(tmp_path):
+    with (
+        node_with_tokens(tmp_path, "elsewhere") as node,
+        SyncClient(node.url, token="elsewhere", timeout_seconds=60) as client,
+        pytest.raises(AccessError) as denied,
     ):
-        await client.acquire_lock("jobs", 60, owner="other")
-
-        def faults(_request):
-            if "still waiting" in caplog.text:  # a whole call has failed
-                server.locks.pop("jobs", None)
-                server.faults = lambda _: None
-                return None
-            return fault if len(server.requests) > 2 else None
-
-        server.faults = faults
-        async with client.lock("jobs", owner="me") as lock:
-            assert server.locks["jobs"]["token"] == lock.token
-        assert "still waiting" in caplog.text
-
-
-def test_lock_wait_ends_on_permanent_errors_and_at_its_deadline(server, client):
-    server.faults = lambda _: Fault(status=403, code="forbidden", retryable=False)
-    with pytest.raises(AccessError), client.lock("jobs"):
-        pass
-    server.faults = lambda _: Fault(status=503, code="no_leader")
-    with pytest.raises(ClientError) as caught, client.lock("jobs", wait_seconds=0.2):
-        pass
+        client.lock("jobs").__enter__()
+    assert denied.value.status == 403
+    with real_cluster(2) as (node, other), SyncClient(node.url, timeout_seconds=0.5) as client:
+        other.stop()
+        until(lambda: node.json("GET", "/v1/cluster")["leader"] is None)
+        with pytest.raises(ClientError) as caught, client.lock("jobs", wait_seconds=0.2):
+            pass
     assert (caught.value.code, caught.value.is_transient) == ("no_leader", True)
     with SyncClient(REFUSED, fail_fast=True) as lost, pytest.raises(UnreachableError):
         lost.lock("jobs").__enter__()
 
 
-async def test_fail_fast_does_not_end_a_wait_that_has_reached_a_node(monkeypatch):
+async def test_fail_fast_does_not_end_a_wait_that_has_reached_a_node(node, monkeypatch):
     """`raftkv lock acquire --wait` must outlive a node that drains and then refuses connections."""
-    async with contract_server() as server, Client(server.url, fail_fast=True) as client:
-        once = client._transport.once
-        refusals = [NotSentError("connection refused")] * 2
+    connect, refusals = socket.socket.connect, [ConnectionRefusedError()] * 2
 
-        async def restarting(*arguments):
-            if server.requests and refusals:
-                raise refusals.pop()
-            return await once(*arguments)
+    def connect_during_restart(opened, address):
+        if node.relay.requests and refusals:
+            raise refusals.pop()
+        connect(opened, address)
 
-        monkeypatch.setattr(client._transport, "once", restarting)
-        server.faults = lambda _: Fault(status=503, code="stopping") if refusals else None
-        assert (await client.acquire_lock("jobs", 5, owner="me", wait_seconds=20)).token
-        assert not refusals
+    node.relay.faults = in_turn(refusal(503, "stopping", headers={"Connection": "close"}))
+    monkeypatch.setattr(socket.socket, "connect", connect_during_restart)
+    async with Client(node.url, fail_fast=True, timeout_seconds=60) as client:
+        held = await client.acquire_lock("jobs", 600, owner="me", wait_seconds=60)
+    assert not refusals
+    assert lock_tokens(node) == {"jobs": held.token}
 
 
-async def test_streams_do_not_wait_for_a_frozen_node_beyond_the_timeout(monkeypatch):
-    for module in ("watch", "ranges"):
-        monkeypatch.setattr(f"raftkv.client.{module}._READ_TIMEOUT_SECONDS", 3600)
-    # The kernel accepts connections, but nothing ever reads them.
+async def test_streams_do_not_wait_for_a_frozen_node_beyond_the_timeout(node, monkeypatch):
+    for name in ("watch._READ_TIMEOUT", "ranges._READ_TIMEOUT", "streams._QUICK"):
+        monkeypatch.setattr(f"raftkv.client.{name}_SECONDS", 3600)
+    skip = skippable_clock()
+    # The kernel accepts connections, but nothing ever responds.
     with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.setblocking(False)
         frozen = f"http://127.0.0.1:{listener.getsockname()[1]}"
-        async with (
-            contract_server() as server,
-            Client(frozen, timeout_seconds=0.1) as alone,
-            Client([frozen, server.url], timeout_seconds=2) as with_spare,
-            asyncio.timeout(60),
-        ):
-            *errors, watch = await asyncio.gather(
-                alone.watch(prefix="").__aenter__(),
-                anext(alone.stream()),
-                with_spare.watch(prefix="").__aenter__(),
-                return_exceptions=True,
-            )
-            assert [type(error) for error in errors] == [UnreachableError] * 2
-            assert watch.revision == server.revision
+        async with Client([frozen, node.url], timeout_seconds=600) as with_spare:
+            opening = asyncio.create_task(with_spare.watch(prefix="").__aenter__())
+            connection, _ = await asyncio.get_running_loop().sock_accept(listener)
+            with connection:
+                await asyncio.get_running_loop().sock_recv(connection, 1)  # the request has begun
+                skip(400)
+                watch = await opening
+            assert watch.revision == node.revision
             await watch.__aexit__(None, None, None)
+        async with Client(frozen, timeout_seconds=0.1) as alone:
+            errors = await asyncio.gather(
+                alone.watch(prefix="").__aenter__(), anext(alone.stream()), return_exceptions=True
+            )
+        assert [type(error) for error in errors] == [UnreachableError] * 2
 
 
-def test_lock_can_be_reused_after_a_loss(server, client):
-    lock = client.lock("jobs", 0.3, wait_seconds=0)
+def test_lock_can_be_reused_after_a_loss(node, client, monkeypatch):
+    renew_often(monkeypatch)
+    lock = client.lock("jobs", 600, wait_seconds=0)
     lock.__enter__()
-    server.locks.clear()
-    assert lock.lost.wait(20)
+    break_lock(node, "jobs")
+    assert lock.lost.wait(60)
     with pytest.raises(raftkv.client.LockLostError):
         lock.__exit__(None, None, None)
     with lock:
@@ -225,7 +240,7 @@ def test_lock_can_be_reused_after_a_loss(server, client):
 
 
 def test_closing_the_client_marks_its_locks_as_lost(client):
-    held, refused = client.lock("jobs").__enter__(), client.lock("jobs", wait_seconds=0)
+    held, refused = client.lock("jobs", 600).__enter__(), client.lock("jobs", wait_seconds=0)
     with pytest.raises(LockHeldError):
         refused.__enter__()
     client.close()
@@ -233,18 +248,19 @@ def test_closing_the_client_marks_its_locks_as_lost(client):
     assert not refused.is_lost
 
 
-def test_after_a_fork_caches_work_and_the_rest_raises(server):
+def test_after_a_fork_caches_work_and_the_rest_raises(node):
     program = """
-    import dataclasses, queue
+    import dataclasses, queue, raftkv.client.sync
+    raftkv.client.sync._RESUME_DELAY_SECONDS = 3600  # so that the first use reopens the settings
     Config = dataclasses.make_dataclass("Config", [("size", int)])
     client.put("app/size", "1")
     changes = queue.SimpleQueue()
     cache = client.cache("app/").open()
     settings = client.settings("app/", Config, on_change=lambda *both: changes.put(both)).open()
-    with client.lock("jobs") as lock, client.lease(9) as lease, client.watch(key="a") as watch:
+    with client.lock("j", 600) as lock, client.lease(600) as lease, client.watch(key="a") as watch:
         if os.fork() == 0:
             client.put("app/size", "2")
-            print(cache.get("app/size").text, settings.value.size, *changes.get(timeout=10))
+            print(cache.get("app/size").text, settings.value.size, *changes.get(timeout=60))
             settings.wait_for(client.put("app/size", "3").revision)
             print(settings.value.size, settings.state)
             for use in (lambda: lock.is_lost, lease.lost.is_set, lambda: next(iter(watch))):
@@ -259,7 +275,7 @@ def test_after_a_fork_caches_work_and_the_rest_raises(server):
         cache.wait_for(client.put("app/size", "4").revision)
         print(cache.get("app/size").text, lock.is_lost)
     """
-    code, output, errors = run(server, program)
+    code, output, errors = run(node, program)
     assert (code, errors) == (0, "")
     assert output.splitlines() == [
         "2 2 Config(size=1) Config(size=2)",
