@@ -20,7 +20,7 @@ from raftkv.client import (
     SyncClient,
 )
 from tests.client.test_locks import aclient, client, eventually, queued
-from tests.client.test_sync import until
+from tests.client.test_sync import skippable_clock, until
 
 __all__ = ["aclient", "client"]
 
@@ -131,18 +131,21 @@ def test_registration_that_cannot_succeed_raises(client):
 
 @pytest.mark.long
 async def test_outage_cancels_a_lease_block_but_not_a_registration(raftkv_server):
+    skip = skippable_clock()
+
     async def hold_lease():
-        async with client.lease(1):
+        async with client.lease(600):
             await asyncio.to_thread(raftkv_server.nodes[0].stop)
+            skip(600)
             await asyncio.Event().wait()
 
     async with (
-        raftkv_server.async_client(timeout_seconds=2) as client,
-        client.register("before", ttl_seconds=1) as before,
+        raftkv_server.async_client(timeout_seconds=60, fail_fast=True) as client,
+        client.register("before", ttl_seconds=600) as before,
     ):
         with pytest.raises(LeaseLostError):
             await hold_lease()
-        async with client.register("during", ttl_seconds=1) as during:
+        async with client.register("during", ttl_seconds=600) as during:
             assert (before.is_registered, during.is_registered) == (False, False)
             await asyncio.to_thread(raftkv_server.nodes[0].start)
 

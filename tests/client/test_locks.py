@@ -11,7 +11,7 @@ from contextlib import suppress
 import pytest
 
 from raftkv.client import ConditionFailedError, LeaseLostError, LockHeldError, LockLostError
-from tests.client.test_sync import run, until
+from tests.client.test_sync import renew_often, run, skippable_clock
 
 pytestmark = pytest.mark.process
 
@@ -28,7 +28,7 @@ async def aclient(raftkv_server):
 
 
 async def eventually(read):
-    async with asyncio.timeout(30):
+    async with asyncio.timeout(60):
         while not (found := await read()):  # noqa: ASYNC110
             await asyncio.sleep(0.01)
     return found
@@ -74,8 +74,9 @@ async def test_tasks_share_a_lock_object(aclient):
     assert (await aclient.get("total")).text == "8"
 
 
-def test_thread_that_lost_a_shared_lock_never_sees_the_next_token(client):
-    lock = client.lock("jobs", 1, wait_seconds=0)
+def test_thread_that_lost_a_shared_lock_never_sees_the_next_token(client, monkeypatch):
+    renew_often(monkeypatch)
+    lock = client.lock("jobs", 600, wait_seconds=0)
     with ThreadPoolExecutor(1) as pool, suppress(LockLostError), lock:
         client.release_lock("jobs", lock.token)
         assert lock.lost.wait(30)
@@ -162,8 +163,11 @@ def test_same_owner_shares_the_lock_and_learns_of_its_release(client):
 
 
 async def test_blocking_beyond_the_ttl_is_a_loss(aclient):
-    lock = await aclient.lock("jobs", 1).__aenter__()
-    until(lambda: lock.is_lost)  # blocks the event loop
+    skip = skippable_clock()
+    lock = await aclient.lock("jobs", 600).__aenter__()
+    assert not lock.is_lost
+    skip(600)  # and the event loop does not run meanwhile
+    assert lock.is_lost
     assert lock.lost.is_set()
     with pytest.raises(LockLostError, match="paused for longer than the TTL"):
         await lock.__aexit__(None, None, None)

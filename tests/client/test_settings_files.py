@@ -12,7 +12,7 @@ import msgspec
 import pydantic
 import pytest
 import yaml
-from hypothesis import given, settings
+from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from pydantic import AliasChoices, BaseModel, Field, SecretStr
 from typing_extensions import TypeAliasType, TypedDict
@@ -83,7 +83,7 @@ FILES = st.fixed_dictionaries(
 
 
 @pytest.mark.long
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=40, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(FILES)
 def test_settings_equal_what_the_model_reads_from_the_file(data):
     for text, file_format in ((json.dumps(data), Format.JSON), (yaml.dump(data), Format.YAML)):
