@@ -1,7 +1,7 @@
 """Arguments are validated before a request is sent, and errors name the argument."""
 
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import Awaitable, Callable
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -10,20 +10,28 @@ import pytest
 from yarl import URL
 
 from raftkv.client import Client, Fence, compare, op
-from tests.client.contract_server import ContractServer, contract_server
+from tests.client.real_node import real_node
 
 Call = Callable[[Client], Any]
 
 
-@pytest.fixture
-async def server() -> AsyncIterator[ContractServer]:
-    async with contract_server() as served:
-        yield served
+@pytest.fixture(scope="module")
+def unused_node():
+    """One node for all tests that must send nothing."""
+    with real_node() as running:
+        yield running
 
 
 @pytest.fixture
-async def client(server: ContractServer) -> AsyncIterator[Client]:
-    async with Client([server.url], prefer_leader=False) as opened:
+async def idle_client(unused_node):
+    unused_node.relay.requests.clear()
+    async with Client([unused_node.url], prefer_leader=False) as opened:
+        yield opened
+
+
+@pytest.fixture
+async def client(node):
+    async with Client([node.url], timeout_seconds=60, prefer_leader=False) as opened:
         yield opened
 
 
@@ -74,18 +82,16 @@ KEYS: dict[str, Callable[[Client, Any], Any]] = {
 
 
 @pytest.mark.parametrize("call", KEYS.values(), ids=KEYS)
-async def test_keys_and_values_must_be_bytes_or_str(
-    server: ContractServer, client: Client, call: Callable[[Client, Any], Any]
-) -> None:
+async def test_keys_and_values_must_be_bytes_or_str(unused_node, idle_client, call):
     for value in NOT_BYTES:
         with pytest.raises(TypeError, match=r"must be bytes or str, not "):
-            await consume(call(client, value))
-    assert not server.requests
+            await consume(call(idle_client, value))
+    assert not unused_node.relay.requests
 
 
-async def test_text_is_encoded_as_utf_8(server: ContractServer, client: Client) -> None:
+async def test_text_is_encoded_as_utf_8(node, client):
     await client.put("schlüssel", "wert €")
-    assert server.items["schlüssel".encode()].value == "wert €".encode()
+    assert node.get("schlüssel") == "wert €".encode()
     item = await client.get("schlüssel")
     assert item is not None
     assert (item.key, item.value) == ("schlüssel".encode(), "wert €".encode())
@@ -95,11 +101,8 @@ async def test_text_is_encoded_as_utf_8(server: ContractServer, client: Client) 
         await batch.put("b", "ü")
     async with client.writer() as writer:
         await writer.put("c", bytearray(b"\x00"))  # type: ignore[arg-type]
-    assert {key: item.value for key, item in server.items.items()} == {
-        b"a": "ü".encode(),
-        b"b": "ü".encode(),
-        b"c": b"\x00",
-    }
+    stored = {item["key"]: item["value"] for item in node.json("GET", "/v1/kv")["items"]}
+    assert stored == {"a": "ü", "b": "ü", "c": "\x00"}
     assert [item.key async for item in client.range("b")] == [b"b"]
     with pytest.raises(ValueError, match=r"key .* UTF-8"):
         await client.put("\ud800", b"")
@@ -167,12 +170,10 @@ INVALID: dict[str, tuple[Call, str]] = {
 
 
 @pytest.mark.parametrize(("call", "pattern"), INVALID.values(), ids=INVALID)
-async def test_invalid_argument_is_named_in_the_error(
-    server: ContractServer, client: Client, call: Call, pattern: str
-) -> None:
+async def test_invalid_argument_is_named_in_the_error(unused_node, idle_client, call, pattern):
     with pytest.raises((TypeError, ValueError), match=pattern):
-        await consume(call(client))
-    assert not server.requests
+        await consume(call(idle_client))
+    assert not unused_node.relay.requests
 
 
 @pytest.mark.parametrize(
@@ -209,13 +210,11 @@ def test_endpoint_spellings(endpoints: Any) -> None:
     ]
 
 
-async def test_lenient_argument_spellings_stay_accepted(
-    server: ContractServer, client: Client
-) -> None:
+async def test_lenient_argument_spellings_stay_accepted(node, client):
     await client.put(b"k", b"1", if_match=None, lease=None)
     await client.get(b"k", revision=None, min_revision=None)  # type: ignore[arg-type]
-    written = await client.put(b"k", b"2", if_match=str(server.revision))  # type: ignore[arg-type]
-    async with client.lock("jobs", wait_seconds=math.inf) as lock:
+    written = await client.put(b"k", b"2", if_match=str(node.revision))  # type: ignore[arg-type]
+    async with client.lock("jobs", 600, wait_seconds=math.inf) as lock:
         await client.put(b"k", b"3", if_match=written.revision, fence=Fence("jobs", lock.token))
     assert await client.acquire_lock("jobs", 5, owner="me", wait_seconds=-0.1)
-    assert (await client.status(server.url))["name"] == "n1"
+    assert (await client.status(node.url))["name"] == "n1"

@@ -17,40 +17,46 @@ from raftkv.client.txn import (
 )
 from raftkv.client.wire import bytes_fields, duration, to_bytes
 from raftkv.quantities import parse_seconds
-from tests.client.contract_server import Fault, contract_server
+from tests.client.fault_relay import Fault, in_turn, refusal
 
 
-def client_of(url: str) -> Client:
-    return Client([url], prefer_leader=False)
+@pytest.fixture
+async def client(node):
+    async with Client([node.url], timeout_seconds=60, prefer_leader=False) as opened:
+        yield opened
 
 
-async def test_transaction_runs_one_branch_and_returns_its_results() -> None:
-    async with contract_server() as server, client_of(server.url) as client:
-        await client.put(b"stock", b"1")
-        sale = (
-            client.txn()
-            .when(compare.value(b"stock", "=", b"1"), compare.absent(b"sold"))
-            .then(op.delete(b"stock"), op.put(b"sold", b"\xff"), op.increment(b"count", 2))
-            .otherwise(op.get(b"sold"), op.get(b"stock"))
-        )
-        done = await sale.commit()
-        assert (done.succeeded, done.revision, done.replayed) == (True, 102, False)
-        assert done.results == (DeleteResult(1), PutResult(1), CounterResult(2, 1))
-        again = await sale.commit()
-        assert not again.succeeded
-        sold, stock = again.results
-        assert isinstance(sold, GetResult)
-        assert sold.item is not None
-        assert (sold.item.value, stock) == (b"\xff", GetResult(None))
+def sizes(node):
+    """Return the number of operations in each transaction, however often it was sent."""
+    bodies = {each.headers["Idempotency-Key"]: each.body for each in node.relay.requests}
+    return [len(json.loads(body)["success"]) for body in bodies.values()]
 
 
-async def test_transaction_with_a_lost_response_is_applied_once() -> None:
-    async with contract_server() as server, client_of(server.url) as client:
-        faults = iter([Fault(after=True)])
-        server.faults = lambda _: next(faults, None)
-        done = await client.txn().then(op.increment(b"n")).commit()
-        assert done.results == (CounterResult(1, 1),)
-        assert len(server.executed) == 1
+async def test_transaction_runs_one_branch_and_returns_its_results(client):
+    stocked = await client.put(b"stock", b"1")
+    sale = (
+        client.txn()
+        .when(compare.value(b"stock", "=", b"1"), compare.absent(b"sold"))
+        .then(op.delete(b"stock"), op.put(b"sold", b"\xff"), op.increment(b"count", 2))
+        .otherwise(op.get(b"sold"), op.get(b"stock"))
+    )
+    done = await sale.commit()
+    assert (done.succeeded, done.revision, done.replayed) == (True, stocked.revision + 1, False)
+    assert done.results == (DeleteResult(1), PutResult(1), CounterResult(2, 1))
+    again = await sale.commit()
+    assert not again.succeeded
+    sold, stock = again.results
+    assert isinstance(sold, GetResult)
+    assert sold.item is not None
+    assert (sold.item.value, stock) == (b"\xff", GetResult(None))
+
+
+async def test_transaction_with_a_lost_response_is_applied_once(node, client):
+    node.relay.faults = in_turn(Fault(after=True))
+    done = await client.txn().then(op.increment(b"n")).commit()
+    assert done.results == (CounterResult(1, 1),)
+    assert done.replayed
+    assert node.get("n") == b"1"
 
 
 def test_transaction_json_encoding() -> None:
@@ -106,74 +112,72 @@ def test_duration_format(text: str, seconds: float) -> None:
 # ---- batches --------------------------------------------------------------------------------
 
 
-async def test_batch_sends_groups_of_128_and_flushes_on_exit() -> None:
-    async with contract_server() as server, client_of(server.url) as client:
+async def test_batch_sends_groups_of_128_and_flushes_on_exit(node, client):
+    async with client.batch() as batch:
+        for number in range(300):
+            await batch.put(b"k%03d" % number, b"v")
+        await batch.delete(b"k000")
+    assert sizes(node) == [128, 128, 45]
+    assert node.json("GET", "/v1/kv?count_only=true")["count"] == 299
+    assert batch.revision == node.revision
+
+
+async def test_batch_is_bounded_in_bytes(node, client):
+    async with client.batch() as batch:
+        for number in range(5):
+            await batch.put(b"k%d" % number, b"x" * 400_000)
+    assert sizes(node) == [2, 2, 1]
+
+
+async def test_batch_is_not_flushed_after_an_exception(node, client):
+
+    async def fail() -> None:
         async with client.batch() as batch:
-            for number in range(300):
-                await batch.put(b"k%03d" % number, b"v")
-            await batch.delete(b"k000")
-        sent = [len(json.loads(body)["success"]) for body in server.bodies]
-        assert sent == [128, 128, 45]
-        assert len(server.items) == 299
-        assert batch.revision == server.revision
+            await batch.put(b"k", b"v")
+            raise ZeroDivisionError
 
-
-async def test_batch_is_bounded_in_bytes() -> None:
-    async with contract_server() as server, client_of(server.url) as client:
-        async with client.batch() as batch:
-            for number in range(5):
-                await batch.put(b"k%d" % number, b"x" * 400_000)
-        assert len(server.bodies) == 3
-
-
-async def test_batch_is_not_flushed_after_an_exception() -> None:
-    async with contract_server() as server, client_of(server.url) as client:
-
-        async def fail() -> None:
-            async with client.batch() as batch:
-                await batch.put(b"k", b"v")
-                raise ZeroDivisionError
-
-        with pytest.raises(ZeroDivisionError):
-            await fail()
-        assert not server.bodies
+    with pytest.raises(ZeroDivisionError):
+        await fail()
+    assert not node.relay.requests
 
 
 # ---- ranges ---------------------------------------------------------------------------------
 
 
-async def test_range_fetches_all_pages() -> None:
-    async with contract_server() as server, client_of(server.url) as client:
-        for number in range(7):
-            await client.put(b"k%d" % number, b"v")
-        await client.put(b"other", b"")
-        keys = [item.key async for item in client.range(b"k", page_size=3)]
-        assert keys == [b"k%d" % number for number in range(7)]
-        cursors = ["cursor=" in request.raw_path for request in server.requests[-3:]]
-        assert cursors == [False, True, True]
+async def test_range_fetches_all_pages(node, client):
+    for number in range(7):
+        await client.put(b"k%d" % number, b"v")
+    await client.put(b"other", b"")
+    keys = [item.key async for item in client.range(b"k", page_size=3)]
+    assert keys == [b"k%d" % number for number in range(7)]
+    cursors = ["cursor" in request.query for request in node.relay.requests[-3:]]
+    assert cursors == [False, True, True]
 
 
-@pytest.mark.parametrize("fault", [Fault(before=True), Fault(status=503)])
-async def test_stream_resumes_after_a_broken_connection(fault: Fault) -> None:
-    async with contract_server() as server, client_of(server.url) as client:
-        for number in range(5):
-            await client.put(b"k%d" % number, b"v")
-        faults = iter([fault])
-        server.faults = lambda _: next(faults, None)
-        items = [item async for item in client.stream(b"k")]
-        assert [item.key for item in items] == [b"k%d" % number for number in range(5)]
-        assert {item.revision for item in items} == {105}
+@pytest.mark.parametrize(
+    "fault",
+    [Fault(before=True), Fault(after_bytes=300), refusal(503, "no_leader")],
+    ids=["unsent", "cut", "refused"],
+)
+async def test_stream_resumes_after_a_broken_connection(node, client, fault):
+    for number in range(5):
+        written = await client.put(b"k%d" % number, b"v")
+    node.relay.faults = in_turn(fault)
+    items = [item async for item in client.stream(b"k")]
+    assert [item.key for item in items] == [b"k%d" % number for number in range(5)]
+    assert {item.revision for item in items} == {written.revision}
+    assert sum(request.method == "GET" for request in node.relay.requests) >= 2
 
 
-async def test_wait_for_change() -> None:
-    async with contract_server() as server, client_of(server.url) as client:
-        assert await client.wait_for_change(b"k", after=100, wait_seconds=0.1) is None
-        await client.put(b"k", b"v")
-        change = await client.wait_for_change(b"k", after=100, wait_seconds=0.1)
-        assert change is not None
-        assert change.item is not None
-        assert (change.item.value, change.revision) == (b"v", 101)
-        server.faults = lambda _: Fault(status=404, code="key_not_found", retryable=False)
-        gone = await client.wait_for_change(b"k", after=100, wait_seconds=0.1)
-        assert gone is not None
-        assert gone.item is None
+async def test_wait_for_change(node, client):
+    start = node.put("other", b"")
+    assert await client.wait_for_change(b"k", after=start, wait_seconds=0.1) is None
+    written = node.put("k", b"v")
+    change = await client.wait_for_change(b"k", after=start)
+    assert change is not None
+    assert change.item is not None
+    assert (change.item.value, change.revision) == (b"v", written)
+    deleted = node.json("DELETE", "/v1/kv/k")["revision"]
+    gone = await client.wait_for_change(b"k", after=written)
+    assert gone is not None
+    assert (gone.item, gone.revision) == (None, deleted)
