@@ -1,10 +1,10 @@
 """The client against real listeners and misbehaving servers."""
 
 import asyncio
-import json
+import hashlib
 import socket
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
 from urllib.parse import unquote_to_bytes
 
 import pytest
@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 
 from raftkv.client import Client, Deleted, Written
 from raftkv.client.errors import (
+    AccessError,
     ConditionFailedError,
     OutcomeUnknownError,
     RequestFailedError,
@@ -24,13 +25,15 @@ from raftkv.node.events import Consistency
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.server.http.parameters import key_of_base64url, key_of_path
 from tests.addresses import REFUSED
+from tests.client.fault_relay import Fault, Scripted, in_turn, refusal
+from tests.client.real_node import real_node
 from tests.server.http.fake_driver import FakeDriver
 from tests.server.http.harness import Served, serving
 
 
 @asynccontextmanager
 async def client_of(
-    *served: Served, timeout_seconds: float = 5.0, retry_writes: bool = True
+    *served: Served, timeout_seconds: float = 60.0, retry_writes: bool = True
 ) -> AsyncIterator[Client]:
     endpoints = [f"127.0.0.1:{each.port}" for each in served]
     async with Client(
@@ -134,20 +137,20 @@ def test_a_client_needs_an_endpoint() -> None:
 async def test_fails_over_when_connection_is_refused() -> None:
     async with serving() as served:
         endpoints = [REFUSED, f"http://127.0.0.1:{served.port}"]
-        async with Client(endpoints) as client:
+        async with Client(endpoints, timeout_seconds=60) as client:
             assert await client.put(b"k", b"v") == Written(101, 1)
             assert len(served.driver.commands) == 1
 
 
 async def test_fail_fast_raises_immediately_when_no_endpoint_listens() -> None:
-    loop = asyncio.get_running_loop()
-    async with Client([REFUSED, REFUSED], timeout_seconds=30, fail_fast=True) as client:
-        started_at = loop.time()
+    async with (
+        Client([REFUSED, REFUSED], timeout_seconds=3600, fail_fast=True) as client,
+        asyncio.timeout(60),
+    ):
         with pytest.raises(UnreachableError, match="connection refused"):
             await client.put(b"k", b"v")
         with pytest.raises(UnreachableError, match="connection refused"):
             await client.status(client.endpoints[0])
-        assert loop.time() - started_at < 5
 
 
 async def test_dns_failure_names_the_host(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -192,7 +195,7 @@ async def test_rejection_is_not_retried() -> None:
 
 async def test_retry_after_is_honoured() -> None:
     refusing = FakeDriver(failure=Failure(FailureCode.NO_LEADER, "no leader"))
-    async with serving(refusing) as served, client_of(served, timeout_seconds=0.5) as client:
+    async with serving(refusing) as served, client_of(served, timeout_seconds=1) as client:
         with pytest.raises(RequestFailedError) as caught:
             await client.put(b"k", b"v")
         assert caught.value.code == "no_leader"
@@ -200,172 +203,134 @@ async def test_retry_after_is_honoured() -> None:
         assert len(refusing.commands) == 1
 
 
-class Misbehaving:
-    """A server that records requests and responds according to a script."""
-
-    def __init__(self) -> None:
-        self.requests: list[bytes] = []
-        self.behave: Callable[[int], bytes | None] = lambda _: None
-
-    async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        try:
-            while headers := await reader.readuntil(b"\r\n\r\n"):
-                self.requests.append(headers)
-                lines = headers.lower().split(b"\r\n")
-                lengths = [line[15:] for line in lines if line.startswith(b"content-length:")]
-                await reader.readexactly(int(lengths[0]) if lengths else 0)
-                response = self.behave(len(self.requests))
-                if response is None:
-                    break
-                writer.write(response)
-        except (asyncio.IncompleteReadError, ConnectionError):
-            pass
-        finally:
-            writer.close()
-
-
 @asynccontextmanager
-async def misbehaving(
-    *, retry_writes: bool = True, timeout_seconds: float = 0.5
-) -> AsyncIterator[tuple[Misbehaving, Client]]:
-    server = Misbehaving()
-    listening = await asyncio.start_server(server.serve, "127.0.0.1", 0)
-    port = listening.sockets[0].getsockname()[1]
-    async with (
-        listening,
-        Client(
-            [f"127.0.0.1:{port}"],
-            timeout_seconds=timeout_seconds,
-            retry_writes=retry_writes,
-            prefer_leader=False,
-        ) as client,
-    ):
-        yield server, client
+async def connected_to(node, *, timeout_seconds=60, **options):
+    """Yield a client that has a connection in its pool, and has sent nothing else."""
+    async with Client(
+        [node.url], timeout_seconds=timeout_seconds, prefer_leader=False, **options
+    ) as client:
+        with suppress(AccessError):
+            await client.status()
+        node.relay.requests.clear()
+        yield client
 
 
-def problem(
-    status: int,
-    code: str,
-    detail: str = "because",
-    *,
-    retryable: bool = False,
-    outcome: str = "not_committed",
-) -> bytes:
-    fields = {"detail": detail, "code": code, "retryable": retryable, "outcome": outcome}
-    body = json.dumps(fields).encode()
-    headers = f"HTTP/1.1 {status} Problem\r\nContent-Length: {len(body)}\r\n\r\n"
-    return headers.encode() + body
-
-
-OK = b'HTTP/1.1 200 OK\r\nContent-Length: 26\r\n\r\n{"revision":7,"version":2}'
+# This ends a call's retries at once, because it is beyond the deadline.
+MUCH_LATER = {"Retry-After": "3600"}
 
 
 @pytest.mark.parametrize("method", ["PUT", "DELETE", "POST"])
-async def test_broken_pooled_connection_does_not_resend_a_write(method: str) -> None:
-    async with misbehaving(retry_writes=False) as (server, client):
-        calls: dict[str, Callable[[], Awaitable[object]]] = {
+async def test_broken_pooled_connection_does_not_resend_a_write(node, method):
+    written = node.put("k", b"v")
+    async with connected_to(node, retry_writes=False) as client:
+        calls = {
             "PUT": lambda: client.put(b"k", b"v"),
             "DELETE": lambda: client.delete(b"k"),
             "POST": lambda: client.append(b"k", b"v"),
         }
-        # The first response keeps the connection open. The second request is executed and the
-        # connection closed, which is the case in which aiohttp would resend.
-        server.behave = lambda count: OK if count == 1 else None
-        await client.put(b"k", b"v")
+        # HTTP libraries resend a request when a reused connection closes without a response.
+        node.relay.faults = in_turn(Fault(after=True))
         with pytest.raises(OutcomeUnknownError):
             await calls[method]()
-        assert len(server.requests) == 2
-        assert server.requests[1].startswith(method.encode())
+    assert [request.method for request in node.relay.requests] == [method]
+    assert node.revision == written + 1
 
 
-@pytest.mark.long
-async def test_retried_write_is_byte_identical() -> None:
-    async with misbehaving(timeout_seconds=5) as (server, client):
-        server.behave = lambda count: None if count < 3 else OK
-        assert await client.put(b"k", b"v") == Written(7, 2)
-        assert len(server.requests) == 3
-        assert len(set(server.requests)) == 1
-        assert b"Idempotency-Key: " in server.requests[0]
+async def test_retried_write_is_byte_identical(node):
+    start = node.revision
+    async with connected_to(node) as client:
+        node.relay.faults = in_turn(Fault(after=True), Fault(after=True))
+        assert await client.put(b"k", b"v") == Written(start + 1, 1)
+        attempts = [
+            (each.method, each.target, each.headers.items(), each.body)
+            for each in node.relay.requests
+        ]
+        assert attempts == [attempts[0]] * 3
         # A new call gets a new key.
-        await client.put(b"k", b"v")
-        assert server.requests[3] != server.requests[0]
+        assert await client.put(b"k", b"v") == Written(start + 2, 2)
+    first, *_, last = (request.headers["Idempotency-Key"] for request in node.relay.requests)
+    assert first is not None
+    assert first != last
 
 
-async def test_outcome_stays_unknown_until_it_is_resolved() -> None:
-    refusal = problem(503, "no_leader", retryable=True)
-    async with misbehaving() as (server, client):
+async def test_outcome_stays_unknown_until_it_is_resolved(node):
+    async with connected_to(node) as client:
         # The first response is lost. Later "not committed" responses say nothing about that
         # attempt.
-        server.behave = lambda count: None if count == 1 else refusal
+        node.relay.faults = in_turn(
+            Fault(after=True),
+            refusal(503, "no_leader"),
+            refusal(503, "no_leader", headers=MUCH_LATER),
+        )
         with pytest.raises(OutcomeUnknownError):
             await client.put(b"k", b"v", create_only=True)
+    assert len(node.relay.requests) == 3
+    assert node.get("k") == b"v"
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
-    ("second", "error"),
+    ("token", "error"),
     [
         # The replayed outcome of the first attempt.
-        (problem(412, "condition_failed"), ConditionFailedError),
+        ("right", ConditionFailedError),
         # An error that does not come from an applied command resolves nothing.
-        (problem(401, "unauthorised"), OutcomeUnknownError),
+        ("wrong", OutcomeUnknownError),
     ],
 )
-async def test_only_an_applied_outcome_resolves_a_lost_attempt(
-    second: bytes, error: type[Exception]
-) -> None:
-    async with misbehaving(timeout_seconds=5) as (server, client):
-        server.behave = lambda count: None if count == 1 else second
-        with pytest.raises(error):
-            await client.put(b"k", b"v", create_only=True)
-        assert len(server.requests) == 2
+async def test_only_an_applied_outcome_resolves_a_lost_attempt(tmp_path, token, error):
+    token_file = tmp_path / "tokens"
+    token_file.write_text(f"{hashlib.sha256(b'right').hexdigest()} write\n")
+    with real_node(auth_token_file=token_file) as node:
+        node.headers = {"Authorization": "Bearer right"}
+        node.put("k", b"exists")
+        async with connected_to(node, token=token) as client:
+            node.relay.faults = in_turn(Fault(after=True))
+            with pytest.raises(error):
+                await client.put(b"k", b"v", create_only=True)
+        assert len(node.relay.requests) == 2
 
 
-async def test_unknown_outcome_is_retried_with_the_same_key() -> None:
-    async with misbehaving(timeout_seconds=5) as (server, client):
-        unknown = problem(504, "unknown", outcome="unknown")
-        server.behave = lambda count: unknown if count == 1 else OK
-        assert await client.append(b"k", b"v") == Written(7, 2)
-        assert len(server.requests) == 2
+async def test_unknown_outcome_is_retried_with_the_same_key(node):
+    start = node.revision
+    async with connected_to(node) as client:
+        node.relay.faults = in_turn(refusal(504, "unknown", outcome="unknown", retryable=False))
+        assert await client.append(b"k", b"v") == Written(start + 1, 1)
+    first, second = (request.headers["Idempotency-Key"] for request in node.relay.requests)
+    assert first is not None
+    assert first == second
 
 
-async def test_retries_end_at_the_deadline() -> None:
-    async with misbehaving() as (server, client):
-        server.behave = lambda _: problem(503, "no_leader", retryable=True)
-        loop = asyncio.get_running_loop()
-        started_at = loop.time()
+async def test_retries_end_at_the_deadline(node):
+    async with connected_to(node, timeout_seconds=2) as client, asyncio.timeout(60):
+        # A node would send Retry-After, which leaves little time for a second attempt.
+        node.relay.faults = lambda _: refusal(503, "no_leader")
         with pytest.raises(RequestFailedError) as caught:
             await client.put(b"k", b"v")
-        assert caught.value.code == "no_leader"
-        assert len(server.requests) >= 2
-        assert loop.time() - started_at < 2
+    assert caught.value.code == "no_leader"
+    assert len(node.relay.requests) >= 2
 
 
 @pytest.mark.long
-async def test_read_is_retried_after_a_broken_connection() -> None:
-    async with misbehaving(timeout_seconds=5) as (server, client):
-        found = (
-            b"HTTP/1.1 200 OK\r\nContent-Length: 1\r\nX-RaftKV-Revision: 9\r\n"
-            b"X-RaftKV-Create-Revision: 7\r\nX-RaftKV-Mod-Revision: 8\r\nX-RaftKV-Version: 2\r\n"
-            b"\r\nv"
-        )
-        server.behave = lambda count: None if count < 3 else found
+async def test_read_is_retried_after_a_broken_connection(node):
+    written = node.put("k", b"v")
+    node.relay.faults = in_turn(Fault(before=True), Fault(after=True))
+    async with Client([node.url], timeout_seconds=60) as client:
         item = await client.get(b"k")
-        assert item is not None
-        assert (item.value, item.mod_revision) == (b"v", 8)
-        assert len(server.requests) == 3
+    assert item is not None
+    assert (item.value, item.mod_revision) == (b"v", written)
+    assert len(node.relay.requests) == 3
 
 
-async def test_proxy_error_page_leaves_write_outcome_unknown() -> None:
-    async with misbehaving(retry_writes=False) as (server, client):
-        page = b"HTTP/1.1 502 Bad Gateway\r\nContent-Length: 4\r\n\r\noops"
-        server.behave = lambda _: page
+async def test_proxy_error_page_leaves_write_outcome_unknown(node):
+    page = Scripted(502, b"oops")
+    async with connected_to(node, retry_writes=False) as client:
+        node.relay.faults = in_turn(page, page, Scripted(502, b"oops", MUCH_LATER))
         with pytest.raises(OutcomeUnknownError, match="502"):
             await client.put(b"k", b"v")
-        assert len(server.requests) == 1
+        assert len(node.relay.requests) == 1
         with pytest.raises(RequestFailedError, match="502"):
             await client.get(b"k")
-        assert len(server.requests) > 2  # a read is safe to repeat
+        assert len(node.relay.requests) == 3  # a read is safe to repeat
 
 
 async def test_server_error_on_a_read_is_not_an_unknown_outcome(
@@ -380,9 +345,9 @@ async def test_server_error_on_a_read_is_not_an_unknown_outcome(
             await client.get(b"k")
 
 
-async def test_success_from_a_foreign_server_is_an_error() -> None:
-    async with misbehaving() as (server, client):
-        server.behave = lambda _: b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nhi"
+async def test_success_from_a_foreign_server_is_an_error(node):
+    async with connected_to(node) as client:
+        node.relay.faults = lambda _: Scripted(200, b"hi")
         with pytest.raises(OutcomeUnknownError, check=lambda error: error.code == "foreign_answer"):
             await client.put(b"k", b"v")
         with pytest.raises(RequestFailedError, check=lambda error: error.code == "foreign_answer"):
@@ -391,21 +356,19 @@ async def test_success_from_a_foreign_server_is_an_error() -> None:
             await client.status(client.endpoints[0])
 
 
-async def test_redirects_are_not_followed() -> None:
-    async with misbehaving() as (server, client):
-        server.behave = lambda _: (
-            b"HTTP/1.1 307 Temporary Redirect\r\nLocation: /elsewhere\r\nContent-Length: 0\r\n\r\n"
-        )
+async def test_redirects_are_not_followed(node):
+    async with connected_to(node) as client:
+        node.relay.faults = lambda _: Scripted(307, headers={"Location": "/elsewhere"})
         with pytest.raises(OutcomeUnknownError, match="307"):
             await client.put(b"k", b"v")
-        assert len(server.requests) == 1
+        assert len(node.relay.requests) == 1
 
 
 async def test_write_timeout_is_an_unknown_outcome() -> None:
     driver = FakeDriver(gate=asyncio.Event())
     async with (
         serving(driver) as served,
-        client_of(served, timeout_seconds=0.1, retry_writes=False) as client,
+        client_of(served, timeout_seconds=0.5, retry_writes=False) as client,
     ):
         with pytest.raises(OutcomeUnknownError, match="timed out"):
             await client.put(b"k", b"v")

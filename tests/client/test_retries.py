@@ -1,12 +1,12 @@
 """Retries, failover and leader discovery under injected faults."""
 
 import asyncio
-from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager
+import hashlib
+import json
+from collections.abc import Iterator
 from random import Random
 
 import pytest
-from aiohttp import web
 from yarl import URL
 
 from raftkv.client import (
@@ -19,29 +19,31 @@ from raftkv.client import (
 )
 from raftkv.client.endpoints import EndpointPool
 from tests.addresses import REFUSED, blackhole
-from tests.client.contract_server import ContractServer, Fault, contract_server
-from tests.server.http.harness import until
+from tests.client.fault_relay import Fault, Scripted, in_turn, refusal
+from tests.client.real_node import real_cluster, real_node
+
+# Beyond every deadline, and longer than a test may run.
+MUCH_LATER = {"Retry-After": "3600"}
 
 
-@asynccontextmanager
-async def client_of(*servers: ContractServer, seconds: float = 5.0) -> AsyncIterator[Client]:
-    urls = [server.url for server in servers]
-    async with Client(urls, timeout_seconds=seconds, prefer_leader=False) as client:
-        yield client
+def client_of(*endpoints, prefer_leader=False, **options):
+    urls = [each.url for each in endpoints]
+    return Client(urls, timeout_seconds=60, prefer_leader=prefer_leader, **options)
 
 
-def once(fault: Fault) -> "Faults":
-    return Faults([fault])
+def writes(relay):
+    """Return the values that were put, in order, however often each was sent."""
+    return list(dict.fromkeys(each.body for each in relay.requests if each.method == "PUT"))
 
 
-class Faults:
-    """Inject these faults into the first requests only."""
-
-    def __init__(self, faults: list[Fault]) -> None:
-        self.left = faults
-
-    def __call__(self, _request: web.BaseRequest) -> Fault | None:
-        return self.left.pop(0) if self.left else None
+@pytest.fixture
+def token_file(tmp_path):
+    path = tmp_path / "tokens"
+    roles = {b"s3cret": "admin", b"reader": "read"}
+    path.write_text(
+        "".join(f"{hashlib.sha256(token).hexdigest()} {role}\n" for token, role in roles.items())
+    )
+    return path
 
 
 # ---- writes are done once ----------------------------------------------
@@ -52,97 +54,107 @@ class Faults:
     [
         Fault(before=True),
         Fault(after=True),
-        Fault(status=503),
-        Fault(status=504, code="unknown", outcome="unknown", retryable=False),
+        refusal(503, "no_leader"),
+        refusal(504, "unknown", outcome="unknown", retryable=False),
     ],
+    ids=["request lost", "response lost", "refused", "unknown"],
 )
-async def test_write_is_executed_once_despite_lost_responses(
-    fault: Fault,
-) -> None:
-    async with contract_server() as server, client_of(server) as client:
+async def test_write_is_executed_once_despite_lost_responses(node, fault):
+    start = node.revision
+    async with client_of(node) as client:
         for number in range(1, 4):
-            server.faults = once(fault)
+            node.relay.faults = in_turn(fault)
             assert await client.increment(b"n") == number
-        server.faults = once(fault)
+        node.relay.faults = in_turn(fault)
         await client.append(b"log", b"x")
-        server.faults = once(fault)
+        node.relay.faults = in_turn(fault)
         await client.put(b"k", b"v", create_only=True)
-        server.faults = once(fault)
+        node.relay.faults = in_turn(fault)
         assert (await client.delete(b"k")).deleted == 1
-        assert len(server.executed) == 6
-        item = await client.get(b"log")
-        assert item is not None
-        assert item.value == b"x"
+    assert node.revision == start + 6
+    assert [node.get(key) for key in ("n", "log", "k")] == [b"3", b"x", None]
 
 
-async def test_aiohttp_does_not_resend_on_a_broken_pooled_connection() -> None:
-    async with contract_server() as server:
-        async with Client([server.url], retry_writes=False, prefer_leader=False) as client:
-            await client.put(b"k", b"1")
-            for call in (client.put(b"k", b"2"), client.delete(b"k"), client.append(b"k", b"3")):
-                server.faults = once(Fault(after=True))
-                with pytest.raises(OutcomeUnknownError):
-                    await call
-                # Leave a connection in the pool for the next call.
-                await client.put(b"other", b"")
-        assert len(server.executed) == 1 + 2 * 3
-        assert len(server.requests) == len(server.executed)
+async def test_write_is_not_resent_on_a_broken_pooled_connection(node):
+    start = node.revision
+    async with client_of(node, retry_writes=False) as client:
+        await client.put(b"k", b"1")
+        for call in (client.put(b"k", b"2"), client.delete(b"k"), client.append(b"k", b"3")):
+            node.relay.faults = in_turn(Fault(after=True))
+            with pytest.raises(OutcomeUnknownError):
+                await call
+            # Leave a connection in the pool for the next call.
+            await client.put(b"other", b"")
+    assert node.revision - start == len(node.relay.requests) == 1 + 2 * 3
+    assert node.get("k") == b"3"
 
 
-async def test_explicit_idempotency_key_deduplicates_calls() -> None:
-    async with contract_server() as server, client_of(server) as client:
+async def test_explicit_idempotency_key_deduplicates_calls(node):
+    start = node.revision
+    async with client_of(node) as client:
         assert await client.increment(b"n", idempotency_key="job-7") == 1
         assert await client.increment(b"n", idempotency_key="job-7") == 1
         with pytest.raises(RequestFailedError) as caught:
             await client.put(b"n", b"0", idempotency_key="job-7")
-        assert (caught.value.status, caught.value.code) == (422, "idempotency_mismatch")
-        assert len(server.executed) == 1
+    assert (caught.value.status, caught.value.code) == (422, "idempotency_mismatch")
+    assert (node.get("n"), node.revision) == (b"1", start + 1)
 
 
-async def test_errors_carry_the_nodes_status_and_detail() -> None:
-    async with contract_server() as server, client_of(server) as client:
-        with pytest.raises(ConditionFailedError) as condition:
-            await client.put(b"k", b"v", if_match=7)
-        assert (condition.value.status, condition.value.outcome) == (412, "not_committed")
-        server.faults = once(Fault(status=401, code="unauthorised", retryable=False))
-        with pytest.raises(AccessError, match="because unauthorised") as access:
-            await client.get(b"k")
-        assert access.value.code == "unauthorised"
-        server.faults = once(Fault(status=507, code="quota", retryable=False))
-        with pytest.raises(RequestFailedError) as quota:
-            await client.put(b"k", b"v")
-        assert (quota.value.status, quota.value.detail) == (507, "because quota")
+async def test_errors_carry_the_nodes_status_and_detail(token_file):
+    def detail_of(token, body):
+        _, problem = node.call("PUT", "/v1/kv/k", body, {"Authorization": f"Bearer {token}"})
+        return json.loads(problem)["detail"]
+
+    with real_node(auth_token_file=token_file, quota_bytes=4096) as node:
+        async with client_of(node, token="s3cret") as client:
+            with pytest.raises(ConditionFailedError) as condition:
+                await client.put(b"k", b"v", if_match=7)
+            assert (condition.value.status, condition.value.outcome) == (412, "not_committed")
+            with pytest.raises(RequestFailedError) as quota:
+                await client.put(b"k", b"v" * 8192)
+            assert (quota.value.status, quota.value.code) == (507, "quota")
+            assert quota.value.detail == detail_of("s3cret", b"v" * 8192)
+        for token, status, code in [
+            ("wrong", 401, "unauthenticated"),
+            ("reader", 403, "forbidden"),
+        ]:
+            async with client_of(node, token=token) as client:
+                with pytest.raises(AccessError) as access:
+                    await client.put(b"k", b"v")
+            assert (access.value.status, access.value.code) == (status, code)
+            assert detail_of(token, b"v") in str(access.value)
 
 
 # ---- endpoints ------------------------------------------------------------------------------
 
 
-async def test_retry_after_is_honoured_while_another_endpoint_serves() -> None:
-    async with contract_server() as busy, contract_server() as good:
-        busy.faults = lambda _: Fault(status=429, code="overloaded", headers={"Retry-After": "60"})
-        async with client_of(busy, good) as client:
-            for _ in range(5):
-                await client.put(b"k", b"v")
-        assert (len(busy.requests), len(good.executed)) == (1, 5)
-
-
-async def test_retry_after_does_not_extend_the_deadline() -> None:
-    async with contract_server() as busy:
-        busy.faults = lambda _: Fault(status=503, headers={"Retry-After": "60"})
-        async with client_of(busy, seconds=0.5) as client:
-            for _ in range(2):
-                with pytest.raises(RequestFailedError) as caught:
-                    await client.get(b"k")
-                assert caught.value.code == "no_leader"
-        assert len(busy.requests) == 2
-
-
-async def test_call_succeeds_if_the_node_returns_before_the_deadline() -> None:
-    async with contract_server() as server:
-        server.faults = Faults([Fault(before=True)] * 4)
-        async with client_of(server) as client:
+async def test_retry_after_is_honoured_while_another_endpoint_serves(node):
+    busy = node.add_relay()
+    busy.faults = lambda _: refusal(429, "overloaded", headers=MUCH_LATER)
+    start = node.revision
+    async with client_of(busy, node) as client:
+        for _ in range(5):
             await client.put(b"k", b"v")
-        assert len(server.executed) == 1
+    assert (len(busy.requests), node.revision) == (1, start + 5)
+
+
+async def test_retry_after_does_not_extend_the_deadline(node):
+    node.relay.faults = lambda _: refusal(503, "no_leader", headers=MUCH_LATER)
+    async with client_of(node) as client:
+        for _ in range(2):
+            with pytest.raises(RequestFailedError) as caught:
+                await client.get(b"k")
+            assert caught.value.code == "no_leader"
+    assert len(node.relay.requests) == 2
+
+
+async def test_call_succeeds_if_the_node_returns_before_the_deadline(node):
+    start = node.revision
+    async with client_of(node) as client:
+        await client.status()
+        node.relay.faults = in_turn(*[Fault(before=True)] * 4)
+        await client.put(b"k", b"v")
+    assert (node.get("k"), node.revision) == (b"v", start + 1)
 
 
 def test_backoff_is_jittered_exponential_and_bounded() -> None:
@@ -177,63 +189,86 @@ def test_failed_endpoints_rotate() -> None:
 # ---- the leader -----------------------------------------------------------------------------
 
 
-def knows_leader(server: ContractServer, leader: ContractServer, *, url: str = "") -> None:
-    server.leader = leader.member_id
-    server.members = [{"id": leader.member_id, "client_url": url or leader.url}]
+@pytest.fixture
+def follower_and_leader():
+    # A slow machine must not cause an election.
+    with real_cluster(3, election_ms=10_000) as nodes:
+        follower, _, leader = sorted(nodes, key=lambda each: each.json("GET", "/v1/status")["role"])
+        yield follower, leader
 
 
-async def test_writes_go_to_the_leader_once_it_is_known() -> None:
-    async with contract_server() as follower, contract_server() as leader:
-        knows_leader(follower, leader)
-        async with Client([follower.url]) as client:
+async def write_until_the_leader_is_known(client, leader):
+    async with asyncio.timeout(60):
+        while not writes(leader.relay):
             await client.put(b"k", b"1")
-            await until(lambda: any(r.raw_path == "/v1/status" for r in leader.requests))
-            await until(lambda: client._transport.pool.leader is not None)
-            await client.put(b"k", b"2")
-            await client.get(b"k")
-        assert [len(each.executed) for each in (follower, leader)] == [1, 1]
-        # Reads keep using their endpoint.
-        assert follower.requests[-1].method == "GET"
 
 
-async def test_failed_leader_is_no_longer_preferred() -> None:
-    async with contract_server() as follower, contract_server() as leader:
-        knows_leader(follower, leader)
-        async with Client([follower.url]) as client:
-            await client.put(b"k", b"1")
-            await until(lambda: client._transport.pool.leader is not None)
-            leader.faults = lambda _: Fault(before=True)
-            await client.put(b"k", b"2")
-        assert len(follower.executed) == 2
+async def test_writes_go_to_the_leader_once_it_is_known(follower_and_leader):
+    follower, leader = follower_and_leader
+    async with client_of(follower, prefer_leader=True) as client:
+        await write_until_the_leader_is_known(client, leader)
+        await client.put(b"k", b"2")
+        await client.get(b"k")
+    assert leader.relay.requests[0].path == "/v1/status"
+    assert (writes(follower.relay), writes(leader.relay)) == ([b"1"], [b"1", b"2"])
+    # Reads keep using their endpoint.
+    last = follower.relay.requests[-1]
+    assert (last.method, last.path) == ("GET", "/v1/kv/k")
+
+
+async def test_failed_leader_is_no_longer_preferred(follower_and_leader):
+    follower, leader = follower_and_leader
+    async with client_of(follower, prefer_leader=True) as client:
+        await write_until_the_leader_is_known(client, leader)
+        leader.relay.faults = lambda _: Fault(before=True)
+        await client.put(b"k", b"2")
+        await client.put(b"k", b"3")
+    assert (writes(follower.relay), writes(leader.relay)) == ([b"1", b"2", b"3"], [b"1", b"2"])
+    assert leader.get("k") == b"3"
+
+
+async def assert_no_leader_is_preferred(node):
+    async with client_of(node, prefer_leader=True) as client:
+        await client.put(b"k", b"1")
+        search = client._leader_search
+        assert search is not None
+        await search
+        assert client._transport.pool.leader is None
 
 
 @pytest.mark.parametrize(
-    "url",
-    [REFUSED, REFUSED.replace("http", "https"), "nonsense://"],
-    ids=["closed", "https", "invalid"],
+    "url", [REFUSED, REFUSED.replace("http", "https")], ids=["closed", "https"]
 )
-async def test_unreachable_leader_address_is_ignored(url: str) -> None:
-    async with contract_server() as follower:
-        knows_leader(follower, follower, url=url)
-        async with Client([follower.url]) as client:
-            await client.put(b"k", b"1")
-            search = client._leader_search
-            assert search is not None
-            await search
-            assert client._transport.pool.leader is None
+async def test_unreachable_leader_address_is_ignored(url):
+    with real_node(advertise_client=url) as node:
+        assert node.json("GET", "/v1/cluster")["members"][0]["client_url"] == url
+        await assert_no_leader_is_preferred(node)
+
+
+async def test_invalid_leader_address_is_ignored(node):
+    cluster = node.json("GET", "/v1/cluster")
+    cluster["members"][0]["client_url"] = "nonsense://"
+    invalid = Scripted(200, json.dumps(cluster).encode(), {"Content-Type": "application/json"})
+    node.relay.faults = lambda request: invalid if request.path == "/v1/cluster" else None
+    await assert_no_leader_is_preferred(node)
 
 
 # ---- access, sessions -----------------------------------------------------------------------
 
 
-async def test_token_and_cluster_id_are_sent_with_every_request() -> None:
-    async with contract_server() as server:
-        async with Client([server.url], token="s3cret", cluster_id="c1") as client:
+async def test_token_and_cluster_id_are_sent_with_every_request(token_file):
+    with real_node(auth_token_file=token_file) as node:
+        node.headers = {"Authorization": "Bearer s3cret"}
+        cluster_id = node.json("GET", "/v1/status")["cluster_id"]
+        async with client_of(
+            node, prefer_leader=True, token="s3cret", cluster_id=cluster_id
+        ) as client:
             await client.put(b"k", b"v")
             await client.cluster()
-        for request in server.requests:
+        assert len(node.relay.requests) >= 3
+        for request in node.relay.requests:
             assert request.headers["Authorization"] == "Bearer s3cret"
-            assert request.headers["X-RaftKV-Cluster"] == "c1"
+            assert request.headers["X-RaftKV-Cluster"] == cluster_id
 
 
 @pytest.mark.parametrize("token", ["", "two\nlines", "ü"])
@@ -242,25 +277,36 @@ def test_invalid_token_is_rejected(token: str) -> None:
         Client(["http://127.0.0.1:7400"], token=token)
 
 
-async def test_read_your_writes() -> None:
-    async with contract_server() as ahead, contract_server() as behind:
-        async with Client([ahead.url], prefer_leader=False) as plain:
-            await plain.put(b"k", b"v")
-            await plain.get(b"k", consistency="local")
-            assert "min_revision" not in ahead.requests[-1].raw_path
-        async with Client([ahead.url, behind.url], read_your_writes=True) as client:
-            await client.put(b"k", b"w")
-            assert client.revision == 102
-            await client.get(b"k", consistency="local")
-            assert "min_revision=102" in ahead.requests[-1].raw_path
-            await client.list(b"", min_revision=1)
-            assert "min_revision=102" in ahead.requests[-1].raw_path
-            # A lagging node returns an error, and the client fails over.
-            client._transport.pool._preferred = 1
+async def test_read_your_writes(node):
+    async with client_of(node) as plain:
+        await plain.put(b"k", b"v")
+        await plain.get(b"k", consistency="local")
+        assert "min_revision" not in node.relay.requests[-1].query
+    async with client_of(node, read_your_writes=True) as client:
+        await client.put(b"k", b"w")
+        assert client.revision == node.revision
+        await client.get(b"k", consistency="local")
+        assert node.relay.requests[-1].query["min_revision"] == str(node.revision)
+        await client.list(b"", min_revision=1)
+        assert node.relay.requests[-1].query["min_revision"] == str(node.revision)
+
+
+@pytest.mark.parametrize(
+    "fault",
+    # A node reports that it lags only when the request's timeout has passed.
+    [refusal(504, "deadline"), pytest.param(None, marks=pytest.mark.long)],
+    ids=["error", "silence"],
+)
+async def test_read_of_your_write_leaves_a_lagging_node(node, fault):
+    with real_node() as behind:  # a cluster of its own, so it never catches up
+        behind.relay.faults = lambda _: fault
+        async with client_of(node, behind, read_your_writes=True) as client:
+            await client.put(b"k", b"v")
+            node.relay.faults = in_turn(Fault(before=True))
             item = await client.get(b"k", consistency="local")
-            assert item is not None
-            assert item.value == b"w"
-            assert behind.requests
+        assert item is not None
+        assert item.value == b"v"
+        assert behind.relay.requests[-1].query["min_revision"] == str(node.revision)
 
 
 @pytest.fixture
@@ -269,16 +315,18 @@ def blackholed() -> Iterator[str]:
         yield url
 
 
-async def test_blackholed_address_does_not_consume_the_whole_timeout(
-    monkeypatch: pytest.MonkeyPatch, blackholed: str
-) -> None:
+async def test_blackholed_address_does_not_consume_the_whole_timeout(node, monkeypatch, blackholed):
     monkeypatch.setattr("raftkv.client.transport._CONNECT_SECONDS_MAX", 0.2)
-    async with contract_server() as server:
-        endpoints = [blackholed, server.url]
-        async with Client(endpoints, timeout_seconds=5, prefer_leader=False) as client:
-            started_at = asyncio.get_running_loop().time()
+    endpoints = [blackholed, node.url]
+    # A write without an idempotency key is not hedged, so only the limit on connecting saves it.
+    for retry_writes in (True, False):
+        async with (
+            Client(
+                endpoints, timeout_seconds=3600, retry_writes=retry_writes, prefer_leader=False
+            ) as client,
+            asyncio.timeout(60),
+        ):
             await client.put(b"k", b"v")
-            assert asyncio.get_running_loop().time() - started_at < 3
-        async with Client(endpoints[:1], timeout_seconds=0.3, fail_fast=True) as client:
-            with pytest.raises(UnreachableError):
-                await client.get(b"k")
+    async with Client(endpoints[:1], timeout_seconds=0.3, fail_fast=True) as client:
+        with pytest.raises(UnreachableError):
+            await client.get(b"k")
