@@ -1,24 +1,19 @@
 """The prefix cache."""
 
 import asyncio
-from collections.abc import AsyncIterator
+import hashlib
 
 import pytest
 
 from raftkv.client import Cache, Client, ClientError, StaleCacheError, op
-from tests.client.contract_server import ContractServer, Fault, contract_server
+from tests.client.fault_relay import Fault
+from tests.client.real_node import real_node
 from tests.server.waiting import until
 
 
 @pytest.fixture
-async def server() -> AsyncIterator[ContractServer]:
-    async with contract_server() as served:
-        yield served
-
-
-@pytest.fixture
-async def client(server: ContractServer) -> AsyncIterator[Client]:
-    async with Client([server.url], prefer_leader=False, timeout_seconds=1) as opened:
+async def client(node):
+    async with Client([node.url], timeout_seconds=60, prefer_leader=False) as opened:
         yield opened
 
 
@@ -42,21 +37,21 @@ async def test_cache_follows_changes_under_its_prefix(client: Client) -> None:
         assert cache.get("b") is None
 
 
-async def test_cache_reloads_after_compaction(server: ContractServer, client: Client) -> None:
-    await client.put("a", "1")
+async def test_cache_reloads_after_compaction(node, client):
     async with client.cache(b"") as cache:
+        node.put("a", b"1")
+        await until("the cache follows", lambda: cache.get("a"), 60)
         # Compact the changes that happen while the cache is disconnected.
-        server.faults = lambda _: Fault(before=True)
-        server.cut_after = lambda _: 0
-        await asyncio.sleep(0)
-        server.items[b"a"].value = b"2"
-        server._apply([(b"b", b"3")])
-        server.oldest_revision = server.revision
-        server.history.clear()
-        server.faults = lambda _: None
-        server.cut_after = lambda _: None
-        await asyncio.wait_for(cache.wait_for(server.revision), 20)
+        node.relay.faults = lambda _: Fault(before=True)
+        node.relay.disconnect()
+        node.put("a", b"2")
+        revision = node.put("b", b"3")
+        node.json("POST", "/v1/maintenance/compact", {"revision": revision})
+        node.relay.requests.clear()
+        node.relay.faults = lambda _: None
+        await until("the cache catches up", lambda: cache.revision >= revision, 60)
         assert contents(cache) == {b"a": b"2", b"b": b"3"}
+        assert "/v1/kv" in [request.path for request in node.relay.requests]
 
 
 async def test_cache_refuses_use_while_it_is_not_open(client: Client) -> None:
@@ -73,7 +68,7 @@ async def test_cache_refuses_use_while_it_is_not_open(client: Client) -> None:
 
 
 async def test_wait_for_a_write_outside_the_prefix_returns(client: Client) -> None:
-    async with client.cache("a/") as cache, asyncio.timeout(20):
+    async with client.cache("a/") as cache, asyncio.timeout(60):
         written = await client.put("b", "")
         await cache.wait_for(written.revision)
         assert cache.revision == written.revision
@@ -81,44 +76,58 @@ async def test_wait_for_a_write_outside_the_prefix_returns(client: Client) -> No
         assert contents(cache) == {b"a/x": b"1"}
 
 
-@pytest.mark.parametrize(
-    "fault",
-    [Fault(before=True), Fault(status=401, code="unauthorized", retryable=False)],
-    ids=["outage", "revoked"],
-)
-async def test_disconnected_cache_reports_it_and_recovers(
-    server: ContractServer, fault: Fault, caplog: pytest.LogCaptureFixture, monkeypatch
-) -> None:
+def restart_with_token(node, token_file, token):
+    node.stop()
+    token_file.write_text(f"{hashlib.sha256(token.encode()).hexdigest()} admin\n")
+    node.start()
+    node.wait_ready()
+
+
+@pytest.mark.parametrize("status", [0, 401], ids=["outage", "revoked"])
+async def test_disconnected_cache_reports_it_and_recovers(status, tmp_path, caplog, monkeypatch):
     monkeypatch.setattr("raftkv.client.cache._RETRY_SECONDS", 0.01)
     monkeypatch.setattr("raftkv.client.cache._CATCH_UP_SECONDS", 0.01)
-    async with Client(server.url, prefer_leader=False, timeout_seconds=0.2) as client:
-        await client.put("a", "1")
-        async with client.cache("") as cache, client.cache("", max_stale_seconds=0) as strict:
-            await until("both watches", lambda: len(server.watch_ids) == 2)
+    # A stopping node would wait this long for the connections of the watches.
+    monkeypatch.setattr("raftkv.server.process.CLOSE_SECONDS_MAX", 0.05)
+    token_file = tmp_path / "tokens"
+    token_file.write_text(f"{hashlib.sha256(b'ours').hexdigest()} admin\n")
+    with real_node(auth_token_file=token_file) as node:
+        node.headers = {"Authorization": "Bearer ours"}
+        async with (
+            # Without the relay, a stopped node refuses connections, and calls fail at once.
+            Client(node.direct_url, token="ours", timeout_seconds=60, fail_fast=True) as client,
+            client.cache("") as cache,
+            client.cache("", max_stale_seconds=0) as strict,
+        ):
+            revision = node.put("a", b"1")
+            await until("both follow", lambda: cache.revision == strict.revision == revision, 60)
             assert strict.get("a").text == "1"
-            server.faults = lambda _: fault
-            for request in server.requests:
-                if request.path == "/v1/watch":
-                    request.transport.abort()
-            await until("both are stale", lambda: cache.state == strict.state == "stale")
-            assert cache.error.status == fault.status
-            assert 0 < cache.age_seconds < 60
+            if status == 401:
+                restart_with_token(node, token_file, "another")
+            else:
+                node.stop()
+            await until("both are stale", lambda: cache.state == strict.state == "stale", 60)
+            await until("the reason", lambda: cache.error.status == status, 60)
+            assert 0 < cache.age_seconds < 600
             assert cache.get("a").text == "1"
             with pytest.raises(StaleCacheError):
                 strict.get("a")
             with pytest.raises(ClientError):
-                await cache.wait_for(server.revision + 1)
-            assert [record.levelname for record in caplog.records] == ["WARNING"] * 2
+                await cache.wait_for(revision + 1)
+            logged = [each.levelname for each in caplog.records if each.name == "raftkv.client"]
+            assert logged == ["WARNING"] * 2
 
-            server._apply([(b"a", b"2")])
-            server.faults = lambda _: None
-            await until("recovery", lambda: strict.state == "live" and strict.get("a").text == "2")
+            restart_with_token(node, token_file, "ours")
+            node.put("a", b"2")
+            await until(
+                "recovery", lambda: strict.state == "live" and strict.get("a").text == "2", 60
+            )
             assert strict.error is None
 
 
-async def test_cache_of_a_closed_client_raises(server: ContractServer) -> None:
-    async with Client(server.url) as client:
+async def test_cache_of_a_closed_client_raises(node):
+    async with Client(node.url, timeout_seconds=60) as client:
         cache = await client.cache("").__aenter__()
-    await until("the cache notices", lambda: cache.state == "closed")
+    await until("the cache notices", lambda: cache.state == "closed", 60)
     with pytest.raises(RuntimeError, match="not open"):
         cache.get("a")

@@ -21,17 +21,34 @@ from raftkv.client.sse import SseEvent, SseParser
 from raftkv.client.streams import BrokenStreamError, lines
 from raftkv.testing import LocalCluster
 from tests.addresses import REFUSED
-from tests.client.contract_server import ContractServer, Fault, contract_server
+from tests.client.fault_relay import Fault, in_turn, refusal
+from tests.client.real_node import real_node
 
 
-def client_of(*servers: ContractServer, seconds: float = 5.0) -> Client:
-    urls = [server.url for server in servers]
-    return Client(urls, timeout_seconds=seconds, prefer_leader=False)
+def client_of(*endpoints):
+    return Client([each.url for each in endpoints], timeout_seconds=60, prefer_leader=False)
+
+
+@pytest.fixture
+async def client(node):
+    async with client_of(node) as opened:
+        yield opened
+
+
+def put_together(node, keys, value):
+    """Write the keys at one revision, and return it."""
+    puts = [{"op": "put", "key": key, "value": value} for key in keys]
+    return node.json("POST", "/v1/txn", {"success": puts})["revision"]
+
+
+def resumed_from(relay):
+    """Return the Last-Event-ID of each request for a watch."""
+    return [each.headers["Last-Event-ID"] for each in relay.requests if each.path == "/v1/watch"]
 
 
 async def take(events: AsyncIterable[Event], count: int) -> list[Event]:
     taken: list[Event] = []
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(60):
         async for event in events:
             taken.append(event)
             if len(taken) == count:
@@ -39,132 +56,118 @@ async def take(events: AsyncIterable[Event], count: int) -> list[Event]:
     return taken
 
 
-async def test_watch_sees_changes_after_it_starts() -> None:
-    async with contract_server() as server, client_of(server) as client:
-        await client.put(b"a", b"before")
-        async with client.watch(prefix=b"a", prev=True) as watch:
-            assert watch.revision == 101
-            await client.put(b"a", b"1")
-            await client.put(b"b", b"another")
-            await client.delete(b"a")
-            put, delete = await take(watch, 2)
-        assert (put.kind, put.key, put.revision) == ("put", b"a", 102)
-        assert put.item is not None
-        assert put.prev is not None
-        assert (put.item.value, put.prev.value) == (b"1", b"before")
-        assert (delete.kind, delete.item, delete.revision) == ("delete", None, 104)
-        assert "prev=true" in server.requests[-4].raw_path + server.requests[1].raw_path
+async def test_watch_sees_changes_after_it_starts(node, client):
+    start = node.put("a", b"before")
+    async with client.watch(prefix=b"a", prev=True) as watch:
+        assert watch.revision == start
+        await client.put(b"a", b"1")
+        await client.put(b"b", b"another")
+        await client.delete(b"a")
+        put, delete = await take(watch, 2)
+    assert (put.kind, put.key, put.revision) == ("put", b"a", start + 1)
+    assert put.item is not None
+    assert put.prev is not None
+    assert (put.item.value, put.prev.value) == (b"1", b"before")
+    assert (delete.kind, delete.item, delete.revision) == ("delete", None, start + 3)
+    assert node.relay.requests[0].query["prev"] == "true"
 
 
-async def test_a_watch_of_one_key_from_a_revision() -> None:
-    async with contract_server() as server, client_of(server) as client:
-        for number in range(5):
-            await client.put(b"k", str(number).encode())
-        async with client.watch(key=b"k", from_revision=102) as watch:
-            events = await take(watch, 3)
-        assert [event.revision for event in events] == [103, 104, 105]
+async def test_a_watch_of_one_key_from_a_revision(node, client):
+    revisions = [node.put("k", str(number)) for number in range(5)]
+    async with client.watch(key=b"k", from_revision=revisions[1]) as watch:
+        events = await take(watch, 3)
+    assert [event.revision for event in events] == revisions[2:]
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("cut_after", range(8))
-async def test_watch_resumes_without_loss_or_duplicates(
-    cut_after: int,
-) -> None:
-    async with contract_server() as server, client_of(server) as client:
-        async with client.watch(prefix=b"") as watch:
-            # Mix single changes with groups of three, so that some disconnects split a group.
-            for number in range(3):
-                await client.put(b"single", str(number).encode())
-                server._apply([(f"g{each}".encode(), b"%d" % number) for each in range(3)])
-            events = await take(watch, 12)
-        uncut = [(event.revision, event.key) for event in events]
-        server.cut_after = lambda count: cut_after if count < 5 else None
-        async with client.watch(prefix=b"", from_revision=100) as watch:
-            events = await take(watch, 12)
-        assert [(event.revision, event.key) for event in events] == uncut
-        assert len(server.watch_ids) > 2
+async def test_watch_resumes_without_loss_or_duplicates(node, client, cut_after):
+    start = node.put("before", b"")
+    async with client.watch(prefix=b"") as watch:
+        # Mix single changes with groups of three, so that some disconnects split a group.
+        for number in range(3):
+            await client.put(b"single", str(number).encode())
+            put_together(node, ["g0", "g1", "g2"], str(number))
+        events = await take(watch, 12)
+    uncut = [(event.revision, event.key) for event in events]
+    node.relay.faults = in_turn(*[Fault(after_events=cut_after)] * 3)
+    async with client.watch(prefix=b"", from_revision=start) as watch:
+        events = await take(watch, 12)
+    assert [(event.revision, event.key) for event in events] == uncut
+    assert len(resumed_from(node.relay)) > 2
 
 
-async def test_groups_contain_whole_revisions() -> None:
-    async with contract_server() as server, client_of(server) as client:
-        server.cut_after = lambda count: 2 if count == 1 else None
-        async with client.watch(prefix=b"") as watch:
-            server._apply([(b"a", b"1"), (b"b", b"1"), (b"c", b"1")])
-            server._apply([(b"a", b"2")])
-            groups = aiter(watch.groups())
-            first = await anext(groups)
-            second = await anext(groups)
-        assert [event.key for event in first] == [b"a", b"b", b"c"]
-        assert [event.revision for event in second] == [102]
-        assert server.watch_ids == [None, "cafe:100"]
-        assert watch.last_event_id == "cafe:102"
+async def test_groups_contain_whole_revisions(node, client):
+    node.relay.faults = in_turn(Fault(after_events=2))
+    async with client.watch(prefix=b"") as watch:
+        epoch, start = watch.last_event_id.split(":")
+        assert int(start) == node.revision
+        put_together(node, "abc", "1")
+        last = node.put("a", b"2")
+        groups = aiter(watch.groups())
+        first = await anext(groups)
+        second = await anext(groups)
+    assert [event.key for event in first] == [b"a", b"b", b"c"]
+    assert [event.revision for event in second] == [last]
+    assert resumed_from(node.relay) == [None, f"{epoch}:{start}"]
+    assert watch.last_event_id == f"{epoch}:{last}"
 
 
-async def test_iteration_can_resume_within_a_revision() -> None:
-    async with contract_server() as server, client_of(server) as client:
-        async with client.watch(prefix=b"") as watch:
-            server._apply([(b"a", b"1"), (b"b", b"1")])
-            server._apply([(b"c", b"1")])
-            seen = [(await take(watch, 1))[0].key for _ in range(3)]
-        assert seen == [b"a", b"b", b"c"]
+async def test_iteration_can_resume_within_a_revision(node, client):
+    async with client.watch(prefix=b"") as watch:
+        put_together(node, "ab", "1")
+        node.put("c", b"1")
+        seen = [(await take(watch, 1))[0].key for _ in range(3)]
+    assert seen == [b"a", b"b", b"c"]
 
 
-async def test_cancelled_iteration_can_be_resumed() -> None:
-    async with contract_server() as server, client_of(server) as client:
-        async with client.watch(prefix=b"") as watch:
-            await client.put(b"a", b"1")
-            seen = await take(watch, 1)
-            waiting = asyncio.ensure_future(take(watch, 1))
-            await asyncio.sleep(0.05)
-            waiting.cancel()
-            await asyncio.wait((waiting,))
-            await client.put(b"b", b"1")
-            await client.put(b"c", b"1")
-            seen += await take(watch, 2)
-        assert [event.key for event in seen] == [b"a", b"b", b"c"]
+async def test_cancelled_iteration_can_be_resumed(client):
+    async with client.watch(prefix=b"") as watch:
+        await client.put(b"a", b"1")
+        seen = await take(watch, 1)
+        waiting = asyncio.ensure_future(take(watch, 1))
+        await asyncio.sleep(0.05)
+        waiting.cancel()
+        await asyncio.wait((waiting,))
+        await client.put(b"b", b"1")
+        await client.put(b"c", b"1")
+        seen += await take(watch, 2)
+    assert [event.key for event in seen] == [b"a", b"b", b"c"]
 
 
-async def test_watch_fails_over_to_another_endpoint() -> None:
-    async with contract_server() as one, contract_server() as other:
-        async with client_of(one, other) as client, client.watch(prefix=b"") as watch:
-            for server in (one, other):
-                server._apply([(b"k", b"1")])
-                server._apply([(b"k", b"2")])
-            first = await take(watch, 2)
-            one.faults = lambda _: Fault(before=True)
-            one.cut_after = lambda _: 0
-            for connection in one.requests:
-                assert connection.transport is not None
-                connection.transport.abort()
-            other._apply([(b"k", b"3")])
-            (last,) = await take(watch, 1)
-        assert [event.revision for event in (*first, last)] == [101, 102, 103]
-        assert other.watch_ids == ["cafe:102"]
+async def test_watch_fails_over_to_another_endpoint(node):
+    one, other = node.relay, node.add_relay()
+    async with client_of(one, other) as client, client.watch(prefix=b"") as watch:
+        epoch, _ = watch.last_event_id.split(":")
+        revisions = [node.put("k", b"1"), node.put("k", b"2")]
+        first = await take(watch, 2)
+        one.faults = lambda _: Fault(before=True)
+        one.disconnect()
+        revisions.append(node.put("k", b"3"))
+        (last,) = await take(watch, 1)
+    assert [event.revision for event in (*first, last)] == revisions
+    assert resumed_from(other) == [f"{epoch}:{revisions[1]}"]
 
 
-async def test_compaction_raises() -> None:
-    async with contract_server() as server, client_of(server) as client:
-        server.oldest_revision = 90
-        with pytest.raises(CompactedError) as caught:
-            async with client.watch(prefix=b"", from_revision=80):
-                pass
-        assert caught.value.oldest_revision == 90
+async def test_compaction_raises(node, client):
+    first, _, oldest, _ = (node.put("k", b"v") for _ in range(4))
+    node.json("POST", "/v1/maintenance/compact", {"revision": oldest})
+    with pytest.raises(CompactedError) as caught:
+        async with client.watch(prefix=b"", from_revision=first):
+            pass
+    assert caught.value.oldest_revision == oldest
 
 
-async def test_epoch_change_raises() -> None:
-    async with (
-        contract_server() as server,
-        client_of(server) as client,
-        client.watch(prefix=b"") as watch,
-    ):
-        server._apply([(b"k", b"1")])
-        await take(watch, 1)
-        server.epoch = "beef"
-        for connection in server.requests:
-            assert connection.transport is not None
-            connection.transport.abort()
-        with pytest.raises(EpochChangedError):
+async def test_epoch_change_raises(node):
+    with real_node() as of_another_cluster:
+        async with client_of(node, of_another_cluster) as client, client.watch(prefix=b"") as watch:
+            for each in (node, of_another_cluster):
+                each.put("k", b"1")
             await take(watch, 1)
+            node.relay.faults = lambda _: Fault(before=True)
+            node.relay.disconnect()
+            with pytest.raises(EpochChangedError):
+                await take(watch, 1)
 
 
 async def test_watch_that_cannot_start_raises() -> None:
@@ -178,12 +181,10 @@ def unreachable_client() -> Client:
     return Client([REFUSED], timeout_seconds=0.3)
 
 
-async def test_transient_rejection_is_retried() -> None:
-    async with contract_server() as server, client_of(server) as client:
-        waits = iter([Fault(status=503), Fault(status=429, code="overloaded")])
-        server.faults = lambda _: next(waits, None)
-        async with client.watch(prefix=b""):
-            assert len(server.requests) == 3
+async def test_transient_rejection_is_retried(node, client):
+    node.relay.faults = in_turn(refusal(503, "no_leader"), refusal(429, "overloaded"))
+    async with client.watch(prefix=b""):
+        assert len(node.relay.requests) == 3
 
 
 @pytest.mark.parametrize(
@@ -205,7 +206,7 @@ async def test_response_that_is_not_an_event_stream_raises(response: bytes) -> N
     port = listening.sockets[0].getsockname()[1]
     async with listening, Client([f"127.0.0.1:{port}"], timeout_seconds=0.3) as client:
         with pytest.raises((UnreachableError, RequestFailedError)):
-            await asyncio.wait_for(client.watch(prefix=b"").__aenter__(), 20)
+            await asyncio.wait_for(client.watch(prefix=b"").__aenter__(), 60)
 
 
 async def test_misuse_raises() -> None:
@@ -259,11 +260,13 @@ def test_json_of_events_is_text() -> None:
     assert json.loads(parse(b'data: {"a": "\xc3\xa9"}\n\n')[0].data) == {"a": "é"}
 
 
-async def test_revision_with_more_than_10000_events_is_delivered() -> None:
-    """etcd's API can change up to 65,535 keys in one revision."""
-    async with contract_server() as server, Client(server.url) as client:
-        server._apply([(b"%d" % number, b"") for number in range(10_001)])
-        async with client.watch(prefix="", from_revision=100) as watch, asyncio.timeout(60):
+async def test_revision_with_more_than_10000_events_is_delivered():
+    """Deleting a range changes any number of keys in one revision."""
+    with real_node(max_txn_ops=10_000) as node:
+        put_together(node, map(str, range(10_000)), "")
+        start = node.put("one more", b"")
+        node.json("DELETE", "/v1/kv?all=true")
+        async with client_of(node) as client, client.watch(prefix="", from_revision=start) as watch:
             assert len(await anext(watch.groups())) == 10_001
 
 
