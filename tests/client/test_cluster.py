@@ -2,126 +2,230 @@
 
 import io
 import json
+from contextlib import ExitStack, suppress
+from random import Random
 
 import pytest
 
 from raftkv.client import Client, DamagedBackupError, OutcomeUnknownError, RequestFailedError
 from raftkv.client import backup as backup_module
-from tests.client.contract_server import Fault, contract_server
+from tests.addresses import REFUSED
+from tests.client.fault_relay import Fault, Scripted, in_turn
+from tests.client.real_node import RealNode, real_cluster, real_node
+from tests.process.ports import free_port
+from tests.server.waiting import until
 
-ID = "00000000000000b2"
+# A slow machine must not cause an election.
+STABLE = {"election_ms": 10_000}
 
 
-async def test_membership_requests_match_the_api() -> None:
-    async with (
-        contract_server() as server,
-        Client([server.url], prefer_leader=False) as client,
-    ):
-        await client.add_member(
-            ID, name="n4", peer_url="h:1", client_url="http://h:2", promote=True, config_index=7
-        )
-        assert json.loads(server.bodies[-1]) == {
-            "id": ID,
-            "name": "n4",
-            "peer_url": "h:1",
-            "client_url": "http://h:2",
-            "promote": "auto",
-        }
-        await client.promote_member(ID)
-        await client.replace_member(ID, by="00000000000000c3")
-        assert json.loads(server.bodies[-1]) == {"by": "00000000000000c3"}
-        assert (await client.remove_member(ID, config_index=9))["if_match"] == '"9"'
-        await client.transfer_leader(ID)
-        await client.transfer_leader()
-        await client.compact(42)
-        await client.snapshot()
-        await client.snapshot(client.endpoints[0])
-        members = f"/v1/cluster/members/{ID}"
-        assert [(method, path.partition("?")[0]) for method, path in server.executed] == [
-            ("POST", "/v1/cluster/members"),
-            ("POST", f"{members}/promote"),
-            ("POST", f"{members}/replace"),
-            ("DELETE", members),
+def client_of(node, **options):
+    return Client([node.url], timeout_seconds=60, prefer_leader=False, **options)
+
+
+@pytest.fixture
+async def client(node):
+    async with client_of(node) as opened:
+        yield opened
+
+
+async def wait_until_empty(node):
+    """Return the status of a node without peers, once it has read its disk."""
+
+    def is_waiting():
+        with suppress(ConnectionError):
+            return node.json("GET", "/v1/status")["state"] == "uninitialised"
+
+    await until("the node waits for a cluster", is_waiting, 60)
+    return node.json("GET", "/v1/status")
+
+
+@pytest.fixture
+def start_empty(tmp_path):
+    """Return a function that starts an empty node, and returns the arguments that add it."""
+
+    async def start(name):
+        port = free_port()
+        node = stack.enter_context(RealNode(tmp_path, name, peer_port=port, peers=None, **STABLE))
+        member_id = (await wait_until_empty(node))["member_id"]
+        return member_id, {"name": name, "peer_url": f"127.0.0.1:{port}", "client_url": node.url}
+
+    with ExitStack() as stack:
+        yield start
+
+
+def configuration(node):
+    return node.json("GET", "/v1/cluster")
+
+
+async def wait_until_caught_up(leader):
+    def is_current():
+        members = configuration(leader)["members"]
+        return all(each["healthy"] and each["lag_entries"] == 0 for each in members)
+
+    await until("all members have caught up", is_current, 60)
+
+
+def sent(node):
+    return [(request.method, request.path) for request in node.relay.requests]
+
+
+async def test_membership_requests_match_the_api(start_empty):
+    with real_node(**STABLE) as node:
+        first = configuration(node)["leader"]
+        (second, of_second), (third, of_third) = await start_empty("n2"), await start_empty("n3")
+        async with client_of(node) as client:
+            await client.add_member(second, **of_second)
+            assert configuration(node)["learners"] == [second]
+            await wait_until_caught_up(node)
+            await client.promote_member(second)
+            assert set(configuration(node)["voters"]) == {first, second}
+
+            await wait_until_caught_up(node)
+            await client.add_member(third, **of_third)
+            await wait_until_caught_up(node)
+            await client.replace_member(second, by=third)
+            assert json.loads(node.relay.requests[-1].body) == {"by": third}
+            await until("the replacement", lambda: not configuration(node)["joint"], 60)
+            assert set(configuration(node)["voters"]) == {first, third}
+
+            await wait_until_caught_up(node)
+            assert (await client.transfer_leader(third))["leader"] == third
+            assert (await client.transfer_leader())["leader"] == first
+
+            await wait_until_caught_up(node)
+            index = configuration(node)["config_index"]
+            await client.remove_member(third, config_index=index)
+            assert node.relay.requests[-1].headers["If-Match"] == f'"{index}"'
+            assert configuration(node)["voters"] == [first]
+        members = "/v1/cluster/members"
+        assert sent(node) == [
+            ("POST", members),
+            ("POST", f"{members}/{second}/promote"),
+            ("POST", members),
+            ("POST", f"{members}/{second}/replace"),
             ("POST", "/v1/cluster/leader"),
             ("POST", "/v1/cluster/leader"),
-            ("POST", "/v1/maintenance/compact"),
-            ("POST", "/v1/maintenance/snapshot"),
-            ("POST", "/v1/maintenance/snapshot"),
+            ("DELETE", f"{members}/{third}"),
         ]
-        assert not any("Idempotency-Key" in request.headers for request in server.requests)
+        assert not any("Idempotency-Key" in request.headers for request in node.relay.requests)
 
 
-async def test_membership_change_is_never_resent() -> None:
-    async with (
-        contract_server() as server,
-        Client([server.url], prefer_leader=False) as client,
-    ):
-        server.faults = lambda _: Fault(after=True)
-        with pytest.raises(OutcomeUnknownError):
-            await client.remove_member(ID)
-        assert len(server.requests) == 1
+async def test_member_is_added_conditionally_and_promoted_automatically(node, client, start_empty):
+    added, fields = await start_empty("n2")
+    index = configuration(node)["config_index"]
+    with pytest.raises(RequestFailedError) as caught:
+        await client.add_member(added, **fields, config_index=index + 1)
+    assert caught.value.code == "config_changed"
+    await client.add_member(added, **fields, promote=True, config_index=index)
+    assert json.loads(node.relay.requests[-1].body) == {"id": added, **fields, "promote": "auto"}
+    await until("the promotion", lambda: added in configuration(node)["voters"], 60)
 
 
-async def test_members() -> None:
-    async with contract_server() as server, Client([server.url]) as client:
-        fields = {"peer_url": "h:1", "client_url": "http://h:2", "role": "leader", "voter": True}
-        server.members = [{"id": ID, "name": "n2", "match_index": 9, **fields}]
-        (member,) = await client.members()
-        assert (member.id, member.name, member.match_index, member.healthy) == (ID, "n2", 9, None)
-        assert (await client.cluster())["config_index"] == 7
-        assert (await client.status())["name"] == "n1"
+async def test_maintenance_requests_match_the_api(node, client):
+    _, revision, _ = (node.put("k", b"v") for _ in range(3))
+    await client.compact(revision)
+    assert node.json("GET", "/v1/status")["compacted_revision"] == revision
+    await client.snapshot()
+    await client.snapshot(client.endpoints[0])
+    assert node.json("GET", "/v1/status")["snapshot_index"] > 0
+    assert sent(node) == [
+        ("POST", "/v1/maintenance/compact"),
+        ("POST", "/v1/maintenance/snapshot"),
+        ("POST", "/v1/maintenance/snapshot"),
+    ]
+    assert not any("Idempotency-Key" in request.headers for request in node.relay.requests)
 
 
-async def test_backup_download() -> None:
-    async with contract_server() as server, Client([server.url]) as client:
-        async with client.backup() as backup:
-            assert (backup.size_bytes, backup.revision) == (len(server.backup), 105)
-            data = b"".join([chunk async for chunk in backup])
-        assert data == server.backup
+async def test_membership_change_is_never_resent(node, client):
+    learner = {"id": "00000000000000b2", "name": "n2", "client_url": REFUSED}
+    node.json(
+        "POST", "/v1/cluster/members", learner | {"peer_url": REFUSED.removeprefix("http://")}
+    )
+    node.relay.faults = lambda _: Fault(after=True)
+    with pytest.raises(OutcomeUnknownError):
+        await client.remove_member(learner["id"])
+    assert len(node.relay.requests) == 1
+    assert not configuration(node)["learners"]
 
 
-async def test_backup_upload(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_members(node, client):
+    before = configuration(node)
+    (member,) = await client.members()
+    after = configuration(node)
+    assert (member.id, member.name, member.healthy) == (before["leader"], "n1", True)
+    least, most = (each["members"][0]["match_index"] for each in (before, after))
+    assert 0 < least <= member.match_index <= most
+    assert (await client.cluster())["config_index"] == before["config_index"]
+    assert (await client.status())["name"] == "n1"
+
+
+async def test_health_of_an_unreachable_leader_is_unknown():
+    with real_cluster(3, **STABLE) as nodes:
+        follower, _, leader = sorted(nodes, key=lambda each: each.json("GET", "/v1/status")["role"])
+        leader.relay.faults = lambda _: Fault(before=True)
+        async with client_of(follower) as client:
+            members = await client.members()
+        healthy = {each.id: each.healthy for each in members}
+        assert len(healthy) == 3
+        assert healthy[configuration(leader)["leader"]] is None
+
+
+# ---- backups --------------------------------------------------------------------------------
+
+
+def backup_of(node, value_bytes):
+    node.put("k", Random(7).randbytes(value_bytes))
+    status, backup = node.call("GET", "/v1/backup")
+    assert status == 200
+    return backup
+
+
+async def download(client):
+    async with client.backup() as backup:
+        return b"".join([chunk async for chunk in backup])
+
+
+async def test_backup_download(node, client):
+    expected = backup_of(node, 7000)
+    async with client.backup() as backup:
+        assert (backup.size_bytes, backup.revision) == (len(expected), node.revision)
+        data = b"".join([chunk async for chunk in backup])
+    assert data == expected
+
+
+async def test_backup_upload(node, tmp_path, monkeypatch):
     monkeypatch.setattr(backup_module, "_CHUNK_BYTES", 100_000)
-    async with contract_server() as server, Client([server.url], token="t") as client:
-        server.backup = bytes(range(256)) * 3000
-        await client.restore(server.url, io.BytesIO(server.backup), cluster_id="c2")
-        headers = server.requests[-1].headers
+    backup = backup_of(node, 768_000)
+    with RealNode(tmp_path, "empty", peers=None) as empty:
+        await wait_until_empty(empty)
+        async with client_of(empty, token="t") as client:
+            with pytest.raises(RequestFailedError) as caught:
+                await client.restore(empty.url, io.BytesIO(b"another"), cluster_id="c2")
+            assert caught.value.code == "bad_body"
+            await client.restore(empty.url, io.BytesIO(backup), cluster_id="c2")
+        headers = empty.relay.requests[-1].headers
         assert (headers["X-RaftKV-Cluster"], headers["Authorization"]) == ("c2", "Bearer t")
-        with pytest.raises(RequestFailedError) as caught:
-            await client.restore(server.url, io.BytesIO(b"another"), cluster_id="c2")
-        assert caught.value.code == "bad_body"
+        # The node exits, and keeps the file for its next start.
+        with pytest.raises(AssertionError, match="stopped by itself with code 0"):
+            empty.wait_ready()
+    assert (tmp_path / "empty" / "restore.backup").read_bytes() == backup
 
 
-async def test_corrupt_backup_is_detected() -> None:
-    async with contract_server() as server, Client([server.url]) as client:
-
-        async def take() -> None:
-            async with client.backup() as backup:
-                async for _ in backup:
-                    pass
-
-        for at in (0, len(server.backup) // 2, len(server.backup) - 1):
-            good = server.backup
-            server.backup = good[:at] + bytes([good[at] ^ 1]) + good[at + 1 :]
+async def test_corrupt_backup_is_detected(node, client):
+    good = backup_of(node, 7000)
+    for at in (0, len(good) // 2, len(good) - 1):
+        # The response is complete, so only the checksum can show that the file is not.
+        shortened = Scripted(200, good[:at], {"Content-Type": "application/octet-stream"})
+        for fault in (Fault(flipped_byte=at), shortened):
+            node.relay.faults = in_turn(fault)
             with pytest.raises(DamagedBackupError, match="is damaged"):
-                await take()
-            server.backup = good[:at]
-            with pytest.raises(DamagedBackupError, match="is damaged"):
-                await take()
-            server.backup = good
-        await take()
+                await download(client)
+    assert await download(client) == good
 
 
-async def test_truncated_backup_is_detected() -> None:
-    async with contract_server() as server, Client([server.url]) as client:
-        server.backup = b"x" * (8 << 20)
-
-        async def take() -> None:
-            async with client.backup() as backup:
-                async for _ in backup:
-                    transport = server.requests[-1].transport
-                    if transport is not None:
-                        transport.abort()
-
-        with pytest.raises(DamagedBackupError, match="interrupted"):
-            await take()
+async def test_truncated_backup_is_detected(node, client):
+    size_bytes = len(backup_of(node, 500_000))
+    node.relay.faults = in_turn(Fault(after_bytes=size_bytes // 2))
+    with pytest.raises(DamagedBackupError, match="interrupted"):
+        await download(client)
