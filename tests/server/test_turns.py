@@ -120,7 +120,7 @@ async def test_input_larger_than_one_read_is_processed_in_order(late_turns):
         raw.send(GET * 2 + GET[:30])
         await until(lambda: late_turns.waiting_for_turn)
         raw.send(GET[30:])
-        await until(lambda: len(late_turns.waiting_for_turn) == 2)
+        await until(lambda: late_turns.reads)  # a second read does not wait for the turn
         late_turns.turn()
         assert [(await raw.answer()).status for _ in range(3)] == [404] * 3
         assert len(late_turns.reads) == 3
