@@ -6,9 +6,14 @@ import os
 from collections.abc import Generator
 
 import pytest
+from hypothesis import HealthCheck, settings
 
 # pytest shows the operands of failed assertions in helper modules only if they are registered.
 pytest.register_assert_rewrite("tests.kv.against_model", "tests.operator.scenarios")
+
+# Hypothesis limits the time of each example, which fails correct code on a busy machine.
+settings.register_profile("untimed", deadline=None, suppress_health_check=[HealthCheck.too_slow])
+settings.load_profile("untimed")
 
 _STDERR = pytest.StashKey[int]()
 _TEARDOWN_SECONDS = 120
