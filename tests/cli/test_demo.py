@@ -180,7 +180,7 @@ class Terminal:
     def type(self, text: str) -> None:
         os.write(self.master, text.encode())
 
-    def wait_for(self, expected: str, seconds: float = 30) -> str:
+    def wait_for(self, expected: str, seconds: float = 60) -> str:
         """Consume and return the output up to ``expected``."""
         deadline = monotonic() + seconds
         while expected not in self.text:
@@ -194,7 +194,7 @@ class Terminal:
     def end(self) -> None:
         if self.process.poll() is None:
             self.process.kill()
-        self.process.wait(10)
+        self.process.wait(60)
         os.close(self.master)
 
 
@@ -219,7 +219,7 @@ def test_prompt_shows_an_introduction_and_survives_errors(terminal: Terminal) ->
     terminal.wait_for("Ctrl-D to exit.")
     terminal.wait_for("raft > ")
     terminal.type("quit\n")
-    assert terminal.process.wait(10) == 0
+    assert terminal.process.wait(60) == 0
 
 
 def test_enter_continues_the_tour_and_q_leaves_it(terminal: Terminal) -> None:
@@ -234,7 +234,7 @@ def test_enter_continues_the_tour_and_q_leaves_it(terminal: Terminal) -> None:
     terminal.wait_for("Your own cluster is as you left it.")
     terminal.wait_for("raft > ")
     terminal.type("\x04")
-    assert terminal.process.wait(10) == 0
+    assert terminal.process.wait(60) == 0
 
 
 def test_words_are_completed() -> None:

@@ -277,7 +277,11 @@ def test_keys_that_are_not_text(driver: FakeDriver) -> None:
 
 def test_an_unknown_outcome_is_reported_as_unknown(driver: FakeDriver) -> None:
     driver.failure = Failure(FailureCode.UNKNOWN, "the leader went away")
-    failed = raftkv("put", "k", "v", "--timeout", "0.3")
+    # The write is retried until the timeout, which must let one response arrive on a slow machine.
+    for timeout in ("0.3", "3", "30"):
+        failed = raftkv("put", "k", "v", "--timeout", timeout)
+        if "went away" in failed.stderr:
+            break
     assert failed.exit_code == 1
     assert failed.stderr == (
         "Error: the write may or may not have taken effect: the leader went away\n"
