@@ -8,7 +8,7 @@ from typing import TypeVar
 import pytest
 
 from raftkv.cli import common
-from tests.client.contract_server import ContractServer, contract_server
+from tests.client.real_node import real_node
 from tests.server.http.fake_driver import FakeDriver
 from tests.server.http.harness import serving
 
@@ -40,7 +40,7 @@ def in_a_thread(serve: Callable[[], AbstractAsyncContextManager[Server]]) -> Ite
         yield running
     finally:
         loop.call_soon_threadsafe(done.set)
-        thread.join(timeout=10)
+        thread.join(timeout=60)
 
 
 @pytest.fixture
@@ -52,8 +52,8 @@ def driver(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeDriver]:
 
 
 @pytest.fixture
-def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[ContractServer]:
-    with in_a_thread(contract_server) as running:
+def node(monkeypatch):
+    with real_node() as running:
         monkeypatch.setenv("RAFTKV_ENDPOINTS", running.url)
         yield running
 

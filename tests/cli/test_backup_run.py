@@ -31,16 +31,12 @@ from raftkv.backup.repository import Repository
 from raftkv.backup.times import parse_time
 from raftkv.cli.main import main
 from raftkv.kv.archive import Revision, Segment, read_segments
-from raftkv.kv.commands import Put, encode_command, join_batch
-from raftkv.kv.store import Store
-from raftkv.lmdb_store.environment import LmdbEngineFactory
 from raftkv.node.status import State
-from raftkv.raft.messages import ConfState, Entry, EntryId, EntryType
-from raftkv.storage.disk import Mkdir, run_task
-from raftkv.storage.layout import SNAPSHOTS
-from raftkv.storage.os_disk import OsDisk
-from raftkv.storage.snapshots import SnapshotMeta, write_snapshot
-from tests.client.contract_server import ContractServer, Fault
+from tests.addresses import REFUSED
+from tests.cli.support import record_response, write_token_file
+from tests.client.fault_relay import Fault, in_turn
+from tests.client.real_node import RealNode, real_node
+from tests.process.ports import free_port
 from tests.server.http.fake_driver import FakeDriver
 
 pytestmark = pytest.mark.long
@@ -53,31 +49,32 @@ def raftkv(*arguments: str) -> Result:
     return CliRunner().invoke(main, arguments, catch_exceptions=False)
 
 
-def make_backup(directory: Path) -> bytes:
-    """Return the backup of a store with `KEYS` keys."""
-    engines = LmdbEngineFactory(str(directory / "store"))
-    store = Store(engines.open())
-    commands = [Put(b"key %d" % number, b"value" * 20) for number in range(KEYS)]
-    store.apply([Entry(1, 1, EntryType.NORMAL, join_batch(list(map(encode_command, commands))))])
-    disk = OsDisk(str(directory))
-    disk.perform((Mkdir(SNAPSHOTS),))
-    meta = SnapshotMeta("c/1", EntryId(1, 1), 1, ConfState(), store.chain_hash, store.revision, 1)
-    copy = store.engine.start_copy()
-    info = run_task(disk, write_snapshot(meta, copy))
-    copy.close()
-    engines.close_clean(store.engine)
-    return (directory / SNAPSHOTS / info.name).read_bytes()
-
-
 @pytest.fixture(scope="module")
-def backup(tmp_path_factory: pytest.TempPathFactory) -> bytes:
-    return make_backup(tmp_path_factory.mktemp("node"))
+def filled_node(tmp_path_factory):
+    """Yield a node with `KEYS` keys, which no test changes.
+
+    Its cluster ID has a slash, which paths must escape. Only a restore can choose such an ID.
+    """
+    directory, peer_port = tmp_path_factory.mktemp("node"), free_port()
+    with real_node(max_txn_ops=KEYS) as source:
+        puts = [{"op": "put", "key": f"key {n}", "value": "value" * 20} for n in range(KEYS)]
+        source.json("POST", "/v1/txn", {"compare": [], "success": puts})
+        (directory / "backup").write_bytes(source.call("GET", "/v1/backup")[1])
+    made = raftkv(
+        *("restore", str(directory / "backup"), "--data", str(directory / "n1"), "--id", "n1"),
+        *("--peer-url", f"127.0.0.1:{peer_port}", "--client-url", REFUSED, "--cluster-id", "c/1"),
+    )
+    assert made.exit_code == 0, made.stderr
+    with RealNode(directory, peer_port=peer_port, peers=None) as running:
+        running.wait_ready()
+        yield running
 
 
 @pytest.fixture(autouse=True)
-def node(server: ContractServer, backup: bytes) -> ContractServer:
-    server.backup = backup
-    return server
+def node(filled_node, monkeypatch):
+    filled_node.relay.faults = in_turn()
+    monkeypatch.setenv("RAFTKV_ENDPOINTS", filled_node.url)
+    return filled_node
 
 
 def run(to: str | Path, *arguments: str) -> dict[str, object]:
@@ -93,11 +90,16 @@ def names(folder: Path) -> list[str]:
     return sorted(str(each.relative_to(folder)) for each in folder.rglob("*") if each.is_file())
 
 
-def test_a_backup_counts_once_it_was_restored(tmp_path: Path, backup: bytes) -> None:
+def test_a_backup_counts_once_it_was_restored(tmp_path: Path, node) -> None:
     store, report, scratch = tmp_path / "store", tmp_path / "report", tmp_path / "scratch"
     scratch.mkdir()
+    backup = record_response(node)
     result = run(store, "--report", str(report), "--scratch", str(scratch))
-    assert (result["keys"], result["revision"], result["cluster_id"]) == (KEYS, KEYS, "c/1")
+    assert (result["keys"], result["revision"], result["cluster_id"]) == (
+        KEYS,
+        node.revision,
+        "c/1",
+    )
     assert json.loads(report.read_text()) == result
     assert list(scratch.iterdir()) == []
     file = Path(str(result["url"]))
@@ -113,7 +115,11 @@ def test_a_backup_counts_once_it_was_restored(tmp_path: Path, backup: bytes) -> 
     assert f"from {file}" in made.stdout
 
 
-def test_other_spellings_of_the_destination(tmp_path: Path) -> None:
+def test_other_spellings_of_the_destination(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in [name for name in os.environ if name.startswith("AZURE_")]:
+        monkeypatch.delenv(name)  # with an account, the library would connect to Azure
     assert run(tmp_path / "store" / "", "--keep", "3")["removed"] == []
     assert run(f"file://{tmp_path}/store")["keys"] == KEYS
     assert len(raftkv("backups", f"file://{tmp_path}/store").stdout.splitlines()) == 2
@@ -142,7 +148,7 @@ STEPS = ("put_backup", "open", "put_manifest", "remove_unverified", "prune")
 
 @pytest.mark.parametrize("step", STEPS)
 def test_a_job_that_is_killed_leaves_the_last_good_backup(
-    tmp_path: Path, node: ContractServer, monkeypatch: pytest.MonkeyPatch, step: str
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
     first = run(tmp_path)
 
@@ -205,14 +211,35 @@ def test_too_little_scratch_space_leaves_nothing(
     assert names(tmp_path) == []
 
 
-def test_a_backup_that_is_interrupted_leaves_nothing(tmp_path: Path, node: ContractServer) -> None:
-    node.backup = node.backup[:-1000]
+@pytest.mark.parametrize(
+    ("fault", "message"),
+    [(Fault(after_bytes=70_000), "interrupted"), (Fault(flipped_byte=70_000), "damaged")],
+    ids=["interrupted", "damaged"],
+)
+def test_a_download_that_fails_leaves_nothing(tmp_path, node, fault, message):
+    node.relay.faults = in_turn(fault)
     failed = raftkv("backup", "run", "--to", str(tmp_path))
     assert failed.exit_code == 1
-    assert "damaged" in failed.stderr
+    assert message in failed.stderr
     assert names(tmp_path) == []
-    node.faults = lambda _: Fault(status=403, code="forbidden", retryable=False)
-    assert "because forbidden" in raftkv("backup", "run", "--to", str(tmp_path)).stderr
+
+
+@pytest.fixture
+def guarded_node(tmp_path, monkeypatch):
+    """Yield a node that forbids a backup with the token in the environment."""
+    tokens = write_token_file(tmp_path / "tokens", secret="write app/")
+    with real_node(auth_token_file=tokens) as running:
+        running.headers["Authorization"] = "Bearer secret"
+        monkeypatch.setenv("RAFTKV_ENDPOINTS", running.url)
+        monkeypatch.setenv("RAFTKV_TOKEN", "secret")
+        yield running
+
+
+def test_a_backup_that_is_forbidden_reports_the_reason(tmp_path, guarded_node):
+    status, problem = guarded_node.call("GET", "/v1/backup")
+    failed = raftkv("backup", "run", "--to", str(tmp_path / "store"))
+    assert (status, failed.exit_code) == (403, 1)
+    assert json.loads(problem)["detail"] in failed.stderr
 
 
 def test_retention_orders_by_revision_and_ignores_foreign_files(tmp_path: Path) -> None:
@@ -263,12 +290,9 @@ def restore(source: str | Path, data: Path) -> Result:
 @pytest.fixture
 def bucket(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     """Yield the URL of an empty bucket. Dummy keys stop the library from looking for others."""
-    with socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = probe.getsockname()[1]
-    s3 = ThreadedMotoServer("127.0.0.1", port, verbose=False)
+    s3 = ThreadedMotoServer("127.0.0.1", 0, verbose=False)
     s3.start()
-    url = f"http://127.0.0.1:{port}"
+    url = f"http://127.0.0.1:{s3.get_host_and_port()[1]}"
     monkeypatch.setenv("AWS_ENDPOINT_URL", url)
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", "test")
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "testtest")
@@ -282,7 +306,7 @@ def bucket(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
         s3.stop()
 
 
-def test_a_bucket(bucket: str, tmp_path: Path, node: ContractServer, backup: bytes) -> None:
+def test_a_bucket(bucket: str, tmp_path: Path) -> None:
     first = run(bucket)
     second = run(bucket, "--keep", "1")
     assert second["removed"] == [first["url"]]
@@ -391,17 +415,18 @@ def test_google_is_configured_from_the_environment(
 
 
 def test_retention_deletes_the_segments_that_only_old_backups_need(
-    bucket: str, tmp_path: Path
+    bucket: str, tmp_path: Path, node
 ) -> None:
+    at = node.revision
     for url in (bucket, str(tmp_path / "store")):
         run(url)  # at the revision of all backups here
         store = Repository(url)
         long_ago, later = parse_time("2020-01-01T00:00:00Z"), parse_time("2099-01-01T00:00:00Z")
         for after, last, until_ms, is_late in (
-            (KEYS - 9, KEYS - 1, later, False),
-            (KEYS - 1, KEYS, long_ago, True),
-            (KEYS, KEYS, later, False),
-            (KEYS, KEYS + 1, later, True),
+            (at - 9, at - 1, later, False),
+            (at - 1, at, long_ago, True),
+            (at, at, later, False),
+            (at, at + 1, later, True),
         ):
             revisions = (Revision(last, until_ms, ((b"\xff", b""), (b"k", None))),)
             store.put_segment(Segment("c/1", after, last, revisions), until_ms, is_late=is_late)
@@ -411,15 +436,15 @@ def test_retention_deletes_the_segments_that_only_old_backups_need(
         segments = sorted(store.scan()[1], key=lambda each: each.last)
         assert [(each.after, each.last, each.until_ms, each.is_late) for each in segments] == [
             (1, 2, long_ago, False),
-            (KEYS, KEYS, later, False),
-            (KEYS, KEYS + 1, later, True),
+            (at, at, later, False),
+            (at, at + 1, later, True),
         ]
         (segment,) = read_segments(BytesIO(store.read(segments[-1].path)))
         assert segment.revisions[0].changes == ((b"\xff", b""), (b"k", None))
 
 
 def test_a_damaged_segment_fails_a_restore_and_leaves_nothing(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store, data = tmp_path / "store", tmp_path / "new"
     with monkeypatch.context() as patch:
@@ -428,7 +453,7 @@ def test_a_damaged_segment_fails_a_restore_and_leaves_nothing(
     archive = Repository(str(store))
     now_ms = parse_time("2025-01-01T00:00:00Z")
     for number in range(3):
-        after = KEYS + number
+        after = node.revision + number
         revision = Revision(after + 1, now_ms + number, ((b"new %d" % number, b""),))
         segment = Segment("c/1", after, after + 1, (revision,))
         archive.put_segment(segment, now_ms + number, is_late=False)
@@ -481,11 +506,12 @@ def test_a_node_that_has_just_started_is_not_mistaken_for_an_empty_one(
     assert done.stderr == "Error: the node has only just started: try again\n"
 
 
-def test_files_are_private(tmp_path: Path) -> None:
+def test_files_are_private(tmp_path: Path, node) -> None:
+    at = node.revision
     previous = os.umask(0)
     try:
         run(tmp_path / "store")
-        Repository(str(tmp_path / "store")).put_segment(Segment("c/1", KEYS, KEYS, ()), 0)
+        Repository(str(tmp_path / "store")).put_segment(Segment("c/1", at, at, ()), 0)
         (tmp_path / "file.part").touch()  # left by an earlier release
         assert raftkv("backup", str(tmp_path / "file")).exit_code == 0
         assert raftkv("backup", str(tmp_path)).exit_code == 0
@@ -494,10 +520,10 @@ def test_files_are_private(tmp_path: Path) -> None:
     assert [(tmp_path / name).stat().st_mode & 0o777 for name in names(tmp_path)] == [0o600] * 5
 
 
-def test_what_backup_wrote_to_a_directory_is_listed_and_restored(tmp_path: Path) -> None:
+def test_what_backup_wrote_to_a_directory_is_listed_and_restored(tmp_path: Path, node) -> None:
     file = json.loads(raftkv("backup", str(tmp_path), "-o", "json").stdout)["file"]
     (listed,) = json.loads(raftkv("backups", str(tmp_path), "-o", "json").stdout)
-    assert (listed["url"], listed["cluster_id"], listed["revision"]) == (file, "c/1", KEYS)
+    assert (listed["url"], listed["cluster_id"], listed["revision"]) == (file, "c/1", node.revision)
     assert f"from {file}" in restore(tmp_path, tmp_path / "new").stdout
 
 
@@ -640,15 +666,19 @@ def test_a_claim_is_found_at_its_mount_point(
     assert restore(listed["url"], tmp_path / "new").exit_code == 0
 
 
-def test_a_backup_waits_for_its_grant(
-    tmp_path: Path, node: ContractServer, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    denials = [Fault(status=403, code="forbidden", retryable=False)] * 3
-    node.faults = lambda _: denials.pop() if denials else None
-    monkeypatch.setattr("raftkv.cli.backup._ACCESS_RETRY_SECONDS", 0.0)
+def test_a_backup_waits_for_its_grant(tmp_path, guarded_node, monkeypatch):
+    requests = guarded_node.relay.requests
+
+    def grant_after_three_denials(_request):
+        if len(requests) == 4:
+            write_token_file(tmp_path / "tokens", secret="admin")
+
+    guarded_node.put("app/k", b"v")
+    guarded_node.relay.faults = grant_after_three_denials
+    monkeypatch.setattr("raftkv.cli.backup._ACCESS_RETRY_SECONDS", 0.05)
     monkeypatch.setenv("RAFTKV_ACCESS_WAIT", "1m")
-    assert run(tmp_path)["keys"] == KEYS
-    assert not denials
+    assert run(tmp_path / "store")["keys"] == 1
+    assert len(requests) >= 4
 
 
 def test_a_put_whose_response_was_lost_is_repeated(

@@ -13,7 +13,7 @@ from raftkv.cli.main import main
 from raftkv.cli.top_app import Top
 from raftkv.client import Client, RequestFailedError
 from tests.cli.test_top import sample
-from tests.client.contract_server import ContractServer
+from tests.client.fault_relay import Scripted
 
 UNSAFE = "\x1b\x07\x08\x7f\x9b\r\u061c\u200e\u200f\u2028\u202e\u2066"
 TEXT = f"a{UNSAFE}z"
@@ -35,22 +35,20 @@ def tty(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("form", ["table", "json"])
-def test_results_are_escaped(server: ContractServer, tty: None, form: str) -> None:
-    lease = raftkv("lease", "grant", "60s", "-o", "raw").stdout.strip()
-    fields = {"peer_url": TEXT, "client_url": TEXT, "role": TEXT, "voter": True}
-    server.members = [{"id": "00000000000000b2", "name": TEXT, **fields}]
+def test_results_are_escaped(node, tty: None, form: str) -> None:
+    lease = raftkv("lease", "grant", "1h", "-o", "raw").stdout.strip()
+    start = str(node.revision)
     for arguments in (
         ("put", TEXT, TEXT, "--lease", lease),
         ("lease", "show", lease),
         ("get", TEXT),
         ("get", TEXT, "--details"),
         ("ls",),
-        ("watch", TEXT, "--from", "100", "--count", "1"),
+        ("watch", TEXT, "--from", start, "--count", "1"),
         ("put", TEXT, TEXT, "--prev"),
-        ("lock", "acquire", TEXT, "--owner", TEXT),
+        ("lock", "acquire", TEXT, "--owner", TEXT, "--ttl", "1h"),
         ("lock", "list"),
         ("lock", "show", TEXT),
-        ("members", "list"),
         ("del", TEXT, "--prev"),
     ):
         result = raftkv(*arguments, "-o", form)
@@ -58,30 +56,42 @@ def test_results_are_escaped(server: ContractServer, tty: None, form: str) -> No
         assert_escaped(result.output)
 
 
-def test_escaped_json_is_equivalent(server: ContractServer, tty: None) -> None:
+@pytest.mark.parametrize("form", ["table", "json"])
+def test_members_are_escaped(node, tty, form):
+    cluster = node.json("GET", "/v1/cluster")
+    # A node accepts no such member.
+    cluster["members"][0] |= dict.fromkeys(("name", "peer_url", "client_url", "role"), TEXT)
+    node.relay.faults = lambda _: Scripted(200, json.dumps(cluster).encode())
+    result = raftkv("members", "list", "-o", form)
+    assert result.exit_code == 0, result.stderr
+    assert_escaped(result.output)
+
+
+def test_escaped_json_is_equivalent(node, tty: None) -> None:
     raftkv("put", TEXT, TEXT)
     assert json.loads(raftkv("get", TEXT, "-o", "json").stdout)["value"] == TEXT
     assert json.loads(raftkv("ls", "-o", "json").stdout)["items"][0]["key"] == TEXT
 
 
-def test_key_cannot_forge_a_line_of_a_transaction_result(server: ContractServer, tty: None) -> None:
+def test_key_cannot_forge_a_line_of_a_transaction_result(node, tty: None) -> None:
     raftkv("put", "a\nb", "v")
     request = json.dumps({"compare": [], "success": [{"op": "get", "key": "a\nb"}]})
     assert raftkv("txn", stdin=request).stdout.splitlines()[1:] == ["  a\\nb = v"]
 
 
-def test_pipes_are_exact(server: ContractServer) -> None:
+def test_pipes_are_exact(node) -> None:
     raftkv("put", TEXT, TEXT)
     assert raftkv("get", TEXT).stdout_bytes == TEXT.encode()
     assert raftkv("ls").stdout_bytes == f"{TEXT}\n".encode()
     assert "\u202e" in raftkv("get", TEXT, "-o", "json").stdout
+    start = str(node.revision)
     raftkv("put", "k", "\u200f\u05d0")
-    assert raftkv("watch", "k", "--from", "100", "--count", "1").stdout.endswith("= \u200f\u05d0\n")
+    assert raftkv("watch", "k", "--from", start, "--count", "1").stdout.endswith("= \u200f\u05d0\n")
 
 
 @pytest.mark.parametrize("command", ["get k", "status", "snapshot", "top --once", "members list"])
 def test_server_errors_are_escaped(
-    server: ContractServer, tty: None, monkeypatch: pytest.MonkeyPatch, command: str
+    node, tty: None, monkeypatch: pytest.MonkeyPatch, command: str
 ) -> None:
     async def fail(*_: object, **__: object) -> None:
         raise RequestFailedError(TEXT, status=400)
@@ -93,14 +103,20 @@ def test_server_errors_are_escaped(
     assert_escaped(result.output)
 
 
-@pytest.mark.parametrize("arguments", [("get", "k", TEXT), ("lease", "show", TEXT), (f"--{TEXT}",)])
-def test_arguments_in_errors_are_escaped(
-    server: ContractServer, arguments: tuple[str, ...]
-) -> None:
+@pytest.mark.parametrize(
+    "arguments", [("get", "k", TEXT), ("members", "remove", TEXT), (f"--{TEXT}",)]
+)
+def test_arguments_in_errors_are_escaped(node, arguments: tuple[str, ...]) -> None:
     assert_escaped(raftkv(*arguments).stderr)
 
 
-def test_library_warnings_are_escaped(server: ContractServer) -> None:
+def test_argument_that_a_node_quotes_is_escaped(node):
+    error = raftkv("lease", "show", TEXT).stderr
+    assert not set(error) & set(UNSAFE)
+    assert "%E2%80%AE" in error
+
+
+def test_library_warnings_are_escaped(node) -> None:
     raftkv("ls")
     assert logging.lastResort is not None
     assert_escaped(logging.lastResort.format(logging.makeLogRecord({"msg": TEXT})))

@@ -9,17 +9,17 @@ import pytest
 from click.testing import CliRunner, Result
 
 from raftkv.cli.main import main
-from tests.client.contract_server import ContractServer
+from tests.cli.support import keys_of
 from tests.server.http.fake_driver import FakeDriver
 
 # A command line, and either its exit code 0 or a part of the hint that it must print.
 GUESSES = {
     "del users/ --prefix": 0,
-    "watch users/ --prefix --from 100 --count 1": 0,
+    "watch users/ --prefix --from {before} --count 1": 0,
     "member list": 0,
-    "move-leader 00000000000000b2": 0,
+    "move-leader {member}": 0,
     "lease grant 60": 0,
-    "get users/ann --rev 101": 0,
+    "get users/ann --rev {revision}": 0,
     "put users/ann 2 --prev-kv": 0,
     "ls --count-only": 0,
     "delete users/ann": 0,
@@ -32,7 +32,8 @@ GUESSES = {
     "--endpoints=localhost:7400 get foo": "raftkv get KEY --endpoint URL",
     "endpoint health": "raftkv status",
     "snapshot save backup.db": "raftkv backup FILE",
-    "lease timetolive 1": "lease 1 not found",
+    "lease timetolive 00000000000000aa": "lease 00000000000000aa not found",
+    "lease timetolive 1": "16 lowercase hex digits",
     "get foo --write-out=json": "-o json",
     "get users/ann -o yaml": "-o json",
     "watch foo --rev 5": "--from REVISION",
@@ -47,11 +48,10 @@ def raftkv(line: str) -> Result:
 
 
 @pytest.mark.parametrize(("line", "expected"), GUESSES.items())
-def test_guess_works_or_prints_a_hint(
-    server: ContractServer, line: str, expected: int | str
-) -> None:
-    raftkv("put users/ann 1")
-    done = raftkv(line)
+def test_guess_works_or_prints_a_hint(node, line: str, expected: int | str) -> None:
+    revision = node.put("users/ann", b"1")
+    member = node.json("GET", "/v1/status")["member_id"]
+    done = raftkv(line.format(revision=revision, before=revision - 1, member=member))
     if expected == 0:
         assert done.exit_code == 0, done.stderr
     else:
@@ -59,15 +59,15 @@ def test_guess_works_or_prints_a_hint(
         assert str(expected) in done.stderr
 
 
-def test_aliases_have_the_same_effect(server: ContractServer) -> None:
+def test_aliases_have_the_same_effect(node) -> None:
     raftkv("set neg -5")
     assert raftkv("get neg").stdout == "-5"
-    raftkv("put neg -1.5 --ttl 5s")
+    raftkv("put neg -1.5 --ttl 1h")
     assert raftkv("get neg").stdout == "-1.5"
     raftkv("put neighbour 1")
     raftkv("put other 1")
     assert raftkv("delete ne --prefix").stdout == "2\n"
-    assert list(server.items) == [b"other"]
+    assert keys_of(node) == ["other"]
     assert raftkv("version").stdout == raftkv("--version").stdout
 
 
@@ -90,21 +90,19 @@ def test_unknown_option_is_reported_despite_a_negative_number() -> None:
         ("top --once --interval 5s", "--interval has no effect"),
     ],
 )
-def test_ineffective_option_is_reported(server: ContractServer, line: str, note: str) -> None:
+def test_ineffective_option_is_reported(node, line: str, note: str) -> None:
     raftkv("put users/ann 1")
     assert f"Note: {note}" in raftkv(line).stderr
 
 
 def test_ineffective_environment_variable_is_not_reported(
-    server: ContractServer, monkeypatch: pytest.MonkeyPatch
+    node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("RAFTKV_CACERT", "/dev/null")
     assert "Note" not in raftkv("put users/ann 1").stderr
 
 
-def test_reading_from_a_terminal_prompts(
-    server: ContractServer, capfd: pytest.CaptureFixture[str]
-) -> None:
+def test_reading_from_a_terminal_prompts(node, capfd: pytest.CaptureFixture[str]) -> None:
     command = ["bash", "-c", f"{sys.executable} -m raftkv txn; {sys.executable} -m raftkv put b -"]
     typed = iter([b"then put a 1\n", b"\x04", b"2\n", b"\x04"])
     seen = b""
@@ -121,7 +119,7 @@ def test_reading_from_a_terminal_prompts(
     assert pty.spawn(command, read, lambda _: b"") == 0
     assert b"`then put KEY VALUE`" in seen
     assert b"Enter the value" in seen
-    assert {key: item.value for key, item in server.items.items()} == {b"a": b"1", b"b": b"2\n"}
+    assert {key: node.get(key) for key in keys_of(node)} == {"a": b"1", "b": b"2\n"}
 
 
 @pytest.mark.parametrize(

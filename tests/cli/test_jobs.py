@@ -10,9 +10,11 @@ from contextlib import contextmanager
 from multiprocessing.connection import wait
 from pathlib import Path
 
+import psutil
 import pytest
 
-from tests.cli.test_coordination import RAFTKV, wait_until
+from tests.cli.support import WAIT_SECONDS, locks_of, release_lock, restore_signals, wait_until
+from tests.cli.test_coordination import RAFTKV
 
 pytestmark = [pytest.mark.long, pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")]
 
@@ -25,36 +27,50 @@ def is_running(pid):
 
 
 @pytest.mark.parametrize("cause", ["loss", "exit", "SIGTERM", "SIGHUP", "SIGINT", "SIGKILL"])
-def test_program_of_a_script_ends_before_the_release(server, cause):
+def test_program_of_a_script_ends_before_the_release(node, cause):
     # The program takes a while to stop. After a loss, it does not stop at all.
     trap = "" if cause == "loss" else "sleep 0.3; exit"
     program = f"trap '{trap}' TERM HUP; echo $$; while :; do sleep 0.1; done"
     script = f"sh -c {shlex.quote(program)} & read line"
-    command = [*RAFTKV, "lock", "jobs", "--ttl", "3s", "--", "sh", "-c", script]
+    # A loss is noticed at the next renewal, after a third of the TTL.
+    ttl = "9s" if cause == "loss" else "1h"
+    command = [*RAFTKV, "lock", "jobs", "--ttl", ttl, "--", "sh", "-c", script]
     was_running = []
 
     def on_request(request):
         if request.method == "DELETE":
             was_running.append(is_running(pid))
 
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+    with subprocess.Popen(
+        command,
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        preexec_fn=restore_signals,  # noqa: PLW1509
+    ) as process:
         pid = int(process.stdout.readline())
         try:
-            wait_until(lambda: any("keepalive" in path for _, path in server.executed))
-            server.faults = on_request
+            # The script, and the guard that kills its group if raftkv is killed.
+            wait_until(lambda: len(psutil.Process(process.pid).children()) == 2)
+            node.relay.faults = on_request
             if cause == "loss":
-                server.locks.clear()
+                release_lock(node, "jobs")
             elif cause == "exit":
                 process.stdin.close()
             else:
                 process.send_signal(signal.Signals[cause])
-            process.wait(30)
+            process.wait(WAIT_SECONDS)
             wait_until(lambda: not is_running(pid))
         finally:
             process.kill()
             if is_running(pid):
                 os.kill(pid, signal.SIGKILL)
-    assert was_running == ([] if cause == "SIGKILL" else [False])
+    if cause == "SIGKILL":
+        assert (was_running, len(locks_of(node))) == ([], 1)
+    else:
+        wait_until(lambda: was_running)
+        assert (was_running, locks_of(node)) == ([False], [])
+    if cause == "loss":
+        assert any(request.path.endswith("/keepalive") for request in node.relay.requests)
 
 
 @contextmanager
@@ -81,7 +97,7 @@ def shell():
 
 
 @pytest.mark.parametrize("pipe", ["", "| cat"], ids=["alone", "in a pipeline"])
-def test_interactive_command_can_read_be_suspended_and_be_interrupted(server, pipe):
+def test_interactive_command_can_read_be_suspended_and_be_interrupted(node, pipe):
     script = 'echo "a""sking"; while read line; do echo "got-$line"; done'
     command = shlex.join([*RAFTKV, "lock", "jobs", "--ttl", "10m", "--", "sh", "-c", script])
     with shell() as converse:
@@ -92,4 +108,4 @@ def test_interactive_command_can_read_be_suspended_and_be_interrupted(server, pi
         converse("two\n", "got-two")
         converse("\x03", "ready> ")
         converse("echo status-$?\n", "status-0" if pipe else "status-130")  # of the last command
-    assert not server.locks
+    assert not locks_of(node)

@@ -12,7 +12,6 @@ from raftkv.cli.main import main
 from raftkv.server.auth.access import AccessRole
 from raftkv.server.auth.tokens import TokenFileError, parse_tokens
 from raftkv.server.peers.peer_list import parse_named
-from tests.client.contract_server import ContractServer
 
 SAVED: dict[str, Callable[[str], bytes]] = {
     "notepad": lambda text: codecs.BOM_UTF8 + text.replace("\n", "\r\n").encode(),
@@ -44,15 +43,15 @@ def test_node_configuration(save: Callable[[str], str]) -> None:
     "text",
     ["then put k 'ü €'\n", '{"success":\n[{"op":"put","key":"k","value":"ü €"}], "compare": []}'],
 )
-def test_transactions(server: ContractServer, save: Callable[[str], str], text: str) -> None:
+def test_transactions(node, save: Callable[[str], str], text: str) -> None:
     done = raftkv("txn", save(text))
     assert done.exit_code == 0, done.stderr
-    assert server.items[b"k"].value == "ü €".encode()
+    assert node.get("k") == "ü €".encode()
 
 
-def test_a_token(server: ContractServer, save: Callable[[str], str]) -> None:
+def test_a_token(node, save: Callable[[str], str]) -> None:
     raftkv("put", "k", "v", "--token-file", save("secret\n"))
-    assert server.requests[0].headers["Authorization"] == "Bearer secret"
+    assert node.relay.requests[0].headers["Authorization"] == "Bearer secret"
 
 
 def test_node_token_file(save: Callable[[str], str]) -> None:
@@ -61,13 +60,11 @@ def test_node_token_file(save: Callable[[str], str]) -> None:
     assert parse_tokens(data)[bytes.fromhex(digest)][0].role is AccessRole.READ
 
 
-def test_environment_variables_with_a_bom(
-    server: ContractServer, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_environment_variables_with_a_bom(node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAFTKV_TOKEN", "\ufeffsecret\r")
-    monkeypatch.setenv("RAFTKV_ENDPOINTS", f"\ufeff{server.url}\r")
+    monkeypatch.setenv("RAFTKV_ENDPOINTS", f"\ufeff{node.url}\r")
     assert raftkv("put", "k", "v").exit_code == 0
-    assert server.requests[0].headers["Authorization"] == "Bearer secret"
+    assert node.relay.requests[0].headers["Authorization"] == "Bearer secret"
     assert parse_named("\ufeffn1=h:1,n2=h:2\r\n", "n1").own.label == "n1"
 
 
