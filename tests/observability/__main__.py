@@ -25,7 +25,14 @@ from tests.certificates import DatedCertificate
 from tests.observability.clusters import FaultyCluster, Load, ask, job_of
 from tests.observability.panels import empty_panels, panel_values
 from tests.observability.prometheus import Job, Prometheus
-from tests.observability.provocations import PROVOCATIONS, Lab, Provocation, Provoke, token_line
+from tests.observability.provocations import (
+    PROVOCATIONS,
+    Lab,
+    Provocation,
+    Provoke,
+    overdue_backups,
+    token_line,
+)
 from tests.process.cluster import Cluster, ClusterError
 from tests.process.ports import free_port
 
@@ -124,7 +131,8 @@ async def check_panels(at: Setting) -> list[str]:
     for node in at.lab.kills.nodes:
         status, answer = await ask(at.lab.session, "POST", f"{node.url}/v1/maintenance/snapshot")
         assert status == 200, answer
-    await asyncio.sleep(WARM_UP_SECONDS)
+    async with overdue_backups(at.lab):  # only a cluster with backups has their metrics
+        await asyncio.sleep(WARM_UP_SECONDS)
     found = []
     for dashboard in ("cluster", "latency", "storage", "watches"):
         found += await empty_panels(at.prometheus, dashboard, "kills")
@@ -238,6 +246,8 @@ def say(text: str) -> None:
 
 async def run(directory: Path, names: Sequence[str], *, with_panels: bool) -> int:
     wanted = {PROVOCATIONS[name].job for name in names}
+    if with_panels:
+        wanted |= {"kills", "operator"}
     async with setting(directory, wanted) as at:
         failures = await check_panels(at) if with_panels else []
         for failure in failures:
@@ -254,18 +264,19 @@ async def run(directory: Path, names: Sequence[str], *, with_panels: bool) -> in
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", nargs="*", metavar="ALERT", help="these alerts, and no panels")
+    parser.add_argument("--panels", action="store_true", help="the panels too, with --only")
     parser.add_argument("--directory", type=Path, help="keep logs and data here")
     options = parser.parse_args()
     if not Prometheus.is_installed():
-        say("skipped: prometheus is not installed (Debian: apt-get install prometheus)")
-        return 0
+        say("prometheus is not installed (Debian: apt-get install prometheus)")
+        return 1
     names = list(PROVOCATIONS) if options.only is None else options.only
     if unknown := set(names) - set(PROVOCATIONS):
         parser.error(f"no such alert: {', '.join(sorted(unknown))}")
     with tempfile.TemporaryDirectory() as temporary:
         directory = options.directory or Path(temporary)
         directory.mkdir(parents=True, exist_ok=True)
-        work = run(directory, names, with_panels=options.only is None)
+        work = run(directory, names, with_panels=options.panels or options.only is None)
         return asyncio.run(run_until_signalled(work))
 
 
