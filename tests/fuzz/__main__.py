@@ -9,10 +9,11 @@ the packages in requirements/fuzz.lock.
 """
 
 import argparse
-import subprocess
+import os
 import sys
 from pathlib import Path
 
+from tests.fuzz.one import run
 from tests.fuzz.seeds import seeds_of
 from tests.fuzz.targets import TARGETS
 
@@ -20,23 +21,24 @@ _PLACE = Path("build/fuzz")
 _INPUT_BYTES_MAX = {"snapshot_header": 70_000}
 
 
-def fuzz(name: str, seconds: int, seed: int) -> int:
-    """Fuzz one target; the fuzzer's exit code."""
+def fuzz(name: str, seconds: int, seed: int) -> bool:
+    """Fuzz one target, and return whether it passed."""
     corpus = _PLACE / name
     corpus.mkdir(parents=True, exist_ok=True)
     for number, data in enumerate(seeds_of(name)):
         (corpus / f"seed-{number}").write_bytes(data)
     print(f"--- {name}", flush=True)  # noqa: T201 the report
-    ended = subprocess.run(
-        [
-            *(sys.executable, "-m", "tests.fuzz.one", name, str(corpus)),
-            *(f"-max_total_time={seconds}", f"-artifact_prefix={corpus}/", f"-seed={seed}"),
-            *(f"-max_len={_INPUT_BYTES_MAX.get(name, 4096)}", "-rss_limit_mb=2048"),
-            *("-timeout=20", "-verbosity=0", "-print_final_stats=1"),
-        ],
-        check=False,
+    options = (
+        *(f"-max_total_time={seconds}", f"-artifact_prefix={corpus}/", f"-seed={seed}"),
+        *(f"-max_len={_INPUT_BYTES_MAX.get(name, 4096)}", "-rss_limit_mb=2048"),
+        *("-timeout=20", "-verbosity=0", "-print_final_stats=1"),
     )
-    return ended.returncode
+    # The fuzzer ends its process. Forking saves instrumenting the code again, which takes seconds.
+    # `multiprocessing` would skip the exit handler that saves a failing input.
+    if (child := os.fork()) == 0:
+        run(name, str(corpus), *options)
+        sys.exit(0)
+    return os.waitpid(child, 0)[1] == 0
 
 
 def main() -> int:
@@ -48,7 +50,7 @@ def main() -> int:
     arguments = parser.parse_args()
     names = arguments.only or list(TARGETS)
     each = max(1, arguments.seconds // len(names))
-    broken = [name for name in names if fuzz(name, each, arguments.seed)]
+    broken = [name for name in names if not fuzz(name, each, arguments.seed)]
     print(f"broken: {', '.join(broken) or 'none'}")  # noqa: T201 the report
     return 1 if broken else 0
 

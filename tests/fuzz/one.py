@@ -1,4 +1,4 @@
-"""One target under atheris; started by `python -m tests.fuzz`.
+"""One target under atheris. Import this first, because it instruments only what it imports.
 
 python -m tests.fuzz.one NAME [corpus or input] [libFuzzer's options]
 """
@@ -10,6 +10,12 @@ import atheris
 with atheris.instrument_imports(include=["raftkv", "aiohttp"]):
     from tests.fuzz.targets import TARGETS
 
-if __name__ == "__main__":
-    atheris.Setup([sys.argv[0], *sys.argv[2:]], TARGETS[sys.argv[1]])
+
+def run(name: str, *options: str) -> None:
+    """Fuzz a target, and exit the process with the fuzzer's code."""
+    atheris.Setup([sys.argv[0], *options], TARGETS[name])
     atheris.Fuzz()
+
+
+if __name__ == "__main__":
+    run(*sys.argv[1:])
