@@ -1,52 +1,16 @@
-"""What the tests of several commands ask a real node, and how they wait."""
+"""What the tests of several commands ask a real node."""
 
-import hashlib
 import signal
-import threading
-import time
 
 from tests.client.fault_relay import Fault, in_turn
-
-WAIT_SECONDS = 60
-
-
-def wait_until(condition):
-    ends_at = time.monotonic() + WAIT_SECONDS
-    pause = threading.Event()
-    while not condition():
-        assert time.monotonic() < ends_at
-        pause.wait(0.01)
 
 
 def keys_of(node):
     return [item["key"] for item in node.json("GET", "/v1/kv")["items"]]
 
 
-def locks_of(node):
-    return node.json("GET", "/v1/locks")["locks"]
-
-
-def release_lock(node, name):
-    """Take a lock away from its holder, unless it has expired already."""
-    for lock in locks_of(node):
-        if lock["name"] == name:
-            node.call("DELETE", f"/v1/locks/{name}?token={lock['token']}")
-
-
 def writes_to(node):
     return [request for request in node.relay.requests if request.method != "GET"]
-
-
-def write_token_file(file, **grants):
-    """Give each token its grant, such as `secret="read app/"`, and return the file."""
-    new = file.with_suffix(".new")
-    new.write_text(
-        "".join(
-            f"{hashlib.sha256(token.encode()).hexdigest()} {grant}\n"
-            for token, grant in grants.items()
-        )
-    )
-    return new.replace(file)
 
 
 def restore_signals():

@@ -33,9 +33,10 @@ from raftkv.cli.main import main
 from raftkv.kv.archive import Revision, Segment, read_segments
 from raftkv.node.status import State
 from tests.addresses import REFUSED
-from tests.cli.support import record_response, write_token_file
+from tests.cli.support import record_response
 from tests.client.fault_relay import Fault, in_turn
 from tests.client.real_node import RealNode, real_node
+from tests.client.support import write_token_file
 from tests.process.ports import free_port
 from tests.server.http.fake_driver import FakeDriver
 

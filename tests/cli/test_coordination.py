@@ -10,17 +10,9 @@ import pytest
 from click.testing import CliRunner, Result
 
 from raftkv.cli.main import main
-from tests.cli.support import (
-    WAIT_SECONDS,
-    keys_of,
-    locks_of,
-    release_lock,
-    restore_signals,
-    wait_until,
-    write_token_file,
-    writes_to,
-)
+from tests.cli.support import keys_of, restore_signals, writes_to
 from tests.client.real_node import real_node
+from tests.client.support import WAIT_SECONDS, break_lock, lock_tokens, until, write_token_file
 
 pytestmark = pytest.mark.long
 
@@ -205,7 +197,7 @@ def test_watch_ends_with_ctrl_c(node) -> None:
         stderr=subprocess.PIPE,
         preexec_fn=restore_signals,  # noqa: PLW1509
     ) as process:
-        wait_until(lambda: watches_of(node))
+        until(lambda: watches_of(node))
         process.send_signal(signal.SIGINT)
         assert process.wait(timeout=WAIT_SECONDS) == 130
 
@@ -263,7 +255,7 @@ def test_manual_lock_commands(node) -> None:
     assert raftkv("lock", "release", "jobs", token).exit_code == 0
     assert raftkv("lock", "show", "jobs").exit_code == 3
     assert raftkv("put", "k", "v", "--fence", f"jobs:{token}").exit_code == 4
-    assert not locks_of(node)
+    assert not lock_tokens(node)
 
 
 def test_default_ttl_of_a_lock(node):
@@ -287,7 +279,7 @@ def test_lock_runs_a_command_and_passes_its_exit_code_on(node, form: tuple[str, 
     done = lock(*form, "jobs", "--ttl", "1h", "--", "sh", "-c", script)
     assert (done.returncode, done.stderr) == (7, "")
     assert done.stdout == f"jobs {token} jobs:{token}\n"
-    assert not locks_of(node)
+    assert not lock_tokens(node)
 
 
 def test_writes_of_a_locked_command_are_fenced(node) -> None:
@@ -298,14 +290,14 @@ def test_writes_of_a_locked_command_are_fenced(node) -> None:
 
 def test_a_command_that_dies_of_a_signal(node) -> None:
     assert lock("jobs", "--ttl", "1h", "--", "sh", "-c", "kill -9 $$").returncode == 137
-    assert not locks_of(node)
+    assert not lock_tokens(node)
 
 
 def test_a_command_that_cannot_be_run(node) -> None:
     done = raftkv("lock", "jobs", "--ttl", "1h", "--", "/no/such/command")
     assert done.exit_code == 1
     assert done.stderr == "Error: cannot run '/no/such/command': no such file or directory\n"
-    assert not locks_of(node)
+    assert not lock_tokens(node)
 
 
 def test_a_lost_lock_ends_the_command(node) -> None:
@@ -315,8 +307,8 @@ def test_a_lost_lock_ends_the_command(node) -> None:
         text=True,
     ) as process:
         # If slowness lets the lock expire first, it is lost all the same.
-        wait_until(lambda: locks_of(node) or process.poll() is not None)
-        release_lock(node, "jobs")
+        until(lambda: lock_tokens(node) or process.poll() is not None)
+        break_lock(node, "jobs")
         _, stderr = process.communicate(timeout=WAIT_SECONDS)
         assert process.returncode == 1
     assert "the lock 'jobs' was lost, and the command was stopped" in stderr
@@ -339,4 +331,4 @@ def test_sigterm_reaches_the_command(node) -> None:
         assert process.stdout.readline() == "ready\n"
         process.send_signal(signal.SIGTERM)
         assert process.wait(timeout=WAIT_SECONDS) == 5
-    assert not locks_of(node)
+    assert not lock_tokens(node)

@@ -13,8 +13,9 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.cli.support import WAIT_SECONDS, locks_of, release_lock, restore_signals, wait_until
+from tests.cli.support import restore_signals
 from tests.cli.test_coordination import RAFTKV
+from tests.client.support import WAIT_SECONDS, break_lock, lock_tokens, until
 
 pytestmark = [pytest.mark.long, pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")]
 
@@ -50,25 +51,25 @@ def test_program_of_a_script_ends_before_the_release(node, cause):
         pid = int(process.stdout.readline())
         try:
             # The script, and the guard that kills its group if raftkv is killed.
-            wait_until(lambda: len(psutil.Process(process.pid).children()) == 2)
+            until(lambda: len(psutil.Process(process.pid).children()) == 2)
             node.relay.faults = on_request
             if cause == "loss":
-                release_lock(node, "jobs")
+                break_lock(node, "jobs")
             elif cause == "exit":
                 process.stdin.close()
             else:
                 process.send_signal(signal.Signals[cause])
             process.wait(WAIT_SECONDS)
-            wait_until(lambda: not is_running(pid))
+            until(lambda: not is_running(pid))
         finally:
             process.kill()
             if is_running(pid):
                 os.kill(pid, signal.SIGKILL)
     if cause == "SIGKILL":
-        assert (was_running, len(locks_of(node))) == ([], 1)
+        assert (was_running, len(lock_tokens(node))) == ([], 1)
     else:
-        wait_until(lambda: was_running)
-        assert (was_running, locks_of(node)) == ([False], [])
+        until(lambda: was_running)
+        assert (was_running, lock_tokens(node)) == ([False], {})
     if cause == "loss":
         assert any(request.path.endswith("/keepalive") for request in node.relay.requests)
 
@@ -108,4 +109,4 @@ def test_interactive_command_can_read_be_suspended_and_be_interrupted(node, pipe
         converse("two\n", "got-two")
         converse("\x03", "ready> ")
         converse("echo status-$?\n", "status-0" if pipe else "status-130")  # of the last command
-    assert not locks_of(node)
+    assert not lock_tokens(node)

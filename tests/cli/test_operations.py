@@ -14,9 +14,10 @@ from click.testing import CliRunner, Result
 from raftkv.backup.folder import temporary_file
 from raftkv.cli.main import main
 from tests.addresses import REFUSED
-from tests.cli.support import keys_of, record_response, wait_until, writes_to
+from tests.cli.support import keys_of, record_response, writes_to
 from tests.client.fault_relay import Fault, in_turn
 from tests.client.real_node import RealNode, real_node
+from tests.client.support import until
 from tests.process.ports import free_port
 
 ID = "00000000000000b2"
@@ -44,7 +45,7 @@ def add_absent_learner(node, member_id):
 
 def test_members_list(node):
     assert add_absent_learner(node, ID)
-    wait_until(lambda: not members_of(node)["n2"]["healthy"])
+    until(lambda: not members_of(node)["n2"]["healthy"])
     body = record_response(node)
     lines = raftkv("members", "list").stdout.splitlines()
     learner, leader = json.loads(body)["members"]
@@ -84,7 +85,7 @@ def nodes(tmp_path, monkeypatch):
             port = free_port()
             spare = RealNode(tmp_path, name, peer_port=port, peers=None, **flags)
             running[name], peers[name] = stack.enter_context(spare), f"127.0.0.1:{port}"
-        wait_until(lambda: all(map(id_of, running.values())))
+        until(lambda: all(map(id_of, running.values())))
         monkeypatch.setenv("RAFTKV_ENDPOINTS", running["n1"].url)
         yield running, peers
 
@@ -115,7 +116,7 @@ def wait_for_members(leader, **are_voters):
             and leader.json("GET", "/v1/status")["applied_index"] >= cluster["config_index"]
         )
 
-    wait_until(has_settled)
+    until(has_settled)
 
 
 @pytest.mark.long
@@ -142,10 +143,10 @@ def test_a_learner_is_promoted_and_takes_over(nodes):
     change("members", "promote", "n2")
     wait_for_members(n1, n1=True, n2=True)
     change("transfer", "n2")
-    wait_until(lambda: cluster_of(n1)["leader_name"] == "n2")
+    until(lambda: cluster_of(n1)["leader_name"] == "n2")
     wait_for_members(n2, n1=True, n2=True)
     change("transfer")
-    wait_until(lambda: cluster_of(n1)["leader_name"] == "n1")
+    until(lambda: cluster_of(n1)["leader_name"] == "n1")
 
     n1.stop()  # only the leader knows the other members' progress
     lines = raftkv("members", "list", "--endpoint", n2.url).stdout.splitlines()
@@ -164,7 +165,7 @@ def test_unknown_or_ambiguous_member_name(node):
     assert missing.exit_code == 3
     assert "'n9'" in missing.stderr
     assert add_absent_learner(node, ID)
-    wait_until(lambda: add_absent_learner(node, OTHER))  # only a silent member shares its name
+    until(lambda: add_absent_learner(node, OTHER))  # only a silent member shares its name
     assert f"{ID}, {OTHER}" in raftkv("members", "remove", "n2").stderr
     assert not writes_to(node)
 

@@ -1,5 +1,6 @@
 import pytest
 
+from raftkv.client import Client
 from tests.client.real_node import real_node
 
 
@@ -7,3 +8,9 @@ from tests.client.real_node import real_node
 def node():
     with real_node() as running:
         yield running
+
+
+@pytest.fixture
+async def client(node):
+    async with Client([node.url], timeout_seconds=60, prefer_leader=False) as opened:
+        yield opened

@@ -10,6 +10,7 @@ from http.client import HTTPMessage, parse_headers
 from urllib.parse import parse_qsl
 
 _END_OF_HEADERS = b"\r\n\r\n"
+_TLS_HANDSHAKE = b"\x16"
 _CHANGE_EVENT = re.compile(rb"event: (put|delete)")
 
 
@@ -170,7 +171,10 @@ class _Responses:
 
 async def _read_request(reader):
     """Return the next request, and its bytes."""
-    raw = await reader.readuntil(_END_OF_HEADERS)
+    raw = await reader.readexactly(1)
+    if raw == _TLS_HANDSHAKE:
+        raise ConnectionError("like a node without TLS, the relay accepts no handshake")
+    raw += await reader.readuntil(_END_OF_HEADERS)
     line, _, rest = raw.partition(b"\r\n")
     method, target, _ = line.decode().split(" ")
     headers = parse_headers(io.BytesIO(rest))

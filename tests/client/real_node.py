@@ -61,6 +61,7 @@ class _EmbeddedProcess(NodeProcess):
 
     async def _close(self):
         """Also release the threads and the log's file, which a process keeps until it exits."""
+        self._listeners.close()  # ends the watches, as a drain would
         await super()._close()
         for _ in range(page_cache._THREADS):
             self._page_cache.prefetch(lambda _reader: (), Urgency.SCRUB, done=sys.exit)

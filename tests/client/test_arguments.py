@@ -29,12 +29,6 @@ async def idle_client(unused_node):
         yield opened
 
 
-@pytest.fixture
-async def client(node):
-    async with Client([node.url], timeout_seconds=60, prefer_leader=False) as opened:
-        yield opened
-
-
 async def consume(result: Any) -> None:
     """Drive a call's result to completion: await it, enter it or iterate over it."""
     if isinstance(result, Awaitable):

@@ -1,20 +1,14 @@
 """The prefix cache."""
 
 import asyncio
-import hashlib
 
 import pytest
 
 from raftkv.client import Cache, Client, ClientError, StaleCacheError, op
 from tests.client.fault_relay import Fault
 from tests.client.real_node import real_node
+from tests.client.support import write_token_file
 from tests.server.waiting import until
-
-
-@pytest.fixture
-async def client(node):
-    async with Client([node.url], timeout_seconds=60, prefer_leader=False) as opened:
-        yield opened
 
 
 def contents(cache: Cache) -> dict[bytes, bytes]:
@@ -78,7 +72,7 @@ async def test_wait_for_a_write_outside_the_prefix_returns(client: Client) -> No
 
 def restart_with_token(node, token_file, token):
     node.stop()
-    token_file.write_text(f"{hashlib.sha256(token.encode()).hexdigest()} admin\n")
+    write_token_file(token_file, **{token: "admin"})
     node.start()
     node.wait_ready()
 
@@ -87,10 +81,7 @@ def restart_with_token(node, token_file, token):
 async def test_disconnected_cache_reports_it_and_recovers(status, tmp_path, caplog, monkeypatch):
     monkeypatch.setattr("raftkv.client.cache._RETRY_SECONDS", 0.01)
     monkeypatch.setattr("raftkv.client.cache._CATCH_UP_SECONDS", 0.01)
-    # A stopping node would wait this long for the connections of the watches.
-    monkeypatch.setattr("raftkv.server.process.CLOSE_SECONDS_MAX", 0.05)
-    token_file = tmp_path / "tokens"
-    token_file.write_text(f"{hashlib.sha256(b'ours').hexdigest()} admin\n")
+    token_file = write_token_file(tmp_path / "tokens", ours="admin")
     with real_node(auth_token_file=token_file) as node:
         node.headers = {"Authorization": "Bearer ours"}
         async with (

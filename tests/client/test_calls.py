@@ -1,7 +1,6 @@
 """The client against real listeners and misbehaving servers."""
 
 import asyncio
-import hashlib
 import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
@@ -27,6 +26,7 @@ from raftkv.server.http.parameters import key_of_base64url, key_of_path
 from tests.addresses import REFUSED
 from tests.client.fault_relay import Fault, Scripted, in_turn, refusal
 from tests.client.real_node import real_node
+from tests.client.support import write_token_file
 from tests.server.http.fake_driver import FakeDriver
 from tests.server.http.harness import Served, serving
 
@@ -278,8 +278,7 @@ async def test_outcome_stays_unknown_until_it_is_resolved(node):
     ],
 )
 async def test_only_an_applied_outcome_resolves_a_lost_attempt(tmp_path, token, error):
-    token_file = tmp_path / "tokens"
-    token_file.write_text(f"{hashlib.sha256(b'right').hexdigest()} write\n")
+    token_file = write_token_file(tmp_path / "tokens", right="write")
     with real_node(auth_token_file=token_file) as node:
         node.headers = {"Authorization": "Bearer right"}
         node.put("k", b"exists")

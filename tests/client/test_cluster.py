@@ -23,12 +23,6 @@ def client_of(node, **options):
     return Client([node.url], timeout_seconds=60, prefer_leader=False, **options)
 
 
-@pytest.fixture
-async def client(node):
-    async with client_of(node) as opened:
-        yield opened
-
-
 async def wait_until_empty(node):
     """Return the status of a node without peers, once it has read its disk."""
 

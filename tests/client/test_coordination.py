@@ -19,8 +19,8 @@ from raftkv.client import (
     RequestFailedError,
     SyncClient,
 )
+from tests.client.support import skippable_clock, until
 from tests.client.test_locks import aclient, client, eventually, queued
-from tests.client.test_sync import skippable_clock, until
 
 __all__ = ["aclient", "client"]
 

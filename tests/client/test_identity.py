@@ -1,10 +1,6 @@
 """Mounted credentials, and the arguments that override them."""
 
 import asyncio
-import hashlib
-import re
-import ssl
-from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -16,6 +12,7 @@ from raftkv.client import identity as module
 from tests.addresses import REFUSED
 from tests.certificates import Authority
 from tests.client.real_node import real_node
+from tests.client.support import node_with_tokens, served_routes, shown, tls_flags
 
 
 @pytest.fixture
@@ -31,43 +28,6 @@ def mounted(tmp_path: Path, ca: Authority, monkeypatch: pytest.MonkeyPatch) -> P
     (place / "ca.crt").write_bytes("# für alle\n".encode() + ca.cert.read_bytes())
     monkeypatch.setenv("RAFTKV_IDENTITY", str(place))
     return place
-
-
-def context(ca: Authority) -> ssl.SSLContext:
-    made = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    node = ca.issue("node")
-    made.load_cert_chain(node.cert, node.key)
-    return made
-
-
-def tls_flags(ca):
-    issued = ca.issue("node")
-    return {"tls_cert": issued.cert, "tls_key": issued.key}
-
-
-@contextmanager
-def node_with_tokens(directory, *tokens, **flags):
-    """Each token may use only the keys in "<token>/", so a success shows which one was sent."""
-    grants = {"root": "admin"} | {token: f"write {token}/" for token in tokens}
-    file = directory / f"tokens-{'-'.join(tokens)}"
-    file.write_text(
-        "".join(f"{hashlib.sha256(t.encode()).hexdigest()} {grants[t]}\n" for t in grants)
-    )
-    with real_node(auth_token_file=file, **flags) as node:
-        node.headers = {"Authorization": "Bearer root"}
-        yield node
-
-
-def served_routes(node):
-    """Return the routes of the requests that a node has served, except for this test's probes."""
-    status, metrics = node.call("GET", "/metrics")
-    routes = set(re.findall(r'raftkv_http_requests_total{.*route="(.*)"}', metrics.decode()))
-    assert (status, "/readyz" in routes) == (200, True)
-    return routes - {"/readyz", "/metrics"}
-
-
-def shown(node):
-    return {request.headers.get("Authorization") for request in node.relay.requests}
 
 
 async def test_endpoint_without_scheme_uses_https_and_the_mounted_token(

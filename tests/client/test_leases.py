@@ -7,7 +7,6 @@ from contextlib import suppress
 import pytest
 
 from raftkv.client import (
-    Client,
     ConditionFailedError,
     Fence,
     LeaseLostError,
@@ -19,12 +18,6 @@ from tests.client.fault_relay import Fault, in_turn, refusal
 from tests.server.waiting import until
 
 TTL_SECONDS = 600  # longer than a test may run
-
-
-@pytest.fixture
-async def client(node):
-    async with Client([node.url], timeout_seconds=60, prefer_leader=False) as opened:
-        yield opened
 
 
 @pytest.fixture

@@ -11,7 +11,8 @@ from contextlib import suppress
 import pytest
 
 from raftkv.client import ConditionFailedError, LeaseLostError, LockHeldError, LockLostError
-from tests.client.test_sync import renew_often, run, skippable_clock
+from tests.client.support import renew_often, skippable_clock
+from tests.client.test_sync import run
 
 pytestmark = pytest.mark.process
 

@@ -1,7 +1,6 @@
 """Retries, failover and leader discovery under injected faults."""
 
 import asyncio
-import hashlib
 import json
 from collections.abc import Iterator
 from random import Random
@@ -21,6 +20,7 @@ from raftkv.client.endpoints import EndpointPool
 from tests.addresses import REFUSED, blackhole
 from tests.client.fault_relay import Fault, Scripted, in_turn, refusal
 from tests.client.real_node import real_cluster, real_node
+from tests.client.support import write_token_file
 
 # Beyond every deadline, and longer than a test may run.
 MUCH_LATER = {"Retry-After": "3600"}
@@ -38,12 +38,7 @@ def writes(relay):
 
 @pytest.fixture
 def token_file(tmp_path):
-    path = tmp_path / "tokens"
-    roles = {b"s3cret": "admin", b"reader": "read"}
-    path.write_text(
-        "".join(f"{hashlib.sha256(token).hexdigest()} {role}\n" for token, role in roles.items())
-    )
-    return path
+    return write_token_file(tmp_path / "tokens", s3cret="admin", reader="read")
 
 
 # ---- writes are done once ----------------------------------------------

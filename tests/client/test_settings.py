@@ -24,7 +24,7 @@ from raftkv.client import (
 )
 from raftkv.client.settings_model import parse_settings
 from tests.client.fault_relay import Fault
-from tests.client.test_identity import node_with_tokens
+from tests.client.support import node_with_tokens
 from tests.server.waiting import until
 
 
@@ -137,12 +137,6 @@ def test_pydantic_aliases_and_extra_keys():
 def test_client_does_not_import_pydantic():
     program = "import sys, raftkv.client; sys.exit('pydantic' in sys.modules)"
     subprocess.run([sys.executable, "-c", program], check=True)
-
-
-@pytest.fixture
-async def client(node):
-    async with Client(node.url, prefer_leader=False, timeout_seconds=60) as opened:
-        yield opened
 
 
 async def test_updates_are_whole_revisions_and_invalid_ones_are_ignored(client, caplog):

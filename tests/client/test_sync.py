@@ -9,8 +9,7 @@ import subprocess
 import sys
 import textwrap
 import threading
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
@@ -36,6 +35,7 @@ from raftkv.client import (
 from raftkv.client.loop_thread import ClosedError, HeldBlock, LoopThread
 from tests.addresses import REFUSED
 from tests.client.fault_relay import Fault, in_turn
+from tests.client.support import break_lock, hold_lock, lock_tokens, renew_often, requests_to, until
 
 
 @pytest.fixture
@@ -56,43 +56,6 @@ def _note_earlier_threads() -> None:
 def loop_threads() -> int:
     gc.collect()  # closes clients left over from earlier tests
     return sum(thread.name == "raftkv" for thread in set(threading.enumerate()) - _EARLIER_THREADS)
-
-
-def until(holds: Callable[[], object]) -> None:
-    """Poll until another thread makes the condition true."""
-    end = time.monotonic() + 60
-    while not holds():
-        assert time.monotonic() < end
-        threading.Event().wait(0.01)
-
-
-def skippable_clock():
-    """Return a function that advances the running loop's clock, but not that of any node."""
-    loop, skipped = asyncio.get_running_loop(), []
-    now = loop.time
-    loop.time = lambda: now() + sum(skipped)
-    return skipped.append
-
-
-def renew_often(monkeypatch):
-    """Renew a TTL of 600 s every 50 ms, so that a loss is noticed soon and nothing expires."""
-    monkeypatch.setattr("raftkv.client.keepalive._RENEWALS_PER_TTL", 12_000)
-
-
-def lock_tokens(node):
-    return {lock["name"]: lock["token"] for lock in node.json("GET", "/v1/locks")["locks"]}
-
-
-def hold_lock(node, name):
-    node.json("POST", f"/v1/locks/{name}", {"ttl": "1h", "owner": "other"})
-
-
-def break_lock(node, name):
-    node.json("DELETE", f"/v1/locks/{name}?token={lock_tokens(node)[name]}")
-
-
-def requests_to(node, path):
-    return [request for request in node.relay.requests if request.path == path]
 
 
 def run(node, program: str, *, stop: bool = False) -> tuple[int, str, str]:

@@ -14,8 +14,7 @@ from raftkv.cli.main import main
 from raftkv.client import Client, OutcomeUnknownError, SyncClient, UnreachableError, ssl_context
 from tests.certificates import Authority, Issued, be_strict
 from tests.client.real_node import RealNode, real_node
-from tests.client.test_identity import served_routes, tls_flags
-from tests.client.test_sync import skippable_clock
+from tests.client.support import served_routes, skippable_clock, tls_flags
 
 
 @pytest.fixture

@@ -28,18 +28,20 @@ from tests.addresses import REFUSED
 from tests.certificates import Authority
 from tests.client.fault_relay import Fault, in_turn, refusal
 from tests.client.real_node import real_cluster
-from tests.client.test_identity import node_with_tokens, shown, tls_flags
-from tests.client.test_locks import queued
-from tests.client.test_sync import (
+from tests.client.support import (
     break_lock,
     hold_lock,
     lock_tokens,
+    node_with_tokens,
     renew_often,
     requests_to,
-    run,
+    shown,
     skippable_clock,
+    tls_flags,
     until,
 )
+from tests.client.test_locks import queued
+from tests.client.test_sync import run
 
 
 @pytest.fixture(autouse=True)

@@ -18,18 +18,7 @@ from raftkv.client.txn import (
 from raftkv.client.wire import bytes_fields, duration, to_bytes
 from raftkv.quantities import parse_seconds
 from tests.client.fault_relay import Fault, in_turn, refusal
-
-
-@pytest.fixture
-async def client(node):
-    async with Client([node.url], timeout_seconds=60, prefer_leader=False) as opened:
-        yield opened
-
-
-def sizes(node):
-    """Return the number of operations in each transaction, however often it was sent."""
-    bodies = {each.headers["Idempotency-Key"]: each.body for each in node.relay.requests}
-    return [len(json.loads(body)["success"]) for body in bodies.values()]
+from tests.client.support import transaction_sizes
 
 
 async def test_transaction_runs_one_branch_and_returns_its_results(client):
@@ -117,7 +106,7 @@ async def test_batch_sends_groups_of_128_and_flushes_on_exit(node, client):
         for number in range(300):
             await batch.put(b"k%03d" % number, b"v")
         await batch.delete(b"k000")
-    assert sizes(node) == [128, 128, 45]
+    assert transaction_sizes(node) == [128, 128, 45]
     assert node.json("GET", "/v1/kv?count_only=true")["count"] == 299
     assert batch.revision == node.revision
 
@@ -126,7 +115,7 @@ async def test_batch_is_bounded_in_bytes(node, client):
     async with client.batch() as batch:
         for number in range(5):
             await batch.put(b"k%d" % number, b"x" * 400_000)
-    assert sizes(node) == [2, 2, 1]
+    assert transaction_sizes(node) == [2, 2, 1]
 
 
 async def test_batch_is_not_flushed_after_an_exception(node, client):

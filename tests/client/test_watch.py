@@ -29,12 +29,6 @@ def client_of(*endpoints):
     return Client([each.url for each in endpoints], timeout_seconds=60, prefer_leader=False)
 
 
-@pytest.fixture
-async def client(node):
-    async with client_of(node) as opened:
-        yield opened
-
-
 def put_together(node, keys, value):
     """Write the keys at one revision, and return it."""
     puts = [{"op": "put", "key": key, "value": value} for key in keys]

@@ -1,24 +1,12 @@
 """The writer shares transactions between tasks, and each caller gets its own result."""
 
 import asyncio
-import json
 
 import pytest
 
 from raftkv.client import Client, OutcomeUnknownError, RequestFailedError, Writer
 from tests.client.fault_relay import Fault
-
-
-@pytest.fixture
-async def client(node):
-    async with Client([node.url], timeout_seconds=60, prefer_leader=False) as opened:
-        yield opened
-
-
-def sizes(node):
-    """Return the number of operations in each transaction, however often it was sent."""
-    bodies = {each.headers["Idempotency-Key"]: each.body for each in node.relay.requests}
-    return [len(json.loads(body)["success"]) for body in bodies.values()]
+from tests.client.support import transaction_sizes
 
 
 def stored_keys(node):
@@ -29,7 +17,7 @@ async def test_concurrent_writes_share_transactions_of_128(node, client):
     start = node.revision
     async with client.writer() as writer:
         done = await asyncio.gather(*(writer.put(b"k%03d" % n, b"v") for n in range(300)))
-        assert sizes(node) == [128, 128, 44]
+        assert transaction_sizes(node) == [128, 128, 44]
         assert [each.version for each in done] == [1] * 300
         assert {each.revision for each in done} == {start + 1, start + 2, start + 3}
 
@@ -43,7 +31,7 @@ async def test_single_write_is_sent_immediately_and_later_ones_accumulate(node, 
         appended, again, total = await asyncio.gather(
             writer.append(b"a", b"2"), writer.append(b"a", b"3"), writer.increment(b"n", 5)
         )
-        assert sizes(node) == [1, 3]
+        assert transaction_sizes(node) == [1, 3]
         assert ((await first).version, appended.version, again.version, total) == (1, 2, 3, 5)
         assert node.get("a") == b"123"
         assert (await writer.delete(b"a")).deleted == 1
@@ -54,7 +42,7 @@ async def test_a_transaction_is_bounded_in_bytes(node, client):
     async with client.writer() as writer:
         value = b"x" * 400_000
         await asyncio.gather(*(writer.put(b"k%d" % n, value) for n in range(5)))
-        assert sizes(node) == [2, 2, 1]
+        assert transaction_sizes(node) == [2, 2, 1]
 
 
 async def test_invalid_write_fails_alone(node, client):
@@ -62,7 +50,7 @@ async def test_invalid_write_fails_alone(node, client):
     async with client.writer() as writer:
         writes = [writer.put(b"a", b"1"), writer.increment(b"bad"), writer.put(b"c", b"1")]
         first, second, third = await asyncio.gather(*writes, return_exceptions=True)
-        assert sizes(node) == [3, 1, 1, 1]
+        assert transaction_sizes(node) == [3, 1, 1, 1]
         assert not isinstance(first, BaseException)
         assert not isinstance(third, BaseException)
         assert isinstance(second, RequestFailedError)
@@ -95,7 +83,7 @@ async def test_write_cancelled_before_sending_is_not_sent(node, client):
 async def test_pending_writes_are_bounded(node, client):
     async with client.writer(pending_max=4) as writer:
         await asyncio.gather(*(writer.put(b"k%d" % n, b"v") for n in range(12)))
-        assert max(sizes(node)) <= 4
+        assert max(transaction_sizes(node)) <= 4
         assert len(stored_keys(node)) == 12
 
 

@@ -11,7 +11,7 @@ import pytest
 
 from raftkv.client import RequestFailedError, SyncClient
 from raftkv.testing import LocalCluster, NodeStartError
-from tests.client.test_sync import until
+from tests.client.support import until
 
 pytestmark = pytest.mark.process
 
