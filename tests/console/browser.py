@@ -18,6 +18,7 @@ import aiohttp
 _NAMES = ("chromium", "chromium-browser", "google-chrome", "chrome")
 _POLL_SECONDS = 0.02
 _START_SECONDS = 60.0
+_REPLY_SECONDS = 30.0
 _SHIFT = 8
 _CONTROL = 2
 _KEYS = {"Enter": (13, "\r"), "Escape": (27, ""), "ArrowDown": (40, ""), "ArrowUp": (38, ""),
@@ -37,12 +38,15 @@ class Browser:
 
     def __init__(self, *, width: int = 1280, height: int = 900, scale: float = 1) -> None:
         self.errors: list[str] = []
+        #: Parts of the errors that the test provokes.
+        self.expected: list[str] = []
         self.requested: list[str] = []
         #: The types of the native dialogs that opened; each one was dismissed.
         self.dialogs: list[str] = []
         self._dismissals: set[asyncio.Future[dict[str, Any]]] = set()
         self._size = (width, height, scale)
         self._numbers = count(1)
+        self._loaded = asyncio.Event()
         self._waiting: dict[int, asyncio.Future[dict[str, Any]]] = {}
 
     async def __aenter__(self) -> Self:
@@ -123,6 +127,8 @@ class Browser:
             self.errors.append(str([each.get("value") for each in payload["args"]]))
         elif method == "Network.requestWillBeSent":
             self.requested.append(payload["request"]["url"])
+        elif method == "Page.loadEventFired":
+            self._loaded.set()
         elif method == "Page.javascriptDialogOpening":
             self.dialogs.append(payload["type"])
             dismissal = self.send("Page.handleJavaScriptDialog", accept=False)
@@ -134,7 +140,7 @@ class Browser:
         reply: asyncio.Future[dict[str, Any]] = asyncio.get_running_loop().create_future()
         self._waiting[number] = reply
         await self._socket.send_json({"id": number, "method": method, "params": parameters})
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(_REPLY_SECONDS):
             payload = await reply
         if "error" in payload:
             raise PageError(f"{method}: {payload['error']}")
@@ -142,7 +148,20 @@ class Browser:
         return result
 
     async def open(self, url: str) -> None:
-        await self.send("Page.navigate", url=url)
+        """Navigate, and wait for the new document, so that no later call races with it."""
+        self._loaded.clear()
+        result = await self.send("Page.navigate", url=url)
+        if "loaderId" in result:  # absent if only the fragment changed
+            await self._wait_loaded()
+
+    async def reload(self) -> None:
+        self._loaded.clear()
+        await self.send("Page.reload")
+        await self._wait_loaded()
+
+    async def _wait_loaded(self) -> None:
+        async with asyncio.timeout(_REPLY_SECONDS):
+            await self._loaded.wait()
 
     async def resize(self, width: int, height: int, scale: float = 1) -> None:
         await self.send(

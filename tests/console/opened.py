@@ -61,10 +61,11 @@ async def console(
 
 
 def unexpected_errors(page: Browser) -> list[str]:
-    """Return the logged errors, except failed connections and lookups of deleted keys."""
+    """Return the logged errors, except expected ones, failed connections and deleted keys."""
     return [
         message
         for message in page.errors
         if not (message.startswith("network:") and "net::ERR_CONNECTION" in message)
         and not (message.startswith("network:") and "?after=0&wait=" in message)
+        and not any(part in message for part in page.expected)
     ]

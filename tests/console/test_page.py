@@ -76,11 +76,9 @@ async def test_page_fails_over_when_its_node_dies(tmp_path: Path) -> None:
             each.start()
         await page.wait_text("#link-text", f"live from {node.name}", 60)
         await page.wait("document.querySelector('#banner').hidden")
-        # A recovering node has no member list yet, so it rejects cross-origin reads.
-        expected = ("ERR_CONNECTION", "ERR_FAILED", "No 'Access-Control-Allow-Origin' header")
-        page.errors = [
-            message for message in page.errors if not any(each in message for each in expected)
-        ]
+        # A recovering node has no member list yet, so it rejects cross-origin reads. Some of
+        # them may still be in flight.
+        page.expected += ["ERR_CONNECTION", "ERR_FAILED", "No 'Access-Control-Allow-Origin' header"]
 
 
 async def test_paused_node_times_out_and_is_used_again(tmp_path: Path) -> None:
@@ -164,7 +162,7 @@ async def test_the_address_survives_a_reload_and_goes_back_and_forward(tmp_path:
             await page.click(row)
             await page.wait(f"{shown} === 'value {number}'")
             places.append(await page.js("location.href"))
-        await page.send("Page.reload")
+        await page.reload()
         await page.wait(f"{shown} === 'value 2'")
         await page.js("history.back()")
         await page.wait(f"{shown} === 'value 1'")

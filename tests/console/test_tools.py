@@ -82,7 +82,7 @@ async def test_search_pages_and_survives_a_reload(tmp_path: Path) -> None:
         await page.click("#in-values")
         await page.wait_text("#list", "note")
         await page.js("window.isOld = true")
-        await page.send("Page.reload")
+        await page.reload()
         await page.wait("!window.isOld && document.querySelector('#search').value === '[1]'")
         await page.wait_text("#list", "note")
 
