@@ -97,6 +97,9 @@ test-lowest: $(VENV)-lowest/.installed ## test with the oldest supported version
 	  --deselect tests/server/http/test_reference.py::test_the_page_is_current $(LOWEST)
 	$(VENV)-lowest/bin/python $(PYTEST) -m long $(LOWEST_LONG)
 
+test-previous: $(COMPILED) ## run the previous release's tests of the client and the command line
+	$(BIN)/python -m tests.previous_release -n $(WORKERS) --dist worksteal
+
 tools: ## build etcd, etcdctl and h2spec in build/tools, for the PATH of test-long (needs Go)
 	go build -C tests/compatibility/robustness -o $(CURDIR)/build/tools/etcd go.etcd.io/etcd/server/v3
 	go build -C tests/compatibility/robustness -o $(CURDIR)/build/tools/etcdctl go.etcd.io/etcd/etcdctl/v3

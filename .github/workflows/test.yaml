@@ -35,7 +35,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [test-long, test-lowest, test-dist, docs, e2e]
+        target: [test-long, test-lowest, test-previous, test-dist, docs, e2e]
     runs-on: ubuntu-latest
     timeout-minutes: 90
     steps:

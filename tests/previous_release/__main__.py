@@ -1,0 +1,37 @@
+"""Runs the previous release's tests of the client and the command line against today's code.
+
+Those tests are programs that were written against that release, so they must keep passing.
+`differences.toml` lists the exceptions. Arguments are passed to pytest.
+"""
+
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+from tests.previous_release.imports import redirect_imports
+from tests.releases import LATEST, ROOT, extract
+
+TESTS = (
+    *("tests/cli", "tests/client", "tests/examples", "tests/testing"),
+    *("tests/process/test_client.py", "tests/process/test_local.py"),
+)
+
+
+def main(arguments):
+    directory = ROOT / "build" / "previous-release"
+    shutil.rmtree(directory, ignore_errors=True)
+    extract(LATEST, directory)
+    redirect_imports(directory)
+    here = Path(__file__).parent
+    shutil.copy(here / "differences.py", directory / "expected_differences.py")
+    shutil.copy(here / "differences.toml", directory / "expected_differences.toml")
+    options = ("-p", "expected_differences", "-m", "not slow and not e2e and not browser")
+    command = [sys.executable, "-m", "pytest", *options, *arguments, *TESTS]
+    environment = os.environ | {"PYTHONPATH": str(directory)}
+    return subprocess.run(command, cwd=directory, env=environment, check=False).returncode
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

@@ -1,0 +1,73 @@
+"""Gives a release's tests the internals of that release, so that ours are free to change.
+
+The release's package is copied to `previous_raftkv`. Its tests then import from there:
+
+- the node's packages, from which they build servers and files for the client to work with;
+- any other internal name that no longer exists. A module that has one test of such a name can then
+  still be imported, and its other tests run.
+
+Everything else is today's code, and that always includes the names that the public packages export.
+"""
+
+import ast
+import pkgutil
+import shutil
+
+PUBLIC_PACKAGES = ("raftkv.client", "raftkv.testing")
+NODE_PACKAGES = ("kv", "lmdb_store", "node", "raft", "server", "storage")
+
+
+def redirect_imports(release):
+    """Rewrite the imports in the directory of an extracted release."""
+    copy = shutil.copytree(release / "node" / "raftkv", release / "previous_raftkv")
+    for file in copy.rglob("*.py"):
+        file.write_text(redirect(file.read_text(), lambda _module, _name: True))
+
+    def is_from_release(module, name):
+        if module in PUBLIC_PACKAGES and not _is_module(
+            copy.joinpath(*module.split(".")[1:], name)
+        ):
+            return False
+        return f"{module}.{name}".split(".")[1] in NODE_PACKAGES or not _exists(module, name)
+
+    for file in (release / "tests").rglob("*.py"):
+        file.write_text(redirect(file.read_text(), is_from_release))
+
+
+def redirect(source, is_from_release):
+    """Return ``source`` with the chosen names of `raftkv` imported from `previous_raftkv`.
+
+    All lines keep their numbers, so that tracebacks match the release.
+    """
+    lines = source.split("\n")
+    for node in ast.walk(ast.parse(source)):
+        if not isinstance(node, ast.Import | ast.ImportFrom):
+            continue
+        statements = [_import(node, alias, is_from_release) for alias in node.names]
+        if any("previous_raftkv" in statement for statement in statements):
+            replacement = [" " * node.col_offset + "; ".join(statements)]
+            replacement += [""] * (node.end_lineno - node.lineno)
+            lines[node.lineno - 1 : node.end_lineno] = replacement
+    return "\n".join(lines)
+
+
+def _import(node, alias, is_from_release):
+    is_plain = isinstance(node, ast.Import)
+    module, _, name = (alias.name if is_plain else f"{node.module}.{alias.name}").rpartition(".")
+    is_ours = module.partition(".")[0] == "raftkv"
+    prefix = "previous_" if is_ours and is_from_release(module, name) else ""
+    if is_plain:
+        return f"import {prefix}{ast.unparse(alias)}"
+    return f"from {prefix}{module} import {ast.unparse(alias)}"
+
+
+def _is_module(path):
+    return path.is_dir() or path.with_suffix(".py").exists()
+
+
+def _exists(module, name):
+    try:
+        pkgutil.resolve_name(f"{module}.{name}")
+    except (ImportError, AttributeError):
+        return False
+    return True
