@@ -1,5 +1,5 @@
 # charts/raftkv-operator with its default values, rendered by `make manifests`.
-# Digest of the chart's sources: 78c6e29acf9d155460eaa25a58fabf7a782506e1861ef41193eba0a6790d72be
+# Digest of the chart's sources: cadbebc2b7750814375b318176d3dcb67de4bdd7c7986c2d0e09ea6effb4d36c
 ---
 apiVersion: v1
 kind: Namespace
