@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 
 from tests.e2e.kubectl import E2EError, JsonObject, Kubectl, NotYetError, restricted_pod, wait_until
-from tests.e2e.load import CONNECTIONS_MIN, Load
+from tests.e2e.load import CONNECTIONS_MIN, RATE_OFFERED, Load
 from tests.e2e.pods.client_pod import PORT, LoadResult
 from tests.e2e.pods.workload import Settings
 
@@ -27,7 +27,6 @@ _MODULES = (
 _NAME = "client"
 _LABELS = {"app.kubernetes.io/name": "raftkv-e2e-client"}
 _SELECTOR = ",".join(f"{name}={value}" for name, value in _LABELS.items())
-_OPERATIONS_PER_SECOND = 224.0  # across all pods; slightly above the required rate
 _CONNECTIONS_PER_POD_MIN = 8
 _CLIENTS_PER_POD = 100  # client IDs reserved per pod
 
@@ -123,6 +122,7 @@ class Client:
         is_patient: bool = False,
         is_silence_a_break: bool = False,
         without: Collection[str] = (),
+        rate: float = RATE_OFFERED,
     ) -> None:
         """Start a load on all machines but ``without``; wait until writes are acknowledged."""
         pods = [pod for machine, pod in self._pods.items() if machine not in without]
@@ -140,7 +140,7 @@ class Client:
                 endpoint,
                 prefix if is_one_clock else f"{prefix}/{number}",
                 connections=connections,
-                operations_per_second=_OPERATIONS_PER_SECOND / len(pods),
+                operations_per_second=rate / len(pods),
                 first_client=number * _CLIENTS_PER_POD,
                 is_patient=is_patient,
                 is_silence_a_break=is_silence_a_break,

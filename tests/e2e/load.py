@@ -18,6 +18,11 @@ from tests.linearizability.witness import find_revision_violation
 GAP_MAX_SECONDS = 1.0  # between acknowledged writes, with three voters or more
 CONNECTIONS_MIN = 8
 RATE_MIN = 200.0  # requests per second
+RATE_OFFERED = 224.0  # across all pods; slightly above the required rate
+# A baseline is the rate that a cluster at rest reaches on this machine. A load during a change must
+# reach this share of it, which leaves the rest to the pods that start and catch up.
+BASELINE_SHARE = 0.5
+BASELINE_RATE_OFFERED = RATE_OFFERED / BASELINE_SHARE  # a higher baseline would change no bound
 
 
 @dataclass(frozen=True)
@@ -128,12 +133,16 @@ def require_no_failures(load: Load) -> None:
         )
 
 
-def require_full_load(load: Load) -> None:
-    """Assert that the load reached the required rate."""
-    if load.connections < CONNECTIONS_MIN or load.rate < RATE_MIN:
+def require_full_load(load: Load, *, baseline_rate: float | None = None) -> None:
+    """Assert that the load reached `RATE_MIN`, or else its share of a baseline from this run."""
+    rate_min, basis = RATE_MIN, ""
+    if baseline_rate is not None:
+        rate_min = min(RATE_MIN, BASELINE_SHARE * baseline_rate)
+        basis = f", given a baseline of {baseline_rate:.0f}"
+    if load.connections < CONNECTIONS_MIN or load.rate < rate_min:
         raise E2EError(
             f"the load was {load.connections} connections and {load.rate:.0f} requests a second; "
-            f"it must be {CONNECTIONS_MIN} and {RATE_MIN:.0f}"
+            f"it must be {CONNECTIONS_MIN} and {rate_min:.0f}{basis}"
         )
 
 

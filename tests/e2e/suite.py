@@ -14,7 +14,7 @@ from tests.e2e import admission
 from tests.e2e.admission import Admission
 from tests.e2e.client import Client
 from tests.e2e.kubectl import E2EError, JsonObject, Kubectl
-from tests.e2e.load import Load, verify
+from tests.e2e.load import RATE_OFFERED, Load, verify
 from tests.e2e.node_agent import NodeAgent
 from tests.e2e.operator_install import CRD, OperatorInstall
 from tests.e2e.operator_install import NAMESPACE as OPERATOR_NAMESPACE
@@ -176,6 +176,7 @@ class Suite:
         is_patient: bool = False,
         is_silence_a_break: bool = False,
         without: Collection[str] = (),
+        rate: float = RATE_OFFERED,
     ) -> None:
         """Start a load on keys private to this scenario. See `Settings` for the options."""
         self.client.start_load(
@@ -184,6 +185,7 @@ class Suite:
             is_patient=is_patient,
             is_silence_a_break=is_silence_a_break,
             without=without,
+            rate=rate,
         )
 
     def stop_load(self) -> Load:

@@ -78,6 +78,15 @@ def test_a_long_pause_a_failure_and_a_light_load_fail_the_run() -> None:
         require_full_load(Load([result(history=reads[:1990])], connections=8))
 
 
+@pytest.mark.parametrize(("baseline_rate", "rate_min"), [(300, 150), (400, 200), (448, 200)])
+def test_required_rate_is_half_of_a_low_baseline(baseline_rate: float, rate_min: int) -> None:
+    reads = (Operation(0, "k", OpKind.GET, 5 * SECOND, 6 * SECOND),) * (10 * rate_min)
+    require_full_load(Load([result(history=reads)], connections=8), baseline_rate=baseline_rate)
+    lighter = Load([result(history=reads[1:])], connections=8)
+    with pytest.raises(E2EError, match=f"and {rate_min}, given a baseline of {baseline_rate}"):
+        require_full_load(lighter, baseline_rate=baseline_rate)
+
+
 def test_final_reads_do_not_count_toward_the_rate() -> None:
     late = tuple(Operation(0, "k", OpKind.GET, 11 * SECOND, 12 * SECOND) for _ in range(2000))
     assert Load([result(history=late)], connections=8).rate == 0

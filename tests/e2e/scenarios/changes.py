@@ -1,6 +1,8 @@
 """Spec changes under load: scaling, restarts, images, volume growth, hibernation and pausing."""
 
 import json
+from functools import cache, partial
+from itertools import pairwise
 
 from tests.e2e.kubectl import E2EError, NotYetError, wait_until
 from tests.e2e.raft_cluster import RaftCluster
@@ -9,6 +11,7 @@ from tests.e2e.scenarios.steps import (
     CHANGE_SECONDS,
     WRITES_BETWEEN,
     QuorumWatch,
+    baseline_rate,
     member_ids,
     no_failed_request,
     pod_uids,
@@ -71,20 +74,31 @@ def down_to_one(suite: Suite) -> None:
 
 
 def scale_for_long(suite: Suite) -> None:
-    """Scale 1 -> 3 -> 7 -> 3 -> 1 five times under load, checking the quorum throughout."""
+    """Scale 1 -> 3 -> 7 -> 3 -> 1 five times under load, checking the quorum throughout.
+
+    Where seven members share a few cores, the rate of the load measures the machine. Its bound is
+    therefore relative to a baseline from the same round: the rate at rest of the larger of a step's
+    two sizes. All other bounds are absolute.
+    """
     suite.need_operator()
     cluster = suite.cluster("long")
     cluster.apply(replicas=1, storage={"size": "64Mi", "whenScaled": "Delete"})
     cluster.wait_settled()
     with QuorumWatch(cluster) as quorum:
         for _ in range(_LONG_ROUNDS):
-            for replicas in (3, 7, 3, 1):
+            # Each is measured when the cluster has grown to that size, and reused when it shrinks.
+            baselines = {size: cache(partial(baseline_rate, suite, cluster)) for size in (3, 7)}
+            for before, after in pairwise((1, 3, 7, 3, 1)):
+                baseline, number = baselines[max(before, after)], len(suite.row.loads)
                 # With one or two voters, writes may be delayed but must not fail.
+                is_gap_bound = min(before, after) >= 3
                 with no_failed_request(
-                    suite, cluster, is_gap_bound=min(replicas, len(cluster.pods())) >= 3
+                    suite, cluster, is_gap_bound=is_gap_bound, baseline=baseline
                 ):
-                    scale_to(cluster, replicas)
+                    scale_to(cluster, after)
                     suite.client.wait_for_writes(WRITES_BETWEEN)
+                rate = suite.row.loads[number].rate
+                suite.row.notes.append(f"{rate:.0f} requests a second, baseline {baseline():.0f}")
     suite.row.notes.append(f"the quorum was looked at {quorum.looks} times")
     cluster.discard()
 

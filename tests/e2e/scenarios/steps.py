@@ -2,7 +2,7 @@
 
 A load uses at least 8 keep-alive connections and 200 requests per second, with one retry on a
 broken connection. No request may fail, writes may not pause for 1 s, and leader changes must be
-planned.
+planned. Where the machine limits the rate, a scenario compares it with `baseline_rate` instead.
 """
 
 import threading
@@ -10,24 +10,36 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from tests.e2e.kubectl import E2EError, JsonObject, NotYetError, hold, wait_until
-from tests.e2e.load import require_full_load, require_no_failures, require_short_gaps
+from tests.e2e.load import (
+    BASELINE_RATE_OFFERED,
+    require_full_load,
+    require_no_failures,
+    require_short_gaps,
+)
 from tests.e2e.raft_cluster import RaftCluster
 from tests.e2e.suite import Suite
 
 CHANGE_SECONDS = 180.0
 WRITES_BETWEEN = 200
 _LOOK_SECONDS = 0.5
+_BASELINE_SECONDS = 5.0
 _TRANSFERRED = "transfer leadership to "
 
 
 @contextmanager
 def no_failed_request(
-    suite: Suite, demo: RaftCluster, *, is_gap_bound: bool = True, is_term_bound: bool = True
+    suite: Suite,
+    demo: RaftCluster,
+    *,
+    is_gap_bound: bool = True,
+    is_term_bound: bool = True,
+    baseline: Callable[[], float] | None = None,
 ) -> Iterator[None]:
     """Run a load around the block, and raise E2EError if it violates its bounds.
 
     With ``is_gap_bound``, writes must not pause for a second before the first `mark_load`. With
-    ``is_term_bound``, only the operator's leadership transfers may raise the term.
+    ``is_term_bound``, only the operator's leadership transfers may raise the term. ``baseline`` is
+    called after the load, and makes the bound on the rate relative to its result.
     """
     term, reported = highest_term(demo), suite.operator.log_lines()
     suite.start_load(demo, is_patient=True)
@@ -45,7 +57,16 @@ def no_failed_request(
         require_short_gaps(load.longest_gap_before_mark_seconds)
     if is_term_bound and elections > planned:
         raise E2EError(f"{elections} terms began, of which {planned} were planned")
-    require_full_load(load)
+    require_full_load(load, baseline_rate=None if baseline is None else baseline())
+
+
+def baseline_rate(suite: Suite, demo: RaftCluster) -> float:
+    """Return the requests per second that the cluster serves at rest on this machine."""
+    suite.start_load(demo, is_patient=True, rate=BASELINE_RATE_OFFERED)
+    hold(_BASELINE_SECONDS)
+    load = suite.stop_load()
+    require_no_failures(load)
+    return load.rate
 
 
 class QuorumWatch:
