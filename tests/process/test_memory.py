@@ -3,6 +3,7 @@
 import asyncio
 from pathlib import Path
 from signal import SIGKILL
+from time import monotonic
 
 import aiohttp
 import pytest
@@ -30,6 +31,9 @@ BATCH = 100
 LARGE_WRITERS = 8
 LARGE_WRITES_MAX = 200  # per writer
 LARGE_VALUE = "x" * (MIB // 8)
+# The writers saturate the node, so a write's latency measures the machine. They give the node as
+# long as they wait themselves, instead of the default of 5 s.
+WRITE_SECONDS_MAX = 60
 
 
 @pytest.mark.parametrize("value_bytes", [1000, 100_000])
@@ -50,11 +54,16 @@ async def test_recovery_fits_in_the_memory_that_sufficed_for_serving(
         node.command = group.command(*node.command)
         group.limit(DOCUMENTED_BYTES)
         async with cluster:
+            writing_seconds = 0.0
             for _ in range(kills):
+                began_at = monotonic()
                 await kill_amid_writes(node, value_bytes)
+                writing_seconds += monotonic() - began_at
                 await cluster.wait_exit(node, 10.0)
                 node.start()
-                await cluster.wait_ready()
+                # A kill amid an entry makes it rebuild all that was written, so the baseline is
+                # the time that this run has taken to write it.
+                await cluster.wait_ready(seconds=60 + writing_seconds)
             assert group.kills == 0
 
 
@@ -73,19 +82,19 @@ async def kill_amid_writes(node: NodeProcess, value_bytes: int) -> None:
             if left > 0:
                 raise
 
-    async with recording_session(60.0) as session:
+    async with recording_session(WRITE_SECONDS_MAX) as session:
         await asyncio.gather(*(write(session, writer) for writer in range(LARGE_WRITERS * 4)))
 
 
 async def put(
     session: aiohttp.ClientSession, node: NodeProcess, key: str, value_bytes: int
 ) -> None:
-    value = "v" * value_bytes
+    value, query = "v" * value_bytes, {"timeout": f"{WRITE_SECONDS_MAX}s"}
     if value_bytes < 10_000:
         ops = [{"op": "put", "key": f"{key}/{number}", "value": value} for number in range(BATCH)]
-        request = session.post(f"{node.url}/v1/txn", json={"success": ops})
+        request = session.post(f"{node.url}/v1/txn", params=query, json={"success": ops})
     else:
-        request = session.put(f"{node.url}/v1/kv/{key}", data=value)
+        request = session.put(f"{node.url}/v1/kv/{key}", params=query, data=value)
     async with request as response:
         assert response.status in (200, 201), await response.text()
 
