@@ -19,6 +19,7 @@ ENDURANCE_SECONDS ?= 3600
 LONG_ARGS ?= tests
 NETWORK_ARGS ?=
 RUN_ARGS ?=
+BENCH_ARGS ?=
 # The one version number. `make version VERSION=1.2.3` copies a new one to the files that repeat it.
 VERSION := $(shell sed -nE 's/^version = "(.*)"/\1/p' pyproject.toml)
 # Where the image and the chart are published, such as registry.example.com/team.
@@ -113,9 +114,6 @@ e2e: $(DEV) ## test on a real Kubernetes: the one in KUBECONFIG, or a new kind c
 simulate: $(DEV) ## simulate clusters under faults: SEEDS=200
 	$(BIN)/python -m tests.simulation --seeds $(SEEDS) $(SIMULATE_ARGS)
 
-mutants: $(DEV) ## check that the simulation finds each deliberately injected bug
-	$(BIN)/python -m tests.simulation.mutants
-
 chaos: $(DEV) ## inject faults into real nodes and check all histories: CHAOS_SECONDS=300
 	$(BIN)/python -m pytest -m slow tests/process/test_leader_kills.py tests/process/test_crash_loops.py tests/process/test_old_copy.py tests/process/test_overload.py tests/process/test_memory.py tests/client/test_contention.py
 	$(BIN)/python -m tests.process.chaos --seconds $(CHAOS_SECONDS) --seed $(CHAOS_SEED)
@@ -169,7 +167,7 @@ screenshots-dashboards: $(DEV) ## take the screenshots of the dashboards for doc
 ##@ Benchmarks
 
 bench: $(DEV) ## compare with etcd and write docs/benchmarks.md: ten minutes; VOLUMES="DIR DIR DIR" adds cold starts
-	$(BIN)/python -m benchmarks $(addprefix --volume ,$(VOLUMES))
+	$(BIN)/python -m benchmarks $(addprefix --volume ,$(VOLUMES)) $(BENCH_ARGS)
 
 COMMITS ?= HEAD .
 cost: $(DEV) ## count the leader's function calls per request, also on a busy machine: COMMITS="HEAD ."

@@ -19,7 +19,6 @@ jobs:
         include:
           - { target: test-quick }
           - { target: simulate }
-          - { target: mutants }
           - { target: chaos, root: true } # for memory cgroups
           - { target: test-disk, root: true }
           - { target: test-rollback }
@@ -33,7 +32,7 @@ jobs:
           - { target: fuzz-http }
           - { target: test-console }
           - { target: test-observability, packages: prometheus }
-          - { target: bench, tools: true }
+          - { target: bench, root: true, tools: true }
           - { target: cost }
           - { target: bench-reconcile }
     runs-on: ubuntu-latest

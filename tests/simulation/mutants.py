@@ -1,18 +1,15 @@
 """Deliberate bugs that the simulation must find, to prove that its checkers can fail.
 
-Each mutant is the real code with one rule broken, as a hasty change might break it. `make mutants`
-runs seeds until every mutant is killed, and prints the seed that killed it. None may survive 200
-seeds of standard length.
+Each mutant is the real code with one rule broken, as a hasty change might break it.
+`test_simulation.py` names the scenario, or the options of random seeds, that must kill each one.
 """
 
 import re
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ProcessPoolExecutor, as_completed
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 from unittest.mock import patch
 
-import click
 from msgspec import msgpack
 from msgspec.structs import replace
 
@@ -55,7 +52,7 @@ from tests.kv.memory_engine import Tables
 from tests.simulation import sessions
 from tests.simulation.checkers import InvariantError
 from tests.simulation.engines import MemoryEngines
-from tests.simulation.run import LENGTHS, STANDARD, Length, run
+from tests.simulation.run import STANDARD, Length, run
 
 SEEDS_MAX = 200
 
@@ -597,31 +594,3 @@ def assert_broken(check: Callable[[int], object], violation: str = "", seeds_max
                 return
             others.append(str(error))
     raise AssertionError(f"{seeds_max} seeds found no {violation!r}, only {others}")
-
-
-def _hunt_named(name: str, first: int, length: str) -> str | None:
-    return hunt(MUTANTS[name], first_seed=first, length=LENGTHS[length])
-
-
-@click.command()
-@click.option("--only", default="", help="Comma-separated names of the mutants to run.")
-@click.option("--first", default=1, show_default=True, help="The first seed.")
-@click.option("--length", type=click.Choice(list(LENGTHS)), default="standard", show_default=True)
-@click.option("--jobs", default=2, show_default=True, help="Processes.")
-def main(only: str, first: int, length: str, jobs: int) -> None:
-    """Search for a seed that kills each mutant."""
-    survivors = 0
-    names = only.split(",") if only else list(MUTANTS)
-    with ProcessPoolExecutor(jobs) as pool:
-        hunts = {pool.submit(_hunt_named, name, first, length): name for name in names}
-        for done in as_completed(hunts):
-            death = done.result()
-            survivors += death is None
-            click.echo(f"{hunts[done]}: {death or f'SURVIVED {SEEDS_MAX} seeds'}")
-    click.echo(f"{len(names) - survivors} passed, {survivors} failed")
-    if survivors:
-        raise SystemExit(1)
-
-
-if __name__ == "__main__":
-    main()

@@ -1,4 +1,4 @@
-"""A sample of the simulation. `make simulate` and `make mutants` run far more seeds."""
+"""A sample of the simulation. `make simulate` runs far more seeds."""
 
 import os
 import subprocess
