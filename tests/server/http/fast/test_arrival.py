@@ -68,6 +68,7 @@ class Listener:
         driver = self.driver
         driver.store = store_at(100)
         driver.store.command_level = COMMAND_LEVEL
+        driver.store.etcd_enabled = True
         driver.commands.clear()
         raw = Raw(*await asyncio.open_connection("127.0.0.1", self._port, ssl=self._client_tls))
         try:
