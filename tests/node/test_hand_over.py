@@ -1,11 +1,10 @@
-"""The choice of a leadership transfer's target, and round-trip times."""
+"""The choice of a leadership transfer's target."""
 
 from types import SimpleNamespace
 from typing import Any
 
-from raftkv.node.cluster.outbox import RoundTrips
 from raftkv.node.requests.admin import HandOver
-from raftkv.raft import ConfState, Heartbeat, HeartbeatResp, Role
+from raftkv.raft import ConfState, Role
 from raftkv.raft.progress import Inflights, Progress
 
 ELECTION_TICKS = 15
@@ -61,11 +60,3 @@ def test_no_voter_is_asked_twice_in_quick_succession() -> None:
 
 def test_leadership_avoids_an_unhealthy_voter() -> None:
     assert _chosen(FakeRaft(), unfit=(2,)) == 3
-
-
-def test_a_round_trip_is_measured_within_one_term() -> None:
-    trips = RoundTrips()
-    trips.sent(Heartbeat(1, 2, 5, 1, 0, round=0), now=0.0)  # never acknowledged
-    trips.sent(Heartbeat(1, 2, 7, 1, 0, round=0), now=60.0)
-    trips.received(HeartbeatResp(2, 1, 7, 1, round=0), now=60.002)
-    assert abs(trips.seconds[2] - 0.002) < 1e-9

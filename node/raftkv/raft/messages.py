@@ -207,10 +207,10 @@ class AppendResp(_Message, frozen=True, tag=6):
 class Heartbeat(_Message, frozen=True, tag=7):
     """The leader's heartbeat, separate from Append so that it never queues behind bulk data.
 
-    ``commit`` never exceeds what the receiver is known to hold. ``round`` numbers the leader's read
-    rounds within its term. Echoing it confirms leadership for the reads that arrived before the
-    round started (thesis 6.4). ``applied`` plays no part in consensus: it lets a follower that
-    gets heartbeats but no entries see that it is falling behind.
+    ``commit`` never exceeds what the receiver is known to hold. ``round`` numbers the leader's
+    rounds of heartbeats within its term. Echoing it confirms leadership for the reads that arrived
+    before the round started (thesis 6.4). ``applied`` plays no part in consensus: it lets a
+    follower that gets heartbeats but no entries see that it is falling behind.
     """
 
     session: Index

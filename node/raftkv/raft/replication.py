@@ -42,6 +42,7 @@ def flush(raft: RaftState, leader: Leader) -> None:
     targets = reading.start_round(raft, leader) if leader.reads.waiting else ()
     if leader.is_heartbeat_due:
         leader.is_heartbeat_due = False
+        leader.reads.number += 1  # even without reads, so that an echo identifies its heartbeat
         targets = leader.peers
     for peer in targets:
         _send_heartbeat(raft, leader, peer)

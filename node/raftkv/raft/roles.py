@@ -114,7 +114,7 @@ class Leader:
     reads: LeaderReads = field(default_factory=LeaderReads)
     transfer: Transfer | None = None
     heartbeat_elapsed_ticks: int = 0
-    is_heartbeat_due: bool = False  # sent by the next `Ready`, with its newest read round
+    is_heartbeat_due: bool = False  # sent by the next `Ready`, as a new round
     needs_flush: bool = False  # the next `Ready` must check each peer for an Append to send
     uncommitted_bytes: int = 0  # data of the entries above the commit index
 

@@ -4,6 +4,7 @@ Frames are limited in size, because a peer closes the connection on an oversized
 everything else in flight on it.
 """
 
+from collections import defaultdict, deque
 from collections.abc import Callable
 from typing import Final, TypeVar
 
@@ -37,6 +38,8 @@ FRAME_BYTES_MAX: Final = 8 << 20
 # twice as long as the commit took, but at most three times as long as usual.
 _NOTICE_SECONDS_PER_COMMIT_SECOND: Final = 2
 _NOTICE_FACTOR_MAX: Final = 3
+# For each peer. At the default interval, this measures round trips of up to 20 s.
+_TIMED_HEARTBEATS_MAX: Final = 256
 
 
 class Outbox:
@@ -156,20 +159,20 @@ class RoundTrips:
 
     def __init__(self) -> None:
         self.seconds: dict[NodeId, float] = {}
-        # The latest unacknowledged heartbeat: its term and round, and when it was first sent.
-        self._sent: dict[NodeId, tuple[tuple[int, int], float]] = {}
+        # Unacknowledged heartbeats, oldest first: ((term, round), when it was sent).
+        self._sent: defaultdict[NodeId, deque[tuple[tuple[int, int], float]]] = defaultdict(
+            lambda: deque(maxlen=_TIMED_HEARTBEATS_MAX)
+        )
 
     def sent(self, message: PeerMessage, now: float) -> None:
-        """Record a sent message. Repeating a heartbeat round does not restart its timer."""
         if type(message) is Heartbeat:
             round_id = (message.term, message.round)  # round numbers restart in every term
-            known = self._sent.get(message.receiver)
-            if known is None or known[0] != round_id:
-                self._sent[message.receiver] = (round_id, now)
+            self._sent[message.receiver].append((round_id, now))
 
     def received(self, message: PeerMessage, now: float) -> None:
         if type(message) is HeartbeatResp:
-            known = self._sent.get(message.sender)
-            if known is not None and known[0] == (message.term, message.round):
-                self.seconds[message.sender] = now - known[1]
-                del self._sent[message.sender]
+            sent, answered = self._sent.get(message.sender), (message.term, message.round)
+            while sent and sent[0][0] <= answered:  # earlier heartbeats were lost
+                round_id, sent_at = sent.popleft()
+                if round_id == answered:
+                    self.seconds[message.sender] = now - sent_at
