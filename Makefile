@@ -5,7 +5,9 @@ PYTHON ?= $(or $(shell for python in python3.13 python3.14 python3.12 python3.11
   $$python --version >/dev/null 2>&1 && echo $$python && break; done), python3)
 VENV := .venv
 BIN := $(VENV)/bin
+CREATED := $(VENV)/.created
 RUNTIME := $(VENV)/.runtime
+DEV_ONLY := $(VENV)/.dev-only
 DEV := $(VENV)/.installed
 COMPILED := $(VENV)/.compiled
 IMAGE ?= raftkv:dev
@@ -153,7 +155,7 @@ fuzz-http: $(DEV) ## send generated requests to three nodes: FUZZ_SECONDS=600
 ##@ Console and monitoring
 
 test-console: $(DEV) ## test the web console in headless Chromium
-	$(BIN)/python -m pytest -m browser tests/console
+	$(BIN)/python -m pytest --some-must-run -m browser tests/console
 
 test-observability: $(DEV) ## trigger each alert on live clusters under a real Prometheus
 	$(BIN)/python -m tests.observability
@@ -264,16 +266,24 @@ endef
 install = $(1)/bin/python -m pip install --quiet --no-compile --disable-pip-version-check --require-hashes --no-deps $(addprefix -r ,$(2))
 install_project = $(1)/bin/python -m pip install --quiet --disable-pip-version-check --no-deps --no-build-isolation -e .
 
-$(RUNTIME): requirements/runtime.lock requirements/build.lock pyproject.toml
+$(CREATED): requirements/runtime.lock requirements/build.lock pyproject.toml
 	$(call create,$(VENV))
+	@touch $@
+
+$(RUNTIME): $(CREATED)
 	$(call install,$(VENV),requirements/runtime.lock requirements/build.lock)
 	$(call install_project,$(VENV))
 	@touch $@
 
-# pip uses one core, so two processes each install every other package.
-$(DEV): $(RUNTIME) requirements/dev.lock
-	@awk '/^[a-z]/ { count++ } { print > ("$(VENV)/dev-" count % 2 ".lock") }' requirements/dev.lock
+# The packages that only dev.lock has. pip uses one core, so two processes each install every other one.
+$(DEV_ONLY): $(CREATED) requirements/dev.lock
+	@awk 'FILENAME !~ /dev.lock$$/ { known[$$1]; next } /^[a-z]/ { is_new = !($$1 in known); count += is_new } \
+	  is_new { print > ("$(VENV)/dev-" count % 2 ".lock") }' requirements/runtime.lock requirements/build.lock requirements/dev.lock
 	ls $(VENV)/dev-?.lock | xargs -n 1 -P 2 $(call install,$(VENV)) -r
+	@touch $@
+
+$(DEV): $(CREATED) requirements/dev.lock
+	@$(MAKE) --no-print-directory -j 2 $(RUNTIME) $(DEV_ONLY)
 	$(BIN)/python -m pip check
 	@touch $@
 

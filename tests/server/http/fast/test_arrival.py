@@ -87,7 +87,11 @@ class Listener:
             await raw.close()
 
 
-@pytest.fixture(scope="module", params=[asyncio, uvloop], ids=lambda module: module.__name__)
+@pytest.fixture(
+    scope="module",
+    params=[uvloop, pytest.param(asyncio, marks=pytest.mark.long)],
+    ids=lambda module: module.__name__,
+)
 def runner(request):
     with asyncio.Runner(loop_factory=request.param.new_event_loop) as running:
         yield running
