@@ -86,8 +86,8 @@ async def unreachable_learner(lab: Lab) -> AsyncIterator[None]:
 
 @asynccontextmanager
 async def repeated_transfers(lab: Lab) -> AsyncIterator[None]:
-    """Transfer leadership four times."""
-    for _ in range(4):
+    """Transfer leadership four times more than the alert attributes to the nodes' starts."""
+    for _ in range(len(lab.faults.nodes) + 4):
         leader = await lab.faults.wait_leader(30.0)
         await ask(lab.session, "POST", f"{leader.url}/v1/cluster/leader")
         await wait_leads(lab.faults, leader)
