@@ -105,6 +105,7 @@ async def setting(directory: Path, wanted: Collection[str]) -> AsyncIterator[Set
             prometheus = await stack.enter_async_context(
                 Prometheus(directory / "prometheus", shown)
             )
+            await prometheus.wait_scraped()
             session = await stack.enter_async_context(aiohttp.ClientSession())
             for cluster in (kills, faults):
                 if cluster.running:

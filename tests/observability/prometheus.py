@@ -124,6 +124,15 @@ class Prometheus:
             raise ClusterError(f"{parameters}: {answer}")
         return answer["data"]
 
+    async def wait_scraped(self) -> None:
+        """Wait for a sample of every target. A counter's earlier increases are not visible."""
+
+        async def look() -> bool | None:
+            found = await self._ask("query", query="up == 1")
+            return len(found["result"]) == sum(len(job.targets) for job in self._jobs) or None
+
+        await wait_until("every target is scraped", look, 60.0)
+
     async def query_range(
         self,
         expr: str,
