@@ -173,7 +173,7 @@ def _is_never_created(cluster: Cluster, kind: ResourceKind) -> bool:
 
 
 def _deferred(cluster: Cluster, pods: list[JsonObject]) -> set[ObjectKey]:
-    """Return the objects that wait for a bootstrap, if no pod is running to begin one.
+    """Return the objects that wait for a bootstrap, if no pod is running to start one.
 
     Fetching them would cost a stalled cluster an API request each in every pass. A conflict over
     their names is still found before they are created.

@@ -171,8 +171,8 @@ class RoundTrips:
 
     def received(self, message: PeerMessage, now: float) -> None:
         if type(message) is HeartbeatResp:
-            sent, answered = self._sent.get(message.sender), (message.term, message.round)
-            while sent and sent[0][0] <= answered:  # earlier heartbeats were lost
+            sent, echoed = self._sent.get(message.sender), (message.term, message.round)
+            while sent and sent[0][0] <= echoed:  # earlier heartbeats were lost
                 round_id, sent_at = sent.popleft()
-                if round_id == answered:
+                if round_id == echoed:
                     self.seconds[message.sender] = now - sent_at

@@ -415,7 +415,7 @@ class FastConnection(asyncio.Protocol):
     # ---- handing over -----------------------------------------------------------------------
 
     def _may_be_preface(self, data: bytes) -> bool:
-        """Return whether these are the connection's first bytes, and begin as HTTP/2 does."""
+        """Return whether these are the connection's first bytes, and start as HTTP/2 does."""
         is_first = not (self.has_requested or self._queue)
         return is_first and data.startswith(self._server.preface[: len(data)])
 
