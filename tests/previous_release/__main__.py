@@ -6,6 +6,7 @@ Those tests are programs that were written against that release, so they must ke
 
 import os
 import shutil
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -20,6 +21,8 @@ TESTS = (
 
 
 def main(arguments):
+    # A shell's background jobs ignore SIGINT, and the tests of Ctrl-C must not inherit that.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
     directory = ROOT / "build" / "previous-release"
     shutil.rmtree(directory, ignore_errors=True)
     extract(LATEST, directory)
