@@ -70,7 +70,13 @@ def test_every_step_runs_and_has_a_duration(tmp_path, user_id):
 def test_only_the_steps_that_need_root_have_it(tmp_path):
     _, calls = run_ci(tmp_path)
     as_root = re.findall(r"^(?:make|go|micromamba) (\S+)", calls, re.MULTILINE)
-    assert tuple(as_root) == NEED_ROOT
+    assert tuple(as_root) == ("test-long", *NEED_ROOT)
+    (with_cgroups,) = re.findall(r"^make test-long .*LONG_ARGS=(.*)", calls, re.MULTILINE)
+    assert set(with_cgroups.split()) == {
+        str(file.relative_to(ROOT))
+        for file in (ROOT / "tests/process").glob("test_*.py")
+        if "memory_group" in file.read_text()
+    }
     lines = (tmp_path / "calls.env").read_text().splitlines()
     variables = dict(line.split("=", 1) for line in lines)
     assert (variables["HOME"], variables["USER"]) == (f"{tmp_path}/home", "raftkv-ci")
