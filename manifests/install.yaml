@@ -1,5 +1,5 @@
 # charts/raftkv-operator with its default values, rendered by `make manifests`.
-# Digest of the chart's sources: cadbebc2b7750814375b318176d3dcb67de4bdd7c7986c2d0e09ea6effb4d36c
+# Digest of the chart's sources: e573d0ad386fc703907485b92b1bc5acfec6fee6d95bd55f78c87d4f1c52fdc8
 ---
 apiVersion: v1
 kind: Namespace

@@ -203,6 +203,14 @@ CLUSTER_ALERTS: Final = (
         "A member without space stops taking writes, and counts as failed.",
     ),
     Alert(
+        "RaftKVIdempotencyFull",
+        "warning",
+        "1m",
+        f"""{_most('raftkv_problem{code="IdempotencyFull"}')} == 1""",
+        f"{_CLUSTER} has reached its limit on idempotency records",
+        "Writes with a new Idempotency-Key fail with 429, which affects Python clients before 0.5.",
+    ),
+    Alert(
         "RaftKVLearnerStuck",
         "warning",
         "15m",

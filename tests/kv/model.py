@@ -1,5 +1,6 @@
 """The reference model: the state machine written for clarity, with no regard for speed."""
 
+import re
 from copy import deepcopy
 from dataclasses import dataclass, field
 
@@ -80,11 +81,17 @@ from raftkv.kv.outcomes import (
     Replayed,
     Returned,
     Selected,
+    SessionRequired,
+    StaleWrite,
     TooLarge,
     TooManyKeys,
     TxnDone,
     TxnFailed,
     Written,
+)
+
+SLOT_KEY = re.compile(
+    rb"raftkv:(?P<session>\w{20}):(?P<slot>\w{16}):(?P<sequence>\w{8}):(?P<nonce>\w{24})"
 )
 
 
@@ -119,6 +126,7 @@ class ModelOnce:
     fingerprint: bytes
     ends_at_ms: int
     outcome: PlainOutcome
+    write: tuple[int, bytes] = (0, b"")  # in a slot: the sequence number and the nonce
 
 
 class Model:
@@ -156,7 +164,12 @@ class Model:
         self._leases_created = 0
         if not isinstance(command, Once):
             return self._do(command)
+        slot_key = SLOT_KEY.fullmatch(command.key) if self.command_level >= 4 else None
+        if slot_key is not None and int(slot_key["session"], 16):
+            return self._write_in_slot(command, slot_key)
         known = self.once.get(command.key)
+        if known is None and slot_key is not None:
+            return SessionRequired(self.revision, self.log_time_ms + command.keep_ms)
         if known is not None:
             if known.fingerprint != command.fingerprint:
                 return IdempotencyMismatch(self.revision)
@@ -167,6 +180,22 @@ class Model:
             self.once[command.key] = ModelOnce(
                 command.fingerprint, ends_at_ms, self._without_values(outcome)
             )
+        return outcome
+
+    def _write_in_slot(self, command: Once, key: re.Match[bytes]) -> Outcome:
+        name = b"\0%b:%b" % (key["session"], key["slot"])
+        ends_at_ms, write = int(key["session"][8:], 16), (int(key["sequence"], 16), key["nonce"])
+        stale = StaleWrite(self.revision, self.log_time_ms + command.keep_ms)
+        if not self.log_time_ms < ends_at_ms <= stale.ends_at_ms:
+            return stale
+        known = self.once.get(name)
+        if known is not None and write[0] <= known.write[0]:
+            is_same = (known.write, known.fingerprint) == (write, command.fingerprint)
+            return Replayed(self.revision, known.outcome) if is_same else stale
+        outcome = self._do(command.command)
+        if not isinstance(outcome, LockQueued):
+            kept = self._without_values(outcome)
+            self.once[name] = ModelOnce(command.fingerprint, ends_at_ms, kept, write)
         return outcome
 
     @staticmethod

@@ -3,6 +3,8 @@
 import pytest
 
 from raftkv.kv.commands import (
+    LEVEL_3,
+    LEVEL_4,
     AcquireLock,
     Append,
     ClientCommand,
@@ -17,6 +19,7 @@ from raftkv.kv.commands import (
     LeaveLock,
     Once,
     Put,
+    RaiseLevel,
     ReadKey,
     ReleaseLock,
     ReturnPrevious,
@@ -127,3 +130,21 @@ def test_when_records_are_full_only_new_keys_are_refused(limits: dict[str, int])
     new = Once(b"new", FINGERPRINT, 1000, DELETE)
     assert admission.refuse(store, 0, encode_command(new)) is FailureCode.IDEMPOTENCY_FULL
     assert admission.refuse(store, 0, encode_command(PUT)) is None
+
+
+def _in_slot(slot: int, sequence: int = 1) -> Once:
+    key = b"raftkv:c0ffee00%012x:%016x:%08x:%024x" % (1000, slot, sequence, 0)
+    return Once(key, FINGERPRINT, 1000, PUT)
+
+
+def test_slots_go_on_to_twice_the_limit_on_records_and_then_keep_their_own() -> None:
+    store = Store(MemoryEngine())
+    admission = _admission(once_count_max=1)
+    _apply(store, RaiseLevel(LEVEL_3))
+    _apply(store, Once(b"known", FINGERPRINT, 1000, PUT))
+    assert admission.refuse(store, 0, encode_command(_in_slot(1))) is FailureCode.IDEMPOTENCY_FULL
+    _apply(store, RaiseLevel(LEVEL_4))
+    assert admission.refuse(store, 0, encode_command(_in_slot(1))) is None
+    _apply(store, _in_slot(1))
+    assert admission.refuse(store, 0, encode_command(_in_slot(2))) is FailureCode.IDEMPOTENCY_FULL
+    assert admission.refuse(store, 0, encode_command(_in_slot(1, sequence=2))) is None

@@ -81,7 +81,7 @@ class Harness:
 
     def offer(self) -> None:
         """The part of a turn that gives writes to the leader."""
-        self.writes.offer(self.raft, self.store, self.now)
+        self.writes.offer(self.raft, self.store, "c0ffee", self.now)
 
     def forwarded(self) -> list[list[RequestId]]:
         """The ids of every message with writes that was sent."""

@@ -5,6 +5,7 @@
 FILE holds JSON and is reloaded every 50 ms. The node's code is unchanged. {"fdatasync_seconds":
 0.8} simulates a slow disk, {"is_full": true} a full disk, {"free_bytes": 1000000} a nearly full
 one, and {"is_wrong": true} memory corruption (one bit of the state hash flips after each entry).
+{"records_max": 1} lowers the limit on idempotency records.
 """
 
 import json
@@ -12,12 +13,14 @@ import os
 import sys
 import threading
 from collections.abc import Callable, Iterable
+from math import inf
 from pathlib import Path
 from typing import Any
 
 from raftkv.__main__ import main
 from raftkv.kv import store
 from raftkv.kv.slice import Effects
+from raftkv.node.space.quota import Quota
 from raftkv.storage.os_disk import OsDisk
 
 _POLL_SECONDS = 0.05
@@ -50,6 +53,10 @@ class Faults:
         return 0 if self._faults.get("is_full") else self._faults.get("free_bytes")
 
     @property
+    def records_max(self) -> float:
+        return self._faults.get("records_max", inf)
+
+    @property
     def is_wrong(self) -> bool:
         return bool(self._faults.get("is_wrong"))
 
@@ -74,6 +81,11 @@ def install(faults: Faults) -> None:
             chain_hash = bytes([chain_hash[0] ^ 1]) + chain_hash[1:]
         return chain_hash
 
+    def has_space(quota: Quota, of: store.Store, factor: int = 1) -> bool:
+        return of.once_count < factor * faults.records_max and has_space_for_keys(quota, of, factor)
+
+    has_space_for_keys = Quota.has_space_for_keys
+    replace(Quota, [("has_space_for_keys", has_space)])
     replace(os, [("fdatasync", slow_sync), ("statvfs", no_room)])
     replace(OsDisk, [("kernel_sync", lambda _: None)])  # which would bypass os.fdatasync
     replace(Effects, [("link", lie)])

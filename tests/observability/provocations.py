@@ -129,6 +129,18 @@ async def full_disk(lab: Lab) -> AsyncIterator[None]:
 
 
 @asynccontextmanager
+async def too_many_keys(lab: Lab) -> AsyncIterator[None]:
+    """Reach a follower's limit on idempotency records, so that no other alert's writes fail."""
+    node = lab.faults.faulty((await followers(lab.faults))[-1])
+    url, headers = f"{node.url}/v1/kv/keyed", {"Idempotency-Key": "one"}
+    async with lab.session.put(url, headers=headers) as response:
+        assert response.ok, await response.text()
+    node.fail(records_max=1)
+    yield
+    node.fail()
+
+
+@asynccontextmanager
 async def nearly_full_disk(lab: Lab) -> AsyncIterator[None]:
     """Leave a follower little more free space than it needs."""
     node = lab.faults.faulty((await followers(lab.faults))[-1])
@@ -332,6 +344,9 @@ PROVOCATIONS: dict[str, Provocation] = {
     ),
     "RaftKVDiskNearlyFull": Provocation(
         "faults", nearly_full_disk, "storage", "Free space", below(1 << 30)
+    ),
+    "RaftKVIdempotencyFull": Provocation(
+        "faults", too_many_keys, "storage", "Idempotency records", above(0)
     ),
     "RaftKVPeerSlow": Provocation(
         "faults", slow_network, "cluster", "Round trip to peers", above(0.15)

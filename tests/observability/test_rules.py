@@ -120,6 +120,7 @@ FIRING: dict[str, Mapping[str, str]] = {
     "RaftKVProposalsFailing": {node("raftkv_proposals_failed_total"): growing(0.2)},
     "RaftKVQuotaNearlyFull": {node("raftkv_logical_bytes"): always(91)},
     "RaftKVDiskNearlyFull": {problem("DiskNearlyFull", "warning"): always(1)},
+    "RaftKVIdempotencyFull": {problem("IdempotencyFull", "warning"): always(1)},
     "RaftKVLearnerStuck": {node("raftkv_learners"): always(1)},
     "RaftKVHashMismatch": {node("raftkv_hash_mismatch"): always(1)},
     "RaftKVEventLoopLag": buckets("raftkv_event_loop_lag_seconds", "0.5"),

@@ -1,6 +1,7 @@
 """Until an upgrade is finalized, every member can return to the previous release with its data."""
 
 import asyncio
+import re
 import signal
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime, timedelta
@@ -108,7 +109,8 @@ async def test_upgrade_hold_roll_back_upgrade_and_finalize_under_load(tmp_path, 
             await restart(cluster, node, COMMAND)
         held = await wait_for_state(cluster, "held")
         assert (held["level"], held["rollback_possible"]) == (release.level, True)
-        assert release.version.startswith(held["rollback_to"])
+        oldest = next(each for each in RELEASES if each.level == release.level)
+        assert oldest.version.startswith(held["rollback_to"])
         async with Client(cluster.urls, timeout_seconds=30) as client:
             for node in cluster.nodes:
                 await client.snapshot(node.url)
@@ -133,7 +135,7 @@ async def test_upgrade_hold_roll_back_upgrade_and_finalize_under_load(tmp_path, 
         first.command = released
         first.start()
         assert await cluster.wait_exit(first, 60) == 1
-        assert "needs-raftkv-0.3-or-later" in first.log_tail()
+        assert re.search("raftkv[- ]0.5[- ]or[- ]later", first.log_tail())
         first.command = COMMAND
         first.start()
         await cluster.wait_ready()

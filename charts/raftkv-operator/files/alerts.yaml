@@ -175,6 +175,18 @@ groups:
         }}{{ $labels.namespace }}/{{ . }}{{ else }}{{ $labels.job }}{{ end }} is nearly full
       description: A member without space stops taking writes, and counts as failed.
       runbook: docs/monitoring.md#raftkvdisknearlyfull
+  - alert: RaftKVIdempotencyFull
+    expr: max by (job, namespace, app_kubernetes_io_instance) (raftkv_problem{code="IdempotencyFull"})
+      == 1
+    for: 1m
+    labels:
+      severity: warning
+    annotations:
+      summary: '{{ with $labels.app_kubernetes_io_instance }}{{ $labels.namespace }}/{{ . }}{{ else }}{{
+        $labels.job }}{{ end }} has reached its limit on idempotency records'
+      description: Writes with a new Idempotency-Key fail with 429, which affects Python clients before
+        0.5.
+      runbook: docs/monitoring.md#raftkvidempotencyfull
   - alert: RaftKVLearnerStuck
     expr: max by (job, namespace, app_kubernetes_io_instance) (raftkv_learners) > 0
     for: 15m

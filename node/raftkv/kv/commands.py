@@ -368,7 +368,7 @@ class SetAlarm(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=37):
 class RaiseLevel(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=38):
     """Raise the store's command level. Releases that support only lower levels then cannot run."""
 
-    level: Annotated[int, msgspec.Meta(ge=2, le=3)]
+    level: Annotated[int, msgspec.Meta(ge=2, le=4)]
 
 
 #: The highest level that this release supports. A store's level is 0 until it is first raised.
@@ -376,7 +376,10 @@ class RaiseLevel(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=38)
 #: Level 2 (release 0.2) adds `EtcdGrantNegative`, `SetAlarm` and member reservations. Keys may
 #: exceed `SHORT_KEY_BYTES_MAX`, and a delete, lease or revision may have any number of keys. The
 #: chain hash is computed incrementally, and snapshots have format 4. No release had level 1.
-COMMAND_LEVEL: Final = 3
+COMMAND_LEVEL: Final = 4
+#: The level of everything that releases 0.3 and 0.4 would apply differently.
+#: - a `Once` whose key names a slot (`raftkv.kv.slots`)
+LEVEL_4: Final = 4
 #: The level of everything that release 0.2 cannot decode, or would apply differently.
 #: - `ScopedOnce`, and idempotency records that name their caller
 LEVEL_3: Final = 3
@@ -431,7 +434,7 @@ class Once(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=24):
 
     If it was used with the same request ``fingerprint``, the outcome is `Replayed`, with the
     earlier outcome minus its values. With another fingerprint it is `IdempotencyMismatch`. Nothing
-    changes in either case.
+    changes in either case. From command level 4 on, a key may name a slot (`raftkv.kv.slots`).
     """
 
     key: Annotated[bytes, msgspec.Meta(min_length=1, max_length=128)]

@@ -38,7 +38,7 @@ class Table(IntEnum):
     ATTACHED = 4  # lease id + the key's position in REV -> key
     DEADLINE = 5  # expiry in log time + lease id -> nothing
     LOCK = 6  # name -> token, owner, queue
-    ONCE = 7  # idempotency key -> expiry, fingerprint, outcome
+    ONCE = 7  # idempotency key or slot -> expiry, fingerprint, outcome
     ONCE_END = 8  # expiry in log time + idempotency key -> nothing
     REPLACED = 9  # key + position of the write that replaced it -> its former record in CUR
     DELETED = 10  # key + position of the deletion -> its former record in CUR

@@ -2,7 +2,7 @@
 
 A command writes its own record in the same transaction. If the log contains duplicates, only the
 first takes effect, whichever nodes they came through. A record stays at least until it expires, and
-is then removed by a `Sweep`.
+is then removed by a `Sweep`. `raftkv.kv.slots` describes keys that need far fewer records.
 
 Callers choose their keys independently, so two may choose the same one. The first record is stored
 under the key itself, and that of any other caller under the key and the caller's scope:
@@ -28,7 +28,6 @@ from raftkv.kv.outcomes import (
     Got,
     IdempotencyMismatch,
     LockQueued,
-    Outcome,
     PlainOutcome,
     Replayed,
     Returned,
@@ -76,16 +75,21 @@ def remember(slice_: Slice, once: Once, outcome: PlainOutcome) -> None:
     if isinstance(outcome, LockQueued):
         return
     ends_at_ms = slice_.after(once.keep_ms)
-    stored = OnceRecord(ends_at_ms, once.fingerprint, encode_outcome(_without_values(outcome)))
+    stored = OnceRecord(ends_at_ms, once.fingerprint, encode_outcome(without_values(outcome)))
     key = once.key
     if isinstance(once, ScopedOnce):
         key, _ = find(slice_.buffer, once)
         stored = replace(stored, caller=once.caller, scope=once.scope)
+    store_record(slice_, key, encode_once(stored), ends_at_ms)
+
+
+def store_record(slice_: Slice, key: bytes, record: bytes, ends_at_ms: int) -> None:
+    """Store a record until ``ends_at_ms``. It may replace one that has the same end."""
     before = slice_.logical_bytes
-    slice_.set(Table.ONCE, key, encode_once(stored))
-    slice_.set(Table.ONCE_END, encode_number(ends_at_ms) + key, b"")
+    if slice_.set(Table.ONCE, key, record) is None:
+        slice_.set(Table.ONCE_END, encode_number(ends_at_ms) + key, b"")
+        slice_.once_count += 1
     slice_.once_bytes += slice_.logical_bytes - before
-    slice_.once_count += 1
 
 
 def remove_expired(slice_: Slice, count_max: int) -> Steps[int]:
@@ -105,7 +109,7 @@ def remove_expired(slice_: Slice, count_max: int) -> Steps[int]:
     return count
 
 
-def _without_values(outcome: PlainOutcome) -> Outcome:
+def without_values(outcome: PlainOutcome) -> PlainOutcome:
     match outcome:
         case Returned():
             return outcome.outcome

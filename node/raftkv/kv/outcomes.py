@@ -222,6 +222,26 @@ class IdempotencyMismatch(msgspec.Struct, frozen=True, array_like=True, gc=False
     revision: int
 
 
+class SessionRequired(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=28):
+    """Nothing changed, and no other attempt of this write has been or will be applied.
+
+    The client sends it again in a session that ends at ``ends_at_ms`` (`raftkv.kv.slots`).
+    """
+
+    revision: int
+    ends_at_ms: int
+
+
+class StaleWrite(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=29):
+    """Nothing changed: the write's session has ended, or another write has taken its slot.
+
+    An earlier attempt may have been applied. ``ends_at_ms`` is the end of a new session.
+    """
+
+    revision: int
+    ends_at_ms: int
+
+
 # ---- etcd's API -----------------------------------------------------------------------------
 
 
@@ -307,6 +327,8 @@ PlainOutcome = (
     | NotYetReached
     | Applied
     | IdempotencyMismatch
+    | SessionRequired
+    | StaleWrite
     | Branched
     | EtcdRefused
 )

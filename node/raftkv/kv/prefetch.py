@@ -12,7 +12,7 @@ from functools import partial
 from itertools import islice
 from typing import Final, TypeAlias, TypeVar
 
-from raftkv.kv import commands
+from raftkv.kv import commands, slots
 from raftkv.kv.changes import ChangesAfter
 from raftkv.kv.engine import EngineReader, Table
 from raftkv.kv.history import item_before, previous_item, versions_before
@@ -144,7 +144,8 @@ def fetches_of(part: object, swept: bytes = b"") -> Iterator[Fetch]:  # noqa: C9
         case commands.Fenced():
             yield from fetches_of(part.command)
         case commands.Once():
-            yield partial(_touch_record, Table.ONCE, part.key)
+            key = slots.record_key(part) if slots.uses_slot(part, commands.LEVEL_4) else part.key
+            yield partial(_touch_record, Table.ONCE, key)
             yield from fetches_of(part.command)
         case commands.KeepLeaseAlive() if 0 < part.lease < 1 << 64:
             yield partial(_touch_record, Table.LEASE, encode_number(part.lease))

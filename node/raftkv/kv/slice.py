@@ -379,9 +379,11 @@ class Slice:
 
     # ---- side tables ------------------------------------------------------------------------
 
-    def set(self, table: Table, key: bytes, value: bytes | None) -> None:
-        """Store ``value`` under ``key`` in a side table. None deletes the key."""
-        self._replace(table, key, self.buffer.get(table, key), value)
+    def set(self, table: Table, key: bytes, value: bytes | None) -> bytes | None:
+        """Store ``value`` in a side table, and return the former one. None deletes the key."""
+        before = self.buffer.get(table, key)
+        self._replace(table, key, before, value)
+        return before
 
     def set_meta(self, key: bytes, value: bytes, hashed: bytes | None = None) -> None:
         """Store a record of META, outside the quota. ``hashed`` stands for it in the chain hash."""

@@ -21,7 +21,7 @@ from typing import Any, Final, cast
 
 import msgspec
 
-from raftkv.kv import commands, compaction, etcd, idempotency, keys, leases, locks, records
+from raftkv.kv import commands, compaction, etcd, idempotency, keys, leases, locks, records, slots
 from raftkv.kv.commands import COMMAND_LEVEL, Command, EtcdSweep, LeaderCommand, Sweep, decode_batch
 from raftkv.kv.engine import Engine, EngineReader, EngineWriter, StoreError, Table
 from raftkv.kv.etcd_level0 import LimitedTransaction
@@ -373,11 +373,12 @@ def _execute(slice_: Slice, entry: Entry) -> _EntrySteps:
 
 
 def _do_once(slice_: Slice, command: commands.Once) -> Steps[Outcome]:
-    recalled = idempotency.recall(slice_, command)
+    memory = slots if slots.uses_slot(command, slice_.command_level) else idempotency
+    recalled: Outcome | None = memory.recall(slice_, command)
     if recalled is not None:
         return recalled
     outcome = yield from _do(slice_, command.command)
-    idempotency.remember(slice_, command, outcome)
+    memory.remember(slice_, command, outcome)
     return outcome
 
 

@@ -594,7 +594,7 @@ class Node:
         if admin.pending.held_count or admin.running_requests:
             admin.turn(raft)
         if writes.pending.held_count or writes.upkeep.is_check_due:
-            writes.offer(raft, core.store, self._now)
+            writes.offer(raft, core.store, core.identity.cluster_id, self._now)
         self._offer_reads(core)
         # Most turns have no work, and cost only this one check.
         if not raft.has_ready():

@@ -21,6 +21,7 @@ class ProblemCode(StrEnum):
     NO_SPACE_ALARM = "NoSpaceAlarm"
     DISK_FULL = "DiskFull"
     DISK_NEARLY_FULL = "DiskNearlyFull"
+    IDEMPOTENCY_FULL = "IdempotencyFull"
     LAGGING = "Lagging"
     COMMIT_STALLED = "CommitStalled"
     SNAPSHOT_FAILED = "SnapshotFailed"

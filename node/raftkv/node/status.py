@@ -220,6 +220,12 @@ def problems_of(node: Node) -> Iterator[NodeProblem]:
             "enlarge it, remove other files from it, or delete keys"
         )
         yield NodeProblem(ProblemCode.DISK_NEARLY_FULL, Severity.WARNING, message)
+    if not node.writes.quota.has_space_for_keys(node.core.store):
+        message = (
+            f"{node.core.store.once_count} idempotency records have reached their limit, so writes "
+            "with a new Idempotency-Key get 429: upgrade Python clients, or send fewer keys"
+        )
+        yield NodeProblem(ProblemCode.IDEMPOTENCY_FULL, Severity.WARNING, message)
     if node.snapshots.last_refusal:
         message = f"the last snapshot failed: {node.snapshots.last_refusal}"
         yield NodeProblem(ProblemCode.SNAPSHOT_FAILED, Severity.WARNING, message)

@@ -2,10 +2,10 @@
 
 Both are in the log's directory, because of what earlier releases do there when they start:
 
-    wal/upgrade-to-3.tmp
+    wal/upgrade-to-4.tmp
         The `Progress` of an upgrade that is not finalized. Earlier releases remove every `*.tmp`,
         so a member that is rolled back and upgraded again restarts its waiting period.
-    wal/level-3.needs-raftkv-0.3-or-later.do-not-remove
+    wal/level-4.needs-raftkv-0.5-or-later.do-not-remove
         An empty file that is created when the upgrade is finalized. Earlier releases refuse to
         start if they find a file that they do not know, change nothing, and print its name.
 """
@@ -34,8 +34,8 @@ from raftkv.storage.errors import DataTooNewError
 from raftkv.storage.layout import TEMPORARY_SUFFIX, WAL
 
 #: The command level of this release, and the first release that supports it.
-LEVEL: Final = 3
-_RELEASE: Final = "0.3"
+LEVEL: Final = 4
+_RELEASE: Final = "0.5"
 
 PROGRESS: Final = f"upgrade-to-{LEVEL}{TEMPORARY_SUFFIX}"
 MARKER: Final = f"level-{LEVEL}.needs-raftkv-{_RELEASE}-or-later.do-not-remove"

@@ -24,7 +24,7 @@ from tests.e2e.scenarios.steps import (
     wait_value,
 )
 from tests.e2e.suite import Suite
-from tests.releases import FIRST, LATEST_TO_FINALIZE, RELEASES, Release, extract
+from tests.releases import FIRST, LATEST_TO_FINALIZE, RELEASES, WITH_LEVEL_3, Release, extract
 
 _KEYS = 50
 
@@ -42,8 +42,7 @@ def upgrade(suite: Suite, release: Release) -> None:
             cluster.put(f"before/{number}", str(number))
         members, pods = member_ids(cluster), pod_uids(cluster)
         suite.operator.upgrade_chart()
-        # Only this operator writes the field, so it has seen the cluster.
-        wait_value("the operator is at work", lambda: "template" in cluster.status(), True)
+        _require_at_work(suite, cluster)
         wait_changed(cluster)
         _require_same_pods(cluster, pods, "the new operator")
         with no_failed_request(suite, cluster, is_term_bound=False):
@@ -60,7 +59,10 @@ def upgrade(suite: Suite, release: Release) -> None:
             suite.client.wait_for_writes(WRITES_BETWEEN)
         if release == FIRST:
             _require_formed_without_tls(suite.cluster("released"), image)
-        _roll_operator_back(suite, cluster, source, image)
+        if release.level < WITH_LEVEL_3.level:
+            _return_to_pruning_chart(suite, cluster, source, image)
+        else:
+            _roll_chart_back(suite, cluster)
     require_same_members(cluster, members)
     lost = [n for n in range(_KEYS) if cluster.get(f"before/{n}") != str(n)]
     if lost:
@@ -85,11 +87,7 @@ def same_level(suite: Suite, release: Release) -> None:
     with no_failed_request(suite, cluster, is_term_bound=False):
         _set_image(cluster, suite.image)
         _set_image(cluster, released[1])
-    pods = pod_uids(cluster)
-    suite.operator.roll_back_chart()
-    _require_at_work(suite, cluster)
-    wait_changed(cluster)
-    _require_same_pods(cluster, pods, "the old operator")
+    _roll_chart_back(suite, cluster)
     require_same_members(cluster, members)
     cluster.discard()
     suite.uninstall_operator()
@@ -170,7 +168,15 @@ def _set_image(cluster: RaftCluster, image: str) -> None:
         raise E2EError(f"not all pods have the image {image}")
 
 
-def _roll_operator_back(suite: Suite, cluster: RaftCluster, source: Path, image: str) -> None:
+def _roll_chart_back(suite: Suite, cluster: RaftCluster) -> None:
+    pods = pod_uids(cluster)
+    suite.operator.roll_back_chart()
+    _require_at_work(suite, cluster)
+    wait_changed(cluster)
+    _require_same_pods(cluster, pods, "the old operator")
+
+
+def _return_to_pruning_chart(suite: Suite, cluster: RaftCluster, source: Path, image: str) -> None:
     """Follow the steps in docs/upgrades.md for the charts whose CRD prunes newer fields."""
     pods = pod_uids(cluster)
     cluster.patch_spec(paused=True)
@@ -218,7 +224,7 @@ LONG_SCENARIOS = (
     *(
         Scenario(f"upgrade-{item}", "from an earlier release", partial(upgrade, release=item))
         for item in RELEASES
-        if item.level < LATEST_TO_FINALIZE.level
+        if item.level <= LATEST_TO_FINALIZE.level and item != LATEST_TO_FINALIZE
     ),
     *(
         Scenario(f"upgrade-{item}", "to the same level and back", partial(same_level, release=item))

@@ -28,7 +28,14 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from raftkv.kv.commands import COMMAND_LEVEL, LEVEL_3, LEVEL_WITHOUT_LIMITS, EnableEtcd, RaiseLevel
+from raftkv.kv.commands import (
+    COMMAND_LEVEL,
+    LEVEL_3,
+    LEVEL_4,
+    LEVEL_WITHOUT_LIMITS,
+    EnableEtcd,
+    RaiseLevel,
+)
 from raftkv.kv.records import FORMAT, OLD_FORMAT
 from raftkv.node.cluster.reports import Reports
 from raftkv.node.events import HoldUpgrade
@@ -48,10 +55,10 @@ from raftkv.storage.recovery import Recovered
 from raftkv.storage.upgrade_files import Progress, mark_finalized, write_progress
 
 #: The oldest release that can read the data at each earlier level.
-_OLDEST_RELEASES: Final = {0: "0.1", LEVEL_WITHOUT_LIMITS: "0.2"}
-#: The format that a snapshot's header names at each level. Format 5 has the records of format 4,
-#: and only makes release 0.2 refuse the snapshot.
-SNAPSHOT_FORMATS: Final = {0: OLD_FORMAT, LEVEL_WITHOUT_LIMITS: FORMAT, LEVEL_3: 5}
+_OLDEST_RELEASES: Final = {0: "0.1", LEVEL_WITHOUT_LIMITS: "0.2", LEVEL_3: "0.3"}
+#: The format that a snapshot's header names at each level. Formats 5 and 6 have the layout of
+#: format 4, and only make earlier releases refuse the snapshot.
+SNAPSHOT_FORMATS: Final = {0: OLD_FORMAT, LEVEL_WITHOUT_LIMITS: FORMAT, LEVEL_3: 5, LEVEL_4: 6}
 
 # An older report cannot justify finalizing, because that member may have been rolled back since.
 _FRESH_SECONDS: Final = 1.5 * REPORT_SECONDS

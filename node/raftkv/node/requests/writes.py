@@ -14,16 +14,18 @@ other write waits behind it.
 from collections.abc import Callable
 from math import inf
 
+from raftkv.kv import slots
 from raftkv.kv.commands import (
     LEVEL_WITHOUT_LIMITS,
     SHORT_KEY_BYTES_MAX,
     LeaderCommand,
+    Once,
     decode_command,
     has_long_key,
     is_change_of_users,
     join_batch,
 )
-from raftkv.kv.outcomes import Replayed, decode_outcome, encode_outcome
+from raftkv.kv.outcomes import Replayed, SessionRequired, StaleWrite, decode_outcome, encode_outcome
 from raftkv.kv.store import AppliedEntry, Store
 from raftkv.kv.users import NO_USERS
 from raftkv.node.cluster.upkeep import NO_HOUSEKEEPING, Housekeeping, Upkeep
@@ -48,7 +50,7 @@ from raftkv.node.requests.pending import (
 )
 from raftkv.node.requests.throttle import Throttle
 from raftkv.node.settings import NodeSettings
-from raftkv.node.space.quota import Quota
+from raftkv.node.space.quota import Quota, bare_release
 from raftkv.node.space.verdict import UNSPECIFIED
 from raftkv.node.tuning import REQUEST_SECONDS, RETRY_SECONDS, SLOW_TICK_SECONDS
 from raftkv.node.waits import Wait
@@ -248,7 +250,7 @@ class Writes:
 
     # ---- once per turn ----------------------------------------------------------------------
 
-    def offer(self, raft: RawNode, store: Store, now: float) -> None:
+    def offer(self, raft: RawNode, store: Store, cluster_id: str | None, now: float) -> None:
         """Propose the held writes if this node is the leader, and forward them otherwise."""
         self._now = now
         self.throttle.is_holding = False
@@ -266,7 +268,7 @@ class Writes:
         if not has_batch and housekeeping is not NO_HOUSEKEEPING:
             self._propose(raft, store, housekeeping, [])
         while pending.held_count and wait is None:
-            batch = self._take_authorized(store)
+            batch = self._with_sessions(store, cluster_id, self._take_authorized(store))
             if not batch and self.throttle.is_holding:
                 wait = Wait.REPLICATION
             if not is_leader:
@@ -363,6 +365,8 @@ class Writes:
         for write in batch:
             size_bytes = len(write.command)
             code = quota.refuse(store, proposed_bytes + size_bytes, write.command)
+            if code is FailureCode.IDEMPOTENCY_FULL and (release := bare_release(write.command)):
+                write.command, code = release, None
             if code is None:
                 admitted.append(write)
                 proposed_bytes += size_bytes
@@ -421,6 +425,24 @@ class Writes:
                 allowed.append(write)
         return allowed
 
+    def _with_sessions(
+        self, store: Store, cluster_id: str | None, batch: list[PendingWrite]
+    ) -> list[PendingWrite]:
+        """Return ``batch`` without the writes that first need a session, which costs no commit."""
+        assert cluster_id is not None, "only a member of a cluster has a leader"
+        kept = []
+        for write in batch:
+            refusal = None
+            if slots.is_of_another_session(write.command, cluster_id):
+                refusal = _refusal_of_session(store, write.command)
+            if refusal is None:
+                kept.append(write)
+            elif write.origin is None:
+                self._settle(write, refusal)
+            else:
+                self.replies.add(write.origin, encode_outcome(refusal))
+        return kept
+
     def _finished(self, writes: list[PendingWrite]) -> list[PendingWrite]:
         """Return ``writes``, after passing their allowance on to the held ones."""
         self.throttle.finished(writes, self._now)
@@ -465,6 +487,14 @@ def _decode_reply(reply: bytes | int) -> Result:
 
 def _refusal(code: FailureCode) -> Failure:
     return Failure(code, _REFUSALS.get(code, "refused by the leader"))
+
+
+def _refusal_of_session(store: Store, data: bytes) -> SessionRequired | StaleWrite | None:
+    once = decode_command(data)
+    if not (isinstance(once, Once) and slots.uses_slot(once, store.command_level)):
+        return None
+    with store.engine.read() as reader:
+        return slots.refuse_early(reader, once, store.revision, store.log_time_ms)
 
 
 def _has_long_key(data: bytes) -> bool:

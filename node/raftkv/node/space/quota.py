@@ -5,11 +5,15 @@ space (`raftkv.node.space.verdict`) is therefore enforced here, before proposing
 to the store's replicated byte count plus the unapplied proposals. Commands that free space
 (deletes, revocations, compaction) are always admitted, and so are keepalives and releases. Commands
 are not decoded while there is space.
+
+Idempotency records have a limit of their own. Clients that choose their keys can reach it, so the
+slots of other clients (`raftkv.kv.slots`) may go on to twice the limit.
 """
 
 from typing import Final
 
-from raftkv.kv import commands, idempotency
+from raftkv.kv import commands, idempotency, slots
+from raftkv.kv.engine import Table
 from raftkv.kv.store import Store
 from raftkv.node.messages import FailureCode
 from raftkv.node.problems import ProblemCode
@@ -20,6 +24,7 @@ from raftkv.raft import ConfState, NodeId
 from raftkv.raft.configuration import Quorum
 
 _SMALL_WRITE_BYTES: Final = 256
+_SLOT_LIMIT_FACTOR: Final = 2
 
 
 class Quota:
@@ -64,8 +69,14 @@ class Quota:
             store.logical_bytes + proposed_bytes <= self.verdict.limit_bytes
             and self.verdict.level is Level.OPEN
             and not store.alarms
-            and store.once_count < self._once_count_max
-            and store.once_bytes < self._once_bytes_max
+            and self.has_space_for_keys(store)
+        )
+
+    def has_space_for_keys(self, store: Store, factor: int = 1) -> bool:
+        """Return whether the idempotency records are below ``factor`` times their limits."""
+        return (
+            store.once_count < factor * self._once_count_max
+            and store.once_bytes < factor * self._once_bytes_max
         )
 
     def refuse(self, store: Store, proposed_bytes: int, data: bytes) -> FailureCode | None:
@@ -124,10 +135,26 @@ class Quota:
 
     def _is_once_refused(self, store: Store, once: commands.Once) -> bool:
         """Return whether a new record would exceed the limits. Retries are always admitted."""
-        if store.once_count < self._once_count_max and store.once_bytes < self._once_bytes_max:
+        uses_slot = slots.uses_slot(once, store.command_level)
+        if self.has_space_for_keys(store, _SLOT_LIMIT_FACTOR if uses_slot else 1):
             return False
         with store.engine.read() as reader:
+            if uses_slot and reader.get(Table.ONCE, slots.record_key(once)) is not None:
+                return False
             return idempotency.find(reader, once)[1] is None
+
+
+def bare_release(data: bytes) -> bytes | None:
+    """Return the release or revocation in an encoded `Once`, or None if it holds something else.
+
+    These are admitted without their key if there is no space for its record. Repeating one changes
+    nothing, because tokens and lease IDs are never reused. The retry only gets 412 or 404.
+    """
+    once = commands.decode_command(data)
+    assert isinstance(once, commands.Once)
+    inner = once.command.command if isinstance(once.command, commands.Fenced) else once.command
+    is_release = isinstance(inner, commands.ReleaseLock | commands.RevokeLease)
+    return commands.encode_command(once.command) if is_release else None
 
 
 def _needs_space(part: object) -> bool:

@@ -12,6 +12,7 @@ from typing import Final, Literal, NamedTuple
 
 from raftkv.kv import outcomes
 from raftkv.kv.outcomes import PlainOutcome
+from raftkv.kv.slots import session_name
 from raftkv.node.messages import Failure, FailureCode
 
 CommitOutcome = Literal["not_committed", "committed", "unknown"]
@@ -66,6 +67,8 @@ WRONG_CLUSTER: Final = Kind("wrong_cluster", 421, "Wrong cluster")
 IDEMPOTENCY_MISMATCH: Final = Kind(
     "idempotency_mismatch", 422, "Idempotency-Key belongs to another request"
 )
+SESSION_REQUIRED: Final = Kind("session_required", 428, "Idempotency-Key needs a session")
+STALE_WRITE: Final = Kind("stale_write", 428, "Idempotency-Key is outdated", outcome="unknown")
 HEAD_TOO_LARGE: Final = Kind("head_too_large", 431, "Request headers are too large")
 OVERLOADED: Final = Kind("overloaded", 429, "Node is overloaded", True, retry_after_seconds=1)
 IDEMPOTENCY_FULL: Final = Kind(
@@ -175,6 +178,18 @@ def problem_of_outcome(outcome: PlainOutcome) -> ApiProblem | None:
             return ApiProblem(kind, template.format(outcome), revision)
         case _:
             return None
+
+
+def problem_of_session(
+    outcome: outcomes.SessionRequired | outcomes.StaleWrite, cluster_id: str
+) -> ApiProblem:
+    """Return the refusal of a write in a slot, which offers the client a new session."""
+    fields = (("session", session_name(cluster_id, outcome.ends_at_ms)),)
+    if isinstance(outcome, outcomes.SessionRequired):
+        detail = "send this write again, in the given session"
+        return ApiProblem(SESSION_REQUIRED, detail, outcome.revision, fields)
+    detail = "the cluster no longer remembers whether an earlier attempt was applied"
+    return ApiProblem(STALE_WRITE, detail, outcome.revision, fields)
 
 
 def _problem_of_txn(failed: outcomes.TxnFailed) -> ApiProblem:

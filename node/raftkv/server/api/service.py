@@ -17,7 +17,17 @@ import msgspec
 from raftkv.kv.changes import Changes, ChangesAfter
 from raftkv.kv.commands import AcquireLock, Command, encode_command
 from raftkv.kv.listing import GetLease, LeaseFound
-from raftkv.kv.outcomes import Item, LockQueued, Outcome, PlainOutcome, Replayed, Returned, Written
+from raftkv.kv.outcomes import (
+    Item,
+    LockQueued,
+    Outcome,
+    PlainOutcome,
+    Replayed,
+    Returned,
+    SessionRequired,
+    StaleWrite,
+    Written,
+)
 from raftkv.kv.ranges import Page, Range
 from raftkv.kv.users import NO_USERS, Users
 from raftkv.node.events import (
@@ -46,6 +56,7 @@ from raftkv.server.api.problems import (
     Refused,
     problem_of,
     problem_of_outcome,
+    problem_of_session,
 )
 from raftkv.server.api.settings import ApiSettings
 from raftkv.server.api.watches import WatchHub, is_isolated
@@ -204,6 +215,11 @@ class Service:
         if isinstance(reply, Written):  # the common case
             self.record_write(reply.revision)
             return Done(reply, reply.revision)
+        if isinstance(reply, SessionRequired | StaleWrite):
+            identity = self.driver.identity
+            assert identity is not None
+            assert identity.cluster_id is not None
+            raise Refused.because(problem_of_session(reply, identity.cluster_id))
         is_replay = isinstance(reply, Replayed)
         outcome = reply.outcome if isinstance(reply, Replayed) else reply
         previous: Item | msgspec.UnsetType | None = msgspec.UNSET
