@@ -8,6 +8,8 @@ import pytest
 from multidict import CIMultiDict
 from typing_extensions import override
 
+from raftkv.client.protocol.responses import Response
+from raftkv.client.protocol.wire import page_of
 from raftkv.kv.commands import Compact, DeleteRange, Put, Sweep, encode_command
 from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.kv.outcomes import Item
@@ -305,3 +307,27 @@ async def test_large_page_is_encoded_over_several_turns(
         page = (await served.ask("GET", "/v1/kv?limit=10000")).json()
     assert len(page["items"]) == len(per_turn) == COUNT
     assert max(per_turn) <= 500 < COUNT
+
+
+@pytest.mark.parametrize(
+    "query",
+    [
+        "limit=700",
+        "limit=2&keys_only=true",
+        "match=v&match_values=true&keys_only=true",
+        "delimiter=1",
+    ],
+)
+async def test_message_pack_has_the_same_page_as_json(driver: FakeDriver, query: str) -> None:
+    driver.apply(encode_command(Put(b"k\xff", b"\xfe")), encode_command(Put(b"a", b"", ttl_ms=9)))
+    pages = []
+    async with serving(driver) as served, aiohttp.ClientSession() as session:
+        for accept in ("*/*", "application/vnd.msgpack, application/json"):
+            url = f"http://127.0.0.1:{served.port}/v1/kv?order=desc&{query}"
+            async with session.get(url, headers={"Accept": accept}) as got:
+                headers = {b"content-type": got.content_type.encode()}
+                pages.append((got.content_type, page_of(Response(200, headers, await got.read()))))
+    (usual_type, usual), (packed_type, packed) = pages
+    assert (usual_type, packed_type) == ("application/json", "application/vnd.msgpack")
+    assert usual.items
+    assert packed == usual

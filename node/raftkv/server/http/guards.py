@@ -9,7 +9,7 @@ Both are evaluated when the command is applied, so concurrent retries get a sing
 """
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from hashlib import blake2b
 from typing import Final, NamedTuple, TypeVar
 from urllib.parse import unquote_to_bytes
@@ -19,7 +19,7 @@ from multidict import istr
 from raftkv.kv.commands import LEVEL_3, Fenceable, Fenced, LockCommand, Once, ScopedOnce
 from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.server.api.problems import BAD_HEADER, Refused
-from raftkv.server.auth.access import ReadKey
+from raftkv.server.auth.access import Caller, ReadKey
 from raftkv.server.http.calls import Headers, Request
 
 # The minimum time for which a result can be replayed; log time never runs ahead of real time. The
@@ -59,10 +59,21 @@ class Guards(NamedTuple):
             inner = Fenced(*self.fence, command)
         if self.idempotency_key is None:
             return inner
-        fields = self.idempotency_key, fingerprint(request, body), IDEMPOTENCY_KEEP_MS, inner
-        if scope := scope_of(request):
-            return ScopedOnce(*fields, caller=_hash(str(request.who)), scope=scope)
-        return Once(*fields)
+        digest = fingerprint(request, body)
+        return once(inner, self.idempotency_key, digest, request, request.command_level)
+
+
+def once(
+    command: Fenceable | LockCommand | Fenced,
+    key: bytes,
+    digest: bytes,
+    caller: Caller,
+    command_level: int,
+) -> Once:
+    """Wrap ``command`` in an idempotency key. ``digest`` is the request's fingerprint."""
+    if scope := scope_of(caller, command_level):
+        return ScopedOnce(key, digest, IDEMPOTENCY_KEEP_MS, command, _hash(str(caller.who)), scope)
+    return Once(key, digest, IDEMPOTENCY_KEEP_MS, command)
 
 
 #: The guards of a write that has neither header, which is the common case.
@@ -89,17 +100,17 @@ def refuse_guards(headers: Headers) -> None:
             raise Refused(BAD_HEADER, f"this call does not accept {name}")
 
 
-def scope_of(request: Request) -> bytes:
+def scope_of(caller: Caller, command_level: int) -> bytes:
     """Return the scope of the caller's idempotency keys (see `raftkv.kv.idempotency`).
 
     It is empty for an anonymous caller, and for all callers until the upgrade is finalized.
     """
-    if request.command_level < LEVEL_3 or request.identify is None:
+    if command_level < LEVEL_3 or caller.identify is None or caller.who is None:
         return b""
-    principal = request.identify()
+    principal = caller.identify()
     if principal.is_static_token:
         return _hash(str(sorted({(int(each.role), each.prefix) for each in principal.grants})))
-    return _hash(str(request.who))
+    return _hash(str(caller.who))
 
 
 def _hash(text: str) -> bytes:
@@ -108,20 +119,22 @@ def _hash(text: str) -> bytes:
 
 def fingerprint(request: Request, body: bytes) -> bytes:
     """Hash the parts of a request that can affect its outcome into 16 bytes."""
-    digest = blake2b(digest_size=16)
     headers = request.headers
-    for name in (_IF_MATCH, _IF_NONE_MATCH, _FENCE):
-        lines = ",".join(headers.getall(name, []))
-        _add(digest.update, lines.encode("utf-8", "surrogateescape"))
-    for part in (request.method.encode(), request.target.encode(), body):
-        _add(digest.update, part)
+    conditions = [
+        ",".join(headers.getall(name, [])).encode("utf-8", "surrogateescape")
+        for name in (_IF_MATCH, _IF_NONE_MATCH, _FENCE)
+    ]
+    return fingerprint_of(request.method.encode(), request.target.encode(), body, conditions)
+
+
+def fingerprint_of(
+    method: bytes, target: bytes, body: bytes, conditions: Sequence[bytes] = (b"", b"", b"")
+) -> bytes:
+    # Each part follows its length, so that different requests cannot produce the same input.
+    start = b"".join([len(part).to_bytes(8) + part for part in (*conditions, method, target)])
+    digest = blake2b(start + len(body).to_bytes(8), digest_size=16)
+    digest.update(body)
     return digest.digest()
-
-
-def _add(update: Callable[[bytes], None], part: bytes) -> None:
-    """Add a length-prefixed part, so that different requests cannot produce the same input."""
-    update(len(part).to_bytes(8, "big"))
-    update(part)
 
 
 def _idempotency_key(lines: Sequence[str]) -> bytes:

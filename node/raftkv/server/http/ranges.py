@@ -1,6 +1,6 @@
 """Key ranges: `/v1/kv`.
 
-A range is read in short chunks. A JSON page ends at its size limits, while an NDJSON stream covers
+A range is read in short chunks. A page ends at its size limits, while an NDJSON stream covers
 the whole range. A cursor holds the pinned revision, the position and a checksum of its range; the
 client repeats the other parameters.
 """
@@ -10,6 +10,7 @@ import time
 import zlib
 from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import dataclass
+from itertools import chain
 from typing import Final
 
 import msgspec
@@ -22,7 +23,7 @@ from raftkv.node.events import Consistency
 from raftkv.server.api import problems as p
 from raftkv.server.api.problems import BAD_HEADER, BAD_PARAMETER, Kind, Refused, quoted
 from raftkv.server.api.search import Search
-from raftkv.server.api.service import KEYS_REMOVED_MAX, Service, resumed
+from raftkv.server.api.service import KEYS_REMOVED_MAX, Reading, Service, resumed
 from raftkv.server.auth.access import ReadRange, WriteRange
 from raftkv.server.driver import HowToRead
 from raftkv.server.http import parameters as take
@@ -32,6 +33,7 @@ from raftkv.server.http.calls import (
     CLIENT,
     JSON,
     LINES,
+    MESSAGE_PACK,
     Headers,
     Request,
     Response,
@@ -115,6 +117,7 @@ class RangeRead:
     search: Search | None = None
     match_limit: int = 0  # a search counts matches, while ``first.limit`` counts scanned keys
     keys_only: bool = False
+    as_message_pack: bool = False
 
     def item_body(self, item: Item) -> object:
         """Return ``item`` in the form of a `ListedItem`."""
@@ -146,18 +149,19 @@ async def read_range(service: Service, request: Request) -> Response:
     if parsed.search is not None:
         page = await parsed.search.find(service, first, page, parsed.match_limit, deadline)
         request.recheck()
-        return found_response(reading, await _page_body(parsed, [page]))
+        return await _page_response(parsed, reading, [page])
     if first.count_only:
         total = await service.counts.total(first, page, page.count, deadline - time.monotonic())
         return found_response(reading, {"revision": page.revision, "count": total})
-    pages, count, size = [page], page.count, _size_of(page)
-    while page.resume is not None and count < first.limit and size < PAGE_BYTES_MAX:
+    pages, count, size = [page], page.count, 0
+    while page.resume is not None and count < first.limit:
+        if (size := size + _size_of(page)) >= PAGE_BYTES_MAX:
+            break
         left = first.limit - count
         page = await service.next_page(first, page, left, deadline - time.monotonic())
         pages.append(page)
         count += page.count
-        size += _size_of(page)
-    return found_response(reading, await _page_body(parsed, pages))
+    return await _page_response(parsed, reading, pages)
 
 
 async def _lines(
@@ -224,7 +228,10 @@ def parse_range(query: str, accept: list[str]) -> RangeRead:
         )
     if as_lines and first.count_only:
         raise Refused(BAD_PARAMETER, "count_only cannot be streamed: accept application/json")
-    return RangeRead(first, how, as_lines, checksum, search, limit, not with_values)
+    as_message_pack = prefers(MESSAGE_PACK, JSON, accept)
+    return RangeRead(
+        first, how, as_lines, checksum, search, limit, not with_values, as_message_pack
+    )
 
 
 def _parse_search(text: Mapping[str, str], *, as_lines: bool) -> Search | None:
@@ -269,17 +276,22 @@ def _at_cursor(first: kv.Range, cursor: _Cursor, checksum: int) -> kv.Range:
     return resumed(first, cursor.revision, cursor.place, first.limit)
 
 
-async def _page_body(parsed: RangeRead, pages: list[kv.Page]) -> dict[str, object]:
-    """Combine chunks into the body of a `Page`."""
-    revision = pages[0].revision
-    items = [item for page in pages for item in page.items]
-    prefixes = [prefix for page in pages for prefix in page.prefixes]
-    return {
-        "revision": revision,
-        "items": [msgspec.Raw(text) async for text in elements(items, parsed.item_body)],
-        "prefixes": [msgspec.Raw(text) async for text in elements(prefixes, _prefix_body)],
-        "next_cursor": parsed.cursor(pages[-1]),
-    }
+async def _page_response(
+    parsed: RangeRead, reading: Reading[kv.Page], pages: list[kv.Page]
+) -> Response:
+    """Combine chunks into a `Page`."""
+    items = list(chain.from_iterable(page.items for page in pages))
+    prefixes = list(chain.from_iterable(page.prefixes for page in pages))
+    body: dict[str, object] = {"revision": pages[0].revision, "items": items, "prefixes": prefixes}
+    body["next_cursor"] = parsed.cursor(pages[-1])
+    if parsed.as_message_pack:
+        # Bytes need no encoding here, so the whole page takes a single call.
+        if parsed.keys_only and parsed.first.with_values:  # a search has read them
+            body["items"] = [msgspec.structs.replace(item, value=b"") for item in items]
+        return Response(200, read_headers(reading, MESSAGE_PACK), msgspec.msgpack.encode(body))
+    body["items"] = [msgspec.Raw(text) async for text in elements(items, parsed.item_body)]
+    body["prefixes"] = [msgspec.Raw(text) async for text in elements(prefixes, _prefix_body)]
+    return found_response(reading, body)
 
 
 def _page_lines(parsed: RangeRead, page: kv.Page) -> bytes:
@@ -289,9 +301,8 @@ def _page_lines(parsed: RangeRead, page: kv.Page) -> bytes:
 
 def _size_of(page: kv.Page) -> int:
     """Return the size that counts toward `PAGE_BYTES_MAX`."""
-    return sum(len(item.key) + len(item.value) for item in page.items) + sum(
-        len(prefix) for prefix in page.prefixes
-    )
+    sizes = [len(item.key) + len(item.value) for item in page.items]
+    return sum(sizes) + sum(map(len, page.prefixes))
 
 
 def _prefix_body(prefix: bytes) -> Prefix:
@@ -362,7 +373,7 @@ ROUTES: Final = (
         CLIENT,
         read_range,
         "list a range of keys, in pages or as a stream",
-        {200: {JSON: Page, LINES: "text"}},
+        {200: {JSON: Page, MESSAGE_PACK: "binary", LINES: "text"}},
         query=_READ_PARAMETERS,
         problems=(p.FUTURE_REVISION, p.COMPACTED),
         is_read=True,

@@ -5,11 +5,13 @@ import re
 from collections.abc import Iterator
 from contextlib import AsyncExitStack
 from itertools import pairwise
+from unittest.mock import patch
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from raftkv.kv.commands import COMMAND_LEVEL
 from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.kv.outcomes import (
     ConditionFailed,
@@ -181,7 +183,7 @@ QUERIES = (
     "?op=append", "?op=increment", "?op=increment&by=-5", "?by=1", "?consistency=local",
     "?consistency=bounded&max_stale=5s", "?min_revision=100", "?revision=101", "?revision=9999",
     "?lease=0000000000000065", "?redirect=true", "?x=1", "?prev=true&prev=true", "?prev=%74rue",
-    "?after=1&wait=1ms", "?timeout=%FF",
+    "?after=1&wait=1ms", "?timeout=%FF", "?timeout=2500ms", "?timeout=61s", "?timeout=1s&prev=true",
 )  # fmt: skip
 HEADERS = (
     "Accept: */*", "Accept: application/json", "accept: application/json;q=0.5, text/html",
@@ -301,6 +303,26 @@ def test_outcomes_of_writes(both: Both) -> None:
             served.driver.outcomes.append(outcome)
         (answer,) = both.compare(([put], 1))
         assert answer.startswith(b"HTTP/1.1 ")
+
+
+@pytest.mark.parametrize("path", ["kv/a", "kv/a%3A%FF?timeout=2500ms", "kv/%zz", "kv/?timeout=1s"])
+@pytest.mark.parametrize(
+    "headers",
+    [
+        ["Idempotency-Key: 1"],
+        ["If-Match: *", "Idempotency-Key: 1"],
+        ["Idempotency-Key: 1", "Idempotency-Key: 2"],
+        ["Idempotency-Key: " + "x" * 129],
+    ],
+    ids=["only", "with a condition", "twice", "too long"],
+)
+def test_key_in_the_last_line(both: Both, path: str, headers: list[str]) -> None:
+    """Both paths must give the write the same fingerprint, or its retry could be refused."""
+    both.pair.reset()
+    last_lines = "".join(f"\r\n{line}" for line in headers).encode() + b"\r\n\r\n"
+    plain = request("PUT", path, [], b"v", has_token=True)
+    with patch.object(type(both.pair.fast.driver), "command_level", COMMAND_LEVEL):
+        both.compare(([plain.replace(b"\r\n\r\n", last_lines)], 1))
 
 
 def test_items_of_every_kind(both: Both) -> None:

@@ -197,7 +197,7 @@ def test_results_are_cached_except_for_secrets_and_unique_headers() -> None:
     for extra in (b"Authorization: Bearer x\r\n", b"Idempotency-Key: x\r\n", b"X-Trace: 1\r\n"):
         assert parser.parse(HOST + extra) is not None
     assert parser.parse(b"Host: evil.example\r\n") is None
-    assert list(parser.known) == [usual]
+    assert list(parser.known) == [usual, HOST]  # the lines before the key
     for number in range(5000):
         parser.parse(HOST + b"User-Agent: %d\r\n" % number)
     assert len(parser.known) <= 1024

@@ -10,14 +10,14 @@ import re
 import time
 from collections.abc import Callable
 from email.utils import formatdate
-from functools import partial
+from functools import lru_cache, partial
 from http import HTTPStatus
 from time import perf_counter
 from typing import Final, NoReturn
 
 from typing_extensions import override
 
-from raftkv.kv.commands import Put, encode_command
+from raftkv.kv.commands import LEVEL_3, Once, Put, encode_command
 from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.kv.outcomes import Item, Outcome, Written
 from raftkv.node.events import (
@@ -34,10 +34,11 @@ from raftkv.server.api.problems import INTERNAL, ApiProblem, Refused
 from raftkv.server.api.service import Done, Reading, Service, reading
 from raftkv.server.auth.access import ANONYMOUS, Caller, ReadKey, WriteKey
 from raftkv.server.auth.audit import CLIENT_LEFT, AuditEvent
-from raftkv.server.driver import LINEARIZABLE, Driver
-from raftkv.server.http.bodies import lease_text
+from raftkv.server.driver import LINEARIZABLE, Driver, HowToRead
+from raftkv.server.http.bodies import lease_text, text_of
 from raftkv.server.http.calls import Request, Response, encode
 from raftkv.server.http.fast.headers import Block
+from raftkv.server.http.guards import fingerprint_of, once
 from raftkv.server.http.keys import (
     Read,
     Write,
@@ -50,6 +51,7 @@ from raftkv.server.http.keys import (
     write_key,
     written_response,
 )
+from raftkv.server.http.parameters import key_of_path, parse_read_query
 from raftkv.server.http.routes import Api
 from raftkv.server.metrics import Metrics
 
@@ -59,6 +61,7 @@ _LOG: Final = logging.getLogger(__name__)
 Label = tuple[str, str]
 
 _KEYS: Final = b"/v1/kv/"
+_ONLY_TIMEOUT: Final = re.compile(rb"timeout=[0-9a-z.]{1,20}")
 _GET: Final = ("/v1/kv/{key}", "GET")
 _PUT: Final = ("/v1/kv/{key}", "PUT")
 
@@ -106,19 +109,19 @@ Completed = Callable[[Exchange, Result], None]
 
 
 class PlainRead(Exchange):
-    """`GET` of a key without options: linearizable, raw value."""
+    """`GET` of a key without options, except a timeout: linearizable, raw value."""
 
-    __slots__ = ()
+    __slots__ = ("how",)
+    how: HowToRead
 
     @override
     def submit(self, driver: Driver, body: bytes) -> None:
         assert not body
-        request = driver.read_request(Get(self.key), LINEARIZABLE, self.caller.authorize)
-        self._submit(driver, request)
+        self._submit(driver, driver.read_request(Get(self.key), self.how, self.caller.authorize))
 
     @override
     def respond(self, service: Service, result: Result) -> Response:
-        return _read_response(Read(self.key), result)
+        return _read_response(Read(self.key, self.how), result)
 
 
 class AnyRead(Exchange):
@@ -145,16 +148,25 @@ class AnyRead(Exchange):
 
 
 class PlainPut(Exchange):
-    """`PUT` of a key without options."""
+    """`PUT` of a key without options, except a timeout and an Idempotency-Key."""
 
-    __slots__ = ()
+    __slots__ = ("idempotency_key", "target", "timeout_seconds")
+    idempotency_key: bytes | None
+    target: bytes
+    timeout_seconds: float
 
     is_write = True
 
     @override
     def submit(self, driver: Driver, body: bytes) -> None:
-        command = encode_command(Put(self.key, body))
-        request = driver.write_request(command, LINEARIZABLE.timeout_seconds, self.caller.authorize)
+        put = Put(self.key, body)
+        command: Put | Once = put
+        if self.idempotency_key is not None:
+            digest = fingerprint_of(b"PUT", self.target, body)
+            command = once(put, self.idempotency_key, digest, self.caller, driver.command_level)
+        request = driver.write_request(
+            encode_command(command), self.timeout_seconds, self.caller.authorize
+        )
         self._submit(driver, request)
 
     @override
@@ -222,28 +234,38 @@ class Exchanges:
         Return None if the request is not served here, or would be rejected.
         """
         method, target = line.groups()
-        is_read = method == b"GET" and block.is_plain_read
-        is_put = method == b"PUT" and block.is_plain_write
-        if (
-            not ((is_read or is_put) and target.startswith(_KEYS))
-            or b"?" in target
-            or b"%" in target
-        ):
+        path, _, query = target.partition(b"?")
+        if method == b"GET":
+            is_plain = block.is_plain_read
+        else:
+            # Below level 3, `Api.admit` decides whose record a key may find.
+            is_keyed = block.only_key is not None and self._driver.command_level >= LEVEL_3
+            is_plain = method == b"PUT" and (block.is_plain_write or is_keyed)
+        how = _only_timeout(query) if is_plain and path.startswith(_KEYS) else None
+        if how is None:
             return self._any(completed, method.decode(), target.decode(), block, certified)
-        key, callers = target[len(_KEYS) :], self._api.callers
-        if len(key) > KEY_BYTES_MAX or block.body_bytes > (self._value_bytes_max if is_put else 0):
+        try:
+            key = path[len(_KEYS) :]
+            if b"%" in key or not 0 < len(key) <= KEY_BYTES_MAX:
+                key = key_of_path(key.decode())
+            exchange: PlainRead | PlainPut
+            if method == b"GET":
+                exchange = PlainRead(completed, _GET, key, block.body_bytes, perf_counter())
+                exchange.how = how
+            else:
+                exchange = PlainPut(completed, _PUT, key, block.body_bytes, perf_counter())
+                exchange.idempotency_key, exchange.target = block.only_key, target
+                exchange.timeout_seconds = how.timeout_seconds
+            # Credentials matter on an open listener too, because users may be enabled meanwhile.
+            callers = self._api.callers
+            if block.credentials or certified is not None or not callers.is_open:
+                exchange.caller = Caller()
+                callers.attach(exchange.caller, block.credentials, certified)
+                exchange.caller.must_be_allowed((WriteKey if exchange.is_write else ReadKey)(key))
+        except Refused:
             return None
-        kind, label, access = (PlainPut, _PUT, WriteKey) if is_put else (PlainRead, _GET, ReadKey)
-        exchange = kind(completed, label, key, block.body_bytes, perf_counter())
-        # Credentials matter on an open listener too, because users may be enabled in the meantime.
-        if block.credentials or certified is not None or not callers.is_open:
-            exchange.caller = Caller()
-            callers.attach(exchange.caller, block.credentials, certified)
-            try:
-                exchange.caller.must_be_allowed(access(key))
-            except Refused:
-                return None
-        return exchange
+        body_bytes_max = self._value_bytes_max if exchange.is_write else 0
+        return exchange if block.body_bytes <= body_bytes_max else None
 
     def _any(
         self, completed: Completed, method: str, target: str, block: Block, certified: str | None
@@ -321,6 +343,21 @@ class Exchanges:
         response = self._api.failed(problem)
         self._observe(*exchange.label, response.status, perf_counter() - exchange.started_at)
         return self._wire.response(response, closes=True)
+
+
+def _only_timeout(query: bytes) -> HowToRead | None:
+    """Return the options of a query that has none but a valid timeout, or else None."""
+    if not query:
+        return LINEARIZABLE
+    return _parse_timeout(query) if _ONLY_TIMEOUT.fullmatch(query) else None
+
+
+@lru_cache(maxsize=256)
+def _parse_timeout(query: bytes) -> HowToRead | None:
+    try:
+        return parse_read_query(query.decode())[0]
+    except Refused:
+        return None
 
 
 def log_bug(error: Exception) -> None:
@@ -401,9 +438,9 @@ class Wire:
         )
 
     def written(self, key: bytes, outcome: Written, *, closes: bool) -> bytes:
-        """Render a 200 or 201 for a stored ASCII ``key``."""
+        """Render a 200 or 201 for a stored ``key``."""
         revision = outcome.revision
-        body = encode(WrittenBody(key.decode("ascii"), "utf-8", revision, outcome.version))
+        body = encode(WrittenBody(*text_of(key), revision, outcome.version))
         template = self._created if outcome.version == 1 else self._replaced
         return template % (
             revision,

@@ -6,7 +6,8 @@ Apart from one plain Content-Length, nothing may affect the framing or the conne
 unrecognized request is not an error; it is left to aiohttp.
 
 Most clients send the same headers with every request, so results are cached by header block, unless
-the block is specific to one request or user.
+the block is specific to one request or user. An Idempotency-Key differs on every request, so if it
+comes last, as in our own client's writes, the lines before it are cached instead.
 """
 
 import re
@@ -34,6 +35,8 @@ match_line: Final[Callable[[bytes, int], re.Match[bytes] | None]] = re.compile(
     rb" HTTP/1\.1\r\n"
 ).match
 _HEADER: Final = re.compile(rb"([A-Za-z][A-Za-z0-9\-]*): ?([!-~](?:[ !-~]*[!-~])?)\r\n")
+_KEY_LINE: Final = b"\r\nIdempotency-Key: "
+_LAST_KEY: Final = re.compile(rb"[!-~]{1,128}\r\n")
 _LENGTH: Final = re.compile(rb"0|[1-9][0-9]{0,9}")
 _METHODS: Final = (b"GET /v1/k", b"PUT /v1/k", b"DELETE /v1/k", b"POST /v1/k")
 # Complete lines, or the start of one, without any forbidden bytes.
@@ -92,6 +95,8 @@ class Block(NamedTuple):
     #: Whether no other header changes the meaning of a read, or of a write.
     is_plain_read: bool
     is_plain_write: bool
+    #: The Idempotency-Key, if the headers are those of a plain write apart from it.
+    only_key: bytes | None = None
 
 
 class HeaderParser:
@@ -105,6 +110,17 @@ class HeaderParser:
 
     def parse(self, block: bytes) -> Block | None:
         """Parse complete lines, each ending in CRLF. Return None if they are not recognized."""
+        before, has_key, last = block.rpartition(_KEY_LINE)
+        if has_key and _LAST_KEY.fullmatch(last):
+            before, key = before + b"\r\n", last[:-2]
+            rest = self.known.get(before) or self._parse_lines(before)
+            if rest is not None and rest.is_plain_write and len(rest.headers) < _HEADERS_MAX:
+                headers = CIMultiDict(rest.headers)
+                headers.add("Idempotency-Key", key.decode("ascii"))
+                return Block(headers, rest.body_bytes, rest.credentials, False, False, key)
+        return self._parse_lines(block)
+
+    def _parse_lines(self, block: bytes) -> Block | None:
         headers: CIMultiDict[str] = CIMultiDict()
         names: set[str] = set()
         position = 0
