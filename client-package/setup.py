@@ -23,15 +23,17 @@ PARTS = (
 ALIASES = """
 for _name, _module in tuple(sys.modules.items()):
     if _name.startswith("raftkv_client.client."):
-        _part = _name.rpartition(".")[2]
-        globals()[_part] = sys.modules[f"{__name__}.{_part}"] = _module
+        _part = _name.removeprefix("raftkv_client.client.")
+        sys.modules[f"{__name__}.{_part}"] = _module
+        if "." not in _part:
+            globals()[_part] = _module
 """
 
 
 def make_sources(target: Path) -> None:
     """Copy the modules and rewrite their imports to the new package name."""
     shutil.rmtree(target, ignore_errors=True)
-    parts = [SOURCES / part for part in PARTS] + sorted((SOURCES / "client").glob("*.py"))
+    parts = [SOURCES / part for part in PARTS] + sorted((SOURCES / "client").rglob("*.py"))
     for part in parts:
         text = re.sub(r"(?m)^( *from) raftkv\b", r"\1 raftkv_client", part.read_text())
         copy = target / "raftkv_client" / part.relative_to(SOURCES)

@@ -144,7 +144,7 @@ def _session_store(config: pytest.Config) -> "LocalCluster":
 
 @contextmanager
 def _running(size: int) -> Iterator["LocalCluster"]:
-    from raftkv.client.isolation import isolated  # noqa: PLC0415
+    from raftkv.client.transport.isolation import isolated  # noqa: PLC0415
     from raftkv.testing import LocalCluster  # noqa: PLC0415
 
     with (

@@ -14,7 +14,7 @@ from raftkv.cli import common, ls
 from raftkv.cli.main import main
 from raftkv.cli.printing import printable
 from raftkv.client import Client, Page, UnreachableError
-from raftkv.client.transport import Transport
+from raftkv.client.transport.base import Transport
 from raftkv.kv.commands import Append, Condition, Delete, Once, Put, encode_command
 from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.node.events import Consistency

@@ -12,6 +12,8 @@ from tests.client.real_node import real_node
 
 WAIT_SECONDS = 60
 
+NO_SESSION = "raftkv:" + "0" * 20
+
 
 def until(condition):
     """Poll until another thread or process makes the condition true."""
@@ -47,6 +49,15 @@ def break_lock(node, name):
     """Take a lock away from its holder, unless it has expired already."""
     if token := lock_tokens(node).get(name):
         node.call("DELETE", f"/v1/locks/{name}?token={token}")
+
+
+async def open_session(client, node):
+    """Let the client get its session, so that a fault hits its next write and not that exchange."""
+    while not node.relay.requests or node.relay.requests[-1].headers.get(
+        "Idempotency-Key", NO_SESSION
+    ).startswith(NO_SESSION):
+        await client.delete("a key that does not exist")
+    node.relay.requests.clear()
 
 
 def requests_to(node, path):

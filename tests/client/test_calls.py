@@ -9,6 +9,7 @@ from urllib.parse import unquote_to_bytes
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from yarl import URL
 
 from raftkv.client import Client, Deleted, Written
 from raftkv.client.errors import (
@@ -18,7 +19,8 @@ from raftkv.client.errors import (
     RequestFailedError,
     UnreachableError,
 )
-from raftkv.client.wire import key_path, parse_endpoint
+from raftkv.client.protocol.origin import parse_endpoint
+from raftkv.client.protocol.wire import key_path
 from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.node.events import Consistency
 from raftkv.node.messages import Failure, FailureCode
@@ -26,7 +28,7 @@ from raftkv.server.http.parameters import key_of_base64url, key_of_path
 from tests.addresses import REFUSED
 from tests.client.fault_relay import Fault, Scripted, in_turn, refusal
 from tests.client.real_node import real_node
-from tests.client.support import write_token_file
+from tests.client.support import open_session, write_token_file
 from tests.server.http.fake_driver import FakeDriver
 from tests.server.http.harness import Served, serving
 
@@ -117,7 +119,7 @@ async def test_readable_keys_are_sent_verbatim(key: bytes) -> None:
     ],
 )
 def test_endpoints(text: str, url: str) -> None:
-    assert str(parse_endpoint(text).origin()) == url
+    assert str(parse_endpoint(text)) == url
 
 
 @pytest.mark.parametrize("text", ["", "http://", "ftp://db", "http://db/path", "db:port", ":7400"])
@@ -154,10 +156,10 @@ async def test_fail_fast_raises_immediately_when_no_endpoint_listens() -> None:
 
 
 async def test_dns_failure_names_the_host(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def resolve(*_args: object, **_kwargs: object) -> None:
+    def resolve(*_args: object, **_kwargs: object) -> None:
         raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
 
-    monkeypatch.setattr("aiohttp.resolver.DefaultResolver.resolve", resolve)
+    monkeypatch.setattr("socket.getaddrinfo", resolve)
     async with Client(["http://nosuch.invalid:7400"], fail_fast=True) as client:
         with pytest.raises(UnreachableError, match=r"resolve nosuch\.invalid"):
             await client.get(b"k")
@@ -205,12 +207,16 @@ async def test_retry_after_is_honoured() -> None:
 
 @asynccontextmanager
 async def connected_to(node, *, timeout_seconds=60, **options):
-    """Yield a client that has a connection in its pool, and has sent nothing else."""
+    """Yield a client that has a session and a connection, with no request on record."""
     async with Client(
         [node.url], timeout_seconds=timeout_seconds, prefer_leader=False, **options
     ) as client:
         with suppress(AccessError):
-            await client.status()
+            await (
+                client.delete(b"other")
+                if options.get("retry_writes") is False
+                else open_session(client, node)
+            )
         node.relay.requests.clear()
         yield client
 
@@ -377,3 +383,25 @@ async def test_write_timeout_is_an_unknown_outcome() -> None:
 async def test_unopened_client_raises() -> None:
     with pytest.raises(RuntimeError, match="context manager"):
         await Client([REFUSED]).get(b"k")
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "db",
+        "HTTP://DB:80/",
+        "https://db:443",
+        "https://db:80",
+        "[::1]:7400",
+        "http://ann:pw@db:1",
+        "straße.example:1",
+    ],
+)
+def test_endpoint_means_the_same_as_its_url(text: str) -> None:
+    url = URL(text if "://" in text else f"http://{text}").origin()
+    origin = parse_endpoint(text)
+    assert (origin, origin.authority) == (
+        (url.scheme, url.raw_host, url.port),
+        url.host_port_subcomponent,
+    )
+    assert Client([url]).endpoints == (URL(str(url)),)

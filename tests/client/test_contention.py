@@ -8,10 +8,10 @@ import pytest
 
 from raftkv.client import Lease, Lock, Term
 from raftkv.client.calls import Caller
-from raftkv.client.home import Home
 from raftkv.client.keepalive import KeptAlive, _LostEvent
 from raftkv.client.lock_queue import Waiter
-from raftkv.client.loop_thread import LoopThread
+from raftkv.client.runtime.home import Home
+from raftkv.client.runtime.loop_thread import LoopThread
 from tests.client.contention import contend
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(400)]

@@ -59,6 +59,34 @@ client.close()
 assert client.increment("n") == 6
 """
 
+# Nothing has created gevent's hub before the first call.
+FIRST_CALL = """
+from gevent import monkey; monkey.patch_all()
+import sys
+from raftkv.client import SyncClient
+
+client = SyncClient(sys.argv[1], timeout_seconds=60)
+"""
+FIRST_LOCK = f"""{FIRST_CALL}
+with client.lock("jobs"), client.watch(key="k"):
+    pass
+"""
+MANY_GREENLETS = f"""{FIRST_CALL}
+client.put("k", "v")
+import gevent, resource
+
+resource.setrlimit(resource.RLIMIT_NOFILE, (256, 256))
+calls = [gevent.spawn(client.increment, "n") for _ in range(1000)]
+counts = gevent.joinall(calls, raise_error=True)
+assert sorted(each.value for each in counts) == list(range(1, 1001))
+
+# The response to a call that has timed out must not reach the next one.
+with gevent.Timeout(0.05, False):
+    client.wait_for_change("late", after=client.revision)
+client.put("late", "v")
+assert client.status()["name"]
+"""
+
 # Python 3.12.1 starts no thread once the main thread has ended. This does the same to any version.
 EXIT = f"""{SETTINGS}
 import atexit
@@ -76,7 +104,11 @@ atexit.register(setattr, threading.Thread, "start", refuse)
 
 @pytest.mark.long
 @pytest.mark.process
-@pytest.mark.parametrize("program", [FORK, GEVENT, EXIT], ids=["fork", "gevent", "exit"])
+@pytest.mark.parametrize(
+    "program",
+    [FORK, GEVENT, FIRST_LOCK, MANY_GREENLETS, EXIT],
+    ids=["fork", "gevent", "first lock", "many greenlets", "exit"],
+)
 def test_program_runs_without_errors(raftkv_server, program):
     url = raftkv_server.url.replace("127.0.0.1", "localhost")
     command = [sys.executable, "-Wignore::DeprecationWarning", "-c", program, url]

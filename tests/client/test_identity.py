@@ -8,7 +8,7 @@ from click.testing import CliRunner
 
 from raftkv.cli.main import main
 from raftkv.client import AccessError, Client, UnreachableError, ssl_context
-from raftkv.client import identity as module
+from raftkv.client.transport import identity as module
 from tests.addresses import REFUSED
 from tests.certificates import Authority
 from tests.client.real_node import real_node

@@ -3,10 +3,10 @@
 import asyncio
 import json
 from collections.abc import Iterator
+from math import inf
 from random import Random
 
 import pytest
-from yarl import URL
 
 from raftkv.client import (
     AccessError,
@@ -16,11 +16,13 @@ from raftkv.client import (
     RequestFailedError,
     UnreachableError,
 )
-from raftkv.client.endpoints import EndpointPool
+from raftkv.client.protocol.endpoints import Endpoints
+from raftkv.client.protocol.origin import parse_endpoint
 from tests.addresses import REFUSED, blackhole
 from tests.client.fault_relay import Fault, Scripted, in_turn, refusal
 from tests.client.real_node import real_cluster, real_node
-from tests.client.support import write_token_file
+from tests.client.support import open_session, write_token_file
+from tests.server.waiting import until
 
 # Beyond every deadline, and longer than a test may run.
 MUCH_LATER = {"Retry-After": "3600"}
@@ -57,6 +59,7 @@ def token_file(tmp_path):
 async def test_write_is_executed_once_despite_lost_responses(node, fault):
     start = node.revision
     async with client_of(node) as client:
+        await open_session(client, node)
         for number in range(1, 4):
             node.relay.faults = in_turn(fault)
             assert await client.increment(b"n") == number
@@ -153,7 +156,7 @@ async def test_call_succeeds_if_the_node_returns_before_the_deadline(node):
 
 
 def test_backoff_is_jittered_exponential_and_bounded() -> None:
-    pool = EndpointPool((URL("http://a"),), Random(7))
+    pool = Endpoints((parse_endpoint("http://a"),), Random(7))
     waits = []
     endpoint, _ = pool.pick(100.0)
     for _ in range(60):
@@ -168,13 +171,17 @@ def test_backoff_is_jittered_exponential_and_bounded() -> None:
 
 
 def test_failed_endpoints_rotate() -> None:
-    a, b, c = urls = (URL("http://a"), URL("http://b"), URL("http://c"))
-    pool = EndpointPool(urls, Random(7))
+    a, b, c = urls = (
+        parse_endpoint("http://a"),
+        parse_endpoint("http://b"),
+        parse_endpoint("http://c"),
+    )
+    pool = Endpoints(urls, Random(7))
     asked = []
     for _ in range(3):
         endpoint, wait_seconds = pool.pick(100.0)
         assert wait_seconds == 0
-        asked.append(endpoint.url)
+        asked.append(endpoint.origin)
         pool.failed(endpoint, 100.0)
     assert asked == [a, b, c]
     best, wait_seconds = pool.pick(100.0)
@@ -225,10 +232,8 @@ async def test_failed_leader_is_no_longer_preferred(follower_and_leader):
 async def assert_no_leader_is_preferred(node):
     async with client_of(node, prefer_leader=True) as client:
         await client.put(b"k", b"1")
-        search = client._leader_search
-        assert search is not None
-        await search
-        assert client._transport.pool.leader is None
+        await until("the search to end", lambda: 0 < client._next_search_at < inf, 60)
+        assert client._transport.context.endpoints.leader is None
 
 
 @pytest.mark.parametrize(
@@ -311,7 +316,7 @@ def blackholed() -> Iterator[str]:
 
 
 async def test_blackholed_address_does_not_consume_the_whole_timeout(node, monkeypatch, blackholed):
-    monkeypatch.setattr("raftkv.client.transport._CONNECT_SECONDS_MAX", 0.2)
+    monkeypatch.setattr("raftkv.client.protocol.retries._CONNECT_SECONDS_MAX", 0.2)
     endpoints = [blackholed, node.url]
     # A write without an idempotency key is not hedged, so only the limit on connecting saves it.
     for retry_writes in (True, False):

@@ -52,7 +52,7 @@ async def test_calls_move(service, front):
 
 async def test_short_locks_and_leases_survive(service, front, node, monkeypatch):
     """The TTL is short in comparison with the fixed intervals between attempts."""
-    for name in ("transport._HEDGE_SECONDS", "keepalive.RETRY_SECONDS"):
+    for name in ("protocol.retries._HEDGE_SECONDS", "keepalive.RETRY_SECONDS"):
         monkeypatch.setattr(f"raftkv.client.{name}", 3600)
     client, silence = service
     skip = skippable_clock()
@@ -97,7 +97,7 @@ async def test_heartbeats_keep_an_idle_watch_on_its_connection(node):
 
 
 async def test_slow_response_still_counts(node, monkeypatch):
-    monkeypatch.setattr("raftkv.client.transport._HEDGE_SECONDS", 0.02)
+    monkeypatch.setattr("raftkv.client.protocol.retries._HEDGE_SECONDS", 0.02)
     async with (
         balancer(node.url) as front,
         Client(front.url, timeout_seconds=600, prefer_leader=False) as client,

@@ -32,7 +32,8 @@ from raftkv.client import (
     op,
     sync,
 )
-from raftkv.client.loop_thread import ClosedError, HeldBlock, LoopThread
+from raftkv.client.runtime.loop_thread import HeldBlock, LoopThread
+from raftkv.client.runtime.threads import ClosedError
 from tests.addresses import REFUSED
 from tests.client.fault_relay import Fault, in_turn
 from tests.client.support import break_lock, hold_lock, lock_tokens, renew_often, requests_to, until
@@ -335,9 +336,10 @@ def test_failed_open_is_retried(client: SyncClient, monkeypatch: pytest.MonkeyPa
 
         patch.setattr(Client, "__aenter__", fail)
         for _ in range(2):
-            with pytest.raises(ValueError, match="no such file"):
-                client.get("a")
-    assert client.get("a") is None
+            with pytest.raises(ValueError, match="no such file"), client.lease(600):
+                pass
+    with client.lease(600) as lease:
+        assert client.get_lease(lease.id) is not None
 
 
 def test_use_in_an_event_loop_suggests_the_async_client(client: SyncClient) -> None:

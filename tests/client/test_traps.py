@@ -23,7 +23,7 @@ from raftkv.client import (
     sync,
 )
 from raftkv.client.defaults import LOCAL_ENDPOINTS
-from raftkv.client.loop_thread import ClosedError
+from raftkv.client.runtime.threads import ClosedError
 from tests.addresses import REFUSED
 from tests.certificates import Authority
 from tests.client.fault_relay import Fault, in_turn, refusal
@@ -206,7 +206,7 @@ async def test_fail_fast_does_not_end_a_wait_that_has_reached_a_node(node, monke
 
 
 async def test_streams_do_not_wait_for_a_frozen_node_beyond_the_timeout(node, monkeypatch):
-    for name in ("watch._READ_TIMEOUT", "ranges._READ_TIMEOUT", "streams._QUICK"):
+    for name in ("watch._READ_TIMEOUT", "ranges._READ_TIMEOUT", "transport.streams._QUICK"):
         monkeypatch.setattr(f"raftkv.client.{name}_SECONDS", 3600)
     skip = skippable_clock()
     # The kernel accepts connections, but nothing ever responds.

@@ -7,6 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftkv.client import Client, compare, op
+from raftkv.client.protocol.wire import bytes_fields, duration, to_bytes
 from raftkv.client.txn import (
     CounterResult,
     DeleteResult,
@@ -15,7 +16,6 @@ from raftkv.client.txn import (
     PutResult,
     Txn,
 )
-from raftkv.client.wire import bytes_fields, duration, to_bytes
 from raftkv.quantities import parse_seconds
 from tests.client.fault_relay import Fault, in_turn, refusal
 from tests.client.support import transaction_sizes

@@ -17,8 +17,8 @@ from raftkv.client import (
     RequestFailedError,
     UnreachableError,
 )
-from raftkv.client.sse import SseEvent, SseParser
-from raftkv.client.streams import BrokenStreamError, lines
+from raftkv.client.protocol.sse import SseEvent, SseParser
+from raftkv.client.transport.streams import BrokenStreamError, lines
 from raftkv.testing import LocalCluster
 from tests.addresses import REFUSED
 from tests.client.fault_relay import Fault, in_turn, refusal

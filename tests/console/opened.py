@@ -8,7 +8,7 @@ from typing import Any
 import aiohttp
 from yarl import URL
 
-from raftkv.client.wire import key_path
+from raftkv.client.protocol.wire import key_path
 from tests.console.browser import Browser
 from tests.process.cluster import Cluster, NodeProcess
 

@@ -18,7 +18,7 @@ from yarl import URL
 from raftkv.cli.top import Poller
 from raftkv.cli.top_app import Top
 from raftkv.client import Client
-from raftkv.client.wire import key_path
+from raftkv.client.protocol.wire import key_path
 from tests.console.browser import Browser, find_chromium
 from tests.process.cluster import Cluster, NodeProcess
 

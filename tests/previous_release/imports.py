@@ -6,15 +6,30 @@ The release's package is copied to `previous_raftkv`. Its tests then import from
 - any other internal name that no longer exists. A module that has one test of such a name can then
   still be imported, and its other tests run.
 
-Everything else is today's code, and that always includes the names that the public packages export.
+Everything else is today's code, under its new name if its module has moved. That always includes
+the names that the public packages export.
 """
 
 import ast
 import pkgutil
+import re
 import shutil
 
 PUBLIC_PACKAGES = ("raftkv.client", "raftkv.testing")
 NODE_PACKAGES = ("kv", "lmdb_store", "node", "raft", "server", "storage")
+#: Internal names that have moved since the release, wherever its tests spell them out.
+MOVED = {
+    "raftkv.client.loop_thread": "raftkv.client.runtime.loop_thread",
+    "raftkv.client.home": "raftkv.client.runtime.home",
+    "raftkv.client.sse": "raftkv.client.protocol.sse",
+    "raftkv.client.streams": "raftkv.client.transport.streams",
+    "raftkv.client.wire": "raftkv.client.protocol.wire",
+    "raftkv.client import identity": "raftkv.client.transport import identity",
+    "raftkv.client.transport import Transport": "raftkv.client.transport.base import Transport",
+    "transport._CONNECT_SECONDS_MAX": "protocol.retries._CONNECT_SECONDS_MAX",
+    "transport._HEDGE_SECONDS": "protocol.retries._HEDGE_SECONDS",
+    "streams._QUICK": "transport.streams._QUICK",
+}
 
 
 def redirect_imports(release):
@@ -24,6 +39,7 @@ def redirect_imports(release):
         file.write_text(redirect(file.read_text(), lambda _module, _name: True))
 
     def is_from_release(module, name):
+        module, _, name = follow_moves(f"{module} import {name}").partition(" import ")
         if module in PUBLIC_PACKAGES and not _is_module(
             copy.joinpath(*module.split(".")[1:], name)
         ):
@@ -31,7 +47,13 @@ def redirect_imports(release):
         return f"{module}.{name}".split(".")[1] in NODE_PACKAGES or not _exists(module, name)
 
     for file in (release / "tests").rglob("*.py"):
-        file.write_text(redirect(file.read_text(), is_from_release))
+        file.write_text(follow_moves(redirect(file.read_text(), is_from_release)))
+
+
+def follow_moves(source):
+    for old, new in MOVED.items():
+        source = re.sub(rf"(?<!previous_){re.escape(old)}", new, source)
+    return source
 
 
 def redirect(source, is_from_release):

@@ -30,8 +30,8 @@ from raftkv.client import (
 )
 from raftkv.client.arguments import ArgumentError
 from raftkv.client.defaults import LOCAL_ENDPOINTS
-from raftkv.client.identity import find_identity
-from raftkv.client.wire import parse_endpoint
+from raftkv.client.protocol.origin import parse_endpoint
+from raftkv.client.transport.identity import find_identity
 from raftkv.text_files import BYTE_ORDER_MARK, decode_text
 
 _DEFAULT_PORT: Final = 7400
@@ -121,10 +121,10 @@ class Session:
     def hint(self) -> str:
         """Return advice to append to a connection error."""
         for endpoint in self.endpoints:
-            url = parse_endpoint(endpoint)
-            if url.explicit_port is None:
-                default = url.origin().with_port(_DEFAULT_PORT)
-                return f"\nPort {url.port} was assumed; nodes listen on {default} by default."
+            origin = parse_endpoint(endpoint)
+            if not endpoint.rstrip("/").endswith(f":{origin.port}"):
+                default = origin._replace(port=_DEFAULT_PORT)
+                return f"\nPort {origin.port} was assumed; nodes listen on {default} by default."
         if self.endpoints != LOCAL_ENDPOINTS:
             return ""
         return "\nStart a cluster with `raftkv local`, or specify a node with --endpoint."

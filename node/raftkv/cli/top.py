@@ -29,7 +29,7 @@ from raftkv.cli.common import (
 from raftkv.cli.printing import one_line, print_json, print_rows, print_table
 from raftkv.cli.quantity_types import duration
 from raftkv.client import Client, ClientError
-from raftkv.client.wire import parse_endpoint
+from raftkv.client.protocol.origin import parse_endpoint
 
 _POLL_TIMEOUT_SECONDS: Final = 1.5
 # The delay between the two polls of --once, which gives the members time to report.
@@ -77,7 +77,7 @@ class Poller:
         self._others = []
         for member in cluster["members"]:
             try:
-                url = parse_endpoint(member["client_url"])
+                url = URL(str(parse_endpoint(member["client_url"])))
             except ValueError:
                 continue
             # Never downgrade from https: that would expose the token.

@@ -9,6 +9,40 @@
         item = await client.get("greeting")
 
 Both cover the whole HTTP API. `raftkv.client.errors` lists the exceptions; see docs/client.md.
+
+THE PARTS
+
+    keys.py, locks.py, ...   the operations, each written once, and the objects that users hold
+    protocol/                the core, without I/O: requests, responses, and when to retry where
+    transport/               executes a call on sockets, for blocking programs and for asyncio
+    runtime/                 the background thread, forks, gevent and signals
+
+ONE CALL
+
+``client.put("greeting", "hello")`` takes these steps:
+
+1. `keys.KeyCalls.put` checks its arguments, and describes a `protocol.requests.Request`.
+2. `transport.base.Transport.call` waits for a turn, if a hundred other calls are running. It then
+   creates a `protocol.retries.Call`, which makes all further decisions. For a write, that takes a
+   slot (`protocol.slots`), whose key lets the cluster recognize a retry.
+3. The call names an endpoint. The transport takes an idle connection to it from `transport.pool`,
+   sends the bytes, and waits until the response is complete or the call's next step is due.
+4. The transport reports the response or the failure. The call accepts it, or asks for another
+   attempt: after a pause if the node has failed, or alongside the first if the node is silent.
+5. The connection returns to the pool only after a complete response. Whatever else ends the call,
+   such as Ctrl-C or a cancellation, closes it, so that no call can read the response to another.
+6. `put` turns the response into a `Written`, or raises (`protocol.wire`).
+
+BLOCKING AND ASYNC
+
+All of this is written as coroutines, and only the wait in step 3 differs. Under a `Client`, it
+suspends the caller's task until a protocol has data (`transport.asynchronous`). Under a
+`SyncClient`, it polls the sockets on the caller's thread (`transport.blocking`). The coroutine then
+never suspends, so one ``send(None)`` runs it to its end, without an event loop.
+
+Locks, leases, watches and caches keep working between calls, so they need tasks. For those, a
+`SyncClient` starts a thread that runs an async `Client` (`runtime.loop_thread`). Both share what
+they know about the cluster (`transport.context`).
 """
 
 from raftkv.client.backup import Backup

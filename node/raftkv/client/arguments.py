@@ -3,14 +3,13 @@
 import inspect
 import math
 import ssl as ssl_module
+import sys
 from collections.abc import Callable, Iterable
 from datetime import timedelta
 from typing import Final, TypeVar
 
-from yarl import URL
-
 from raftkv.client.model import Fence, IfMatch
-from raftkv.client.wire import parse_endpoint
+from raftkv.client.protocol.origin import Origin, parse_endpoint
 
 Part = TypeVar("Part")
 
@@ -117,20 +116,20 @@ def checked_parts(
     return parts  # type: ignore[return-value]
 
 
-def checked_endpoint(value: object, scheme: str = "http") -> URL:
+def checked_endpoint(value: object, scheme: str = "http") -> Origin:
     """Parse one endpoint, using ``scheme`` if it has none."""
-    if not isinstance(value, (str, URL)):
+    if not (isinstance(value, str) or _is_url(value)):
         raise TypeError(
             f"an endpoint must be a URL such as http://127.0.0.1:7400, not {_type_name(value)}"
         )
     return parse_endpoint(str(value), scheme)
 
 
-def checked_endpoints(value: object, scheme: str = "http") -> tuple[URL, ...]:
+def checked_endpoints(value: object, scheme: str = "http") -> tuple[Origin, ...]:
     """Parse a sequence or comma-separated string of endpoints; ``scheme`` is the default."""
     if isinstance(value, str):
         value = [part.strip() for part in value.split(",") if part.strip()]
-    elif isinstance(value, URL):
+    elif _is_url(value):
         value = [value]
     if not isinstance(value, Iterable):
         raise TypeError(
@@ -142,8 +141,12 @@ def checked_endpoints(value: object, scheme: str = "http") -> tuple[URL, ...]:
     return urls
 
 
+def _is_url(value: object) -> bool:
+    return "yarl" in sys.modules and isinstance(value, sys.modules["yarl"].URL)
+
+
 def checked_ssl(value: object) -> ssl_module.SSLContext | bool | None:
-    """Validate the ``ssl`` argument. Booleans are passed through to aiohttp."""
+    """Validate the ``ssl`` argument. False accepts any certificate, and True the system's CAs."""
     match value:
         case None | ssl_module.SSLContext() | bool():
             return value

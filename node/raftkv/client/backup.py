@@ -1,22 +1,22 @@
 """Streaming download and upload of backups."""
 
-import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from typing import Final, Protocol
+from functools import partial
+from typing import TYPE_CHECKING, Final, Protocol
 
-import aiohttp
-from yarl import URL
-
-from raftkv.client.arguments import checked_endpoint, checked_text
+from raftkv.client.arguments import checked_endpoint, checked_header
 from raftkv.client.calls import Caller
 from raftkv.client.errors import DamagedBackupError, OutcomeUnknownError, UnreachableError
-from raftkv.client.home import Home, LoopBound, bound_to_loop
 from raftkv.client.model import JsonObject
-from raftkv.client.streams import BrokenStreamError, Streams
-from raftkv.client.transport import InterruptedRequestError, NotSentError, Request
-from raftkv.client.wire import Response, decode
-from raftkv.storage.trailer import Checksum
+from raftkv.client.protocol.requests import Request
+from raftkv.client.protocol.retries import InterruptedRequestError, NotSentError
+from raftkv.client.protocol.wire import decode
+from raftkv.client.runtime.home import Home, LoopBound, bound_to_loop
+from raftkv.client.transport.streams import BrokenStreamError, Stream, Streams
+
+if TYPE_CHECKING:
+    from yarl import URL
 
 # The node writes the whole file before it responds, which can take over two minutes for 2 GiB on a
 # slow, busy disk.
@@ -34,14 +34,12 @@ class Readable(Protocol):
 class Backup(LoopBound):
     """A backup download. Iterate over it to the end to receive and verify its chunks."""
 
-    def __init__(
-        self, response: aiohttp.ClientResponse, find_home: Callable[[], Home] = Home
-    ) -> None:
+    def __init__(self, response: Stream, find_home: Callable[[], Home] = Home) -> None:
         super().__init__(find_home)
         self._response = response
         # None if the node does not know the size in advance.
-        self.size_bytes = response.content_length
-        self.revision = int(response.headers.get("X-RaftKV-Revision", "0"))
+        self.size_bytes = response.head.number(b"content-length") or None
+        self.revision = response.head.revision
 
     @bound_to_loop
     async def __aiter__(self) -> AsyncGenerator[bytes, None]:
@@ -50,15 +48,17 @@ class Backup(LoopBound):
         Raises:
             DamagedBackupError: the download is truncated or corrupt and must be discarded.
         """
+        from raftkv.storage.trailer import Checksum  # noqa: PLC0415 - slow to import
+
         checksum = Checksum()
         try:
-            async for chunk in self._response.content.iter_any():
+            async for chunk in self._response.parts():
                 checksum.update(chunk)
                 yield chunk
             checksum.verify()
         except ValueError as error:
             raise DamagedBackupError(f"the backup is damaged: {error}") from error
-        except (aiohttp.ClientError, TimeoutError, InterruptedRequestError) as error:
+        except InterruptedRequestError as error:
             raise DamagedBackupError(f"the backup download was interrupted: {error}") from error
 
 
@@ -77,7 +77,7 @@ class BackupCalls(Caller):
         except BrokenStreamError as error:
             raise DamagedBackupError(f"the backup download was interrupted: {error}") from error
 
-    async def restore(self, endpoint: URL | str, source: Readable, *, cluster_id: str) -> None:
+    async def restore(self, endpoint: "URL | str", source: Readable, *, cluster_id: str) -> None:
         """Bootstrap a new cluster from a backup, on a running node that has not joined one.
 
         The node exits after receiving the backup. Once restarted, it is the only member.
@@ -87,20 +87,22 @@ class BackupCalls(Caller):
             source: the backup, open for reading.
             cluster_id: a new, never used cluster ID of letters, digits and ``. _ -``.
         """
-        url = checked_endpoint(endpoint)
-        headers = {"X-RaftKV-Cluster": checked_text("cluster_id", cluster_id)}
+        transport = self._transport
+        node = transport.context.endpoints.at(checked_endpoint(endpoint))
+        headers = {
+            "X-RaftKV-Cluster": checked_header("cluster_id", cluster_id),
+            "Transfer-Encoding": "chunked",
+        }
         request = Request("PUT", "/v1/cluster/restore", headers=headers)
 
         async def chunks() -> AsyncIterator[bytes]:
-            while chunk := await asyncio.to_thread(source.read, _CHUNK_BYTES):
+            while chunk := await transport.run_blocking(partial(source.read, _CHUNK_BYTES)):
                 yield chunk
 
-        upload = self._transport.stream(
-            url, request, silence_seconds=_READ_TIMEOUT_SECONDS, body=chunks()
-        )
+        upload = transport.stream(node, request, head_seconds=_READ_TIMEOUT_SECONDS, body=chunks())
         try:
-            async with upload as response:
-                result = Response(response.status, response.headers.copy(), await response.read())
+            async with upload as connection:
+                result = await Stream(transport, connection, _READ_TIMEOUT_SECONDS).read()
         except NotSentError as error:
             raise UnreachableError(f"cannot connect to {error}") from None
         except InterruptedRequestError as error:

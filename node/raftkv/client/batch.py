@@ -12,8 +12,8 @@ from typing import Final, Self
 
 from raftkv.client.arguments import checked_bytes, checked_fence, checked_number
 from raftkv.client.errors import ClientError, RequestFailedError
-from raftkv.client.home import Home, LoopBound
 from raftkv.client.model import Data, Deleted, Fence, Written
+from raftkv.client.runtime.home import Home, LoopBound
 from raftkv.client.txn import (
     OPS_MAX,
     CounterResult,

@@ -15,11 +15,11 @@ from raftkv.client.arguments import (
     checked_number,
     checked_seconds,
 )
-from raftkv.client.clock import monotonic
 from raftkv.client.errors import ClientError, HistoryLostError, StaleCacheError
-from raftkv.client.home import Home, LoopBound
 from raftkv.client.model import Data, Event, Item
 from raftkv.client.ranges import RangeCalls
+from raftkv.client.runtime.clock import monotonic
+from raftkv.client.runtime.home import Home, LoopBound
 from raftkv.client.watch import WatchCalls
 
 CacheState = Literal["closed", "live", "stale"]

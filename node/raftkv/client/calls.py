@@ -1,15 +1,14 @@
 """The base class of the client: connection lifecycle, idempotency keys and leader discovery."""
 
-import asyncio
+import copy
 import ssl as ssl_module
 from collections.abc import Sequence
 from contextlib import suppress
 from math import inf
 from types import TracebackType
-from typing import Final, Self
+from typing import TYPE_CHECKING, Final, Self
 
 import msgspec
-from yarl import URL
 
 from raftkv.client.arguments import (
     checked_endpoints,
@@ -20,18 +19,20 @@ from raftkv.client.arguments import (
 )
 from raftkv.client.defaults import default_endpoints, default_ssl, default_token
 from raftkv.client.errors import ClientError
-from raftkv.client.home import Home
-from raftkv.client.identity import find_identity
 from raftkv.client.model import Fence
-from raftkv.client.transport import (
-    InterruptedRequestError,
-    NotSentError,
-    Repeat,
-    Request,
-    Transport,
-    new_key,
-)
-from raftkv.client.wire import Response, decode, fence_header, parse_endpoint
+from raftkv.client.protocol.origin import Origin, parse_endpoint
+from raftkv.client.protocol.requests import Lane, Repeat, Request
+from raftkv.client.protocol.responses import Response
+from raftkv.client.protocol.retries import InterruptedRequestError, NotSentError
+from raftkv.client.protocol.wire import decode, fence_header
+from raftkv.client.runtime.home import Home
+from raftkv.client.transport.asynchronous import AsyncTransport
+from raftkv.client.transport.base import Transport
+from raftkv.client.transport.context import Context
+from raftkv.client.transport.identity import find_identity
+
+if TYPE_CHECKING:
+    from yarl import URL
 
 _DISCOVERY_INTERVAL_SECONDS: Final = 5.0
 _LEADER_TIMEOUT_SECONDS: Final = 2.0
@@ -58,7 +59,7 @@ class Caller:
 
     def __init__(
         self,
-        endpoints: str | Sequence[str | URL] | None = None,
+        endpoints: "str | Sequence[str | URL] | None" = None,
         *,
         token: str | None = None,
         ssl: ssl_module.SSLContext | None = None,
@@ -77,10 +78,11 @@ class Caller:
                 configured like the command line: from RAFTKV_ENDPOINTS (by default the nodes of
                 `raftkv local`), RAFTKV_TOKEN, RAFTKV_TOKEN_FILE, RAFTKV_CACERT, RAFTKV_CERT and
                 RAFTKV_KEY.
-            token: a bearer token. Defaults to the mounted one (`raftkv.client.identity`).
+            token: a bearer token. Defaults to the mounted one (`raftkv.client.transport.identity`).
             ssl: the TLS context for https endpoints, see `ssl_context`. By default the system's
                 CAs and the mounted CA are trusted.
-            timeout_seconds: the deadline for each call, including retries.
+            timeout_seconds: the deadline for each call, including retries. Waiting for a turn
+                behind other calls counts only while none of them succeeds.
             read_your_writes: make reads wait for the highest revision this client has seen, so
                 that ``consistency="local"`` is monotonic.
             retry_writes: send an Idempotency-Key with every write and retry after any failure.
@@ -100,26 +102,31 @@ class Caller:
             ssl = default_ssl() if ssl is None else ssl
         identity = find_identity()
         is_known = identity is not None and identity.has_ca
-        self._transport = Transport(
+        context = Context(
             checked_endpoints(endpoints, "https" if is_known else "http"),
             identity=identity,
             timeout_seconds=checked_seconds("timeout_seconds", timeout_seconds),
             token=None if token is None else checked_header("token", token),
-            ssl=checked_ssl(ssl),
+            tls=checked_ssl(ssl),
             cluster_id=None if cluster_id is None else checked_header("cluster_id", cluster_id),
             fail_fast=fail_fast,
             is_from_environment=is_from_environment,
         )
+        self._async_transport = AsyncTransport(context)
+        self._transport: Transport = self._async_transport
         self._read_your_writes = read_your_writes
-        self._fail_fast = fail_fast
         self._prefer_leader = prefer_leader
-        self._leader_search: asyncio.Task[None] | None = None
         self._next_search_at = 0.0
         self._retry_writes = retry_writes
 
+    def _copy_with(self, transport: Transport) -> Self:
+        """Return a client with the same settings, whose calls go through ``transport``."""
+        other = copy.copy(self)
+        other._transport, other._next_search_at = transport, 0.0  # noqa: SLF001
+        return other
+
     async def __aenter__(self) -> Self:
-        await self._transport.open()
-        self._leader_search = None  # may belong to a previous event loop
+        self._async_transport.open()
         self._next_search_at = 0.0
         return self
 
@@ -129,26 +136,19 @@ class Caller:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        try:
-            if self._transport.is_left():
-                if self._leader_search is not None:
-                    self._leader_search.cancel()
-                self._next_search_at = inf
-                await self._check_loop().finish(_CLOSE_SECONDS)
-        except asyncio.CancelledError:
-            await self._transport.close()
-            raise
-        await self._transport.close()
+        await self._async_transport.close(_CLOSE_SECONDS)
 
     @property
-    def endpoints(self) -> tuple[URL, ...]:
+    def endpoints(self) -> "tuple[URL, ...]":
         """The configured endpoints."""
-        return self._transport.urls
+        from yarl import URL  # noqa: PLC0415 - see `raftkv.client.protocol.origin`
+
+        return tuple(URL(str(origin)) for origin in self._transport.context.origins)
 
     @property
     def revision(self) -> int:
         """The highest store revision seen in any response, or 0 before the first."""
-        return self._transport.revision
+        return self._transport.context.revision
 
     def _check_loop(self) -> Home:
         return self._transport.at_home()
@@ -165,31 +165,26 @@ class Caller:
         self, request: Request, *, idempotency_key: str | None = None, fence: Fence | None = None
     ) -> Response:
         """Send a write, with an idempotency key if it may be retried."""
-        headers = dict(request.headers)
+        headers = request.headers
         if fence is not None:
-            headers["X-RaftKV-Fence"] = fence_header(checked_fence(fence))
-        repeat = Repeat.NEVER
+            headers = headers | {"X-RaftKV-Fence": fence_header(checked_fence(fence))}
         if idempotency_key is not None:
-            headers["Idempotency-Key"] = checked_header("idempotency_key", idempotency_key)
-            repeat = Repeat.KEYED
-        elif self._retry_writes:
-            headers["Idempotency-Key"] = new_key()
-            repeat = Repeat.KEYED
-        self._transport.at_home()
-        self._start_discovery()
+            key = checked_header("idempotency_key", idempotency_key)
+            headers = headers | {"Idempotency-Key": key}
+        is_keyed = self._retry_writes or idempotency_key is not None
+        repeat = Repeat.KEYED if is_keyed else Repeat.NEVER
+        if self._prefer_leader and self._transport.context.endpoints.leader is None:
+            self._start_discovery()
         return await self._transport.call(
             msgspec.structs.replace(request, headers=headers, repeat=repeat, to_leader=True)
         )
 
     def _start_discovery(self) -> None:
-        """Start leader discovery in the background if the leader is unknown."""
-        loop = asyncio.get_running_loop()
-        is_known = self._transport.pool.leader is not None
-        if not self._prefer_leader or is_known or loop.time() < self._next_search_at:
-            return
-        if self._leader_search is None or self._leader_search.done():
-            self._next_search_at = loop.time() + _DISCOVERY_INTERVAL_SECONDS
-            self._leader_search = self._check_loop().start(self._find_leader())
+        """Look for the leader in the background, unless a search is running or has just failed."""
+        self._transport.at_home()
+        if self._transport.now() >= self._next_search_at:
+            self._next_search_at = inf
+            self._transport.start(self._find_leader())
 
     async def _find_leader(self) -> None:
         """Discover the leader's address and check that this client can reach it.
@@ -197,25 +192,29 @@ class Caller:
         An advertised address may resolve only inside Kubernetes, so it is used only if the leader
         itself responds there.
         """
-        # The warning of `isolation.Guard` is an exception under `-W error`.
-        with suppress(ClientError, NotSentError, InterruptedRequestError, ValueError, Warning):
-            response = await self._transport.call(Request("GET", "/v1/cluster"))
+        transport, endpoints = self._transport, self._transport.context.endpoints
+        started_at = transport.now()
+        try:
+            response = await transport.call(Request("GET", "/v1/cluster", lane=Lane.CONTROL))
             cluster = decode(response, _ClusterBody)
-            url = self._leader_url(cluster)
-            if url is None:
-                return
-            status = Request("GET", "/v1/status")
-            response = await self._transport.once(url, status, _LEADER_TIMEOUT_SECONDS)
-            if decode(response, _StatusBody).member_id == cluster.leader:
-                self._transport.pool.learned_leader(url)
+            if (url := self._leader_url(cluster)) is not None:
+                status = Request("GET", "/v1/status")
+                response = await transport.once(url, status, _LEADER_TIMEOUT_SECONDS)
+                if decode(response, _StatusBody).member_id == cluster.leader:
+                    endpoints.leader = endpoints.at(url)
+                    endpoints.leader.not_before = 0.0
+        except (ClientError, NotSentError, InterruptedRequestError, ValueError, Warning):
+            pass  # the warning is that of `isolation.Guard`, which is an exception under `-W error`
+        finally:
+            self._next_search_at = started_at + _DISCOVERY_INTERVAL_SECONDS
 
-    def _leader_url(self, cluster: _ClusterBody) -> URL | None:
+    def _leader_url(self, cluster: _ClusterBody) -> Origin | None:
         urls = {member.id: member.client_url for member in cluster.members}
         if cluster.leader is None or cluster.leader not in urls:
             return None
         url = parse_endpoint(urls[cluster.leader])
         # Never switch schemes: that could send the token without TLS.
-        return url if url.scheme == self.endpoints[0].scheme else None
+        return url if url.scheme == self._transport.context.origins[0].scheme else None
 
     async def _fetch_cluster(self) -> Response:
         """Fetch `/v1/cluster` from the leader, falling back to any node."""

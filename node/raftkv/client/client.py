@@ -17,6 +17,6 @@ class Client(
     """The asyncio client: ``async with Client("http://127.0.0.1:7400") as client``.
 
     A client belongs to one event loop, whose tasks can share it. Calls fail over between endpoints
-    and are retried for up to ``timeout_seconds``. Writes carry an Idempotency-Key, so a retried
-    write is applied only once.
+    and are retried for up to ``timeout_seconds``. A retried write is applied only once. Any
+    number of calls can be started together: they take turns on a bounded number of connections.
     """

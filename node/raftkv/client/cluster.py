@@ -1,16 +1,21 @@
 """Cluster status, membership and maintenance."""
 
 from contextlib import suppress
+from typing import TYPE_CHECKING
 
 import msgspec
-from yarl import URL
 
 from raftkv.client.arguments import checked_endpoint, checked_number, checked_text
 from raftkv.client.calls import Caller
 from raftkv.client.errors import RequestFailedError, UnreachableError
 from raftkv.client.model import JsonObject, Member
-from raftkv.client.transport import InterruptedRequestError, NotSentError, Repeat, Request
-from raftkv.client.wire import Response, decode, segment
+from raftkv.client.protocol.requests import Repeat, Request
+from raftkv.client.protocol.responses import Response
+from raftkv.client.protocol.retries import InterruptedRequestError, NotSentError
+from raftkv.client.protocol.wire import decode, segment
+
+if TYPE_CHECKING:
+    from yarl import URL
 
 _UNKNOWN_PATH = "unknown_path"
 
@@ -26,14 +31,14 @@ class ClusterCalls(Caller):
     Membership changes are never resent automatically.
     """
 
-    async def status(self, endpoint: URL | str | None = None) -> JsonObject:
+    async def status(self, endpoint: "URL | str | None" = None) -> JsonObject:
         """Return the status of the node at ``endpoint``, or of any node."""
         request = Request("GET", "/v1/status")
         if endpoint is None:
             return decode(await self._transport.call(request), JsonObject)
         return decode(await self._call_node(endpoint, request), JsonObject)
 
-    async def cluster(self, endpoint: URL | str | None = None) -> JsonObject:
+    async def cluster(self, endpoint: "URL | str | None" = None) -> JsonObject:
         """Return the cluster configuration as seen by ``endpoint``, or by default by the leader."""
         if endpoint is not None:
             return decode(
@@ -101,7 +106,7 @@ class ClusterCalls(Caller):
         fields = {} if target is None else {"target": checked_text("target", target)}
         return await self._change("POST", "/v1/cluster/leader", fields, None)
 
-    async def snapshot(self, endpoint: URL | str | None = None) -> JsonObject:
+    async def snapshot(self, endpoint: "URL | str | None" = None) -> JsonObject:
         """Make one node write a snapshot to its disk now."""
         request = Request("POST", "/v1/maintenance/snapshot", repeat=Repeat.SAFE)
         if endpoint is None:
@@ -163,14 +168,15 @@ class ClusterCalls(Caller):
         )
         return decode(await self._transport.call(request), JsonObject, is_write=True)
 
-    async def _call_node(self, endpoint: URL | str, request: Request) -> Response:
-        endpoint = checked_endpoint(endpoint)
+    async def _call_node(self, endpoint: "URL | str", request: Request) -> Response:
+        origin = checked_endpoint(endpoint)
         try:
-            return await self._transport.once(endpoint, request, self._transport.timeout_seconds)
+            seconds = self._transport.context.timeout_seconds
+            return await self._transport.once(origin, request, seconds)
         except NotSentError as error:
             raise UnreachableError(f"cannot connect to {error}") from None
         except InterruptedRequestError as error:
-            raise UnreachableError(f"{endpoint.origin()} did not respond: {error}") from None
+            raise UnreachableError(f"{origin} did not respond: {error}") from None
 
 
 def _path(member_id: str) -> str:

@@ -34,7 +34,7 @@ from raftkv.client.registrations import (
     is_temporary,
     keep_key,
 )
-from raftkv.client.termination import exit_on_sigterm
+from raftkv.client.runtime.termination import exit_on_sigterm
 
 Result = TypeVar("Result")
 

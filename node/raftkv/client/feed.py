@@ -8,7 +8,7 @@ from types import TracebackType
 from typing import Generic, Self, TypeVar
 
 from raftkv.client.arguments import checked_wait
-from raftkv.client.home import Home, LoopBound, bound_to_loop
+from raftkv.client.runtime.home import Home, LoopBound, bound_to_loop
 
 Value = TypeVar("Value")
 

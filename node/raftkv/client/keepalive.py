@@ -10,7 +10,7 @@ from typing import Any, Final, Self
 from typing_extensions import override
 
 from raftkv.client.errors import ClientError, LeaseLostError, RequestFailedError
-from raftkv.client.home import Home, LoopBound
+from raftkv.client.runtime.home import Home, LoopBound
 
 #: The longest interval between the attempts to acquire or renew.
 RETRY_SECONDS: Final = 2.0

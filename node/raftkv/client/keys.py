@@ -1,6 +1,6 @@
 """Operations on single keys."""
 
-from typing import get_args
+from typing import Final, get_args
 
 import msgspec
 
@@ -23,11 +23,11 @@ from raftkv.client.model import (
     Item,
     Written,
 )
-from raftkv.client.transport import Request
-from raftkv.client.wire import (
+from raftkv.client.protocol.requests import Lane, Request
+from raftkv.client.protocol.responses import Response
+from raftkv.client.protocol.wire import (
     CounterBody,
     DeletedBody,
-    Response,
     WrittenBody,
     decode,
     duration,
@@ -38,6 +38,8 @@ from raftkv.client.wire import (
     segment,
 )
 
+_CONSISTENCIES: Final = get_args(Consistency)
+
 
 def read_query(
     consistency: Consistency,
@@ -46,10 +48,10 @@ def read_query(
     revision: int,
 ) -> dict[str, str]:
     """Build the query parameters common to all reads."""
-    if consistency not in get_args(Consistency):
-        known = ", ".join(get_args(Consistency))
+    if consistency not in _CONSISTENCIES:
+        known = ", ".join(_CONSISTENCIES)
         raise ValueError(f"consistency must be one of {known}, not {consistency!r}")
-    query: dict[str, str] = {"consistency": consistency}
+    query: dict[str, str] = {} if consistency == "linearizable" else {"consistency": consistency}
     if max_stale_seconds is not None:
         query["max_stale"] = duration(checked_wait("max_stale_seconds", max_stale_seconds))
     if min_revision:
@@ -129,7 +131,13 @@ class KeyCalls(Caller):
         key = checked_bytes("key", key)
         wait_seconds = checked_wait("wait_seconds", wait_seconds)
         query = {"after": str(checked_number("after", after)), "wait": duration(wait_seconds)}
-        request = Request("GET", key_path(key), query, wait_seconds=wait_seconds)
+        request = Request(
+            "GET",
+            key_path(key),
+            query,
+            wait_seconds=wait_seconds,
+            lane=Lane.WAIT if wait_seconds else Lane.DATA,
+        )
         response = await self._read(request)
         if response.status == 204:
             return None
@@ -137,7 +145,7 @@ class KeyCalls(Caller):
         if item is not None:
             return Change(item, item.mod_revision)
         # The header is missing if the deletion has been compacted.
-        return Change(None, int(response.headers.get("X-RaftKV-Mod-Revision", response.revision())))
+        return Change(None, response.number(b"x-raftkv-mod-revision") or response.revision)
 
     async def put(
         self,
@@ -163,8 +171,8 @@ class KeyCalls(Caller):
             ttl_seconds: expire the key after this time unless it is written again.
             lease: attach the key to the lease with this ID.
             fence: write only while this lock is held.
-            idempotency_key: 1 to 128 visible ASCII bytes, random by default. Identical calls
-                with the same key are applied once, even from different processes.
+            idempotency_key: 1 to 128 visible ASCII bytes. Identical calls with the same key are
+                applied once within ten minutes, even from different processes.
         """
         key = checked_bytes("key", key)
         value = checked_bytes("value", value)

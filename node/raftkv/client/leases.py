@@ -11,11 +11,11 @@ from typing_extensions import override
 from raftkv.client.arguments import checked_seconds, checked_text
 from raftkv.client.calls import Caller
 from raftkv.client.errors import ClientError, LeaseLostError, NotFoundError
-from raftkv.client.home import Home
 from raftkv.client.keepalive import RETRY_SECONDS, KeptAlive
 from raftkv.client.model import LeaseInfo
-from raftkv.client.transport import Request
-from raftkv.client.wire import decode, duration, segment, to_bytes
+from raftkv.client.protocol.requests import Lane, Request
+from raftkv.client.protocol.wire import decode, duration, segment, to_bytes
+from raftkv.client.runtime.home import Home
 from raftkv.quantities import parse_seconds
 
 
@@ -108,7 +108,7 @@ class LeaseCalls(Caller):
         """Create a lease that expires after ``ttl_seconds`` unless it is renewed."""
         ttl = duration(checked_seconds("ttl_seconds", ttl_seconds))
         body = msgspec.json.encode({"ttl": ttl})
-        request = Request("POST", "/v1/leases", body=body, has_deadline=True)
+        request = Request("POST", "/v1/leases", body=body, has_deadline=True, lane=Lane.CONTROL)
         response = await self._write(request, idempotency_key=idempotency_key)
         return decode(response, _LeaseBody, is_write=True).info()
 
@@ -119,14 +119,20 @@ class LeaseCalls(Caller):
     async def _renew_lease(self, lease: str, retry_seconds: float) -> LeaseInfo:
         path = f"{_path(lease)}/keepalive"
         # Renewal is idempotent and needs no Idempotency-Key.
-        response = await self._transport.call(
-            Request("POST", path, has_deadline=True, to_leader=True, retry_seconds=retry_seconds)
+        request = Request(
+            "POST",
+            path,
+            has_deadline=True,
+            to_leader=True,
+            retry_seconds=retry_seconds,
+            lane=Lane.RENEWAL,
         )
+        response = await self._transport.call(request)
         return decode(response, _LeaseBody, is_write=True).info()
 
     async def revoke_lease(self, lease: str) -> None:
         """Revoke a lease and delete its keys atomically; raise `NotFoundError` if it is gone."""
-        request = Request("DELETE", _path(lease), has_deadline=True)
+        request = Request("DELETE", _path(lease), has_deadline=True, lane=Lane.CONTROL)
         response = await self._write(request)
         decode(response, dict[str, object], is_write=True)
 

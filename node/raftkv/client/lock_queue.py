@@ -25,9 +25,9 @@ from raftkv.client.errors import (
     LockLostError,
     NotFoundError,
 )
-from raftkv.client.home import Home
 from raftkv.client.keepalive import retry_seconds_for
 from raftkv.client.model import LockInfo
+from raftkv.client.runtime.home import Home
 
 _WAIT_SECONDS_MAX: Final = 30.0
 _OVERLAP: Final = 1 / 3

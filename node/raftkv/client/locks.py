@@ -6,7 +6,6 @@ writes that pass ``fence=lock.fence`` are rejected once the lock is lost.
 
 import asyncio
 import os
-import secrets
 import socket
 from collections.abc import Callable
 from contextvars import ContextVar
@@ -27,12 +26,12 @@ from raftkv.client.arguments import (
 )
 from raftkv.client.calls import Caller
 from raftkv.client.errors import ClientError, LockHeldError, LockLostError, NotFoundError
-from raftkv.client.home import Home
 from raftkv.client.keepalive import RETRY_SECONDS, KeptAlive
 from raftkv.client.lock_queue import Waiter
 from raftkv.client.model import Fence, LockInfo
-from raftkv.client.transport import Request
-from raftkv.client.wire import bytes_fields, decode, duration, segment, to_name
+from raftkv.client.protocol.requests import Lane, Request
+from raftkv.client.protocol.wire import bytes_fields, decode, duration, segment, to_name
+from raftkv.client.runtime.home import Home
 from raftkv.quantities import parse_seconds
 
 # An owner has up to 255 bytes, which must also hold the host, the process and a random part.
@@ -211,7 +210,7 @@ def _may_have_left_a_request(error: BaseException, waiter: Waiter) -> bool:
 
 def unique_owner(label: str | None = None) -> str:
     """Return an owner for one acquisition, such as "backup@web-0:4711/9f86d081884c7d65"."""
-    process = f"{socket.gethostname()[:64]}:{os.getpid()}/{secrets.token_hex(8)}"
+    process = f"{socket.gethostname()[:64]}:{os.getpid()}/{os.urandom(8).hex()}"
     return f"{label}@{process}" if label else process
 
 
@@ -262,7 +261,7 @@ class LockCalls(Caller):
             wait_seconds=wait_seconds,
             owner=None if owner is None else checked_text("owner", owner),
             cancel_on_loss=cancel_on_loss,
-            fail_fast=self._fail_fast,
+            fail_fast=self._transport.context.fail_fast,
             label=checked_label(label, owner),
         )
 
@@ -289,6 +288,7 @@ class LockCalls(Caller):
             # A wait gains nothing from the leader's address, and is not hedged if that is dead.
             to_leader=not wait_seconds,
             retry_seconds=None if wait_seconds else RETRY_SECONDS,
+            lane=Lane.WAIT if wait_seconds else Lane.CONTROL,
         )
         return decode(await self._transport.call(request), _LockBody, is_write=True).info()
 
@@ -300,14 +300,20 @@ class LockCalls(Caller):
         path = f"{_path(name)}/keepalive"
         query = {"token": str(checked_number("token", token))}
         request = Request(
-            "POST", path, query, has_deadline=True, to_leader=True, retry_seconds=retry_seconds
+            "POST",
+            path,
+            query,
+            has_deadline=True,
+            to_leader=True,
+            retry_seconds=retry_seconds,
+            lane=Lane.RENEWAL,
         )
         return decode(await self._transport.call(request), _LockBody, is_write=True).info()
 
     async def release_lock(self, name: str, token: int) -> None:
         """Release a lock; raise `ConditionFailedError` if it is not held under ``token``."""
         query = {"token": str(checked_number("token", token))}
-        request = Request("DELETE", _path(name), query, has_deadline=True)
+        request = Request("DELETE", _path(name), query, has_deadline=True, lane=Lane.CONTROL)
         decode(await self._write(request), dict[str, object], is_write=True)
 
     async def get_lock(self, name: str) -> LockInfo | None:
@@ -315,7 +321,9 @@ class LockCalls(Caller):
         return await self._get_lock(name, None)
 
     async def _get_lock(self, name: str, retry_seconds: float | None) -> LockInfo | None:
-        request = Request("GET", _path(name), has_deadline=True, retry_seconds=retry_seconds)
+        request = Request(
+            "GET", _path(name), has_deadline=True, retry_seconds=retry_seconds, lane=Lane.CONTROL
+        )
         response = await self._read(request)
         try:
             return decode(response, _LockBody).info()

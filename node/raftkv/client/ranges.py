@@ -6,25 +6,27 @@ from typing import Final
 
 from raftkv.client.arguments import checked_bytes, checked_number, checked_text
 from raftkv.client.calls import Caller
-from raftkv.client.home import bound_to_loop
 from raftkv.client.keys import read_query
 from raftkv.client.model import Consistency, Data, Deleted, Fence, Item, Page
-from raftkv.client.streams import BrokenStreamError, Streams, lines
-from raftkv.client.transport import Request
-from raftkv.client.wire import (
+from raftkv.client.protocol.requests import Request
+from raftkv.client.protocol.wire import (
+    MESSAGE_PACK,
     CountBody,
     DeletedBody,
     ItemBody,
-    PageBody,
     decode,
     decode_line,
+    page_of,
     query_bytes,
 )
+from raftkv.client.runtime.home import bound_to_loop
+from raftkv.client.transport.streams import BrokenStreamError, Streams, lines
 
 # One item per line: a value of up to 16 MiB, which JSON escapes can make six times as long.
 _LINE_BYTES_MAX: Final = 97 << 20
 _READ_TIMEOUT_SECONDS: Final = 30.0
 _NDJSON: Final = "application/x-ndjson"
+_ACCEPT_PAGE: Final = {"Accept": f"{MESSAGE_PACK}, application/json"}
 
 
 class RangeCalls(Caller):
@@ -78,14 +80,8 @@ class RangeCalls(Caller):
             query["order"] = "desc"
         if keys_only:
             query["keys_only"] = "true"
-        response = await self._read(Request("GET", "/v1/kv", query, has_deadline=True))
-        body = decode(response, PageBody)
-        return Page(
-            tuple(each.item(body.revision) for each in body.items),
-            tuple(each.data() for each in body.prefixes),
-            body.revision,
-            body.next_cursor,
-        )
+        request = Request("GET", "/v1/kv", query, _ACCEPT_PAGE, has_deadline=True)
+        return page_of(await self._read(request))
 
     @bound_to_loop
     async def range(
@@ -165,9 +161,9 @@ class RangeCalls(Caller):
                 query["keys_only"] = "true"
             request = Request("GET", "/v1/kv", query, headers, has_deadline=True)
             with suppress(BrokenStreamError):
-                async with streams.open(request) as response:
-                    revision = revision or int(response.headers.get("X-RaftKV-Revision", "0"))
-                    async for line in lines(response.content.iter_any(), _LINE_BYTES_MAX):
+                async with streams.open(request) as stream:
+                    revision = revision or stream.head.revision
+                    async for line in lines(stream.parts(), _LINE_BYTES_MAX):
                         streams.progressed()
                         item = decode_line(line, ItemBody).item(revision)
                         start = item.key + b"\x00"

@@ -11,10 +11,10 @@ from typing_extensions import override
 
 from raftkv.client.arguments import checked_bytes, checked_seconds
 from raftkv.client.errors import ClientError, LeaseLostError, NotFoundError
-from raftkv.client.home import LoopBound
 from raftkv.client.keys import KeyCalls
 from raftkv.client.leases import Lease, LeaseCalls
 from raftkv.client.model import NO_LEASE, Data
+from raftkv.client.runtime.home import LoopBound
 from raftkv.client.watch import WatchCalls
 
 #: The pause before a registration or a campaign starts over.

@@ -10,7 +10,6 @@ from raftkv.client.arguments import checked_bytes
 from raftkv.client.cache import Cache, CacheCalls, check_callback
 from raftkv.client.errors import ClientError, InvalidSettingsError
 from raftkv.client.model import Data
-from raftkv.client.settings_model import check_model, parse_settings
 
 Model = TypeVar("Model")
 
@@ -57,6 +56,8 @@ class LiveSettings(Cache, Generic[Model]):
 
     @override
     def _on_change(self) -> None:
+        from raftkv.client.settings_model import parse_settings  # noqa: PLC0415 - as `settings`
+
         stored = {
             item.key.removeprefix(self._prefix).decode(errors="replace"): item.value
             for item in self._sorted_items()
@@ -107,6 +108,9 @@ class SettingsCalls(CacheCalls):
             on_change: called with the old and the new value after each change, one call at a
                 time. It may be a coroutine function.
         """
+        # A script that uses no settings starts faster without their parser.
+        from raftkv.client.settings_model import check_model  # noqa: PLC0415
+
         prefix = checked_bytes("prefix", prefix)
         if prefix[-1:].isalnum():
             prefix += b"/"

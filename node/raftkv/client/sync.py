@@ -1,31 +1,40 @@
 """The blocking client, for programs without asyncio.
 
-This module contains no protocol logic. Each method wraps the `Client` method of the same name,
-inherits its signature and docstring, and runs it in `raftkv.client.loop_thread`.
+This module contains no protocol logic. Each method wraps the `Client` method of the same name, and
+inherits its signature and docstring (`raftkv.client.sync_blocks`).
 """
 
 import inspect
 import os
 import sys
+import threading
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager
 from contextvars import copy_context
 from functools import partial, wraps
 from types import TracebackType
-from typing import Any, Concatenate, Final, ParamSpec, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Self, TypeVar
 
 from typing_extensions import override
-from yarl import URL
 
 from raftkv.client.backup import Backup
 from raftkv.client.batch import Batch, Writer
 from raftkv.client.cache import Cache, CacheState, Contents, check_callback
 from raftkv.client.client import Client
 from raftkv.client.errors import ClientError, InvalidSettingsError
-from raftkv.client.loop_thread import HeldBlock, LoopThread, call_in_thread
 from raftkv.client.model import Data, Event, Fence, Item
+from raftkv.client.runtime.home import refuse_running_loop
+from raftkv.client.runtime.loop_thread import HeldBlock, LoopThread, call_in_thread
+from raftkv.client.runtime.threads import (
+    Outcome,
+    remember_hub,
+    start_callback,
+    start_thread,
+    unpatched,
+    wait_for,
+)
 from raftkv.client.settings import LiveSettings
 from raftkv.client.sync_blocks import (
     Block,
@@ -36,6 +45,8 @@ from raftkv.client.sync_blocks import (
     OpenableBlock,
     blocking,
     blocking_iterator,
+    direct,
+    direct_iterator,
 )
 from raftkv.client.sync_coordination import (
     Kept,
@@ -45,16 +56,12 @@ from raftkv.client.sync_coordination import (
     SyncLock,
     SyncRegistration,
 )
-from raftkv.client.threads import (
-    Outcome,
-    remember_hub,
-    start_callback,
-    start_thread,
-    unpatched,
-    wait_for,
-)
+from raftkv.client.transport.blocking import BlockingTransport, run_here
 from raftkv.client.txn import TxnParts, TxnResult
 from raftkv.client.watch import Watch
+
+if TYPE_CHECKING:
+    from yarl import URL
 
 # Includes the names that were released from this module and have moved.
 __all__ = [
@@ -75,12 +82,14 @@ _RESUME_DELAY_SECONDS: Final = 0.5
 def _factory(
     method: Callable[Concatenate[Client, Arguments], Made],
     wrapper: Callable[["SyncClient", Made], Result],
+    *,
+    is_direct: bool = False,
 ) -> Callable[Concatenate["SyncClient", Arguments], Result]:
     """Wrap a factory method so that it returns its result inside ``wrapper``."""
 
     @wraps(method)
     def make(self: "SyncClient", /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Result:
-        return wrapper(self, method(self._inner, *args, **kwargs))
+        return wrapper(self, method(self._direct if is_direct else self._inner, *args, **kwargs))
 
     return make
 
@@ -92,17 +101,42 @@ def _signature_of(
     return lambda constructor: constructor
 
 
-class SyncBatch(BlockWrapper[Batch]):
+def _one_at_a_time(
+    method: Callable[Concatenate[Batch, Arguments], Coroutine[Any, Any, Result]],
+) -> Callable[Concatenate["SyncBatch", Arguments], Result]:
+    """Like `direct`, for the methods of a batch that threads may share."""
+    run = direct(method)
+
+    @wraps(method)
+    def call(self: "SyncBatch", /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Result:
+        with self._lock:
+            return run(self, *args, **kwargs)
+
+    return call
+
+
+class SyncBatch:
     """A blocking `Batch`: ``with client.batch() as batch: batch.put(key, value)``."""
 
-    put = blocking(Batch.put)
-    delete = blocking(Batch.delete)
-    flush = blocking(Batch.flush)
+    def __init__(self, client: "SyncClient", inner: Batch) -> None:
+        self._client = client  # prevents the client from being garbage-collected
+        self._direct = inner
+        self._lock = threading.RLock()
+
+    put = _one_at_a_time(Batch.put)
+    delete = _one_at_a_time(Batch.delete)
+    flush = _one_at_a_time(Batch.flush)
+    __exit__ = _one_at_a_time(Batch.__aexit__)
+
+    def __enter__(self) -> Self:
+        refuse_running_loop()
+        run_here(self._direct.__aenter__())
+        return self
 
     @property
     def revision(self) -> int:
         """The revision of the last committed transaction."""
-        return self._inner.revision
+        return self._direct.revision
 
 
 class SyncWriter(BlockWrapper[Writer]):
@@ -129,6 +163,9 @@ class _CachingBlock(OpenableBlock[Cached]):
     """A cache that reopens itself on first use in a forked process."""
 
     _client: "SyncClient"  # type: ignore[mutable-override]  # only the constructor assigns it
+    # A cache is opened once per process, and reading it never blocks. That makes it useful to async
+    # applications, whose servers may start or fork them inside an event loop.
+    _may_block_loop = True
 
     def __init__(self, client: "SyncClient", inner: Cached) -> None:
         super().__init__(client, inner)
@@ -212,7 +249,7 @@ class _CachingBlock(OpenableBlock[Cached]):
         """Open a copy of the cache in the client's current thread."""
         thread = self._client._thread  # noqa: SLF001
         inner = self._inner._copy_for(thread.client)  # noqa: SLF001
-        held = HeldBlock(thread, inner)
+        held = HeldBlock(thread, inner, may_block_loop=True)
         held.enter()
         self._inner, self._held = inner, held
         self._thread = thread  # last, because other threads check it first
@@ -240,14 +277,14 @@ class SyncBackup:
     """A blocking `Backup`: ``with client.backup() as backup``, then iterate to the end."""
 
     def __init__(self, client: "SyncClient", block: AbstractAsyncContextManager[Backup]) -> None:
-        self._client = client
-        self._thread = client._thread  # noqa: SLF001
-        self._held = HeldBlock(self._thread, block)
+        self._client = client  # prevents the client from being garbage-collected
+        self._block = block
 
     def __enter__(self) -> Self:
-        self._inner = self._held.enter()
-        self.size_bytes = self._inner.size_bytes
-        self.revision = self._inner.revision
+        refuse_running_loop()
+        self._direct = run_here(self._block.__aenter__())
+        self.size_bytes = self._direct.size_bytes
+        self.revision = self._direct.revision
         return self
 
     def __exit__(
@@ -256,9 +293,9 @@ class SyncBackup:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        self._held.leave(has_failed=error_type is not None)
+        run_here(self._block.__aexit__(None, None, None))
 
-    __iter__ = blocking_iterator(Backup.__aiter__)
+    __iter__ = direct_iterator(Backup.__aiter__)
 
 
 class SyncTxn(TxnParts):
@@ -275,6 +312,19 @@ class SyncTxn(TxnParts):
         return self._client.commit_txn(self.body(), fence, idempotency_key)
 
 
+class _Process:
+    """One process's part of a `SyncClient`. Neither threads nor connections survive a fork."""
+
+    def __init__(self, client: Client) -> None:
+        self.thread = LoopThread(client)
+        self.transport = BlockingTransport(client._transport.context)  # noqa: SLF001
+        self.direct = client._copy_with(self.transport)  # noqa: SLF001
+
+    def close(self) -> None:
+        self.transport.close()
+        self.thread.close()
+
+
 class SyncClient:
     """The blocking client. A whole program can share one instance, even at module level.
 
@@ -285,29 +335,28 @@ class SyncClient:
     @_signature_of(Client)
     def __init__(self, *args: Any, **kwargs: Any) -> None:  # noqa: ANN401 - see `_signature_of`
         self._make_client = partial(Client, *args, **kwargs)
-        # Keyed by PID, because a thread does not survive a fork.
-        self._threads = {os.getpid(): LoopThread(self._make_client())}
+        self._processes = {os.getpid(): _Process(self._make_client())}
         self._notifying: set[_CachingBlock[Any]] = set()  # open, and with an `on_change`
-        weakref.finalize(self, _close_thread, self._threads)  # also runs at exit
+        weakref.finalize(self, _close_process, self._processes)  # also runs at exit
 
-    get = blocking(Client.get)
-    put = blocking(Client.put)
-    append = blocking(Client.append)
-    increment = blocking(Client.increment)
-    delete = blocking(Client.delete)
-    wait_for_change = blocking(Client.wait_for_change)
+    get = direct(Client.get)
+    put = direct(Client.put)
+    append = direct(Client.append)
+    increment = direct(Client.increment)
+    delete = direct(Client.delete)
+    wait_for_change = direct(Client.wait_for_change)
 
-    range = blocking_iterator(Client.range)
-    stream = blocking_iterator(Client.stream)
-    list = blocking(Client.list)
-    count = blocking(Client.count)
-    delete_range = blocking(Client.delete_range)
-    delete_prefix = blocking(Client.delete_prefix)
+    range = direct_iterator(Client.range)
+    stream = direct_iterator(Client.stream)
+    list = direct(Client.list)
+    count = direct(Client.count)
+    delete_range = direct(Client.delete_range)
+    delete_prefix = direct(Client.delete_prefix)
 
-    batch = _factory(Client.batch, SyncBatch)
+    batch = _factory(Client.batch, SyncBatch, is_direct=True)
     writer = _factory(Client.writer, SyncWriter)
     watch = _factory(Client.watch, SyncWatch)
-    commit_txn = blocking(Client.commit_txn)
+    commit_txn = direct(Client.commit_txn)
 
     def cache(
         self,
@@ -345,40 +394,40 @@ class SyncClient:
         return SyncTxn(self)
 
     lease = _factory(Client.lease, SyncLease)
-    grant_lease = blocking(Client.grant_lease)
-    keep_lease_alive = blocking(Client.keep_lease_alive)
-    revoke_lease = blocking(Client.revoke_lease)
-    get_lease = blocking(Client.get_lease)
-    list_leases = blocking(Client.list_leases)
+    grant_lease = direct(Client.grant_lease)
+    keep_lease_alive = direct(Client.keep_lease_alive)
+    revoke_lease = direct(Client.revoke_lease)
+    get_lease = direct(Client.get_lease)
+    list_leases = direct(Client.list_leases)
 
     lock = _factory(Client.lock, SyncLock)
-    acquire_lock = blocking(Client.acquire_lock)
-    keep_lock_alive = blocking(Client.keep_lock_alive)
-    release_lock = blocking(Client.release_lock)
-    get_lock = blocking(Client.get_lock)
-    list_locks = blocking(Client.list_locks)
+    acquire_lock = direct(Client.acquire_lock)
+    keep_lock_alive = direct(Client.keep_lock_alive)
+    release_lock = direct(Client.release_lock)
+    get_lock = direct(Client.get_lock)
+    list_locks = direct(Client.list_locks)
 
     register = _factory(Client.register, SyncRegistration)
     election = _factory(Client.election, SyncElection)
 
-    status = blocking(Client.status)
-    cluster = blocking(Client.cluster)
-    members = blocking(Client.members)
-    add_member = blocking(Client.add_member)
-    promote_member = blocking(Client.promote_member)
-    replace_member = blocking(Client.replace_member)
-    remove_member = blocking(Client.remove_member)
-    transfer_leader = blocking(Client.transfer_leader)
-    snapshot = blocking(Client.snapshot)
-    compact = blocking(Client.compact)
-    hold_upgrade = blocking(Client.hold_upgrade)
-    resume_upgrade = blocking(Client.resume_upgrade)
-    finalize_upgrade = blocking(Client.finalize_upgrade)
-    backup = _factory(Client.backup, SyncBackup)
-    restore = blocking(Client.restore)
+    status = direct(Client.status)
+    cluster = direct(Client.cluster)
+    members = direct(Client.members)
+    add_member = direct(Client.add_member)
+    promote_member = direct(Client.promote_member)
+    replace_member = direct(Client.replace_member)
+    remove_member = direct(Client.remove_member)
+    transfer_leader = direct(Client.transfer_leader)
+    snapshot = direct(Client.snapshot)
+    compact = direct(Client.compact)
+    hold_upgrade = direct(Client.hold_upgrade)
+    resume_upgrade = direct(Client.resume_upgrade)
+    finalize_upgrade = direct(Client.finalize_upgrade)
+    backup = _factory(Client.backup, SyncBackup, is_direct=True)
+    restore = direct(Client.restore)
 
     @property
-    def endpoints(self) -> tuple[URL, ...]:
+    def endpoints(self) -> "tuple[URL, ...]":
         """The configured endpoints."""
         return self._inner.endpoints
 
@@ -389,10 +438,10 @@ class SyncClient:
 
     def close(self) -> None:
         """Close all connections. A later call reopens them."""
-        thread = self._thread
+        process = self._process()
         self._notifying.clear()
-        thread.close()
-        self._threads[os.getpid()] = LoopThread(thread.client)
+        process.close()
+        self._processes[os.getpid()] = _Process(process.thread.client)
 
     def __enter__(self) -> Self:
         return self
@@ -405,15 +454,24 @@ class SyncClient:
     ) -> None:
         self.close()
 
+    def _process(self) -> _Process:
+        pid = os.getpid()
+        known = self._processes.get(pid)
+        return known or self._processes.setdefault(pid, _Process(self._make_client()))
+
+    @property
+    def _direct(self) -> Client:
+        """The client whose calls run on their caller's thread."""
+        return self._process().direct
+
     @property
     def _thread(self) -> LoopThread:
-        process = os.getpid()
-        known = self._threads.get(process)
-        return known or self._threads.setdefault(process, LoopThread(self._make_client()))
+        return self._process().thread
 
     @property
     def _inner(self) -> Client:
-        return self._thread.client
+        """The client that lives in the background thread."""
+        return self._process().thread.client
 
 
 def _in_thread(on_change: Callable[..., object] | None) -> Callable[..., object] | None:
@@ -453,6 +511,6 @@ if sys.platform != "win32":
     os.register_at_fork(after_in_child=_resume_callbacks)
 
 
-def _close_thread(threads: dict[int, LoopThread]) -> None:
-    if thread := threads.get(os.getpid()):
-        thread.close()
+def _close_process(processes: dict[int, _Process]) -> None:
+    if process := processes.get(os.getpid()):
+        process.close()

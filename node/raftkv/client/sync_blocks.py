@@ -1,13 +1,18 @@
-"""The building blocks of the blocking wrappers around the asyncio client."""
+"""The building blocks of the blocking wrappers around the asyncio client.
 
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+A `direct` method runs on its caller's thread. A `blocking` one needs tasks, such as the renewal of
+a lock, so it runs in the background thread while its caller waits.
+"""
+
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import AbstractAsyncContextManager, suppress
 from functools import wraps
+from inspect import unwrap
 from types import TracebackType
 from typing import (
     Any,
+    ClassVar,
     Concatenate,
-    Final,
     Generic,
     ParamSpec,
     Protocol,
@@ -17,8 +22,10 @@ from typing import (
 
 from raftkv.client.client import Client
 from raftkv.client.feed import Feed
-from raftkv.client.loop_thread import ClosedError, HeldBlock, LoopThread
-from raftkv.client.model import Item
+from raftkv.client.runtime.home import refuse_running_loop
+from raftkv.client.runtime.loop_thread import HeldBlock, LoopThread
+from raftkv.client.runtime.threads import ClosedError
+from raftkv.client.transport.blocking import run_here
 
 Result = TypeVar("Result")
 Value = TypeVar("Value")
@@ -28,9 +35,48 @@ Block = TypeVar("Block", bound=AbstractAsyncContextManager[Any])
 Fed = TypeVar("Fed", bound=Feed[Any])
 Arguments = ParamSpec("Arguments")
 
-# The maximum number of range items passed from the loop to the calling thread at a time.
-_BATCH_ITEMS: Final = 100
-_BATCH_BYTES: Final = 1 << 20
+
+class _Direct(Protocol[Inner_co]):
+    """A wrapper around ``_direct``, whose requests go through a `BlockingTransport`."""
+
+    @property
+    def _direct(self) -> Inner_co: ...
+
+
+def direct(
+    method: Callable[Concatenate[Inner, Arguments], Coroutine[Any, Any, Result]],
+) -> Callable[Concatenate[_Direct[Inner], Arguments], Result]:
+    """Wrap a coroutine method as a method that runs on its caller's thread."""
+
+    @wraps(method)
+    def call(self: _Direct[Inner], /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Result:
+        refuse_running_loop()
+        return run_here(method(self._direct, *args, **kwargs))
+
+    return call
+
+
+def direct_iterator(
+    method: Callable[Concatenate[Inner, Arguments], AsyncIterator[Result]],
+) -> Callable[Concatenate[_Direct[Inner], Arguments], Iterator[Result]]:
+    """Wrap an async generator method as a generator that runs on its caller's thread."""
+    unbound = unwrap(method)  # without `bound_to_loop`, since there is no loop
+
+    @wraps(method)
+    def iterate(
+        self: _Direct[Inner], /, *args: Arguments.args, **kwargs: Arguments.kwargs
+    ) -> Iterator[Result]:
+        refuse_running_loop()
+        values: AsyncGenerator[Result, None] = unbound(self._direct, *args, **kwargs)
+        try:
+            while True:
+                yield run_here(values.asend(None))
+        except StopAsyncIteration:
+            return
+        finally:
+            run_here(values.aclose())
+
+    return iterate
 
 
 class _Wrapper(Protocol[Inner_co]):
@@ -69,35 +115,22 @@ def blocking_iterator(
         self: _Wrapper[Inner], /, *args: Arguments.args, **kwargs: Arguments.kwargs
     ) -> Iterator[Result]:
         thread, values = self._thread, method(self._inner, *args, **kwargs)
-        end: Exception | None = None
-        while end is None:
-            batch, end = thread.run(_next_values, values)
-            yield from batch
-        if not isinstance(end, StopAsyncIteration):
-            raise end
+        with suppress(StopAsyncIteration):
+            while True:
+                yield thread.run(_next_value, values)
 
     return iterate
 
 
-async def _next_values(values: AsyncIterator[Result]) -> tuple[list[Result], Exception | None]:
-    """Return a batch of values, and the exception that ended the iteration, if any.
-
-    Only range items are batched: any other value might be followed by a long wait.
-    """
-    batch: list[Result] = []
-    size = 0
-    try:
-        while len(batch) < _BATCH_ITEMS and size < _BATCH_BYTES:
-            value = await anext(values)
-            batch.append(value)
-            size += len(value.value) if isinstance(value, Item) else _BATCH_BYTES
-    except Exception as error:  # noqa: BLE001 - raised after the values are yielded
-        return batch, error
-    return batch, None
+async def _next_value(values: AsyncIterator[Result]) -> Result:
+    return await anext(values)
 
 
 class BlockWrapper(Generic[Block]):
     """A blocking wrapper around an async context manager."""
+
+    # Whether the block may be entered and left inside an event loop of the application.
+    _may_block_loop: ClassVar[bool] = False
 
     def __init__(self, client: ThreadOwner, inner: Block) -> None:
         self._client = client  # prevents the client from being garbage-collected
@@ -106,7 +139,7 @@ class BlockWrapper(Generic[Block]):
         self._held: HeldBlock[Any] = HeldBlock(self._thread, inner)
 
     def __enter__(self) -> Self:
-        held = HeldBlock(self._thread, self._inner)
+        held = HeldBlock(self._thread, self._inner, may_block_loop=self._may_block_loop)
         held.enter()
         self._held = held  # only now, because another thread may have been inside the block
         return self

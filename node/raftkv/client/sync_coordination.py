@@ -19,12 +19,12 @@ from raftkv.client.errors import ClientError
 from raftkv.client.keepalive import KeptAlive
 from raftkv.client.leases import Lease
 from raftkv.client.locks import Lock
-from raftkv.client.loop_thread import ClosedError, HeldBlock, LoopThread, call_in_thread
 from raftkv.client.model import Data, Fence, Leader, always_true
 from raftkv.client.registrations import RESTART_SECONDS, Registration
+from raftkv.client.runtime.loop_thread import HeldBlock, LoopThread, call_in_thread
+from raftkv.client.runtime.termination import exit_on_sigterm
+from raftkv.client.runtime.threads import ClosedError, remember_hub, start_callback
 from raftkv.client.sync_blocks import BlockWrapper, FeedWrapper, OpenableBlock, ThreadOwner
-from raftkv.client.termination import exit_on_sigterm
-from raftkv.client.threads import remember_hub, start_callback
 
 Kept = TypeVar("Kept", bound=KeptAlive)
 Result = TypeVar("Result")

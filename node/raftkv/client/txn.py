@@ -23,8 +23,8 @@ from raftkv.client.arguments import (
 )
 from raftkv.client.calls import Caller
 from raftkv.client.model import Data, Fence, Item, always_true
-from raftkv.client.transport import Request
-from raftkv.client.wire import ItemBody, bytes_fields, decode, duration
+from raftkv.client.protocol.requests import Request
+from raftkv.client.protocol.wire import ItemBody, bytes_fields, decode, duration
 
 OPS_MAX: Final = 128
 
@@ -269,7 +269,7 @@ class TxnCalls(Caller):
         response = await self._write(request, idempotency_key=idempotency_key, fence=fence)
         done = decode(response, _TxnBody, is_write=True)
         results = tuple(_result(each, done.revision) for each in done.results)
-        replayed = response.headers.get("Idempotency-Replayed") == "true"
+        replayed = response.headers.get(b"idempotency-replayed") == b"true"
         return TxnResult(done.succeeded, done.revision, results, replayed)
 
 

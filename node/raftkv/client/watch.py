@@ -14,12 +14,13 @@ from raftkv.client.arguments import checked_bytes, checked_number
 from raftkv.client.calls import Caller
 from raftkv.client.errors import ClientError, CompactedError, EpochChangedError, UnreachableError
 from raftkv.client.feed import Feed
-from raftkv.client.home import bound_to_loop
 from raftkv.client.model import Data, Event, Item
-from raftkv.client.sse import SseEvent, SseParser
-from raftkv.client.streams import BrokenStreamError, Streams, chunks_of, lines
-from raftkv.client.transport import Request, Transport
-from raftkv.client.wire import ItemBody, decode_line, query_bytes, to_bytes
+from raftkv.client.protocol.requests import Request
+from raftkv.client.protocol.sse import SseEvent, SseParser
+from raftkv.client.protocol.wire import ItemBody, decode_line, query_bytes, to_bytes
+from raftkv.client.runtime.home import bound_to_loop
+from raftkv.client.transport.base import Transport
+from raftkv.client.transport.streams import BrokenStreamError, Streams, lines
 
 # The server sends an event or a keepalive at least every 10 s.
 _READ_TIMEOUT_SECONDS: Final = 25.0
@@ -97,11 +98,12 @@ class Watch(Feed[Event]):
         while True:
             request = Request("GET", "/v1/watch", self._query | self._start(), self._headers())
             try:
-                async with streams.open(request) as response:
+                async with streams.open(request) as stream:
                     group: list[Event] = []
                     parser = SseParser()
-                    silence = _HEARTBEAT_TIMEOUT_SECONDS if _HEARTBEAT in response.headers else None
-                    async for line in lines(chunks_of(response, silence), _LINE_BYTES_MAX):
+                    if _HEARTBEAT.lower().encode() in stream.head.headers:
+                        stream.silence_seconds = _HEARTBEAT_TIMEOUT_SECONDS
+                    async for line in lines(stream.parts(), _LINE_BYTES_MAX):
                         event = parser.feed(line)
                         if event is None:
                             continue

@@ -8,7 +8,7 @@ from typing import Annotated, BinaryIO, Final, Literal
 
 import msgspec
 
-from raftkv.client.wire import bytes_fields
+from raftkv.client.protocol.wire import bytes_fields
 from raftkv.interchange.json_stream import Fields, is_blank_or_comment, read_entries, rewind
 from raftkv.interchange.records import (
     KEY_BYTES_MAX,

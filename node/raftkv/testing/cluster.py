@@ -15,7 +15,7 @@ from types import TracebackType
 from typing import Any, Final, Self, TypeVar
 
 from raftkv.client import Client, NotFoundError, SyncClient
-from raftkv.client.clock import monotonic
+from raftkv.client.runtime.clock import monotonic
 from raftkv.testing.launcher import launcher
 
 Found = TypeVar("Found")

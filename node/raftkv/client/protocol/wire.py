@@ -1,12 +1,11 @@
 """Encoding of HTTP API requests and decoding of responses (docs/http-api.md)."""
 
 import base64
-from collections.abc import Mapping
-from typing import Literal, TypeVar
+import re
+from typing import Final, Literal, TypeVar
 from urllib.parse import quote, quote_from_bytes
 
 import msgspec
-from yarl import URL
 
 from raftkv.client.errors import (
     AccessError,
@@ -19,25 +18,21 @@ from raftkv.client.errors import (
     OutcomeUnknownError,
     RequestFailedError,
 )
-from raftkv.client.model import NO_LEASE, Fence, Item
-from raftkv.quantities import parse_seconds
+from raftkv.client.model import NO_LEASE, Fence, Item, Page
+from raftkv.client.protocol.responses import Problem, Response
 
 Shape = TypeVar("Shape")
 
+MESSAGE_PACK: Final = "application/vnd.msgpack"
 
-def parse_endpoint(text: str, scheme: str = "http") -> URL:
-    """Parse "http://host:port" or "host:port", which gets ``scheme``, or raise ValueError."""
-    try:
-        url = URL(text if "://" in text else f"{scheme}://{text}")
-    except ValueError:
-        url = URL()
-    if url.scheme not in ("http", "https") or not url.host or url.path not in ("", "/"):
-        raise ValueError(f"{text!r} is not an endpoint such as http://127.0.0.1:7400")
-    return url
+# A key that can stand in a path as it is, such as "users/ann.json".
+_PLAIN_KEY: Final = re.compile(rb"[\w~-][\w.~-]*+(?:/[\w~-][\w.~-]*+)*+")
 
 
 def key_path(key: bytes) -> str:
     """Return a key's URL path, in base64url if a URL library or proxy might normalize it."""
+    if _PLAIN_KEY.fullmatch(key):
+        return "/v1/kv/" + key.decode()
     segments = key.split(b"/")
     if b"" in segments or b"." in segments or b".." in segments:
         return "/v1/k/" + base64.urlsafe_b64encode(key).rstrip(b"=").decode("ascii")
@@ -57,11 +52,6 @@ def query_bytes(data: bytes) -> str:
 def duration(seconds: float) -> str:
     """Format a duration as whole milliseconds, at least one."""
     return f"{max(1, round(seconds * 1000))}ms"
-
-
-def parse_duration(text: str) -> float:
-    """Parse a duration from the API, such as "1500ms", into seconds."""
-    return parse_seconds(text)
 
 
 def fence_header(fence: Fence) -> str:
@@ -91,44 +81,6 @@ def bytes_fields(name: str, data: bytes) -> dict[str, str]:
     """Return the JSON fields for ``data``, omitting the encoding if it is the default."""
     text, encoding = to_text(data)
     return {name: text} if encoding == "utf-8" else {name: text, f"{name}_encoding": encoding}
-
-
-class Problem(msgspec.Struct, frozen=True):
-    """The body of an error response."""
-
-    detail: str
-    code: str
-    retryable: bool
-    outcome: Literal["not_committed", "committed", "unknown"]
-    oldest_revision: int = 0  # set with status 410
-
-
-class Response(msgspec.Struct, frozen=True):
-    """A fully read HTTP response."""
-
-    status: int
-    headers: Mapping[str, str]
-    body: bytes
-
-    def problem(self) -> Problem | None:
-        """Parse the error body; return None if it did not come from a RaftKV node."""
-        try:
-            return msgspec.json.decode(self.body, type=Problem)
-        except (msgspec.DecodeError, UnicodeDecodeError):
-            return None
-
-    def revision(self) -> int:
-        """Return the store revision from the headers, or 0."""
-        text = self.headers.get("X-RaftKV-Revision", "")
-        return int(text) if text.isascii() and text.isdigit() else 0
-
-    def retry_after_seconds(self) -> float:
-        """Return Retry-After if it is given in seconds, or 0."""
-        text = self.headers.get("Retry-After", "")
-        return float(text) if text.isascii() and text.isdigit() else 0.0
-
-
-Answer = Response  # former name, kept for compatibility
 
 
 class ItemBody(msgspec.Struct, frozen=True):
@@ -189,19 +141,48 @@ class PageBody(msgspec.Struct, frozen=True):
     next_cursor: str | None
 
 
+class _PackedPageBody(msgspec.Struct, frozen=True):
+    revision: int
+    # Key, value, create revision, mod revision, version and lease.
+    items: list[tuple[bytes, bytes, int, int, int, int]]
+    prefixes: tuple[bytes, ...]
+    next_cursor: str | None
+
+
 class CountBody(msgspec.Struct, frozen=True):
     count: int
     revision: int
 
 
-def decode(answer: Response, shape: type[Shape], *, is_write: bool = False) -> Shape:
+def decode(response: Response, shape: type[Shape], *, is_write: bool = False) -> Shape:
     """Decode the body of a successful response, or raise the matching `ClientError`."""
-    if answer.status in (200, 201, 202):
+    if response.status in (200, 201, 202):
         try:
-            return msgspec.json.decode(answer.body, type=shape)
+            return msgspec.json.decode(response.body, type=shape)
         except (msgspec.DecodeError, UnicodeDecodeError):
             pass  # a success status from something other than RaftKV
-    raise failure(answer, is_write=is_write)
+    raise failure(response, is_write=is_write)
+
+
+def page_of(response: Response) -> Page:
+    """Decode a page of a range. Earlier releases send JSON, whatever the request accepts."""
+    if response.content_type != MESSAGE_PACK:
+        body = decode(response, PageBody)
+        items = [each.item(body.revision) for each in body.items]
+        prefixes = tuple(each.data() for each in body.prefixes)
+        return Page(tuple(items), prefixes, body.revision, body.next_cursor)
+    try:
+        packed = msgspec.msgpack.decode(response.body, type=_PackedPageBody)
+    except ValueError:
+        raise failure(response, is_write=False) from None
+    revision = packed.revision
+    items = [
+        Item(
+            key, value, created, modified, version, revision, f"{lease:016x}" if lease else NO_LEASE
+        )
+        for key, value, created, modified, version, lease in packed.items
+    ]
+    return Page(tuple(items), packed.prefixes, revision, packed.next_cursor)
 
 
 def decode_line(line: bytes, shape: type[Shape]) -> Shape:
@@ -217,37 +198,33 @@ def prev_item(body: ItemBody | None, revision: int) -> Item | None:
     return None if body is None else body.item(revision)
 
 
-def item_of(key: bytes, answer: Response) -> Item:
+def item_of(key: bytes, response: Response) -> Item:
     """Build an item from a raw value and its headers; raise KeyError if a header is missing."""
-    headers = answer.headers
+    headers = response.headers
+    lease, age = headers.get(b"x-raftkv-lease"), headers.get(b"x-raftkv-age-seconds")
     return Item(
         key,
-        answer.body,
-        int(headers["X-RaftKV-Create-Revision"]),
-        int(headers["X-RaftKV-Mod-Revision"]),
-        int(headers["X-RaftKV-Version"]),
-        int(headers["X-RaftKV-Revision"]),
-        headers.get("X-RaftKV-Lease", NO_LEASE),
-        _age_seconds(headers),
+        response.body,
+        int(headers[b"x-raftkv-create-revision"]),
+        int(headers[b"x-raftkv-mod-revision"]),
+        int(headers[b"x-raftkv-version"]),
+        int(headers[b"x-raftkv-revision"]),
+        NO_LEASE if lease is None else lease.decode(),
+        float(age) if age and age.replace(b".", b"", 1).isdigit() else None,
     )
 
 
-def _age_seconds(headers: Mapping[str, str]) -> float | None:
-    text = headers.get("X-RaftKV-Age-Seconds", "")
-    return float(text) if text.replace(".", "", 1).isdigit() else None
-
-
-def failure(answer: Response, *, is_write: bool) -> ClientError:
+def failure(response: Response, *, is_write: bool) -> ClientError:
     """Return the exception for an unsuccessful response."""
-    problem = answer.problem()
+    problem = response.problem()
     if problem is None:
-        detail = f"the response (status {answer.status}) did not come from a RaftKV node"
+        detail = f"the response (status {response.status}) did not come from a RaftKV node"
         if is_write:
-            return OutcomeUnknownError(detail, status=answer.status, code="foreign_answer")
-        return RequestFailedError(detail, status=answer.status, code="foreign_answer")
+            return OutcomeUnknownError(detail, status=response.status, code="foreign_answer")
+        return RequestFailedError(detail, status=response.status, code="foreign_answer")
     if problem.outcome == "unknown" and is_write:
-        return OutcomeUnknownError(problem.detail, status=answer.status, code=problem.code)
-    return _rejection(answer, problem)
+        return OutcomeUnknownError(problem.detail, status=response.status, code=problem.code)
+    return _rejection(response, problem)
 
 
 def _rejection(response: Response, problem: Problem) -> RequestFailedError:
@@ -258,8 +235,8 @@ def _rejection(response: Response, problem: Problem) -> RequestFailedError:
             oldest = problem.oldest_revision
             return CompactedError(problem.detail, oldest_revision=oldest, code=problem.code)
         case 412:
-            tag = response.headers.get("ETag")
-            mod_revision = None if tag is None else int(tag.strip('"').removesuffix("-j"))
+            tag = response.headers.get(b"etag")
+            mod_revision = None if tag is None else int(tag.strip(b'"').removesuffix(b"-j"))
             return ConditionFailedError(
                 problem.detail, mod_revision=mod_revision, code=problem.code
             )

@@ -9,10 +9,8 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Final, NamedTuple
 
-from yarl import URL
-
 from raftkv.client.defaults import default_endpoints
-from raftkv.client.wire import parse_endpoint
+from raftkv.client.protocol.origin import Origin, parse_endpoint
 
 _Addresses = frozenset[tuple[str | None, int | None]]
 
@@ -44,7 +42,7 @@ def isolated(endpoints: Iterable[str]) -> Iterator[None]:
 class Guard:
     """Checks the requests of one client."""
 
-    def __init__(self, urls: Iterable[URL], *, is_from_environment: bool) -> None:
+    def __init__(self, urls: Iterable[Origin], *, is_from_environment: bool) -> None:
         self._urls = tuple(urls)
         self._is_from_environment = is_from_environment
         self._created_under = _test_stores[-1:]

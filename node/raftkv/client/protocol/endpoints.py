@@ -1,46 +1,59 @@
-"""Endpoint selection and backoff. Timeouts are in `raftkv.client.transport`."""
+"""Endpoint selection and backoff. Timeouts are in `raftkv.client.protocol.retries`."""
 
 from random import Random
 from typing import Final
 
-from yarl import URL
+from raftkv.client.protocol.origin import Origin
 
 _BACKOFF_SECONDS: Final = 0.05
 _BACKOFF_SECONDS_MAX: Final = 1.0
 
 
 class Endpoint:
-    """A node's address and its backoff state."""
+    """A node's address, and what the client has learned about it."""
 
-    def __init__(self, url: URL) -> None:
-        self.url = url
+    def __init__(self, origin: Origin) -> None:
+        self.origin = origin
+        self.host_header = origin.authority
+        self.has_responded = False
         self.failures = 0  # consecutive
         self.not_before = 0.0  # end of the backoff period
+        #: Idle connections of an earlier generation are not used again. A machine that loses power
+        #: closes none, and behind a load balancer only a new connection reaches another node.
+        self.generation = 0
 
 
-class EndpointPool:
+class Endpoints:
     """Sticks to an endpoint while it works, and moves to the next when it fails.
 
     Backoff is exponential with full jitter: after n failures, a random time of up to 50 ms * 2^n,
     capped at 1 s, but never less than the Retry-After header. The caller supplies the time.
+
+    Threads share this without a lock. A race can only make an attempt choose another endpoint.
     """
 
-    def __init__(self, urls: tuple[URL, ...], random: Random) -> None:
-        self._endpoints = [Endpoint(url) for url in urls]
+    def __init__(self, origins: tuple[Origin, ...], random: Random) -> None:
+        self._endpoints = [Endpoint(origin) for origin in origins]
+        self._by_origin = {endpoint.origin: endpoint for endpoint in self._endpoints}
         self._random = random
-        self._preferred = 0  # index of the endpoint that responded last
+        self._preferred = self._endpoints[0]  # the one that responded last
+        self.count = len(origins)
         # Preferred for writes. It need not be one of the configured endpoints.
         self.leader: Endpoint | None = None
 
-    def __len__(self) -> int:
-        return len(self._endpoints)
+    def at(self, origin: Origin) -> Endpoint:
+        """Return the endpoint for any address, whether or not it is configured."""
+        return self._by_origin.setdefault(origin, Endpoint(origin))
 
     def pick(self, now: float, *, for_write: bool = False) -> tuple[Endpoint, float]:
         """Return the next endpoint and the seconds to wait before using it."""
-        if for_write and self.leader is not None and self.leader.not_before <= now:
-            return self.leader, 0.0
-        count = len(self._endpoints)
-        rotated = [self._endpoints[(self._preferred + step) % count] for step in range(count)]
+        leader = self.leader
+        if for_write and leader is not None and leader.not_before <= now:
+            return leader, 0.0
+        if self._preferred.not_before <= now:
+            return self._preferred, 0.0
+        start = self._endpoints.index(self._preferred)
+        rotated = self._endpoints[start:] + self._endpoints[:start]
         first = min(rotated, key=lambda endpoint: max(endpoint.not_before, now))
         return first, max(0.0, first.not_before - now)
 
@@ -49,7 +62,7 @@ class EndpointPool:
         endpoint.failures = 0
         endpoint.not_before = 0.0
         if endpoint in self._endpoints:
-            self._preferred = self._endpoints.index(endpoint)
+            self._preferred = endpoint
 
     def failed(self, endpoint: Endpoint, now: float, retry_after_seconds: float = 0.0) -> None:
         """Back off from the endpoint and prefer the next one."""
@@ -63,13 +76,4 @@ class EndpointPool:
         if endpoint is self.leader:
             self.leader = None
         if endpoint in self._endpoints:
-            self._preferred = (self._endpoints.index(endpoint) + 1) % len(self._endpoints)
-
-    def learned_leader(self, url: URL | None) -> None:
-        """Prefer ``url`` for writes, or clear the preference if it is None."""
-        if url is None:
-            self.leader = None
-            return
-        origin = url.origin()
-        known = (each for each in self._endpoints if each.url.origin() == origin)
-        self.leader = next(known, None) or Endpoint(origin)
+            self._preferred = self._endpoints[(self._endpoints.index(endpoint) + 1) % self.count]

@@ -38,8 +38,6 @@ class Identity:
     def has_ca(self) -> bool:
         return self._ca_pem is not None
 
-    has_authorities = has_ca  # former name, kept for compatibility
-
     def token(self) -> str | None:
         """Return the current token, reloading the files if the reload interval has passed."""
         if monotonic() - self._read_at >= READ_AGAIN_SECONDS:

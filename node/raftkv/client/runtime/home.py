@@ -1,6 +1,7 @@
 """Ensures that a client is used only in the event loop and process that opened it (its `Home`)."""
 
 import asyncio
+import inspect
 import os
 from collections.abc import AsyncGenerator, Callable, Coroutine
 from functools import wraps
@@ -21,6 +22,14 @@ _FORKED: Final = (
     "this client was opened before the process was forked, and its connections belong to the"
     " parent; open one with `async with Client(...)` in each process"
 )
+_FORKED_THREAD: Final = (
+    "this object was created before the process was forked and belongs to the parent; create a"
+    " new one from the same SyncClient in this process"
+)
+_IN_A_LOOP: Final = (
+    "a SyncClient would block the running event loop; in async functions and notebooks use"
+    " `async with Client(...)`, which has the same methods with `await`"
+)
 
 
 class Home:
@@ -38,7 +47,7 @@ class Home:
 
     def check(self) -> None:
         """Raise RuntimeError if called from another event loop or process."""
-        if self.is_inherited:
+        if self._process != os.getpid():
             raise RuntimeError(_FORKED)
         if asyncio.get_running_loop() is not self.loop:
             raise RuntimeError(_WRONG_LOOP)
@@ -84,6 +93,37 @@ class Home:
         self._background.discard(task)
         if not task.cancelled():
             task.exception()  # otherwise asyncio logs the error of a task whose caller has left
+
+
+class ThreadHome(Home):
+    """The home of blocking calls: any thread of one process. It has no loop, and starts no task."""
+
+    def __init__(self) -> None:
+        self._process = os.getpid()
+
+    @override
+    def check(self) -> None:
+        if self._process != os.getpid():
+            raise RuntimeError(_FORKED_THREAD)
+
+
+def refuse_running_loop() -> None:
+    """Raise RuntimeError if a blocking call would stall an event loop of the application."""
+    if asyncio._get_running_loop() is not None and not _is_importing():  # noqa: SLF001
+        raise RuntimeError(_IN_A_LOOP)
+
+
+def _is_importing() -> bool:
+    """Return whether the caller is module-level code that the current coroutine is importing.
+
+    uvicorn's workers import the application inside their event loop. An import blocks it anyway.
+    """
+    frame = inspect.currentframe()
+    while frame is not None and not frame.f_code.co_flags & inspect.CO_COROUTINE:
+        if frame.f_code.co_filename == "<frozen importlib._bootstrap>":
+            return True
+        frame = frame.f_back
+    return False
 
 
 class LoopBound:
@@ -157,8 +197,3 @@ def bound_to_loop(
         return HomeGenerator(method(owner, *args, **kwargs), owner._check_loop)  # noqa: SLF001
 
     return start
-
-
-# Former names, kept for compatibility.
-Resident = LoopBound
-goes_on_at_home = bound_to_loop

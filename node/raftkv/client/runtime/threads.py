@@ -21,8 +21,16 @@ Result = TypeVar("Result")
 
 #: On Windows, Ctrl-C does not interrupt a blocked thread, so wait in short intervals.
 POLL_SECONDS: Final = 0.2
+_LONG_WAIT_SECONDS: Final = 60.0
 
 _hub: Any = None  # the gevent hub in which the application runs, if known
+
+
+class ClosedError(RuntimeError):
+    """The client was closed while a call was in progress."""
+
+    def __init__(self, message: str = "the client was closed during the call") -> None:
+        super().__init__(message)
 
 
 def unpatched(module: str, name: str) -> Any:  # noqa: ANN401 - any function or class
@@ -33,14 +41,16 @@ def unpatched(module: str, name: str) -> Any:  # noqa: ANN401 - any function or 
     return monkey.get_original(module, name)
 
 
-def _is_patched() -> bool:
+def is_gevent_patched() -> bool:
     monkey = sys.modules.get("gevent.monkey")
-    return hasattr(monkey, "is_anything_patched") and bool(monkey and monkey.is_anything_patched())
+    if monkey is None or not hasattr(monkey, "is_anything_patched"):
+        return False
+    return bool(monkey.is_anything_patched())
 
 
 def native_lock() -> AbstractContextManager[object]:
-    """Return a lock for code that never waits while holding it."""
-    lock: AbstractContextManager[object] = unpatched("_thread", "allocate_lock")()
+    """Return a lock for code that never waits while holding it. A signal handler may reenter it."""
+    lock: AbstractContextManager[object] = unpatched("_thread", "RLock")()
     return lock
 
 
@@ -48,6 +58,9 @@ def start_thread(
     function: Callable[[], object], name: str, *, daemon: bool = True
 ) -> threading.Thread | None:
     """Run ``function`` in a native thread. Return the thread, if `threading` can manage it."""
+    if is_gevent_patched():
+        # If both threads created their first hub at once, they would deadlock in gevent's imports.
+        sys.modules["gevent"].get_hub()
     if "gevent.monkey" in sys.modules:
         unpatched("_thread", "start_new_thread")(function, ())
         return None
@@ -59,13 +72,13 @@ def start_thread(
 def remember_hub(*, is_forked: bool = False) -> None:
     """Make the calling thread the one in which `start_callback` runs greenlets."""
     global _hub  # noqa: PLW0603
-    if _is_patched() or (is_forked and "gevent.monkey" in sys.modules):
+    if is_gevent_patched() or (is_forked and "gevent.monkey" in sys.modules):
         _hub = sys.modules["gevent"].get_hub()
 
 
 def start_callback(function: Callable[[], object], *, daemon: bool = False) -> None:
     """Run application code, whose sockets and locks may belong to the application's hub."""
-    if _hub is not None and _is_patched():
+    if _hub is not None and is_gevent_patched():
         _hub.loop.run_callback_threadsafe(sys.modules["gevent"].spawn, function)
     else:
         start_thread(function, "raftkv-callback", daemon=daemon)
@@ -82,7 +95,7 @@ class Outcome(Future[Result]):
 
 def waiter(outcome: Future[Any]) -> Callable[[float], bool]:
     """Return a function that waits for some seconds, and returns whether ``outcome`` is done."""
-    if _is_patched():
+    if is_gevent_patched():
         loop = sys.modules["gevent"].get_hub().loop
         done = import_module("gevent.event").Event()
         outcome.add_done_callback(lambda _: loop.run_callback_threadsafe(done.set))
@@ -99,6 +112,7 @@ def waiter(outcome: Future[Any]) -> Callable[[float], bool]:
 def wait_for(outcome: Future[Result]) -> Result:
     if not outcome.done():
         wait = waiter(outcome)
-        while not wait(POLL_SECONDS):
+        # Thousands of greenlets may be waiting, so they wake up only where Ctrl-C needs it.
+        while not wait(POLL_SECONDS if sys.platform == "win32" else _LONG_WAIT_SECONDS):
             pass
     return outcome.result()

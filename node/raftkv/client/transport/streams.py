@@ -1,21 +1,19 @@
 """Failover and line splitting for streaming responses."""
 
-import asyncio
 from collections.abc import AsyncIterable, AsyncIterator, Callable
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import asynccontextmanager
 from typing import Final
 
-import aiohttp
+from msgspec.structs import replace
 
-from raftkv.client.endpoints import Endpoint
 from raftkv.client.errors import ClientError, UnreachableError
-from raftkv.client.transport import (
-    InterruptedRequestError,
-    NotSentError,
-    Request,
-    Transport,
-)
-from raftkv.client.wire import Response, failure
+from raftkv.client.protocol.endpoints import Endpoint
+from raftkv.client.protocol.requests import Request
+from raftkv.client.protocol.responses import Response
+from raftkv.client.protocol.retries import InterruptedRequestError, NotSentError
+from raftkv.client.protocol.wire import failure
+from raftkv.client.transport.base import Transport
+from raftkv.client.transport.connection import Connection
 
 # The first attempts to open a stream wait only this long, in case their node is dead.
 _QUICK_SECONDS: Final = 2.0
@@ -24,6 +22,37 @@ _QUICK_RESUMPTIONS: Final = 3
 
 class BrokenStreamError(Exception):
     """The response ended prematurely. The data received so far is valid."""
+
+
+class Stream:
+    """A response whose body is still arriving."""
+
+    def __init__(
+        self, transport: Transport, connection: Connection, silence_seconds: float
+    ) -> None:
+        #: The status and the headers, and the start of the body.
+        self.head = connection.parser.take()
+        #: The connection counts as broken after this time without data.
+        self.silence_seconds = silence_seconds
+        self._transport = transport
+        self._connection = connection
+
+    async def parts(self) -> AsyncIterator[bytes]:
+        """Yield the body as it arrives; raise `InterruptedRequestError` if it ends early."""
+        transport, parser = self._transport, self._connection.parser
+        if self.head.body:
+            yield self.head.body
+        while parser.parts or not parser.is_complete:
+            await transport.until(
+                self._connection,
+                lambda: parser.parts or parser.is_complete,
+                transport.now() + self.silence_seconds,
+            )
+            if parser.parts:
+                yield parser.take_body()
+
+    async def read(self) -> Response:
+        return replace(self.head, body=b"".join([part async for part in self.parts()]))
 
 
 class Streams:
@@ -44,7 +73,10 @@ class Streams:
         is_prompt: bool = False,
         on_error: Callable[[ClientError], None] = lambda _: None,
     ) -> None:
+        transport.at_home()
         self._transport = transport
+        self._endpoints = transport.context.endpoints
+        self._timeout_seconds = transport.context.timeout_seconds
         self._content_type = content_type
         self._endpoint: Endpoint | None = None  # serving the current response
         self._silence_seconds = silence_seconds
@@ -55,7 +87,7 @@ class Streams:
         self._deadline: float | None = self._new_deadline()
 
     def _new_deadline(self) -> float:
-        return asyncio.get_running_loop().time() + self._transport.timeout_seconds
+        return self._transport.now() + self._timeout_seconds
 
     def progressed(self) -> None:
         """Reset the deadline, because data has arrived."""
@@ -69,31 +101,36 @@ class Streams:
         self._raise_if_expired(why)
 
     @asynccontextmanager
-    async def open(self, request: Request) -> AsyncIterator[aiohttp.ClientResponse]:
+    async def open(self, request: Request) -> AsyncIterator[Stream]:
         """Yield a 200 response with its body unread.
 
         Raises:
             BrokenStreamError: the stream broke inside the block; reopen it to resume.
             ClientError: the request was rejected, or no node responded in time.
         """
+        transport = self._transport
         while True:
-            endpoint = self._endpoint = await self._next_endpoint()
-            is_open = False
+            endpoint, wait_seconds = self._endpoints.pick(transport.now())
+            await transport.sleep(wait_seconds)
+            self._endpoint, is_open = endpoint, False
+            head_seconds = self._head_seconds()
+            late_at = transport.now() + head_seconds
             try:
-                async with AsyncExitStack() as stack:
-                    response = await self._send(stack, endpoint, request)
-                    if response.status == 200 and response.content_type == self._content_type:
+                async with transport.stream(endpoint, request, head_seconds=head_seconds) as opened:
+                    stream = Stream(transport, opened, self._silence_seconds)
+                    if stream.head.status == 200 and stream.head.content_type == self._content_type:
                         is_open = True
-                        self._transport.pool.succeeded(endpoint)
-                        yield response
+                        self._endpoints.succeeded(endpoint)
+                        yield stream
                         return
-                    body = await response.read()
-                    rejection = Response(response.status, response.headers.copy(), body)
+                    rejection = await stream.read()
                 self._handle_rejection(endpoint, rejection)
             except (NotSentError, InterruptedRequestError) as error:
                 self._failed(endpoint)
                 if is_open:
                     raise BrokenStreamError(str(error)) from error
+                if transport.now() >= late_at:
+                    self._quick_attempts = max(0, self._quick_attempts - 1)
                 what = (
                     "cannot connect to" if isinstance(error, NotSentError) else "no response from"
                 )
@@ -101,63 +138,33 @@ class Streams:
                 self._on_error(unreachable)
                 self._raise_if_expired(unreachable)
 
-    async def _send(
-        self, stack: AsyncExitStack, endpoint: Endpoint, request: Request
-    ) -> aiohttp.ClientResponse:
-        """Return the response once its headers have arrived; ``stack`` closes it."""
-        transport = self._transport
+    def _head_seconds(self) -> float:
+        """Return how long the next attempt waits for the response's headers."""
+        seconds = self._timeout_seconds
+        if not self._is_prompt:
+            return self._silence_seconds
+        if self._quick_attempts and seconds > 2 * _QUICK_SECONDS:
+            return _QUICK_SECONDS
         # Leave time to try another endpoint. If there is only one, let it report its own timeout.
-        seconds = transport.timeout_seconds
-        seconds = max(seconds / 2, 1.0) if len(transport.pool) > 1 else seconds + 1.0
-        if self._quick_attempts and transport.timeout_seconds > 2 * _QUICK_SECONDS:
-            seconds = _QUICK_SECONDS
-        stream = transport.stream(endpoint.url, request, silence_seconds=self._silence_seconds)
-        try:
-            async with asyncio.timeout(seconds if self._is_prompt else None):
-                return await stack.enter_async_context(stream)
-        except TimeoutError:
-            self._quick_attempts = max(0, self._quick_attempts - 1)
-            raise InterruptedRequestError("timed out waiting for the response") from None
-
-    async def _next_endpoint(self) -> Endpoint:
-        loop = asyncio.get_running_loop()
-        endpoint, wait_seconds = self._transport.pool.pick(loop.time())
-        if wait_seconds:
-            await asyncio.sleep(wait_seconds)
-        return endpoint
+        seconds = max(seconds / 2, 1.0) if self._endpoints.count > 1 else seconds + 1.0
+        return min(seconds, self._silence_seconds)
 
     def _handle_rejection(self, endpoint: Endpoint, rejection: Response) -> None:
         error = failure(rejection, is_write=False)
         problem = rejection.problem()
         if rejection.status < 429 or (problem is not None and not problem.retryable):
             raise error
-        self._failed(endpoint, rejection.retry_after_seconds())
+        self._failed(endpoint, rejection.retry_after_seconds)
         self._on_error(error)
         self._raise_if_expired(error)
 
     def _failed(self, endpoint: Endpoint, retry_after_seconds: float = 0.0) -> None:
-        now = asyncio.get_running_loop().time()
-        self._transport.pool.failed(endpoint, now, retry_after_seconds)
-        self._transport.reconnect(endpoint)
+        self._endpoints.failed(endpoint, self._transport.now(), retry_after_seconds)
+        endpoint.generation += 1
 
     def _raise_if_expired(self, error: ClientError) -> None:
-        if self._deadline is not None and asyncio.get_running_loop().time() >= self._deadline:
+        if self._deadline is not None and self._transport.now() >= self._deadline:
             raise error
-
-
-async def chunks_of(
-    response: aiohttp.ClientResponse, silence_seconds: float | None
-) -> AsyncIterator[bytes]:
-    """Yield a response's body; raise `BrokenStreamError` if it pauses for ``silence_seconds``."""
-    while True:
-        try:
-            async with asyncio.timeout(silence_seconds):
-                chunk = await response.content.readany()
-        except TimeoutError:
-            raise BrokenStreamError("the node has stopped responding") from None
-        if not chunk:
-            return
-        yield chunk
 
 
 async def lines(chunks: AsyncIterable[bytes], line_bytes_max: int) -> AsyncIterator[bytes]:
@@ -179,5 +186,5 @@ async def lines(chunks: AsyncIterable[bytes], line_bytes_max: int) -> AsyncItera
 
 
 def _with_origin(endpoint: Endpoint, error: Exception) -> str:
-    origin = str(endpoint.url.origin())
+    origin = str(endpoint.origin)
     return str(error) if str(error).startswith(origin) else f"{origin}: {error}"

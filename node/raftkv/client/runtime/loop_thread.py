@@ -1,35 +1,35 @@
 """The background thread of `SyncClient`, which runs the asyncio client in its own event loop.
 
-It serves all application threads, and keeps leases and watches running between calls. It is a
-daemon thread, started by the first call.
+It keeps leases, locks and watches running between calls. It is a daemon thread, started by the
+first of those, so a program that only reads and writes has none.
 """
 
 import asyncio
-import inspect
-import os
 import sys
 import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
-from typing import Any, Final, Generic, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypeVar
 
 from typing_extensions import override
 
-from raftkv.client.cache import Cache
-from raftkv.client.client import Client
-from raftkv.client.clock import monotonic
 from raftkv.client.errors import LeaseLostError
-from raftkv.client.threads import (
+from raftkv.client.runtime.clock import monotonic
+from raftkv.client.runtime.home import ThreadHome, refuse_running_loop
+from raftkv.client.runtime.threads import (
     POLL_SECONDS,
+    ClosedError,
     Outcome,
     native_lock,
     start_thread,
-    unpatched,
     wait_for,
     waiter,
 )
+
+if TYPE_CHECKING:
+    from raftkv.client.client import Client
 
 Result = TypeVar("Result")
 Entered = TypeVar("Entered")
@@ -37,22 +37,6 @@ Arguments = ParamSpec("Arguments")
 
 # Time allowed for cleanup after an interrupted call or at exit.
 _CLEANUP_SECONDS: Final = 2.0
-
-_IN_A_LOOP: Final = (
-    "a SyncClient would block the running event loop; in async functions and notebooks use"
-    " `async with Client(...)`, which has the same methods with `await`"
-)
-_FORKED: Final = (
-    "this object was created before the process was forked and belongs to the parent; create a"
-    " new one from the same SyncClient in this process"
-)
-
-
-class ClosedError(RuntimeError):
-    """The client was closed while a call was in progress."""
-
-    def __init__(self, message: str = "the client was closed during the call") -> None:
-        super().__init__(message)
 
 
 if sys.platform == "win32":
@@ -62,33 +46,19 @@ else:
 
 
 class _Loop(_BaseLoop):
-    """An event loop that ignores frozen clocks, and has no thread pool.
-
-    The pool's threads would be greenlets under gevent. Shutting it down also needs a new thread,
-    which Python 3.12 refuses to start at exit.
-    """
+    """An event loop that ignores frozen clocks."""
 
     @override
     def time(self) -> float:
         return monotonic()
 
-    @override
-    async def getaddrinfo(self, *args: Any, **kwargs: Any) -> Any:
-        resolve = partial(unpatched("socket", "getaddrinfo"), *args, **kwargs)
-        return await self.run_in_executor(None, resolve)
-
-    @override
-    def run_in_executor(self, executor: Any, func: Any, *args: Any) -> Any:  # type: ignore[override]
-        start = partial(start_thread, name="raftkv-worker")
-        return self.create_task(call_in_thread(start, partial(func, *args)))
-
 
 class LoopThread:
     """Runs coroutines on behalf of blocking threads. Each process needs its own."""
 
-    def __init__(self, client: Client) -> None:
+    def __init__(self, client: "Client") -> None:
         self.client = client
-        self._process = os.getpid()
+        self._home = ThreadHome()
         self._lock = native_lock()  # guards startup and shutdown
         self._is_closed = False
         self._thread: threading.Thread | None = None
@@ -101,12 +71,11 @@ class LoopThread:
     @property
     def is_inherited(self) -> bool:
         """Whether the thread belongs to a parent process; threads do not survive a fork."""
-        return self._process != os.getpid()
+        return self._home.is_inherited
 
     def check_process(self) -> None:
         """Raise RuntimeError if the thread belongs to a parent process."""
-        if self.is_inherited:
-            raise RuntimeError(_FORKED)
+        self._home.check()
 
     def run(
         self,
@@ -122,18 +91,18 @@ class LoopThread:
         self, start: Callable[[], Coroutine[Any, Any, Result]], *, may_block_loop: bool = False
     ) -> "LoopTask[Result]":
         """Start a coroutine in the loop without waiting for it."""
-        self.check_process()
-        is_allowed = may_block_loop and self._thread_id != threading.get_native_id()
-        if _is_in_a_loop() and not is_allowed and not _is_importing():
-            raise RuntimeError(_IN_A_LOOP)
+        self.check_caller(may_block_loop=may_block_loop)
         task = LoopTask(start, self._opened(), self._tasks)
-        try:
-            task.start()
-        except RuntimeError:  # the loop has just closed
-            raise ClosedError from None
+        task.start()
         return task
 
-    begin = submit  # former name, kept for compatibility
+    def check_caller(self, *, may_block_loop: bool) -> None:
+        """Raise RuntimeError if the calling thread cannot wait for this one."""
+        self.check_process()
+        if not may_block_loop or self._thread_id == threading.get_native_id():
+            refuse_running_loop()
+        if self._is_closed:
+            raise ClosedError
 
     def wait(self, task: "LoopTask[Any]", outcome: Future[Result]) -> Result:
         """Wait for ``outcome``, which ``task`` produces. Cancel the task if interrupted."""
@@ -213,9 +182,14 @@ class LoopTask(Generic[Result]):
 
     def start(self) -> None:
         """Schedule the task. Thread-safe."""
-        self._loop.call_soon_threadsafe(self._create_task)
+        self.call_soon(self._create_task)
 
-    begin = start  # former name, kept for compatibility
+    def call_soon(self, function: Callable[[], object]) -> None:
+        """Call ``function`` in the task's loop. Thread-safe."""
+        try:
+            self._loop.call_soon_threadsafe(function)
+        except RuntimeError:  # the loop has just closed
+            raise ClosedError from None
 
     def cancel(self) -> None:
         """Cancel the task. Thread-safe."""
@@ -246,16 +220,20 @@ class HeldBlock(Generic[Entered]):
     One task runs both entry and exit, so cleanup is correct wherever the task is canceled.
     """
 
-    def __init__(self, thread: LoopThread, block: AbstractAsyncContextManager[Entered]) -> None:
+    def __init__(
+        self,
+        thread: LoopThread,
+        block: AbstractAsyncContextManager[Entered],
+        *,
+        may_block_loop: bool = False,
+    ) -> None:
         self._thread = thread
         self._block = block
         self._entered: Future[Entered] = Outcome()
         self._exited = asyncio.Event()
         self._has_failed = False
         self._task: LoopTask[None] | None = None
-        # A cache is opened once per process, and reading it never blocks. That makes it useful to
-        # async applications, whose servers may start or fork them inside an event loop.
-        self._submit = partial(thread.submit, may_block_loop=isinstance(block, Cache))
+        self._may_block_loop = may_block_loop
 
     @property
     def was_interrupted(self) -> bool:
@@ -265,7 +243,7 @@ class HeldBlock(Generic[Entered]):
         return self._entered.done() and self._entered.exception() is None
 
     def enter(self) -> Entered:
-        self._task = self._submit(self._hold)
+        self._task = self._thread.submit(self._hold, may_block_loop=self._may_block_loop)
         return self._thread.wait(self._task, self._entered)
 
     def leave(self, *, has_failed: bool) -> None:
@@ -274,15 +252,12 @@ class HeldBlock(Generic[Entered]):
             return
         self._has_failed = has_failed
         try:
-            exiting = self._submit(self._exit)
-            self._thread.wait(exiting, exiting.outcome)
+            self._thread.check_caller(may_block_loop=self._may_block_loop)
+            self._task.call_soon(self._exited.set)
             self._thread.wait(self._task, self._task.outcome)
         except (LeaseLostError, ClosedError):
             if not has_failed:
                 raise
-
-    async def _exit(self) -> None:
-        self._exited.set()
 
     async def _hold(self) -> None:
         try:
@@ -305,27 +280,6 @@ class HeldBlock(Generic[Entered]):
 
 class _FailedError(Exception):
     """Stands in for the exception with which the calling thread exits a block."""
-
-
-def _is_in_a_loop() -> bool:
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        return False
-    return True
-
-
-def _is_importing() -> bool:
-    """Return whether the caller is module-level code that the current coroutine is importing.
-
-    uvicorn's workers import the application inside their event loop. An import blocks it anyway.
-    """
-    frame = inspect.currentframe()
-    while frame is not None and not frame.f_code.co_flags & inspect.CO_COROUTINE:
-        if frame.f_code.co_filename == "<frozen importlib._bootstrap>":
-            return True
-        frame = frame.f_back
-    return False
 
 
 async def call_in_thread(

@@ -1,0 +1,260 @@
+"""The loop that executes a call, written once for blocking and for asyncio programs.
+
+Its methods are coroutines, but only `Transport._wait` and `Transport._wait_for_turn` ever wait. In
+`asynchronous` they suspend the caller's task. In `blocking` they block the caller's thread instead,
+so there a coroutine never suspends, and needs no event loop (`blocking.run_here`).
+"""
+
+import ssl
+from abc import ABC, abstractmethod
+from collections.abc import AsyncIterable, AsyncIterator, Callable, Collection, Coroutine
+from contextlib import asynccontextmanager
+from math import inf
+from typing import Any, Final, TypeVar
+
+from raftkv.client.errors import UnreachableError
+from raftkv.client.protocol.endpoints import Endpoint
+from raftkv.client.protocol.origin import Origin
+from raftkv.client.protocol.requests import Lane, Request, encode_chunk
+from raftkv.client.protocol.responses import Response
+from raftkv.client.protocol.retries import (
+    RESPONSE_GRACE_SECONDS,
+    Attempt,
+    AttemptError,
+    Call,
+    NotSentError,
+    WrongSchemeError,
+    connect_seconds,
+)
+from raftkv.client.runtime.home import Home
+from raftkv.client.transport.connection import Connection
+from raftkv.client.transport.context import Context, unverified_tls
+from raftkv.client.transport.pool import CONNECTIONS_MAX, Pool, Turns
+
+Result = TypeVar("Result")
+
+_TLS_PROBE_SECONDS: Final = 1.0
+# A node leaves its fast path to refuse a request, so only these statuses show that it has stayed.
+_FAST_STATUSES: Final = frozenset({200, 201, 404, 409, 412, 428})
+
+
+class Transport(ABC):
+    """Sends the requests of one client, with failover between its endpoints."""
+
+    def __init__(self, context: Context) -> None:
+        self.context = context
+        self._pool = Pool()
+        self._turns = [Turns(inf if lane is Lane.WAIT else CONNECTIONS_MAX) for lane in Lane]
+
+    async def call(self, request: Request) -> Response:
+        """Send a request, retrying until there is a final response; see `Call.finish`."""
+        self.at_home()
+        context = self.context
+        context.guard.check(is_write=request.is_write)
+        since = now = self.now()
+        turns, ticket = self._turns[request.lane], object()
+        try:
+            if not turns.enter(ticket):
+                await self._wait_for_turn(turns, ticket)
+                self.at_home()
+                since, now = max(since, turns.progress_at), self.now()
+                if now - since >= context.timeout_seconds:
+                    raise UnreachableError(
+                        f"no call succeeded for {context.timeout_seconds:g} s, while this one was"
+                        f" waiting for one of the client's {CONNECTIONS_MAX} connections"
+                    )
+            call = Call(
+                request,
+                context.endpoints,
+                context.slots,
+                context.timeout_seconds,
+                since=since,
+                now=now,
+                fail_fast=context.fail_fast,
+            )
+            response = await self._execute(request, call, now)
+            turns.progress_at = self.now()
+            return response
+        finally:
+            turns.leave(ticket)
+
+    async def _execute(self, request: Request, call: Call, now: float) -> Response:
+        running: dict[Connection, Attempt] = {}
+        try:
+            while True:
+                if now >= call.due_at and (attempt := call.start_attempt(now)):
+                    connection, data = self._prepare(request, attempt, now)
+                    running[connection] = attempt
+                    connection.send(data)
+                until = call.due_at
+                for connection, attempt in running.items():
+                    until = min(until, connection.due_at(now, attempt.ends_at))
+                await self._wait(running, until)
+                now = self.now()
+                for connection, attempt in tuple(running.items()):
+                    outcome: Response | AttemptError
+                    if connection.parser.is_complete:
+                        del running[connection]
+                        outcome = self._take_response(request, connection, now)
+                    else:
+                        attempt.is_receiving = connection.parser.has_head
+                        connection.check_time(now, attempt.ends_at)
+                        if connection.error is None:
+                            continue
+                        del running[connection]
+                        outcome = await self._take_error(connection)
+                    if (response := call.finish(attempt, outcome, now)) is not None:
+                        return response
+                self.at_home()
+        finally:
+            call.close()
+            # Whatever has ended the call, its late responses must not reach another one.
+            for connection in running:
+                connection.close()
+
+    async def once(self, origin: Origin, request: Request, seconds: float) -> Response:
+        """Make a single attempt at one node; raise an `AttemptError` if it fails."""
+        ends_at = self.now() + seconds + RESPONSE_GRACE_SECONDS
+        connection = self._send_one(
+            request, Attempt(self.context.endpoints.at(origin), seconds, ends_at)
+        )
+        try:
+            await self.until(connection, lambda: connection.parser.is_complete, ends_at)
+        except BaseException:
+            connection.close()
+            raise
+        return self._take_response(request, connection, self.now())
+
+    @asynccontextmanager
+    async def stream(
+        self,
+        endpoint: Endpoint,
+        request: Request,
+        *,
+        head_seconds: float,
+        body: AsyncIterable[bytes] | None = None,
+    ) -> AsyncIterator[Connection]:
+        """Make a single attempt, and yield its connection once the response's headers are there.
+
+        ``body`` is a chunked body of any length. ``head_seconds`` limits each pause of that upload,
+        and the wait for the headers. A stream takes no turn, and its connection is not used again.
+        """
+        connection = self._send_one(request, Attempt(endpoint, self.context.timeout_seconds, inf))
+        parser = connection.parser
+
+        def has_sent() -> bool:
+            return parser.has_head or (connection.is_open and not connection.is_sending)
+
+        try:
+            if body is not None:
+                async for part in body:
+                    connection.send(encode_chunk(part))
+                    await self.until(connection, has_sent, self.now() + head_seconds)
+                    if parser.has_head:  # the node has refused the rest
+                        break
+                else:
+                    connection.send(encode_chunk(b""))
+            await self.until(connection, lambda: parser.has_head, self.now() + head_seconds)
+            endpoint.has_responded = True
+            yield connection
+        finally:
+            connection.close()
+
+    async def until(
+        self, connection: Connection, is_done: Callable[[], object], ends_at: float
+    ) -> None:
+        """Wait for a condition; raise an `AttemptError` if the connection fails before it holds."""
+        while not is_done():
+            if connection.error is None:
+                await self._wait((connection,), connection.due_at(self.now(), ends_at))
+                if is_done():
+                    return
+                connection.check_time(self.now(), ends_at)
+            if connection.error is not None:
+                raise await self._take_error(connection)
+
+    async def sleep(self, seconds: float) -> None:
+        until = self.now() + seconds
+        while self.now() < until:
+            await self._wait((), until)
+
+    # ---- connections ------------------------------------------------------------------------
+
+    def _send_one(self, request: Request, attempt: Attempt) -> Connection:
+        self.at_home()
+        self.context.guard.check(is_write=request.is_write)
+        connection, data = self._prepare(request, attempt, self.now())
+        connection.send(data)
+        return connection
+
+    def _prepare(self, request: Request, attempt: Attempt, now: float) -> tuple[Connection, bytes]:
+        """Return a pooled or new connection for an attempt, and the bytes to send on it."""
+        context, endpoint = self.context, attempt.endpoint
+        data = request.encode(endpoint.host_header, context.headers(), attempt.seconds, attempt.key)
+        connection = self._pool.take(endpoint, now, is_fast=request.takes_fast_path)
+        if connection is None:
+            tls = context.tls() if endpoint.origin.scheme == "https" else None
+            seconds = connect_seconds(request, attempt, context.endpoints.count)
+            connection = self._connect(endpoint, tls, seconds)
+        return connection, data
+
+    def _take_response(self, request: Request, connection: Connection, now: float) -> Response:
+        """Return the complete response, and its connection to the pool."""
+        response = connection.parser.take()
+        connection.endpoint.has_responded = True
+        self.context.saw_revision(response.revision)
+        if connection.parser.reset(response) and not (connection.error or connection.is_sending):
+            is_fast = response.status in _FAST_STATUSES and request.takes_fast_path
+            self._pool.put(connection, now, is_fast=is_fast)
+        else:
+            connection.close()
+        return response
+
+    async def _take_error(self, connection: Connection) -> AttemptError:
+        """Close a failed connection, and return its error."""
+        connection.close()
+        error, endpoint = connection.error, connection.endpoint
+        assert error is not None
+        # An endpoint that has never responded may have been given the wrong scheme.
+        is_explained = isinstance(error, NotSentError) or connection.has_timed_out
+        if is_explained or endpoint.has_responded or endpoint.origin.scheme == "https":
+            return error
+        secure = endpoint.origin._replace(scheme="https")
+        probe = self._connect(Endpoint(secure), unverified_tls(), _TLS_PROBE_SECONDS)
+        try:  # only a handshake: no data is sent, and nothing is trusted
+            await self.until(probe, lambda: probe.is_open, self.now() + _TLS_PROBE_SECONDS)
+        except NotSentError:
+            return error
+        finally:
+            probe.close()
+        return WrongSchemeError(f"{endpoint.origin} requires https: use {secure}")
+
+    # ---- what a back end implements ---------------------------------------------------------
+
+    @abstractmethod
+    def now(self) -> float:
+        """Read the monotonic clock by which the transport waits."""
+
+    @abstractmethod
+    def at_home(self) -> Home:
+        """Return where the transport may be used; raise RuntimeError if that is not here."""
+
+    @abstractmethod
+    def start(self, work: Coroutine[Any, Any, None]) -> None:
+        """Run ``work`` in the background, at most until the transport is closed."""
+
+    @abstractmethod
+    async def run_blocking(self, function: Callable[[], Result]) -> Result:
+        """Call a function that may block, such as a read from a file."""
+
+    @abstractmethod
+    def _connect(
+        self, endpoint: Endpoint, tls: ssl.SSLContext | None, seconds: float
+    ) -> Connection: ...
+
+    @abstractmethod
+    async def _wait(self, connections: Collection[Connection], until: float) -> None:
+        """Wait until something happens on one of ``connections``, but no longer than ``until``."""
+
+    @abstractmethod
+    async def _wait_for_turn(self, turns: Turns, ticket: object) -> None: ...

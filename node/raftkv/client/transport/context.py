@@ -1,0 +1,79 @@
+"""What a client's transports share: its settings, and all that it knows about the cluster."""
+
+import os
+import ssl
+from random import Random
+
+from raftkv import __version__
+from raftkv.client.protocol.endpoints import Endpoints
+from raftkv.client.protocol.origin import Origin
+from raftkv.client.protocol.slots import Slots
+from raftkv.client.runtime.threads import native_lock
+from raftkv.client.tls import ssl_context
+from raftkv.client.transport.identity import Identity
+from raftkv.client.transport.isolation import Guard
+from raftkv.client.transport.sockets import Resolver
+
+
+class Context:
+    """A `SyncClient` uses one from its callers' threads, and from its background thread."""
+
+    def __init__(
+        self,
+        origins: tuple[Origin, ...],
+        *,
+        timeout_seconds: float,
+        token: str | None,
+        tls: ssl.SSLContext | bool | None,
+        cluster_id: str | None,
+        fail_fast: bool,
+        identity: Identity | None,
+        is_from_environment: bool,
+    ) -> None:
+        self.origins = origins
+        self.timeout_seconds = timeout_seconds
+        self.fail_fast = fail_fast
+        self.endpoints = Endpoints(origins, Random())  # noqa: S311 - only for jitter
+        self.slots = Slots(os.urandom)
+        self.resolver = Resolver()
+        self.guard = Guard(origins, is_from_environment=is_from_environment)
+        #: The highest revision seen in any response, for read-your-writes.
+        self.revision = 0
+        self._revision_lock = native_lock()
+        self._tls = tls
+        self._identity = identity
+        self._mounted = identity if token is None else None  # the source of the token, if any
+        self._headers = {"User-Agent": f"raftkv-client/{__version__}"}
+        if token is not None:
+            self._headers["Authorization"] = f"Bearer {token}"
+        if cluster_id is not None:
+            self._headers["X-RaftKV-Cluster"] = cluster_id
+
+    def headers(self) -> dict[str, str]:
+        """Return the headers of every request. Kubernetes rotates a mounted token."""
+        token = None if self._mounted is None else self._mounted.token()
+        if token is None:
+            return self._headers
+        return self._headers | {"Authorization": f"Bearer {token}"}
+
+    def tls(self) -> ssl.SSLContext:
+        """Return the TLS context. It is created on first use, because loading the CAs is slow."""
+        if isinstance(self._tls, ssl.SSLContext):
+            return self._tls
+        context = unverified_tls() if self._tls is False else ssl_context()
+        if self._tls is None and self._identity is not None:
+            self._identity.trust(context)
+        self._tls = context
+        return context
+
+    def saw_revision(self, revision: int) -> None:
+        if revision > self.revision:
+            with self._revision_lock:
+                self.revision = max(self.revision, revision)
+
+
+def unverified_tls() -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+    return context

@@ -1,0 +1,94 @@
+"""Idle connections, and the turns that limit how many are in use."""
+
+from collections import OrderedDict, deque
+from collections.abc import Callable
+from contextlib import suppress
+from math import inf
+from typing import Final
+
+from raftkv.client.protocol.endpoints import Endpoint
+from raftkv.client.runtime.threads import native_lock
+from raftkv.client.transport.connection import Connection
+
+#: The calls of one lane that run at once, and the connections that are kept for later ones.
+CONNECTIONS_MAX: Final = 100
+_IDLE_SECONDS_MAX: Final = 15.0
+
+
+class Turns:
+    """Lets a limited number of calls run, and queues the others in their order of arrival."""
+
+    def __init__(self, size: float) -> None:
+        #: When a call last ended with a response. Waiting counts against a timeout only from then.
+        self.progress_at = -inf
+        self._size = size
+        self._running: set[object] = set()
+        self._waiting: OrderedDict[object, Callable[[], object]] = OrderedDict()
+        self._lock = native_lock()
+
+    def enter(self, call: object, wake: Callable[[], object] | None = None) -> bool:
+        """Return whether ``call`` may run now. If not, ``wake`` is called once it may."""
+        with self._lock:
+            if len(self._running) < self._size:
+                self._running.add(call)
+                return True
+            if wake is not None:
+                self._waiting[call] = wake
+            return False
+
+    def leave(self, call: object) -> None:
+        """End the turn or the wait of ``call``, wherever an exception has interrupted it."""
+        with self._lock:
+            self._running.discard(call)
+            if self._waiting:
+                self._waiting.pop(call, None)
+            while self._waiting and len(self._running) < self._size:
+                following, wake = self._waiting.popitem(last=False)
+                self._running.add(following)
+                wake()
+
+
+class Pool:
+    """The idle connections, by endpoint and by whether they are on the node's fast path.
+
+    A node moves a connection to its slower parser for good with the first request that needs it. So
+    those requests get connections of their own.
+
+    Threads share this without a lock, because a deque's methods are atomic.
+    """
+
+    def __init__(self) -> None:
+        self._idle: dict[tuple[Endpoint, bool], deque[Connection]] = {}  # the oldest comes first
+
+    def take(self, endpoint: Endpoint, now: float, *, is_fast: bool) -> Connection | None:
+        idle = self._idle.get((endpoint, is_fast))
+        while idle:
+            try:
+                connection = idle.pop()
+            except IndexError:
+                break
+            if connection.generation == endpoint.generation and connection.is_alive(now):
+                return connection
+            connection.close()
+        return None
+
+    def put(self, connection: Connection, now: float, *, is_fast: bool) -> None:
+        connection.idle_since, connection.generation = now, connection.endpoint.generation
+        kind = connection.endpoint, is_fast
+        idle = self._idle.get(kind)
+        if idle is None:
+            idle = self._idle.setdefault(kind, deque())
+        idle.append(connection)
+        try:
+            if now - idle[0].idle_since > _IDLE_SECONDS_MAX:
+                idle.popleft().close()
+            elif sum(map(len, self._idle.values())) > CONNECTIONS_MAX:
+                max(self._idle.values(), key=len).popleft().close()
+        except IndexError:  # another thread has taken it
+            pass
+
+    def close(self) -> None:
+        for idle in list(self._idle.values()):
+            with suppress(IndexError):
+                while True:
+                    idle.pop().close()

@@ -1,0 +1,111 @@
+"""Name resolution, and the socket options that detect a dead peer."""
+
+import socket
+from collections.abc import Sequence
+from concurrent.futures import Future
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final
+
+from raftkv.client.protocol.origin import Origin
+from raftkv.client.runtime.clock import monotonic
+from raftkv.client.runtime.threads import Outcome, start_thread, unpatched
+
+#: A result of `socket.getaddrinfo`: family, type, protocol, canonical name and address.
+Address = tuple[Any, Any, int, str, Any]
+
+#: If a name has several addresses, the next one is tried after this time (RFC 8305).
+NEXT_ADDRESS_SECONDS: Final = 0.25
+
+_REMEMBER_SECONDS: Final = 10.0
+# A connection fails after 3 s without an acknowledgment. macOS calls the first one TCP_KEEPALIVE.
+_KEEPALIVE: Final = {"TCP_KEEPIDLE": 1, "TCP_KEEPALIVE": 1, "TCP_KEEPINTVL": 1, "TCP_KEEPCNT": 2}
+_UNACKNOWLEDGED_MS: Final = 3000
+
+
+class Resolver:
+    """Looks up names in threads, because `getaddrinfo` can neither time out nor be interrupted.
+
+    Connections share a lookup that is running or recent, so a slow one is not wasted if the attempt
+    that started it gives up.
+    """
+
+    def __init__(self) -> None:
+        self._lookups: dict[Origin, Future[list[Address]]] = {}
+        self._finished_at: dict[Origin, float] = {}
+        self._connection_count = 0
+
+    def look_up(self, origin: Origin) -> Future[list[Address]]:
+        lookup = self._lookups.get(origin)
+        if lookup is not None and not self._is_outdated(origin, lookup):
+            return lookup
+        lookup = self._lookups[origin] = Outcome()
+        lookup.set_running_or_notify_cancel()  # so that no single attempt can cancel it
+        host, port = origin.host, origin.port
+        for family in (socket.AF_INET, socket.AF_INET6):
+            with suppress(OSError):
+                socket.inet_pton(family, host)
+                self._finish(origin, lookup, [(family, socket.SOCK_STREAM, 0, "", (host, port))])
+                return lookup
+        resolve = partial(self._resolve, origin, lookup)
+        try:
+            start_thread(resolve, "raftkv-resolver")
+        except RuntimeError:  # Python 3.12 starts no thread at exit, when locks are released
+            resolve()
+        return lookup
+
+    def in_turn(self, addresses: Sequence[Address]) -> list[Address]:
+        """Start each connection at another address, so that one silent node cannot hold all."""
+        first = self._connection_count % len(addresses)
+        self._connection_count += 1
+        return [*addresses[first:], *addresses[:first]]
+
+    def _is_outdated(self, origin: Origin, lookup: Future[list[Address]]) -> bool:
+        if not lookup.done():
+            return False
+        has_failed = lookup.exception() is not None
+        return has_failed or monotonic() - self._finished_at[origin] >= _REMEMBER_SECONDS
+
+    def _resolve(self, origin: Origin, lookup: Future[list[Address]]) -> None:
+        # With AI_ADDRCONFIG, Windows cannot resolve localhost while it has no network.
+        flags = 0 if origin.host == "localhost" else socket.AI_ADDRCONFIG
+        try:
+            found = unpatched("socket", "getaddrinfo")(
+                origin.host, origin.port, type=socket.SOCK_STREAM, flags=flags
+            )
+        except Exception as error:  # noqa: BLE001 - reported by the connections that wait for it
+            lookup.set_exception(socket.gaierror(str(error)))
+        else:
+            self._finish(origin, lookup, found)
+
+    def _finish(self, origin: Origin, lookup: Future[list[Address]], found: list[Address]) -> None:
+        self._finished_at[origin] = monotonic()
+        lookup.set_result(found)
+
+
+def create_socket(address: Address) -> socket.socket:
+    """Return a non-blocking socket whose kernel probes the peer whenever the connection is idle.
+
+    A machine that loses power or its network closes no connection, so only probes reveal that.
+    """
+    created = socket.socket(*address[:3])
+    created.setblocking(False)
+    created.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    for name, value in (_KEEPALIVE | {"TCP_NODELAY": 1}).items():
+        _set_option(created, name, value)
+    limit_unacknowledged(created, is_limited=True)
+    return created
+
+
+def limit_unacknowledged(target: socket.socket, *, is_limited: bool) -> None:
+    """Limit the time for an acknowledgment, during which the kernel sends no probes.
+
+    The limit would also end a large upload that the node has merely paused.
+    """
+    _set_option(target, "TCP_USER_TIMEOUT", _UNACKNOWLEDGED_MS if is_limited else 0)
+
+
+def _set_option(target: socket.socket, name: str, value: int) -> None:
+    """Set a TCP option, if this platform has it."""
+    with suppress(AttributeError, OSError):
+        target.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
