@@ -7,17 +7,19 @@ Each mutant is the real code with one rule broken, as a hasty change might break
 import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from raftkv.kv import changes, etcd, idempotency, leases, locks, ranges
+from raftkv.client.protocol.retries import Call
+from raftkv.kv import changes, etcd, idempotency, leases, locks, ranges, slots
 from raftkv.kv.changes import Changes, ChangesAfter, read_changes
 from raftkv.kv.commands import ChangeUsers
 from raftkv.kv.engine import Engine, EngineReader, Table
-from raftkv.kv.outcomes import Applied, EtcdRefused, LockGrant
+from raftkv.kv.outcomes import Applied, EtcdRefused, LockGrant, Replayed, StaleWrite
 from raftkv.kv.records import META_KEY, PAUSED_KEY, current_rev_key, decode_meta, encode_meta
 from raftkv.kv.slice import Slice, WriteBuffer
 from raftkv.kv.store import _IN_ONE_STEP, AppliedEntry, Store
@@ -354,6 +356,72 @@ def retry_done_again() -> Iterator[None]:
         yield
 
 
+def _slot_recall(mistake):
+    """Patch `slots.recall`, so that the result of ``mistake`` replaces each `StaleWrite`."""
+    original = slots.recall
+
+    def recall(slice_, once):
+        outcome = original(slice_, once)
+        if not isinstance(outcome, StaleWrite):
+            return outcome
+        data = slice_.buffer.get(Table.ONCE, slots.record_key(once))
+        return mistake(slice_, once, data and slots._decode(data), outcome)
+
+    return patch.object(slots, "recall", recall)
+
+
+@contextmanager
+def clone_taken_for_a_duplicate() -> Iterator[None]:
+    """As in the thesis, a sequence number that is not new is acknowledged without the nonce."""
+
+    def mistake(slice_, _once, record, stale):
+        return Replayed(slice_.revision, record.outcome) if record else stale
+
+    with _slot_recall(mistake):
+        yield
+
+
+@contextmanager
+def session_outlives_its_records() -> Iterator[None]:
+    """A write whose slot has no record is applied, even if its session has ended."""
+
+    def mistake(slice_, once, record, stale):
+        has_ended = int(once.key[slots._END], 16) <= slice_.log_time_ms
+        return None if has_ended and not record else stale
+
+    with _slot_recall(mistake):
+        yield
+
+
+@contextmanager
+def session_outlives_a_restore() -> Iterator[None]:
+    """A restored cluster accepts the sessions of its parent."""
+    with patch.object(slots, "_cluster_tag", lambda _cluster_id: "c0ffee00"):
+        yield
+
+
+@contextmanager
+def finalizing_forgets_earlier_keys() -> Iterator[None]:
+    """A write that was applied before finalizing is told to start over in a session."""
+    with patch.object(slots, "idempotency", SimpleNamespace(**vars(idempotency))) as forgetful:
+        forgetful.recall = lambda *_: None
+        forgetful.find = lambda *_: (b"", None)
+        yield
+
+
+@contextmanager
+def stale_retry_sent_as_a_new_write() -> Iterator[None]:
+    """The client starts over in a new session, although an attempt may have been applied."""
+    original = Call._changes_session
+
+    def changes_session(self, response, now):
+        self._unknown, self._attempts = None, []
+        return original(self, response, now)
+
+    with patch.object(Call, "_changes_session", changes_session):
+        yield
+
+
 @contextmanager
 def fence_without_a_lock() -> Iterator[None]:
     """A fenced write succeeds with any token."""
@@ -542,6 +610,11 @@ MUTANTS: dict[str, Mutant] = {
         damage_cut_as_a_torn_tail,
         applied_index_outside_the_transaction,
         retry_done_again,
+        clone_taken_for_a_duplicate,
+        session_outlives_its_records,
+        session_outlives_a_restore,
+        finalizing_forgets_earlier_keys,
+        stale_retry_sent_as_a_new_write,
         fence_without_a_lock,
         lock_outlives_its_lease,
         log_time_runs_ahead,

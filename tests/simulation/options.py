@@ -24,6 +24,7 @@ class Options:
     rewrites: bool  # stores are rewritten all the time
     fills_volumes: bool  # volumes differ in size, and other programs fill them for a while
     watches: bool  # the real hub serves watchers, and may slow writers or delay sweeps
+    slots: bool  # programs write through the Python client's core, and are cloned
     cold_store: bool  # stores lose their pages at random
     chunk_keys: int  # if tiny, any command on several keys is paused
     snapshot_bytes_min: int  # if tiny, a snapshot follows every few writes
@@ -58,5 +59,6 @@ def draw_options(seed: int, **chosen: object) -> Options:
         # With few faults, an administrator gets through long sequences of changes.
         "faults": ("kill", "clog", "slow_disk") if random.random() < 0.15 else None,
         "watches": random.random() < 0.25,
+        "slots": random.random() < 0.3,
     }
     return Options(**drawn | chosen)

@@ -82,6 +82,7 @@ RARE: Final = frozenset(
         # outcomes seen by clients and administrators
         "asked another node again",
         "change of users",
+        "client cloned",
         "compacted under a follower",
         "confirmed AddLearner",
         "confirmed PromoteLearner",
@@ -101,9 +102,12 @@ RARE: Final = frozenset(
         "machine wiped",
         "read amid an entry",
         "read of history",
+        "retry of a forgotten write",
+        "stale write refused",
         "state compared with the model",
         "transaction rolled back",
         "write by etcd's API",
+        "write replayed from its slot",
     }
 )
 

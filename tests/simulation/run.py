@@ -33,6 +33,7 @@ from tests.simulation.large_commands import LargeCommands
 from tests.simulation.network import Weather
 from tests.simulation.options import Options, draw_options
 from tests.simulation.sessions import Sessions, check_tables
+from tests.simulation.slot_users import SlotUsers
 from tests.simulation.tenants import Tenants
 from tests.simulation.volumes import fill_volumes, request_rewrites
 from tests.simulation.watchers import Watchers
@@ -154,6 +155,7 @@ class _Run:
         oracle = self.oracle = self.invariants.oracle
         self.clients = Clients(self.cluster, oracle, CLIENTS, uses_etcd=options.etcd)
         self.sessions = Sessions(self.cluster, oracle, SESSIONS)
+        self.slot_users = SlotUsers(self.cluster)
         self.analysts = Analysts(self.cluster, oracle, ANALYSTS)
         self.followers = Followers(self.cluster, oracle, FOLLOWERS)
         self.watchers = Watchers(self.cluster, oracle)
@@ -212,6 +214,8 @@ class _Run:
             self.copies.start()
         if self.options.watches:
             self.watchers.start()
+        if self.options.slots:
+            self.slot_users.start()
         if self.options.users:
             self.tenants.start()
         self.large_commands.start(raises_level=self.options.raises_level)
@@ -230,6 +234,7 @@ class _Run:
         self.watchers.check()
         for store in self._stores():
             self.sessions.check(store)
+            self.slot_users.check(store)
             self.followers.check(store)
             self.oracle.check_store(store)
         self.copies.check()
@@ -262,6 +267,7 @@ class _Run:
                 self.faults.aimed.reached,
                 self.faults.network.reached,
                 self.sessions.reached,
+                self.slot_users.reached,
                 self.administrator.reached,
                 self.analysts.reached,
                 self.followers.reached,
@@ -333,7 +339,7 @@ class _Run:
         self.world.trace("all is healed")
         self.clients.is_stopping = self.sessions.is_stopping = True
         self.administrator.is_stopping = self.analysts.is_stopping = True
-        self.copies.is_over = self.tenants.is_stopping = True
+        self.copies.is_over = self.tenants.is_stopping = self.slot_users.is_stopping = True
         self.large_commands.is_stopping = self.watchers.is_healed = True
         self.faults.end()
         self._until(
@@ -345,6 +351,7 @@ class _Run:
             lambda: (
                 self.clients.are_done
                 and self.sessions.are_done
+                and self.slot_users.are_done
                 and self.analysts.are_done
                 and self.large_commands.is_done
                 and (self.administrator.is_done or not self.has_changes)

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
+from raftkv.backup.restore import restore
 from raftkv.kv.commands import (
     COMMAND_LEVEL,
     Command,
@@ -38,13 +39,16 @@ from raftkv.node.events import (
     WriteRequest,
 )
 from raftkv.node.messages import ConfigChanged, RequestId
+from raftkv.node.settings import NodeSettings
 from raftkv.raft.configuration import AddLearner, ConfigChange, ReplaceMember
 from raftkv.raft.messages import NodeId
 from raftkv.raft.rawnode import RawNode
 from raftkv.raft.roles import Role
+from tests.kv.memory_engine import Tables
 from tests.simulation.checkers import InvariantError, Invariants
 from tests.simulation.cluster import Climate, Cluster, Machine, member_of
 from tests.simulation.network import Weather
+from tests.simulation.slot_users import SlotUsers
 from tests.simulation.world import World
 
 STEP_SECONDS_MAX = 10.0
@@ -533,6 +537,49 @@ def lease_across_an_election(seed: int) -> None:
         raise InvariantError(f"seed {seed}: a lease of 2 s ended after one second")
 
 
+def slots_across_finalizing_and_a_restore(seed: int) -> None:
+    """Writes in slots are applied once while the level is raised, leaders die, and data returns."""
+    script = Script(seed, size=3, climate=Climate(Weather()))
+    world, cluster = script.world, script.cluster
+    users = SlotUsers(cluster)
+    users.start()
+    world.run_until(world.now + 1.0)
+    cluster.probes_members = True
+    for _ in range(3):
+        world.run_until(world.now + 2.5)
+        leader = script.elected(script.voters)
+        cluster.kill(leader)
+        cluster.start(leader)
+    script.until(lambda: all(m.is_started for m in script.voters), "the restart")
+    world.run_until(world.now + 2.0)
+    leader = script.elected(script.voters)
+    script.until(lambda: not _store(leader).is_paused, "a complete entry")
+    assert _store(leader).command_level == COMMAND_LEVEL
+
+    # The data of this moment becomes a new cluster, which gets all attempts and duplicates.
+    tables = Tables.decode(_store(leader).engine.tables.encode())
+    for machine in script.voters:
+        cluster.kill(machine)
+    users.cluster = Cluster(world, 1, Climate(Weather()))
+    (restored,) = users.cluster.machines
+    settings = NodeSettings("n1", "n1:1", "http://n1", "simulated", segment_bytes=1 << 16)
+
+    def load(_disk, engines):
+        return engines.install(tables), "c0ffee"
+
+    restore(restored.disk, restored.engines, world.rng, settings, load, cluster_id="new", now_ms=0)
+    users.cluster.start(restored)
+    acknowledged = len(users.acknowledged)
+    world.run_until(world.now + 9.0)
+    users.is_stopping = True
+    script.until(lambda: users.are_done, "the last writes")
+    try:
+        users.check(_store(restored))
+    except AssertionError as error:
+        raise InvariantError(f"seed {seed}: {error}") from error
+    assert len(users.acknowledged) > acknowledged > 0
+
+
 SCENARIOS: dict[str, Callable[[int], None]] = {
     "change_that_is_lost": change_that_is_lost,
     "crash_amid_an_entry": crash_amid_an_entry,
@@ -546,6 +593,7 @@ SCENARIOS: dict[str, Callable[[int], None]] = {
     "paused_minority": paused_minority,
     "read_amid_an_entry": read_amid_an_entry,
     "rollback_after_a_pause": rollback_after_a_pause,
+    "slots_across_finalizing_and_a_restore": slots_across_finalizing_and_a_restore,
     "snapshot_amid_an_entry": snapshot_amid_an_entry,
     "two_majorities": two_majorities,
     "voter_that_leaves_leads": voter_that_leaves_leads,

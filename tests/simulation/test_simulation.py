@@ -67,6 +67,14 @@ def test_paused_entries_hold_every_invariant(chunk_keys: int) -> None:
     run_until_reached("read amid an entry", "crash amid an entry", chunk_keys=chunk_keys)
 
 
+@pytest.mark.long
+@pytest.mark.timeout(300)
+def test_slots_hold_every_invariant() -> None:
+    paths = ("client cloned", "late duplicate", "stale write refused", "retry of a forgotten write")
+    chosen = {"slots": True, "raises_level": True, "mixes_versions": False, "size": 3}
+    run_until_reached(*paths, **chosen, faults=("kill", "partition"))
+
+
 @pytest.mark.parametrize("name", SCENARIOS)
 @pytest.mark.parametrize("seed", sample((1, 2, 3), quick=(1,)))
 def test_scenario(name: str, seed: int) -> None:
@@ -76,7 +84,7 @@ def test_scenario(name: str, seed: int) -> None:
 # For each mutant, options with which at least every fourth short seed kills it. So the search is
 # short, and ends within its bound whatever changes the timing of the nodes.
 EVERY_HUNT = {"size": 3, "lmdb": False, "fills_volumes": False, "cold_store": True, "chunk_keys": 2}
-EVERY_HUNT |= {"watches": False}
+EVERY_HUNT |= {"watches": False, "slots": False}
 SNAPSHOTS = {"snapshot_bytes_min": 1 << 12, "log_bytes_max": 1 << 8, "faults": ("lose_power",)}
 NO_SNAPSHOTS = {"snapshot_bytes_min": 1 << 40, "log_bytes_max": 1 << 40}
 MEMBERS = {"changes_members": True, "repairs_only": False}
@@ -131,6 +139,16 @@ FOUND_IN_A_SCENARIO = {
     "snapshot_while_paused": "snapshot_amid_an_entry",
     "stale_read": "paused_leader",
 }
+FOUND_IN_A_SCENARIO |= dict.fromkeys(
+    (
+        "clone_taken_for_a_duplicate",
+        "finalizing_forgets_earlier_keys",
+        "session_outlives_a_restore",
+        "session_outlives_its_records",
+        "stale_retry_sent_as_a_new_write",
+    ),
+    "slots_across_finalizing_and_a_restore",
+)
 
 
 def test_every_mutant_is_tested() -> None:
