@@ -105,6 +105,8 @@ async def test_upgrade_hold_roll_back_upgrade_and_finalize_under_load(tmp_path, 
             assert (await client.hold_upgrade())["waiting_for"] == ["n1", "n2"]
             with pytest.raises(RequestFailedError, match="not upgraded yet: n1, n2"):
                 await client.finalize_upgrade()
+        others = ("--endpoint", first.url, "--endpoint", second.url)
+        assert "waiting for n1, n2" in await raftkv(third, "upgrade", "status", *others)
         for node in (first, second):
             await restart(cluster, node, COMMAND)
         held = await wait_for_state(cluster, "held")

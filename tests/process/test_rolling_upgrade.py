@@ -12,7 +12,7 @@ from raftkv.kv.commands import LEVEL_WITHOUT_LIMITS
 from raftkv.server.etcd import rpc_pb2 as rpc
 from tests.process.cluster import COMMAND, Cluster, NodeProcess, wait_until
 from tests.process.released import check_out
-from tests.releases import FIRST, Release, each_release, each_release_with_etcd
+from tests.releases import FIRST, WITH_LEVEL_3, Release, each_release, each_release_with_etcd
 from tests.server.etcd.client import RpcError, connected
 
 pytestmark = [pytest.mark.long, pytest.mark.process]
@@ -198,6 +198,11 @@ async def test_snapshots_cross_versions_and_long_keys_wait_for_their_level(
             await assert_same_state(cluster)
             assert list((tmp_path / node.name).rglob("snapshots/*"))
 
+        async def has_its_level() -> bool | None:
+            return (await cluster.status(first))["upgrade"]["level"] == release.level or None
+
+        if release.level >= WITH_LEVEL_3.level:  # these finalize a new cluster after a moment
+            await wait_until("the cluster has the level of its release", has_its_level, 30)
         await catch_up_by_snapshot(first, COMMAND)
         await upgrade(cluster, second)
         await catch_up_by_snapshot(third, third.command)

@@ -28,11 +28,15 @@ def status_command(session: Session) -> None:
 
     async def call(client: Client) -> JsonObject:
         await client.status()  # fails with the usual message if no member responds
+        found: list[JsonObject] = []
         for endpoint in client.endpoints:
             with suppress(ClientError):
                 if upgrade := (await client.status(endpoint)).get("upgrade"):
-                    return cast("JsonObject", upgrade)
-        raise CommandError("no member at the given endpoints is upgraded and in a cluster yet")
+                    found.append(cast("JsonObject", upgrade))
+        if not found:
+            raise CommandError("no member at the given endpoints is upgraded and in a cluster yet")
+        # A member that is not upgraded yet reports the upgrade to its own release.
+        return max(found, key=lambda upgrade: cast("int", upgrade["supported_level"]))
 
     _print(session, session.run(call))
 

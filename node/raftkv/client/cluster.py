@@ -1,13 +1,13 @@
 """Cluster status, membership and maintenance."""
 
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 import msgspec
 
 from raftkv.client.arguments import checked_endpoint, checked_number, checked_text
 from raftkv.client.calls import Caller
-from raftkv.client.errors import RequestFailedError, UnreachableError
+from raftkv.client.errors import ClientError, RequestFailedError, UnreachableError
 from raftkv.client.model import JsonObject, Member
 from raftkv.client.protocol.requests import Repeat, Request
 from raftkv.client.protocol.responses import Response
@@ -136,19 +136,28 @@ class ClusterCalls(Caller):
 
     async def _upgrade(self, action: str) -> JsonObject:
         request = Request("POST", f"/v1/upgrade/{action}", repeat=Repeat.SAFE)
+        # A member that is not upgraded yet knows only of the upgrade to its own release, if any.
+        levels = await self._supported_levels()
+        if len(set(levels.values())) > 1:
+            response = await self._call_node(max(levels, key=levels.__getitem__), request)
+        else:
+            response = await self._transport.call(request)
         try:
-            return decode(await self._transport.call(request), JsonObject, is_write=True)
+            return decode(response, JsonObject, is_write=True)
         except RequestFailedError as error:
             if error.code != _UNKNOWN_PATH:
                 raise
-        # That member has not been upgraded yet, but another may have been.
-        for endpoint in self.endpoints:
-            with suppress(UnreachableError):
-                if "upgrade" in await self.status(endpoint):
-                    response = await self._call_node(endpoint, request)
-                    return decode(response, JsonObject, is_write=True)
         detail = "no member at the given endpoints has been upgraded yet"
         raise RequestFailedError(detail, status=404, code=_UNKNOWN_PATH)
+
+    async def _supported_levels(self) -> "dict[URL, int]":
+        """Return the command level of each responding endpoint's release, or 0 before 0.3."""
+        levels = {}
+        for endpoint in self.endpoints:
+            with suppress(ClientError):
+                upgrade = cast("JsonObject", (await self.status(endpoint)).get("upgrade") or {})
+                levels[endpoint] = cast("int", upgrade.get("supported_level", 0))
+        return levels
 
     async def _change(
         self, method: str, path: str, fields: dict[str, str] | None, config_index: int | None
