@@ -36,10 +36,10 @@ class Backup(LoopBound):
 
     def __init__(self, response: Stream, find_home: Callable[[], Home] = Home) -> None:
         super().__init__(find_home)
-        self._response = response
+        self._stream = response
         # None if the node does not know the size in advance.
-        self.size_bytes = response.head.number(b"content-length") or None
-        self.revision = response.head.revision
+        self.size_bytes = self._stream.response.number(b"content-length") or None
+        self.revision = self._stream.response.revision
 
     @bound_to_loop
     async def __aiter__(self) -> AsyncGenerator[bytes, None]:
@@ -52,7 +52,7 @@ class Backup(LoopBound):
 
         checksum = Checksum()
         try:
-            async for chunk in self._response.parts():
+            async for chunk in self._stream.parts():
                 checksum.update(chunk)
                 yield chunk
             checksum.verify()
@@ -99,7 +99,9 @@ class BackupCalls(Caller):
             while chunk := await transport.run_blocking(partial(source.read, _CHUNK_BYTES)):
                 yield chunk
 
-        upload = transport.stream(node, request, head_seconds=_READ_TIMEOUT_SECONDS, body=chunks())
+        upload = transport.stream(
+            node, request, header_seconds=_READ_TIMEOUT_SECONDS, body=chunks()
+        )
         try:
             async with upload as connection:
                 result = await Stream(transport, connection, _READ_TIMEOUT_SECONDS).read()

@@ -162,7 +162,7 @@ class RangeCalls(Caller):
             request = Request("GET", "/v1/kv", query, headers, has_deadline=True)
             with suppress(BrokenStreamError):
                 async with streams.open(request) as stream:
-                    revision = revision or stream.head.revision
+                    revision = revision or stream.response.revision
                     async for line in lines(stream.parts(), _LINE_BYTES_MAX):
                         streams.progressed()
                         item = decode_line(line, ItemBody).item(revision)

@@ -101,7 +101,7 @@ class Watch(Feed[Event]):
                 async with streams.open(request) as stream:
                     group: list[Event] = []
                     parser = SseParser()
-                    if _HEARTBEAT.lower().encode() in stream.head.headers:
+                    if _HEARTBEAT.lower().encode() in stream.response.headers:
                         stream.silence_seconds = _HEARTBEAT_TIMEOUT_SECONDS
                     async for line in lines(stream.parts(), _LINE_BYTES_MAX):
                         event = parser.feed(line)

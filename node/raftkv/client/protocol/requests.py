@@ -77,19 +77,19 @@ class Request(msgspec.Struct, frozen=True):
 
         The key comes last, because nodes cache what they parse before it.
         """
-        head = f"{self.method} {self.target(seconds)} HTTP/1.1\r\nHost: {host}\r\n"
+        text = f"{self.method} {self.target(seconds)} HTTP/1.1\r\nHost: {host}\r\n"
         for name, value in (common | self.headers if self.headers else common).items():
             if "\r" in value or "\n" in value:
                 raise ValueError(f"the header {name} cannot contain a line break")
-            head += f"{name}: {value}\r\n"
+            text += f"{name}: {value}\r\n"
         if self.method == "GET":
-            return f"{head}\r\n".encode()
+            return f"{text}\r\n".encode()
         body = self.body or b""
         if "Transfer-Encoding" not in self.headers:
-            head += f"Content-Length: {len(body)}\r\n"
+            text += f"Content-Length: {len(body)}\r\n"
         if key:
-            head += f"Idempotency-Key: {key}\r\n"
-        return f"{head}\r\n".encode() + body
+            text += f"Idempotency-Key: {key}\r\n"
+        return f"{text}\r\n".encode() + body
 
 
 def encode_chunk(data: bytes) -> bytes:

@@ -7,10 +7,10 @@ from typing import Final, Literal
 import httptools
 import msgspec
 
-_HEAD_BYTES_MAX: Final = 1 << 20
+_HEADER_BYTES_MAX: Final = 1 << 20
 # How far the parser has come in a message.
-_STARTED, _HAS_HEAD, _COMPLETE = 1, 2, 3
-_ONE_MESSAGE: Final = [_STARTED, _HAS_HEAD, _COMPLETE]
+_STARTED, _HAS_HEADERS, _COMPLETE = 1, 2, 3
+_ONE_MESSAGE: Final = [_STARTED, _HAS_HEADERS, _COMPLETE]
 
 
 class Problem(msgspec.Struct, frozen=True):
@@ -62,13 +62,13 @@ class ResponseParser:
     """Collects the responses of one connection, one at a time."""
 
     def __init__(self) -> None:
-        #: The parts of the body that nobody has taken yet.
+        #: The parts of the body that the reader has not taken yet.
         self.parts: list[bytes] = []
-        self.has_head = False
+        self.has_headers = False
         self.is_complete = False
         self._headers: dict[bytes, bytes] = {}
         self._stages: list[int] = []
-        self._head_bytes = 0
+        self._header_bytes = 0
         self._version = ""  # that of the first response
         # No callback is a Python function. That is faster, and no signal handler can run inside the
         # parser, which would turn a KeyboardInterrupt into an error of its own.
@@ -76,7 +76,7 @@ class ResponseParser:
             SimpleNamespace(
                 on_message_begin=partial(self._stages.append, _STARTED),
                 on_header=self._headers.__setitem__,
-                on_headers_complete=partial(self._stages.append, _HAS_HEAD),
+                on_headers_complete=partial(self._stages.append, _HAS_HEADERS),
                 on_body=self.parts.append,
                 on_message_complete=partial(self._stages.append, _COMPLETE),
             )
@@ -91,17 +91,17 @@ class ResponseParser:
         stage = self._stages[-1] if self._stages else _STARTED
         # A proxy may first send an interim response, such as 103.
         if stage != _STARTED and self._parser.get_status_code() >= 200:
-            self.has_head = True
+            self.has_headers = True
             self.is_complete = stage == _COMPLETE
         else:
-            self._head_bytes += len(data)
-            if self._head_bytes > _HEAD_BYTES_MAX:
+            self._header_bytes += len(data)
+            if self._header_bytes > _HEADER_BYTES_MAX:
                 raise ValueError("the headers of the response are too large")
 
     def feed_end(self) -> None:
         """Note that the peer has closed the connection, which ends a body without a length."""
         names = {name.lower() for name in self._headers}
-        if self.has_head and not names & {b"content-length", b"transfer-encoding"}:
+        if self.has_headers and not names & {b"content-length", b"transfer-encoding"}:
             self.is_complete = True
 
     def take(self) -> Response:
@@ -124,6 +124,6 @@ class ResponseParser:
         )
         self._stages.clear()
         self._headers.clear()
-        self._head_bytes = 0
-        self.has_head = self.is_complete = False
+        self._header_bytes = 0
+        self.has_headers = self.is_complete = False
         return is_reusable

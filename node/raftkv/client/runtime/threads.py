@@ -59,7 +59,7 @@ def start_thread(
 ) -> threading.Thread | None:
     """Run ``function`` in a native thread. Return the thread, if `threading` can manage it."""
     if is_gevent_patched():
-        # If both threads created their first hub at once, they would deadlock in gevent's imports.
+        # If both threads created their first hub together, they would deadlock in gevent's imports.
         sys.modules["gevent"].get_hub()
     if "gevent.monkey" in sys.modules:
         unpatched("_thread", "start_new_thread")(function, ())

@@ -99,7 +99,7 @@ class AsyncTransport(Transport):
         for connection in cast("Collection[_AsyncConnection]", connections):
             if connection.error is not None or connection.parser.is_complete:
                 return
-            connection.wake_on_news(woken, until)
+            connection.wake_on_change(woken, until)
         await woken
 
     @override
@@ -133,7 +133,7 @@ class _AsyncConnection(Connection, asyncio.BufferedProtocol):
         self._connecting = owner.start(self._connect())
         owner.connections.add(self)
 
-    def wake_on_news(self, woken: asyncio.Future[None], until: float) -> None:
+    def wake_on_change(self, woken: asyncio.Future[None], until: float) -> None:
         self._woken, self._unread_bytes = woken, 0
         # Waking early is harmless, so one timer serves all the calls of a few seconds.
         if until < self._timer_at:
@@ -172,7 +172,7 @@ class _AsyncConnection(Connection, asyncio.BufferedProtocol):
     @override
     def is_alive(self, now: float) -> bool:
         # A server that closes an idle connection may first send 408.
-        return self.error is None and not self.parser.has_head
+        return self.error is None and not self.parser.has_headers
 
     @override
     def close(self) -> None:

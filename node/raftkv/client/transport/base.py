@@ -97,7 +97,7 @@ class Transport(ABC):
                         del running[connection]
                         outcome = self._take_response(request, connection, now)
                     else:
-                        attempt.is_receiving = connection.parser.has_head
+                        attempt.is_receiving = connection.parser.has_headers
                         connection.check_time(now, attempt.ends_at)
                         if connection.error is None:
                             continue
@@ -131,30 +131,30 @@ class Transport(ABC):
         endpoint: Endpoint,
         request: Request,
         *,
-        head_seconds: float,
+        header_seconds: float,
         body: AsyncIterable[bytes] | None = None,
     ) -> AsyncIterator[Connection]:
         """Make a single attempt, and yield its connection once the response's headers are there.
 
-        ``body`` is a chunked body of any length. ``head_seconds`` limits each pause of that upload,
+        ``body`` is sent in chunks. ``header_seconds`` limits each pause of the upload,
         and the wait for the headers. A stream takes no turn, and its connection is not used again.
         """
         connection = self._send_one(request, Attempt(endpoint, self.context.timeout_seconds, inf))
         parser = connection.parser
 
         def has_sent() -> bool:
-            return parser.has_head or (connection.is_open and not connection.is_sending)
+            return parser.has_headers or (connection.is_open and not connection.is_sending)
 
         try:
             if body is not None:
                 async for part in body:
                     connection.send(encode_chunk(part))
-                    await self.until(connection, has_sent, self.now() + head_seconds)
-                    if parser.has_head:  # the node has refused the rest
+                    await self.until(connection, has_sent, self.now() + header_seconds)
+                    if parser.has_headers:  # the node has refused the rest
                         break
                 else:
                     connection.send(encode_chunk(b""))
-            await self.until(connection, lambda: parser.has_head, self.now() + head_seconds)
+            await self.until(connection, lambda: parser.has_headers, self.now() + header_seconds)
             endpoint.has_responded = True
             yield connection
         finally:

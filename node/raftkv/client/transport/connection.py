@@ -88,7 +88,7 @@ class Connection(ABC):
 
     @abstractmethod
     def close(self) -> None:
-        """Close at once. This may be called more than once."""
+        """Close immediately. This may be called more than once."""
 
     @abstractmethod
     def _write(self, data: bytes) -> None: ...

@@ -10,7 +10,7 @@ from raftkv.client.protocol.endpoints import Endpoint
 from raftkv.client.runtime.threads import native_lock
 from raftkv.client.transport.connection import Connection
 
-#: The calls of one lane that run at once, and the connections that are kept for later ones.
+#: The calls of one lane that run concurrently, and the connections that are kept for later ones.
 CONNECTIONS_MAX: Final = 100
 _IDLE_SECONDS_MAX: Final = 15.0
 
@@ -51,8 +51,8 @@ class Turns:
 class Pool:
     """The idle connections, by endpoint and by whether they are on the node's fast path.
 
-    A node moves a connection to its slower parser for good with the first request that needs it. So
-    those requests get connections of their own.
+    A node moves a connection to its slower parser permanently with the first request that needs it.
+    So those requests get connections of their own.
 
     Threads share this without a lock, because a deque's methods are atomic.
     """

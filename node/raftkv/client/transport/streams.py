@@ -31,7 +31,7 @@ class Stream:
         self, transport: Transport, connection: Connection, silence_seconds: float
     ) -> None:
         #: The status and the headers, and the start of the body.
-        self.head = connection.parser.take()
+        self.response = connection.parser.take()
         #: The connection counts as broken after this time without data.
         self.silence_seconds = silence_seconds
         self._transport = transport
@@ -40,8 +40,8 @@ class Stream:
     async def parts(self) -> AsyncIterator[bytes]:
         """Yield the body as it arrives; raise `InterruptedRequestError` if it ends early."""
         transport, parser = self._transport, self._connection.parser
-        if self.head.body:
-            yield self.head.body
+        if self.response.body:
+            yield self.response.body
         while parser.parts or not parser.is_complete:
             await transport.until(
                 self._connection,
@@ -52,7 +52,7 @@ class Stream:
                 yield parser.take_body()
 
     async def read(self) -> Response:
-        return replace(self.head, body=b"".join([part async for part in self.parts()]))
+        return replace(self.response, body=b"".join([part async for part in self.parts()]))
 
 
 class Streams:
@@ -113,12 +113,17 @@ class Streams:
             endpoint, wait_seconds = self._endpoints.pick(transport.now())
             await transport.sleep(wait_seconds)
             self._endpoint, is_open = endpoint, False
-            head_seconds = self._head_seconds()
-            late_at = transport.now() + head_seconds
+            header_seconds = self._header_seconds()
+            late_at = transport.now() + header_seconds
             try:
-                async with transport.stream(endpoint, request, head_seconds=head_seconds) as opened:
+                async with transport.stream(
+                    endpoint, request, header_seconds=header_seconds
+                ) as opened:
                     stream = Stream(transport, opened, self._silence_seconds)
-                    if stream.head.status == 200 and stream.head.content_type == self._content_type:
+                    if (
+                        stream.response.status == 200
+                        and stream.response.content_type == self._content_type
+                    ):
                         is_open = True
                         self._endpoints.succeeded(endpoint)
                         yield stream
@@ -138,7 +143,7 @@ class Streams:
                 self._on_error(unreachable)
                 self._raise_if_expired(unreachable)
 
-    def _head_seconds(self) -> float:
+    def _header_seconds(self) -> float:
         """Return how long the next attempt waits for the response's headers."""
         seconds = self._timeout_seconds
         if not self._is_prompt:

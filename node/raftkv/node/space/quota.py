@@ -7,7 +7,7 @@ to the store's replicated byte count plus the unapplied proposals. Commands that
 are not decoded while there is space.
 
 Idempotency records have a limit of their own. Clients that choose their keys can reach it, so the
-slots of other clients (`raftkv.kv.slots`) may go on to twice the limit.
+slots of other clients (`raftkv.kv.slots`) may continue to twice the limit.
 """
 
 from typing import Final

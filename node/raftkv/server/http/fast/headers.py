@@ -113,11 +113,11 @@ class HeaderParser:
         before, has_key, last = block.rpartition(_KEY_LINE)
         if has_key and _LAST_KEY.fullmatch(last):
             before, key = before + b"\r\n", last[:-2]
-            rest = self.known.get(before) or self._parse_lines(before)
-            if rest is not None and rest.is_plain_write and len(rest.headers) < _HEADERS_MAX:
-                headers = CIMultiDict(rest.headers)
+            other = self.known.get(before) or self._parse_lines(before)
+            if other is not None and other.is_plain_write and len(other.headers) < _HEADERS_MAX:
+                headers = CIMultiDict(other.headers)
                 headers.add("Idempotency-Key", key.decode("ascii"))
-                return Block(headers, rest.body_bytes, rest.credentials, False, False, key)
+                return Block(headers, other.body_bytes, other.credentials, False, False, key)
         return self._parse_lines(block)
 
     def _parse_lines(self, block: bytes) -> Block | None:
