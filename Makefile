@@ -168,8 +168,8 @@ screenshots-dashboards: $(DEV) ## take the screenshots of the dashboards for doc
 
 ##@ Benchmarks
 
-bench: $(DEV) ## compare with etcd and write docs/benchmarks.md: ten minutes; VOLUMES="DIR DIR DIR" adds cold starts
-	$(BIN)/python -m benchmarks $(addprefix --volume ,$(VOLUMES)) $(BENCH_ARGS)
+bench: $(DEV) $(VENV)-rivals/.installed ## compare with etcd and write docs/benchmarks.md: ten minutes; VOLUMES="DIR DIR DIR" adds cold starts
+	$(BIN)/python -m benchmarks --rivals $(VENV)-rivals/bin/python $(addprefix --volume ,$(VOLUMES)) $(BENCH_ARGS)
 
 COMMITS ?= HEAD .
 cost: $(DEV) ## count the leader's function calls per request, also on a busy machine: COMMITS="HEAD ."
@@ -203,7 +203,7 @@ proto: $(DEV) ## generate the protobuf classes of etcd's API
 
 RESOLVE = uv pip compile -q --universal --generate-hashes --no-header --python-version 3.11 --no-emit-index-url
 lock: ## resolve requirements/*.in into lock files (needs uv)
-	cd requirements && for name in runtime dev build docs fuzz release; do \
+	cd requirements && for name in runtime dev build docs fuzz release rivals; do \
 	  $(RESOLVE) $$name.in -o $$name.lock; done
 	cd requirements && $(RESOLVE) --resolution lowest-direct runtime.in -o lowest.lock
 
@@ -299,7 +299,7 @@ $(VENV)-lowest/.installed: requirements/dev.lock requirements/lowest.lock pyproj
 	$(call install_project,$(VENV)-lowest)
 	@touch $@
 
-$(VENV)-docs/.installed $(VENV)-release/.installed: $(VENV)-%/.installed: requirements/%.lock
+$(VENV)-docs/.installed $(VENV)-release/.installed $(VENV)-rivals/.installed: $(VENV)-%/.installed: requirements/%.lock
 	$(call create,$(@D))
 	$(call install,$(@D),$<)
 	$(@D)/bin/python -m pip check

@@ -46,6 +46,12 @@ _VOLUMES_SECONDS_MAX: Final = 900.0
     type=click.Path(exists=True, file_okay=False, resolve_path=True, path_type=Path),
     help="A directory on an otherwise idle volume, once for each of three members.",
 )
+@click.option(
+    "--rivals",
+    type=click.Path(dir_okay=False, path_type=Path),
+    default=".venv-rivals/bin/python",
+    help="A Python with the packages in requirements/rivals.lock.",
+)
 @click.option("--again", is_flag=True, help="Only rewrite the page from the saved results.")
 def main(  # noqa: PLR0917 - click passes them by name
     rounds: int,
@@ -55,6 +61,7 @@ def main(  # noqa: PLR0917 - click passes them by name
     only: Sequence[str],
     directory: Path,
     volumes: tuple[Path, ...],
+    rivals: Path,
     again: bool,
 ) -> None:
     """Benchmark RaftKV against etcd on this machine."""
@@ -76,7 +83,7 @@ def main(  # noqa: PLR0917 - click passes them by name
     date, measured = datetime.now(UTC).strftime("%Y-%m-%d"), Measured()
     with TemporaryDirectory(dir=directory) as scratch:
         client = asyncio.run(applications.build_client(Path(scratch)))
-        setup = Setup(client, Path(scratch), seconds, objects, volumes)
+        setup = Setup(client, Path(scratch), seconds, objects, volumes, rivals)
         for number in range(1, rounds + 1):
             began_at = monotonic()
             asyncio.run(_round(number, names, setup, measured))

@@ -24,12 +24,19 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
+from random import Random
 from statistics import median
 from typing import Any, Final
 
 from h2.connection import H2Connection
 from h2.events import DataReceived, StreamEnded
 
+from raftkv.client.protocol.endpoints import Endpoints
+from raftkv.client.protocol.origin import parse_endpoint
+from raftkv.client.protocol.requests import Repeat, Request
+from raftkv.client.protocol.responses import ResponseParser
+from raftkv.client.protocol.retries import Call
+from raftkv.client.protocol.slots import Slots
 from raftkv.server.etcd import rpc_pb2
 
 pb: Any = rpc_pb2
@@ -229,6 +236,43 @@ class Cluster:
             assert response.status < 300, text
 
 
+class PythonClient:
+    """Sends what `raftkv.client` sends with its defaults, through the client's own core."""
+
+    def __init__(self, cluster: Cluster, connections: Sequence[http.client.HTTPConnection]) -> None:
+        self._cluster = cluster
+        self._sockets = [connection.sock for connection in connections]
+        self._endpoints = Endpoints((parse_endpoint("127.0.0.1"),), Random())
+        self._slots = Slots(os.urandom)
+        self._headers = {"User-Agent": "raftkv-client"}
+        if cluster.grpc.token:
+            self._headers["Authorization"] = f"Bearer {cluster.grpc.token}"
+
+    def send(self, method: str, count: int, body: bytes | None = None) -> None:
+        repeat = Repeat.KEYED if body else Repeat.SAFE
+        unfinished = {}
+        for number, connection in enumerate(self._sockets[:count]):
+            path = f"/v1/kv/key{number}"
+            request = Request(method, path, body=body, repeat=repeat, has_deadline=True)
+            call = Call(request, self._endpoints, self._slots, 5.0, since=0.0, now=0.0)
+            unfinished[connection] = request, call
+        while unfinished:  # the first writes are sent again, with a session
+            attempts = {}
+            with self._cluster.suspended():
+                for connection, (request, call) in unfinished.items():
+                    attempt = attempts[connection] = call.start_attempt(0.0)
+                    data = request.encode("127.0.0.1", self._headers, attempt.seconds, attempt.key)
+                    connection.sendall(data)
+            for connection, attempt in attempts.items():
+                parser, (_, call) = ResponseParser(), unfinished[connection]
+                while not parser.is_complete:
+                    parser.feed(connection.recv(1 << 16))
+                if response := call.finish(attempt, parser.take(), 0.0):
+                    assert response.status < 300, response.body
+                    call.close()
+                    del unfinished[connection]
+
+
 def _make_certificate(home: Path) -> Path:
     command = "openssl req -x509 -newkey rsa:2048 -nodes -keyout tls.key -out tls.crt -subj /CN=n"
     arguments = [*command.split(), "-addext", "subjectAltName=IP:127.0.0.1"]
@@ -239,12 +283,16 @@ def _make_certificate(home: Path) -> Path:
 def _requests(cluster: Cluster) -> Iterator[tuple[str, float]]:
     puts = [pb.PutRequest(key=b"key%d" % number, value=_VALUE) for number in range(_BATCH)]
     gets = [pb.RangeRequest(key=put.key) for put in puts]
+    client = PythonClient(cluster, cluster.http)
     rows: dict[str, tuple[int, Callable[[], None]]] = {
         "lone put, HTTP": (1, lambda: cluster.over_http("PUT", 1, _VALUE)),
+        "lone put, Python": (1, lambda: client.send("PUT", 1, _VALUE)),
         "lone put, gRPC": (1, lambda: cluster.over_grpc("KV/Put", puts[:1])),
         "batched put, HTTP": (_BATCH, lambda: cluster.over_http("PUT", _BATCH, _VALUE)),
+        "batched put, Python": (_BATCH, lambda: client.send("PUT", _BATCH, _VALUE)),
         "batched put, gRPC": (_BATCH, lambda: cluster.over_grpc("KV/Put", puts)),
         "batched get, HTTP": (_BATCH, lambda: cluster.over_http("GET", _BATCH)),
+        "batched get, Python": (_BATCH, lambda: client.send("GET", _BATCH)),
         "batched get, gRPC": (_BATCH, lambda: cluster.over_grpc("KV/Range", gets)),
     }
     for name, (count, work) in rows.items():
@@ -339,9 +387,9 @@ def _measure_commit(commit: str) -> dict[str, float]:
 def main() -> None:
     commits = sys.argv[1:] or ["."]
     columns = [_measure_commit(commit) for commit in commits]
-    print(f"{'calls on the leader':34}" + "".join(f"{commit[:10]:>11}" for commit in commits))
+    print(f"{'calls on the leader':36}" + "".join(f"{commit[:10]:>11}" for commit in commits))
     for name in columns[0]:
-        print(f"{name:34}" + "".join(f"{column[name]:11.1f}" for column in columns))
+        print(f"{name:36}" + "".join(f"{column[name]:11.1f}" for column in columns))
 
 
 if __name__ == "__main__":

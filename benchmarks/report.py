@@ -20,6 +20,11 @@ _HEADLINES: Final = (
     "puts over HTTP",
     "gets over HTTP",
     "puts, TLS and users",
+    "Python: gets, one thread",
+    "Python: puts, one thread",
+    "Python: gets, 64 tasks",
+    "Python: puts, 64 tasks",
+    "Python: lists of 1,000 keys",
     "a mutex passed among 40 sessions",
     FIRST_WRITE.what,
     "CPU of an idle leader",
@@ -33,7 +38,7 @@ counts only if no request failed and no unplanned election took place.
 
 | To measure | Run |
 |---|---|
-| one scenario, without writing the page | `python -m benchmarks --only small` |
+| one scenario, without writing the page | `make bench BENCH_ARGS="--only python"` |
 | a volume per member, also with a cold cache | `make bench VOLUMES="/mnt/a /mnt/b /mnt/c"` |
 | single requests over very many keys | `python -m benchmarks.large_requests` |
 | many watchers | `python -m benchmarks.fan_out` |
@@ -77,9 +82,10 @@ def with_headlines(readme: str, result: Result) -> str:
     """Return ``readme`` with its section on performance replaced."""
     rows = _compared(result)
     before = (
-        f"**Performance.** Three members share {result.machine.cores} cores with 64 clients, at "
-        f"commit {result.commit}. A member uses one core and etcd uses all, so etcd gains on a "
-        "larger machine. etcd is measured over gRPC in every row."
+        f"**Performance.** Three members share {result.machine.cores} cores with their clients, "
+        f"at commit {result.commit}. A member uses one core and etcd uses all, so etcd gains on a "
+        "larger machine. The first rows have 64 clients in Go, and the Python rows compare our own "
+        "client with those of etcd. etcd is measured over gRPC in every row."
     )
     after = "The [benchmarks](docs/benchmarks.md) start with the workloads in which etcd is faster."
     table = _table(row for what in _HEADLINES for row in rows if row.metric.what == what)

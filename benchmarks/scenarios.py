@@ -1,6 +1,7 @@
 """What one round measures on one system. Each scenario starts a cluster of its own."""
 
 import asyncio
+import sys
 import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -19,9 +20,11 @@ from tests.process.cluster import NodeProcess
 from tests.process.ports import free_port
 
 SMALL: Final = "Small requests"
+PYTHON: Final = "Python clients"
 APPLICATIONS: Final = "Application workloads"
 DISTANCE: Final = "Distant members"
 IDLE: Final = "Starting and idling"
+_PYTHON_PROGRAM: Final = Path(__file__).with_name("python_program.py")
 _MILLICORES: Final = 500
 _CGROUPS: Final = Path("/sys/fs/cgroup")
 
@@ -32,6 +35,7 @@ class Setup(NamedTuple):
     seconds: float  # of each load of small requests
     objects: int
     volumes: Sequence[Path]
+    rivals: Path = Path(sys.executable)  # a Python that has etcd's clients
 
     def command(self, workloads: str) -> list[object]:
         return [self.client, f"-duration={self.seconds}s", f"-only=fill,{workloads}"]
@@ -121,6 +125,22 @@ def _cpu_limit(nodes: Sequence[NodeProcess]) -> Iterator[None]:
 # ---- the other scenarios --------------------------------------------------------------------
 
 
+async def python(kind: SystemType, setup: Setup, recorder: Recorder) -> None:
+    recorder.note(
+        "RaftKV's `SyncClient` and `Client` are compared with etcd-sdk-python and aetcd on etcd. "
+        "Each has its default settings and talks to the leader, over 1,000 keys with values of 256 "
+        f"bytes, for {setup.seconds:g} s. RaftKV's writes are exactly-once; those of etcd are not.",
+        PYTHON,
+    )
+    async with kind(setup.directory) as system:
+        port = (await system.leader()).url.rpartition(":")[2]
+        program = sys.executable if kind.name == OURS else setup.rivals
+        command = [program, "-P", _PYTHON_PROGRAM, kind.name.lower()]
+        for style in ("blocking", "asyncio", "script"):
+            for each in await run_client([*command, style, port, setup.seconds]):
+                recorder.add(each.metric(PYTHON), kind.name, each.value)
+
+
 async def applications(kind: SystemType, setup: Setup, recorder: Recorder) -> None:
     recorder.note(
         f"etcd's Go client uses all members, and {setup.objects:,} objects of 3 kB. A separate "
@@ -182,6 +202,7 @@ SCENARIOS: Final[dict[str, Callable[[SystemType, Setup, Recorder], Awaitable[Non
     "small": plain,
     "secure": secure,
     "limited": limited,
+    "python": python,
     "applications": applications,
     "zones": partial(distant, 2),
     "regions": partial(distant, 40),
