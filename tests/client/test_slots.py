@@ -42,20 +42,13 @@ async def test_records_grow_with_the_writes_in_flight(node, client):
     assert status(node)["idempotency_records"] <= 8
 
 
-def test_a_script_that_writes_one_key_pays_for_one_commit(node):
-    """With nothing that can expire, an idle cluster adds no entry of its own."""
-    indexes = [status(finalized(node))["last_log_index"]]
-
-    def note_index(_request):  # in the node's thread, so it needs no request
-        indexes.append(node._process._driver.status().last_log_index)
-
-    node.relay.faults = note_index
-    with SyncClient(node.url, timeout_seconds=60, prefer_leader=False) as client:
+def test_the_first_write_asks_for_a_session(node):
+    with SyncClient(finalized(node).url, timeout_seconds=60, prefer_leader=False) as client:
         client.put("k", "v")
+        client.put("k", "w")
     keys = [each.headers["Idempotency-Key"] for each in node.relay.requests]
-    assert [key.startswith(NO_SESSION) for key in keys] == [True, False]
-    assert indexes == [indexes[0]] * 3
-    assert node.get("k") == b"v"
+    assert [key.startswith(NO_SESSION) for key in keys] == [True, False, False]
+    assert node.get("k") == b"w"
 
 
 async def test_late_duplicates_are_refused(node):

@@ -103,6 +103,9 @@ class Upkeep:
             self.is_check_due = False
             names = tuple(encode_command(command) for command in self._due(store))
             commands += names
+        if self._clock.unstamped_seconds > _IDLE_STAMP_SECONDS_MAX and not store.is_time_needed:
+            # A larger jump could end a session that has just been offered (`raftkv.kv.slots`).
+            self._clock.unstamped_seconds = _IDLE_STAMP_SECONDS_MAX
         unstamped_seconds = self._clock.unstamped_seconds
         is_stamp_due = unstamped_seconds >= self._tick_seconds and (
             has_batch

@@ -28,7 +28,7 @@ from raftkv.kv.commands import (
 from raftkv.kv.outcomes import Replayed, SessionRequired, StaleWrite, decode_outcome, encode_outcome
 from raftkv.kv.store import AppliedEntry, Store
 from raftkv.kv.users import NO_USERS
-from raftkv.node.cluster.upkeep import NO_HOUSEKEEPING, Housekeeping, Upkeep
+from raftkv.node.cluster.upkeep import NO_HOUSEKEEPING, Upkeep
 from raftkv.node.events import LockRequest, Result, WriteRequest
 from raftkv.node.messages import (
     Failure,
@@ -261,21 +261,16 @@ class Writes:
             for write in pending.drop_foreign_held():
                 self._hold_again(write)
         wait = self._gate(raft, store) if pending.held_count else None
-        has_batch = pending.held_count > 0 and wait is None
-        housekeeping = NO_HOUSEKEEPING
-        if is_leader:
-            housekeeping = self.upkeep.collect(raft, store, now, has_batch=has_batch)
-        if not has_batch and housekeeping is not NO_HOUSEKEEPING:
-            self._propose(raft, store, housekeeping, [])
+        if is_leader and not (pending.held_count and wait is None):
+            self._propose(raft, store, [])
         while pending.held_count and wait is None:
             batch = self._with_sessions(store, cluster_id, self._take_authorized(store))
             if not batch and self.throttle.is_holding:
                 wait = Wait.REPLICATION
             if not is_leader:
                 self._forward(raft, store, batch)
-            elif not self._propose(raft, store, housekeeping, batch):
+            elif not self._propose(raft, store, batch):
                 wait = Wait.LEADER if raft.transferee else Wait.REPLICATION
-            housekeeping = NO_HOUSEKEEPING
             if pending.held_count and wait is None:
                 wait = self._gate(raft, store)
         self.held_for = wait
@@ -329,10 +324,11 @@ class Writes:
             commands = tuple((write.id, write.command) for write in batch)
             self._send(leader, ForwardWrites(self._incarnation, commands, store.users.revision))
 
-    def _propose(
-        self, raft: RawNode, store: Store, housekeeping: Housekeeping, batch: list[PendingWrite]
-    ) -> bool:
-        """Propose an entry of leader commands and writes. Return False if the core drops it."""
+    def _propose(self, raft: RawNode, store: Store, batch: list[PendingWrite]) -> bool:
+        """Propose the due leader commands and ``batch``. Return False if the core drops them."""
+        housekeeping = self.upkeep.collect(raft, store, self._now, has_batch=bool(batch))
+        if housekeeping is NO_HOUSEKEEPING and not batch:
+            return True
         batch = self._admit(store, batch) if batch else []
         commands = [write.command for write in batch]
         size_bytes = sum(map(len, commands))
