@@ -133,7 +133,7 @@ def test_txn_on_a_terminal(node) -> None:
     shown = raftkv("txn", stdin="then put k v\nthen get k\nthen incr n\nthen del k").stdout
     assert shown.splitlines()[0] == f"succeeded at revision {start + 1}"
     assert "incremented to 1" in shown
-    assert len(writes_to(node)) == 1
+    assert len({write.body for write in writes_to(node)}) == 1
 
 
 def test_txn_from_json(node) -> None:

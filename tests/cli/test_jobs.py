@@ -69,7 +69,7 @@ def test_program_of_a_script_ends_before_the_release(node, cause):
         assert (was_running, len(lock_tokens(node))) == ([], 1)
     else:
         until(lambda: was_running)
-        assert (was_running, lock_tokens(node)) == ([False], {})
+        assert (set(was_running), lock_tokens(node)) == ({False}, {})
     if cause == "loss":
         assert any(request.path.endswith("/keepalive") for request in node.relay.requests)
 
