@@ -1,13 +1,12 @@
 """`raftkv upgrade`: show, hold and finalize an upgrade."""
 
-from contextlib import suppress
 from typing import cast
 
 import click
 
 from raftkv.cli.common import CommandError, Session, client_options
 from raftkv.cli.printing import print_outcome
-from raftkv.client import Client, ClientError
+from raftkv.client import Client
 from raftkv.client.model import JsonObject
 
 
@@ -28,15 +27,10 @@ def status_command(session: Session) -> None:
 
     async def call(client: Client) -> JsonObject:
         await client.status()  # fails with the usual message if no member responds
-        found: list[JsonObject] = []
-        for endpoint in client.endpoints:
-            with suppress(ClientError):
-                if upgrade := (await client.status(endpoint)).get("upgrade"):
-                    found.append(cast("JsonObject", upgrade))
-        if not found:
+        upgrades = await client._upgrades()  # noqa: SLF001
+        if not (upgrades and upgrades[0].status):
             raise CommandError("no member at the given endpoints is upgraded and in a cluster yet")
-        # A member that is not upgraded yet reports the upgrade to its own release.
-        return max(found, key=lambda upgrade: cast("int", upgrade["supported_level"]))
+        return upgrades[0].status
 
     _print(session, session.run(call))
 

@@ -1,7 +1,7 @@
 """Cluster status, membership and maintenance."""
 
 from contextlib import suppress
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, NamedTuple, cast
 
 import msgspec
 
@@ -22,6 +22,12 @@ _UNKNOWN_PATH = "unknown_path"
 
 class _MembersBody(msgspec.Struct, frozen=True):
     members: tuple[Member, ...]
+
+
+class _Upgrade(NamedTuple):
+    endpoint: "URL"
+    supported_level: int  # 0 if the status is empty
+    status: JsonObject  # empty before release 0.3, and outside a cluster
 
 
 class ClusterCalls(Caller):
@@ -136,10 +142,9 @@ class ClusterCalls(Caller):
 
     async def _upgrade(self, action: str) -> JsonObject:
         request = Request("POST", f"/v1/upgrade/{action}", repeat=Repeat.SAFE)
-        # A member that is not upgraded yet knows only of the upgrade to its own release, if any.
-        levels = await self._supported_levels()
-        if len(set(levels.values())) > 1:
-            response = await self._call_node(max(levels, key=levels.__getitem__), request)
+        upgrades = await self._upgrades()
+        if upgrades and upgrades[0].supported_level > upgrades[-1].supported_level:
+            response = await self._call_node(upgrades[0].endpoint, request)
         else:
             response = await self._transport.call(request)
         try:
@@ -150,14 +155,18 @@ class ClusterCalls(Caller):
         detail = "no member at the given endpoints has been upgraded yet"
         raise RequestFailedError(detail, status=404, code=_UNKNOWN_PATH)
 
-    async def _supported_levels(self) -> "dict[URL, int]":
-        """Return the command level of each responding endpoint's release, or 0 before 0.3."""
-        levels = {}
+    async def _upgrades(self) -> list[_Upgrade]:
+        """Return what each responding endpoint reports, starting with the newest release.
+
+        A member that is not upgraded yet knows only of the upgrade to its own release, if any.
+        """
+        found = []
         for endpoint in self.endpoints:
             with suppress(ClientError):
-                upgrade = cast("JsonObject", (await self.status(endpoint)).get("upgrade") or {})
-                levels[endpoint] = cast("int", upgrade.get("supported_level", 0))
-        return levels
+                status = cast("JsonObject", (await self.status(endpoint)).get("upgrade") or {})
+                level = cast("int", status.get("supported_level", 0))
+                found.append(_Upgrade(endpoint, level, status))
+        return sorted(found, key=lambda upgrade: -upgrade.supported_level)
 
     async def _change(
         self, method: str, path: str, fields: dict[str, str] | None, config_index: int | None
