@@ -3,7 +3,7 @@
 import asyncio
 import socket
 from contextlib import suppress
-from typing import Any, Final
+from typing import Final
 
 # NAT gateways and load balancers forget a connection after as little as 30 s without a packet. A
 # client that responds to no probe is dropped after 165 s. One that is dropped during a partition is
@@ -45,14 +45,11 @@ def send_immediately(transport: asyncio.BaseTransport) -> None:
     transport.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
 
-def limit_unread(transport: asyncio.BaseTransport, seconds: float) -> None:
+def limit_unacknowledged(sock: socket.socket, seconds: float) -> None:
     """Have the kernel close the connection if the other end takes no data for ``seconds``.
 
-    This covers data in asyncio's buffer and in the kernel, even while the connection is closing.
-    It also cuts the keepalive probes short. 0 removes the limit.
-    Where the option is missing (macOS), flow control still bounds the memory.
+    The cause can be an outage, or a peer that does not read. The limit also cuts the keepalive
+    probes short. 0 removes it. macOS lacks the option; flow control still bounds the memory there.
     """
-    sock: Any = transport.get_extra_info("socket")
-    option = getattr(socket, "TCP_USER_TIMEOUT", None)
-    if option is not None and sock is not None:
-        sock.setsockopt(socket.IPPROTO_TCP, option, int(seconds * 1000))
+    if hasattr(socket, "TCP_USER_TIMEOUT"):
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(seconds * 1000))

@@ -264,19 +264,6 @@ async def test_a_client_that_ignores_the_narrower_windows_gets_no_more_window(cl
     assert client.h2.outbound_flow_control_window == 0
 
 
-async def test_a_quiet_connection_outlasts_a_partition(client, monkeypatch):
-    """The limit on unread data would also end it after a few lost keepalive probes."""
-    limits = []
-    monkeypatch.setattr(connection, "limit_unread", lambda _, seconds: limits.append(seconds))
-    stream = client.call(EACH, message(b"a"), is_last=False)
-    for now in (1e9, 1e9 + 29, 1e9 + 31):
-        assert limits == []
-        client.server.connection.expire(now)
-    client.send(stream, message(b"b"), is_last=False)
-    client.server.connection.expire(1e9 + 32)
-    assert limits == [0, 30]
-
-
 async def test_paused_stream_gets_no_window():
     client = Client(Server({EACH: Method(lambda call, _: call.pause(), is_stream=True)}))
     stream = client.call(EACH, message(bytes(995)) * 60, is_last=False)

@@ -9,6 +9,7 @@ from raftkv.server.http import keys
 from raftkv.server.http.connection import READ_BUFFER_BYTES
 from raftkv.server.http.fast import exchange
 from raftkv.server.http.fast.connection import PIPELINED_MAX
+from tests.outages import losing_packets, needs_socket_filters
 from tests.server.http.fake_driver import FakeDriver
 from tests.server.http.harness import Raw, Served, serving, until
 
@@ -270,6 +271,16 @@ async def test_endless_tiny_chunks_end_at_the_body_deadline() -> None:
         dripping.cancel()
 
 
+async def test_body_on_a_slow_link_may_take_longer_than_the_deadline() -> None:
+    settings = ApiSettings("n1", body_seconds_max=2)
+    async with serving(settings=settings) as served, served.connect() as raw:
+        raw.send(PUT + b"Content-Length: %d\r\n\r\n" % (1 << 20))
+        for _ in range(32):
+            raw.send(bytes(32 << 10))
+            await asyncio.sleep(0.08)
+        assert (await raw.answer()).status == 201
+
+
 async def test_pipelined_requests_are_bounded_and_served_in_order(both_ways: str) -> None:
     driver = FakeDriver(gate=asyncio.Event())
     async with serving(driver) as served, served.connect() as raw:
@@ -308,6 +319,35 @@ async def test_client_that_never_reads_is_paused_and_then_disconnected() -> None
             # 100 MiB were requested, but only what fits in the sockets was read from the store.
             await until(lambda: served.server.in_flight == 0)
             assert len(served.driver.reads) < 50
+
+
+@needs_socket_filters
+async def test_limit_on_unread_responses_does_not_end_an_outage() -> None:
+    driver = FakeDriver(gate=asyncio.Event())
+    settings = ApiSettings("n1", unread_seconds_max=0.2)
+    async with serving(driver, settings=settings) as served, served.connect() as raw:
+        raw.send(GET)
+        await until(lambda: driver.waiting)
+        with losing_packets(served.port):
+            driver.gate.set()
+            await asyncio.sleep(1)  # the outage itself
+        assert (await raw.answer()).status == 404
+
+
+@needs_socket_filters
+async def test_limit_on_unread_responses_spares_a_client_that_reads_again(monkeypatch) -> None:
+    monkeypatch.setattr("raftkv.server.unread._CHECKS_PER_LIMIT", 3000)
+    async with serving() as served:
+        limit = served.server.unread_limit
+        await served.ask("PUT", "/v1/kv/a", body=b"x" * (1 << 20))
+        async with served.connect() as raw:
+            raw.writer.transport.pause_reading()
+            raw.send(GET * 20)
+            await until(lambda: any(limit._is_limited.values()))
+            raw.writer.transport.resume_reading()
+            assert [(await raw.answer()).status for _ in range(20)] == [200] * 20
+            await until(lambda: not any(limit._is_limited.values()))
+        await until(lambda: not limit._is_limited)
 
 
 async def test_an_encoded_body_is_415(served: Served) -> None:

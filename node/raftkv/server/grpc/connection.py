@@ -45,7 +45,7 @@ from raftkv.server.grpc.frames import (
 from raftkv.server.grpc.headers import CompressionError, HeaderCache, MalformedError
 from raftkv.server.grpc.stream import GrpcCall, IncomingMessages
 from raftkv.server.metrics.etcd import Traffic
-from raftkv.server.sockets import common_name, is_plain, limit_unread
+from raftkv.server.sockets import common_name, is_plain
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -78,13 +78,13 @@ class GrpcConnection(asyncio.Protocol):
     __slots__ = (
         "__dict__",  # for the cached properties
         "_abandoned", "_buffer", "_calls", "_calls_max", "_connections", "_ended",
-        "_frame_bytes_max", "_handlers", "_has_progress", "_has_settings", "_has_written",
+        "_frame_bytes_max", "_handlers", "_has_progress", "_has_settings",
         "_header_cache", "_idle_since", "_input", "_is_blocked", "_is_closing", "_is_flush_due",
-        "_is_held", "_is_input_due", "_is_quiet", "_is_reading", "_last_stream", "_loop",
+        "_is_held", "_is_input_due", "_is_reading", "_last_stream", "_loop",
         "_new_calls", "_open_block", "_opened_at", "_out", "_out_bytes", "_pongs", "_progress_at",
         "_receive_window", "_send_window", "_sending_pongs", "_settings", "_traffic", "_transport",
         "_turn_ends_at", "_turns", "_unacknowledged_windows", "_undelivered", "_waiting",
-        "_written_at", "incoming", "initial_receive_window", "initial_send_window",
+        "incoming", "initial_receive_window", "initial_send_window",
         "message_bytes_max", "observe",
     )  # fmt: skip
 
@@ -149,8 +149,7 @@ class GrpcConnection(asyncio.Protocol):
         self._opened_at = self._idle_since = perf_counter()
         # Whether request data has arrived since the last `expire`, and when it last arrived.
         self._has_progress = False
-        self._progress_at = self._written_at = self._opened_at
-        self._has_written = self._is_quiet = False
+        self._progress_at = self._opened_at
         self._handlers: dict[int, Callable[[int, int, bytes], None]] = {
             FrameType.DATA: self._on_data,
             FrameType.HEADERS: self._on_headers,
@@ -251,7 +250,6 @@ class GrpcConnection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)  # uvloop does not subclass it
         self._connections.add(self)
-        limit_unread(transport, self._settings.unread_seconds_max)
         if not self._is_held:
             self._send_settings()
 
@@ -674,7 +672,6 @@ class GrpcConnection(asyncio.Protocol):
     def expire(self, now: float) -> None:
         """Enforce the timeouts. Called about once a second."""
         settings = self._settings
-        self._limit_unread(now)
         # Only stalls time out, so slow links work. Time during which we do not read is not a stall.
         if self._has_progress or self._is_blocked:
             self._has_progress, self._progress_at = False, now
@@ -697,17 +694,6 @@ class GrpcConnection(asyncio.Protocol):
                 code = Code.UNAVAILABLE if is_stream else Code.DEADLINE_EXCEEDED
                 call.end(code, "timed out receiving the request")
 
-    def _limit_unread(self, now: float) -> None:
-        """Lift the limit while nothing is sent, or a short partition would end a quiet watch."""
-        if self._has_written or self._is_blocked:
-            self._has_written, self._written_at = False, now
-        seconds = self._settings.unread_seconds_max
-        is_quiet = now - self._written_at > seconds
-        transport = self._transport
-        if is_quiet != self._is_quiet and transport is not None and not transport.is_closing():
-            self._is_quiet = is_quiet
-            limit_unread(transport, 0 if is_quiet else seconds)
-
     # ---- sending ----------------------------------------------------------------------------
 
     def write(self, raw: bytes) -> None:
@@ -728,7 +714,6 @@ class GrpcConnection(asyncio.Protocol):
         if self._out and self._transport is not None:
             self._transport.write(b"".join(self._out))
             self._traffic.sent_bytes += self._out_bytes
-            self._has_written = True
         self._out.clear()
         self._out_bytes = 0
         if self._waiting:

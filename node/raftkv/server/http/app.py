@@ -32,6 +32,7 @@ from raftkv.server.api.settings import ApiSettings
 from raftkv.server.auth.audit import CLIENT_LEFT
 from raftkv.server.http.calls import LiveConnection, Request, Response, problem_response
 from raftkv.server.http.connection import (
+    BODY_STEP_BYTES,
     HEADER_BYTES_MAX,
     HEADERS_MAX,
     TARGET_BYTES_MAX,
@@ -214,10 +215,13 @@ async def _read_body(request: web.BaseRequest, settings: ApiSettings, bytes_max:
                 raise _too_large(bytes_max)
             return body
         parts = bytearray()
-        async with asyncio.timeout(settings.body_seconds_max):
+        async with asyncio.timeout(settings.body_seconds_max) as timeout:
             while part := await content.readany():
                 if len(parts) + len(part) > bytes_max:
                     raise _too_large(bytes_max)
+                if len(parts) % BODY_STEP_BYTES + len(part) >= BODY_STEP_BYTES:
+                    now = asyncio.get_running_loop().time()
+                    timeout.reschedule(now + settings.body_seconds_max)
                 parts += part
         return bytes(parts)
     except TimeoutError:

@@ -20,12 +20,15 @@ from typing_extensions import override
 from raftkv.server.api.problems import BODY_TIMEOUT, ApiProblem
 from raftkv.server.api.settings import ApiSettings
 from raftkv.server.metrics import Metrics
-from raftkv.server.sockets import is_plain, limit_unread
+from raftkv.server.sockets import is_plain
+from raftkv.server.unread import UnreadLimit
 
 _LOG: Final = logging.getLogger(__name__)
 
 # How much unparsed input is buffered for one connection.
 READ_BUFFER_BYTES: Final = 64 << 10
+# The time for a body starts again after each such part, so only a trickle times out.
+BODY_STEP_BYTES: Final = 64 << 10
 
 # Limits on the request line and headers. The first two must differ, because aiohttp's error
 # identifies the exceeded limit only by its value. Percent-encoding makes a key up to 24 KiB long. A
@@ -99,6 +102,7 @@ class LimitedServer(web.Server):
         self.settings = settings
         self.error_response = error_response
         self.metrics = metrics
+        self.unread_limit = UnreadLimit(settings.unread_seconds_max)
         # The eviction candidates from the last scan, with the best candidate last.
         self._idle: list[ClientConnection] = []
         self._scanned_at = -inf
@@ -284,7 +288,7 @@ class Connection(RequestHandler):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # uvloop's transports do not subclass asyncio's.
         transport = cast("asyncio.Transport", transport)
-        limit_unread(transport, self._limits.unread_seconds_max)
+        self._server.unread_limit.add(transport)
         super().connection_made(transport)
         self._expect_headers(self._first_header_seconds)
 
@@ -337,5 +341,8 @@ class Connection(RequestHandler):
 
 def body_timeout(settings: ApiSettings) -> ApiProblem:
     """Return the error for a body that did not arrive in time."""
-    detail = f"the body was not complete after {settings.body_seconds_max:g} s"
+    detail = (
+        f"the body was not complete, and less than {BODY_STEP_BYTES} more bytes of it arrived"
+        f" within {settings.body_seconds_max:g} s"
+    )
     return ApiProblem(BODY_TIMEOUT, detail)

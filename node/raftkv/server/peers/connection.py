@@ -34,7 +34,7 @@ from raftkv.raft.messages import NodeId
 from raftkv.server.addresses import parse_address
 from raftkv.server.peers.flow import Flow, Part
 from raftkv.server.peers.resolver import connect
-from raftkv.server.sockets import limit_unread, send_immediately
+from raftkv.server.sockets import limit_unacknowledged, send_immediately
 from raftkv.server.tls.contexts import PeerTls, describe
 
 PROTOCOL_VERSION: Final = 2
@@ -384,7 +384,7 @@ class Outgoing(Connection):
     @override
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
-        limit_unread(transport, UNACKNOWLEDGED_SECONDS_MAX)
+        limit_unacknowledged(transport.get_extra_info("socket"), UNACKNOWLEDGED_SECONDS_MAX)
 
     @override
     def write(self, parts: Sequence[Part]) -> None:

@@ -16,7 +16,12 @@ from typing_extensions import override
 
 from raftkv.node.events import ReadResult, Result, Stale
 from raftkv.server.api.plain_clients import PlainClient
-from raftkv.server.http.connection import READ_BUFFER_BYTES, LimitedServer, body_timeout
+from raftkv.server.http.connection import (
+    BODY_STEP_BYTES,
+    READ_BUFFER_BYTES,
+    LimitedServer,
+    body_timeout,
+)
 from raftkv.server.http.fast.exchange import Exchange, Exchanges, log_bug
 from raftkv.server.http.fast.headers import (
     END,
@@ -27,7 +32,7 @@ from raftkv.server.http.fast.headers import (
     may_be_recognized,
 )
 from raftkv.server.http.routes import Api
-from raftkv.server.sockets import common_name, is_plain, limit_unread
+from raftkv.server.sockets import common_name, is_plain
 
 # Concurrent reads per connection, unless the responses are large.
 PIPELINED_MAX = 32
@@ -141,7 +146,7 @@ class FastConnection(asyncio.Protocol):
         self._certified, self._peer = common_name(transport), transport.get_extra_info("peername")
         if server.settings.plain_clients is not None:
             self._plain = server.settings.plain_clients.find(transport)
-        limit_unread(transport, server.settings.unread_seconds_max)
+        server.unread_limit.add(transport)
         self._expect_within(server.settings.header_seconds_max)
 
     @override
@@ -277,6 +282,8 @@ class FastConnection(asyncio.Protocol):
     def _process_body(self, data: bytes) -> None:
         missing = self._missing
         if len(data) < missing:
+            if len(self._body) % BODY_STEP_BYTES + len(data) >= BODY_STEP_BYTES:
+                self._expect_within(self._server.settings.body_seconds_max)
             self._body += data
             self._missing = missing - len(data)
             return
@@ -463,6 +470,7 @@ class FastServer:
         self.preface = preface
         self.start_http2 = start_http2
         self.settings = server.settings
+        self.unread_limit = server.unread_limit
         self.driver = api.service.driver
         self.turns = self.driver.turns
         self.exchanges = Exchanges(api, server.metrics)
