@@ -405,17 +405,27 @@ async def test_watch_waits_at_a_starting_node(client, monkeypatch):
     assert len(await watching.events(1)) == 1
 
 
-async def test_historical_events_carry_the_current_revision(client, monkeypatch):
+async def test_watcher_that_resumes_after_each_header_misses_nothing(client, monkeypatch):
+    """APISIX does this. On etcd it works for a backlog of up to 1,000 revisions."""
     monkeypatch.setattr(feeds, "PAGE_RECORDS_MAX", 2)
     monkeypatch.setattr("raftkv.server.api.hub.BATCH_REVISIONS_MIN", 1)
-    for _ in range(5):
-        last = await client.put(b"k")
+    written = [(await client.put(b"k")).header.revision for _ in range(5)]
+    seen, after, responses = [], 0, 0
+    while after < written[-1]:
+        watching = Watching(client)
+        await watching.create(key=b"k", start_revision=after + 1)
+        response = await watching.next()
+        seen += [event.kv.mod_revision for event in response.events]
+        after, responses = response.header.revision, responses + 1
+    assert (seen, responses) == (written, 3)
+
+
+async def test_complete_backlog_carries_the_current_revision(client):
+    await client.put(b"k")
+    last = await client.put(b"other")
     watching = Watching(client)
     await watching.create(key=b"k", start_revision=1)
-    first = await watching.next()
-    assert first.events[-1].kv.mod_revision < first.header.revision == last.header.revision
-    revisions = [event[3] for event in await watching.events(5 - len(first.events))]
-    assert revisions == list(range(first.events[-1].kv.mod_revision + 1, last.header.revision + 1))
+    assert (await watching.next()).header.revision == last.header.revision
 
 
 @pytest.fixture

@@ -68,7 +68,6 @@ class Span(NamedTuple):
     first: bytes
     last: bytes
     until: int  # the watch has no other events up to this revision
-    store_revision: int
 
 
 @dataclass(slots=True, eq=False)
@@ -98,7 +97,11 @@ class Watch(ABC):
 
     @abstractmethod
     def send(self, events: Sequence[EncodedEvent], joined: bytes, revision: int) -> None:
-        """Send whole revisions without waiting. ``revision`` is at least that of the last."""
+        """Send whole revisions without waiting. They complete the watch up to ``revision``.
+
+        During a backlog, that is less than the store's revision, which etcd would report. Some
+        clients resume after the reported revision, and would skip the rest of the backlog.
+        """
 
     @abstractmethod
     def on_held(self, pending: Span | int) -> None:

@@ -380,8 +380,6 @@ class Hub:
     def _deliver(self, feed: Feed, page: Changes) -> _Work:
         """Send the events of the feed's batch, whose last page is ``page``."""
         is_live = feed is self._live
-        # As in etcd, past events are sent with the store's revision.
-        revision = page.revision if is_live else page.store_revision
         events: list[EncodedEvent] = []
         for topic, matches in feed.batch.items():
             last_revision, skipped, joined = revision_of(matches.last), -1, b""
@@ -391,7 +389,7 @@ class Hub:
                 if watch.after >= last_revision or not self._is_allowed(watch):
                     continue
                 if matches.events is None:
-                    self._hold(watch, Span(matches.first, matches.last, page.revision, revision))
+                    self._hold(watch, Span(matches.first, matches.last, page.revision))
                     continue
                 # A watch that joined ahead of the feed does not want the first events.
                 count = bisect_right(matches.events, watch.after, key=itemgetter(0))
@@ -400,7 +398,7 @@ class Hub:
                     joined = topic.subscription.encoder.join(events)
                 is_ready = watch.is_ready
                 if is_ready:
-                    watch.send(events, joined, revision)
+                    watch.send(events, joined, page.revision)
                     watch.after = max(watch.after, page.revision)
                     if watch.is_busy and not watch.is_ready:  # do not read more than it can take
                         self._hold(watch, len(joined))

@@ -222,7 +222,7 @@ class Backlog:
                 await watch.drain()
                 if isinstance(pending, Span):
                     pages = partial(self._read_span, watch, pending)
-                    await watch.send_pages(pages, pending.store_revision)
+                    await watch.send_pages(pages, pending.until)
                     watch.after = pending.until
                 else:
                     released_bytes += pending + feeds.EVENT_OVERHEAD_BYTES
