@@ -21,6 +21,7 @@ from random import Random
 from typing import Any, Final, NamedTuple, TypeVar
 
 from raftkv.kv.prefetch import Residency
+from raftkv.kv.restoring import read_origin
 from raftkv.kv.users import Users
 from raftkv.lmdb_store.page_cache import PageCache
 from raftkv.node.cluster.versions import UpgradeStatus
@@ -461,6 +462,11 @@ class Driver:
     def alarms(self) -> tuple[int, ...]:
         """The members with a NOSPACE alarm that was raised by hand."""
         return () if self._node.core is None else self._node.core.store.alarms
+
+    def ancestors(self) -> tuple[str, ...]:
+        """Return the IDs of the clusters from which this one was restored."""
+        origin = self._node.core and read_origin(self._node.core.store.engine)
+        return origin.ancestors if origin else ()
 
     def all_alarms(self) -> tuple[int, ...]:
         return alarms_of(self._node)

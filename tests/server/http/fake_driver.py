@@ -294,6 +294,9 @@ class FakeDriver:
     def cancel(self, request_id: RequestId) -> None:
         self.begun[request_id].cancel()
 
+    def ancestors(self):
+        return ()
+
     @property
     def identity(self):
         return Identity(self.state.member_id, self.state.cluster_id)

@@ -27,6 +27,7 @@ from raftkv.server.http.parameters import HowToWrite
 #: Request headers, with case-insensitive names.
 Headers = MultiMapping[str]
 
+EPOCH: Final = "X-RaftKV-Epoch"
 REVISION: Final = "X-RaftKV-Revision"
 REPLAYED: Final = "Idempotency-Replayed"
 

@@ -117,6 +117,10 @@ _HEADERS: Final[dict[str, tuple[Json, str]]] = {
     ),
     "Last-Event-ID": (_TEXT, "the id of the last event received"),
     "X-RaftKV-Cluster": (_TEXT, "fail with 421 if the node is in another cluster"),
+    "X-RaftKV-Epoch": (
+        _TEXT,
+        "fail with 410 unless the cluster has or descends from these epochs",
+    ),
     "X-RaftKV-Heartbeat": (_TEXT, "`true`: send a comment every second, and echo this header"),
     "X-RaftKV-Fence": (
         {"type": "string", "pattern": "^[^:]+.*:[1-9][0-9]*$"},
@@ -135,6 +139,7 @@ _RESPONSE_HEADERS: Final[dict[str, tuple[Json, str]]] = {
         "the consistency level at which the read was served",
     ),
     "X-RaftKV-Create-Revision": ({"type": "integer"}, "the revision that created the key"),
+    "X-RaftKV-Epoch": (_TEXT, "identifies the cluster; absent until the node has joined one"),
     "X-RaftKV-Lease": (_TEXT, "the lease of the key, or 0"),
     "X-RaftKV-Mod-Revision": ({"type": "integer"}, "the revision that last modified the key"),
     "X-RaftKV-Node": (_TEXT, "the node that responded"),
@@ -164,6 +169,7 @@ _ALL_PROBLEMS: Final = (
     problems.FORBIDDEN, problems.FOREIGN_HOST, problems.UNKNOWN_PATH, problems.METHOD_NOT_ALLOWED,
     problems.TARGET_TOO_LONG, problems.WRONG_CLUSTER, problems.HEAD_TOO_LARGE,
     problems.OVERLOADED, problems.INTERNAL, problems.TOKEN_UNCHECKED, problems.UNINITIALISED,
+    problems.EPOCH_CHANGED,
 )  # fmt: skip
 _BODY_PROBLEMS: Final = (
     problems.BAD_BODY, problems.FOREIGN_ORIGIN, problems.BODY_TIMEOUT, problems.TOO_LARGE,
@@ -263,7 +269,7 @@ def _parameters(route: Route) -> list[Json]:
         found.append({"name": name, "in": "query", "description": text, "schema": schema})
         if (route.method, name) in _REQUIRED:
             found[-1]["required"] = True
-    for name in (*route.headers, "X-RaftKV-Cluster"):
+    for name in (*route.headers, "X-RaftKV-Cluster", "X-RaftKV-Epoch"):
         schema, text = _HEADERS[name]
         found.append({"name": name, "in": "header", "description": text, "schema": schema})
     return found
@@ -279,7 +285,7 @@ def _request_body(route: Route) -> Json:
 
 def _responses(route: Route, failures: Json) -> Json:
     """Return the responses by status. Errors are added to ``failures`` and referenced."""
-    names = ["X-RaftKV-Node", *route.response_headers]
+    names = ["X-RaftKV-Node", "X-RaftKV-Epoch", *route.response_headers]
     first, *others = (COMMON_PROBLEMS[group] for group in common_groups(route))
     kinds = [*first, *route.problems, *(kind for group in others for kind in group)]
     if route.is_read:

@@ -28,13 +28,17 @@ fields and parameters are rejected with 400.
 """
 
 #: Headers that apply to nearly every call, and are therefore listed only once.
-_EVERYWHERE: Final = frozenset({"X-RaftKV-Cluster", "X-RaftKV-Node", "X-RaftKV-Revision"})
+_EVERYWHERE: Final = frozenset(
+    {"X-RaftKV-Cluster", "X-RaftKV-Epoch", "X-RaftKV-Node", "X-RaftKV-Revision"}
+)
 _ON_EVERY_CALL: Final = """\
 ## On every call
 
 | header | |
 |---|---|
 | `X-RaftKV-Cluster` (request) | fail with 421 if the node is in another cluster |
+| `X-RaftKV-Epoch` (request) | fail with 410 unless the cluster has or descends from these epochs |
+| `X-RaftKV-Epoch` (response) | identifies the cluster; absent until the node has joined one |
 | `X-RaftKV-Node` (response) | the node that responded |
 | `X-RaftKV-Revision` (response) | the revision of the store; not on probes and metrics |
 

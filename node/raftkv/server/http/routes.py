@@ -15,6 +15,7 @@ from multidict import istr
 from raftkv.kv.commands import LEVEL_3
 from raftkv.server.api.problems import (
     CONTENT_ENCODING,
+    EPOCH_CHANGED,
     FOREIGN_HOST,
     FOREIGN_ORIGIN,
     METHOD_NOT_ALLOWED,
@@ -51,6 +52,7 @@ from raftkv.server.http.calls import (
     ADMIN,
     ANY,
     CLIENT,
+    EPOCH,
     JSON,
     REVISION,
     Headers,
@@ -61,6 +63,7 @@ from raftkv.server.http.calls import (
     Route,
     problem_response,
 )
+from raftkv.server.http.events import epoch_of
 
 
 async def describe(_service: Service, request: Request) -> Response:
@@ -105,6 +108,7 @@ _READS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
 # An istr is already case-folded, which makes header lookups cheaper.
 _AUTHORIZATION: Final = istr("Authorization")
 _CLUSTER: Final = istr("X-RaftKV-Cluster")
+_EPOCH: Final = istr(EPOCH)
 _IDEMPOTENCY_KEY: Final = istr("Idempotency-Key")
 _CONTENT_ENCODING: Final = istr("Content-Encoding")
 _HOST: Final = istr("Host")
@@ -140,13 +144,21 @@ class Api:
             if driver.users is not None:
                 self.callers.set_users(driver.users)
         self.audit: Final = audit
-        #: Headers added to every response.
-        self.common: Final = {
+        self._common: Final = {
             "Server": "raftkv",
             "X-RaftKV-Node": service.settings.node_name,
             "Cache-Control": "no-store",
             "X-Content-Type-Options": "nosniff",
         }
+
+    @property
+    def common(self) -> dict[str, str]:
+        """The headers of every response. They change once, when the node joins a cluster."""
+        if EPOCH not in self._common:
+            identity = self.service.driver.identity
+            if identity is not None and identity.cluster_id is not None:
+                self._common[EPOCH] = epoch_of(identity.cluster_id)
+        return self._common
 
     async def respond(self, request: Request, *, is_guest: bool = False) -> Response:
         """Handle ``request``, converting rejections and failures into error responses.
@@ -225,6 +237,8 @@ class Api:
             request.is_public = not self.callers.is_open
         if not route.is_bootstrap:
             self._check_cluster(request, route)
+            if (epochs := request.headers.get(_EPOCH)) is not None:
+                self._check_epochs(epochs)
         return route
 
     def _command_level(self, request: Request) -> int:
@@ -250,6 +264,21 @@ class Api:
             cluster = "another cluster" if request.is_public else f"cluster {own}"
             state = f"belongs to {cluster}" if own else "is not in a cluster yet"
             raise Refused(WRONG_CLUSTER, f"this node {state}")
+
+    def _check_epochs(self, epochs: str) -> None:
+        """Raise Refused unless the revisions, leases and tokens of ``epochs`` are unambiguous here.
+
+        That includes the clusters from which this one was restored: it has taken over their leases,
+        and issues none of their numbers again.
+        """
+        foreign = {epoch.strip() for epoch in epochs.split(",")} - {self.common.get(EPOCH)}
+        if not foreign:
+            return
+        driver = self.service.driver
+        if not driver.is_caught_up:
+            raise Refused(UNINITIALISED, "this node is catching up with its cluster")
+        if not foreign <= set(map(epoch_of, driver.ancestors())):
+            raise Refused(EPOCH_CHANGED, "the request refers to the state of another cluster")
 
     @property
     def serves_keys(self) -> bool:

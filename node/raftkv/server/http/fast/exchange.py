@@ -36,7 +36,7 @@ from raftkv.server.auth.access import ANONYMOUS, Caller, ReadKey, WriteKey
 from raftkv.server.auth.audit import CLIENT_LEFT, AuditEvent
 from raftkv.server.driver import LINEARIZABLE, Driver, HowToRead
 from raftkv.server.http.bodies import lease_text, text_of
-from raftkv.server.http.calls import Request, Response, encode
+from raftkv.server.http.calls import EPOCH, Request, Response, encode
 from raftkv.server.http.fast.headers import Block
 from raftkv.server.http.guards import fingerprint_of, once
 from raftkv.server.http.keys import (
@@ -300,6 +300,8 @@ class Exchanges:
     def render(self, exchange: Exchange, result: Result) -> tuple[bytes, bool]:
         """Count the response, and return its bytes and whether it closes the connection."""
         self.now = now = perf_counter()
+        if not self._wire.has_epoch:
+            self._wire = Wire(self._api)
         closes = self._driver.draining_since is not None
         status = 200
         if type(exchange) is PlainRead and type(result) is ReadResult and result.item is not None:
@@ -388,6 +390,8 @@ class Wire:
 
     def __init__(self, api: Api) -> None:
         self._common = api.common
+        #: If not, the templates are outdated once the node has joined a cluster.
+        self.has_epoch = EPOCH in self._common
         self._date_second = 0
         self._date = b""
         item = Item(b"k", b"", 1, 1, 1)

@@ -65,6 +65,7 @@ _MEANT: Final = frozenset(
         "if-none-match",
         "origin",
         "x-raftkv-cluster",
+        "x-raftkv-epoch",
         "x-raftkv-fence",
     }
 )
@@ -82,6 +83,7 @@ _REMEMBERED: Final = frozenset(
         "pragma",
         "user-agent",
         "x-raftkv-cluster",
+        "x-raftkv-epoch",
     }
 )
 
