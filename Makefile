@@ -132,7 +132,7 @@ test-stable: $(DEV) ## check that CPU and disk load cause no election (needs roo
 endurance: $(DEV) ## drive three nodes to their quota and back (needs root): ENDURANCE_SECONDS=3600
 	ENDURANCE_SECONDS=$(ENDURANCE_SECONDS) $(UNSHARE) $(BIN)/python -m pytest --some-must-run -s -m slow tests/endurance
 
-test-network: $(DEV) ## impair one member's link or process (needs root): 150 seconds; NETWORK_ARGS="-k sample" halves that
+test-network: $(DEV) ## impair one member's link or process (needs root): four minutes; NETWORK_ARGS="-k sample" takes a third
 	$(BIN)/python -m pytest --some-must-run -m slow tests/network $(NETWORK_ARGS)
 
 test-go-client: $(DEV) ## change a cluster in every way under etcd's Go client (needs Go): one minute

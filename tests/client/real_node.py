@@ -12,6 +12,7 @@ A node has its own thread and event loop, so blocking and async tests use it in 
 import asyncio
 import json
 import os
+import shutil
 import ssl
 import sys
 import tempfile
@@ -23,7 +24,9 @@ from urllib.parse import quote
 
 import psutil
 import uvloop
+from click.testing import CliRunner
 
+from raftkv.cli.main import main
 from raftkv.kv.prefetch import Urgency
 from raftkv.lmdb_store import page_cache
 from raftkv.server.logs import LogContext
@@ -148,6 +151,18 @@ class RealNode:
     def stop(self):
         """Stop the node without a drain. The relay stays, and drops its connections."""
         self._in_loop(self._stop())
+
+    def restart_empty(self, *, restoring=None):
+        """Come back as a new cluster at the same address, like a container without a volume."""
+        self.stop()
+        flags = self._flags
+        shutil.rmtree(flags["data"])
+        if restoring is not None:
+            arguments = ["restore", str(restoring), "--id", flags["id"], "--data", str(flags["data"])]
+            arguments += ["--peer-url", flags["peer_addr"], "--client-url", self.url]
+            assert CliRunner().invoke(main, arguments, catch_exceptions=False).exit_code == 0
+        self.start()
+        self.wait_ready()
 
     def wait_ready(self):
         self._in_loop(self._wait_ready())

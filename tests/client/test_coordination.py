@@ -19,8 +19,9 @@ from raftkv.client import (
     RequestFailedError,
     SyncClient,
 )
-from tests.client.support import skippable_clock, until
+from tests.client.support import renew_often, skippable_clock, until
 from tests.client.test_locks import aclient, client, eventually, queued
+from tests.client.test_sync import run
 
 __all__ = ["aclient", "client"]
 
@@ -239,6 +240,64 @@ def test_blocking_campaign_hands_over_only_after_its_function_returns(client):
     assert (len(seen), client.list_leases()) == (1, [])
 
 
+@pytest.mark.parametrize("how", ["campaign.close", "client.close", "client.close in run"])
+def test_blocking_lead_keeps_the_leadership_until_it_returns(raftkv_server, monkeypatch, how):
+    monkeypatch.setattr("raftkv.client.runtime.loop_thread._CLEANUP_SECONDS", 0.01)
+    renew_often(monkeypatch)
+    client, other = raftkv_server.client(), raftkv_server.client()
+    terms, may_return = queue.SimpleQueue(), threading.Event()
+
+    def lead(term):
+        terms.put(term)
+        may_return.wait(60)
+
+    election = client.election("leader")
+    with ThreadPoolExecutor(1) as pool:
+        if "run" in how:
+            pool.submit(election.run, lead, ttl_seconds=600)
+        else:
+            campaign = election.campaign(lead, ttl_seconds=600).open()
+        term = terms.get(timeout=60)
+        if how == "campaign.close":
+            campaign._inner._candidate.ttl_seconds = 0.01  # how long it waits for lead
+            campaign.close()
+        else:
+            client.close()
+        until(lambda: term.is_over)
+        expires_at = term._inner._lock._lost.expires_at
+        until(lambda: expires_at < term._inner._lock._lost.expires_at < float("inf"))
+        assert other.get_lock("leader").token == term.token
+        assert client.get("leader")
+        may_return.set()
+    until(lambda: other.get_lock("leader") is None)
+
+
+@pytest.mark.long
+def test_forked_worker_does_not_lead_until_it_opens_the_campaign(raftkv_server):
+    program = """
+    import threading
+    elected = threading.Event()
+    def lead(term):
+        elected.set()
+        term.wait()
+    campaign = client.election("leader").campaign(lead)
+    with campaign, client.register("key") as registration:
+        elected.wait()
+        if not os.fork():
+            print(campaign.is_leader, registration.is_registered, flush=True)
+            os._exit(0)
+        os.wait()
+        print(campaign.is_leader, registration.is_registered, flush=True)
+    if not os.fork():
+        elected = threading.Event()
+        with campaign:
+            print(elected.wait(), campaign.is_leader, flush=True)
+        os._exit(0)
+    os.wait()
+    """
+    assert run(raftkv_server, program) == (0, "False False\nTrue True\nTrue True\n", "")
+
+
 async def test_wrong_kind_of_function_is_rejected(aclient):
     def blocking(_term):
         pass
@@ -266,21 +325,105 @@ PROGRAMS = {
 }
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("program", PROGRAMS)
-def test_leader_hands_over_on_sigterm(client, program):
+def terminated(client, program, *, prints=False):
+    """Send SIGTERM to a program once it leads. Return its exit code, its output and its errors."""
     source = "from raftkv.client import *\nelection = SyncClient().election('leader')\n"
-    command = [sys.executable, "-c", source + PROGRAMS[program]]
+    command = [sys.executable, "-c", source + program]
     with subprocess.Popen(
         command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
     ) as process:
         try:
             with client.election("leader").observe() as leaders:
                 leaders.get(60)
-            if "print" in PROGRAMS[program]:
+            if prints:
                 process.stdout.readline()
             process.terminate()
-            assert (process.communicate(timeout=30)[1], process.returncode) == ("", 143)
+            output, errors = process.communicate(timeout=60)
         finally:
             process.kill()
+    return process.returncode, output, errors
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("program", PROGRAMS)
+def test_leader_hands_over_on_sigterm(client, program):
+    source = PROGRAMS[program]
+    assert terminated(client, source, prints="print" in source) == (143, "", "")
     assert client.list_leases() == []
+
+
+WORKER = "import threading\nthreading.Thread(target=threading.Event().wait).start()\n"
+CAMPAIGN = "election.campaign(lambda term: term.wait(), ttl_seconds=600)"
+STUBBORN_PROGRAMS = {
+    "thread in run": WORKER + PROGRAMS["run"],
+    "thread in async": WORKER + PROGRAMS["async"],
+    "thread beside an opened campaign": WORKER + PROGRAMS["campaign"],
+    "executor": "import concurrent.futures, time\n"
+    "with concurrent.futures.ThreadPoolExecutor() as pool:\n"
+    "    pool.submit(time.sleep, 600)\n"
+    f"    {CAMPAIGN}.open()\n"
+    "    while True: time.sleep(0.1)",
+    "main thread has ended": f"{WORKER}{CAMPAIGN}.open()",
+}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("program", STUBBORN_PROGRAMS)
+def test_other_threads_do_not_outlive_sigterm(client, program):
+    limit = "from raftkv.client.runtime import termination\ntermination._EXIT_SECONDS_MAX = 600\n"
+    code, *_ = terminated(client, limit + STUBBORN_PROGRAMS[program])
+    assert (code in (-signal.SIGTERM, 143), client.list_leases()) == (True, [])
+
+
+@pytest.mark.long
+def test_lead_that_does_not_return_ends_with_the_process_and_keeps_its_lock(client):
+    program = """
+import time
+from raftkv.client.runtime import termination
+termination._EXIT_SECONDS_MAX = 0.5
+with election.campaign(lambda _: print(flush=True) or time.sleep(600), ttl_seconds=600):
+    while True: time.sleep(0.1)
+"""
+    assert terminated(client, program, prints=True)[0] == -signal.SIGTERM
+    assert client.get_lock("leader") is not None
+
+
+CLEANING_UP = """
+import asyncio
+from raftkv.client import keepalive
+keepalive._RENEWALS_PER_TTL = 12_000
+
+async def lead(term):
+    try:
+        print(flush=True)
+        await asyncio.Event().wait()
+    finally:
+        for _ in range(3):
+            expires_at = term._lock._lost.expires_at
+            while term._lock._lost.expires_at == expires_at:
+                await asyncio.sleep(0.01)
+        await client.put("cleaned up", "", fence=term.fence)
+
+async def main():
+    global client
+    async with Client() as client:
+        election = client.election("leader")
+        {}
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "await election.run(lead, ttl_seconds=600)",
+        "async with election.campaign(lead, ttl_seconds=600): await asyncio.Event().wait()",
+        "task = asyncio.create_task(election.run(lead, ttl_seconds=600)); await asyncio.sleep(600)",
+    ],
+    ids=["run", "campaign", "run in a task"],
+)
+def test_leadership_is_renewed_while_lead_cleans_up_after_sigterm(client, statement):
+    assert terminated(client, CLEANING_UP.format(statement), prints=True) == (143, "", "")
+    assert (client.get("cleaned up") is not None, client.list_leases()) == (True, [])

@@ -6,12 +6,12 @@ import os
 import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import AsyncExitStack, ExitStack, suppress
 
 import pytest
 
 from raftkv.client import ConditionFailedError, LeaseLostError, LockHeldError, LockLostError
-from tests.client.support import renew_often, skippable_clock
+from tests.client.support import renew_often, skippable_clock, until
 from tests.client.test_sync import run
 
 pytestmark = pytest.mark.process
@@ -102,6 +102,105 @@ async def test_reentry_raises_in_a_task(aclient):
         assert (await aclient.get_lock("jobs")).token == lock.token
 
 
+@pytest.mark.parametrize("is_shared", [False, True], ids=["new objects", "one object"])
+@pytest.mark.parametrize("how", ["ExitStack", "__enter__", "acquire"])
+def test_dispatcher_waits_for_the_worker_that_has_its_lock(client, how, is_shared):
+    shared, tokens = client.lock("jobs"), []
+
+    def work(release):
+        until(lambda: len(tokens) == 2 or is_shared or client.get_lock("jobs").waiters)
+        release()
+
+    with ThreadPoolExecutor(2) as pool:
+        for _ in range(2):
+            lock = shared if is_shared else client.lock("jobs")
+            if how == "ExitStack":
+                stack = ExitStack()
+                stack.enter_context(lock)
+                release = stack.close
+            else:
+                lock.acquire() if how == "acquire" else lock.__enter__()
+                release = lock.release
+            tokens.append(lock.token)
+            pool.submit(work, release)
+    assert (tokens[0] < tokens[1], client.list_locks()) == (True, [])
+
+
+@pytest.mark.parametrize("how", ["AsyncExitStack", "__aenter__", "acquire"])
+async def test_dispatching_task_waits_for_its_worker(aclient, how):
+    async def work(lock):
+        await queued(aclient, "jobs", 1)
+        await lock.release()
+
+    first = aclient.lock("jobs")
+    if how == "AsyncExitStack":
+        await AsyncExitStack().enter_async_context(first)
+    else:
+        await getattr(first, how)()
+    worker = asyncio.create_task(work(first))
+    async with aclient.lock("jobs") as second:
+        assert second.token > first.token
+    await worker
+
+
+@pytest.mark.parametrize("is_shared", [False, True], ids=["new object", "one object"])
+async def test_possible_deadlock_is_logged(aclient, caplog, monkeypatch, is_shared):
+    monkeypatch.setattr("raftkv.client.deadlocks._WARN_AFTER_SECONDS", 0.01)
+
+    async def has_warned():
+        return "'jobs', which this process holds" in caplog.text
+
+    async with aclient.lock("jobs") as lock:
+        waiter = lock if is_shared else aclient.lock("jobs")
+        waiting = asyncio.create_task(waiter.acquire())
+        await eventually(has_warned)
+    assert await waiting
+    await waiter.release()
+    assert len(caplog.records) == 1
+
+
+async def test_ordinary_waits_are_not_logged(aclient, caplog, monkeypatch):
+    monkeypatch.setattr("raftkv.client.deadlocks._WARN_AFTER_SECONDS", 0.01)
+    await aclient.acquire_lock("jobs", 600, owner="another process")
+    assert not await aclient.lock("jobs").acquire(timeout=0.2)
+    election = aclient.election("leader")
+    async with election.campaign(lambda term: term.wait()), election.campaign(lambda t: t.wait()):
+        await queued(aclient, "leader", 1)
+        assert not await aclient.lock("jobs").acquire(timeout=0.2)
+    assert not caplog.records
+
+
+def test_acquire_and_release_follow_threading(client):
+    for lock in (threading.Lock(), client.lock("jobs")):
+        assert (lock.locked(), lock.acquire(), lock.locked()) == (False, True, True)
+        assert (lock.acquire(blocking=False), lock.acquire(timeout=0.05)) == (False, False)
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(lock.release).result()
+        with pytest.raises(RuntimeError):
+            lock.release()
+        for arguments in ((False, 1), (True, -2)):
+            with pytest.raises(ValueError, match="timeout"):
+                lock.acquire(*arguments)
+        with lock:
+            assert not lock.acquire(False)
+        assert not lock.locked()
+    with client.lock("jobs") as lock:
+        assert not client.lock("jobs", wait_seconds=0).acquire()
+        with pytest.raises(RuntimeError, match="not reentrant"):
+            lock.acquire()
+
+
+async def test_loss_after_acquire_cancels_no_task(aclient, monkeypatch):
+    renew_often(monkeypatch)
+    lock = aclient.lock("jobs", 600)
+    assert await lock.acquire()
+    await aclient.release_lock("jobs", lock.token)
+    await lock.lost.wait()
+    with pytest.raises(LockLostError):
+        await lock.release()
+    assert not lock.locked()
+
+
 def test_pool_thread_may_enter_for_another_request(client):
     """FastAPI enters a blocking dependency in any thread of its pool, in a new context."""
     lock = client.lock("jobs", wait_seconds=0)
@@ -175,12 +274,56 @@ async def test_blocking_beyond_the_ttl_is_a_loss(aclient):
     assert asyncio.current_task().cancelling() == 0
 
 
-def test_release_from_outside_raises_at_the_end_of_the_block(client):
+def test_release_from_outside_raises_at_the_end_of_the_block(raftkv_server, client):
     with pytest.raises(LockLostError), client.lock("jobs", 600) as lock:
         client.release_lock("jobs", lock.token)
     assert lock.is_lost
     with pytest.raises(LeaseLostError), client.lease(600) as lease:
-        client.revoke_lease(lease.id)
+        raftkv_server.client().revoke_lease(lease.id)
+
+
+async def test_revoking_ones_own_lease_is_no_loss(client, aclient, monkeypatch):
+    async with aclient.lease(600) as lease:
+        await aclient.revoke_lease(lease.id)
+    renew_often(monkeypatch)
+    async with aclient.lease(600) as lease:
+        await aclient.revoke_lease(lease.id)
+        await lease.lost.wait()  # a renewal has found it gone
+
+    def in_a_thread():
+        with client.lease(600) as lease:
+            client.revoke_lease(lease.id)
+
+    await asyncio.to_thread(in_a_thread)
+
+
+async def test_renewal_that_ends_with_the_block_starts_no_other(aclient, monkeypatch):
+    renew_often(monkeypatch)
+    renewed = asyncio.Event()
+
+    async def renew(*_arguments, **_options):
+        renewed.set()
+
+    monkeypatch.setattr(aclient, "_renew_lock", renew)
+    async with aclient.lock("jobs", 600) as lock:
+        renewer = lock._renewer
+        await renewed.wait()  # resumes after the renewal's task has ended, before its callback
+        timer = renewer._timer
+    assert renewer._timer is timer
+
+
+async def test_lock_is_renewed_while_its_holder_cleans_up(aclient):
+    """`asyncio.run` cancels all tasks at once."""
+    skip, before = skippable_clock(), asyncio.all_tasks()
+    async with aclient.lock("jobs", 600) as lock:
+        for _ in range(3):
+            expires_at = lock._lost.expires_at
+            skip(250)
+            while lock._lost.expires_at == expires_at:
+                for task in asyncio.all_tasks() - before:
+                    task.cancel()
+                await asyncio.sleep(0.05)
+        assert not lock.is_lost
 
 
 # ---- cancellation ---------------------------------------------------------------------------

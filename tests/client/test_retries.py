@@ -18,6 +18,7 @@ from raftkv.client import (
 )
 from raftkv.client.protocol.endpoints import Endpoints
 from raftkv.client.protocol.origin import parse_endpoint
+from raftkv.server.http.events import epoch_of
 from tests.addresses import REFUSED, blackhole
 from tests.client.fault_relay import Fault, Scripted, in_turn, refusal
 from tests.client.real_node import real_cluster, real_node
@@ -297,8 +298,10 @@ async def test_read_your_writes(node):
     [refusal(504, "deadline"), pytest.param(None, marks=pytest.mark.long)],
     ids=["error", "silence"],
 )
-async def test_read_of_your_write_leaves_a_lagging_node(node, fault):
-    with real_node() as behind:  # a cluster of its own, so it never catches up
+async def test_read_of_your_write_leaves_a_lagging_node(node, fault, monkeypatch):
+    epoch = epoch_of(node.json("GET", "/v1/status")["cluster_id"])
+    monkeypatch.setattr("raftkv.server.http.routes.epoch_of", lambda _: epoch)
+    with real_node() as behind:  # passes for a member of the same cluster, and never catches up
         behind.relay.faults = lambda _: fault
         async with client_of(node, behind, read_your_writes=True) as client:
             await client.put(b"k", b"v")

@@ -109,17 +109,29 @@ class Member:
         yield
         _run(f"ip link set dev {self._peer_port} mtu 1500")
 
-    @contextmanager
     def slow_link(self):
         """The link to the peers carries 20 kB/s in each direction."""
-        limit = "root tbf rate 160kbit burst 4kb latency 200ms"
-        _run(f"tc qdisc add dev {self._peer_port} {limit}")
+        return self._limited(self._peer_port, "peers", "rate 160kbit burst 4kb latency 200ms")
+
+    def slow_link_to_clients(self):
+        """It carries 2 Mbit/s in each direction, and has a long queue, like a home router."""
+        return self._limited(self._client_port, "clients", "rate 2mbit burst 8kb latency 1s")
+
+    @contextmanager
+    def _limited(self, port, device, limit):
+        _run(f"tc qdisc add dev {port} root tbf {limit}")
         with _entering(self._namespace):
-            _run(f"tc qdisc add dev peers {limit}")
+            _run(f"tc qdisc add dev {device} root tbf {limit}")
         yield
-        _run(f"tc qdisc del dev {self._peer_port} root")
+        _run(f"tc qdisc del dev {port} root")
         with _entering(self._namespace):
-            _run("tc qdisc del dev peers root")
+            _run(f"tc qdisc del dev {device} root")
+
+    @contextmanager
+    def lost_packets_of_clients(self):
+        _run(f"ip link set dev {self._client_port} nomaster")
+        yield
+        _run(f"ip link set dev {self._client_port} master clients")
 
     @contextmanager
     def silent_machine(self):

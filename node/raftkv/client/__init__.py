@@ -97,15 +97,8 @@ from raftkv.client.sync import (
     SyncWatch,
     SyncWriter,
 )
-from raftkv.client.sync_coordination import (
-    SyncCampaign,
-    SyncElection,
-    SyncLease,
-    SyncLock,
-    SyncObserver,
-    SyncRegistration,
-    SyncTerm,
-)
+from raftkv.client.sync_coordination import SyncLease, SyncLock, SyncRegistration
+from raftkv.client.sync_elections import SyncCampaign, SyncElection, SyncObserver, SyncTerm
 from raftkv.client.tls import ssl_context
 from raftkv.client.txn import (
     CounterResult,

@@ -18,7 +18,7 @@ from raftkv.client.arguments import (
 from raftkv.client.errors import ClientError, HistoryLostError, StaleCacheError
 from raftkv.client.model import Data, Event, Item
 from raftkv.client.ranges import RangeCalls
-from raftkv.client.runtime.clock import monotonic
+from raftkv.client.runtime.clock import elapsed
 from raftkv.client.runtime.home import Home, LoopBound
 from raftkv.client.watch import WatchCalls
 
@@ -85,7 +85,7 @@ class Cache(LoopBound):
     @property
     def age_seconds(self) -> float:
         """The time since a node last confirmed the contents; up to 10 s for an idle, live cache."""
-        return monotonic() - self._confirmed_at
+        return elapsed() - self._confirmed_at
 
     @property
     def error(self) -> ClientError | None:
@@ -292,7 +292,7 @@ class Cache(LoopBound):
 
     def _on_status(self, status: int | ClientError) -> None:
         """Record that the watch is current up to a revision, or why it has failed."""
-        now = monotonic()
+        now = elapsed()
         if isinstance(status, ClientError):
             self._error = status
             if now - self._warned_at >= _WARN_EVERY_SECONDS:
@@ -305,7 +305,7 @@ class Cache(LoopBound):
         self._confirm(status)
 
     def _confirm(self, revision: int) -> None:
-        self._confirmed_at = monotonic()
+        self._confirmed_at = elapsed()
         self._revision = max(self._revision, revision)
         self._advanced.set()
         self._advanced.clear()

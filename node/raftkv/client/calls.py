@@ -20,6 +20,7 @@ from raftkv.client.arguments import (
 from raftkv.client.defaults import default_endpoints, default_ssl, default_token
 from raftkv.client.errors import ClientError
 from raftkv.client.model import Fence
+from raftkv.client.protocol.grants import Grant
 from raftkv.client.protocol.origin import Origin, parse_endpoint
 from raftkv.client.protocol.requests import Lane, Repeat, Request
 from raftkv.client.protocol.responses import Response
@@ -114,6 +115,7 @@ class Caller:
         )
         self._async_transport = AsyncTransport(context)
         self._transport: Transport = self._async_transport
+        self._grants = context.grants
         self._read_your_writes = read_your_writes
         self._prefer_leader = prefer_leader
         self._next_search_at = 0.0
@@ -123,6 +125,12 @@ class Caller:
         """Return a client with the same settings, whose calls go through ``transport``."""
         other = copy.copy(self)
         other._transport, other._next_search_at = transport, 0.0  # noqa: SLF001
+        return other
+
+    def _copy_for_another_loop(self) -> Self:
+        transport = AsyncTransport(self._transport.context)
+        other = self._copy_with(transport)
+        other._async_transport = transport  # noqa: SLF001
         return other
 
     async def __aenter__(self) -> Self:
@@ -147,27 +155,49 @@ class Caller:
 
     @property
     def revision(self) -> int:
-        """The highest store revision seen in any response, or 0 before the first."""
-        return self._transport.context.revision
+        """The highest store revision seen from the current cluster, or 0 before any response."""
+        return self._transport.context.position[1]
 
     def _check_loop(self) -> Home:
         return self._transport.at_home()
 
     async def _read(self, request: Request) -> Response:
         """Send a read, adding ``min_revision`` if ``read_your_writes`` is enabled."""
-        if self._read_your_writes and self.revision and request.has_deadline:
-            least = max(self.revision, int(request.query.get("min_revision", "0")))
-            query = request.query | {"min_revision": str(least)}
-            request = msgspec.structs.replace(request, query=query)
-        return await self._transport.call(request)
+        epoch, revision = self._transport.context.position
+        if not (self._read_your_writes and revision and request.has_deadline):
+            return await self._transport.call(request)
+        least = max(revision, int(request.query.get("min_revision", "0")))
+        bounded = msgspec.structs.replace(
+            request, query=request.query | {"min_revision": str(least)}
+        )
+        response = await self._transport.call(bounded.in_epochs([epoch.decode("latin-1")]))
+        if response.is_from_another_epoch:  # that cluster has none of this client's writes
+            return await self._transport.call(request)
+        return response
+
+    async def _call_with(self, grants: Sequence[Grant], request: Request) -> Response:
+        """Send a request that uses leases or locks, and is valid only where they were granted."""
+        response = await self._transport.call(request.in_epochs(each.epoch for each in grants))
+        if response.is_from_another_epoch:
+            for grant in grants:
+                if grant.epoch not in ("", response.epoch):
+                    raise grant.foreign_error()
+        return response
 
     async def _write(
-        self, request: Request, *, idempotency_key: str | None = None, fence: Fence | None = None
+        self,
+        request: Request,
+        *,
+        idempotency_key: str | None = None,
+        fence: Fence | None = None,
+        grants: Sequence[Grant] = (),
     ) -> Response:
         """Send a write, with an idempotency key if it may be retried."""
         headers = request.headers
         if fence is not None:
             headers = headers | {"X-RaftKV-Fence": fence_header(checked_fence(fence))}
+            lock = (fence.name, fence.token)
+            grants = [Grant(lock, fence.epoch) if fence.epoch else self._grants.find(lock), *grants]
         if idempotency_key is not None:
             key = checked_header("idempotency_key", idempotency_key)
             headers = headers | {"Idempotency-Key": key}
@@ -175,9 +205,8 @@ class Caller:
         repeat = Repeat.KEYED if is_keyed else Repeat.NEVER
         if self._prefer_leader and self._transport.context.endpoints.leader is None:
             self._start_discovery()
-        return await self._transport.call(
-            msgspec.structs.replace(request, headers=headers, repeat=repeat, to_leader=True)
-        )
+        request = msgspec.structs.replace(request, headers=headers, repeat=repeat, to_leader=True)
+        return await (self._call_with(grants, request) if grants else self._transport.call(request))
 
     def _start_discovery(self) -> None:
         """Look for the leader in the background, unless a search is running or has just failed."""

@@ -34,7 +34,7 @@ from raftkv.client.registrations import (
     is_temporary,
     keep_key,
 )
-from raftkv.client.runtime.termination import exit_on_sigterm
+from raftkv.client.runtime.termination import exit_on_sigterm, is_terminating
 
 Result = TypeVar("Result")
 
@@ -86,7 +86,12 @@ class Candidate:
         value = self._value
         if value is None:
             value = unique_owner().rpartition("/")[0].encode()
-        async with self._calls.lock(self._name, self.ttl_seconds) as lock:
+        lock = self._calls.lock(self._name, self.ttl_seconds)
+        lock._key = (lock, self._name)  # noqa: SLF001 - candidates of one process are no deadlock
+        async with lock:
+            # The key's lease is the lock's, and is just as foreign to another cluster.
+            grants = self._calls._grants  # noqa: SLF001
+            grant = grants.add(lock._lease, lock.fence.epoch)  # noqa: SLF001
             published: asyncio.Future[None] = home.loop.create_future()
             publishing = asyncio.create_task(self._publish(lock, key, value, published))
             term = Term(lock)
@@ -97,6 +102,7 @@ class Candidate:
             finally:
                 term._ended.set()  # noqa: SLF001
                 home.cancel(publishing)
+                grants.discard(grant)
 
     async def _publish(
         self, lock: Lock, key: bytes, value: bytes, published: asyncio.Future[None]
@@ -121,7 +127,8 @@ class Candidate:
         while True:
             try:
                 async with self.elected() as term:
-                    return await lead(term)
+                    with self._calls._check_loop().leading():  # noqa: SLF001
+                        return await lead(term)
             except ClientError as error:
                 if task.cancelling() > cancellations:
                     raise asyncio.CancelledError from error
@@ -150,9 +157,9 @@ class Campaign(Background):
 
     @property
     def is_leader(self) -> bool:
-        """Whether this process leads at the moment."""
+        """Whether this process leads at the moment. A process forked from the leader does not."""
         term = self._candidate.term
-        return term is not None and not term.is_over
+        return term is not None and not self._is_inherited and not term.is_over
 
     @override
     async def _run(self) -> None:
@@ -173,7 +180,9 @@ class Campaign(Background):
     def _stop(self, task: asyncio.Task[None]) -> None:
         if self._candidate.term is not None:
             self._candidate.term._ended.set()  # noqa: SLF001
-        task.cancel()
+        # After SIGTERM, all tasks are canceled. Doing it again would interrupt the cleanup.
+        if not (is_terminating() and task.cancelling()):
+            task.cancel()
 
 
 class Observer(Feed[Leader]):
@@ -229,8 +238,10 @@ class Election:
 
         If the term is lost, ``lead`` is canceled, and called again after the next election. The
         same happens if it raises a `ClientError` because of an outage or a fenced write. Other
-        exceptions propagate. If SIGTERM has no handler, it raises `SystemExit` here, so that
-        the next leader need not wait for the TTL.
+        exceptions propagate. The leadership is renewed until ``lead`` has returned.
+
+        If SIGTERM has no handler, it raises `SystemExit` here, so that the next leader need not
+        wait for the TTL. The process then ends within ten seconds, even if it has other threads.
 
         Args:
             lead: a coroutine function that takes the `Term`.
@@ -252,7 +263,8 @@ class Election:
         """Like `run`, but in the background of a ``with`` block, which is never canceled.
 
         If ``lead`` raises, the error is logged, and the process hands over and campaigns again. If
-        it returns, the campaign ends. Exiting the block cancels it and then hands over.
+        it returns, the process hands over and the campaign ends, so it must not leave work running.
+        Exiting the block cancels it, and hands over once it has returned.
         """
         _check_async(lead)
         candidate = Candidate(self._calls, self.name, value, ttl_seconds)

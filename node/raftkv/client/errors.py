@@ -9,7 +9,7 @@ ClientError
 │   ├── AccessError             401 or 403: missing, invalid or insufficient credentials
 │   └── HistoryLostError        410: the requested revision is no longer available
 │       ├── CompactedError          the history before ``oldest_revision`` was compacted
-│       └── EpochChangedError       the store was restored from a backup
+│       └── EpochChangedError       the store was restored from a backup, or has restarted empty
 ├── OutcomeUnknownError         a write may or may not have taken effect, or still may
 ├── LeaseLostError              a lease expired or could not be renewed
 │   └── LockLostError           likewise for a lock, which may have a new holder
@@ -111,7 +111,7 @@ class CompactedError(HistoryLostError):
 
 
 class EpochChangedError(HistoryLostError):
-    """The store was restored from a backup, so earlier revisions are no longer valid."""
+    """The store was restored or has restarted empty, so earlier revisions are no longer valid."""
 
     def __init__(self, detail: str) -> None:
         super().__init__(detail, status=410, code="epoch_changed")

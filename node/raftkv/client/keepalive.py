@@ -3,6 +3,7 @@
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
+from functools import partial
 from math import inf
 from types import TracebackType
 from typing import Any, Final, Self
@@ -10,6 +11,8 @@ from typing import Any, Final, Self
 from typing_extensions import override
 
 from raftkv.client.errors import ClientError, LeaseLostError, RequestFailedError
+from raftkv.client.protocol.grants import Grant
+from raftkv.client.runtime.clock import lease_time
 from raftkv.client.runtime.home import Home, LoopBound
 
 #: The longest interval between the attempts to acquire or renew.
@@ -19,6 +22,8 @@ _RENEWALS_PER_TTL: Final = 3
 # A renewal is due after a third of the TTL, which leaves time for eight attempts.
 _ATTEMPTS_PER_TTL: Final = 12
 _RETRY_SECONDS_MIN: Final = 0.1
+# Timers stop while the machine sleeps, so this is how soon a loss is noticed after it wakes.
+_CHECK_SECONDS: Final = 1.0
 # How long a task that was canceled, or has lost its lock, waits for the cleanup.
 _CLEANUP_SECONDS: Final = 1.0
 _GONE_STATUSES: Final = (404, 412)
@@ -51,18 +56,85 @@ class _LostEvent(asyncio.Event):
         self._has_expired = False
 
 
+class _Renewer:
+    """Renews until it is stopped, or calls ``on_end`` with the error that has ended the renewals.
+
+    It runs on timers, with a new task for each renewal. One long task would not do: when a program
+    shuts down, all of its tasks are canceled together, and the holder may take long to clean up.
+    """
+
+    def __init__(
+        self,
+        home: Home,
+        renew: Callable[[float], Awaitable[object]],
+        ttl_seconds: float,
+        lost: _LostEvent,
+        on_end: Callable[[Exception | None], None],
+    ) -> None:
+        self._home = home
+        self._renew = renew
+        self._ttl_seconds = ttl_seconds
+        self._lost = lost
+        self._on_end = on_end
+        self._error: Exception | None = None  # of the last renewal
+        self._due_at = lost.expires_at - ttl_seconds + ttl_seconds / _RENEWALS_PER_TTL
+        self._task: asyncio.Task[None] | None = None
+        self._is_stopped = False
+        self._set_timer()
+
+    def stop(self) -> None:
+        self._is_stopped = True
+        self._timer.cancel()
+        if self._task is not None:
+            self._home.cancel(self._task)
+
+    def _set_timer(self, _ended: object = None) -> None:
+        if self._is_stopped:
+            return
+        self._task = None
+        seconds = min(self._due_at, self._lost.expires_at) - self._lost.clock()
+        self._timer = self._home.loop.call_later(min(seconds, _CHECK_SECONDS), self._on_timer)
+
+    def _on_timer(self) -> None:
+        if self._lost.is_set() or _is_gone(self._error):
+            self._on_end(self._error)
+        elif self._lost.clock() < self._due_at:
+            self._set_timer()
+        else:
+            self._task = self._home.loop.create_task(self._renew_once())
+            self._task.add_done_callback(self._set_timer)
+
+    async def _renew_once(self) -> None:
+        lost, retry_seconds = self._lost, retry_seconds_for(self._ttl_seconds)
+        started_at = lost.clock()
+        try:
+            async with asyncio.timeout(lost.expires_at - started_at):
+                await self._renew(retry_seconds)
+        except TimeoutError:
+            self._error = self._error or TimeoutError("no node responded in time")
+        except Exception as error:  # noqa: BLE001 - any failure must end in a renewal or a loss
+            self._error = error
+            self._due_at = lost.clock() + (0.0 if _is_gone(error) else retry_seconds)
+        else:
+            if not lost.is_set():
+                lost.expires_at = started_at + self._ttl_seconds
+            self._error, self._due_at = None, started_at + self._ttl_seconds / _RENEWALS_PER_TTL
+
+
 class KeptAlive(LoopBound):
     """Renews a lease or lock until the block exits, and cancels the block if it is lost.
 
     It is considered lost when a node reports the loss, or one TTL after the last successful renewal
     was *sent*. Nodes start the TTL later, so the client always notices before they expire it.
+    That includes the time for which this machine has slept.
     """
 
     def __init__(self, what: str, find_home: Callable[[], Home] = Home) -> None:
         """``what`` describes the lease or lock in error messages."""
         super().__init__(find_home)
         self._what = what
-        self._renewer: asyncio.Task[None] | None = None
+        self._renewer: _Renewer | None = None
+        self._grant = Grant("")
         self._release: Callable[[], Awaitable[object]] | None = None  # set while it is held
         self._holder: asyncio.Task[object] | None = None  # the task to cancel, if any
         self._raises = False
@@ -87,55 +159,35 @@ class KeptAlive(LoopBound):
 
     def _start_renewing(
         self,
+        grant: Grant,
         renew: Callable[[float], Awaitable[object]],
         release: Callable[[], Awaitable[object]],
         *,
         ttl_seconds: float,
         granted_at: float,
-        cancels: bool,
+        raises: bool,
         error: type[LeaseLostError],
     ) -> None:
-        """``renew`` takes the interval between its attempts."""
-        self._release, self._error_type, self._loss = release, error, None
-        self._lost.clock = asyncio.get_running_loop().time
+        """``renew`` takes the interval between its attempts. ``granted_at`` is a `lease_time`."""
+        home = self._check_loop()
+        self._grant, self._release, self._error_type, self._loss = grant, release, error, None
+        self._lost.clock = partial(lease_time, home.loop)
         self._lost.expires_at = granted_at + ttl_seconds
         self._lost.clear()
-        self._raises = cancels
-        self._holder = asyncio.current_task() if cancels and not self._is_for_thread else None
-        self._renewer = asyncio.create_task(self._renew_until_lost(renew, ttl_seconds))
+        self._raises = raises
+        self._renewer = _Renewer(home, renew, ttl_seconds, self._lost, self._on_renewals_ended)
 
-    async def _renew_until_lost(
-        self, renew: Callable[[float], Awaitable[object]], ttl_seconds: float
-    ) -> None:
-        lost, retry_seconds = self._lost, retry_seconds_for(ttl_seconds)
-        pause = ttl_seconds / _RENEWALS_PER_TTL
-        due_at = lost.expires_at - ttl_seconds + pause
-        reason = ""
-        while True:
-            await asyncio.sleep(min(due_at, lost.expires_at) - lost.clock())
-            if lost.is_set():
-                return self._lose(self._not_renewed(reason))
-            started_at = lost.clock()
-            try:
-                async with asyncio.timeout_at(lost.expires_at):
-                    await renew(retry_seconds)
-            except TimeoutError:
-                reason = reason or "no node responded in time"
-            except Exception as error:  # noqa: BLE001 - any failure must end in a renewal or a loss
-                if _is_gone(error):
-                    return self._lose(self._revoked(error))
-                reason, due_at = str(error), lost.clock() + retry_seconds
-            else:
-                if not lost.is_set():
-                    lost.expires_at = started_at + ttl_seconds
-                reason, due_at = "", started_at + pause
+    def _on_renewals_ended(self, error: Exception | None) -> None:
+        if self._grant.is_given_up:
+            self._lost.set()
+        else:
+            self._lose(self._loss_of(error))
 
-    def _not_renewed(self, reason: str = "") -> LeaseLostError:
-        reason = reason or "the process or its event loop was paused for longer than the TTL"
+    def _loss_of(self, error: Exception | None) -> LeaseLostError:
+        if _is_gone(error):
+            return self._error_type(f"{self._what} has expired or was revoked: {error}")
+        reason = error or "the process or its event loop was paused for longer than the TTL"
         return self._error_type(f"{self._what} could not be kept alive: {reason}")
-
-    def _revoked(self, error: Exception) -> LeaseLostError:
-        return self._error_type(f"{self._what} has expired or was revoked: {error}")
 
     def _lose(self, loss: LeaseLostError) -> None:
         if self._loss is None and self._is_held:
@@ -154,10 +206,12 @@ class KeptAlive(LoopBound):
 
     async def _try_release(self, release: Callable[[], Awaitable[object]]) -> LeaseLostError | None:
         """Release the lease or lock, and return the loss if it was already gone."""
+        was_given_up = self._grant.is_given_up
         try:
             await release()
         except ClientError as error:  # it will expire anyway
-            return self._revoked(error) if _is_gone(error) else None
+            is_loss = _is_gone(error) and not was_given_up
+            return self._loss_of(error) if is_loss else None
         return None
 
     @staticmethod
@@ -168,6 +222,8 @@ class KeptAlive(LoopBound):
     async def __aenter__(self) -> Self:
         self._check_loop()
         await self._acquire()
+        if self._raises and not self._is_for_thread:
+            self._holder = asyncio.current_task()
         return self
 
     async def __aexit__(
@@ -184,8 +240,9 @@ class KeptAlive(LoopBound):
         if self._loss is not None and self._holder is not None:
             # Replace our own cancellation with the loss error, but let any other one propagate.
             is_canceled = bool(self._holder.uncancel()) and is_canceled
-        loss = self._loss or (self._not_renewed() if self._lost.is_set() else None)
-        home.cancel(self._renewer)
+        has_expired = self._lost.is_set() and not self._grant.is_given_up
+        loss = self._loss or (self._loss_of(None) if has_expired else None)
+        self._renewer.stop()
         self._lost.expires_at = inf
         # Release even after a loss: a new leader extends all TTLs, so others may still be waiting.
         releasing = home.start(self._try_release(self._release))
@@ -208,5 +265,5 @@ class KeptAlive(LoopBound):
             raise loss from error
 
 
-def _is_gone(error: Exception) -> bool:
+def _is_gone(error: Exception | None) -> bool:
     return isinstance(error, RequestFailedError) and error.status in _GONE_STATUSES

@@ -180,7 +180,10 @@ class KeyCalls(Caller):
         request = Request(
             "PUT", key_path(key), options.query(), options.headers(), value, has_deadline=True
         )
-        response = await self._write(request, idempotency_key=idempotency_key, fence=fence)
+        grants = () if lease is None else [self._grants.find(lease)]
+        response = await self._write(
+            request, idempotency_key=idempotency_key, fence=fence, grants=grants
+        )
         return _written(response)
 
     async def append(

@@ -13,8 +13,10 @@ from raftkv.client.calls import Caller
 from raftkv.client.errors import ClientError, LeaseLostError, NotFoundError
 from raftkv.client.keepalive import RETRY_SECONDS, KeptAlive
 from raftkv.client.model import LeaseInfo
+from raftkv.client.protocol.grants import Grant
 from raftkv.client.protocol.requests import Lane, Request
 from raftkv.client.protocol.wire import decode, duration, segment, to_bytes
+from raftkv.client.runtime.clock import lease_time
 from raftkv.client.runtime.home import Home
 from raftkv.quantities import parse_seconds
 
@@ -45,7 +47,7 @@ class Lease(KeptAlive):
     """A lease that is renewed in the background: ``async with client.lease(10) as lease``.
 
     Exiting the block revokes it and deletes its keys. If the lease is lost, the block is cancelled
-    and raises `LeaseLostError`.
+    and raises `LeaseLostError`. Revoking it early through the same client is not a loss.
     """
 
     def __init__(
@@ -68,7 +70,7 @@ class Lease(KeptAlive):
         if self._is_granting or self._is_held:
             raise RuntimeError("the lease is already in use: call lease() once for each block")
         home = self._check_loop()
-        granted_at = home.loop.time()
+        granted_at = lease_time(home.loop)
         granting = home.start(self._calls.grant_lease(self._requested_ttl))
         self._is_granting = True
         try:
@@ -80,12 +82,14 @@ class Lease(KeptAlive):
         finally:
             self._is_granting = False
         self.id = granted.id
+        grant = self._calls._grants.find(granted.id)  # noqa: SLF001
         self._start_renewing(
-            partial(self._calls._renew_lease, granted.id),  # noqa: SLF001
-            partial(self._calls.revoke_lease, granted.id),
+            grant,
+            partial(self._calls._renew_lease, granted.id, grant),  # noqa: SLF001
+            partial(self._calls._revoke_lease, granted.id, grant),  # noqa: SLF001
             ttl_seconds=granted.ttl_seconds,
             granted_at=granted_at,
-            cancels=self._cancel_on_loss,
+            raises=self._cancel_on_loss,
             error=LeaseLostError,
         )
 
@@ -110,13 +114,16 @@ class LeaseCalls(Caller):
         body = msgspec.json.encode({"ttl": ttl})
         request = Request("POST", "/v1/leases", body=body, has_deadline=True, lane=Lane.CONTROL)
         response = await self._write(request, idempotency_key=idempotency_key)
-        return decode(response, _LeaseBody, is_write=True).info()
+        granted = decode(response, _LeaseBody, is_write=True).info()
+        self._grants.add(granted.id, response.epoch)
+        return granted
 
     async def keep_lease_alive(self, lease: str) -> LeaseInfo:
         """Renew a lease for another TTL; raise `NotFoundError` if it has expired."""
-        return await self._renew_lease(lease, RETRY_SECONDS)
+        grant = self._grants.find(checked_text("lease", lease))
+        return await self._renew_lease(lease, grant, RETRY_SECONDS)
 
-    async def _renew_lease(self, lease: str, retry_seconds: float) -> LeaseInfo:
+    async def _renew_lease(self, lease: str, grant: Grant, retry_seconds: float) -> LeaseInfo:
         path = f"{_path(lease)}/keepalive"
         # Renewal is idempotent and needs no Idempotency-Key.
         request = Request(
@@ -127,14 +134,23 @@ class LeaseCalls(Caller):
             retry_seconds=retry_seconds,
             lane=Lane.RENEWAL,
         )
-        response = await self._transport.call(request)
+        response = await self._call_with([grant], request)
         return decode(response, _LeaseBody, is_write=True).info()
 
     async def revoke_lease(self, lease: str) -> None:
         """Revoke a lease and delete its keys atomically; raise `NotFoundError` if it is gone."""
+        await self._revoke_lease(lease, self._grants.find(checked_text("lease", lease)))
+
+    async def _revoke_lease(self, lease: str, grant: Grant) -> None:
         request = Request("DELETE", _path(lease), has_deadline=True, lane=Lane.CONTROL)
-        response = await self._write(request)
-        decode(response, dict[str, object], is_write=True)
+        # Marked first, because a renewal may find the lease gone before this response arrives.
+        was_given_up, grant.is_given_up = grant.is_given_up, True
+        try:
+            with self._grants.giving_back(grant):
+                decode(await self._write(request, grants=[grant]), dict[str, object], is_write=True)
+        except ClientError as error:
+            grant.is_given_up = was_given_up or error.outcome == "unknown"
+            raise
 
     async def get_lease(self, lease: str) -> LeaseInfo | None:
         """Return a lease with its keys, or None."""

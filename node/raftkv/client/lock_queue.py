@@ -15,6 +15,7 @@ granted in the meantime.
 import asyncio
 import logging
 from contextlib import suppress
+from functools import partial
 from math import inf
 from typing import Final, Protocol
 
@@ -27,6 +28,8 @@ from raftkv.client.errors import (
 )
 from raftkv.client.keepalive import retry_seconds_for
 from raftkv.client.model import LockInfo
+from raftkv.client.protocol.grants import Grant
+from raftkv.client.runtime.clock import lease_time
 from raftkv.client.runtime.home import Home
 
 _WAIT_SECONDS_MAX: Final = 30.0
@@ -39,7 +42,7 @@ _WARN_EVERY_SECONDS: Final = 60.0
 
 _log: Final = logging.getLogger("raftkv.client")
 
-Grant = tuple[LockInfo, float]  # a held lock, and a time before its TTL started
+Held = tuple[LockInfo, float]  # a held lock, and a time before its TTL started
 
 
 class _Calls(Protocol):
@@ -51,7 +54,9 @@ class _Calls(Protocol):
 
     async def release_lock(self, name: str, token: int) -> None: ...
 
-    async def _renew_lock(self, name: str, token: int, retry_seconds: float) -> LockInfo: ...
+    async def _renew_lock(
+        self, name: str, token: int, retry_seconds: float, grant: Grant | None = None
+    ) -> LockInfo: ...
 
     async def _get_lock(self, name: str, retry_seconds: float | None) -> LockInfo | None: ...
 
@@ -64,17 +69,17 @@ class Waiter:
     ) -> None:
         self._calls = calls
         self._home = home
-        self._now = home.loop.time
+        self._now = partial(lease_time, home.loop)
         self._name = name
         self._ttl_seconds = ttl_seconds
         self._owner = owner
         self._retry_seconds = retry_seconds_for(ttl_seconds)
-        self._requests: set[asyncio.Task[Grant]] = set()
+        self._requests: set[asyncio.Task[Held]] = set()
         self._warned_at = -inf
         # Whether a failed `acquire` may have left this owner in the queue, or holding the lock.
         self.may_be_queued = False
 
-    async def acquire(self, deadline: float, *, fail_fast: bool) -> Grant:
+    async def acquire(self, deadline: float, *, fail_fast: bool) -> Held:
         """Wait for the lock, also through an outage, or raise the last error at ``deadline``."""
         # With fail_fast, the first attempt does not queue, so that a wrong address fails promptly.
         is_probe = fail_fast
@@ -83,8 +88,8 @@ class Waiter:
                 try:
                     if is_probe or self._now() >= deadline:
                         return await self._confirm(await self._request(0.0))
-                    if grant := await self._wait(deadline):
-                        return await self._confirm(grant)
+                    if held := await self._wait(deadline):
+                        return await self._confirm(held)
                     continue
                 except LockHeldError:
                     self.may_be_queued = bool(self._requests)
@@ -114,7 +119,7 @@ class Waiter:
             held, _ = await self._request(0.0)
             await self._calls.release_lock(self._name, held.token)
 
-    async def _wait(self, deadline: float) -> Grant | None:
+    async def _wait(self, deadline: float) -> Held | None:
         """Send a waiting request. Return None when it is time for the next one."""
         wait_seconds = min(_WAIT_SECONDS_MAX, deadline - self._now())
         latest = asyncio.create_task(self._request(wait_seconds))
@@ -156,16 +161,16 @@ class Waiter:
                 return
             place = lock.waiters.index(self._owner)
 
-    async def _request(self, wait_seconds: float) -> Grant:
+    async def _request(self, wait_seconds: float) -> Held:
         sent_at = self._now()
         held = await self._calls.acquire_lock(
             self._name, self._ttl_seconds, owner=self._owner, wait_seconds=wait_seconds
         )
         return held, sent_at
 
-    async def _confirm(self, grant: Grant) -> Grant:
+    async def _confirm(self, granted: Held) -> Held:
         """Renew a lock whose TTL started at an unknown time during a wait, to get a known start."""
-        held, sent_at = grant
+        held, sent_at = granted
         self.may_be_queued = True
         if self._now() - sent_at > held.ttl_seconds / 4:
             sent_at = self._now()

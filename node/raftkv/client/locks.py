@@ -8,10 +8,9 @@ import asyncio
 import os
 import socket
 from collections.abc import Callable
-from contextvars import ContextVar
 from functools import partial
 from math import inf
-from typing import Final
+from typing import Final, Self
 
 import msgspec
 from typing_extensions import override
@@ -25,22 +24,23 @@ from raftkv.client.arguments import (
     checked_wait,
 )
 from raftkv.client.calls import Caller
+from raftkv.client.deadlocks import CallSite, find_call_site, warning_of_deadlock
 from raftkv.client.errors import ClientError, LockHeldError, LockLostError, NotFoundError
 from raftkv.client.keepalive import RETRY_SECONDS, KeptAlive
 from raftkv.client.lock_queue import Waiter
 from raftkv.client.model import Fence, LockInfo
+from raftkv.client.protocol.grants import Grant
 from raftkv.client.protocol.requests import Lane, Request
 from raftkv.client.protocol.wire import bytes_fields, decode, duration, segment, to_name
+from raftkv.client.runtime.clock import lease_time
 from raftkv.client.runtime.home import Home
 from raftkv.quantities import parse_seconds
 
 # An owner has up to 255 bytes, which must also hold the host, the process and a random part.
 _LABEL_BYTES_MAX: Final = 128
 
-# The locks that were entered in this context, each with its task or thread and its token.
-_entered: Final[ContextVar[tuple[tuple["Lock", object, int], ...]]] = ContextVar(
-    "raftkv_locks", default=()
-)
+# The locks that this process holds, by their client's endpoints and their name.
+_held: Final[dict[tuple[object, str], "Lock"]] = {}
 
 
 class _OwnerBody(msgspec.Struct, frozen=True):
@@ -83,7 +83,7 @@ class Lock(KeptAlive):
     Exiting the block releases it. If the lock is lost, the block is canceled and raises
     `LockLostError`. ``token`` increases with each holder; pass ``fence`` to every write.
 
-    Tasks can share one object, like an `asyncio.Lock`. It is not reentrant.
+    Tasks can share one object, like an `asyncio.Lock`. It is not reentrant (`deadlocks`).
     """
 
     def __init__(
@@ -115,18 +115,69 @@ class Lock(KeptAlive):
         self.name = name
         self.owner = owner or unique_owner(label)
         self.token = 0
+        self._key: tuple[object, str] = (calls._transport.context.origins, name)  # noqa: SLF001
+        self._entered_by: CallSite | None = None  # the `with` statement that holds it
+        # A `with` statement bypasses this attribute. A caller that does not may exit anywhere.
+        vars(self)["__aenter__"] = self._enter_without_block
 
     @property
     def fence(self) -> Fence:
         """The fence to pass to writes that this lock protects."""
-        return Fence(self.name, self.token)
+        return Fence(self.name, self.token, self._grant.epoch)
+
+    async def acquire(self, blocking: bool = True, timeout: float | None = -1) -> bool:
+        """Acquire the lock without a block, and return whether that succeeded in time.
+
+        The arguments are those of `threading.Lock.acquire`. Without a ``timeout``, the lock's
+        ``wait_seconds`` apply. No task is canceled if the lock is lost, so check ``is_lost``.
+        """
+        wait_seconds = self._checked_wait(blocking=blocking, timeout=timeout)
+        self._refuse_reentry(wait_seconds)
+        try:
+            await self._acquire_within(wait_seconds)
+        except LockHeldError:
+            return False
+        return True
+
+    async def release(self) -> None:
+        """Release the lock. Any task may do that.
+
+        Raises:
+            RuntimeError: this object does not hold the lock.
+            LockLostError: the lock was lost while it was held, and ``cancel_on_loss`` is set.
+        """
+        if not self.locked():
+            raise RuntimeError(f"cannot release the lock {self.name!r}, which is not acquired")
+        await self.__aexit__(None, None, None)
+
+    def locked(self) -> bool:
+        """Return whether this object is acquired and not yet released, even if it is lost."""
+        return self._is_held
+
+    @override
+    async def __aenter__(self) -> Self:
+        site = find_call_site()
+        self._refuse_reentry(self._wait_seconds, is_block=True)
+        await super().__aenter__()
+        self._entered_by = site
+        return self
+
+    async def _enter_without_block(self) -> Self:
+        return await type(self).__aenter__(self)
 
     @override
     async def _acquire(self) -> None:
-        home, task = self._check_loop(), asyncio.current_task()
-        self._refuse_reentry(task)
-        deadline = home.loop.time() + (inf if self._wait_seconds is None else self._wait_seconds)
-        await self._take_turn(deadline)
+        await self._acquire_within(self._wait_seconds)
+
+    async def _acquire_within(self, wait_seconds: float | None) -> None:
+        home = self._check_loop()
+        with warning_of_deadlock(self.name, self._find_hold):
+            await self._acquire_by(
+                lease_time(home.loop) + (inf if wait_seconds is None else wait_seconds), home
+            )
+
+    async def _acquire_by(self, deadline: float, home: Home) -> None:
+        await self._take_turn(deadline - lease_time(home.loop))
         if not self._fixed_owner and self._unused_in != os.getpid():
             self.owner = unique_owner(self._label)
         self._unused_in = None
@@ -142,45 +193,64 @@ class Lock(KeptAlive):
             await self._wait_briefly(withdrawal)
             raise
         self.token, self._lease = held.token, held.lease
+        calls = self._calls
+        grant = calls._grants.find((self.name, held.token))  # noqa: SLF001
         self._start_renewing(
-            partial(self._calls._renew_lock, self.name, held.token),  # noqa: SLF001
-            partial(self._calls.release_lock, self.name, held.token),
+            grant,
+            partial(calls._renew_lock, self.name, held.token, grant=grant),  # noqa: SLF001
+            partial(calls._release_lock, self.name, held.token, grant),  # noqa: SLF001
             ttl_seconds=held.ttl_seconds,
             granted_at=granted_at,
-            cancels=self._cancel_on_loss,
+            raises=self._cancel_on_loss,
             error=LockLostError,
         )
-        self._record_entry(task)
+        _held[self._key] = self
 
     @override
     def _on_released(self) -> None:
+        self._entered_by = None
+        if _held.get(self._key) is self:
+            _held.pop(self._key, None)
         self._turn.release()
 
-    async def _take_turn(self, deadline: float) -> None:
+    async def _take_turn(self, seconds: float) -> None:
         try:
-            async with asyncio.timeout_at(None if deadline == inf else deadline):
+            async with asyncio.timeout(None if seconds == inf else seconds):
                 await self._turn.acquire()
         except TimeoutError:
             detail = f"the lock {self.name!r} is held by another task or thread of this process"
             raise LockHeldError(detail, status=409, code="lock_held") from None
 
-    def _record_entry(self, holder: object) -> None:
-        _entered.set((*_still_entered(), (self, holder, self.token)))
+    def _checked_wait(self, *, blocking: bool, timeout: float | None) -> float | None:
+        """Convert the arguments of `acquire` into a wait."""
+        if timeout is None or timeout == -1:
+            return self._wait_seconds if blocking else 0.0
+        if not blocking:
+            raise ArgumentError("cannot specify a timeout for a non-blocking call")
+        return None if timeout == inf else checked_seconds("timeout", timeout, may_be_zero=True)
 
-    def _refuse_reentry(self, holder: object) -> None:
-        """Raise if the task or thread ``holder`` would wait for itself."""
-        for other, other_holder, _ in _still_entered():
-            is_endless = (
-                (other._calls, other.name) == (self._calls, self.name)  # noqa: SLF001
-                and other.owner != self._fixed_owner
-                and self._wait_seconds in (None, inf)
-                and not other.is_lost
+    def _blocker(self) -> "Lock | None":
+        """Return the lock object of this process that an acquisition would wait for, if any."""
+        if self._is_held:
+            return self
+        other = _held.get(self._key)
+        if other is None or not other._is_held or other.is_lost:  # noqa: SLF001
+            return None
+        return None if other.owner == self._fixed_owner else other
+
+    def _find_hold(self) -> tuple[str, int] | None:
+        blocker = self._blocker()
+        return None if blocker is None else (blocker.owner, blocker.token)
+
+    def _refuse_reentry(self, wait_seconds: float | None, *, is_block: bool = False) -> None:
+        """Raise if the caller would wait for the end of a ``with`` block that it is inside."""
+        blocker = self._blocker()
+        is_hopeless = wait_seconds in (None, inf) or (is_block and blocker is self)
+        site = None if blocker is None else blocker._entered_by  # noqa: SLF001
+        if is_hopeless and site is not None and site.is_waiting_for_us:
+            raise RuntimeError(
+                f"the lock {self.name!r} is not reentrant, and this task or thread already holds it"
             )
-            if other_holder == holder and (other is self or is_endless):
-                raise RuntimeError(
-                    f"the lock {self.name!r} is not reentrant, and this task or thread already"
-                    " holds it"
-                )
 
     def _copy_for(self, calls: "LockCalls") -> "Lock":
         """Return an unused lock with the same arguments, for the client of a forked process."""
@@ -192,14 +262,6 @@ class Lock(KeptAlive):
             label=self._label,
             cancel_on_loss=self._cancel_on_loss,
         )
-
-
-def _still_entered() -> list[tuple[Lock, object, int]]:
-    return [
-        (lock, holder, token)
-        for lock, holder, token in _entered.get()
-        if lock._is_held and lock.token == token  # noqa: SLF001
-    ]
 
 
 def _may_have_left_a_request(error: BaseException, waiter: Waiter) -> bool:
@@ -237,7 +299,7 @@ class LockCalls(Caller):
         owner: str | None = None,
         cancel_on_loss: bool = True,
     ) -> Lock:
-        """Return a lock that is held for the duration of a ``with`` block.
+        """Return a lock that is held for a ``with`` block, or from `acquire` until `release`.
 
         Args:
             name: 1 to 8,192 bytes. Locks and keys have separate namespaces.
@@ -290,13 +352,18 @@ class LockCalls(Caller):
             retry_seconds=None if wait_seconds else RETRY_SECONDS,
             lane=Lane.WAIT if wait_seconds else Lane.CONTROL,
         )
-        return decode(await self._transport.call(request), _LockBody, is_write=True).info()
+        response = await self._transport.call(request)
+        held = decode(response, _LockBody, is_write=True).info()
+        self._grants.add((name, held.token), response.epoch)
+        return held
 
     async def keep_lock_alive(self, name: str, token: int) -> LockInfo:
         """Renew a lock; raise `ConditionFailedError` or `NotFoundError` if it is lost."""
         return await self._renew_lock(name, token, RETRY_SECONDS)
 
-    async def _renew_lock(self, name: str, token: int, retry_seconds: float) -> LockInfo:
+    async def _renew_lock(
+        self, name: str, token: int, retry_seconds: float, grant: Grant | None = None
+    ) -> LockInfo:
         path = f"{_path(name)}/keepalive"
         query = {"token": str(checked_number("token", token))}
         request = Request(
@@ -308,13 +375,19 @@ class LockCalls(Caller):
             retry_seconds=retry_seconds,
             lane=Lane.RENEWAL,
         )
-        return decode(await self._transport.call(request), _LockBody, is_write=True).info()
+        response = await self._call_with([grant or self._grants.find((name, token))], request)
+        return decode(response, _LockBody, is_write=True).info()
 
     async def release_lock(self, name: str, token: int) -> None:
         """Release a lock; raise `ConditionFailedError` if it is not held under ``token``."""
-        query = {"token": str(checked_number("token", token))}
+        key = (checked_text("name", name), checked_number("token", token))
+        await self._release_lock(name, token, self._grants.find(key))
+
+    async def _release_lock(self, name: str, token: int, grant: Grant) -> None:
+        query = {"token": str(token)}
         request = Request("DELETE", _path(name), query, has_deadline=True, lane=Lane.CONTROL)
-        decode(await self._write(request), dict[str, object], is_write=True)
+        with self._grants.giving_back(grant):
+            decode(await self._write(request, grants=[grant]), dict[str, object], is_write=True)
 
     async def get_lock(self, name: str) -> LockInfo | None:
         """Return the lock's holder and waiters, or None if it is free."""

@@ -7,6 +7,7 @@ import warnings
 from typing import Any, Literal
 
 import msgspec
+from typing_extensions import override
 
 #: A key or value argument. Text is stored as UTF-8; results are always bytes.
 Data = bytes | str
@@ -126,11 +127,30 @@ class LockInfo(msgspec.Struct, frozen=True):
     waiters: tuple[str, ...] = ()  # waiting owners, in queue order
 
 
-class Fence(msgspec.Struct, frozen=True):
-    """Makes a write fail once the lock ``name`` is no longer held under ``token``."""
+class Fence(msgspec.Struct, frozen=True, omit_defaults=True, repr_omit_defaults=True):
+    """Makes a write fail once the lock ``name`` is no longer held under ``token``.
+
+    A lock's own fence also has the ``epoch`` of its cluster, so that a store that has restarted
+    empty cannot mistake the token for one of its own. Comparisons ignore it.
+    """
 
     name: str
     token: int
+    epoch: str = ""
+
+    @override
+    def __eq__(self, other: object) -> bool:
+        if not isinstance(other, Fence):
+            return NotImplemented
+        return (self.name, self.token) == (other.name, other.token)
+
+    @override
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    @override
+    def __hash__(self) -> int:
+        return hash((self.name, self.token))
 
 
 class Leader(msgspec.Struct, frozen=True):

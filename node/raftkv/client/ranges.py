@@ -151,7 +151,11 @@ class RangeCalls(Caller):
         """
         start = checked_bytes("start", start)
         streams = Streams(
-            self._transport, _NDJSON, silence_seconds=_READ_TIMEOUT_SECONDS, is_prompt=True
+            self._transport,
+            _NDJSON,
+            silence_seconds=_READ_TIMEOUT_SECONDS,
+            is_prompt=True,
+            is_patient=False,
         )
         headers = {"Accept": _NDJSON}
         while True:

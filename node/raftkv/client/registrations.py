@@ -79,9 +79,8 @@ class Registration(Background):
     @property
     def is_registered(self) -> bool:
         """Whether the key is present with this value, as far as the client knows."""
-        self._check_process()
         lease = self._lease
-        return lease is not None and not lease.is_lost
+        return lease is not None and not self._is_inherited and not lease.is_lost
 
     @override
     async def __aenter__(self) -> Self:

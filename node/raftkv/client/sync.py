@@ -51,11 +51,11 @@ from raftkv.client.sync_blocks import (
 from raftkv.client.sync_coordination import (
     Kept,
     Lost,
-    SyncElection,
     SyncLease,
     SyncLock,
     SyncRegistration,
 )
+from raftkv.client.sync_elections import SyncElection
 from raftkv.client.transport.blocking import BlockingTransport, run_here
 from raftkv.client.txn import TxnParts, TxnResult
 from raftkv.client.watch import Watch
@@ -433,7 +433,7 @@ class SyncClient:
 
     @property
     def revision(self) -> int:
-        """The highest store revision seen in any response, or 0 before the first."""
+        """The highest store revision seen from the current cluster, or 0 before any response."""
         return self._inner.revision
 
     def close(self) -> None:
@@ -441,7 +441,9 @@ class SyncClient:
         process = self._process()
         self._notifying.clear()
         process.close()
-        self._processes[os.getpid()] = _Process(process.thread.client)
+        # The old thread may still be renewing a leadership, until its `lead` returns.
+        client = process.thread.client._copy_for_another_loop()  # noqa: SLF001
+        self._processes[os.getpid()] = _Process(client)
 
     def __enter__(self) -> Self:
         return self

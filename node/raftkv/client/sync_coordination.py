@@ -1,38 +1,24 @@
-"""Blocking leases, locks, registrations and elections."""
+"""Blocking leases, locks and registrations."""
 
 import asyncio
-import inspect
-import logging
 import os
-import threading
-from collections.abc import Callable
-from contextlib import ExitStack, suppress
-from contextvars import copy_context
-from functools import partial
-from types import TracebackType
-from typing import Any, Final, Self, TypeVar
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from typing import Any, Self, TypeVar
 
 from typing_extensions import override
 
-from raftkv.client.elections import Campaign, Candidate, Election, Observer, Term, check_lead
-from raftkv.client.errors import ClientError
+from raftkv.client.deadlocks import find_call_site
+from raftkv.client.errors import LockHeldError
 from raftkv.client.keepalive import KeptAlive
 from raftkv.client.leases import Lease
 from raftkv.client.locks import Lock
-from raftkv.client.model import Data, Fence, Leader, always_true
-from raftkv.client.registrations import RESTART_SECONDS, Registration
-from raftkv.client.runtime.loop_thread import HeldBlock, LoopThread, call_in_thread
-from raftkv.client.runtime.termination import exit_on_sigterm
-from raftkv.client.runtime.threads import ClosedError, remember_hub, start_callback
-from raftkv.client.sync_blocks import BlockWrapper, FeedWrapper, OpenableBlock, ThreadOwner
+from raftkv.client.model import Fence, always_true
+from raftkv.client.registrations import Registration
+from raftkv.client.runtime.loop_thread import HeldBlock, LoopThread
+from raftkv.client.sync_blocks import BlockWrapper, OpenableBlock, ThreadOwner
 
 Kept = TypeVar("Kept", bound=KeptAlive)
-Result = TypeVar("Result")
-
-# Of the open campaigns, which continue even if the application keeps no reference to them.
-_sigterm_handlers: Final[dict["SyncCampaign", ExitStack]] = {}
-
-_log: Final = logging.getLogger("raftkv.client")
 
 
 class Lost:
@@ -104,19 +90,58 @@ class SyncLock(_RenewedBlock[Lock]):
     def __init__(self, client: ThreadOwner, inner: Lock) -> None:
         super().__init__(client, inner)
         self._copies: dict[int, Lock] = {}  # by PID
+        # See `Lock.__init__`.
+        vars(self)["__enter__"] = lambda: type(self).__enter__(self)
+
+    def acquire(self, blocking: bool = True, timeout: float | None = -1) -> bool:
+        """Acquire the lock without a block, and return whether that succeeded in time.
+
+        The arguments are those of `threading.Lock.acquire`. Without a ``timeout``, the lock's
+        ``wait_seconds`` apply.
+        """
+        inner = self._own_inner()
+        wait_seconds = inner._checked_wait(blocking=blocking, timeout=timeout)  # noqa: SLF001
+        inner._refuse_reentry(wait_seconds)  # noqa: SLF001
+        held = HeldBlock(self._thread, _acquired(inner, wait_seconds))
+        try:
+            held.enter()
+        except LockHeldError:
+            return False
+        self._held = held
+        return True
+
+    def release(self) -> None:
+        """Release the lock. Any thread may do that.
+
+        Raises:
+            RuntimeError: this object does not hold the lock.
+            LockLostError: the lock was lost while it was held, and ``cancel_on_loss`` is set.
+        """
+        if not self.locked():
+            raise RuntimeError(f"cannot release the lock {self.name!r}, which is not acquired")
+        self.__exit__(None, None, None)
+
+    def locked(self) -> bool:
+        """Return whether this object is acquired and not yet released, even if it is lost."""
+        return self._inner.locked()
 
     @override
     def __enter__(self) -> Self:
+        inner = self._own_inner()
+        inner._refuse_reentry(inner._wait_seconds, is_block=True)  # noqa: SLF001
+        super().__enter__()
+        inner._entered_by = find_call_site()  # noqa: SLF001
+        return self
+
+    def _own_inner(self) -> Lock:
+        """Return the async lock, replacing that of a parent process first."""
         if self._thread.is_inherited:
             thread = self._client._thread  # noqa: SLF001
             copy = self._inner._copy_for(thread.client)  # noqa: SLF001
             copy._is_for_thread = True  # noqa: SLF001
             self._inner = self._copies.setdefault(os.getpid(), copy)
             self._thread = thread  # last, because other threads check it first
-        self._inner._refuse_reentry(threading.get_ident())  # noqa: SLF001
-        super().__enter__()
-        self._inner._record_entry(threading.get_ident())  # noqa: SLF001
-        return self
+        return self._inner
 
     @property
     def name(self) -> str:
@@ -137,6 +162,14 @@ class SyncLock(_RenewedBlock[Lock]):
         return self._inner.fence
 
 
+@asynccontextmanager
+async def _acquired(lock: Lock, wait_seconds: float | None) -> AsyncIterator[None]:
+    await lock._acquire_within(wait_seconds)  # noqa: SLF001
+    async with AsyncExitStack() as stack:
+        stack.push_async_exit(lock)
+        yield
+
+
 class SyncRegistration(OpenableBlock[Registration]):
     """A blocking `Registration`: ``with client.register("services/web/a", address)``."""
 
@@ -144,168 +177,3 @@ class SyncRegistration(OpenableBlock[Registration]):
     def is_registered(self) -> bool:
         """Whether the key is present with this value, as far as the client knows."""
         return self._inner.is_registered
-
-
-class SyncTerm:
-    """A blocking `Term`. A thread cannot be canceled, so return once the term is over."""
-
-    def __init__(self, thread: LoopThread, inner: Term) -> None:
-        self._thread = thread
-        self._inner = inner
-        #: The fencing token, which increases with each term.
-        self.token = inner.token
-        self.fence = inner.fence
-
-    @property
-    def is_over(self) -> bool:
-        """Whether the leader must stop, because it has lost the lock or is shutting down."""
-        return self._inner.is_over
-
-    def wait(self, timeout_seconds: float | None = None) -> bool:
-        """Wait up to ``timeout_seconds`` for the term to end, and return `is_over`."""
-        try:
-            return self.is_over or self._thread.run(self._inner.wait, timeout_seconds)
-        except ClosedError:
-            return True
-
-
-class SyncCampaign(OpenableBlock[Campaign]):
-    """A blocking `Campaign`: ``with election.campaign(lead) as campaign``."""
-
-    @override
-    def __enter__(self) -> Self:
-        with ExitStack() as signals:
-            signals.enter_context(exit_on_sigterm())  # first, because it may be elected at once
-            super().__enter__()
-            _sigterm_handlers[self] = signals.pop_all()
-        return self
-
-    @override
-    def __exit__(
-        self,
-        error_type: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
-        with _sigterm_handlers.pop(self, ExitStack()):
-            super().__exit__(error_type, error, traceback)
-
-    @property
-    def is_leader(self) -> bool:
-        """Whether this process leads at the moment."""
-        return self._inner.is_leader
-
-
-class SyncObserver(FeedWrapper[Observer, Leader]):
-    """A blocking `Observer`: ``with election.observe() as leaders``, then iterate over it."""
-
-
-class SyncElection:
-    """A blocking `Election`. It also works after a fork."""
-
-    def __init__(self, client: ThreadOwner, inner: Election) -> None:
-        self._client = client
-        self.name = inner.name
-
-    def run(
-        self,
-        lead: Callable[[SyncTerm], Result],
-        *,
-        value: Data | None = None,
-        ttl_seconds: float = 10.0,
-    ) -> Result:
-        """Wait to be elected, call ``lead(term)``, hand over, and return its result.
-
-        ``lead`` runs in the calling thread and must return once the term is over. If the term was
-        lost, it is called again after the next election. See `Election.run` for the rest.
-        """
-        _check_blocking(lead)
-        thread = self._client._thread  # noqa: SLF001
-        candidate = Candidate(thread.client, self.name, value, ttl_seconds)
-        with exit_on_sigterm():
-            while True:
-                try:
-                    return _serve_term(thread, candidate, lead)
-                except ClientError as error:
-                    candidate.raise_unless_temporary(error)
-                thread.run(asyncio.sleep, RESTART_SECONDS)
-
-    def campaign(
-        self,
-        lead: Callable[[SyncTerm], object],
-        *,
-        value: Data | None = None,
-        ttl_seconds: float = 10.0,
-    ) -> SyncCampaign:
-        """Like `run`, but in a background thread, for the duration of a ``with`` block.
-
-        If ``lead`` raises, the error is logged, and the process hands over and campaigns again. If
-        it returns, the campaign ends. Exiting the block ends the term, waits up to ``ttl_seconds``
-        for ``lead`` to return, and then hands over.
-        """
-        _check_blocking(lead)
-        remember_hub()
-        thread = self._client._thread  # noqa: SLF001
-        in_thread = partial(_lead_in_thread, thread, lead, ttl_seconds)
-        campaign = self._inner.campaign(in_thread, value=value, ttl_seconds=ttl_seconds)
-        return SyncCampaign(self._client, campaign)
-
-    def leader(self) -> Leader | None:
-        """Return the current leader, or None."""
-        return self._client._thread.run(self._inner.leader)  # noqa: SLF001
-
-    def observe(self) -> SyncObserver:
-        """Follow the leaders, for the duration of a ``with`` block."""
-        return SyncObserver(self._client, self._inner.observe())
-
-    @property
-    def _inner(self) -> Election:
-        return self._client._inner.election(self.name)  # noqa: SLF001
-
-
-def _check_blocking(lead: Callable[..., object]) -> None:
-    check_lead(lead)
-    if inspect.iscoroutinefunction(lead):
-        raise TypeError("lead cannot be a coroutine function with a SyncClient")
-
-
-def _serve_term(
-    thread: LoopThread, candidate: Candidate, lead: Callable[[SyncTerm], Result]
-) -> Result:
-    held = HeldBlock(thread, candidate.elected())
-    term = held.enter()
-    try:
-        result = lead(SyncTerm(thread, term))
-    except BaseException:
-        held.leave(has_failed=True)
-        raise
-    held.leave(has_failed=False)
-    return result
-
-
-async def _lead_in_thread(
-    thread: LoopThread, lead: Callable[[SyncTerm], object], grace_seconds: float, term: Term
-) -> None:
-    """Run ``lead`` in a thread. A cancellation ends the term, and waits for the thread."""
-    function = partial(copy_context().run, lead, SyncTerm(thread, term))
-    # Python waits for other threads before it closes the client, which is what ends the term.
-    start = partial(start_callback, daemon=True)
-    running = asyncio.create_task(call_in_thread(start, function))
-    try:
-        await asyncio.shield(running)
-    except asyncio.CancelledError:
-        term._ended.set()  # noqa: SLF001
-        task = asyncio.current_task()
-        assert task is not None
-        # After a loss, the next term must not start while this one's thread still runs.
-        if term._lock.is_lost and task.cancelling() == 1:  # noqa: SLF001
-            with suppress(asyncio.CancelledError):  # the block exits during this wait
-                await asyncio.wait([running])
-        await asyncio.wait([running], timeout=grace_seconds)
-        if not running.done():
-            _log.warning("handing over although %r has not returned after its term", lead)
-        elif not isinstance(error := running.exception(), ClientError | ClosedError | None):
-            _log.error("%r has failed after its term", lead, exc_info=error)
-        raise
-    finally:
-        running.cancel()

@@ -9,6 +9,7 @@ result = await (
 )
 """
 
+import re
 from collections.abc import Mapping
 from typing import Final, Literal, Self, get_args
 
@@ -29,6 +30,9 @@ from raftkv.client.protocol.wire import ItemBody, bytes_fields, decode, duration
 OPS_MAX: Final = 128
 
 Sign = Literal["=", "!=", "<", ">"]
+# Inside a JSON string the quotes would be escaped, so this matches only the field of a put.
+_LEASE_FIELD: Final = re.compile(rb'"lease": ?"([0-9a-f]{16})"')
+
 Target = Literal["value", "version", "create_revision", "mod_revision", "lease"]
 JsonFields = Mapping[str, str | int | bool]
 
@@ -266,7 +270,11 @@ class TxnCalls(Caller):
         headers = {"Content-Type": "application/json"}
         body = checked_bytes("body", body)
         request = Request("POST", "/v1/txn", headers=headers, body=body, has_deadline=True)
-        response = await self._write(request, idempotency_key=idempotency_key, fence=fence)
+        leases = set(_LEASE_FIELD.findall(body)) if self._grants else ()
+        grants = [self._grants.find(lease.decode()) for lease in leases]
+        response = await self._write(
+            request, idempotency_key=idempotency_key, fence=fence, grants=grants
+        )
         done = decode(response, _TxnBody, is_write=True)
         results = tuple(_result(each, done.revision) for each in done.results)
         replayed = response.headers.get(b"idempotency-replayed") == b"true"

@@ -77,7 +77,7 @@ class Watch(Feed[Event]):
 
         Raises:
             CompactedError: the changes since the last event have been compacted.
-            EpochChangedError: the store was restored from a backup.
+            EpochChangedError: the store was restored from a backup, or has restarted empty.
         """
         while group := await self._next_group():
             yield group
@@ -95,14 +95,16 @@ class Watch(Feed[Event]):
         )
         is_first = True
         reason = "the stream ended"
+        silence_seconds = _HEARTBEAT_TIMEOUT_SECONDS
         while True:
+            stable_at = self._transport.now() + _READ_TIMEOUT_SECONDS
             request = Request("GET", "/v1/watch", self._query | self._start(), self._headers())
             try:
                 async with streams.open(request) as stream:
                     group: list[Event] = []
                     parser = SseParser()
-                    if _HEARTBEAT.lower().encode() in stream.response.headers:
-                        stream.silence_seconds = _HEARTBEAT_TIMEOUT_SECONDS
+                    if has_heartbeats := _HEARTBEAT.lower().encode() in stream.response.headers:
+                        stream.silence_seconds = silence_seconds
                     async for line in lines(stream.parts(), _LINE_BYTES_MAX):
                         event = parser.feed(line)
                         if event is None:
@@ -116,8 +118,13 @@ class Watch(Feed[Event]):
                             break
                         if event.id is not None:
                             self.on_status(self.revision)
+                            if has_heartbeats and self._transport.now() >= stable_at:
+                                stream.silence_seconds = _HEARTBEAT_TIMEOUT_SECONDS
+                                silence_seconds = _HEARTBEAT_TIMEOUT_SECONDS
             except BrokenStreamError as error:
                 reason = str(error)
+                # On a congested link, a large revision would otherwise start over forever.
+                silence_seconds = min(2 * silence_seconds, _READ_TIMEOUT_SECONDS)
             # Back off from this endpoint, so that a broken one is not retried in a tight loop.
             streams.leave(UnreachableError(f"no events received: {reason}"))
 

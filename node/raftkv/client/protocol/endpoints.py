@@ -7,6 +7,8 @@ from raftkv.client.protocol.origin import Origin
 
 _BACKOFF_SECONDS: Final = 0.05
 _BACKOFF_SECONDS_MAX: Final = 1.0
+# How long a slow response is remembered. With the default TTL, this spans several renewals.
+_REMEMBER_SECONDS: Final = 10.0
 
 
 class Endpoint:
@@ -21,6 +23,18 @@ class Endpoint:
         #: Idle connections of an earlier generation are not used again. A machine that loses power
         #: closes none, and behind a load balancer only a new connection reaches another node.
         self.generation = 0
+        self._patience_seconds = 0.0
+        self._patient_until = 0.0
+
+    def patience_seconds(self, now: float) -> float:
+        """Return how long a silence is normal here: twice the slowest recent response."""
+        return self._patience_seconds if now < self._patient_until else 0.0
+
+    def saw_delay(self, seconds: float, now: float) -> None:
+        """Note that data has arrived ``seconds`` after its request was sent."""
+        if 2 * seconds >= self.patience_seconds(now):
+            self._patience_seconds = 2 * seconds
+            self._patient_until = now + self._patience_seconds + _REMEMBER_SECONDS
 
 
 class Endpoints:

@@ -1,5 +1,6 @@
 """A request of the HTTP API, the rules for sending it, and its bytes."""
 
+from collections.abc import Iterable
 from enum import Enum, IntEnum, auto
 from typing import Final
 
@@ -57,6 +58,12 @@ class Request(msgspec.Struct, frozen=True):
     @property
     def takes_fast_path(self) -> bool:
         return self.path.startswith(_KEY_PATHS) and _SLOW_PARAMETERS.isdisjoint(self.query)
+
+    def in_epochs(self, epochs: Iterable[str]) -> "Request":
+        """Return a copy that other clusters refuse. Unknown, empty epochs are ignored."""
+        known = ",".join(sorted({epoch for epoch in epochs if epoch}))
+        headers = self.headers | {"X-RaftKV-Epoch": known} if known else self.headers
+        return msgspec.structs.replace(self, headers=headers)
 
     def target(self, seconds: float) -> str:
         """Return the path and query. ``seconds`` is the node's time budget, including the wait.

@@ -48,6 +48,17 @@ class Response(msgspec.Struct, frozen=True):
         return self.number(b"x-raftkv-revision")
 
     @property
+    def epoch(self) -> str:
+        """What identifies the cluster. The nodes of 0.4 and earlier do not send it."""
+        return self.headers.get(b"x-raftkv-epoch", b"").decode("latin-1")
+
+    @property
+    def is_from_another_epoch(self) -> bool:
+        """Whether the node has refused the epochs of the request (`Request.in_epochs`)."""
+        problem = self.problem() if self.status == 410 else None
+        return problem is not None and problem.code == "epoch_changed"
+
+    @property
     def retry_after_seconds(self) -> int:
         return self.number(b"retry-after")
 

@@ -13,6 +13,13 @@ and the first response counts. The earlier attempt continues, because the node m
     0 s   attempt 1 to node A |------------------------ silent ------------------------
     2 s                         attempt 2 to node B |-- 503 --|
     3 s                                                  attempt 3 to node C |-- 200
+
+Silence is only a suspicion, so no attempt is given up before the call's deadline. It counts from
+the last sign of progress. On a congested link, hedging would double the traffic, so a call also
+tolerates twice the delay of the slowest recent response (`Endpoint.patience_seconds`).
+
+An attempt is *overdue* once the timeout that its node was given has passed. The call then proceeds
+as if it had failed, but still accepts its response: a large body may have been slow to arrive.
 """
 
 import re
@@ -34,6 +41,8 @@ _CONNECT_SECONDS_MAX: Final = 2.0
 _ATTEMPT_SECONDS_MIN: Final = 0.25
 # The silence before the second attempt of a call. Later attempts follow after half of that.
 _HEDGE_SECONDS: Final = 2.0
+# A response that takes less than this says nothing about the link.
+_SLOW_SECONDS: Final = 0.1
 # Limits on the concurrent attempts of one call, since the cause of the silence may be overload.
 _ATTEMPTS_MAX: Final = 3
 _URGENT_ATTEMPTS_MAX: Final = 8
@@ -60,21 +69,33 @@ AttemptError = NotSentError | InterruptedRequestError
 class Attempt:
     """One transmission of a request."""
 
-    __slots__ = ("endpoint", "ends_at", "is_receiving", "key", "seconds")
+    __slots__ = (
+        "connect_seconds", "endpoint", "ends_at", "heard_at", "key", "needs_new_connection",
+        "seconds", "sent_at",
+    )  # fmt: skip
 
-    def __init__(self, endpoint: Endpoint, seconds: float, ends_at: float, key: str = "") -> None:
+    def __init__(
+        self, endpoint: Endpoint, seconds: float, now: float, ends_at: float, key: str = ""
+    ) -> None:
         self.endpoint = endpoint
         self.seconds = seconds  # the timeout that the node is given
+        self.sent_at = self.heard_at = now  # the latter is when data last arrived
         self.ends_at = ends_at  # when the client stops waiting for the response
         self.key = key  # that of the write's slot, if it has one
-        self.is_receiving = False  # the transport sets this once the response's headers are there
+        self.needs_new_connection = False
+        self.connect_seconds = _CONNECT_SECONDS_MAX  # if there are other endpoints to try
+
+    @property
+    def overdue_at(self) -> float:
+        timeout_at = self.sent_at + self.seconds + RESPONSE_GRACE_SECONDS
+        return max(timeout_at, self.heard_at + RESPONSE_GRACE_SECONDS)
 
 
 def connect_seconds(request: Request, attempt: Attempt, endpoint_count: int) -> float:
     """Return how long an attempt may take to connect."""
     seconds = max(attempt.seconds, _ATTEMPT_SECONDS_MIN)
     is_hurried = endpoint_count > 1 or request.wait_seconds
-    return min(seconds, _CONNECT_SECONDS_MAX) if is_hurried else seconds
+    return min(seconds, attempt.connect_seconds) if is_hurried else seconds
 
 
 class Call:
@@ -134,12 +155,23 @@ class Call:
             return None
         left = max(0.001, self._deadline - now)
         seconds = self._attempt_seconds(left)
-        ends_at = now + min(seconds, left) + RESPONSE_GRACE_SECONDS
-        attempt = Attempt(endpoint, seconds, ends_at, self._slot.key if self._slot else "")
+        # Two waits of one call would compete for its place in a lock's queue, so those do end.
+        ends_at = now + (seconds if self._request.wait_seconds else left) + RESPONSE_GRACE_SECONDS
+        attempt = Attempt(endpoint, seconds, now, ends_at, self._slot.key if self._slot else "")
+        if self._attempts:  # the idle connections may be as dead as the silent one
+            attempt.needs_new_connection = True
+        if self._unconnected:  # if no endpoint was reached in time, the link may be slow
+            attempt.connect_seconds *= 1 + self._unconnected // self._endpoints.count
         self._attempts.append(attempt)
         self._planned, self._last_sent_at = None, now
-        self.due_at = now + self._hedge_seconds()
+        self._wait_from(now)
         return attempt
+
+    def hear(self, attempt: Attempt, now: float) -> None:
+        """Note that data has arrived for an attempt."""
+        attempt.heard_at = now
+        if now - attempt.sent_at > _SLOW_SECONDS and not self._request.wait_seconds:
+            attempt.endpoint.saw_delay(now - attempt.sent_at, now)
 
     def finish(
         self, attempt: Attempt, outcome: Response | AttemptError, now: float
@@ -179,7 +211,7 @@ class Call:
 
     # ---- when and where ---------------------------------------------------------------------
 
-    def _plan(self, now: float) -> bool:
+    def _plan(self, now: float, *, is_hedge: bool = False) -> bool:
         """Choose the endpoint and the time of the next attempt; return False if it is too late."""
         request = self._request
         endpoint, wait_seconds = self._endpoints.pick(now, for_write=request.to_leader)
@@ -187,7 +219,7 @@ class Call:
         if request.retry_seconds is not None:
             at = max(now, min(at, self._last_sent_at + request.retry_seconds))
         needed_seconds = 0.0
-        if self._has_hedged and request.repeat is Repeat.KEYED:
+        if (is_hedge or self._has_hedged) and request.repeat is Repeat.KEYED:
             # Giving up before the node does would turn a definite failure into an unknown outcome.
             needed_seconds = self._attempt_seconds(inf) - RESPONSE_GRACE_SECONDS / 2
         if at + needed_seconds >= self._deadline:
@@ -219,15 +251,35 @@ class Call:
             return inf
         return _HEDGE_SECONDS / 2 if self._has_hedged else _HEDGE_SECONDS
 
-    def _hedge(self, now: float) -> None:
-        if not any(attempt.is_receiving for attempt in self._attempts):
-            silent = self._attempts[-1].endpoint
-            silent.generation += 1
-            self._endpoints.avoid(silent)
-            self._has_hedged = True
-            if self._plan(now):
-                return
+    def _wait_from(self, now: float) -> None:
+        """Wait until the attempts in flight may be silent for too long, or overdue."""
         self.due_at = now + self._hedge_seconds()
+        if self._request.repeat is not Repeat.NEVER and not self._request.wait_seconds:
+            self.due_at = min(self.due_at, self._attempts[-1].overdue_at)
+
+    def _are_overdue(self, now: float) -> bool:
+        return all(now >= attempt.overdue_at for attempt in self._attempts)
+
+    def _hedge(self, now: float) -> None:
+        """Plan another attempt if those in flight are suspect. Otherwise keep waiting."""
+        endpoint, is_overdue = self._attempts[-1].endpoint, self._are_overdue(now)
+        heard_at = max(attempt.heard_at for attempt in self._attempts)
+        # Leave time for the other attempt, however slow the endpoint has been.
+        seconds_max = self._total_seconds / 2 + RESPONSE_GRACE_SECONDS
+        normal_until = heard_at + min(endpoint.patience_seconds(now), seconds_max)
+        suspect_at = heard_at + self._hedge_seconds()
+        if self._request.retry_seconds is None:
+            suspect_at = max(suspect_at, normal_until)
+        if now >= suspect_at or is_overdue:
+            if now >= normal_until:
+                endpoint.generation += 1
+            self._endpoints.avoid(endpoint)
+            if self._plan(now, is_hedge=not is_overdue):
+                self._has_hedged |= not is_overdue
+                return
+            suspect_at = inf
+        overdue_at = inf if is_overdue else max(each.overdue_at for each in self._attempts)
+        self.due_at = min(suspect_at, overdue_at)
 
     # ---- failures ---------------------------------------------------------------------------
 
@@ -275,7 +327,10 @@ class Call:
         if self._planned is not None:
             return None
         if self._attempts:
-            self.due_at = now + self._hedge_seconds()
+            if not self._are_overdue(now):
+                self._wait_from(now)
+            elif not self._plan(now):
+                self.due_at = inf
             return None
         is_hopeless = self._fail_fast and self._unconnected >= self._endpoints.count
         if (is_hopeless and self._unknown is None) or not self._plan(now):

@@ -3,7 +3,8 @@
 import asyncio
 import inspect
 import os
-from collections.abc import AsyncGenerator, Callable, Coroutine
+from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator
+from contextlib import contextmanager
 from functools import wraps
 from types import TracebackType
 from typing import Any, Concatenate, Final, ParamSpec, Protocol, TypeVar
@@ -39,6 +40,7 @@ class Home:
         self.loop = asyncio.get_running_loop()
         self._process = os.getpid()
         self._background: set[asyncio.Task[Any]] = set()
+        self._leaders: dict[asyncio.Future[None], asyncio.Task[Any]] = {}  # by the end of the term
 
     @property
     def is_inherited(self) -> bool:
@@ -73,8 +75,26 @@ class Home:
         task.cancel()
         self._track(task)
 
+    @contextmanager
+    def leading(self) -> Iterator[None]:
+        """Make `finish` wait for this block, if its task has been canceled and is cleaning up."""
+        ended, task = self.loop.create_future(), asyncio.current_task()
+        assert task is not None
+        self._leaders[ended] = task
+        try:
+            yield
+        finally:
+            del self._leaders[ended]
+            ended.set_result(None)
+
+    async def _wait_for_canceled_leaders(self) -> None:
+        for ended, task in list(self._leaders.items()):
+            if task.cancelling() and task is not asyncio.current_task():
+                await asyncio.wait([ended])
+
     async def finish(self, seconds: float) -> None:
         """Give the tasks of `start` some time to release what they hold, then cancel them."""
+        await self._wait_for_canceled_leaders()
         deadline = self.loop.time() + seconds
         try:
             while self._background and (left := deadline - self.loop.time()) > 0:
@@ -82,6 +102,7 @@ class Home:
         finally:
             for task in self._background:
                 task.cancel()
+        await self._wait_for_canceled_leaders()
         if self._background:
             await asyncio.wait(self._background, timeout=seconds)
 

@@ -11,6 +11,7 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
+from math import inf
 from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypeVar
 
 from typing_extensions import override
@@ -104,18 +105,21 @@ class LoopThread:
         if self._is_closed:
             raise ClosedError
 
-    def wait(self, task: "LoopTask[Any]", outcome: Future[Result]) -> Result:
-        """Wait for ``outcome``, which ``task`` produces. Cancel the task if interrupted."""
-        wait = waiter(outcome)
+    def wait(self, task: "LoopTask[Any]", outcome: Future[Result], seconds: float = inf) -> Result:
+        """Wait for ``outcome``, which ``task`` produces. Cancel the task if interrupted.
+
+        After ``seconds``, raise TimeoutError and let the task continue.
+        """
+        wait, deadline = waiter(outcome), monotonic() + seconds
         try:
-            while not wait(POLL_SECONDS) and not self._stopped.done():
+            while not (wait(POLL_SECONDS) or self._stopped.done() or monotonic() >= deadline):
                 pass
         except BaseException:  # KeyboardInterrupt, or an exception from a signal handler
             task.cancel()
             waiter(task.outcome)(_CLEANUP_SECONDS)
             raise
         if not outcome.done():
-            raise ClosedError
+            raise ClosedError if self._stopped.done() else TimeoutError
         return outcome.result()
 
     def close(self) -> None:
@@ -246,7 +250,7 @@ class HeldBlock(Generic[Entered]):
         self._task = self._thread.submit(self._hold, may_block_loop=self._may_block_loop)
         return self._thread.wait(self._task, self._entered)
 
-    def leave(self, *, has_failed: bool) -> None:
+    def leave(self, *, has_failed: bool, seconds: float = inf) -> None:
         """Exit the block. If ``has_failed``, do not mask the caller's exception with a loss."""
         if self._task is None or self._thread.is_inherited:
             return
@@ -254,7 +258,7 @@ class HeldBlock(Generic[Entered]):
         try:
             self._thread.check_caller(may_block_loop=self._may_block_loop)
             self._task.call_soon(self._exited.set)
-            self._thread.wait(self._task, self._task.outcome)
+            self._thread.wait(self._task, self._task.outcome, seconds)
         except (LeaseLostError, ClosedError):
             if not has_failed:
                 raise

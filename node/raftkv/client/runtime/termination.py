@@ -1,41 +1,105 @@
-"""An orderly exit on SIGTERM, whose default action ends Python without leaving any block."""
+"""An orderly end on SIGTERM, whose default action ends Python without leaving any block.
+
+A leader should hand over when it is terminated, and the program should end as surely as it would
+without an election. So the first SIGTERM raises `SystemExit`, which leaves the blocks. But an exit
+waits for other threads, and a program may catch the exception. A watchdog therefore applies the
+default action after all:
+
+- a second after the handover, if other threads are keeping the process alive;
+- after ten seconds in any case. An unfinished `lead` ends with the process, and its lock expires.
+"""
 
 import os
 import signal
 import sys
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Final
+from typing import Final, NamedTuple
 
-# The open blocks, oldest first, each with its PID. They need not exit in order.
-_blocks: Final[dict[object, tuple[int, Callable[[int], object]]]] = {}
+from raftkv.client.runtime.clock import monotonic
+from raftkv.client.runtime.threads import unpatched
+
+_EXIT_SECONDS_MAX: Final = 10.0
+_THREADS_SECONDS_MAX: Final = 1.0
+_POLL_SECONDS: Final = 0.05
+
+
+class _Block(NamedTuple):
+    process: int
+    exit_with: Callable[[int], object]
+    close: Callable[[], object] | None
+
+
+# The open blocks, oldest first. They need not exit in order.
+_blocks: Final[dict[object, _Block]] = {}
+_terminated_process = 0
 
 
 @contextmanager
-def exit_on_sigterm(exit_with: Callable[[int], object] = sys.exit) -> Iterator[None]:
+def exit_on_sigterm(
+    exit_with: Callable[[int], object] = sys.exit, *, close: Callable[[], object] | None = None
+) -> Iterator[None]:
     """Call ``exit_with`` on the first SIGTERM, unless the application handles that signal.
 
-    This has no effect outside the main thread. A second SIGTERM ends the process at once.
+    ``close`` is called too, in another thread, for a block that no exception would leave. This has
+    no effect outside the main thread. A second SIGTERM ends the process immediately.
     """
-    block = object()
+    key = object()
     with suppress(ValueError):  # not in the main thread
         if signal.getsignal(signal.SIGTERM) in (signal.SIG_DFL, _handle):
             signal.signal(signal.SIGTERM, _handle)
-            _blocks[block] = (os.getpid(), exit_with)
+            _blocks[key] = _Block(os.getpid(), exit_with, close)
     try:
         yield
     finally:
-        _blocks.pop(block, None)
+        _blocks.pop(key, None)
         with suppress(ValueError):
             if not _blocks and signal.getsignal(signal.SIGTERM) is _handle:
                 signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
 
-def _handle(number: int, _frame: object) -> None:
-    signal.signal(number, signal.SIG_DFL)
+def is_terminating() -> bool:
+    return _terminated_process == os.getpid()
+
+
+def _own_blocks() -> list[_Block]:
     # A forked process inherits the handler and its parent's blocks.
-    own = [exit_with for process, exit_with in _blocks.copy().values() if process == os.getpid()]
-    if own:
-        own[0](128 + number)
-    else:
+    return [block for block in _blocks.copy().values() if block.process == os.getpid()]
+
+
+def _handle(number: int, _frame: object) -> None:
+    global _terminated_process  # noqa: PLW0603
+    signal.signal(number, signal.SIG_DFL)
+    if not (blocks := _own_blocks()):
         signal.raise_signal(number)
+        return
+    _terminated_process = os.getpid()
+    # Not through `threading`, whose locks the interrupted code may hold.
+    start_thread = unpatched("_thread", "start_new_thread")
+    with suppress(RuntimeError):  # Python 3.12 starts no thread once the main thread has ended
+        start_thread(_watch_exit, ())
+        for block in blocks:
+            if block.close is not None:
+                start_thread(block.close, ())
+        if not threading.main_thread().is_alive():
+            return  # the interpreter is already waiting for the other threads
+    blocks[0].exit_with(128 + number)
+
+
+def _watch_exit() -> None:
+    sleep = unpatched("time", "sleep")
+    started_at = busy_at = monotonic()
+    while (now := monotonic()) - started_at < _EXIT_SECONDS_MAX:
+        if _own_blocks():
+            busy_at = now
+        elif now - busy_at >= _THREADS_SECONDS_MAX and _has_other_threads():
+            break
+        sleep(_POLL_SECONDS)
+    os.kill(os.getpid(), signal.SIGTERM)
+    os._exit(128 + signal.SIGTERM)  # the first process of a container has no default action
+
+
+def _has_other_threads() -> bool:
+    main = threading.main_thread()
+    return any(not thread.daemon and thread is not main for thread in threading.enumerate())

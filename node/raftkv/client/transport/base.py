@@ -34,6 +34,8 @@ from raftkv.client.transport.pool import CONNECTIONS_MAX, Pool, Turns
 Result = TypeVar("Result")
 
 _TLS_PROBE_SECONDS: Final = 1.0
+# When a call makes its connection patient. Most are over by then, and save those system calls.
+_PATIENT_AFTER_SECONDS: Final = 1.0
 # A node leaves its fast path to refuse a request, so only these statuses show that it has stayed.
 _FAST_STATUSES: Final = frozenset({200, 201, 404, 409, 412, 428})
 
@@ -93,16 +95,19 @@ class Transport(ABC):
                 now = self.now()
                 for connection, attempt in tuple(running.items()):
                     outcome: Response | AttemptError
+                    if not connection.parser.is_complete:
+                        connection.check_time(now, attempt.ends_at)
+                    if connection.has_progressed:
+                        connection.has_progressed = False
+                        call.hear(attempt, now)
                     if connection.parser.is_complete:
                         del running[connection]
                         outcome = self._take_response(request, connection, now)
-                    else:
-                        attempt.is_receiving = connection.parser.has_headers
-                        connection.check_time(now, attempt.ends_at)
-                        if connection.error is None:
-                            continue
+                    elif connection.error is not None:
                         del running[connection]
                         outcome = await self._take_error(connection)
+                    else:
+                        continue
                     if (response := call.finish(attempt, outcome, now)) is not None:
                         return response
                 self.at_home()
@@ -114,10 +119,9 @@ class Transport(ABC):
 
     async def once(self, origin: Origin, request: Request, seconds: float) -> Response:
         """Make a single attempt at one node; raise an `AttemptError` if it fails."""
-        ends_at = self.now() + seconds + RESPONSE_GRACE_SECONDS
-        connection = self._send_one(
-            request, Attempt(self.context.endpoints.at(origin), seconds, ends_at)
-        )
+        now, endpoint = self.now(), self.context.endpoints.at(origin)
+        ends_at = now + seconds + RESPONSE_GRACE_SECONDS
+        connection = self._send_one(request, Attempt(endpoint, seconds, now, ends_at))
         try:
             await self.until(connection, lambda: connection.parser.is_complete, ends_at)
         except BaseException:
@@ -133,13 +137,17 @@ class Transport(ABC):
         *,
         header_seconds: float,
         body: AsyncIterable[bytes] | None = None,
+        is_patient: bool = True,
     ) -> AsyncIterator[Connection]:
         """Make a single attempt, and yield its connection once the response's headers are there.
 
         ``body`` is sent in chunks. ``header_seconds`` limits each pause of the upload,
         and the wait for the headers. A stream takes no turn, and its connection is not used again.
         """
-        connection = self._send_one(request, Attempt(endpoint, self.context.timeout_seconds, inf))
+        attempt = Attempt(endpoint, self.context.timeout_seconds, self.now(), inf)
+        attempt.needs_new_connection = is_patient  # it would not notice that an idle one is dead
+        connection = self._send_one(request, attempt)
+        connection.set_patient(is_patient=is_patient)
         parser = connection.parser
 
         def has_sent() -> bool:
@@ -191,20 +199,25 @@ class Transport(ABC):
         """Return a pooled or new connection for an attempt, and the bytes to send on it."""
         context, endpoint = self.context, attempt.endpoint
         data = request.encode(endpoint.host_header, context.headers(), attempt.seconds, attempt.key)
-        connection = self._pool.take(endpoint, now, is_fast=request.takes_fast_path)
+        connection = None
+        if not attempt.needs_new_connection:
+            connection = self._pool.take(endpoint, now, is_fast=request.takes_fast_path)
         if connection is None:
             tls = context.tls() if endpoint.origin.scheme == "https" else None
             seconds = connect_seconds(request, attempt, context.endpoints.count)
             connection = self._connect(endpoint, tls, seconds)
+        connection.patient_at = inf if request.wait_seconds else now + _PATIENT_AFTER_SECONDS
         return connection, data
 
     def _take_response(self, request: Request, connection: Connection, now: float) -> Response:
         """Return the complete response, and its connection to the pool."""
         response = connection.parser.take()
         connection.endpoint.has_responded = True
-        self.context.saw_revision(response.revision)
+        self.context.saw(response)
         if connection.parser.reset(response) and not (connection.error or connection.is_sending):
             is_fast = response.status in _FAST_STATUSES and request.takes_fast_path
+            if connection.is_patient:
+                connection.set_patient(is_patient=False)
             self._pool.put(connection, now, is_fast=is_fast)
         else:
             connection.close()

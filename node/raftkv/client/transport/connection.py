@@ -1,16 +1,17 @@
 """One connection: HTTP/1.1, optionally inside TLS, over the bytes that a back end moves."""
 
+import errno
 import os
 import socket
 import ssl
 from abc import ABC, abstractmethod
+from math import inf
 from typing import Final
 
 from raftkv.client.protocol.endpoints import Endpoint
-from raftkv.client.protocol.requests import SMALL_BODY_BYTES
 from raftkv.client.protocol.responses import ResponseParser
 from raftkv.client.protocol.retries import AttemptError, InterruptedRequestError, NotSentError
-from raftkv.client.transport.sockets import limit_unacknowledged
+from raftkv.client.transport.sockets import set_probes, upload_position
 
 # OpenSSL's error reasons when the server responds in plaintext.
 _NO_TLS: Final = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "HTTP_REQUEST")
@@ -21,6 +22,9 @@ class Connection(ABC):
     """A connection that carries one request at a time. It starts to connect when it is created.
 
     No method waits or raises. After each wait, the transport looks at `parser` and `error`.
+
+    The kernel ends a connection 3 s into an outage. That suits one that is idle or only waits for
+    a change, because nothing is lost. One that carries work becomes *patient* before then.
     """
 
     def __init__(
@@ -31,6 +35,9 @@ class Connection(ABC):
         self.error: AttemptError | None = None
         self.is_open = False  # connected, and past the TLS handshake
         self.has_timed_out = False
+        self.has_progressed = False  # since the transport last cleared this
+        self.is_patient = False
+        self.patient_at = inf  # when to become patient
         # While it is in the pool: since when, and the endpoint's generation at that time.
         self.idle_since = 0.0
         self.generation = 0
@@ -38,7 +45,7 @@ class Connection(ABC):
         self._connect_seconds = connect_seconds
         self._resolved_at: float | None = None  # a slow name server does not count as connecting
         self._queued = b""  # until it is open
-        self._is_small = True
+        self._upload_position: int | None = None
         # TLS runs on memory buffers, so both back ends share it, and no patch of gevent affects it.
         self._tls: ssl.SSLObject | None = None
         if context is not None:
@@ -50,9 +57,6 @@ class Connection(ABC):
         if not self.is_open:
             self._queued += data
             return
-        if (is_small := len(data) <= SMALL_BODY_BYTES) != self._is_small and self._socket:
-            self._is_small = is_small
-            limit_unacknowledged(self._socket, is_limited=is_small)
         if self._tls is not None:
             try:
                 self._tls.write(data)
@@ -62,15 +66,31 @@ class Connection(ABC):
             data = self._outgoing.read()
         self._write(data)
 
+    def set_patient(self, *, is_patient: bool) -> None:
+        self.is_patient, self.patient_at, self._upload_position = is_patient, inf, None
+        if self._socket is not None:
+            set_probes(self._socket, is_patient=is_patient)
+
     def due_at(self, now: float, ends_at: float) -> float:
-        """Return when the time for a response is up, or the time for connecting."""
+        """Return when `check_time` is to be called next."""
         if self.is_open:
-            return ends_at
-        started_at = now if self._resolved_at is None else self._resolved_at
-        return min(ends_at, started_at + self._connect_seconds)
+            return min(ends_at, self.patient_at)
+        return min(ends_at, self.patient_at, self._connect_by(now))
+
+    def _connect_by(self, now: float) -> float:
+        return (now if self._resolved_at is None else self._resolved_at) + self._connect_seconds
 
     def check_time(self, now: float, ends_at: float) -> None:
-        if self.error is None and now >= self.due_at(now, ends_at):
+        """Fail if the time for a response is up at ``ends_at``, or the time for connecting."""
+        if now >= self.patient_at:
+            self.set_patient(is_patient=True)
+        if self.is_patient and self._socket and not (self.error or self.parser.has_headers):
+            # No response can come while a request crosses a slow link, but acknowledgments do.
+            earlier, self._upload_position = self._upload_position, upload_position(self._socket)
+            self.has_progressed |= earlier not in (None, self._upload_position)
+        if self.error is None and (
+            now >= ends_at or (not self.is_open and now >= self._connect_by(now))
+        ):
             self.has_timed_out = True
             is_open = self.is_open
             self._fail("timed out waiting for the response" if is_open else "connecting timed out")
@@ -96,6 +116,8 @@ class Connection(ABC):
     # ---- what a back end reports ------------------------------------------------------------
 
     def _on_connected(self) -> None:
+        if self.is_patient:
+            self.set_patient(is_patient=True)
         if self._tls is None:
             self._on_open()
         else:
@@ -108,6 +130,7 @@ class Connection(ABC):
             self.send(queued)
 
     def _on_data(self, data: bytes | memoryview) -> None:
+        self.has_progressed = True
         try:
             if self._tls is None:
                 self.parser.feed(data)
@@ -146,6 +169,7 @@ class Connection(ABC):
                 stage = "TLS" if self.is_open else "TLS handshake"
                 self._fail(f"{stage} failed: {error.reason or error}")
             case OSError(errno=int(code)):
+                self.has_timed_out |= code == errno.ETIMEDOUT
                 self._fail(os.strerror(code).lower())
             case _:
                 self._fail(str(error) or type(error).__name__)

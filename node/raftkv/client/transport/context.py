@@ -6,7 +6,9 @@ from random import Random
 
 from raftkv import __version__
 from raftkv.client.protocol.endpoints import Endpoints
+from raftkv.client.protocol.grants import Grants
 from raftkv.client.protocol.origin import Origin
+from raftkv.client.protocol.responses import Response
 from raftkv.client.protocol.slots import Slots
 from raftkv.client.runtime.threads import native_lock
 from raftkv.client.tls import ssl_context
@@ -37,8 +39,9 @@ class Context:
         self.slots = Slots(os.urandom)
         self.resolver = Resolver()
         self.guard = Guard(origins, is_from_environment=is_from_environment)
-        #: The highest revision seen in any response, for read-your-writes.
-        self.revision = 0
+        self.grants = Grants()
+        #: For read-your-writes: the epoch of the latest response, and its highest revision seen.
+        self.position = (b"", 0)
         self._revision_lock = native_lock()
         self._tls = tls
         self._identity = identity
@@ -66,10 +69,14 @@ class Context:
         self._tls = context
         return context
 
-    def saw_revision(self, revision: int) -> None:
-        if revision > self.revision:
+    def saw(self, response: Response) -> None:
+        """Advance `position`. A new cluster may have a lower revision than its predecessor."""
+        epoch, revision = response.headers.get(b"x-raftkv-epoch"), response.revision
+        if revision > self.position[1] or epoch != self.position[0]:
             with self._revision_lock:
-                self.revision = max(self.revision, revision)
+                known, highest = self.position
+                is_new = epoch and known and epoch != known
+                self.position = (epoch or known, revision if is_new else max(highest, revision))
 
 
 def unverified_tls() -> ssl.SSLContext:

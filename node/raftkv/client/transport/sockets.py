@@ -1,6 +1,8 @@
 """Name resolution, and the socket options that detect a dead peer."""
 
 import socket
+import struct
+import sys
 from collections.abc import Sequence
 from concurrent.futures import Future
 from contextlib import suppress
@@ -19,8 +21,17 @@ NEXT_ADDRESS_SECONDS: Final = 0.25
 
 _REMEMBER_SECONDS: Final = 10.0
 # A connection fails after 3 s without an acknowledgment. macOS calls the first one TCP_KEEPALIVE.
-_KEEPALIVE: Final = {"TCP_KEEPIDLE": 1, "TCP_KEEPALIVE": 1, "TCP_KEEPINTVL": 1, "TCP_KEEPCNT": 2}
-_UNACKNOWLEDGED_MS: Final = 3000
+_QUICK_PROBES: Final = {
+    "TCP_KEEPIDLE": 1, "TCP_KEEPALIVE": 1, "TCP_KEEPINTVL": 1, "TCP_KEEPCNT": 2,
+    "TCP_USER_TIMEOUT": 3000,
+}  # fmt: skip
+# It fails after 165 s, as on the node. Data that the node has not taken may wait for longer.
+_PATIENT_PROBES: Final = {
+    "TCP_KEEPIDLE": 15, "TCP_KEEPALIVE": 15, "TCP_KEEPINTVL": 6, "TCP_KEEPCNT": 25,
+    "TCP_USER_TIMEOUT": 0,
+}  # fmt: skip
+# `tcpi_unacked`, `tcpi_bytes_acked` and `tcpi_notsent_bytes` of Linux's `struct tcp_info`.
+_TCP_INFO: Final = struct.Struct("=24xI92xQ16xI")
 
 
 class Resolver:
@@ -91,18 +102,25 @@ def create_socket(address: Address) -> socket.socket:
     created = socket.socket(*address[:3])
     created.setblocking(False)
     created.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    for name, value in (_KEEPALIVE | {"TCP_NODELAY": 1}).items():
-        _set_option(created, name, value)
-    limit_unacknowledged(created, is_limited=True)
+    _set_option(created, "TCP_NODELAY", 1)
+    set_probes(created, is_patient=False)
     return created
 
 
-def limit_unacknowledged(target: socket.socket, *, is_limited: bool) -> None:
-    """Limit the time for an acknowledgment, during which the kernel sends no probes.
+def set_probes(target: socket.socket, *, is_patient: bool) -> None:
+    """Choose whether the connection outlasts an outage, or reports one within seconds."""
+    for name, value in (_PATIENT_PROBES if is_patient else _QUICK_PROBES).items():
+        _set_option(target, name, value)
 
-    The limit would also end a large upload that the node has merely paused.
-    """
-    _set_option(target, "TCP_USER_TIMEOUT", _UNACKNOWLEDGED_MS if is_limited else 0)
+
+def upload_position(target: socket.socket) -> int | None:
+    """Return how many bytes the peer has acknowledged, or None unless more are on their way."""
+    with suppress(OSError, ValueError, struct.error):
+        if sys.platform == "linux":
+            info = target.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+            in_flight, acknowledged, unsent = _TCP_INFO.unpack(info)
+            return int(acknowledged) if in_flight or unsent else None
+    return None
 
 
 def _set_option(target: socket.socket, name: str, value: int) -> None:

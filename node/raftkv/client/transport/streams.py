@@ -61,6 +61,7 @@ class Streams:
     It gives up when the client's timeout passes without progress. With ``is_endless``, it retries
     forever once data has arrived. ``is_prompt`` means that nodes send the headers without delay, so
     the client's timeout applies to them. ``on_error`` is called for each failure to open.
+    Unless ``is_patient``, the kernel breaks a stream within seconds of an outage.
     """
 
     def __init__(
@@ -71,6 +72,7 @@ class Streams:
         silence_seconds: float,
         is_endless: bool = False,
         is_prompt: bool = False,
+        is_patient: bool = True,
         on_error: Callable[[ClientError], None] = lambda _: None,
     ) -> None:
         transport.at_home()
@@ -82,6 +84,8 @@ class Streams:
         self._silence_seconds = silence_seconds
         self._is_endless = is_endless
         self._is_prompt = is_prompt
+        self._is_patient = is_patient
+        self._has_progressed = False  # since the last break
         self._on_error = on_error
         self._quick_attempts = 1
         self._deadline: float | None = self._new_deadline()
@@ -93,6 +97,7 @@ class Streams:
         """Reset the deadline, because data has arrived."""
         self._quick_attempts = _QUICK_RESUMPTIONS if self._is_endless else 1
         self._deadline = None if self._is_endless else self._new_deadline()
+        self._has_progressed = True
 
     def leave(self, why: ClientError) -> None:
         """Back off from the current endpoint; raise ``why`` if the deadline has passed."""
@@ -112,19 +117,20 @@ class Streams:
         while True:
             endpoint, wait_seconds = self._endpoints.pick(transport.now())
             await transport.sleep(wait_seconds)
-            self._endpoint, is_open = endpoint, False
+            self._endpoint = endpoint
+            accepted: Connection | None = None
             header_seconds = self._header_seconds()
             late_at = transport.now() + header_seconds
             try:
                 async with transport.stream(
-                    endpoint, request, header_seconds=header_seconds
+                    endpoint, request, header_seconds=header_seconds, is_patient=self._is_patient
                 ) as opened:
                     stream = Stream(transport, opened, self._silence_seconds)
                     if (
                         stream.response.status == 200
                         and stream.response.content_type == self._content_type
                     ):
-                        is_open = True
+                        accepted = opened
                         self._endpoints.succeeded(endpoint)
                         yield stream
                         return
@@ -132,7 +138,8 @@ class Streams:
                 self._handle_rejection(endpoint, rejection)
             except (NotSentError, InterruptedRequestError) as error:
                 self._failed(endpoint)
-                if is_open:
+                if accepted is not None:
+                    self._on_break(is_silent=accepted.has_timed_out)
                     raise BrokenStreamError(str(error)) from error
                 if transport.now() >= late_at:
                     self._quick_attempts = max(0, self._quick_attempts - 1)
@@ -142,6 +149,12 @@ class Streams:
                 unreachable = UnreachableError(f"{what} {_with_origin(endpoint, error)}")
                 self._on_error(unreachable)
                 self._raise_if_expired(unreachable)
+
+    def _on_break(self, *, is_silent: bool) -> None:
+        """Let a resumption outlast as long an outage as the stream itself would have."""
+        if is_silent and self._has_progressed and self._deadline is not None:
+            self._deadline = max(self._deadline, self._transport.now() + self._silence_seconds)
+        self._has_progressed = False
 
     def _header_seconds(self) -> float:
         """Return how long the next attempt waits for the response's headers."""
