@@ -176,7 +176,9 @@ class FenceType(click.ParamType[Fence]):
         name, colon, token = str(value).rpartition(":")
         if not (name and colon and token.isascii() and token.isdigit()):
             self.fail(f"{value!r} is not NAME:TOKEN, such as jobs:42", param, ctx)
-        return Fence(name, int(token))
+        is_of_our_lock = value == os.environ.get("RAFTKV_FENCE")
+        epoch = os.environ.get("RAFTKV_FENCE_EPOCH", "") if is_of_our_lock else ""
+        return Fence(name, int(token), epoch)
 
 
 def note_unused(why: str, *parameters: str) -> None:

@@ -1,78 +1,105 @@
-"""Runs the command of `raftkv lock` as a shell runs a job: in a process group of its own.
+"""Runs the command of `raftkv lock`, with the same result as under flock(1).
 
-Signals then reach the programs that a script has started, not only the script. The price is job
-control: only one group at a time can read the terminal, and Ctrl-Z stops only that group.
+One thing must differ: our lock ends without its renewals, so the job must end before the release.
+It therefore gets a process group of its own, to which our signals are forwarded.
+
+    how it ends                       what happens to the processes that remain
+    the command exits                 10 s to finish, then SIGTERM, and SIGKILL after another 10 s
+    a signal to us ends the command   SIGTERM, and SIGKILL after 10 s
+    the lock is lost                  SIGTERM, and SIGKILL after 1 s
+    we are killed                     SIGKILL
+
+In the first two cases, a daemon with a session of its own is left alone: the job meant to start it.
 """
 
 import asyncio
+import errno
 import os
+import re
+import shutil
 import signal
 import subprocess
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
+from raftkv.cli import descendants
 from raftkv.cli.common import CommandError
+from raftkv.cli.descendants import Process, list_processes, send_signal, with_descendants
+from raftkv.cli.job_terminal import Terminal
+from raftkv.cli.printing import print_note
 
-# The time between SIGTERM and SIGKILL: after a loss, and for processes that outlive the command.
 _ABORT_SECONDS: Final = 1.0
 _LINGER_SECONDS: Final = 10.0
 _POLL_SECONDS: Final = 0.05
-_FORWARDED: Final = (
-    *(signal.SIGTERM, signal.SIGHUP, signal.SIGINT, signal.SIGQUIT),
-    *(signal.SIGUSR1, signal.SIGUSR2, signal.SIGTSTP, signal.SIGWINCH),
-)
+_NAMES_MAX: Final = 10
+_ENDING: Final = (signal.SIGTERM, signal.SIGHUP, signal.SIGINT, signal.SIGQUIT)
+_FORWARDED: Final = (*_ENDING, signal.SIGUSR1, signal.SIGUSR2, signal.SIGTSTP, signal.SIGWINCH)
 _NEEDS_TERMINAL: Final = (signal.SIGTTIN, signal.SIGTTOU)
 
 
+class JobResult(NamedTuple):
+    code: int | None  # None if the command was aborted
+    is_interrupted: bool  # by Ctrl-C, so the caller should end by SIGINT too
+    survivors: str  # describes what may still be running; empty if nothing is
+
+
 async def run_job(
-    command: Sequence[str], environment: Mapping[str, str], abort: asyncio.Event
-) -> int | None:
-    """Run ``command`` until its whole group has ended. Return its exit code, or None if aborted."""
+    command: Sequence[str], variables: Mapping[str, str], abort: asyncio.Event
+) -> JobResult:
+    """Run ``command`` with additional environment ``variables``, until its processes have ended."""
     loop = asyncio.get_running_loop()
     with ExitStack() as stack:
-        terminal = None
-        with suppress(OSError):
-            terminal = os.open("/dev/tty", os.O_RDWR)
-            stack.callback(os.close, terminal)
-        job = _Job(terminal, abort)
+        terminal = stack.enter_context(closing(Terminal()))
+        job = _Job(terminal, abort, sees_all=stack.enter_context(descendants.adopting_orphans()))
         # Handlers run in the loop, and so only after the command has started.
         loop.add_signal_handler(signal.SIGCHLD, job.changed.set)
         for number in _FORWARDED:
             if signal.getsignal(number) is not signal.SIG_IGN:  # as under nohup
                 loop.add_signal_handler(number, job.forward, number)
-        job.start(command, environment)
-        stack.callback(job.take_terminal)
-        stack.enter_context(_killed_with_this_process(job.group))
+        job.start(command, {**_original_environment(), **variables})
+        stack.callback(terminal.take_back, job.group)
+        job.unrelated.add(stack.enter_context(_killed_with_this_process(job.group)))
         return await job.finish()
 
 
 class _Job:
-    def __init__(self, terminal: int | None, abort: asyncio.Event) -> None:
+    def __init__(self, terminal: Terminal, abort: asyncio.Event, *, sees_all: bool) -> None:
         self._terminal = terminal
         self._abort = abort
+        self._sees_all = sees_all
         self._process: subprocess.Popen[bytes] | None = None
-        self._was_told_to_end = False
+        self._received: list[int] = []  # the signals that ask the job to end
+        self._has_had_ctrl_c = False
+        self._has_ended = False
         self.changed = asyncio.Event()
-        self.group = 0  # 0 unless the group exists
+        self.group = 0
+        #: Our other children. A shell that executes us leaves us those of `> >(tee log)`.
+        self.unrelated = {each.pid for each in list_processes() if each.parent == os.getpid()}
 
     def start(self, command: Sequence[str], environment: Mapping[str, str]) -> None:
+        def popen(words: Sequence[str]) -> subprocess.Popen[bytes]:
+            # Our own descriptors are not inheritable, so it gets exactly those that we were given.
+            return subprocess.Popen(words, env=environment, process_group=0, close_fds=False)  # noqa: S603
+
         try:
-            self._process = subprocess.Popen(command, env=environment, process_group=0)  # noqa: S603
+            try:
+                self._process = popen(command)
+            except OSError as error:
+                if error.errno != errno.ENOEXEC:
+                    raise
+                # As in execvp(3), a script without a "#!" line is run by the shell.
+                script = shutil.which(command[0]) or command[0]
+                self._process = popen(["/bin/sh", script, *command[1:]])
         except OSError as error:
             reason = os.strerror(error.errno or 0).lower()
             raise CommandError(f"cannot run {command[0]!r}: {reason}") from None
         self.group = self._process.pid
-        self._offer_terminal()
+        self._terminal.offer(self.group)
 
-    def forward(self, number: int) -> None:
-        self._signal(number)
-        if number in (signal.SIGTERM, signal.SIGHUP, signal.SIGINT):
-            self._was_told_to_end |= number == signal.SIGTERM
-            self._signal(signal.SIGCONT)  # a stopped process would not see the signal
-
-    async def finish(self) -> int | None:
+    async def finish(self) -> JobResult:
         aborted = asyncio.create_task(self._abort.wait())
         aborted.add_done_callback(lambda _: self.changed.set())
         try:
@@ -81,114 +108,202 @@ class _Job:
                 self.changed.clear()
         finally:
             aborted.cancel()
-        if not self._was_told_to_end:  # many programs skip their cleanup on a second SIGTERM
-            self.forward(signal.SIGTERM)
-        await self._wait_for_group(_LINGER_SECONDS, is_abortable=True)
-        if self._abort.is_set():
-            await self._wait_for_group(_ABORT_SECONDS)
-        self._signal(signal.SIGKILL)
-        await self._wait_for_group(_LINGER_SECONDS)
-        return code
+        self._terminal.take_back(self.group)
+        self._pass_on(self._terminal.heard_signal(is_final=True))
+        if (
+            code is not None
+            and signal.SIGTERM not in self._received
+            and -code not in self._received
+        ):
+            await self._let_finish()
+        survivors = await self._end()
+        has_died_of_sigint = code == -signal.SIGINT and signal.SIGINT in self._received
+        status = code if code is None or code >= 0 else 128 - code
+        return JobResult(status, self._has_had_ctrl_c or has_died_of_sigint, survivors)
 
-    async def _wait_for_group(self, seconds: float, *, is_abortable: bool = False) -> None:
-        assert self._process is not None
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + seconds
-        while self.group and loop.time() < deadline and not (is_abortable and self._abort.is_set()):
-            if self._process.poll() is not None and not _is_running(self.group):
-                self.take_terminal()
-                self.group = 0
-            else:
-                await asyncio.sleep(_POLL_SECONDS)
+    # ---- while the command runs -------------------------------------------------------------
+
+    def forward(self, number: int) -> None:
+        self._signal_group(number)
+        if number in _ENDING:
+            self._received.append(number)
+            is_typed = self._terminal.foreground() == os.getpgrp()
+            self._has_had_ctrl_c |= number == signal.SIGINT and is_typed
+            self._signal_group(signal.SIGCONT)  # a stopped process would not see the signal
+
+    def _pass_on(self, number: int | None) -> None:
+        """Send our caller a signal that the terminal has sent only to the job."""
+        if number is None or number in self._received:
+            return
+        self._received.append(number)
+        self._has_had_ctrl_c |= number == signal.SIGINT
+        _signal_own_group(number, signal.SIG_IGN)
 
     def _poll(self) -> int | None:
-        """Return the command's exit code, if it has exited."""
+        """Return the command's exit code, or minus the number of the signal that has killed it."""
         assert self._process is not None
-        process, status = os.waitpid(self._process.pid, os.WNOHANG | os.WUNTRACED)
-        if not process:
+        self._pass_on(self._terminal.heard_signal())
+        pid, status = os.waitpid(self._process.pid, os.WNOHANG | os.WUNTRACED)
+        if not pid:
+            self._remaining()  # reaps the orphans that have ended
             return None
         if os.WIFSTOPPED(status):
             self._on_stopped(os.WSTOPSIG(status))
             return None
         code = self._process.returncode = os.waitstatus_to_exitcode(status)
-        return code if code >= 0 else 128 - code
+        return code
 
     def _on_stopped(self, number: int) -> None:
-        if number in _NEEDS_TERMINAL and self._foreground() in (os.getpgrp(), self.group):
-            self._set_foreground(self.group)
+        terminal = self._terminal
+        if number in _NEEDS_TERMINAL and terminal.foreground() in (os.getpgrp(), self.group):
+            terminal.give(self.group)
         elif number == signal.SIGTSTP or number in _NEEDS_TERMINAL:
-            self.take_terminal()
+            terminal.take_back(self.group)
             # Stop too, so that the user's shell takes over. This returns after `fg` or `bg`.
-            handler = signal.signal(signal.SIGTSTP, signal.SIG_DFL)
-            os.kill(os.getpid() if self._terminal is None else 0, signal.SIGTSTP)
-            signal.signal(signal.SIGTSTP, handler)
-            self._offer_terminal()
+            _signal_own_group(signal.SIGTSTP, signal.SIG_DFL, is_alone=not terminal.exists)
+            terminal.offer(self.group)
         else:
             return
         if not self._abort.is_set():
-            self._signal(signal.SIGCONT)
+            self._signal_group(signal.SIGCONT)
 
-    def _offer_terminal(self) -> None:
-        # In a pipeline, a pager may need the terminal, so the command gets it only when it asks.
-        if os.isatty(0) and os.isatty(1) and self._foreground() == os.getpgrp():
-            self._set_foreground(self.group)
+    # ---- the processes that remain ----------------------------------------------------------
 
-    def take_terminal(self) -> None:
-        if self._foreground() == self.group:
-            self._set_foreground(os.getpgrp())
+    async def _let_finish(self) -> None:
+        """Wait for those that a shell does not wait for, such as `gzip` in `> >(gzip > file)`."""
+        count = len(self._received)
 
-    def _foreground(self) -> int | None:
-        with suppress(OSError):  # the terminal has hung up
-            return None if self._terminal is None else os.tcgetpgrp(self._terminal)
-        return None
+        def is_cut_short() -> bool:
+            return self._abort.is_set() or len(self._received) > count
 
-    def _set_foreground(self, group: int) -> None:
-        assert self._terminal is not None
-        # Otherwise this call would stop a process that is in the background.
-        mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTTOU])
-        with suppress(OSError):
-            os.tcsetpgrp(self._terminal, group)
-        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+        if (remaining := await self._wait(_LINGER_SECONDS, is_cut_short)) and not is_cut_short():
+            print_note(
+                f"Note: ending what is still running {_LINGER_SECONDS:g} s after the command has"
+                f" exited, so that the lock can be released: {_describe(remaining)}"
+            )
 
-    def _signal(self, number: int) -> None:
-        if self.group:
-            with suppress(ProcessLookupError, PermissionError):
-                os.killpg(self.group, number)
+    async def _end(self) -> str:
+        """End the remaining processes, and describe those that may have survived."""
+        if signal.SIGTERM not in self._received:  # many programs skip their cleanup on a second one
+            self.forward(signal.SIGTERM)
+        terminated = self._terminate_outsiders(set())
+        await self._wait(_LINGER_SECONDS, self._abort.is_set)
+        if self._abort.is_set():
+            self._terminate_outsiders(terminated)
+            await self._wait(_ABORT_SECONDS)
+        if survivors := await self._wait(_LINGER_SECONDS, each_time=signal.SIGKILL):
+            return _describe(survivors)
+        is_unsure = self._abort.is_set() and not self._sees_all
+        return "any process that has left its process group" if is_unsure else ""
+
+    def _terminate_outsiders(self, excluded: set[int]) -> set[int]:
+        outsiders = {each.pid for each in self._remaining() if each.group != self.group} - excluded
+        for pid in outsiders:
+            send_signal(pid, signal.SIGTERM)
+            send_signal(pid, signal.SIGCONT)
+        return outsiders
+
+    async def _wait(
+        self, seconds: float, is_cut_short: Callable[[], bool] = bool, *, each_time: int = 0
+    ) -> list[Process]:
+        """Wait for the processes to end, optionally with a signal. Return those that have not."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + seconds
+        while (remaining := self._remaining()) and loop.time() < deadline and not is_cut_short():
+            if each_time:
+                self._signal_group(each_time)
+                for process in remaining:
+                    send_signal(process.pid, each_time)
+            await asyncio.sleep(_POLL_SECONDS)
+        return remaining
+
+    def _remaining(self) -> list[Process]:
+        """Return the running processes that must end before the release."""
+        assert self._process is not None
+        own_pid, own_session = os.getpid(), os.getsid(0)
+        if not (processes := list_processes()):
+            return self._remaining_group()
+
+        def is_root(process: Process) -> bool:
+            if process.pid in self.unrelated or process.pid == self._terminal.listener_pid:
+                return False
+            is_adopted = process.parent == own_pid and process.group != os.getpgrp()
+            return is_adopted or (process.group == self.group and not self._has_ended)
+
+        remaining = []
+        for process in with_descendants(processes, is_root):
+            if not process.is_zombie:
+                if process.session == own_session or self._abort.is_set():
+                    remaining.append(process)
+            elif process.parent == own_pid and process.pid != self._process.pid:
+                with suppress(ChildProcessError):
+                    os.waitpid(process.pid, os.WNOHANG)
+        # A process can start another and exit during the listing, so let the kernel confirm.
+        return remaining or self._remaining_group(processes)
+
+    def _remaining_group(self, listed: Sequence[Process] = ()) -> list[Process]:
+        """Return a placeholder if the group exists, unless ``listed`` shows why: its zombies."""
+        assert self._process is not None
+        if self._has_ended:
+            return []
+        if self._abort.is_set():
+            self._process.poll()
+        try:
+            os.killpg(self.group, 0)
+        except ProcessLookupError:
+            self._has_ended = True  # from now on, another group may get its ID
+            return []
+        except PermissionError:
+            pass
+        if any(each.group == self.group and each.parent != os.getpid() for each in listed):
+            return []  # a container's first process may never reap them
+        return [Process(-self.group, "the process group", False, 0, self.group, 0)]
+
+    def _signal_group(self, number: int) -> None:
+        if self.group and not self._has_ended:
+            send_signal(-self.group, number)
 
 
-def _is_running(group: int) -> bool:
-    """Return whether a group has a live process. In a container, zombies may stay forever."""
-    try:
-        os.killpg(group, 0)
-    except ProcessLookupError:
-        return False
-    except PermissionError:
-        pass
-    files = list(Path("/proc").glob("[0-9]*/stat"))
-    for file in files:
-        with suppress(OSError, ValueError):
-            # Such as "4711 (sleep) S 4710 4709 ...", with the state, the parent and the group.
-            state, _, process_group, *_ = file.read_bytes().rpartition(b")")[2].split()
-            if int(process_group) == group and state != b"Z":
-                return True
-    return not files
+def _describe(processes: Sequence[Process]) -> str:
+    names = [f"{each.name} ({abs(each.pid)})" for each in processes[:_NAMES_MAX]]
+    more = len(processes) - len(names)
+    return ", ".join(names) + (f" and {more} more" if more else "")
+
+
+def _signal_own_group(number: int, own_action: signal.Handlers, *, is_alone: bool = False) -> None:
+    """Signal our process group, or only this process, which takes ``own_action``."""
+    handler = signal.signal(number, own_action)
+    os.kill(os.getpid() if is_alone else 0, number)
+    signal.signal(number, handler)
+
+
+def _original_environment() -> dict[str, str]:
+    """Return our environment without the locale that Python sets under cron (PEP 538)."""
+    environment = dict(os.environ)
+    with suppress(OSError):
+        original = Path("/proc/self/environ").read_bytes()
+        if (match := re.search(rb"(?:^|\0)LC_CTYPE=([^\0]*)", original)) is not None:
+            environment["LC_CTYPE"] = os.fsdecode(match[1])
+        else:
+            environment.pop("LC_CTYPE", None)
+    return environment
 
 
 @contextmanager
-def _killed_with_this_process(group: int) -> Iterator[None]:
-    """Kill ``group`` if this process dies inside the block, as by SIGKILL, which has no handler."""
-    script = f"read line || kill -s KILL -- -{group}"
+def _killed_with_this_process(group: int) -> Iterator[int]:
+    """Kill a job if this process dies inside the block, as by SIGKILL. Yield the guard's PID."""
+    script = 'read line && exit; "$1" -I -S "$2" "$3"; kill -s KILL -- "-$3"'
     try:
         guard = subprocess.Popen(  # noqa: S603 - the script is our own
-            ["/bin/sh", "-c", script],
+            ["/bin/sh", "-c", script, "sh", sys.executable, descendants.__file__, str(group)],
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
             start_new_session=True,
         )
     except OSError:  # an image without a shell
-        yield
+        yield 0
         return
     with guard:
-        yield
+        yield guard.pid
         guard.communicate(b"\n")

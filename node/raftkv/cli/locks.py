@@ -1,6 +1,7 @@
 """`raftkv lock`: run a command under a lock, and manage locks."""
 
-import os
+import signal
+from contextlib import suppress
 from typing import Final
 
 import click
@@ -14,11 +15,12 @@ from raftkv.cli.common import (
     bytes_of,
     client_options,
 )
-from raftkv.cli.jobs import run_job
+from raftkv.cli.jobs import JobResult, run_job
 from raftkv.cli.printing import (
     print_fields,
     print_json,
     print_listing,
+    print_note,
     print_outcome,
     print_rows,
     text_fields,
@@ -92,32 +94,51 @@ def run_command(
 ) -> None:
     """Run COMMAND while holding the lock NAME, and exit with its exit code.
 
-    RAFTKV_LOCK_NAME, RAFTKV_LOCK_TOKEN and RAFTKV_FENCE are set in its environment. RAFTKV_FENCE
-    makes `raftkv put`, `append`, `incr`, `del` and `txn` fail once the lock is lost.
+    RAFTKV_LOCK_NAME, RAFTKV_LOCK_TOKEN, RAFTKV_FENCE and RAFTKV_FENCE_EPOCH are set in its
+    environment. The last two make `raftkv put`, `append`, `incr`, `del` and `txn` fail once the
+    lock is lost.
 
-    COMMAND runs in its own process group, which receives the signals sent to this process and ends
-    before the lock is released: processes that outlive COMMAND get SIGTERM, then SIGKILL after
-    10 s. If the lock is lost, the whole group gets SIGTERM, then SIGKILL after 1 s. Only fenced
-    writes are safe: a paused command may resume after another client has acquired the lock.
+    COMMAND runs as under flock(1), except that it receives the signals sent to this process, and
+    that its processes end before the lock is released. Those that outlive COMMAND get 10 s to
+    finish, then SIGTERM, and SIGKILL after another 10 s. A daemon that has called setsid stays.
+
+    If the lock is lost, all its processes get SIGTERM, then SIGKILL after 1 s. Outside Linux, that
+    reaches only its process group. Only fenced writes are safe: a paused command may resume after
+    another client has acquired the lock.
     """
 
-    async def call(client: Client) -> int:
+    async def call(client: Client) -> JobResult:
         async with client.lock(
             name, ttl, wait_seconds=wait, label=label, owner=owner, cancel_on_loss=False
         ) as lock:
-            environment = os.environ | {
+            variables = {
                 "RAFTKV_LOCK_NAME": lock.name,
                 "RAFTKV_LOCK_TOKEN": str(lock.token),
                 "RAFTKV_FENCE": f"{lock.name}:{lock.token}",
+                "RAFTKV_FENCE_EPOCH": lock.fence.epoch,
             }
-            code = await run_job(command, environment, lock.lost)
-        if code is None:
-            raise CommandError(f"the lock {name!r} was lost, and the command was stopped")
+            job = await run_job(command, variables, lock.lost)
+        survivors = job.survivors and f", but this may still be running: {job.survivors}"
+        if job.code is None:
+            raise CommandError(
+                f"the lock {name!r} was lost, and the command was stopped{survivors}"
+            )
         if lock.is_lost:
-            raise CommandError(f"the lock {name!r} was lost before the command exited with {code}")
-        return code
+            raise CommandError(
+                f"the lock {name!r} was lost before the command exited with {job.code}{survivors}"
+            )
+        if survivors:
+            print_note(f"Note: the lock {name!r} was released{survivors}")
+        return job
 
-    raise SystemExit(session.run(call, prefer_leader=True))
+    with suppress(KeyboardInterrupt):
+        job = session.run(call, prefer_leader=True)
+        if not job.is_interrupted:
+            raise SystemExit(job.code)
+    # A shell stops its script after Ctrl-C only if the command has died of that signal.
+    signal.signal(signal.SIGINT, signal.SIG_DFL)
+    signal.raise_signal(signal.SIGINT)
+    raise SystemExit(128 + signal.SIGINT)  # the first process of a container is still alive
 
 
 @lock_group.command("acquire")
