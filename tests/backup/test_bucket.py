@@ -12,8 +12,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from raftkv.backup.bucket import Bucket
-from raftkv.backup.errors import BackupError
+from raftkv.backup.bucket import _PATIENT_RETRIES, Bucket
+from raftkv.backup.errors import BackupError, OutageError
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs Linux's TCP counters")
 
@@ -30,6 +30,7 @@ class Store(ThreadingHTTPServer):
         self.step_seconds = 0.0
         self.stall_at: int | None = None
         self.received_bytes = 0
+        self.refusals: list[int] = []  # the statuses of the next uploads
         self.closing = Event()
 
     def steps(self) -> Iterator[None]:
@@ -44,6 +45,10 @@ class Handler(BaseHTTPRequestHandler):
     server: Store
 
     def do_PUT(self) -> None:
+        if self.server.refusals:
+            self.rfile.read(int(self.headers.get("Content-Length", 0)))
+            self.respond(self.server.refusals.pop(), 0)
+            return
         with suppress(ConnectionError):
             for _ in self.server.steps():
                 self.server.received_bytes += len(self.rfile.read(STEP_BYTES))
@@ -110,6 +115,25 @@ def test_a_stalled_download_fails(store: Store, monkeypatch: pytest.MonkeyPatch)
     store.stall_at = STEP_BYTES
     with pytest.raises(BackupError, match=r"^s3://backups/file: "):
         Bucket("s3://backups").open("file").read()
+
+
+@pytest.mark.parametrize(
+    ("status", "is_outage"), [(503, True), (429, True), (403, False), (404, False)]
+)
+def test_an_outage_is_told_from_a_refusal(store: Store, status: int, *, is_outage: bool) -> None:
+    store.refusals = [status]
+    with pytest.raises(BackupError) as failed:
+        Bucket("s3://backups").put("file", BytesIO())
+    assert isinstance(failed.value, OutageError) == is_outage
+
+
+def test_retries_are_limited_by_time_and_not_by_number(store: Store, monkeypatch) -> None:
+    monkeypatch.setattr("raftkv.backup.bucket._RETRY_TIME_MAX", timedelta(seconds=60))
+    backoff = {"init_backoff": timedelta(milliseconds=1), "max_backoff": timedelta(milliseconds=2)}
+    monkeypatch.setitem(_PATIENT_RETRIES, "backoff", _PATIENT_RETRIES["backoff"] | backoff)
+    store.refusals = [503] * 30
+    Bucket("s3://backups", is_patient=True).put("file", BytesIO(bytes(SIZE_BYTES)))
+    assert (store.refusals, store.received_bytes) == ([], SIZE_BYTES)
 
 
 @pytest.mark.parametrize("size_bytes", [100, 78 << 30, 79 << 30, 2 << 40])

@@ -8,13 +8,16 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from datetime import timedelta
 from io import BytesIO
 from pathlib import Path
 from random import Random
+from urllib.request import Request, urlopen
 
 import aiohttp
 import pytest
 from click.testing import CliRunner, Result
+from moto.server import ThreadedMotoServer
 
 from raftkv.backup.archiver import Archiver, read_timeline
 from raftkv.backup.errors import BackupError
@@ -28,6 +31,7 @@ from raftkv.kv.archive import read_segments
 from raftkv.kv.engine import Table
 from raftkv.kv.store import Store
 from raftkv.lmdb_store.environment import LmdbEngineFactory
+from tests.client.test_locks import eventually
 from tests.process.cluster import COMMAND, Cluster, wait_until
 from tests.process.ports import free_port
 
@@ -35,6 +39,12 @@ pytestmark = pytest.mark.process
 
 NEW_NODE = ("--id", "r1", "--peer-url", "127.0.0.1:1", "--client-url", "http://127.0.0.1:2")
 KEYS = (b"a", b"a/b", b"\xff\x00", b"\x80/c", "ü".encode(), b" ")
+S3_ENVIRONMENT = {
+    "AWS_ENDPOINT_URL": "http://127.0.0.1:{port}",
+    "AWS_ACCESS_KEY_ID": "test",
+    "AWS_SECRET_ACCESS_KEY": "testtest",
+    "AWS_REGION": "us-east-1",
+}
 State = dict[bytes, tuple[bytes, int, int, int]]
 # On a loaded machine, an archiver with the normal bounds would rightly report gaps.
 PATIENT = (
@@ -201,6 +211,84 @@ async def test_a_cluster_that_fails_is_waited_for(tmp_path: Path) -> None:
             await wait_archived(archive, after.revision)
         assert restore(archive, tmp_path / "newest").exit_code == 0
         assert restored_state(tmp_path / "newest") == await state_at(client, 0)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("when", ["streaming", "starting"])
+async def test_an_outage_of_the_object_store_leaves_no_gap(tmp_path, monkeypatch, when) -> None:
+    """The outage outlasts the library's retries, or begins before the archiver's restart."""
+    monkeypatch.setattr("raftkv.backup.recorder.LAG_MS", 60_000)
+    monkeypatch.setattr("raftkv.backup.archiver._PROBE_TIMEOUT_SECONDS", 30)
+    monkeypatch.setattr("raftkv.backup.archiver._FLUSH_SECONDS", 0.1)
+    if when == "streaming":
+        monkeypatch.setattr("raftkv.backup.bucket._RETRY_TIME_MAX", timedelta(0))
+    port, messages = free_port(), asyncio.Queue()
+    for name, value in S3_ENVIRONMENT.items():
+        monkeypatch.setenv(name, value.format(port=port))
+
+    @contextmanager
+    def object_store():
+        s3 = ThreadedMotoServer("127.0.0.1", port, verbose=False)
+        s3.start()
+        try:
+            yield
+        finally:
+            s3.stop()
+            s3._server.server_close()
+
+    async def until_logged(start):
+        while not (await messages.get()).startswith(start):
+            pass
+
+    def start_archiver():
+        repository, stop = Repository(url, create=True), asyncio.Event()
+        started = Archiver(repository, None, messages.put_nowait, lambda _: None)
+        return started, stop, asyncio.create_task(started.run(client, stop))
+
+    url = f"s3://outage-{port}/folder"
+    async with Cluster(tmp_path, 1) as cluster, Client(cluster.urls, timeout_seconds=60) as client:
+        with object_store():
+            urlopen(Request(f"http://127.0.0.1:{port}/outage-{port}", method="PUT")).close()  # noqa: ASYNC210
+            _, stop, task = start_archiver()
+            await until_logged("following")
+            if when == "starting":
+                stop.set()
+                await task
+        if when == "starting":
+            restarted, stop, task = start_archiver()
+            await eventually(lambda: asyncio.sleep(0, len(restarted._probes) > 1))
+        written = await client.put(b"k", b"during")
+        if when == "streaming":
+            await until_logged("Note: archiving is interrupted")
+        else:
+            await eventually(lambda: asyncio.sleep(0, restarted._probes[-1][0].revision))
+        during_ms = now_ms()
+        with object_store():
+            await until_logged("following" if when == "starting" else "the repository is available")
+            await client.put(b"k", b"after")
+            stop.set()
+            await task
+            timeline = read_timeline(Repository(url), (await client.status())["cluster_id"])
+            ((span,),) = timeline.spans_by_backup().values()
+            assert span[0] <= during_ms <= span[1]
+            assert source_revision(url, format_time(span[1])) >= written.revision
+
+
+@pytest.mark.long
+async def test_a_refusal_of_the_repository_ends_the_archiver(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr("raftkv.backup.archiver._FLUSH_SECONDS", 0.1)
+    repository = Repository(str(tmp_path / "archive"), create=True)
+
+    def log(message: str) -> None:
+        if message.startswith("following"):
+            folder = next((tmp_path / "archive").iterdir())
+            folder.rename(tmp_path / "moved")
+            folder.touch()
+
+    async with Cluster(tmp_path, 1) as cluster, Client(cluster.urls) as client:
+        running = Archiver(repository, None, log, lambda _: None).run(client, asyncio.Event())
+        with pytest.raises(BackupError, match=r"File exists|Not a directory"):
+            await asyncio.wait_for(running, 60)
 
 
 @pytest.mark.long

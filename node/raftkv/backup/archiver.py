@@ -2,19 +2,25 @@
 
 The archiver has no state outside the repository. It resumes after the last revision that can be
 restored, so it can be killed at any time, and several archivers can run concurrently.
+
+The time of a change can be proven only by probes that were sent as it happened (`recorder`). So the
+probes continue whenever the archiver waits for the repository: before the stream starts, and during
+an outage. The changes themselves can wait in the cluster's history.
 """
 
 import asyncio
 import hashlib
 import time
-from collections.abc import Callable, Coroutine, Mapping
+from collections import deque
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
-from typing import Final, cast
+from typing import Final, TypeVar, cast
 
-from raftkv.backup.errors import BackupError
+from raftkv.backup.errors import BackupError, OutageError
 from raftkv.backup.lineage import find_histories
-from raftkv.backup.recorder import Cut, Instant, Probe, Recorder
+from raftkv.backup.recorder import PROBES_MAX, Cut, Instant, Probe, Recorder
 from raftkv.backup.repository import Manifest, Repository
 from raftkv.backup.timeline import Timeline
 from raftkv.backup.times import format_time, now_ms
@@ -30,6 +36,8 @@ from raftkv.client import (
     Watch,
 )
 from raftkv.kv.archive import Segment
+
+Result = TypeVar("Result")
 
 # Chosen so that a change reaches the archive within ten seconds, including the upload.
 _FLUSH_SECONDS: Final = 8.0
@@ -62,33 +70,76 @@ class Archiver:
         self._report = report
         self._has_started = False
         self._last_error = ""
+        self._stop = asyncio.Event()
+        self._cluster_id: str | None = None
+        # Those sent to that cluster while no stream was running, each with its time of arrival.
+        self._probes: deque[tuple[Probe, Instant]] = deque(maxlen=PROBES_MAX)
 
     async def run(self, client: Client, stop: asyncio.Event) -> None:
-        """Archive until ``stop`` is set. Connection failures are retried once it has connected."""
+        """Archive until ``stop`` is set. Once it has started, it waits out any outage."""
+        self._stop = stop
         while not stop.is_set():
             try:
-                await self._resume(client, stop)
+                await self._resume(client)
             except EpochChangedError:  # the address now belongs to another cluster
                 pass
             except ClientError as error:
                 if isinstance(error, AccessError) or not self._has_started:
                     raise
-                if str(error) != self._last_error:
-                    self._last_error = str(error)
-                    self._log(f"Note: archiving is interrupted, retrying: {error}")
+                self._note(error)
                 await asyncio.sleep(_RETRY_SECONDS)
 
-    async def _resume(self, client: Client, stop: asyncio.Event) -> None:
+    def _note(self, error: Exception) -> None:
+        if str(error) != self._last_error:
+            self._last_error = str(error)
+            self._log(f"Note: archiving is interrupted, retrying: {error}")
+
+    async def _despite_outages(self, work: Callable[[], Awaitable[Result]]) -> Result:
+        """Repeat ``work`` until the repository is available. A refusal still ends the archiver."""
+        has_failed = False
+        while True:
+            try:
+                result = await work()
+            except OutageError as error:
+                if self._stop.is_set() or not self._has_started:
+                    raise
+                self._note(error)
+            else:
+                if has_failed and self._last_error:
+                    self._last_error = ""
+                    self._log("the repository is available again")
+                return result
+            has_failed = True
+            await asyncio.sleep(_RETRY_SECONDS)
+
+    async def _resume(self, client: Client) -> None:
         cluster_id = cluster_id_of(await client.status())
         if cluster_id is None:
             raise BackupError("the node is not in a cluster yet")
-        await _probe(client)  # fail before the listing, which is slow
-        timeline = await asyncio.to_thread(read_timeline, self._repository, cluster_id)
+        if cluster_id != self._cluster_id:
+            self._cluster_id = cluster_id
+            self._probes.clear()
+        self._probes.append((await _probe(client), _now()))  # fail before the slow listing
+        read = partial(asyncio.to_thread, read_timeline, self._repository, cluster_id)
+        timeline = await self._while_probing(client, read)
         if timeline is not None:
             with suppress(CompactedError):
-                await self._follow(client, cluster_id, timeline, stop)
+                await self._follow(client, cluster_id, timeline)
                 return
-        await self._back_up(client)
+        await self._while_probing(client, partial(self._back_up, client))
+
+    async def _while_probing(self, client: Client, work: Callable[[], Awaitable[Result]]) -> Result:
+        async def probe() -> None:
+            while True:
+                await asyncio.sleep(_PROBE_INTERVAL_SECONDS)
+                with suppress(ClientError):
+                    self._probes.append((await _probe(client), _now()))
+
+        probing = asyncio.create_task(probe())
+        try:
+            return await self._despite_outages(work)
+        finally:
+            probing.cancel()
 
     async def _back_up(self, client: Client) -> Manifest:
         path, manifest = await back_up(client, self._repository, self._scratch)
@@ -100,20 +151,19 @@ class Archiver:
 
         Otherwise a restore would combine the newest keys with outdated access rules, or with none.
         """
-        manifest = await asyncio.to_thread(self._repository.manifest, timeline.backups[-1])
+        read = partial(asyncio.to_thread, self._repository.manifest, timeline.backups[-1])
+        manifest = await self._despite_outages(read)
         while True:
             await asyncio.sleep(_USERS_POLL_SECONDS)
             revision = cast("int", (await client.status()).get("users_revision", 1))
             if revision > (manifest.users_revision if manifest else 1):
-                manifest = await self._back_up(client)
+                manifest = await self._despite_outages(partial(self._back_up, client))
                 await asyncio.sleep(_USERS_BACKUP_PAUSE_SECONDS)
 
-    async def _follow(
-        self, client: Client, cluster_id: str, timeline: Timeline, stop: asyncio.Event
-    ) -> None:
+    async def _follow(self, client: Client, cluster_id: str, timeline: Timeline) -> None:
         start = {"restorable_from": format_time(timeline.extent[0])}
 
-        def upload(segment: Segment, cut: Cut) -> None:
+        def put(segment: Segment, cut: Cut) -> None:
             self._repository.put_segment(
                 segment, cut.until_ms, is_late=cut.is_late, is_partial=cut.is_partial
             )
@@ -121,16 +171,22 @@ class Archiver:
                 until = format_time(cut.until_ms)
                 self._report({"archived_until": until, "revision": cut.last, **start})
 
+        async def upload(segment: Segment, cut: Cut) -> None:
+            await self._despite_outages(partial(asyncio.to_thread, put, segment, cut))
+
         async with client.watch(prefix=b"", from_revision=timeline.revision) as watch:
             epoch = hashlib.sha256(cluster_id.encode()).hexdigest()[:16]
             if not (watch.last_event_id or "").startswith(epoch):
                 raise UnreachableError("the endpoints belong to different clusters")
-            stream = _Stream(client, watch, cluster_id, timeline.revision, upload)
+            stream = _Stream(
+                client, watch, cluster_id, timeline.revision, upload, earlier_probes=self._probes
+            )
+            self._probes.clear()
             await stream.probe()
             if not self._has_started or self._last_error:
                 self._log(f"following from revision {timeline.revision}; press Ctrl-C to stop")
             self._has_started, self._last_error = True, ""
-            await stream.run(stop, self._back_up_users(client, timeline))
+            await stream.run(self._stop, self._back_up_users(client, timeline))
 
 
 class _Stream:
@@ -142,13 +198,17 @@ class _Stream:
         watch: Watch,
         cluster_id: str,
         after: int,
-        upload: Callable[[Segment, Cut], None],
+        upload: Callable[[Segment, Cut], Awaitable[None]],
+        *,
+        earlier_probes: Iterable[tuple[Probe, Instant]],
     ) -> None:
         self._client = client
         self._watch = watch
         self._cluster_id = cluster_id
         self._upload = upload
         self._recorder = Recorder(after, _now())
+        for probe, arrived in earlier_probes:
+            self._recorder.add_probe(probe, arrived)
         self._cluster_revision = after
         self._progress = (after, time.monotonic())
         self._wake_uploader = asyncio.Event()
@@ -242,7 +302,7 @@ class _Stream:
                 if (ttl_ms := await lookup) is not None:
                     ttls.append((lease, ttl_ms))
             segment = Segment(self._cluster_id, cut.after, cut.last, cut.revisions, tuple(ttls))
-            await asyncio.to_thread(self._upload, segment, cut)
+            await self._upload(segment, cut)
             ready.popleft()
             self._uploaded.set()
 

@@ -16,11 +16,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any, BinaryIO, Final
 
-from obstore.exceptions import BaseError, PermissionDeniedError
+from obstore.exceptions import BaseError, GenericError, PermissionDeniedError
 from obstore.store import ObjectStore, S3Store, from_url
 from typing_extensions import Buffer, override
 
-from raftkv.backup.errors import BackupError
+from raftkv.backup.errors import BackupError, OutageError
 from raftkv.backup.stalls import run_upload
 
 # With two such parts in flight, an upload uses at most 50 MB of memory.
@@ -29,6 +29,15 @@ _PARTS_MAX: Final = 10_000  # the limit of S3 and Google Cloud Storage; reached 
 _CONCURRENT_PARTS: Final = 2
 _CONCURRENT_DELETES: Final = 8
 _RETRY_TIME_MAX: Final = timedelta(seconds=60)
+# The library also counts retries. Its default of ten is used up in seconds by refused connections.
+_PATIENT_RETRIES: Final = {
+    "max_retries": 10_000,
+    "backoff": {
+        "init_backoff": timedelta(seconds=0.1),
+        "max_backoff": timedelta(seconds=3),
+        "base": 2,
+    },
+}
 _SILENCE_MAX: Final = timedelta(seconds=30)
 # Only silence should end a transfer, but the library always limits its total time too.
 _REQUEST_TIME_MAX: Final = timedelta(days=1)
@@ -39,14 +48,21 @@ _GENERATED_CLUSTER_ID: Final = re.compile(r"[0-9a-f-]{32,36}$")
 _SERVER_MESSAGE: Final = re.compile(r"<Code>(.*?)</Code>.*?<Message>(.*?)</Message>", re.DOTALL)
 # Stripped from errors: durations would change the reported status on every attempt.
 _RETRY_DETAILS: Final = re.compile(r" in [\d.]+\w*s, after \d+ retries.*?retry_timeout: \S+ +-")
+# A store that is starting may also respond with 408 or 429.
+_REFUSAL: Final = re.compile(r"status code:? (3\d\d|4(?!08|29)\d\d)")
 _SYSTEM_MESSAGE: Final = re.compile(r'message: "(.*?)",')
 
 
 class Bucket:
     """The objects under a URL, addressed by relative path."""
 
-    def __init__(self, url: str) -> None:
+    def __init__(self, url: str, *, is_patient: bool = False) -> None:
+        """Requests are retried for a minute, if ``is_patient`` or once the store has responded.
+
+        Otherwise they fail in seconds, because the endpoint may be mistyped.
+        """
         self._url = url
+        self._is_patient = is_patient
         self._config: dict[str, Any] = {}
         self._uploader: ObjectStore | None = None
         with _errors(url):
@@ -55,7 +71,9 @@ class Bucket:
     def list(self) -> dict[str, int]:
         """Return the size of every object that may be ours."""
         with _errors(self._url):
-            return self._list_folder("")
+            sizes = self._list_folder("")
+            self._on_response()
+        return sizes
 
     def _list_folder(self, folder: str) -> dict[str, int]:
         """List around foreign names, such as `a//b`, for which the library rejects a whole page."""
@@ -96,6 +114,7 @@ class Bucket:
         url = f"{self._url}/{path}"
         with _errors(url):
             size_bytes = self._store.head(path)["size"]
+            self._on_response()
         reader = _Reader(self._store, url, path, size_bytes)
         return io.BufferedReader(reader, max(1, min(size_bytes, _PART_BYTES)))
 
@@ -134,12 +153,19 @@ class Bucket:
     def remove_leftovers(self) -> None:
         """Do nothing: only a lifecycle rule can remove the parts of an interrupted upload."""
 
+    def _on_response(self) -> None:
+        if not self._is_patient:
+            self._is_patient = True
+            self._store, self._uploader = self._connect(read_timeout=_SILENCE_MAX), None
+
     def _connect(self, **timeouts: timedelta) -> ObjectStore:
         options: Any = {"timeout": _REQUEST_TIME_MAX, **timeouts}
         options["allow_http"] = True  # AWS_ENDPOINT_URL may say http://
         if (ca_file := os.environ.get("AWS_CA_BUNDLE")) is not None:
             options["root_certificate"] = Path(ca_file).read_bytes()
         retry: Any = {"retry_timeout": _RETRY_TIME_MAX}
+        if self._is_patient:
+            retry |= _PATIENT_RETRIES
         store = from_url(self._url, client_options=options, retry_config=retry, **self._config)
         if isinstance(store, S3Store) and "disable_bulk_delete" not in self._config:
             self._config["disable_bulk_delete"] = True
@@ -194,7 +220,10 @@ def _errors(url: str) -> Iterator[None]:
     try:
         yield
     except (BaseError, OSError, ValueError) as error:
-        raise BackupError(f"{url}: {_reason(str(error))}") from None
+        is_outage = isinstance(error, GenericError | TimeoutError) and not _REFUSAL.search(
+            str(error)
+        )
+        raise (OutageError if is_outage else BackupError)(f"{url}: {_reason(str(error))}") from None
 
 
 def _reason(text: str) -> str:

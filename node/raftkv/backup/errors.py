@@ -11,3 +11,7 @@ class BackupError(Exception):
 
 class NoBackupError(BackupError):
     """The location is reachable but contains no backups."""
+
+
+class OutageError(BackupError):
+    """The location did not respond, or reported a failure of its own. That may pass."""

@@ -10,7 +10,7 @@ from pathlib import Path
 from shutil import copyfileobj
 from typing import BinaryIO, Final
 
-from raftkv.backup.errors import BackupError
+from raftkv.backup.errors import BackupError, OutageError
 from raftkv.fsync import sync_directory, sync_file
 
 # The second pattern matches files left by earlier releases.
@@ -19,6 +19,8 @@ _GENERATED_CLUSTER_ID: Final = re.compile(r"[0-9a-f-]{32,36}")
 # Directories in which file systems keep snapshots and recovered file fragments.
 _IGNORED: Final = frozenset({"lost+found", ".snapshot", ".snapshots", ".zfs"})
 _COPY_BYTES: Final = 1 << 20
+# How a network file system reports that its server is away.
+_OUTAGES: Final = (errno.EIO, errno.ESTALE, errno.ETIMEDOUT, errno.EHOSTDOWN, errno.ENOTCONN)
 
 
 class Folder:
@@ -83,7 +85,8 @@ class Folder:
         try:
             yield
         except OSError as error:
-            raise BackupError(f"{error.filename or self._root}: {error.strerror}") from None
+            kind = OutageError if error.errno in _OUTAGES else BackupError
+            raise kind(f"{error.filename or self._root}: {error.strerror}") from None
 
 
 def private(path: str, flags: int) -> int:

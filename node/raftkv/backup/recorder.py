@@ -27,6 +27,8 @@ from raftkv.kv.archive import Revision
 LAG_MS: Final = 1000
 #: An idle cluster gets an empty segment this often, as proof that nothing changed.
 IDLE_MS: Final = 60_000
+#: The probes that can wait for the watch: seven hours of them. Later changes are late.
+PROBES_MAX: Final = 100_000
 _CLOCK_STEP_MS: Final = 500
 _SEGMENT_BYTES: Final = 8 << 20
 _CHANGE_OVERHEAD_BYTES: Final = 200  # approximate memory per change
@@ -110,7 +112,8 @@ class Recorder:
         self._check_clock(now)
         # A slow probe may include writes made long after it was sent.
         is_fast = now.monotonic_ms - probe.sent.monotonic_ms <= LAG_MS
-        if is_fast and abs(probe.sent.offset_ms - self._offset_ms) <= _CLOCK_STEP_MS:
+        is_same_clock = abs(probe.sent.offset_ms - self._offset_ms) <= _CLOCK_STEP_MS
+        if is_fast and is_same_clock and len(self._probes) < PROBES_MAX:
             self._probes.append((probe, now))
             self.advance(self.position)
 

@@ -102,7 +102,9 @@ class Repository:
         if (folder := local_path(url)) is None:
             from raftkv.backup import bucket  # noqa: PLC0415 - its library is slow to import
 
-            self._files = bucket.Bucket(url.rstrip("/") if url.count("/") > 2 else url)
+            # Backups run unattended, so a late error is better than a missed backup.
+            address = url.rstrip("/") if url.count("/") > 2 else url
+            self._files = bucket.Bucket(address, is_patient=create)
             return
         try:
             if create:
