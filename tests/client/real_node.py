@@ -158,7 +158,14 @@ class RealNode:
         flags = self._flags
         shutil.rmtree(flags["data"])
         if restoring is not None:
-            arguments = ["restore", str(restoring), "--id", flags["id"], "--data", str(flags["data"])]
+            arguments = [
+                "restore",
+                str(restoring),
+                "--id",
+                flags["id"],
+                "--data",
+                str(flags["data"]),
+            ]
             arguments += ["--peer-url", flags["peer_addr"], "--client-url", self.url]
             assert CliRunner().invoke(main, arguments, catch_exceptions=False).exit_code == 0
         self.start()

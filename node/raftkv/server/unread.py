@@ -11,6 +11,7 @@ Our kernel does the timing, so the limit also covers a connection that is closin
 import asyncio
 import socket
 import struct
+import sys
 from typing import Final
 
 from raftkv.server.sockets import limit_unacknowledged
@@ -58,5 +59,7 @@ class UnreadLimit:
 
 def _may_be_stalled(sock: socket.socket) -> bool:
     """Return whether the client's receive window is zero, or the kernel does not report it."""
-    info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _SEND_WINDOW.size)
+    info = b""
+    if sys.platform == "linux":
+        info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _SEND_WINDOW.size)
     return len(info) < _SEND_WINDOW.size or _SEND_WINDOW.unpack(info) == (0,)
