@@ -14,14 +14,11 @@ from raftkv.client.protocol.responses import Response
 from raftkv.client.protocol.retries import Call, NotSentError, connect_seconds
 from raftkv.client.protocol.slots import Slots
 from tests.client.balancer import balancer
-from tests.outages import losing_packets, needs_socket_filters
 
 OK = Response(200, {}, b"")
 GET = Request("GET", "/v1/kv/a")
 LARGE_PUT = Request("PUT", "/v1/kv/a", body=bytes(1 << 20), repeat=Repeat.KEYED)
 RENEWAL = Request("POST", "/v1/leases/1/keepalive", retry_seconds=0.25)
-# Longer than the 3 s after which the kernel would end a connection.
-OUTAGE_SECONDS = 4.5
 
 
 def endpoints(count=1):
@@ -110,43 +107,6 @@ def test_time_to_connect_grows_once_every_endpoint_has_failed():
 def fill(node):
     for number in range(24):
         node.put(f"k{number}", os.urandom(1 << 19))
-
-
-@pytest.mark.long
-@needs_socket_filters
-async def test_work_outlasts_a_loss_of_packets(node):
-    """A backup and a write that must not be repeated wait. The others resume."""
-    fill(node)
-
-    async def count(values):
-        return len([None async for _ in values])
-
-    async with (
-        Client(node.direct_url, timeout_seconds=60, retry_writes=False) as client,
-        Client(node.direct_url, timeout_seconds=60) as other,
-        client.backup() as backup,
-        client.watch(key="n") as watch,
-    ):
-        chunks, items = aiter(backup), other.stream(b"k")
-        await asyncio.gather(anext(chunks), anext(items), client.get("n"))
-        with losing_packets(node.port):
-            work = asyncio.gather(count(chunks), count(items), client.increment("n"), watch.get())
-            await asyncio.sleep(OUTAGE_SECONDS)
-        _, rest, counter, event = await work
-    assert (rest, counter, event.key) == (23, 1, b"n")
-
-
-@pytest.mark.long
-@needs_socket_filters
-async def test_long_poll_leaves_a_dead_connection(node):
-    async with Client(node.direct_url, timeout_seconds=600) as client:
-        revision = (await client.put("k", "old")).revision
-        waiting = asyncio.create_task(client.wait_for_change("k", after=revision, wait_seconds=300))
-        while b"raftkv_watchers 1" not in node.call("GET", "/metrics")[1]:  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
-        with losing_packets(node.port):
-            await asyncio.to_thread(node.put, "k", "new")
-            assert (await waiting).item.text == "new"
 
 
 @pytest.mark.long

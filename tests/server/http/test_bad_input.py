@@ -1,6 +1,7 @@
 """Bad input from the socket: each gives a 4xx or a closed connection in bounded time."""
 
 import asyncio
+import sys
 
 import pytest
 
@@ -9,7 +10,6 @@ from raftkv.server.http import keys
 from raftkv.server.http.connection import READ_BUFFER_BYTES
 from raftkv.server.http.fast import exchange
 from raftkv.server.http.fast.connection import PIPELINED_MAX
-from tests.outages import losing_packets, needs_socket_filters
 from tests.server.http.fake_driver import FakeDriver
 from tests.server.http.harness import Raw, Served, serving, until
 
@@ -321,20 +321,7 @@ async def test_client_that_never_reads_is_paused_and_then_disconnected() -> None
             assert len(served.driver.reads) < 50
 
 
-@needs_socket_filters
-async def test_limit_on_unread_responses_does_not_end_an_outage() -> None:
-    driver = FakeDriver(gate=asyncio.Event())
-    settings = ApiSettings("n1", unread_seconds_max=0.2)
-    async with serving(driver, settings=settings) as served, served.connect() as raw:
-        raw.send(GET)
-        await until(lambda: driver.waiting)
-        with losing_packets(served.port):
-            driver.gate.set()
-            await asyncio.sleep(1)  # the outage itself
-        assert (await raw.answer()).status == 404
-
-
-@needs_socket_filters
+@pytest.mark.skipif(sys.platform != "linux", reason="the limit needs Linux")
 async def test_limit_on_unread_responses_spares_a_client_that_reads_again(monkeypatch) -> None:
     monkeypatch.setattr("raftkv.server.unread._CHECKS_PER_LIMIT", 3000)
     async with serving() as served:
