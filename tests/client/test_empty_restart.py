@@ -158,4 +158,4 @@ def test_lease_survives_a_restore(node, connect, tmp_path):
     node.restart_empty(restoring=tmp_path / "backup")
     client.put("k", "", lease=lease)
     assert client.keep_lease_alive(lease).id == client.get("k").lease == lease
-    assert client._inner._transport.context.position[0].decode() not in ("", epoch)
+    assert client._inner._transport.context.position[0] not in ("", epoch)

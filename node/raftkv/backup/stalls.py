@@ -5,8 +5,6 @@ counts the bytes that the peer acknowledges there. An upload that does neither h
 """
 
 import socket
-import struct
-import sys
 from collections.abc import Callable
 from concurrent.futures import Future, wait
 from contextlib import suppress
@@ -14,12 +12,12 @@ from pathlib import Path
 from threading import Thread
 from typing import BinaryIO, Final
 
+from raftkv.client.transport.sockets import send_counters
+
 _SILENCE_SECONDS_MAX: Final = 60.0
 # Without the kernel's counters only whole parts are visible, which may take this long.
 _PART_SECONDS_MAX: Final = 900.0
 _POLLS: Final = 30
-# `tcpi_bytes_acked` and `tcpi_notsent_bytes` of Linux's `struct tcp_info`.
-_TCP_INFO: Final = struct.Struct("=120xQ16xI")
 
 
 def run_upload(upload: Callable[[], object], source: BinaryIO) -> None:
@@ -45,8 +43,8 @@ def run_upload(upload: Callable[[], object], source: BinaryIO) -> None:
 
 
 def _has_counters() -> bool:
-    with suppress(OSError, struct.error), socket.socket() as unconnected:
-        _counters(unconnected)
+    with suppress(OSError), socket.socket() as unconnected:
+        send_counters(unconnected)
         return True
     return False
 
@@ -55,17 +53,9 @@ def _acknowledged_bytes() -> int:
     """Sum the acknowledged bytes of this process's connections that have data waiting."""
     total = 0
     for descriptor in Path("/proc/self/fd").glob("*"):
-        with suppress(OSError, struct.error):
+        with suppress(OSError):
             if descriptor.is_socket():
                 with socket.fromfd(int(descriptor.name), socket.AF_INET, socket.SOCK_STREAM) as own:
-                    acknowledged, waiting = _counters(own)
+                    _, acknowledged, waiting = send_counters(own)
                 total += acknowledged if waiting else 0
     return total
-
-
-def _counters(connection: socket.socket) -> tuple[int, int]:
-    if sys.platform == "linux":
-        info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
-        acknowledged, waiting = _TCP_INFO.unpack(info)
-        return acknowledged, waiting
-    raise OSError("only Linux has these counters")

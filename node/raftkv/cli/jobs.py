@@ -116,7 +116,9 @@ class _Job:
             and -code not in self._received
         ):
             await self._let_finish()
-        survivors = await self._end()
+        survivors = await self._end() if self._remaining() else ""
+        if not survivors and self._abort.is_set() and not self._sees_all:
+            survivors = "any process that has left its process group"
         has_died_of_sigint = code == -signal.SIGINT and signal.SIGINT in self._received
         status = code if code is None or code >= 0 else 128 - code
         return JobResult(status, self._has_had_ctrl_c or has_died_of_sigint, survivors)
@@ -183,7 +185,7 @@ class _Job:
             )
 
     async def _end(self) -> str:
-        """End the remaining processes, and describe those that may have survived."""
+        """End the remaining processes, and describe those that have survived."""
         if signal.SIGTERM not in self._received:  # many programs skip their cleanup on a second one
             self.forward(signal.SIGTERM)
         terminated = self._terminate_outsiders(set())
@@ -191,10 +193,7 @@ class _Job:
         if self._abort.is_set():
             self._terminate_outsiders(terminated)
             await self._wait(_ABORT_SECONDS)
-        if survivors := await self._wait(_LINGER_SECONDS, each_time=signal.SIGKILL):
-            return _describe(survivors)
-        is_unsure = self._abort.is_set() and not self._sees_all
-        return "any process that has left its process group" if is_unsure else ""
+        return _describe(await self._wait(_LINGER_SECONDS, each_time=signal.SIGKILL))
 
     def _terminate_outsiders(self, excluded: set[int]) -> set[int]:
         outsiders = {each.pid for each in self._remaining() if each.group != self.group} - excluded

@@ -170,7 +170,7 @@ class Caller:
         bounded = msgspec.structs.replace(
             request, query=request.query | {"min_revision": str(least)}
         )
-        response = await self._transport.call(bounded.in_epochs([epoch.decode("latin-1")]))
+        response = await self._transport.call(bounded.in_epochs([epoch]))
         if response.is_from_another_epoch:  # that cluster has none of this client's writes
             return await self._transport.call(request)
         return response

@@ -146,8 +146,7 @@ class Lock(KeptAlive):
             RuntimeError: this object does not hold the lock.
             LockLostError: the lock was lost while it was held, and ``cancel_on_loss`` is set.
         """
-        if not self.locked():
-            raise RuntimeError(f"cannot release the lock {self.name!r}, which is not acquired")
+        self._check_releasable()
         await self.__aexit__(None, None, None)
 
     def locked(self) -> bool:
@@ -228,6 +227,10 @@ class Lock(KeptAlive):
         if not blocking:
             raise ArgumentError("cannot specify a timeout for a non-blocking call")
         return None if timeout == inf else checked_seconds("timeout", timeout, may_be_zero=True)
+
+    def _check_releasable(self) -> None:
+        if not self.locked():
+            raise RuntimeError(f"cannot release the lock {self.name!r}, which is not acquired")
 
     def _blocker(self) -> "Lock | None":
         """Return the lock object of this process that an acquisition would wait for, if any."""

@@ -117,8 +117,7 @@ class SyncLock(_RenewedBlock[Lock]):
             RuntimeError: this object does not hold the lock.
             LockLostError: the lock was lost while it was held, and ``cancel_on_loss`` is set.
         """
-        if not self.locked():
-            raise RuntimeError(f"cannot release the lock {self.name!r}, which is not acquired")
+        self._inner._check_releasable()  # noqa: SLF001
         self.__exit__(None, None, None)
 
     def locked(self) -> bool:

@@ -22,11 +22,6 @@ else:
     elapsed = partial(time.clock_gettime, _ALWAYS)
 
 
-def seconds_asleep() -> float:
-    """Return how long the machine has slept, plus an arbitrary constant."""
-    return elapsed() - monotonic()
-
-
 def lease_time(loop: asyncio.AbstractEventLoop) -> float:
     """Read the loop's clock as if it had kept running while the machine slept."""
-    return loop.time() + seconds_asleep()
+    return loop.time() + (elapsed() - monotonic())

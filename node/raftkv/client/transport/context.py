@@ -41,7 +41,7 @@ class Context:
         self.guard = Guard(origins, is_from_environment=is_from_environment)
         self.grants = Grants()
         #: For read-your-writes: the epoch of the latest response, and its highest revision seen.
-        self.position = (b"", 0)
+        self.position = ("", 0)
         self._revision_lock = native_lock()
         self._tls = tls
         self._identity = identity
@@ -71,7 +71,7 @@ class Context:
 
     def saw(self, response: Response) -> None:
         """Advance `position`. A new cluster may have a lower revision than its predecessor."""
-        epoch, revision = response.headers.get(b"x-raftkv-epoch"), response.revision
+        epoch, revision = response.epoch, response.revision
         if revision > self.position[1] or epoch != self.position[0]:
             with self._revision_lock:
                 known, highest = self.position

@@ -113,13 +113,24 @@ def set_probes(target: socket.socket, *, is_patient: bool) -> None:
         _set_option(target, name, value)
 
 
+def send_counters(target: socket.socket) -> tuple[int, int, int]:
+    """Return the segments in flight, the bytes acknowledged, and the bytes not yet sent.
+
+    Raises OSError if the kernel does not report them.
+    """
+    if sys.platform == "linux":
+        info = target.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+        if len(info) == _TCP_INFO.size:
+            in_flight, acknowledged, unsent = _TCP_INFO.unpack(info)
+            return in_flight, acknowledged, unsent
+    raise OSError("only a recent Linux has these counters")
+
+
 def upload_position(target: socket.socket) -> int | None:
     """Return how many bytes the peer has acknowledged, or None unless more are on their way."""
-    with suppress(OSError, ValueError, struct.error):
-        if sys.platform == "linux":
-            info = target.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
-            in_flight, acknowledged, unsent = _TCP_INFO.unpack(info)
-            return int(acknowledged) if in_flight or unsent else None
+    with suppress(OSError, ValueError):  # uvloop raises the latter for a closed socket
+        in_flight, acknowledged, unsent = send_counters(target)
+        return acknowledged if in_flight or unsent else None
     return None
 
 

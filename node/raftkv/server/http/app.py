@@ -32,13 +32,13 @@ from raftkv.server.api.settings import ApiSettings
 from raftkv.server.auth.audit import CLIENT_LEFT
 from raftkv.server.http.calls import LiveConnection, Request, Response, problem_response
 from raftkv.server.http.connection import (
-    BODY_STEP_BYTES,
     HEADER_BYTES_MAX,
     HEADERS_MAX,
     TARGET_BYTES_MAX,
     Connection,
     LimitedServer,
     body_timeout,
+    restarts_body_timeout,
 )
 from raftkv.server.http.routes import Api
 from raftkv.server.sockets import common_name
@@ -219,7 +219,7 @@ async def _read_body(request: web.BaseRequest, settings: ApiSettings, bytes_max:
             while part := await content.readany():
                 if len(parts) + len(part) > bytes_max:
                     raise _too_large(bytes_max)
-                if len(parts) % BODY_STEP_BYTES + len(part) >= BODY_STEP_BYTES:
+                if restarts_body_timeout(len(parts), len(part)):
                     now = asyncio.get_running_loop().time()
                     timeout.reschedule(now + settings.body_seconds_max)
                 parts += part

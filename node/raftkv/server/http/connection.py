@@ -28,7 +28,7 @@ _LOG: Final = logging.getLogger(__name__)
 # How much unparsed input is buffered for one connection.
 READ_BUFFER_BYTES: Final = 64 << 10
 # The time for a body starts again after each such part, so only a trickle times out.
-BODY_STEP_BYTES: Final = 64 << 10
+_BODY_STEP_BYTES: Final = 64 << 10
 
 # Limits on the request line and headers. The first two must differ, because aiohttp's error
 # identifies the exceeded limit only by its value. Percent-encoding makes a key up to 24 KiB long. A
@@ -339,10 +339,14 @@ class Connection(RequestHandler):
         self._header_deadline = self._loop.call_later(seconds, self.force_close)
 
 
+def restarts_body_timeout(received_bytes: int, new_bytes: int) -> bool:
+    return received_bytes % _BODY_STEP_BYTES + new_bytes >= _BODY_STEP_BYTES
+
+
 def body_timeout(settings: ApiSettings) -> ApiProblem:
     """Return the error for a body that did not arrive in time."""
     detail = (
-        f"the body was not complete, and less than {BODY_STEP_BYTES} more bytes of it arrived"
+        f"the body was not complete, and less than {_BODY_STEP_BYTES} more bytes of it arrived"
         f" within {settings.body_seconds_max:g} s"
     )
     return ApiProblem(BODY_TIMEOUT, detail)

@@ -17,10 +17,10 @@ from typing_extensions import override
 from raftkv.node.events import ReadResult, Result, Stale
 from raftkv.server.api.plain_clients import PlainClient
 from raftkv.server.http.connection import (
-    BODY_STEP_BYTES,
     READ_BUFFER_BYTES,
     LimitedServer,
     body_timeout,
+    restarts_body_timeout,
 )
 from raftkv.server.http.fast.exchange import Exchange, Exchanges, log_bug
 from raftkv.server.http.fast.headers import (
@@ -282,7 +282,7 @@ class FastConnection(asyncio.Protocol):
     def _process_body(self, data: bytes) -> None:
         missing = self._missing
         if len(data) < missing:
-            if len(self._body) % BODY_STEP_BYTES + len(data) >= BODY_STEP_BYTES:
+            if restarts_body_timeout(len(self._body), len(data)):
                 self._expect_within(self._server.settings.body_seconds_max)
             self._body += data
             self._missing = missing - len(data)
