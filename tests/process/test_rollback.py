@@ -5,17 +5,36 @@ import re
 import signal
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from itertools import count
 
+import aiohttp
 import pytest
 
 from raftkv.client import Client, RequestFailedError
-from raftkv.kv.commands import COMMAND_LEVEL
+from raftkv.kv.commands import COMMAND_LEVEL, LEVEL_3, SHORT_KEY_BYTES_MAX
 from tests.process.cluster import COMMAND, Cluster, wait_until
 from tests.process.test_rolling_upgrade import assert_same_state, released_cluster
 from tests.releases import LATEST_TO_FINALIZE, RELEASES
 
 pytestmark = pytest.mark.process
+
+
+@asynccontextmanager
+async def settled_cluster(release, directory, count=3):
+    """Start a cluster of ``release``, and wait until it has raised its command level."""
+    async with released_cluster(release, directory, count) as cluster:
+        if release.level >= LEVEL_3:  # earlier releases do not report it
+            await wait_for_state(cluster, "finalized")
+        elif release.level:
+            await wait_until("it accepts long keys", partial(accepts_long_keys, cluster), 60)
+        yield cluster
+
+
+async def accepts_long_keys(cluster):
+    url = f"{cluster.nodes[0].url}/v1/kv/{'k' * (SHORT_KEY_BYTES_MAX + 1)}"
+    async with aiohttp.request("PUT", url) as response:
+        return response.ok or None
 
 
 async def restart(cluster, node, command, *flags):
@@ -97,7 +116,7 @@ async def load(cluster):
     ids=str,
 )
 async def test_upgrade_hold_roll_back_upgrade_and_finalize_under_load(tmp_path, release):
-    async with released_cluster(release, tmp_path) as cluster, load(cluster):
+    async with settled_cluster(release, tmp_path) as cluster, load(cluster):
         released = cluster.nodes[0].command
         first, second, third = cluster.nodes
         await restart(cluster, third, COMMAND)
@@ -149,10 +168,9 @@ async def test_upgrade_hold_roll_back_upgrade_and_finalize_under_load(tmp_path, 
     "release", [each for each in RELEASES if each.level == COMMAND_LEVEL], ids=str
 )
 async def test_a_release_of_the_same_level_can_return_at_any_time(tmp_path, release):
-    async with released_cluster(release, tmp_path) as cluster, load(cluster):
+    async with settled_cluster(release, tmp_path) as cluster, load(cluster):
         released = cluster.nodes[0].command
         first, second, third = cluster.nodes
-        await wait_for_state(cluster, "finalized")
         await roll(cluster, COMMAND)
         await wait_for_state(cluster, "finalized")
         async with Client(cluster.urls, timeout_seconds=30) as client:
@@ -165,7 +183,7 @@ async def test_a_release_of_the_same_level_can_return_at_any_time(tmp_path, rele
 
 @pytest.mark.long
 async def test_an_upgrade_is_finalized_after_the_period_unless_it_is_held(tmp_path):
-    async with released_cluster(LATEST_TO_FINALIZE, tmp_path, count=1) as cluster:
+    async with settled_cluster(LATEST_TO_FINALIZE, tmp_path, count=1) as cluster:
         (node,) = cluster.nodes
         await restart(cluster, node, COMMAND)
         assert "held by `raftkv upgrade hold`" in await raftkv(node, "upgrade", "hold")
