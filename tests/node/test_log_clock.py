@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftkv.node.cluster.log_time import Delays, LogClock
+from raftkv.node.requests.log_time import Delays, LogClock
 
 
 def test_only_the_time_since_the_election_counts() -> None:

@@ -21,7 +21,7 @@ from raftkv.kv.commands import (
     join_batch,
 )
 from raftkv.kv.store import Store
-from raftkv.node.cluster.upkeep import IN_FLIGHT_MAX, Housekeeping, Upkeep
+from raftkv.node.requests.upkeep import IN_FLIGHT_MAX, Housekeeping, Upkeep
 from raftkv.node.settings import NodeSettings
 from raftkv.node.space.retention import Retention
 from raftkv.raft import Entry, EntryType

@@ -2,7 +2,8 @@
 
 import pytest
 
-from raftkv.node.space.verdict import Chore, Level, Pressure, Usage, Volume, verdict_of, volume_of
+from raftkv.node.messages import Chore, Level, Pressure, Volume
+from raftkv.node.space.verdict import Usage, verdict_of, volume_of
 from raftkv.raft import ConfState, Member
 
 CONF = ConfState(

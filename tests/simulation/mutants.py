@@ -23,7 +23,6 @@ from raftkv.kv.outcomes import Applied, EtcdRefused, LockGrant, Replayed, StaleW
 from raftkv.kv.records import META_KEY, PAUSED_KEY, current_rev_key, decode_meta, encode_meta
 from raftkv.kv.slice import Slice, WriteBuffer
 from raftkv.kv.store import _IN_ONE_STEP, AppliedEntry, Store
-from raftkv.node.cluster.log_time import LogClock
 from raftkv.node.cluster.versions import Versions
 from raftkv.node.events import DiskDone
 from raftkv.node.messages import ConfigChanged
@@ -33,6 +32,7 @@ from raftkv.node.replica.opening import Core
 from raftkv.node.requests import reads
 from raftkv.node.requests.admin import AdminRequests, _AdminRequest
 from raftkv.node.requests.authorization import UserTracker
+from raftkv.node.requests.log_time import LogClock
 from raftkv.node.requests.pending import Origin
 from raftkv.node.requests.reads import Reads
 from raftkv.node.requests.writes import Writes

@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftkv.node import status
-from raftkv.node.cluster.log_time import LogClock
+from raftkv.node.requests.log_time import LogClock
 from raftkv.node.snapshots.lifecycle import Snapshots
 from raftkv.node.space.retention import Retention
 from raftkv.raft import RawNode

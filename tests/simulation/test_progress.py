@@ -6,9 +6,9 @@ from unittest.mock import patch
 import pytest
 
 from raftkv.kv.commands import KeepLeaseAlive, Sweep
-from raftkv.node.cluster.log_time import Delays
-from raftkv.node.cluster.upkeep import Upkeep
+from raftkv.node.requests.log_time import Delays
 from raftkv.node.requests.pending import NO_LEADER
+from raftkv.node.requests.upkeep import Upkeep
 from raftkv.node.requests.writes import Writes
 from raftkv.node.snapshots.lifecycle import Snapshots
 from raftkv.node.space import quota, retention

@@ -4,7 +4,7 @@ from unittest.mock import patch
 
 import pytest
 
-from raftkv.node.replica.applying import Applying
+from raftkv.node.applying import Applying
 from raftkv.server.api.hub import Hub
 from tests.simulation.mutants import assert_broken
 from tests.simulation.run import SHORT, run, run_until_reached

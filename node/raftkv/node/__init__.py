@@ -67,6 +67,21 @@ follows upgrades (`versions`), and renews the verdicts on space and health (`sup
 members exchange in their `reports`. Long work, such as a snapshot, is done in a disk task or in
 short steps. The effect `Continue` asks the host for the next turn, even if no event arrives.
 
+THE LAYERS
+
+Each imports only those below it, which `make lint` checks.
+
+    status      what the node reports about itself
+    node        the turn
+    supervisor  acts on the verdicts on space and health
+    applying    when committed entries are applied
+    requests/   reads, writes and admin requests, until they have a response
+    space/      the quota and the volume
+    snapshots/  taking them, and catching a follower up
+    cluster/    joining, reports, health and upgrades
+    replica/    the log and the store: opening, disk tasks, verifying
+    events, messages, settings and other plain values
+
 WHAT THE NODE DELIBERATELY DOES NOT DO
 
 - It does not slow the majority down for a minority. The cost: a slow or full member fails, and the

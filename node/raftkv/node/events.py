@@ -5,6 +5,7 @@ driver (`raftkv.server.driver`) turns sockets, timers and disk completions into 
 the effects. The simulation does the same in virtual time.
 """
 
+from collections.abc import Callable
 from enum import IntEnum
 from typing import Any, Generic, TypeVar
 
@@ -18,7 +19,6 @@ from raftkv.kv.prefetch import Fetch, Residency, Urgency
 from raftkv.kv.ranges import GetEach, Page, Range
 from raftkv.kv.users import Users
 from raftkv.node.messages import Channel, ConfigChanged, Failure, PeerFrame, RequestId, Transferred
-from raftkv.node.requests.authorization import Authorize
 from raftkv.raft.configuration import ConfigChange
 from raftkv.raft.messages import Index, Member, NodeId
 from raftkv.storage.disk import DiskError, DiskOps, DiskResult, Lane
@@ -130,6 +130,9 @@ class ReadTxn(msgspec.Struct, frozen=True):
 #: Queries that read at a revision. Leases and locks have only a current state.
 VersionedQuery = Get | GetEach | Range | ChangesAfter | LastChange
 Query = VersionedQuery | ReadTxn | listing.Query
+
+#: A callback that returns why a request is denied, or None if it is allowed. It must not raise.
+Authorize = Callable[[Users], Failure | None]
 
 Result_co = TypeVar("Result_co", covariant=True)
 

@@ -9,7 +9,6 @@ from typing import Final
 
 import msgspec
 
-from raftkv.node.space.verdict import Verdict, Volume
 from raftkv.raft.messages import Index, Message, NodeId, Term
 from raftkv.storage.snapshots import SnapshotInfo
 from raftkv.storage.upgrade_files import Progress
@@ -131,6 +130,52 @@ class UpgradeReport(msgspec.Struct, frozen=True, array_like=True):
 
     progress: Progress
     remaining_seconds: float | None  # of its waiting period; None if it holds the upgrade
+
+
+class Pressure(IntEnum):
+    """How little space a volume has left: see the table in `raftkv.node.space.verdict`."""
+
+    NONE = 0
+    TIGHT = 1
+    SHORT = 2
+    FULL = 3
+
+
+class Chore(IntEnum):
+    """The state of a member's next snapshot or rewrite."""
+
+    NONE = 0
+    DUE = 1
+    RUNNING = 2
+
+
+class Level(IntEnum):
+    """What happens to the writes that need space: see the same module."""
+
+    OPEN = 0
+    WAITING = 1
+    REFUSED = 2
+
+
+class Volume(msgspec.Struct, frozen=True, array_like=True):
+    """What a member reports about its volume. The default says that nothing is near a limit."""
+
+    pressure: Pressure = Pressure.NONE
+    capacity_bytes: int | None = None  # the logical size that it can hold, if that is near
+    chore: Chore = Chore.NONE
+
+    def holds(self, logical_bytes: int) -> bool:
+        fits = self.capacity_bytes is None or logical_bytes <= self.capacity_bytes
+        return fits and self.pressure < Pressure.SHORT
+
+
+class Verdict(msgspec.Struct, frozen=True, array_like=True):
+    level: Level
+    limit_bytes: int  # the largest `Store.logical_bytes` that a write may cause
+    code: str  # the `ProblemCode` of that limit
+    reason: str  # what a refused client is told
+    members: tuple[NodeId, ...] = ()  # those whose volumes set the limit
+    is_freeing_space: bool = False  # whether a snapshot or a rewrite may raise it
 
 
 class Condition(msgspec.Struct, frozen=True, array_like=True):

@@ -24,10 +24,10 @@ from raftkv.kv.listing import find_lock
 from raftkv.kv.store import Store, StoreError
 from raftkv.kv.users import Users
 from raftkv.node import events
+from raftkv.node.applying import Applying
 from raftkv.node.cluster.bootstrap import Joining
 from raftkv.node.cluster.outbox import CommitNotices, Outbox, RoundTrips
 from raftkv.node.cluster.reports import Reports
-from raftkv.node.cluster.supervisor import Supervisor
 from raftkv.node.cluster.versions import Versions
 from raftkv.node.events import (
     Advanced,
@@ -59,7 +59,6 @@ from raftkv.node.messages import (
     SpaceTurn,
     StateHash,
 )
-from raftkv.node.replica.applying import Applying
 from raftkv.node.replica.disk_tasks import DiskTasks, WalWrites
 from raftkv.node.replica.hash_check import HashCheck
 from raftkv.node.replica.opening import Core, open_store
@@ -73,6 +72,7 @@ from raftkv.node.settings import NodeSettings
 from raftkv.node.snapshots.lifecycle import Snapshots
 from raftkv.node.space.housekeeping import Space
 from raftkv.node.space.reclaiming import Reclaiming
+from raftkv.node.supervisor import Supervisor
 from raftkv.node.tuning import IDLE_SECONDS, SLOW_TICK_SECONDS
 from raftkv.node.waits import Wait
 from raftkv.raft import (

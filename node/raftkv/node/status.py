@@ -7,9 +7,9 @@ from functools import partial
 import msgspec
 
 from raftkv.node.cluster.reports import MemberReport, RoleChange, role_of
+from raftkv.node.messages import Level, Pressure
 from raftkv.node.node import Node
 from raftkv.node.problems import NodeProblem, ProblemCode, Severity
-from raftkv.node.space.verdict import Level, Pressure
 from raftkv.raft import ConfState, Member, NodeId, Role
 
 

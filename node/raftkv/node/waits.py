@@ -1,7 +1,7 @@
 """Why writes wait. A write passes two gates, and each returns one of these reasons, or None.
 
 The first is before the log (`raftkv.node.requests.writes`), and the second before the store
-(`raftkv.node.replica.applying`). The node adds up the time by gate and reason, for its metrics.
+(`raftkv.node.applying`). The node adds up the time by gate and reason, for its metrics.
 """
 
 from enum import StrEnum

@@ -27,6 +27,7 @@ from raftkv.lmdb_store.page_cache import PageCache
 from raftkv.node.cluster.versions import UpgradeStatus
 from raftkv.node.events import (
     Advanced,
+    Authorize,
     CancelRequest,
     CommitTimerExpired,
     ConfigChangeRequest,
@@ -57,11 +58,9 @@ from raftkv.node.events import (
     UsersKnown,
     WriteRequest,
 )
-from raftkv.node.messages import Failure, FailureCode, RequestId
+from raftkv.node.messages import Failure, FailureCode, Level, RequestId
 from raftkv.node.node import Node
 from raftkv.node.problems import NodeProblem
-from raftkv.node.requests.authorization import Authorize
-from raftkv.node.space.verdict import Level
 from raftkv.node.status import (
     ClusterStatus,
     Status,

@@ -1,1 +1,1 @@
-"""What members do together besides consensus: joining, reporting, upgrading and keeping time."""
+"""What members do together besides consensus: joining, reporting and upgrading."""

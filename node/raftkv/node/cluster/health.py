@@ -19,9 +19,9 @@ from math import inf
 from typing import Final
 
 from raftkv.node.cluster.reports import Reports
+from raftkv.node.messages import Pressure
 from raftkv.node.problems import NodeProblem, ProblemCode, Severity
 from raftkv.node.replica.opening import Core
-from raftkv.node.space.verdict import Pressure
 from raftkv.node.tuning import (
     HAND_OVER_SECONDS,
     RETRY_SECONDS,

@@ -21,15 +21,17 @@ from raftkv.kv.commands import COMMAND_LEVEL
 from raftkv.kv.store import Store
 from raftkv.node.messages import (
     ALL_IS_WELL,
+    Chore,
     Condition,
     PeerMessage,
+    Pressure,
     Report,
     ReportRequest,
     SpaceReport,
     SpaceTurn,
     UpgradeReport,
+    Volume,
 )
-from raftkv.node.space.verdict import Chore, Pressure, Volume
 from raftkv.node.tuning import REPORT_SECONDS, SLOW_TICK_SECONDS, STALE_SECONDS
 from raftkv.raft import NodeId, RawNode, Role
 from raftkv.raft.messages import Index, Term

@@ -1,1 +1,1 @@
-"""This member's copy of the data: opening it, applying entries to it, and verifying it."""
+"""This member's copy of the data: opening it, its disk tasks, and verifying it."""

@@ -1,1 +1,1 @@
-"""Tracks each client request from its arrival until it has a response."""
+"""Tracks each request until it has a response, and adds the commands of the leader itself."""

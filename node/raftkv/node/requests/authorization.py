@@ -13,18 +13,15 @@ therefore carries an `Authorize` callback, which the node calls where the reques
 Nothing is added to the log, so replicas of every version apply the same entries in the same way.
 """
 
-from collections.abc import Callable
 from typing import Final
 
 from raftkv.kv.commands import changes_users
 from raftkv.kv.store import Store
 from raftkv.kv.users import NO_USERS, Users
+from raftkv.node.events import Authorize
 from raftkv.node.messages import Failure
 from raftkv.raft import EntryType, RawNode, Role
 from raftkv.raft.messages import EntryId, Term
-
-#: A callback that returns why a request is denied, or None if it is allowed. It must not raise.
-Authorize = Callable[[Users], Failure | None]
 
 #: The user table revision of requests from older versions, which send none. These are accepted.
 UNKNOWN_REVISION: Final = 0

@@ -20,9 +20,9 @@ import msgspec
 from raftkv.kv.commands import EFFORT_MAX, effort_of
 from raftkv.kv.users import Users
 from raftkv.node.cluster.outbox import split
-from raftkv.node.events import Result
+from raftkv.node.events import Authorize, Result
 from raftkv.node.messages import Failure, FailureCode, ForwardReplies, RequestId
-from raftkv.node.requests.authorization import UNKNOWN_REVISION, Authorize
+from raftkv.node.requests.authorization import UNKNOWN_REVISION
 from raftkv.raft.messages import EntryId, Index, NodeId, Term
 
 _Reply = tuple[RequestId, bytes | int | None]

@@ -28,7 +28,6 @@ from raftkv.kv.commands import (
 from raftkv.kv.outcomes import Replayed, SessionRequired, StaleWrite, decode_outcome, encode_outcome
 from raftkv.kv.store import AppliedEntry, Store
 from raftkv.kv.users import NO_USERS
-from raftkv.node.cluster.upkeep import NO_HOUSEKEEPING, Upkeep
 from raftkv.node.events import LockRequest, Result, WriteRequest
 from raftkv.node.messages import (
     Failure,
@@ -49,6 +48,7 @@ from raftkv.node.requests.pending import (
     ReplyBuffer,
 )
 from raftkv.node.requests.throttle import Throttle
+from raftkv.node.requests.upkeep import NO_HOUSEKEEPING, Upkeep
 from raftkv.node.settings import NodeSettings
 from raftkv.node.space.quota import Quota, bare_release
 from raftkv.node.space.verdict import UNSPECIFIED

@@ -17,14 +17,14 @@ from typing import Final
 from msgspec.structs import replace
 
 from raftkv.node.events import Defragmented, DefragmentRequest, Result, VolumeMeasured
-from raftkv.node.messages import Condition, Failure, FailureCode, RequestId
+from raftkv.node.messages import Chore, Condition, Failure, FailureCode, Pressure, RequestId, Volume
 from raftkv.node.replica.opening import Core
 from raftkv.node.settings import NodeSettings
 from raftkv.node.snapshots.lifecycle import Snapshots
 from raftkv.node.space import budget
 from raftkv.node.space.reclaiming import Reclaiming
 from raftkv.node.space.retention import NEARLY_FULL_SHARE
-from raftkv.node.space.verdict import Chore, Pressure, Usage, Volume, volume_of
+from raftkv.node.space.verdict import Usage, volume_of
 from raftkv.node.tuning import REQUEST_SECONDS, RETRY_SECONDS
 from raftkv.raft import NodeId
 

@@ -15,11 +15,11 @@ from typing import Final
 from raftkv.kv import commands, idempotency, slots
 from raftkv.kv.engine import Table
 from raftkv.kv.store import Store
-from raftkv.node.messages import FailureCode
+from raftkv.node.messages import FailureCode, Level, Verdict, Volume
 from raftkv.node.problems import ProblemCode
 from raftkv.node.settings import NodeSettings
 from raftkv.node.space.retention import Retention
-from raftkv.node.space.verdict import Level, Usage, Verdict, Volume, capacity_of, verdict_of
+from raftkv.node.space.verdict import Usage, capacity_of, verdict_of
 from raftkv.raft import ConfState, NodeId
 from raftkv.raft.configuration import Quorum
 

@@ -22,57 +22,13 @@ space, FULL members keep taking entries.
 """
 
 from collections.abc import Mapping
-from enum import IntEnum
 from typing import Final, NamedTuple
 
-import msgspec
-
+from raftkv.node.messages import Level, Pressure, Verdict, Volume
 from raftkv.node.problems import ProblemCode
 from raftkv.node.tuning import UNHEALTHY_SECONDS
 from raftkv.raft import ConfState, NodeId
 from raftkv.raft.configuration import Quorum
-
-
-class Pressure(IntEnum):
-    NONE = 0
-    TIGHT = 1
-    SHORT = 2
-    FULL = 3
-
-
-class Chore(IntEnum):
-    """The state of a member's next snapshot or rewrite."""
-
-    NONE = 0
-    DUE = 1
-    RUNNING = 2
-
-
-class Level(IntEnum):
-    OPEN = 0
-    WAITING = 1
-    REFUSED = 2
-
-
-class Volume(msgspec.Struct, frozen=True, array_like=True):
-    """What a member reports about its volume. The default says that nothing is near a limit."""
-
-    pressure: Pressure = Pressure.NONE
-    capacity_bytes: int | None = None  # the logical size that it can hold, if that is near
-    chore: Chore = Chore.NONE
-
-    def holds(self, logical_bytes: int) -> bool:
-        fits = self.capacity_bytes is None or logical_bytes <= self.capacity_bytes
-        return fits and self.pressure < Pressure.SHORT
-
-
-class Verdict(msgspec.Struct, frozen=True, array_like=True):
-    level: Level
-    limit_bytes: int  # the largest `Store.logical_bytes` that a write may cause
-    code: str  # the `ProblemCode` of that limit
-    reason: str  # what a refused client is told
-    members: tuple[NodeId, ...] = ()  # those whose volumes set the limit
-    is_freeing_space: bool = False  # whether a snapshot or a rewrite may raise it
 
 
 class Usage(NamedTuple):

@@ -20,8 +20,8 @@ from raftkv.kv import commands
 from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.kv.ranges import end_of_prefix
 from raftkv.kv.users import Users
+from raftkv.node.events import Authorize
 from raftkv.node.messages import Failure, FailureCode
-from raftkv.node.requests.authorization import Authorize
 from raftkv.server.api.problems import FORBIDDEN, UNAUTHENTICATED, ApiProblem, Refused
 
 

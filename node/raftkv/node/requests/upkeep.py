@@ -15,7 +15,7 @@ import msgspec
 
 from raftkv.kv.commands import Compact, EnableEtcd, LeaderCommand, RaiseLevel, Stamp, encode_command
 from raftkv.kv.store import Store
-from raftkv.node.cluster.log_time import Delays, LogClock
+from raftkv.node.requests.log_time import Delays, LogClock
 from raftkv.node.settings import NodeSettings
 from raftkv.node.space.retention import Retention
 from raftkv.raft import RawNode

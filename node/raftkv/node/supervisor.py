@@ -12,17 +12,17 @@ heartbeats, and replication resumes by itself once the member responds to an App
 
 from math import inf
 
+from raftkv.node.applying import Applying
 from raftkv.node.cluster.health import Health
 from raftkv.node.cluster.reports import Reports
-from raftkv.node.messages import ALL_IS_WELL, Condition
-from raftkv.node.replica.applying import Applying
+from raftkv.node.messages import ALL_IS_WELL, Condition, Level, Pressure, Volume
 from raftkv.node.replica.opening import Core
 from raftkv.node.settings import NodeSettings
 from raftkv.node.snapshots.lifecycle import Snapshots
 from raftkv.node.space.budget import COMMIT_BYTES
 from raftkv.node.space.housekeeping import Space
 from raftkv.node.space.quota import Quota
-from raftkv.node.space.verdict import Level, Pressure, Volume, capacity_of
+from raftkv.node.space.verdict import capacity_of
 from raftkv.node.tuning import REPORT_SECONDS
 from raftkv.raft import NodeId, RawNode, Role
 

@@ -35,7 +35,7 @@ class Applying:
         self._writes = writes
         self.waiting: list[Entry] = []  # handed out by the core
         self._goal = 0  # apply without deferring until this index is reached
-        #: Whether the volume has no space for the store to grow (`cluster.supervisor`).
+        #: Whether the volume has no space for the store to grow (`raftkv.node.supervisor`).
         self.is_held = False
         #: Whether this node has watchers.
         self.is_watched = False
