@@ -3,7 +3,7 @@
 usage: python cost_node.py SHARED_FILE NUMBER ARGUMENTS...
 
 The shared file holds doubles: the time (0 while the clock runs freely), and each node's count. This
-script uses only modules that exist since 0.2.0, so that it works with every commit from there on.
+script works with every commit from 0.2.0 on.
 """
 
 import mmap
@@ -14,6 +14,14 @@ from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
 from types import FrameType
+from typing import Any
+
+
+def _module(name: str, name_until_0_4: str) -> Any:
+    try:
+        return import_module(f"raftkv.server.{name}")
+    except ImportError:
+        return import_module(f"raftkv.server.{name_until_0_4}")
 
 
 def main() -> None:
@@ -30,11 +38,16 @@ def main() -> None:
 
     time.monotonic = time.perf_counter = clock
     sys.modules["uvloop"] = None  # type: ignore[assignment]  # its timers ignore this clock
-    import_module("raftkv.server.process")  # before the counter, which would slow the imports down
+    import_module(
+        "raftkv.server.process.lifecycle"
+    )  # before the counter, which would slow the imports down
     # With a stopped clock, the event loop would appear to hang.
-    import_module("raftkv.server.watchdog").Watchdog._run = lambda _: None  # noqa: SLF001
+    # Import the server before the counter starts, which would slow the imports down.
+    _module("process.lifecycle", "process")
+    # With a stopped clock, the event loop would appear to hang.
+    _module("process.watchdog", "watchdog").Watchdog._run = lambda _: None  # noqa: SLF001
     with suppress(ImportError):  # this thread waits in real time, so its turns would be noise
-        import_module("raftkv.server.volume")._MEASURE_SECONDS = 3600  # type: ignore[attr-defined]  # noqa: SLF001
+        _module("driver.volume", "volume")._MEASURE_SECONDS = 3600  # noqa: SLF001
     sys.setprofile(count)
     runpy.run_module("raftkv", run_name="__main__")
 

@@ -11,9 +11,9 @@ from click.testing import CliRunner, Result
 from raftkv.cli import node_command as module
 from raftkv.cli.main import main
 from raftkv.cli.node_command import node_command
-from raftkv.server.addresses import Address
-from raftkv.server.process import StartError
-from raftkv.server.settings import ALIASES, Flags, ServerSettings
+from raftkv.server.config.settings import ALIASES, Flags, ServerSettings
+from raftkv.server.net.addresses import Address
+from raftkv.server.process.lifecycle import StartError
 
 
 class Ran:

@@ -29,9 +29,9 @@ from click.testing import CliRunner
 from raftkv.cli.main import main
 from raftkv.kv.prefetch import Urgency
 from raftkv.lmdb_store import page_cache
-from raftkv.server.logs import LogContext
-from raftkv.server.process import NodeProcess
-from raftkv.server.settings import Flags, resolve
+from raftkv.server.config.settings import Flags, resolve
+from raftkv.server.process.lifecycle import NodeProcess
+from raftkv.server.process.logs import LogContext
 from raftkv.storage.layout import WAL
 from tests.client.fault_relay import FaultRelay
 from tests.process.ports import free_port

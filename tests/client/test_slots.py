@@ -138,7 +138,7 @@ def limited_node(monkeypatch):
     def create(settings, *rest):
         return Node(replace(settings, once_count_max=4), *rest)
 
-    monkeypatch.setattr("raftkv.server.process.Node", create)
+    monkeypatch.setattr("raftkv.server.process.lifecycle.Node", create)
     with real_node() as node:
         yield finalized(node)
 

@@ -27,8 +27,8 @@ from time import monotonic
 import pytest
 
 from raftkv.node.space.budget import default_quota_bytes
+from raftkv.server.driver.volume import volume_bytes
 from raftkv.server.etcd import rpc_pb2 as rpc
-from raftkv.server.volume import volume_bytes
 from tests.endurance.members import MIB, PATIENCE_SECONDS, Members, NoSpaceError, running_members
 from tests.endurance.observers import LEASE_DELAY_SECONDS_MAX, Observers, Usage, prefix
 from tests.process.cluster import wait_until

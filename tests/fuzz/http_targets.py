@@ -7,11 +7,11 @@ from typing import Any, Final, cast
 from multidict import CIMultiDict
 
 from raftkv.server.api.service import Service
-from raftkv.server.api.settings import ApiSettings
-from raftkv.server.api_server import create_server
-from raftkv.server.http.calls import Listener, Request
+from raftkv.server.api.settings import ApiSettings, Listener
 from raftkv.server.http.routes import ROUTES, Api
+from raftkv.server.listener import create_server
 from raftkv.server.metrics import Metrics
+from raftkv.server.web.calls import Request
 from tests.fuzz.support import Sink, Taken, must
 from tests.server.http.fake_driver import FakeDriver
 

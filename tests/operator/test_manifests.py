@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import yaml
 
-from raftkv.server.settings import Flags, resolve
+from raftkv.server.config.settings import Flags, resolve
 from raftkv_operator.model.cluster import parse_cluster
 from raftkv_operator.model.crd import build_crd, field_validations
 from raftkv_operator.model.spec import Spec

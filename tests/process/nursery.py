@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 import raftkv.cli.main
-import raftkv.server.process  # noqa: F401 - preloaded for the nodes
+import raftkv.server.process.lifecycle  # noqa: F401 - preloaded for the nodes
 from raftkv.__main__ import main
 
 _NUMBER = struct.Struct("<i")

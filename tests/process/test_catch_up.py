@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.long, pytest.mark.process]
 SHORT_MEMORY = """
 from raftkv.__main__ import main
 from raftkv.node.snapshots.lifecycle import Snapshots
-from raftkv.server import settings
+from raftkv.server.config import settings
 settings.log_bytes_max = lambda _: 64 << 10
 install = Snapshots.install
 Snapshots.install = lambda *args: (print("INSTALLING", flush=True), install(*args))

@@ -13,8 +13,9 @@ import pytest
 from multidict import CIMultiDictProxy
 from yarl import URL
 
-from raftkv.server.http.calls import Listener, Route
+from raftkv.server.api.settings import Listener
 from raftkv.server.http.routes import ROUTES, match_route
+from raftkv.server.web.calls import Route
 from tests.addresses import REFUSED
 from tests.process.cluster import Cluster, wait_until
 

@@ -16,7 +16,7 @@ import pytest
 
 from raftkv.kv.engine import Table
 from raftkv.lmdb_store.environment import Files, LmdbEngineFactory
-from raftkv.server.volume import VolumeMonitor
+from raftkv.server.driver.volume import VolumeMonitor
 from tests.process.cluster import Cluster, NodeProcess, wait_until
 from tests.process.judge import check_history
 from tests.process.load import Load

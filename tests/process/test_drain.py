@@ -16,7 +16,7 @@ from tests.process.ports import free_port
 pytestmark = pytest.mark.process
 
 # No wait in these tests lasts as long as this drain, the limit of any drain, or this election
-# timeout. `tests/server/test_drain.py` checks the duration of each phase in virtual time.
+# timeout. `tests/server/process/test_drain.py` checks the duration of each phase in virtual time.
 WAIT_SECONDS = 30.0
 LONG_DRAIN = ("--drain-seconds", "40")
 NO_ELECTIONS = ("--election-ms", "60000")

@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.long, pytest.mark.process]
 WITH_TERMINATION_LOG = """
 import pathlib
 from raftkv.__main__ import main
-from raftkv.server import exit_reason
+from raftkv.server.process import exit_reason
 exit_reason.TERMINATION_LOG = pathlib.Path("termination-log")
 main()
 """

@@ -19,10 +19,10 @@ from click.testing import CliRunner
 
 from raftkv.cli import node_command
 from raftkv.cli.main import main
-from raftkv.server.api.problems import Refused
+from raftkv.server.config.settings import Flags, ServerSettings, SettingsError, resolve
 from raftkv.server.metrics import Metrics
-from raftkv.server.security import Security, SecurityError
-from raftkv.server.settings import Flags, ServerSettings, SettingsError, resolve
+from raftkv.server.problems import Refused
+from raftkv.server.process.security import Security, SecurityError
 from raftkv.server.tls.certificates import write_ca
 from raftkv.server.tls.contexts import LiveContext, TlsMode
 from tests.certificates import DatedCertificate

@@ -4,10 +4,10 @@ import time
 from pathlib import Path
 
 from raftkv.node.problems import ProblemCode
-from raftkv.server.exit_reason import ExitReason
+from raftkv.server.config.settings import Flags, resolve
 from raftkv.server.metrics import Metrics
-from raftkv.server.security import Security
-from raftkv.server.settings import Flags, resolve
+from raftkv.server.process.exit_reason import ExitReason
+from raftkv.server.process.security import Security
 from raftkv.server.tls.certificates import read_ca, write_ca
 
 

@@ -22,8 +22,8 @@ from raftkv.kv.commands import LEVEL_4, Append, Once, encode_command
 from raftkv.kv.outcomes import Replayed, SessionRequired, StaleWrite, Written
 from raftkv.node.events import WriteRequest
 from raftkv.node.messages import Failure
-from raftkv.server.api.problems import problem_of, problem_of_session
-from raftkv.server.http.calls import problem_response
+from raftkv.server.http.responses import problem_response
+from raftkv.server.problems import problem_of, problem_of_session
 
 KEY = b"slots/words"
 SESSION_MS = 3000

@@ -92,7 +92,7 @@ class LocalNode:
         """Stop the process cleanly, without waiting for load balancers."""
         if self.process is None or self.has_exited:
             return
-        # The second signal skips the drain (`raftkv.server.drain`).
+        # The second signal skips the drain (`raftkv.server.process.drain`).
         for number in (signal.SIGTERM, signal.SIGINT):
             self.process.send_signal(number)
         try:

@@ -1,7 +1,7 @@
 """`raftkv node`: run one node in the foreground.
 
 A setting comes from its flag, its environment variable, the configuration file or its default, in
-that order. `raftkv.server.settings` validates the result.
+that order. `raftkv.server.config.settings` validates the result.
 """
 
 import os
@@ -20,17 +20,14 @@ from typing_extensions import override
 from raftkv.cli.quantity_types import Quantity
 from raftkv.server.api.settings import TXN_OPS_DEFAULT
 from raftkv.server.auth.audit import AUDIT_LEVELS
-from raftkv.server.config_file import (
+from raftkv.server.config.file import (
     FILE_BYTES_MAX,
     ConfigError,
     Value,
     parse_config,
     write_config,
 )
-from raftkv.server.exit_reason import ExitReason, report_exit
-from raftkv.server.logs import FORMATS, LEVELS
-from raftkv.server.process import StartError, run
-from raftkv.server.settings import (
+from raftkv.server.config.settings import (
     ALIASES,
     DRAIN_SECONDS_DEFAULT,
     ELECTION_MS_DEFAULT,
@@ -43,6 +40,9 @@ from raftkv.server.settings import (
     SettingsError,
     resolve,
 )
+from raftkv.server.process.exit_reason import ExitReason, report_exit
+from raftkv.server.process.lifecycle import StartError, run
+from raftkv.server.process.logs import FORMATS, LEVELS
 from raftkv.text_files import decode_text
 
 # The key in `click.Context.meta` for the location of each configuration entry.

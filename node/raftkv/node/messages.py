@@ -20,7 +20,7 @@ RequestId = int  # chosen by the driver, unique within the process
 
 
 class FailureCode(IntEnum):
-    """Why a request failed. `raftkv.server.api.problems` maps these to HTTP errors."""
+    """Why a request failed. `raftkv.server.problems` maps these to HTTP errors."""
 
     NO_LEADER = 1  # not committed; no leader was reachable before the deadline
     UNKNOWN = 2  # the write may have reached the log and may or may not take effect

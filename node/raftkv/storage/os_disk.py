@@ -1,6 +1,6 @@
 """The real disk: runs operations on the files of one data directory.
 
-This is the only storage module that makes system calls. `raftkv.server.disk_lanes` calls it from
+This is the only storage module that makes system calls. `raftkv.server.driver` calls it from
 threads, one submission at a time. Blocking system calls release the GIL, so the event loop keeps
 running.
 

@@ -86,7 +86,7 @@ def launcher() -> Launcher:
 def serve() -> None:
     """Run the helper process."""
     import raftkv.cli.main  # noqa: PLC0415 - preloaded here, but not in the test process
-    import raftkv.server.process  # noqa: F401, PLC0415
+    import raftkv.server.process.lifecycle  # noqa: F401, PLC0415
     from raftkv.__main__ import main  # noqa: PLC0415
 
     gc.freeze()  # otherwise garbage collection in a node would copy the shared pages

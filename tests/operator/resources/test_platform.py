@@ -9,7 +9,7 @@ import yaml
 from msgspec import structs
 
 from raftkv.server.auth.access_file import parse_access
-from raftkv.server.settings import Flags, resolve
+from raftkv.server.config.settings import Flags, resolve
 from raftkv_operator.model.crd import schema_of
 from raftkv_operator.model.spec import NodeSettings
 from raftkv_operator.resources import access_config_map, backup_job, client_service, config_map

@@ -12,7 +12,7 @@ import pytest
 import yaml
 from msgspec import structs
 
-from raftkv.server.settings import Flags, resolve
+from raftkv.server.config.settings import Flags, resolve
 from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.objects import JsonObject, key_of
 from raftkv_operator.model.observed import TokenKeys

@@ -7,9 +7,9 @@ import pytest
 
 from raftkv.node.events import Consistency
 from raftkv.node.messages import Failure, FailureCode
-from raftkv.server import removal
 from raftkv.server.api.settings import ApiSettings
 from raftkv.server.etcd import gateway
+from raftkv.server.process import removal
 from tests.server.etcd.client import RpcError, connected, etcd
 from tests.server.etcd.test_gateway import post
 from tests.server.etcd.test_watch import Watching

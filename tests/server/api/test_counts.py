@@ -16,7 +16,7 @@ from raftkv.kv.commands import (
     encode_command,
 )
 from raftkv.kv.ranges import Range, read_range
-from raftkv.server.api.problems import DEADLINE, Refused
+from raftkv.server.problems import DEADLINE, Refused
 from tests.server.api.test_watches import service_of
 from tests.server.http.fake_driver import FakeDriver
 

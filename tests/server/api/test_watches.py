@@ -29,12 +29,12 @@ from raftkv.server.api import feeds, watches
 from raftkv.server.api import hub as hubs
 from raftkv.server.api.feeds import EncodedEvent, Subscription
 from raftkv.server.api.service import Service
-from raftkv.server.api.settings import ApiSettings
+from raftkv.server.api.settings import ApiSettings, Listener
 from raftkv.server.api.watches import Backlog, StreamedWatch
-from raftkv.server.http.calls import Listener, Request
 from raftkv.server.http.events import encoder_of
 from raftkv.server.http.routes import Api
 from raftkv.server.metrics import Metrics
+from raftkv.server.web.calls import Request
 from tests.server.http.fake_driver import FakeDriver
 from tests.server.http.harness import until
 

@@ -10,7 +10,7 @@ from raftkv.server.auth.access_file import AccessRules
 from raftkv.server.auth.callers import Callers
 from raftkv.server.auth.tokens import Tokens
 from raftkv.server.auth.users import check_password, grants_of, issue_token
-from raftkv.server.settings import Flags, SettingsError, resolve
+from raftkv.server.config.settings import Flags, SettingsError, resolve
 from tests.server.auth.test_every_call import PROOF, USER
 
 USERS = Users(2, True, {"ann": USER})

@@ -27,6 +27,7 @@ from raftkv.kv.commands import (
     encode_command,
 )
 from raftkv.kv.users import Permission, User
+from raftkv.server.api.settings import ADMIN, CLIENT, Listener
 from raftkv.server.auth.access import AccessRole, Grant
 from raftkv.server.auth.access_file import AccessRules, Step
 from raftkv.server.auth.tokens import Tokens
@@ -34,7 +35,6 @@ from raftkv.server.auth.users import check_password, issue_token, with_bcrypt_ha
 from raftkv.server.etcd.messages import lease_from_wire
 from raftkv.server.etcd.methods import RPCS
 from raftkv.server.grpc.call import Code
-from raftkv.server.http.calls import ADMIN, CLIENT, Listener
 from raftkv.server.http.routes import ROUTES
 from tests.server.auth import test_service_accounts as accounts
 from tests.server.etcd.client import RpcError, connected

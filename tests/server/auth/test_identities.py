@@ -9,14 +9,14 @@ from types import SimpleNamespace
 import pytest
 
 from raftkv.kv.commands import LEVEL_3, RaiseLevel, encode_command
-from raftkv.server import recovery
+from raftkv.server.api import recovery
 from raftkv.server.auth.access import AccessRole, Grant
 from raftkv.server.auth.access_file import AccessRules
 from raftkv.server.auth.tokens import Tokens
 from raftkv.server.etcd import rpc_pb2 as rpc
 from raftkv.server.etcd import users
 from raftkv.server.http.routes import ROUTES
-from raftkv.server.sockets import common_name
+from raftkv.server.net.sockets import common_name
 from tests.server.etcd.client import etcd
 from tests.server.etcd.test_users import add_user, auth, enable, log_in
 from tests.server.http.conftest import pytest_asyncio_loop_factories  # noqa: F401

@@ -8,11 +8,11 @@ import pytest
 from raftkv.kv.commands import ChangeUsers, Put, RevokeLease, encode_command
 from raftkv.kv.users import Permission
 from raftkv.node.messages import FailureCode
-from raftkv.server.api.problems import Refused
+from raftkv.server.api.settings import ADMIN, CLIENT
 from raftkv.server.auth.access import Caller, WriteKey, prefix_to_revoke
 from raftkv.server.auth.callers import Callers
 from raftkv.server.etcd import rpc_pb2 as rpc
-from raftkv.server.http.calls import ADMIN, CLIENT
+from raftkv.server.problems import Refused
 from tests.server.auth.test_every_call import ENABLE, KEY, node, reset, token_of
 from tests.server.etcd.client import RpcError
 from tests.server.http.conftest import pytest_asyncio_loop_factories  # noqa: F401

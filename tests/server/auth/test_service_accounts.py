@@ -14,11 +14,11 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from jwt.algorithms import ECAlgorithm, RSAAlgorithm
 
-from raftkv.server.api.problems import Refused
 from raftkv.server.auth.access import AccessRole, Admin, Grant, allows
 from raftkv.server.auth.access_file import AccessRules, Step, TokenRules
 from raftkv.server.auth.service_accounts import ServiceAccounts
 from raftkv.server.auth.tokens import Tokens
+from raftkv.server.problems import Refused
 from tests.server.auth.support import authenticate, authenticate_admin
 
 ISSUER = "https://kubernetes.default.svc.cluster.local"

@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 
 from raftkv.kv.engine import KEY_BYTES_MAX
-from raftkv.server.api.problems import Refused
 from raftkv.server.auth.access import AccessRole, Grant
 from raftkv.server.auth.tokens import FILE_BYTES_MAX, TokenFileError, Tokens, parse_tokens
 from raftkv.server.metrics import Metrics
-from raftkv.server.reload import Reloader, WatchedFiles
+from raftkv.server.problems import Refused
+from raftkv.server.process.reload import Reloader, WatchedFiles
 from tests.server.auth.support import authenticate
 
 

@@ -9,9 +9,9 @@ import aiohttp
 import pytest
 
 from raftkv.kv.commands import Put, encode_command
+from raftkv.server.api.settings import Listener
 from raftkv.server.etcd.json_requests import parse_requests
 from raftkv.server.etcd.rpc_pb2 import PutRequest, WatchRequest
-from raftkv.server.http.calls import Listener
 from tests.server.etcd.test_keys import two_tokens
 from tests.server.http.fake_driver import FakeDriver, store_at
 from tests.server.http.harness import serving, until
@@ -281,7 +281,7 @@ async def test_too_many_operations_are_refused_before_the_rest_is_parsed():
 )
 async def test_large_body_is_parsed_over_many_turns(body, monkeypatch):
     # Each look at the clock takes ten microseconds, however fast the machine is.
-    monkeypatch.setattr("raftkv.server.pacing.perf_counter", itertools.count(0, 1e-5).__next__)
+    monkeypatch.setattr("raftkv.server.loop.pacing.perf_counter", itertools.count(0, 1e-5).__next__)
     task = asyncio.create_task(parse_requests(body, WatchRequest, is_stream=True, txn_ops_max=1))
     turns = 0
     while not task.done():

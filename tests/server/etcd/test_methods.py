@@ -5,10 +5,10 @@ from types import SimpleNamespace
 import pytest
 
 from raftkv.kv.commands import RaiseLevel, SetAlarm, encode_command
+from raftkv.server.api.settings import ADMIN, CLIENT
 from raftkv.server.auth.audit import AuditClass
 from raftkv.server.etcd import rpc_pb2 as rpc
 from raftkv.server.etcd.methods import RPCS
-from raftkv.server.http.calls import ADMIN, CLIENT
 from raftkv.server.http.routes import ROUTES
 from tests.server.etcd.client import RpcError, etcd
 from tests.server.http.fake_driver import LEADER_ID

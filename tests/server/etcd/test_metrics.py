@@ -12,14 +12,14 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from raftkv.node.events import RoleChanged
 from raftkv.node.messages import Failure, FailureCode
-from raftkv.server.api.plain_clients import PlainClients
-from raftkv.server.api.problems import Refused
 from raftkv.server.api.settings import ApiSettings, TlsStatus
 from raftkv.server.etcd import rpc_pb2 as rpc
 from raftkv.server.etcd.methods import RPCS
 from raftkv.server.etcd.rpc_pb2 import RangeRequest
 from raftkv.server.metrics import Metrics
 from raftkv.server.metrics.etcd import ALIASES
+from raftkv.server.net.plain_clients import PlainClients
+from raftkv.server.problems import Refused
 from raftkv.server.tls.certificates import write_ca
 from tests.process.cluster import Cluster, wait_until
 from tests.server.etcd.client import Client, RpcError, connected, etcd

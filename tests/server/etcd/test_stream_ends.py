@@ -9,13 +9,13 @@ import pytest
 from raftkv.kv.commands import ChangeUsers, Put, encode_command
 from raftkv.kv.users import Permission
 from raftkv.node.messages import Failure, FailureCode
-from raftkv.server.api.problems import Refused, problem_of
 from raftkv.server.api.settings import ApiSettings
 from raftkv.server.auth.access import Caller
 from raftkv.server.etcd import errors
 from raftkv.server.etcd import rpc_pb2 as rpc
 from raftkv.server.etcd.stream_ends import STREAM_ENDS, status_of_stream
 from raftkv.server.grpc.call import Call, Code
+from raftkv.server.problems import Refused, problem_of
 from tests.server.auth.test_every_call import ENABLE, KEY, reset, token_of
 from tests.server.etcd.client import RpcError, etcd
 from tests.server.etcd.test_gateway import b64, post

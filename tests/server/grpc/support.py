@@ -7,10 +7,10 @@ import h2.connection
 import h2.events
 
 from raftkv.server.api.settings import ApiSettings
-from raftkv.server.driver import Turns
 from raftkv.server.grpc.call import Call, Method
 from raftkv.server.grpc.frames import PREFACE
 from raftkv.server.grpc.server import GrpcServer
+from raftkv.server.loop.turns import Turns
 
 SETTINGS = ApiSettings(node_name="n1")
 

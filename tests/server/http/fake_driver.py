@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import cached_property
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -58,7 +59,8 @@ from raftkv.node.requests.authorization import refusal_of
 from raftkv.node.status import ClusterStatus, MemberStatus, State, Status, Vitals
 from raftkv.raft.configuration import ConfigChange
 from raftkv.raft.messages import Entry, EntryType, Member, NodeId
-from raftkv.server.driver import Done, Driver, Turns
+from raftkv.server.driver.driver import Done, Driver
+from raftkv.server.loop.turns import Turns
 from raftkv.storage.identity import Identity
 from tests.kv.memory_engine import MemoryEngine
 
@@ -340,7 +342,11 @@ class FakeDriver:
     def knows_users(self) -> bool:
         return self.unapplied is None
 
-    peer_tls = None
+    transport = SimpleNamespace(tls=None)
+
+    @property
+    def view(self):
+        return self
 
     def post(self, event: Event) -> None:
         if isinstance(event, HoldUpgrade):

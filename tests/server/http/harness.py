@@ -9,15 +9,14 @@ from typing import Any
 
 from multidict import CIMultiDict
 
-from raftkv.server.addresses import Address
-from raftkv.server.api.settings import ApiSettings
+from raftkv.server.api.settings import ApiSettings, Listener
 from raftkv.server.api.watches import WatchHub
-from raftkv.server.api_server import ApiServer, create_server
 from raftkv.server.auth.audit import Audit
 from raftkv.server.auth.tokens import Tokens
-from raftkv.server.http.calls import Listener
-from raftkv.server.listening import listen
+from raftkv.server.listener import ApiServer, create_server
 from raftkv.server.metrics import Metrics
+from raftkv.server.net.addresses import Address
+from raftkv.server.net.listening import listen
 from tests.server.http.fake_driver import FakeDriver
 
 # Whether listeners use the fast path. `both_ways` also runs each test without it.

@@ -8,7 +8,7 @@ import pytest
 from raftkv.node.events import Consistency
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.node.status import State
-from raftkv.server.http.calls import Listener
+from raftkv.server.api.settings import Listener
 from tests.server.http.fake_driver import LEADER_ID, NODE_ID, FakeDriver
 from tests.server.http.harness import Served, serving, until
 

@@ -7,9 +7,9 @@ import pytest
 
 from raftkv.server.api.settings import ApiSettings
 from raftkv.server.http import keys
-from raftkv.server.http.connection import READ_BUFFER_BYTES
 from raftkv.server.http.fast import exchange
 from raftkv.server.http.fast.connection import PIPELINED_MAX
+from raftkv.server.web.connection import READ_BUFFER_BYTES
 from tests.server.http.fake_driver import FakeDriver
 from tests.server.http.harness import Raw, Served, serving, until
 
@@ -323,7 +323,7 @@ async def test_client_that_never_reads_is_paused_and_then_disconnected() -> None
 
 @pytest.mark.skipif(sys.platform != "linux", reason="the limit needs Linux")
 async def test_limit_on_unread_responses_spares_a_client_that_reads_again(monkeypatch) -> None:
-    monkeypatch.setattr("raftkv.server.unread._CHECKS_PER_LIMIT", 3000)
+    monkeypatch.setattr("raftkv.server.net.unread._CHECKS_PER_LIMIT", 3000)
     async with serving() as served:
         limit = served.server.unread_limit
         await served.ask("PUT", "/v1/kv/a", body=b"x" * (1 << 20))

@@ -5,8 +5,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftkv.kv.commands import Condition
-from raftkv.server.api.problems import Refused
 from raftkv.server.http.conditions import EntityTags, etag, parse_tags, write_condition
+from raftkv.server.problems import Refused
 
 
 @pytest.mark.parametrize(

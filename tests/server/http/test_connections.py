@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from raftkv.server.api.settings import ApiSettings
-from raftkv.server.http import connection
+from raftkv.server.web import connection
 from tests.server.http.fake_driver import FakeDriver
 from tests.server.http.harness import Raw, Served, serving, until
 

@@ -23,9 +23,9 @@ from raftkv.kv.outcomes import (
     Returned,
     Written,
 )
-from raftkv.server.api.problems import Refused
-from raftkv.server.http.calls import Request
 from raftkv.server.http.guards import Guards, fingerprint, parse_guards
+from raftkv.server.problems import Refused
+from raftkv.server.web.calls import Request
 from tests.server.http.fake_driver import FakeDriver
 from tests.server.http.harness import Served, serving
 

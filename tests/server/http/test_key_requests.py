@@ -5,10 +5,10 @@ from multidict import CIMultiDict
 
 from raftkv.kv.commands import Append, Condition, Delete, Increment, Put, ReturnPrevious
 from raftkv.node.events import Consistency
-from raftkv.server.api.problems import Refused
 from raftkv.server.http import keys
-from raftkv.server.http.calls import Request
 from raftkv.server.http.keys import Write, parse_read
+from raftkv.server.problems import Refused
+from raftkv.server.web.calls import Request
 
 NO_HEADERS: CIMultiDict[str] = CIMultiDict()
 

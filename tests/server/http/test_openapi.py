@@ -6,12 +6,12 @@ from typing import Any
 import msgspec
 import pytest
 
-from raftkv.server.api import problems
-from raftkv.server.api.problems import Kind
+from raftkv.server import problems
 from raftkv.server.http.bodies import decode_body
-from raftkv.server.http.calls import Route
 from raftkv.server.http.openapi import document
 from raftkv.server.http.routes import ROUTES
+from raftkv.server.problems import Kind
+from raftkv.server.web.calls import Route
 from tests.server.http.harness import Served
 
 KINDS = {kind for kind in vars(problems).values() if isinstance(kind, Kind)}

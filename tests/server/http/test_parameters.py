@@ -7,7 +7,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.server.api.problems import Refused
 from raftkv.server.http.parameters import (
     KEY_BYTES_MAX,
     key_of_base64url,
@@ -15,6 +14,7 @@ from raftkv.server.http.parameters import (
     parse_query,
     split_target,
 )
+from raftkv.server.problems import Refused
 
 KEYS = st.binary(min_size=1, max_size=KEY_BYTES_MAX)
 

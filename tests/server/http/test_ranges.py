@@ -16,10 +16,10 @@ from raftkv.kv.outcomes import Item
 from raftkv.kv.ranges import Range
 from raftkv.node.events import Consistency, Found, ReadRequest, Stale
 from raftkv.node.messages import Failure, FailureCode
-from raftkv.server.api.problems import Refused
 from raftkv.server.http import ranges
 from raftkv.server.http.bodies import item_body
 from raftkv.server.http.ranges import parse_delete, parse_range
+from raftkv.server.problems import Refused
 from tests.server.http.fake_driver import FakeDriver
 from tests.server.http.harness import Served, serving
 

@@ -8,14 +8,15 @@ import pytest
 from raftkv.kv.outcomes import ConditionFailed, Deleted, Item, Outcome, TooLarge, Written
 from raftkv.node.events import Consistency, ReadResult
 from raftkv.node.messages import Failure, FailureCode
-from raftkv.server.api.problems import Refused, problem_of
 from raftkv.server.api.service import Reading, Service
 from raftkv.server.api.settings import ApiSettings
-from raftkv.server.driver import HowToRead
-from raftkv.server.http.calls import Response, problem_response
+from raftkv.server.driver.driver import HowToRead
 from raftkv.server.http.conditions import parse_tags
 from raftkv.server.http.keys import Read, read_response, written_response
+from raftkv.server.http.responses import problem_response
 from raftkv.server.metrics import Metrics
+from raftkv.server.problems import Refused, problem_of
+from raftkv.server.web.calls import Response
 from tests.server.http.fake_driver import LEADER_ID, NODE_ID, FakeDriver
 from tests.server.http.harness import Served
 

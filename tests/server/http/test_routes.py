@@ -3,15 +3,10 @@
 import pytest
 from multidict import CIMultiDict
 
-from raftkv.server.api.problems import Refused
-from raftkv.server.http.calls import Listener
-from raftkv.server.http.routes import (
-    ROUTES,
-    check_headers,
-    is_local_host,
-    is_own_origin,
-    match_route,
-)
+from raftkv.server.api.settings import Listener
+from raftkv.server.http.routes import ROUTES, match_route
+from raftkv.server.problems import Refused
+from raftkv.server.web.origins import check_headers, is_local_host, is_own_origin
 
 ALL = Listener.CLIENT | Listener.ADMIN | Listener.METRICS
 

@@ -14,9 +14,9 @@ from hypothesis import strategies as st
 from raftkv.kv.commands import Put, encode_command
 from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.server.api import search
-from raftkv.server.api.problems import Refused
 from raftkv.server.api.search import Search
 from raftkv.server.auth.tokens import Tokens
+from raftkv.server.problems import Refused
 from tests.server.http.fake_driver import FakeDriver
 from tests.server.http.harness import serving
 

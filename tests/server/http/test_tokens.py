@@ -15,14 +15,14 @@ from multidict import CIMultiDict
 from raftkv.kv.commands import AcquireLock, GrantLease, Put, RevokeLease, encode_command
 from raftkv.kv.listing import GetLease, LeaseFound, LeaseInfo
 from raftkv.server.api import watches
-from raftkv.server.api.problems import Refused
 from raftkv.server.api.service import Service
-from raftkv.server.api.settings import ApiSettings
+from raftkv.server.api.settings import ApiSettings, Listener
 from raftkv.server.auth.tokens import Tokens
 from raftkv.server.http import keys
-from raftkv.server.http.calls import Listener, Request, Route
 from raftkv.server.http.routes import ROUTES, Api, match_route
 from raftkv.server.metrics import Metrics
+from raftkv.server.problems import Refused
+from raftkv.server.web.calls import Request, Route
 from tests.server.http.fake_driver import LEADER_ID, FakeDriver
 from tests.server.http.harness import Answer, Served, serving
 

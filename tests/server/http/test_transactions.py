@@ -33,11 +33,11 @@ from raftkv.kv.outcomes import (
     TxnFailed,
     Written,
 )
-from raftkv.server.api.problems import Refused
 from raftkv.server.api.settings import ApiSettings
 from raftkv.server.auth.access import ReadKey as ToReadKey
 from raftkv.server.auth.access import WriteKey, WriteRange, accesses_of
 from raftkv.server.http.transactions import parse_txn
+from raftkv.server.problems import Refused
 from tests.server.http.fake_driver import LEADER_ID, FakeDriver
 from tests.server.http.harness import Served, serving
 

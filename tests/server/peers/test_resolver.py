@@ -7,7 +7,7 @@ from collections import Counter
 
 import pytest
 
-from raftkv.server.addresses import Address
+from raftkv.server.net.addresses import Address
 from raftkv.server.peers import resolver
 from tests.server.waiting import until
 

@@ -12,7 +12,7 @@ import pytest
 from raftkv.node.events import PeerDown, PeerUp
 from raftkv.node.messages import Channel, PeerFrame
 from raftkv.raft.messages import Append, Entry, EntryType, Member
-from raftkv.server import listening
+from raftkv.server.net import listening
 from raftkv.server.peers.connection import RejectReason, probe
 from raftkv.server.tls.contexts import PeerTls, TlsFiles
 from tests.certificates import Authority, Issued

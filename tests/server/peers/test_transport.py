@@ -12,7 +12,7 @@ import pytest
 from raftkv.node.events import FrameReceived, IdAssigned, PeerDown, PeerUp
 from raftkv.node.messages import Channel, PeerFrame
 from raftkv.raft.messages import Append, Entry, EntryType, Heartbeat, Member
-from raftkv.server.addresses import Address
+from raftkv.server.net.addresses import Address
 from raftkv.server.peers import connection as peer_connection
 from raftkv.server.peers import transport
 from raftkv.server.peers.connection import (

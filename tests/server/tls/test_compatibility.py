@@ -14,9 +14,9 @@ import pytest
 from cryptography import x509
 
 from raftkv.client import ssl_context
+from raftkv.server.config.settings import Flags, resolve
 from raftkv.server.metrics import Metrics
-from raftkv.server.security import Security
-from raftkv.server.settings import Flags, resolve
+from raftkv.server.process.security import Security
 from raftkv.server.tls.certificates import CaError, create_ca, read_ca
 from raftkv.server.tls.contexts import ServerTls, TlsFiles
 from raftkv_operator.nodes.ca import generate_ca

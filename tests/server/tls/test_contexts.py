@@ -14,7 +14,7 @@ import pytest
 from typing_extensions import override
 
 from raftkv.server.metrics import Metrics
-from raftkv.server.reload import Reloader, WatchedFiles
+from raftkv.server.process.reload import Reloader, WatchedFiles
 from raftkv.server.tls.contexts import (
     ServerTls,
     TlsFiles,

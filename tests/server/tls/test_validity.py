@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from raftkv.server.config.settings import Flags, resolve
 from raftkv.server.metrics import Metrics
-from raftkv.server.security import Security
-from raftkv.server.settings import Flags, resolve
+from raftkv.server.process.security import Security
 from raftkv.server.tls.validity import Validity
 from tests.certificates import DatedCertificate
 from tests.server.tls.test_contexts import name_of, shake

@@ -29,7 +29,7 @@ from typing import Final
 
 from raftkv.node.tuning import SLOW_TICK_SECONDS
 from raftkv.server.api.settings import ApiSettings
-from raftkv.server.driver import Driver
+from raftkv.server.driver.driver import Driver
 
 POLL_SECONDS: Final = 0.05
 
@@ -42,14 +42,18 @@ class Availability(Enum):
 
 
 def availability_of(driver: Driver, settings: ApiSettings) -> Availability:
-    if driver.is_removed or settings.is_unlisted():
+    if driver.view.is_removed or settings.is_unlisted():
         return Availability.NO_LONGER
-    if driver.identity is None or driver.identity.cluster_id is None or driver.is_warming:
+    if (
+        driver.view.identity is None
+        or driver.view.identity.cluster_id is None
+        or driver.view.is_warming
+    ):
         return Availability.NOT_YET
     # Before it has caught up, a node knows its users only once it has stopped waiting for a leader.
-    if not (driver.is_caught_up or driver.knows_users()):
+    if not (driver.view.is_caught_up or driver.view.knows_users()):
         return Availability.NOT_YET
-    return Availability.LAGGING if driver.is_lagging else Availability.SERVING
+    return Availability.LAGGING if driver.view.is_lagging else Availability.SERVING
 
 
 class AvailabilityMonitor:

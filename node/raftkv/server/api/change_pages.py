@@ -9,8 +9,8 @@ from raftkv.kv.changes import Changes, ChangesAfter
 from raftkv.node.events import Consistency, Stale
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.server.api.hub import RETRY_SECONDS
-from raftkv.server.api.problems import Refused, problem_of
-from raftkv.server.driver import Driver, HowToRead
+from raftkv.server.driver.driver import Driver, HowToRead
+from raftkv.server.problems import Refused, problem_of
 
 
 async def change_pages(driver: Driver, query: ChangesAfter, until: int) -> AsyncIterator[Changes]:

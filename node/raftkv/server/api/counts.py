@@ -14,8 +14,8 @@ from raftkv.kv.changes import ChangesAfter
 from raftkv.kv.ranges import COUNTED_KEYS, Page, Range
 from raftkv.kv.records import rev_key_last
 from raftkv.server.api.change_pages import change_pages
-from raftkv.server.api.problems import Refused
-from raftkv.server.driver import Driver
+from raftkv.server.driver.driver import Driver
+from raftkv.server.problems import Refused
 
 _CACHED_MAX: Final = 1000
 _SECONDS_MAX: Final = 60.0

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from typing import ClassVar, Final, NamedTuple
 
 from raftkv.kv.changes import LOOKED_UP_RANGES_MAX, ChangesAfter, KeyChange
-from raftkv.server.api.problems import Refused
 from raftkv.server.api.range_index import RangeIndex
+from raftkv.server.problems import Refused
 
 # The size of one read: about 2 ms, including encoding.
 PAGE_RECORDS_MAX: Final = 300

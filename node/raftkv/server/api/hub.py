@@ -34,7 +34,7 @@ from raftkv.kv.records import revision_of
 from raftkv.node.events import AwaitWatches, Stale
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.server.api.feeds import Behind, EncodedEvent, Feed, Span, Watch
-from raftkv.server.api.problems import Refused
+from raftkv.server.problems import Refused
 
 # How long the hub works before it pauses.
 SLICE_SECONDS: Final = 0.001

@@ -9,9 +9,9 @@ from typing import Final, NamedTuple
 
 from raftkv.kv.outcomes import Item
 from raftkv.kv.ranges import Page, Range
-from raftkv.server.api.problems import DEADLINE, Refused
 from raftkv.server.api.service import Service
-from raftkv.server.pacing import Pacer
+from raftkv.server.loop.pacing import Pacer
+from raftkv.server.problems import DEADLINE, Refused
 
 # A request scans at most this many chunks, or about this many value bytes, then returns a cursor.
 _CHUNKS_MAX: Final = 20

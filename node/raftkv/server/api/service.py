@@ -46,18 +46,7 @@ from raftkv.node.messages import Failure, FailureCode
 from raftkv.node.problems import NodeProblem, ProblemCode, Severity
 from raftkv.node.status import ClusterStatus, State
 from raftkv.server.api.counts import Counts
-from raftkv.server.api.problems import (
-    DEADLINE,
-    FORBIDDEN,
-    FUTURE_REVISION,
-    INTERNAL,
-    UNAUTHENTICATED,
-    UNINITIALISED,
-    Refused,
-    problem_of,
-    problem_of_outcome,
-    problem_of_session,
-)
+from raftkv.server.api.recovery import Recovery
 from raftkv.server.api.settings import ApiSettings
 from raftkv.server.api.watches import WatchHub, is_isolated
 from raftkv.server.auth.access import (
@@ -69,9 +58,20 @@ from raftkv.server.auth.access import (
     WriteRange,
     has_every_prefix,
 )
-from raftkv.server.driver import LINEARIZABLE, TIMEOUT_SECONDS_DEFAULT, Driver, HowToRead
+from raftkv.server.driver.driver import LINEARIZABLE, TIMEOUT_SECONDS_DEFAULT, Driver, HowToRead
 from raftkv.server.metrics import Metrics
-from raftkv.server.recovery import Recovery
+from raftkv.server.problems import (
+    DEADLINE,
+    FORBIDDEN,
+    FUTURE_REVISION,
+    INTERNAL,
+    UNAUTHENTICATED,
+    UNINITIALISED,
+    Refused,
+    problem_of,
+    problem_of_outcome,
+    problem_of_session,
+)
 
 # These limits are stored in the commands, so that every replica applies the same ones. The two
 # limits on keys apply only below command level 2, where a large command cannot pause.
@@ -146,7 +146,7 @@ class Service:
     @property
     def revision(self) -> int:
         """The store's current revision."""
-        return self.driver.status().revision
+        return self.driver.view.status().revision
 
     def problems(self) -> tuple[list[NodeProblem], list[NodeProblem]]:
         """Return the problems of the node, and those of the process and its files."""
@@ -154,7 +154,7 @@ class Service:
             NodeProblem(ProblemCode.INSECURE_LISTENER, Severity.WARNING, warning)
             for warning in self.settings.warnings
         ]
-        return list(self.driver.problems()), [*of_process, *self.settings.file_problems()]
+        return list(self.driver.view.problems()), [*of_process, *self.settings.file_problems()]
 
     def cluster_for(self, caller: Caller) -> ClusterStatus:
         """Return the configuration, with client URLs that ``caller`` can use safely.
@@ -162,7 +162,7 @@ class Service:
         A TLS client never gets a plain-text URL. A plain-text client gets an https URL only if TLS
         is required, or if the members advertise https.
         """
-        cluster, tls = self.driver.cluster(), self.settings.tls_status()
+        cluster, tls = self.driver.view.cluster(), self.settings.tls_status()
         scheme = "https" if tls is not None and tls.clients == "Required" else caller.scheme
         if scheme is None:
             return cluster
@@ -203,7 +203,7 @@ class Service:
         )
         async with self.until_revoked(caller):
             reply = await driver.ask(request)
-        if isinstance(reply, LockQueued) and driver.status().state is State.DRAINING:
+        if isinstance(reply, LockQueued) and driver.view.status().state is State.DRAINING:
             reply = Failure(FailureCode.STOPPED, "this node is draining: retry on another member")
         return self.done(reply)
 
@@ -216,7 +216,7 @@ class Service:
             self.record_write(reply.revision)
             return Done(reply, reply.revision)
         if isinstance(reply, SessionRequired | StaleWrite):
-            identity = self.driver.identity
+            identity = self.driver.view.identity
             assert identity is not None
             assert identity.cluster_id is not None
             raise Refused.because(problem_of_session(reply, identity.cluster_id))
@@ -326,7 +326,7 @@ class Service:
             return await self.barrier(timeout_seconds, caller)
         await self.confirm_users(caller, timeout_seconds)
         caller.recheck()
-        status = self.driver.status()
+        status = self.driver.view.status()
         if after > status.revision or is_isolated(status):
             revision = await self.barrier(timeout_seconds, caller)
             if after > revision:
@@ -343,7 +343,11 @@ class Service:
         driver = self.driver
         if caller.is_exempt:
             return False
-        return driver.users is None or driver.users.auth_enabled or not driver.knows_users()
+        return (
+            driver.view.users is None
+            or driver.view.users.auth_enabled
+            or not driver.view.knows_users()
+        )
 
     async def confirm_users(
         self, caller: Caller, timeout_seconds: float = TIMEOUT_SECONDS_DEFAULT
@@ -360,24 +364,24 @@ class Service:
         if not self.must_confirm_users(caller):
             return
         driver = self.driver
-        identity = driver.identity
+        identity = driver.view.identity
         if identity is not None and identity.cluster_id is None:
             return
-        if driver.status().leader is not None:
+        if driver.view.status().leader is not None:
             with suppress(Refused):
                 await self.barrier(_CATCH_UP_SECONDS)
         deadline = time.monotonic() + _CATCH_UP_SECONDS
-        while not driver.knows_users():
+        while not driver.view.knows_users():
             if time.monotonic() > deadline:
                 raise Refused(UNINITIALISED, "this node does not know the cluster's users yet")
             await asyncio.sleep(_POLL_USERS_SECONDS)
-        assert driver.users is not None
+        assert driver.view.users is not None
         if caller.authorize is not None:
-            unless_failed(caller.authorize(driver.users))
+            unless_failed(caller.authorize(driver.view.users))
 
     async def retry_if_outdated(self, attempt: Callable[[], Awaitable[T]]) -> T:
         """Return the result of ``attempt``, retrying once if stale user data caused a denial."""
-        users = self.driver.users
+        users = self.driver.view.users
         try:
             return await attempt()
         except Refused as refused:
@@ -393,10 +397,10 @@ class Service:
         if refused.problem.kind not in (UNAUTHENTICATED, FORBIDDEN):
             return False
         driver = self.driver
-        status = driver.status()
+        status = driver.view.status()
         has_leader, is_behind = status.leader is not None, not status.caught_up
         has_users = users is not None and users is not NO_USERS
-        if driver.users is users and (
+        if driver.view.users is users and (
             (has_leader or is_behind) if has_users else (has_leader and is_behind)
         ):
             try:
@@ -404,7 +408,7 @@ class Service:
             except Refused as failed:
                 if failed.problem.kind is DEADLINE and is_behind:
                     raise
-        return driver.users is not users
+        return driver.view.users is not users
 
     @asynccontextmanager
     async def until_revoked(self, caller: Caller) -> AsyncIterator[None]:

@@ -2,15 +2,30 @@
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from enum import Flag
+from typing import Final
 
 import msgspec
 
 from raftkv.node.problems import NodeProblem
-from raftkv.server.api.plain_clients import PlainClients
+from raftkv.server.net.plain_clients import PlainClients
 
 # etcd's defaults.
 ETCD_VALUE_BYTES_DEFAULT = 1536 << 10
 TXN_OPS_DEFAULT = 128
+
+
+class Listener(Flag):
+    """The listeners that serve a route. One socket can have several of these roles."""
+
+    CLIENT = 1  # --addr
+    ADMIN = 2  # --admin-addr; the client listener when that is not set
+    METRICS = 4  # --metrics-addr
+
+
+CLIENT: Final = Listener.CLIENT
+ADMIN: Final = Listener.ADMIN
+ANY: Final = Listener.CLIENT | Listener.ADMIN | Listener.METRICS
 
 
 class TlsStatus(msgspec.Struct, frozen=True):
@@ -53,7 +68,7 @@ class ApiSettings:
     file_problems: Callable[[], Iterable[NodeProblem]] = tuple
     insecure_listeners: tuple[str, ...] = ()  # plain-text listeners on non-loopback addresses
 
-    #: Returns whether the node's peers say that it is not a member: see `raftkv.server.removal`.
+    #: Returns whether the node's peers say that it is not a member (`process.removal`).
     is_unlisted: Callable[[], bool] = lambda: False
 
     # The port serves both http and https, so member URLs use the scheme of each caller.
@@ -70,7 +85,7 @@ class ApiSettings:
     linger_seconds: float = 2.0
     # Longer than any common proxy keeps an idle connection (600 s).
     keepalive_seconds: float = 620.0
-    connections_max: int = 16384  # a real node derives this in `raftkv.server.capacity`
+    connections_max: int = 16384  # a real node derives this in `raftkv.server.config.capacity`
 
     @property
     def etcd_request_bytes_max(self) -> int:

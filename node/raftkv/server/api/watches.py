@@ -21,10 +21,10 @@ from raftkv.server.api import feeds
 from raftkv.server.api.change_pages import change_pages
 from raftkv.server.api.feeds import EncodedEvent, Span, Subscription, Watch
 from raftkv.server.api.hub import Host, Hub
-from raftkv.server.api.problems import COMPACTED, OVERLOADED, Refused
 from raftkv.server.api.settings import ApiSettings
-from raftkv.server.driver import Driver, HowToRead
+from raftkv.server.driver.driver import Driver, HowToRead
 from raftkv.server.metrics import Metrics
+from raftkv.server.problems import COMPACTED, OVERLOADED, Refused
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -57,7 +57,7 @@ class WatchHub(Hub):
             record_lag=metrics.watch_lag_seconds.observe,
             check_seconds=min(CHECK_SECONDS, progress_seconds / 2),
         )
-        super().__init__(host, driver.status().revision)
+        super().__init__(host, driver.view.status().revision)
         self.driver = driver
         #: Backlogs read one page at a time, because other reads queue behind theirs.
         self.reading = asyncio.Lock()
@@ -134,8 +134,8 @@ class WatchHub(Hub):
         driver, was_draining = self.driver, self._was_draining
         self._was_draining = driver.draining_since is not None
         is_leaving = self._is_closing or (self._was_draining and not was_draining)
-        is_removed = driver.is_removed or self._settings.is_unlisted()
-        return is_leaving or is_removed or is_isolated(driver.status())
+        is_removed = driver.view.is_removed or self._settings.is_unlisted()
+        return is_leaving or is_removed or is_isolated(driver.view.status())
 
 
 # ---- long polls -----------------------------------------------------------------------------

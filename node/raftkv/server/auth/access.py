@@ -22,7 +22,7 @@ from raftkv.kv.ranges import end_of_prefix
 from raftkv.kv.users import Users
 from raftkv.node.events import Authorize
 from raftkv.node.messages import Failure, FailureCode
-from raftkv.server.api.problems import FORBIDDEN, UNAUTHENTICATED, ApiProblem, Refused
+from raftkv.server.problems import FORBIDDEN, UNAUTHENTICATED, ApiProblem, Refused
 
 
 class AccessRole(IntEnum):

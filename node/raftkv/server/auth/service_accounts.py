@@ -12,8 +12,8 @@ from typing import Any, Final, NamedTuple
 import jwt
 from jwt.exceptions import PyJWTError
 
-from raftkv.server.api.problems import TOKEN_UNCHECKED, UNAUTHENTICATED, Refused
 from raftkv.server.auth.access_file import TokenRules
+from raftkv.server.problems import TOKEN_UNCHECKED, UNAUTHENTICATED, Refused
 
 # Asymmetric algorithms only: no HMAC, no `none`.
 _ALGORITHMS: Final = ("RS256", "ES256", "ES384", "ES512")

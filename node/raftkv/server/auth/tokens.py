@@ -18,9 +18,9 @@ from typing import TYPE_CHECKING, Final
 from urllib.parse import unquote_to_bytes
 
 from raftkv.kv.engine import KEY_BYTES_MAX
-from raftkv.server.api.problems import FORBIDDEN, UNAUTHENTICATED, ApiProblem, Refused, quoted
 from raftkv.server.auth.access import EVERYTHING, AccessRole, Grant, Principal
 from raftkv.server.auth.access_file import AccessRules, Step
+from raftkv.server.problems import FORBIDDEN, UNAUTHENTICATED, ApiProblem, Refused, quoted
 from raftkv.text_files import decode_text
 
 if TYPE_CHECKING:

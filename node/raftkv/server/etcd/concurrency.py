@@ -25,9 +25,8 @@ from raftkv.kv.outcomes import Branched, Item, Selected
 from raftkv.kv.ranges import Page, Range, end_of_prefix
 from raftkv.node.events import Consistency, Get, ReadResult
 from raftkv.server.api.change_pages import change_pages
-from raftkv.server.api.problems import COMPACTED, Refused
 from raftkv.server.auth.access import NODE, Caller, ReadKey, ReadRange, WriteKey, WriteLease
-from raftkv.server.driver import HowToRead
+from raftkv.server.driver.driver import HowToRead
 from raftkv.server.etcd import errors
 from raftkv.server.etcd.errors import EtcdError, RpcStatus
 from raftkv.server.etcd.keys import txn_of
@@ -51,6 +50,7 @@ from raftkv.server.etcd.rpc_pb2 import (
 )
 from raftkv.server.etcd.service import TIMEOUT_SECONDS, EtcdService
 from raftkv.server.grpc.call import Call, Code
+from raftkv.server.problems import COMPACTED, Refused
 
 EXPIRED: Final = RpcStatus(Code.UNKNOWN, "mutex: session is expired")
 NOT_ELECTED: Final = RpcStatus(Code.UNKNOWN, "election: not leader")

@@ -8,10 +8,10 @@ from google.protobuf.message import DecodeError
 from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.kv.outcomes import EtcdReason
 from raftkv.raft.errors import RefusalReason
-from raftkv.server.api import problems
-from raftkv.server.api.problems import ApiProblem, Kind, Refused
+from raftkv.server import problems
 from raftkv.server.auth.access import OLD_USERS_REVISION, USER_NEEDED
 from raftkv.server.grpc.call import Code
+from raftkv.server.problems import ApiProblem, Kind, Refused
 
 
 class RpcStatus(NamedTuple):

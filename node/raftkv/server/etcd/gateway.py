@@ -18,7 +18,6 @@ from aiohttp import WSMsgType, web
 from typing_extensions import override
 
 from raftkv.server.api.availability import Availability, AvailabilityMonitor
-from raftkv.server.api.problems import UNKNOWN, Refused
 from raftkv.server.api.settings import ApiSettings
 from raftkv.server.etcd import errors
 from raftkv.server.etcd.errors import EtcdError, RpcStatus
@@ -29,9 +28,10 @@ from raftkv.server.etcd.methods import RPCS, Rpc, Style
 from raftkv.server.etcd.service import TIMEOUT_SECONDS
 from raftkv.server.grpc.call import Call, Code, Method
 from raftkv.server.grpc.headers import RequestHeaders, parse_timeout
-from raftkv.server.http.calls import JSON, Request, Response
-from raftkv.server.http.routes import check_headers
-from raftkv.server.pacing import Pacer
+from raftkv.server.loop.pacing import Pacer
+from raftkv.server.problems import UNKNOWN, Refused
+from raftkv.server.web.calls import JSON, Request, Response
+from raftkv.server.web.origins import check_headers
 
 #: gRPC paths by JSON path.
 _PATHS: Final = {

@@ -21,7 +21,7 @@ from google.protobuf.message import Message
 
 from raftkv.server.etcd.errors import TOO_MANY_OPS
 from raftkv.server.etcd.rpc_pb2 import TxnRequest
-from raftkv.server.pacing import Pacer
+from raftkv.server.loop.pacing import Pacer
 
 _NUMBER: Final = re.compile(r"-?(0|[1-9][0-9]*)(\.[0-9]+)?([eE][+-]?[0-9]{1,3})?")
 _URL_SAFE: Final = str.maketrans("-_", "+/", "\r\n")

@@ -40,7 +40,6 @@ from raftkv.kv.outcomes import (
 from raftkv.kv.ranges import Page
 from raftkv.node.events import Consistency, Get, ReadResult, ReadTxn, Result, Stale, TxnFound
 from raftkv.node.messages import Failure
-from raftkv.server.api.problems import COMPACTED, Refused
 from raftkv.server.api.service import reading
 from raftkv.server.auth.access import (
     NODE,
@@ -53,7 +52,7 @@ from raftkv.server.auth.access import (
     WriteLease,
     WriteRange,
 )
-from raftkv.server.driver import HowToRead
+from raftkv.server.driver.driver import HowToRead
 from raftkv.server.etcd import errors
 from raftkv.server.etcd.errors import EtcdError, RpcStatus, status_of, status_of_reason
 from raftkv.server.etcd.messages import (
@@ -91,6 +90,7 @@ from raftkv.server.etcd.rpc_pb2 import (
 from raftkv.server.etcd.service import TIMEOUT_SECONDS, EtcdService, Respond
 from raftkv.server.etcd.wire import encode_items, encode_packed, field
 from raftkv.server.grpc.call import Call, Code
+from raftkv.server.problems import COMPACTED, Refused
 
 # A transaction gathers this much while it is applied, or one value of any size. Larger results are
 # read afterward, on this node only.
@@ -251,7 +251,7 @@ class Keys:
 
     def _txn_of(self, branch: EtcdBranch, scans_max: int, *, is_local: bool = False) -> EtcdTxn:
         value_bytes = self._service.settings.etcd_request_bytes_max
-        if is_local or self._etcd.driver.command_level >= LEVEL_WITHOUT_LIMITS:
+        if is_local or self._etcd.driver.view.command_level >= LEVEL_WITHOUT_LIMITS:
             bytes_max = max(_GATHERED_BYTES_MAX, value_bytes)
             return EtcdTxn(branch, KEYS_MAX, _GATHERED_KEYS_MAX, bytes_max)
         return EtcdTxn(branch, KEYS_MAX, scans_max, max(_RESULT_BYTES_MAX, value_bytes))
@@ -319,7 +319,7 @@ class Keys:
             # etcd does not compact by default, so its clients expect this error only if another
             # client was faster. The procedure for a full store would otherwise fail at this step.
             current = await self._service.barrier(TIMEOUT_SECONDS)
-            if revision <= max(driver.client_compaction, self._compacted_again):
+            if revision <= max(driver.view.client_compaction, self._compacted_again):
                 raise
             self._compacted_again = revision
         if request.physical:
@@ -332,14 +332,14 @@ class Keys:
         # A nearly full store also sweeps the compacted revision itself, but a little later. The
         # leader decides that, so it may not happen.
         deadline = time.monotonic() + _LAST_SWEEP_SECONDS
-        while self._etcd.driver.is_last_sweep_due and time.monotonic() < deadline:  # noqa: ASYNC110
+        while self._etcd.driver.view.is_last_sweep_due and time.monotonic() < deadline:  # noqa: ASYNC110
             await asyncio.sleep(_SWEEP_POLL_SECONDS)
         while not self._is_swept(revision):  # noqa: ASYNC110
             await asyncio.sleep(_SWEEP_POLL_SECONDS)
 
     def _is_swept(self, revision: int) -> bool:
         driver = self._etcd.driver
-        return driver.compacted_revision >= revision and driver.is_swept
+        return driver.view.compacted_revision >= revision and driver.view.is_swept
 
     # ---- deferred results -------------------------------------------------------------------
 

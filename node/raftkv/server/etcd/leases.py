@@ -22,7 +22,6 @@ from raftkv.kv.commands import (
 from raftkv.kv.listing import LeasesFound, ListLeases
 from raftkv.kv.outcomes import LeaseGranted, LeaseRevoked
 from raftkv.node.events import Result
-from raftkv.server.api.problems import LEASE_NOT_FOUND, OVERLOADED, UNKNOWN, Refused
 from raftkv.server.auth.access import (
     Caller,
     CreateLease,
@@ -32,7 +31,7 @@ from raftkv.server.auth.access import (
     has_every_prefix,
     prefix_to_revoke,
 )
-from raftkv.server.driver import LINEARIZABLE
+from raftkv.server.driver.driver import LINEARIZABLE
 from raftkv.server.etcd import errors
 from raftkv.server.etcd.errors import EtcdError
 from raftkv.server.etcd.messages import lease_from_wire, lease_to_wire
@@ -51,6 +50,7 @@ from raftkv.server.etcd.rpc_pb2 import (
 )
 from raftkv.server.etcd.service import TIMEOUT_SECONDS, EtcdService
 from raftkv.server.grpc.call import Call
+from raftkv.server.problems import LEASE_NOT_FOUND, OVERLOADED, UNKNOWN, Refused
 
 _TTL_SECONDS_MAX: Final = 9_000_000_000
 # etcd's minimum with its default settings: 1.5 election timeouts, rounded up.

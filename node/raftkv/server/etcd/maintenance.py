@@ -12,10 +12,9 @@ from raftkv.kv.outcomes import Applied
 from raftkv.kv.ranges import Page, Range
 from raftkv.node import events
 from raftkv.node.events import TransferRequest
-from raftkv.server.api.problems import DEADLINE, Refused
 from raftkv.server.api.service import unless_failed
 from raftkv.server.auth.access import Admin, AnyRole, Caller
-from raftkv.server.driver import LINEARIZABLE
+from raftkv.server.driver.driver import LINEARIZABLE
 from raftkv.server.etcd import errors
 from raftkv.server.etcd.errors import EtcdError
 from raftkv.server.etcd.rpc_pb2 import (
@@ -41,6 +40,7 @@ from raftkv.server.etcd.rpc_pb2 import (
 )
 from raftkv.server.etcd.service import TIMEOUT_SECONDS, EtcdService
 from raftkv.server.grpc.call import Call
+from raftkv.server.problems import DEADLINE, Refused
 
 #: The etcd version that we report. Clients use it to select features such as RangeStream (3.7).
 API_VERSION: Final = "3.7.0"
@@ -57,9 +57,11 @@ class Maintenance:
 
     async def status(self, caller: Caller, _request: StatusRequest) -> StatusResponse:
         caller.must_be_allowed(AnyRole())
-        status = self._driver.status()
+        status = self._driver.view.status()
         problems = [] if status.leader else ["etcdserver: no leader"]
-        problems += [f"memberID:{member} alarm:NOSPACE" for member in self._driver.all_alarms()]
+        problems += [
+            f"memberID:{member} alarm:NOSPACE" for member in self._driver.view.all_alarms()
+        ]
         # Tools compare `dbSize` with the quota, so it is the size that the quota applies to.
         size_bytes = max(status.logical_bytes, _PAGE_BYTES)
         return StatusResponse(
@@ -88,9 +90,11 @@ class Maintenance:
             if request.alarm == NOSPACE and await self._set_alarm(caller, request):
                 members = (request.memberID,)
         elif request.alarm in (NONE, NOSPACE):
-            if self._driver.status().leader is not None:  # without a leader, report local state
+            if (
+                self._driver.view.status().leader is not None
+            ):  # without a leader, report local state
                 await service.barrier(TIMEOUT_SECONDS, caller)
-            members = self._driver.all_alarms()
+            members = self._driver.view.all_alarms()
         alarms = [AlarmMember(memberID=member, alarm=NOSPACE) for member in members]
         return AlarmResponse(header=self._etcd.current_header(), alarms=alarms)
 
@@ -99,19 +103,24 @@ class Maintenance:
         etcd, service, member = self._etcd, self._etcd.service, request.memberID
         await service.barrier(TIMEOUT_SECONDS, caller)
         # A replicated alarm blocks the writes of the whole cluster.
-        is_replicated = request.action == AlarmRequest.ACTIVATE or member in self._driver.alarms
+        is_replicated = (
+            request.action == AlarmRequest.ACTIVATE or member in self._driver.view.alarms
+        )
         if is_replicated and not etcd.is_admin_port:
             raise EtcdError(errors.ALARM_PORT)
         if request.action == AlarmRequest.ACTIVATE:
-            if len(self._driver.alarms) >= _ALARMS_MAX:
+            if len(self._driver.view.alarms) >= _ALARMS_MAX:
                 raise EtcdError(errors.TOO_MANY_ALARMS)
             await etcd.wait_for_new_commands()
             await etcd.write(SetAlarm(member, is_raised=True), Applied, caller)
             return True
-        if request.action != AlarmRequest.DEACTIVATE or member not in self._driver.all_alarms():
+        if (
+            request.action != AlarmRequest.DEACTIVATE
+            or member not in self._driver.view.all_alarms()
+        ):
             return False
         # The alarm of a full store or volume ends by itself, together with its cause.
-        if member in self._driver.alarms:  # implies that all members support the command
+        if member in self._driver.view.alarms:  # implies that all members support the command
             await etcd.write(SetAlarm(member, is_raised=False), Applied, caller)
         return True
 
@@ -119,7 +128,7 @@ class Maintenance:
         """Rewrite this member's store while the member keeps serving."""
         caller.must_be_allowed(Admin())
         driver = self._driver
-        if driver.status().leader is not None:
+        if driver.view.status().leader is not None:
             # Wait for the compaction that usually precedes the call. A member that is full or
             # lagging may not reach it. As in etcd, that one rewrites the store as it is.
             try:
@@ -133,10 +142,10 @@ class Maintenance:
     async def move_leader(self, caller: Caller, request: MoveLeaderRequest) -> MoveLeaderResponse:
         caller.must_be_allowed(Admin())
         driver = self._driver
-        status = driver.status()
+        status = driver.view.status()
         if status.leader != status.member_id:
             raise EtcdError(errors.NOT_LEADER)
-        if request.targetID not in driver.cluster().voters:
+        if request.targetID not in driver.view.cluster().voters:
             raise EtcdError(errors.BAD_TRANSFEREE)
         if request.targetID != status.member_id:
             deadline = driver.deadline(TIMEOUT_SECONDS)
@@ -194,7 +203,7 @@ class Maintenance:
                 numbers = (item.create_revision, item.mod_revision, item.version, item.lease)
                 checksum = crc32(b"%b %d %d %d %d " % (item.key, *numbers), checksum)
                 checksum = crc32(item.value, checksum)
-        status = self._driver.status()
+        status = self._driver.view.status()
         return HashKVResponse(
             header=self._etcd.current_header(),
             hash=checksum,
@@ -225,6 +234,6 @@ class Maintenance:
         status = HealthCheckResponse.SERVING
         if service:
             status = HealthCheckResponse.SERVICE_UNKNOWN
-        elif (node := self._driver.status()).leader is None or not node.healthy:
+        elif (node := self._driver.view.status()).leader is None or not node.healthy:
             status = HealthCheckResponse.NOT_SERVING
         return HealthCheckResponse(status=status).SerializeToString()

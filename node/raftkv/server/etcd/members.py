@@ -2,7 +2,7 @@
 
 A node that already runs is added under its own ID. For one that starts later, as is usual with
 etcd, MemberAdd reserves an ID, and the leader adds the node when it appears
-(`raftkv.server.formation`). Either way, the node votes only after it has caught up.
+(`raftkv.server.process.formation`). Either way, the node votes only after it has caught up.
 
 The leader refuses changes that would cost the quorum. `--strict-reconfig-check` adds etcd's rule
 that this quorum must have been connected to the serving node for five seconds.
@@ -29,7 +29,6 @@ from raftkv.raft.configuration import (
 from raftkv.raft.errors import RefusalReason
 from raftkv.raft.messages import Member as RaftMember
 from raftkv.raft.messages import NodeId, Reservation
-from raftkv.server.addresses import parse_address
 from raftkv.server.api.service import unless_failed
 from raftkv.server.auth.access import ANONYMOUS, TOKEN_NEEDED, Admin, AnyRole, Caller
 from raftkv.server.etcd import errors
@@ -49,6 +48,7 @@ from raftkv.server.etcd.rpc_pb2 import (
 )
 from raftkv.server.etcd.service import TIMEOUT_SECONDS, EtcdService
 from raftkv.server.grpc.call import Code
+from raftkv.server.net.addresses import parse_address
 from raftkv.server.peers.connection import ProbeReply, probe
 from raftkv.storage.identity import random_nonzero
 
@@ -85,7 +85,7 @@ class Members:
         await self._etcd.service.authorize_on_node(caller)  # before contacting the address
         address, is_voter = _address(request.peerURLs), not request.isLearner
         self._check_address_is_free(address, None)
-        voters = self._driver.cluster().voters
+        voters = self._driver.view.cluster().voters
         if len(voters) > 1 and not self._has_steady_quorum(len(voters) + 1):
             raise EtcdError(errors.UNHEALTHY)
         change: AddLearner | ReserveMember
@@ -103,10 +103,10 @@ class Members:
 
     async def _find_empty(self, address: str) -> ProbeReply | None:
         """Return the empty node that runs at ``address``, or None if it has yet to start."""
-        own, cluster = self._driver.identity, self._driver.cluster()
+        own, cluster = self._driver.view.identity, self._driver.view.cluster()
         try:
             async with asyncio.timeout(_PROBE_SECONDS):
-                node = await probe(address, own.member_id if own else 0, self._driver.peer_tls)
+                node = await probe(address, own.member_id if own else 0, self._driver.transport.tls)
         except (OSError, ValueError):
             return None
         if node.cluster_id is None:
@@ -132,7 +132,7 @@ class Members:
 
     async def remove(self, caller: Caller, request: MemberRemoveRequest) -> MemberRemoveResponse:
         caller.must_be_allowed(Admin())
-        voters = self._driver.cluster().voters
+        voters = self._driver.view.cluster().voters
         if self._is_strict and len(voters) > 1 and request.ID in voters:
             is_up = request.ID in (self._own_id, *self._driver.transport.connected())
             if is_up and not self._has_steady_quorum(len(voters) - 1, leaving=1):
@@ -144,10 +144,10 @@ class Members:
 
     @property
     def _own_id(self) -> NodeId:
-        return self._driver.status().member_id
+        return self._driver.view.status().member_id
 
     def _check_address_is_free(self, address: str, owner: NodeId | None) -> None:
-        cluster = self._driver.cluster()
+        cluster = self._driver.view.cluster()
         if any(address == url and member != owner for member, url in _addresses(cluster).items()):
             raise EtcdError(errors.MEMBER_URL_EXISTS)
 
@@ -156,7 +156,7 @@ class Members:
         if not self._is_strict:
             return True
         steady = {self._own_id, *self._driver.transport.connected(_STEADY_SECONDS)}
-        count = len(steady.intersection(self._driver.cluster().voters))
+        count = len(steady.intersection(self._driver.view.cluster().voters))
         return count - leaving >= majority(voter_count)
 
     # ---- changes ----------------------------------------------------------------------------
@@ -202,8 +202,8 @@ class Members:
         expected = change.peer_url if isinstance(change, UpdateMember) else None
         deadline = driver.deadline(TIMEOUT_SECONDS)
         while True:
-            cluster = driver.cluster()
-            is_committed = cluster.config_index <= driver.status().commit_index
+            cluster = driver.view.cluster()
+            is_committed = cluster.config_index <= driver.view.status().commit_index
             if is_committed and _addresses(cluster).get(change.id) == expected:
                 return
             if driver.deadline(0) > deadline:
@@ -215,14 +215,16 @@ class Members:
         is_add = isinstance(change, AddLearner | ReserveMember)
         if failure.reason == RefusalReason.TOO_MANY_MEMBERS and is_add:
             return errors.TOO_MANY_LEARNERS
-        is_removal = isinstance(change, RemoveMember) and len(self._driver.cluster().voters) > 1
+        is_removal = (
+            isinstance(change, RemoveMember) and len(self._driver.view.cluster().voters) > 1
+        )
         if failure.reason == RefusalReason.WOULD_LOSE_QUORUM and (is_add or is_removal):
             return errors.UNHEALTHY
         return None
 
     def _members(self, caller: Caller) -> list[Member]:
         """List the members. As in etcd, one that was added as a voter is never a learner."""
-        tls = self._driver.peer_tls
+        tls = self._driver.transport.tls
         peer_scheme = "https" if tls is not None and tls.encrypts else "http"
         cluster = self._etcd.service.cluster_for(caller)
         started = [

@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple
 from google.protobuf.message import Message
 
 from raftkv.server.api.service import Service
+from raftkv.server.api.settings import ADMIN, CLIENT, Listener
 from raftkv.server.auth.audit import Audit, AuditClass
 from raftkv.server.auth.callers import Callers
 from raftkv.server.etcd import rpc_pb2
@@ -30,7 +31,6 @@ from raftkv.server.etcd.watch import WatchService
 from raftkv.server.grpc.call import Call, Code, Method
 from raftkv.server.grpc.server import GrpcServer
 from raftkv.server.grpc.stream import GrpcCall
-from raftkv.server.http.calls import ADMIN, CLIENT, Listener
 from raftkv.server.metrics import Metrics
 
 

@@ -10,11 +10,11 @@ from urllib.parse import parse_qs
 
 from raftkv.kv.ranges import Page, Range
 from raftkv.node.events import Consistency
-from raftkv.server.api.problems import Refused
 from raftkv.server.api.service import Service
 from raftkv.server.auth.access import NODE
-from raftkv.server.driver import HowToRead
-from raftkv.server.http.calls import JSON, TEXT, Request, Response
+from raftkv.server.driver.driver import HowToRead
+from raftkv.server.problems import Refused
+from raftkv.server.web.calls import JSON, TEXT, Request, Response
 
 PATHS: Final = frozenset(
     {
@@ -50,19 +50,19 @@ async def probe(service: Service, request: Request) -> Response:
 
 async def _health(service: Service, excluded_alarms: list[str], *, is_local: bool) -> str:
     """Return etcd's message for why the node is unhealthy, or an empty string."""
-    if service.driver.all_alarms() and "NOSPACE" not in excluded_alarms:
+    if service.driver.view.all_alarms() and "NOSPACE" not in excluded_alarms:
         return "ALARM NOSPACE"
-    if not is_local and service.driver.status().leader is None:
+    if not is_local and service.driver.view.status().leader is None:
         return "RAFT NO LEADER"
-    if not is_local and not service.driver.status().healthy:
-        return f"RANGE ERROR:{service.driver.problems()[0].message}"
+    if not is_local and not service.driver.view.status().healthy:
+        return f"RANGE ERROR:{service.driver.view.problems()[0].message}"
     failure = await _check(service, "serializable_read" if is_local else "linearizable_read")
     return failure and f"RANGE ERROR:{failure}"
 
 
 async def _check(service: Service, name: str) -> str:
     """Return why the check fails, or an empty string."""
-    status = service.driver.status()
+    status = service.driver.view.status()
     if name == "data_corruption":
         return "the state differs from another member's" if status.hash_mismatches else ""
     if name == "non_learner":

@@ -22,7 +22,7 @@ from raftkv.kv.ranges import COUNTED_KEYS, GetEach, Packed, Page, Range
 from raftkv.node.events import Consistency
 from raftkv.server.api.service import Service
 from raftkv.server.auth.access import NODE, Caller
-from raftkv.server.driver import HowToRead
+from raftkv.server.driver.driver import HowToRead
 from raftkv.server.etcd import errors
 from raftkv.server.etcd.errors import EtcdError
 from raftkv.server.etcd.wire import MESSAGE_BYTES_MAX, encode_items, encode_packed, field_header

@@ -19,18 +19,18 @@ from raftkv.kv.outcomes import EtcdRefused, Outcome, PlainOutcome
 from raftkv.kv.users import Users
 from raftkv.node.events import PollMembers, Result
 from raftkv.node.messages import Failure
-from raftkv.server.api.problems import UNAUTHENTICATED, Refused
 from raftkv.server.api.service import Service
 from raftkv.server.auth.access import ANONYMOUS, Caller
 from raftkv.server.auth.audit import Audit, AuditClass, AuditEvent
 from raftkv.server.auth.callers import Callers
-from raftkv.server.driver import LINEARIZABLE
+from raftkv.server.driver.driver import LINEARIZABLE
 from raftkv.server.etcd import errors
 from raftkv.server.etcd.errors import EtcdError, status_of_reason
 from raftkv.server.etcd.rpc_pb2 import ResponseHeader
 from raftkv.server.etcd.stream_ends import LOG_IN_AGAIN
 from raftkv.server.etcd.wire import field
 from raftkv.server.grpc.call import PATIENCE_SECONDS, Call, Code
+from raftkv.server.problems import UNAUTHENTICATED, Refused
 from raftkv.storage.identity import Identity
 
 Request = TypeVar("Request", bound=Message)
@@ -94,7 +94,7 @@ class EtcdService:
 
     def header(self, revision: int) -> ResponseHeader:
         """Return a response header with the store's ``revision``."""
-        return _header(self.driver.identity, revision, self.driver.term)
+        return _header(self.driver.view.identity, revision, self.driver.view.term)
 
     def current_header(self) -> ResponseHeader:
         """Return a response header whose revision includes every write acknowledged here.
@@ -106,7 +106,7 @@ class EtcdService:
 
     def header_field(self, revision: int) -> bytes:
         """Return `header` encoded as field 1, to which the other encoded fields can be appended."""
-        key = self.driver.identity, revision, self.driver.term
+        key = self.driver.view.identity, revision, self.driver.view.term
         if key != self._last_header[0]:
             self._last_header = key, field(1, _header(*key).SerializeToString())
         return self._last_header[1]
@@ -153,13 +153,13 @@ class EtcdService:
             _assert_authorized(caller)
 
         def handle(call: Call, message: bytes) -> None:
-            if not self.driver.etcd_enabled:
+            if not self.driver.view.etcd_enabled:
                 call.run(handle_when_enabled(call, message))
                 return
             try:
                 start(call, message)
             except Refused as refused:
-                call.run(retry(call, message, refused, self.driver.users))
+                call.run(retry(call, message, refused, self.driver.view.users))
 
         def restart(message: bytes, call: Call, error: BaseException) -> bool:
             is_refused = isinstance(error, Refused) and error.problem.kind is UNAUTHENTICATED
@@ -210,8 +210,8 @@ class EtcdService:
     async def admit(self, call: Call, *, is_gated: bool) -> Caller:
         """Authenticate first, so that an unauthenticated client cannot enable this API."""
         caller = self.caller(call)
-        if is_gated and not self.driver.etcd_enabled:
-            if self.driver.knows_users():
+        if is_gated and not self.driver.view.etcd_enabled:
+            if self.driver.view.knows_users():
                 caller.grants()
             await self.wait_until_enabled()
             caller = self.caller(call)
@@ -221,7 +221,7 @@ class EtcdService:
 
     def require_leader(self, call: Call) -> None:
         """End ``call`` if there is no leader. A stream also ends after a long leaderless period."""
-        status = self.driver.status()
+        status = self.driver.view.status()
         # A node that has just started gets time to find the leader: etcd would not listen yet.
         if status.leader is None and status.seconds_since_leader is not None:
             call.end(*errors.NO_LEADER)
@@ -233,7 +233,7 @@ class EtcdService:
 
     def _check_leader(self) -> None:
         loop = asyncio.get_running_loop()
-        status = self.driver.status()
+        status = self.driver.view.status()
         for call, opened_at in list(self._need_leader.items()):
             seconds = status.seconds_since_leader
             if (loop.time() - opened_at if seconds is None else seconds) > _LEADERLESS_SECONDS_MAX:
@@ -271,11 +271,11 @@ class EtcdService:
         driver = self.driver
         loop = asyncio.get_running_loop()
         deadline = loop.time() + TIMEOUT_SECONDS
-        while not driver.etcd_enabled:
-            if driver.status().leader is None and waits_for_leader:
+        while not driver.view.etcd_enabled:
+            if driver.view.status().leader is None and waits_for_leader:
                 deadline = loop.time() + TIMEOUT_SECONDS
             elif loop.time() > deadline:
-                has_leader = driver.status().leader is not None
+                has_leader = driver.view.status().leader is not None
                 raise EtcdError(errors.NOT_YET if has_leader else errors.NO_LEADER)
             driver.post(PollMembers(wants_etcd=True))
             await asyncio.sleep(_POLL_SECONDS)
@@ -284,7 +284,7 @@ class EtcdService:
         """Wait for command level 2, which a new cluster reaches within moments."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + TIMEOUT_SECONDS
-        while self.driver.command_level < LEVEL_WITHOUT_LIMITS:
+        while self.driver.view.command_level < LEVEL_WITHOUT_LIMITS:
             if loop.time() > deadline:
                 raise EtcdError(errors.NOT_YET)
             await asyncio.sleep(_POLL_SECONDS)
@@ -309,7 +309,7 @@ class EtcdService:
         return seconds + _MARGIN_SECONDS
 
     def _time_out_without_leader(self) -> tuple[int, str] | None:
-        return errors.TIMED_OUT if self.driver.status().leader is None else None
+        return errors.TIMED_OUT if self.driver.view.status().leader is None else None
 
     def start_write(self, call: Call, command: Command, respond: Respond, caller: Caller) -> None:
         """Propose ``command``, then send the response that ``respond`` builds from its outcome."""

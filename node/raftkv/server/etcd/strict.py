@@ -22,16 +22,16 @@ def strict_handler(etcd: EtcdService, method: str, handler: Handler) -> Handler:
     def handle(call: Call, message: bytes) -> None:
         if method == "Range" and RangeRequest.FromString(message).serializable:
             handler(call, message)
-        elif driver.status().role == "learner" and method not in _SERVED_BY_LEARNERS:
+        elif driver.view.status().role == "learner" and method not in _SERVED_BY_LEARNERS:
             raise EtcdError(errors.NOT_FOR_LEARNER)
         elif method == "Range":
-            call.run(read_in_term(call, message, driver.term))
+            call.run(read_in_term(call, message, driver.view.term))
         else:
             handler(call, message)
 
     async def read_in_term(call: Call, message: bytes, term: int) -> None:
         await etcd.service.barrier(TIMEOUT_SECONDS)
-        if driver.term != term:
+        if driver.view.term != term:
             raise EtcdError(errors.LEADER_CHANGED)
         handler(call, message)
 

@@ -31,7 +31,7 @@ from raftkv.server.etcd.errors import EtcdError
 from raftkv.server.etcd.messages import TO_THE_END
 from raftkv.server.etcd.service import TIMEOUT_SECONDS, EtcdService
 from raftkv.server.grpc.call import Call, Code
-from raftkv.server.threads import finish_in_thread
+from raftkv.server.loop.threads import finish_in_thread
 
 T = TypeVar("T")
 Request = TypeVar("Request", bound=Message)
@@ -105,7 +105,7 @@ class Accounts:
     async def _users(self, caller: Caller) -> Users:
         """Return the users, including every acknowledged change."""
         await self._etcd.service.barrier(TIMEOUT_SECONDS, caller)
-        users = self._etcd.driver.users
+        users = self._etcd.driver.view.users
         assert users is not None, "the node must have started before it serves reads"
         return users
 

@@ -16,7 +16,6 @@ from typing_extensions import override
 
 from raftkv.kv.changes import KeyChange
 from raftkv.server.api.feeds import EncodedEvent, Encoder, Subscription
-from raftkv.server.api.problems import UNAUTHENTICATED, Refused
 from raftkv.server.api.watches import UNREAD_BYTES_MAX, Backlog, Pages, StreamedWatch
 from raftkv.server.auth.access import Caller, ReadKey, ReadRange
 from raftkv.server.etcd import errors
@@ -31,6 +30,7 @@ from raftkv.server.etcd.service import EtcdService
 from raftkv.server.etcd.stream_ends import LOG_IN_AGAIN
 from raftkv.server.etcd.wire import MESSAGE_BYTES_MAX, encode_items, field, varint
 from raftkv.server.grpc.call import Call
+from raftkv.server.problems import UNAUTHENTICATED, Refused
 
 #: The watch ID of a response that concerns no watch, or all of them.
 NO_WATCH: Final = -1
@@ -187,7 +187,7 @@ class _Watch(StreamedWatch):
         etcd sends a response without events only on request, and programs that read the first event
         of every response crash on one. So other watches get it only if they asked for progress.
         """
-        is_compacted = self._resumes_at < self._stream.etcd.driver.compacted_revision
+        is_compacted = self._resumes_at < self._stream.etcd.driver.view.compacted_revision
         if (is_compacted or self.progress_seconds) and self.revision >= self._resumes_at:
             self._resumes_at = self.revision + 1
             self._stream.reply(self.revision, self.id)
@@ -256,7 +256,7 @@ class WatchStream:
             self.reply(revision, NO_WATCH, created=True, canceled=True, cancel_reason=reason)
             return
         first, encoder = request.start_revision, _ENCODER
-        compacted = self.etcd.driver.compacted_revision if first else 0
+        compacted = self.etcd.driver.view.compacted_revision if first else 0
         if first and request.prev_kv and first == compacted:
             encoder = _compacted_encoder(first)
         subscription = Subscription(
@@ -408,8 +408,8 @@ class WatchService:
         stream = call.state
         # A watch without a start revision starts where this node is when the request arrives, so
         # that it sees every write sent after it. The revision of a starting node is meaningless.
-        revision = self._current_revision() if self._driver.is_caught_up else None
-        is_ready = self._driver.etcd_enabled and not self._must_confirm_users(stream, request)
+        revision = self._current_revision() if self._driver.view.is_caught_up else None
+        is_ready = self._driver.view.etcd_enabled and not self._must_confirm_users(stream, request)
         if is_ready and not stream.waiting and not _needs_revision(request, revision):
             self._handle(stream, request, revision)
             return

@@ -20,9 +20,7 @@ from typing import Final, cast
 
 from typing_extensions import override
 
-from raftkv.server.api.plain_clients import PlainClient
 from raftkv.server.api.settings import ApiSettings
-from raftkv.server.driver import Turns
 from raftkv.server.grpc.call import Code, Method
 from raftkv.server.grpc.deadlines import Deadlines, NewCalls
 from raftkv.server.grpc.frames import (
@@ -44,8 +42,10 @@ from raftkv.server.grpc.frames import (
 )
 from raftkv.server.grpc.headers import CompressionError, HeaderCache, MalformedError
 from raftkv.server.grpc.stream import GrpcCall, IncomingMessages
+from raftkv.server.loop.turns import Turns
 from raftkv.server.metrics.etcd import Traffic
-from raftkv.server.sockets import common_name, is_plain
+from raftkv.server.net.plain_clients import PlainClient
+from raftkv.server.net.sockets import common_name, is_plain
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -163,7 +163,7 @@ class GrpcConnection(asyncio.Protocol):
             FrameType.CONTINUATION: self._on_continuation,
         }
 
-    # ---- `raftkv.server.http.connection.ClientConnection` -----------------------------------
+    # ---- `raftkv.server.web.connection.ClientConnection` -----------------------------------
 
     @property
     def is_idle(self) -> bool:

@@ -6,11 +6,11 @@ from time import perf_counter
 from typing import Final
 
 from raftkv.server.api.settings import ApiSettings
-from raftkv.server.driver import Turns
 from raftkv.server.grpc.call import Method
 from raftkv.server.grpc.connection import GrpcConnection
 from raftkv.server.grpc.deadlines import Deadlines
 from raftkv.server.grpc.stream import GrpcCall
+from raftkv.server.loop.turns import Turns
 from raftkv.server.metrics.etcd import Traffic
 
 _SWEEP_SECONDS: Final = 1.0

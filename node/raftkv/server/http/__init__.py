@@ -1,4 +1,4 @@
-"""The HTTP API. `raftkv.server.api_server` creates its servers.
+"""The HTTP API. `raftkv.server.listener` creates its servers.
 
 Each resource has one module, with its body types, handlers and routes:
 

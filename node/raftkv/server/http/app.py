@@ -16,7 +16,12 @@ from typing import Final, cast
 from aiohttp import HttpVersion10, HttpVersion11, web
 from aiohttp.http_exceptions import BadHttpMessage, LineTooLong
 
-from raftkv.server.api.problems import (
+from raftkv.server.api.settings import ApiSettings
+from raftkv.server.auth.audit import CLIENT_LEFT
+from raftkv.server.http.responses import problem_response
+from raftkv.server.http.routes import Api
+from raftkv.server.net.sockets import common_name
+from raftkv.server.problems import (
     BAD_BODY,
     EXPECTATION_FAILED,
     HEAD_TOO_LARGE,
@@ -28,10 +33,8 @@ from raftkv.server.api.problems import (
     ApiProblem,
     Refused,
 )
-from raftkv.server.api.settings import ApiSettings
-from raftkv.server.auth.audit import CLIENT_LEFT
-from raftkv.server.http.calls import LiveConnection, Request, Response, problem_response
-from raftkv.server.http.connection import (
+from raftkv.server.web.calls import LiveConnection, Request, Response
+from raftkv.server.web.connection import (
     HEADER_BYTES_MAX,
     HEADERS_MAX,
     TARGET_BYTES_MAX,
@@ -40,8 +43,6 @@ from raftkv.server.http.connection import (
     body_timeout,
     restarts_body_timeout,
 )
-from raftkv.server.http.routes import Api
-from raftkv.server.sockets import common_name
 
 _LOG: Final = logging.getLogger(__name__)
 

@@ -4,25 +4,17 @@ from typing import Final
 
 import msgspec
 
-from raftkv.server.api import problems as p
-from raftkv.server.api.problems import Refused
+from raftkv.server import problems as p
 from raftkv.server.api.service import Service
+from raftkv.server.api.settings import ADMIN, CLIENT
 from raftkv.server.auth.access import Admin
 from raftkv.server.http import parameters as take
 from raftkv.server.http.bodies import JSON_BODY_BYTES_MAX, decode_body
-from raftkv.server.http.calls import (
-    ADMIN,
-    BYTES,
-    CLIENT,
-    JSON,
-    REVISION,
-    Request,
-    Response,
-    Route,
-    json_response,
-)
 from raftkv.server.http.guards import refuse_guards
 from raftkv.server.http.members import ClusterId
+from raftkv.server.http.responses import REVISION, json_response
+from raftkv.server.problems import Refused
+from raftkv.server.web.calls import BYTES, JSON, Request, Response, Route
 
 
 async def backup(service: Service, request: Request) -> Response:

@@ -17,8 +17,8 @@ from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.kv.outcomes import Item
 from raftkv.quantities import TIME_PATTERN
 from raftkv.raft.messages import NodeId
-from raftkv.server.api.problems import BAD_BODY, TOO_LARGE, Kind, Refused, quoted
 from raftkv.server.http.parameters import HEX_ID
+from raftkv.server.problems import BAD_BODY, TOO_LARGE, Kind, Refused, quoted
 
 # Enough for a list of several hundred members.
 JSON_BODY_BYTES_MAX: Final = 64 << 10

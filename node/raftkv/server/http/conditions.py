@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftkv.kv.commands import Condition
-from raftkv.server.api.problems import BAD_HEADER, Refused
+from raftkv.server.problems import BAD_HEADER, Refused
 
 _TAG: Final = re.compile(r'(W/)?"([\x21\x23-\x7e\x80-\U0010ffff]*)"')
 # Suffixes that compressing proxies add: "7-gzip", "7--gzip", "7;br".

@@ -3,13 +3,14 @@
 import hashlib
 from typing import Final
 
-from raftkv.server.api.problems import UNKNOWN_PATH, Refused
 from raftkv.server.api.service import Service
+from raftkv.server.api.settings import CLIENT
 from raftkv.server.console import PAGE, File, page_files, page_policy
 from raftkv.server.http import parameters as take
 from raftkv.server.http.accept import weight_of
-from raftkv.server.http.calls import CLIENT, Request, Response, Route
 from raftkv.server.http.conditions import parse_tags
+from raftkv.server.problems import UNKNOWN_PATH, Refused
+from raftkv.server.web.calls import Request, Response, Route
 
 
 async def page(service: Service, request: Request) -> Response:

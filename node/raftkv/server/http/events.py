@@ -21,7 +21,7 @@ from typing_extensions import override
 from raftkv.kv.changes import KeyChange
 from raftkv.server.api.feeds import EncodedEvent, Encoder
 from raftkv.server.http.bodies import ItemBody, item_body, text_of
-from raftkv.server.http.calls import encode
+from raftkv.server.http.responses import encode
 
 _EPOCH_DIGITS: Final = 16
 

@@ -18,9 +18,9 @@ from multidict import istr
 
 from raftkv.kv.commands import LEVEL_3, Fenceable, Fenced, LockCommand, Once, ScopedOnce
 from raftkv.kv.engine import KEY_BYTES_MAX
-from raftkv.server.api.problems import BAD_HEADER, Refused
 from raftkv.server.auth.access import Caller, ReadKey
-from raftkv.server.http.calls import Headers, Request
+from raftkv.server.problems import BAD_HEADER, Refused
+from raftkv.server.web.calls import Headers, Request
 
 # The minimum time for which a result can be replayed; log time never runs ahead of real time. The
 # API promises ten minutes, and log time may lag by a tick when the record is written.

@@ -29,28 +29,14 @@ from raftkv.kv.commands import (
 from raftkv.kv.outcomes import Deleted, Incremented, Item, Outcome, Written
 from raftkv.node.events import Consistency, Get, ReadResult
 from raftkv.node.messages import Failure
-from raftkv.server.api import problems as p
-from raftkv.server.api.problems import BAD_PARAMETER, CONDITION_FAILED, KEY_NOT_FOUND, Refused
+from raftkv.server import problems as p
 from raftkv.server.api.service import Done, Reading, Service
+from raftkv.server.api.settings import CLIENT
 from raftkv.server.auth.access import ReadKey, WriteLease, accesses_of_write
-from raftkv.server.driver import LINEARIZABLE, HowToRead
+from raftkv.server.driver.driver import LINEARIZABLE, HowToRead
 from raftkv.server.http import parameters as take
 from raftkv.server.http.accept import prefers
 from raftkv.server.http.bodies import ItemBody, item_body, lease_text, text_of
-from raftkv.server.http.calls import (
-    BYTES,
-    CLIENT,
-    JSON,
-    Headers,
-    Request,
-    Response,
-    Route,
-    done_response,
-    encode,
-    failed_read,
-    read_headers,
-    redirect,
-)
 from raftkv.server.http.conditions import (
     WEAK_TAG,
     EntityTags,
@@ -59,6 +45,9 @@ from raftkv.server.http.conditions import (
     write_condition,
 )
 from raftkv.server.http.guards import GUARDS, Guards, parse_guards
+from raftkv.server.http.responses import done_response, encode, failed_read, read_headers, redirect
+from raftkv.server.problems import BAD_PARAMETER, CONDITION_FAILED, KEY_NOT_FOUND, Refused
+from raftkv.server.web.calls import BYTES, JSON, Headers, Request, Response, Route
 
 # How long a long poll waits.
 WAIT_SECONDS_DEFAULT: Final = 30.0

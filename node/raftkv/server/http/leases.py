@@ -8,8 +8,9 @@ from raftkv.kv.commands import GrantLease, KeepLeaseAlive, RevokeLease
 from raftkv.kv.listing import LeaseInfo, LeasesFound, ListLeases
 from raftkv.kv.outcomes import LeaseGranted, LeaseRevoked
 from raftkv.node.events import Consistency
-from raftkv.server.api import problems as p
+from raftkv.server import problems as p
 from raftkv.server.api.service import LEASE_KEYS_MAX, Done, Reading, Service
+from raftkv.server.api.settings import CLIENT
 from raftkv.server.auth.access import (
     NODE,
     AnyRole,
@@ -20,7 +21,7 @@ from raftkv.server.auth.access import (
     has_every_prefix,
     prefix_to_revoke,
 )
-from raftkv.server.driver import HowToRead
+from raftkv.server.driver.driver import HowToRead
 from raftkv.server.http import parameters as take
 from raftkv.server.http.bodies import (
     JSON_BODY_BYTES_MAX,
@@ -31,18 +32,9 @@ from raftkv.server.http.bodies import (
     hex_id,
     text_of,
 )
-from raftkv.server.http.calls import (
-    CLIENT,
-    JSON,
-    Request,
-    Response,
-    Route,
-    done_response,
-    found_response,
-    not_found,
-    redirect,
-)
 from raftkv.server.http.guards import GUARDS, parse_guards
+from raftkv.server.http.responses import done_response, found_response, not_found, redirect
+from raftkv.server.web.calls import JSON, Request, Response, Route
 
 _PAGE_MAX: Final = 1000
 #: The query parameters of list requests, in addition to the common read parameters.

@@ -9,9 +9,9 @@ import msgspec
 from raftkv.kv.commands import KeepLockAlive, ReleaseLock
 from raftkv.kv.listing import GetLock, ListLocks, LockFound, LockInfo, LocksFound
 from raftkv.kv.outcomes import LockHeld, LockReleased
-from raftkv.server.api import problems as p
-from raftkv.server.api.problems import BAD_BODY, BAD_PARAMETER, Refused, quoted
+from raftkv.server import problems as p
 from raftkv.server.api.service import Done, Service, acquire_command
+from raftkv.server.api.settings import CLIENT
 from raftkv.server.auth.access import AnyRole, ReadKey, WriteKey, allows, cursor_within
 from raftkv.server.http import parameters as take
 from raftkv.server.http.bodies import (
@@ -24,19 +24,11 @@ from raftkv.server.http.bodies import (
     hex_id,
     text_of,
 )
-from raftkv.server.http.calls import (
-    CLIENT,
-    JSON,
-    Request,
-    Response,
-    Route,
-    done_response,
-    found_response,
-    not_found,
-    redirect,
-)
 from raftkv.server.http.guards import Guards, fingerprint, parse_guards, scope_of
 from raftkv.server.http.leases import LIST_PARAMETERS, page_limit
+from raftkv.server.http.responses import done_response, found_response, not_found, redirect
+from raftkv.server.problems import BAD_BODY, BAD_PARAMETER, Refused, quoted
+from raftkv.server.web.calls import JSON, Request, Response, Route
 
 _OWNER_BYTES_MAX: Final = 255
 _WAIT_SECONDS_MAX: Final = 600.0

@@ -7,21 +7,14 @@ import msgspec
 from raftkv.kv.commands import Compact
 from raftkv.kv.outcomes import Compacted
 from raftkv.node.events import SnapshotRequest
-from raftkv.server.api import problems as p
+from raftkv.server import problems as p
 from raftkv.server.api.service import Service, unless_failed
+from raftkv.server.api.settings import ADMIN
 from raftkv.server.http import parameters as take
 from raftkv.server.http.bodies import JSON_BODY_BYTES_MAX, HexId, decode_body
-from raftkv.server.http.calls import (
-    ADMIN,
-    JSON,
-    Request,
-    Response,
-    Route,
-    done_response,
-    json_response,
-    redirect,
-)
 from raftkv.server.http.guards import refuse_guards
+from raftkv.server.http.responses import done_response, json_response, redirect
+from raftkv.server.web.calls import JSON, Request, Response, Route
 
 
 class Snapshot(msgspec.Struct):

@@ -20,28 +20,19 @@ from raftkv.raft.configuration import (
     ReplaceMember,
 )
 from raftkv.raft.messages import Member, NodeId
-from raftkv.server.api import problems as p
-from raftkv.server.api.problems import BAD_HEADER, BAD_ID, FOREIGN_ORIGIN, Refused
+from raftkv.server import problems as p
 from raftkv.server.api.service import Service, unless_failed
+from raftkv.server.api.settings import ADMIN, CLIENT
 from raftkv.server.auth.access import AnyRole
 from raftkv.server.console import origin_of_member
 from raftkv.server.http import parameters as take
 from raftkv.server.http.bodies import JSON_BODY_BYTES_MAX, HexId, decode_body, hex_id
-from raftkv.server.http.calls import (
-    ADMIN,
-    CLIENT,
-    JSON,
-    Handler,
-    Headers,
-    Request,
-    Response,
-    Route,
-    json_response,
-    redirect,
-)
 from raftkv.server.http.conditions import WEAK_TAG, etag, parse_tags
 from raftkv.server.http.guards import refuse_guards
+from raftkv.server.http.responses import json_response, redirect
 from raftkv.server.http.upgrade import upgrade_status
+from raftkv.server.problems import BAD_HEADER, BAD_ID, FOREIGN_ORIGIN, Refused
+from raftkv.server.web.calls import JSON, Handler, Headers, Request, Response, Route
 
 #: Fields of `GET /v1/cluster` that list ids.
 MEMBER_GROUPS: Final = ("voters", "learners", "voters_outgoing", "auto_promote", "removed")
@@ -54,7 +45,7 @@ async def status(service: Service, request: Request) -> Response:
     """Return the status of this node."""
     request.must_be_allowed(AnyRole())
     take.parse_query(request.query, ())
-    status = service.driver.status()
+    status = service.driver.view.status()
     response = json_response(_status_body(service, status), status.revision)
     response.headers.update(_cors_headers(service, request))
     return response
@@ -195,7 +186,7 @@ async def bootstrap(service: Service, request: Request) -> Response:
     driver = service.driver
     bootstrap_request = BootstrapRequest(driver.next_id(), parsed.cluster_id, members)
     bootstrapped = unless_failed(await driver.ask(bootstrap_request))
-    status = driver.status()
+    status = driver.view.status()
     founders = [Founder(hex_id(member.id), member.name) for member in members]
     return json_response(
         Foundation(bootstrapped.cluster_id, bootstrapped.repeated, status.state, founders),
@@ -332,7 +323,7 @@ async def transfer_leader(service: Service, request: Request) -> Response:
         request.authorize,
     )
     transferred = unless_failed(await driver.ask(transfer))
-    names = {member.id: member.name for member in driver.cluster().members}
+    names = {member.id: member.name for member in driver.view.cluster().members}
     leader = NewLeader(hex_id(transferred.leader), names.get(transferred.leader), transferred.term)
     return json_response(leader, service.revision)
 

@@ -15,13 +15,14 @@ from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.node.problems import NodeProblem
 from raftkv.node.status import ClusterStatus, MemberStatus, Status
 from raftkv.quantities import TIME_PATTERN
-from raftkv.server.api import problems
-from raftkv.server.api.problems import Kind
+from raftkv.server import problems
 from raftkv.server.api.settings import CertificateStatus, TlsStatus
 from raftkv.server.console import PAGE, page_files
-from raftkv.server.http.calls import BYTES, JSON, PROBLEM, Content, ProblemBody, Route, encode
 from raftkv.server.http.members import MEMBER_GROUPS
 from raftkv.server.http.parameters import HEX_ID
+from raftkv.server.http.responses import ProblemBody, encode
+from raftkv.server.problems import Kind
+from raftkv.server.web.calls import BYTES, JSON, PROBLEM, Content, Route
 
 _REF: Final = "#/components/schemas/{name}"
 Json = dict[str, Any]

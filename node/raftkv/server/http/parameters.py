@@ -16,7 +16,8 @@ from urllib.parse import unquote_to_bytes
 from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.node.events import Consistency
 from raftkv.quantities import parse_seconds
-from raftkv.server.api.problems import (
+from raftkv.server.driver.driver import LINEARIZABLE, TIMEOUT_SECONDS_DEFAULT, HowToRead
+from raftkv.server.problems import (
     BAD_KEY,
     BAD_PARAMETER,
     LEASE_NOT_FOUND,
@@ -25,7 +26,6 @@ from raftkv.server.api.problems import (
     Refused,
     quoted,
 )
-from raftkv.server.driver import LINEARIZABLE, TIMEOUT_SECONDS_DEFAULT, HowToRead
 
 #: The parameters common to all reads, and those common to all writes.
 READ_PARAMETERS: Final = ("consistency", "max_stale", "min_revision", "timeout")

@@ -7,12 +7,13 @@ from urllib.parse import unquote_plus
 from prometheus_client import CONTENT_TYPE_LATEST
 
 from raftkv.node.status import State, Status
-from raftkv.server.api.problems import BAD_PARAMETER, Refused
 from raftkv.server.api.service import Service
+from raftkv.server.api.settings import ANY
 from raftkv.server.auth.access import AnyRole
-from raftkv.server.driver import Driver
+from raftkv.server.driver.driver import Driver
 from raftkv.server.http import parameters as take
-from raftkv.server.http.calls import ANY, TEXT, Request, Response, Route
+from raftkv.server.problems import BAD_PARAMETER, Refused
+from raftkv.server.web.calls import TEXT, Request, Response, Route
 
 # A node that has had no leader for this long is not ready.
 LEADER_SEEN_SECONDS_MAX: Final = 10.0
@@ -53,7 +54,7 @@ def _split_excluded(query: str) -> tuple[str, set[str]]:
 
 
 def _checks(driver: Driver) -> tuple[tuple[str, bool], ...]:
-    return (*readiness(driver.status()), ("store is warm", not driver.is_warming))
+    return (*readiness(driver.view.status()), ("store is warm", not driver.view.is_warming))
 
 
 def readiness(status: Status) -> tuple[tuple[str, bool], ...]:
@@ -77,8 +78,10 @@ async def scrape(service: Service, request: Request) -> Response:
     driver = service.driver
     is_ready = all(passed for _, passed in _checks(driver))
     problems = chain(*service.problems())
-    service.metrics.health.sample(driver.vitals(), problems, driver.upgrade(), is_ready=is_ready)
-    body = service.metrics.render(driver.status(), driver.cluster())
+    service.metrics.health.sample(
+        driver.view.vitals(), problems, driver.view.upgrade(), is_ready=is_ready
+    )
+    body = service.metrics.render(driver.view.status(), driver.view.cluster())
     return Response(200, {"Content-Type": CONTENT_TYPE_LATEST}, body)
 
 

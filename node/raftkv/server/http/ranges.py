@@ -20,30 +20,20 @@ from raftkv.kv.commands import DeleteRange
 from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.kv.outcomes import Item
 from raftkv.node.events import Consistency
-from raftkv.server.api import problems as p
-from raftkv.server.api.problems import BAD_HEADER, BAD_PARAMETER, Kind, Refused, quoted
+from raftkv.server import problems as p
 from raftkv.server.api.search import Search
 from raftkv.server.api.service import KEYS_REMOVED_MAX, Reading, Service, resumed
+from raftkv.server.api.settings import CLIENT
 from raftkv.server.auth.access import ReadRange, WriteRange
-from raftkv.server.driver import HowToRead
+from raftkv.server.driver.driver import HowToRead
 from raftkv.server.http import parameters as take
 from raftkv.server.http.accept import prefers
 from raftkv.server.http.bodies import elements, item_body, lease_text, text_of
-from raftkv.server.http.calls import (
-    CLIENT,
-    JSON,
-    LINES,
-    MESSAGE_PACK,
-    Headers,
-    Request,
-    Response,
-    Route,
-    found_response,
-    read_headers,
-    redirect,
-)
 from raftkv.server.http.guards import GUARDS, parse_guards
 from raftkv.server.http.keys import DeletedBody, written_response
+from raftkv.server.http.responses import found_response, read_headers, redirect
+from raftkv.server.problems import BAD_HEADER, BAD_PARAMETER, Kind, Refused, quoted
+from raftkv.server.web.calls import JSON, LINES, MESSAGE_PACK, Headers, Request, Response, Route
 
 LIMIT_DEFAULT: Final = 1000
 LIMIT_MAX: Final = 10_000

@@ -9,10 +9,10 @@ from typing import Any, Final
 
 import msgspec
 
-from raftkv.server.api import problems
-from raftkv.server.http.calls import Route
+from raftkv.server import problems
 from raftkv.server.http.openapi import COMMON_PROBLEMS, common_groups, document
 from raftkv.server.http.routes import ROUTES
+from raftkv.server.web.calls import Route
 
 Json = dict[str, Any]
 

@@ -5,30 +5,15 @@ reach their keys. A path parameter takes the rest of the path. A route with a su
 precedence, so a lock named `a/keepalive` must be written `a%2Fkeepalive`.
 """
 
-import ipaddress
 from collections.abc import Awaitable, Callable
-from functools import cache, lru_cache
+from functools import cache
 from typing import Final
 
 from multidict import istr
 
 from raftkv.kv.commands import LEVEL_3
-from raftkv.server.api.problems import (
-    CONTENT_ENCODING,
-    EPOCH_CHANGED,
-    FOREIGN_HOST,
-    FOREIGN_ORIGIN,
-    METHOD_NOT_ALLOWED,
-    OVERLOADED,
-    UNAUTHENTICATED,
-    UNINITIALISED,
-    UNKNOWN_PATH,
-    WRONG_CLUSTER,
-    ApiProblem,
-    Refused,
-    quoted,
-)
 from raftkv.server.api.service import Service
+from raftkv.server.api.settings import ADMIN, ANY, CLIENT, Listener
 from raftkv.server.auth.access import Admin
 from raftkv.server.auth.audit import Audit, AuditClass, AuditEvent
 from raftkv.server.auth.callers import Callers
@@ -48,22 +33,21 @@ from raftkv.server.http import (
     upgrade,
     watch,
 )
-from raftkv.server.http.calls import (
-    ADMIN,
-    ANY,
-    CLIENT,
-    EPOCH,
-    JSON,
-    REVISION,
-    Headers,
-    Listener,
-    Redirected,
-    Request,
-    Response,
-    Route,
-    problem_response,
-)
 from raftkv.server.http.events import epoch_of
+from raftkv.server.http.responses import EPOCH, REVISION, Redirected, problem_response
+from raftkv.server.problems import (
+    EPOCH_CHANGED,
+    METHOD_NOT_ALLOWED,
+    OVERLOADED,
+    UNAUTHENTICATED,
+    UNINITIALISED,
+    UNKNOWN_PATH,
+    WRONG_CLUSTER,
+    ApiProblem,
+    Refused,
+)
+from raftkv.server.web.calls import JSON, Request, Response, Route
+from raftkv.server.web.origins import check_headers
 
 
 async def describe(_service: Service, request: Request) -> Response:
@@ -110,10 +94,6 @@ _AUTHORIZATION: Final = istr("Authorization")
 _CLUSTER: Final = istr("X-RaftKV-Cluster")
 _EPOCH: Final = istr(EPOCH)
 _IDEMPOTENCY_KEY: Final = istr("Idempotency-Key")
-_CONTENT_ENCODING: Final = istr("Content-Encoding")
-_HOST: Final = istr("Host")
-_ORIGIN: Final = istr("Origin")
-_TRANSFER_ENCODING: Final = istr("Transfer-Encoding")
 
 
 class Api:
@@ -141,8 +121,8 @@ class Api:
         if listener is not Listener.METRICS:
             # Run first, so that the other callbacks authorize against the new users.
             driver.on_users.insert(0, self.callers.set_users)
-            if driver.users is not None:
-                self.callers.set_users(driver.users)
+            if driver.view.users is not None:
+                self.callers.set_users(driver.view.users)
         self.audit: Final = audit
         self._common: Final = {
             "Server": "raftkv",
@@ -155,7 +135,7 @@ class Api:
     def common(self) -> dict[str, str]:
         """The headers of every response. They change once, when the node joins a cluster."""
         if EPOCH not in self._common:
-            identity = self.service.driver.identity
+            identity = self.service.driver.view.identity
             if identity is not None and identity.cluster_id is not None:
                 self._common[EPOCH] = epoch_of(identity.cluster_id)
         return self._common
@@ -244,8 +224,12 @@ class Api:
     def _command_level(self, request: Request) -> int:
         """Return the command level, which decides whether idempotency keys are kept per caller."""
         driver = self.service.driver
-        level = driver.command_level
-        if level < LEVEL_3 and not driver.is_caught_up and request.headers.get(_IDEMPOTENCY_KEY):
+        level = driver.view.command_level
+        if (
+            level < LEVEL_3
+            and not driver.view.is_caught_up
+            and request.headers.get(_IDEMPOTENCY_KEY)
+        ):
             # With too low a level, a retry could find the record of another caller.
             raise Refused(UNINITIALISED, "this node is catching up with its cluster")
         return level
@@ -256,9 +240,9 @@ class Api:
         if headers.get(_CLUSTER) is None:
             return
         driver = self.service.driver
-        own = driver.status().cluster_id
+        own = driver.view.status().cluster_id
         # A starting node has not read its identity, and an empty one may be about to join.
-        if own is None and (driver.identity is None or route.listener is not ADMIN):
+        if own is None and (driver.view.identity is None or route.listener is not ADMIN):
             raise Refused(UNINITIALISED, "this node is starting, or is not in a cluster yet")
         if any(cluster_id != own for cluster_id in headers.getall(_CLUSTER)):
             cluster = "another cluster" if request.is_public else f"cluster {own}"
@@ -275,9 +259,9 @@ class Api:
         if not foreign:
             return
         driver = self.service.driver
-        if not driver.is_caught_up:
+        if not driver.view.is_caught_up:
             raise Refused(UNINITIALISED, "this node is catching up with its cluster")
-        if not foreign <= set(map(epoch_of, driver.ancestors())):
+        if not foreign <= set(map(epoch_of, driver.view.ancestors())):
             raise Refused(EPOCH_CHANGED, "the request refers to the state of another cluster")
 
     @property
@@ -370,55 +354,3 @@ def match_route(method: str, path: str, listener: Listener) -> tuple[Route, str]
     if not route.listener & listener:
         raise Refused(UNKNOWN_PATH, "this path is served on another listener of this node")
     return route, name
-
-
-# ---- header checks --------------------------------------------------------------------------
-
-
-def check_headers(headers: Headers, *, is_write: bool, must_be_local: bool) -> None:
-    """Reject foreign hosts, cross-origin writes and encoded bodies.
-
-    ``must_be_local`` is set on a loopback listener. There the Host header must be a local name,
-    because a web page can resolve its own name to 127.0.0.1 (DNS rebinding).
-    """
-    host = headers.get(_HOST)
-    # Only HTTP/1.0 may omit Host, and browsers do not use it.
-    if must_be_local and host is not None and not is_local_host(host):
-        detail = f"this listener is on loopback, and {quoted(host)} is not a local name"
-        raise Refused(FOREIGN_HOST, detail)
-    if not is_write:
-        return
-    origin = headers.get(_ORIGIN)
-    if origin is not None and not is_own_origin(origin, host):
-        raise Refused(FOREIGN_ORIGIN, f"pages of {quoted(origin)} may not write here")
-    framing = headers.get(_TRANSFER_ENCODING)
-    if headers.get(_CONTENT_ENCODING) is not None or (framing and framing.lower() != "chunked"):
-        raise Refused(
-            CONTENT_ENCODING, "encoded bodies are not supported; values are stored as sent"
-        )
-
-
-@lru_cache(maxsize=256)
-def is_local_host(host: str) -> bool:
-    """Return whether a Host header is localhost or a loopback address."""
-    name = host.lower()
-    if name.startswith("["):
-        name, _, _ = name[1:].partition("]")
-    else:
-        name, _, _ = name.partition(":")
-    name = name.removesuffix(".")
-    if name == "localhost" or name.endswith(".localhost"):
-        return True
-    try:
-        return ipaddress.ip_address(name).is_loopback
-    except ValueError:
-        return False
-
-
-def is_own_origin(origin: str, host: str | None) -> bool:
-    """Return whether ``origin`` has the same host and port as the Host header."""
-    scheme, _, authority = origin.lower().partition("://")
-    default_port = {"http": ":80", "https": ":443"}.get(scheme)
-    if default_port is None or host is None or not authority:
-        return False
-    return authority.removesuffix(default_port) == host.lower().removesuffix(default_port)

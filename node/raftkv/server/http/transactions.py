@@ -19,14 +19,13 @@ from raftkv.kv.commands import (
     TxnOp,
 )
 from raftkv.kv.outcomes import Deleted, Got, Incremented, OpOutcome, TxnDone, Written
-from raftkv.server.api import problems as p
-from raftkv.server.api.problems import BAD_BODY, Refused
+from raftkv.server import problems as p
 from raftkv.server.api.service import (
     KEYS_REMOVED_MAX,
     TXN_RESULT_BYTES_MAX,
     Service,
 )
-from raftkv.server.api.settings import TXN_OPS_DEFAULT
+from raftkv.server.api.settings import CLIENT, TXN_OPS_DEFAULT
 from raftkv.server.auth.access import AnyRole, WriteLease, accesses_of
 from raftkv.server.http import parameters as take
 from raftkv.server.http.bodies import (
@@ -43,17 +42,11 @@ from raftkv.server.http.bodies import (
     text_of,
     value_field,
 )
-from raftkv.server.http.calls import (
-    CLIENT,
-    JSON,
-    Request,
-    Response,
-    Route,
-    done_response,
-    redirect,
-)
 from raftkv.server.http.guards import GUARDS, parse_guards
 from raftkv.server.http.ranges import check_open, parse_bounds
+from raftkv.server.http.responses import done_response, redirect
+from raftkv.server.problems import BAD_BODY, Refused
+from raftkv.server.web.calls import JSON, Request, Response, Route
 
 BODY_BYTES_MAX: Final = 4 << 20
 _QUOTES_PER_ENTRY_MAX: Final = 32  # the names and values of `DeleteRangeOp`

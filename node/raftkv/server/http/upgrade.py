@@ -9,13 +9,15 @@ import msgspec
 
 from raftkv.node.cluster.versions import UpgradeStatus
 from raftkv.node.events import FinalizeUpgrade, HoldUpgrade
-from raftkv.server.api import problems as p
-from raftkv.server.api.problems import Refused
+from raftkv.server import problems as p
 from raftkv.server.api.service import Service
+from raftkv.server.api.settings import ADMIN
 from raftkv.server.http import parameters as take
-from raftkv.server.http.calls import ADMIN, JSON, Request, Response, Route, json_response
 from raftkv.server.http.guards import refuse_guards
+from raftkv.server.http.responses import json_response
+from raftkv.server.problems import Refused
 from raftkv.server.tls.validity import rfc3339
+from raftkv.server.web.calls import JSON, Request, Response, Route
 
 _POLL_SECONDS: Final = 0.05
 # Long enough for the other members to probe this one, and to be probed in turn.
@@ -25,7 +27,7 @@ TIMEOUT_SECONDS: Final = 5.0
 
 def upgrade_status(service: Service) -> UpgradeStatus | None:
     """Return the state of the upgrade with its wall-clock deadline, or None without a cluster."""
-    status = service.driver.upgrade()
+    status = service.driver.view.upgrade()
     if status is None or status.finalizes_in_seconds is None:
         return status
     deadline = rfc3339(time.time() + status.finalizes_in_seconds)
@@ -56,7 +58,7 @@ async def set_hold(service: Service, request: Request, *, is_held: bool) -> Resp
         elapsed = time.monotonic() - started_at
         status = _known_status(service)
         is_set = status.rollback_possible and status.held == is_held
-        if is_set and driver.is_hold_settled(needs_all_members=elapsed < PROBES_SECONDS):
+        if is_set and driver.view.is_hold_settled(needs_all_members=elapsed < PROBES_SECONDS):
             return json_response(status, service.revision)
         if elapsed > TIMEOUT_SECONDS:
             raise Refused(p.UNKNOWN, "the node could not save the change: is its disk full?")

@@ -18,28 +18,28 @@ from raftkv.kv.changes import LastChange, LastChanged
 from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.kv.ranges import end_of_prefix
 from raftkv.node.events import Consistency
-from raftkv.server.api import problems as p
+from raftkv.server import problems as p
 from raftkv.server.api.feeds import EncodedEvent, Subscription
-from raftkv.server.api.problems import BAD_HEADER, BAD_KEY, BAD_PARAMETER, ApiProblem, Refused
 from raftkv.server.api.service import Service
+from raftkv.server.api.settings import CLIENT
 from raftkv.server.api.watches import UNREAD_BYTES_MAX, Backlog, Pages, StreamedWatch
 from raftkv.server.auth.access import NODE, ReadKey, ReadRange
-from raftkv.server.driver import HowToRead
+from raftkv.server.driver.driver import HowToRead
 from raftkv.server.http import parameters as take
 from raftkv.server.http.accept import weight_of
-from raftkv.server.http.calls import (
-    CLIENT,
+from raftkv.server.http.events import EventEncoder, encoder_of
+from raftkv.server.http.responses import REVISION
+from raftkv.server.problems import BAD_HEADER, BAD_KEY, BAD_PARAMETER, ApiProblem, Refused
+from raftkv.server.web.calls import (
     EVENTS,
     JSON,
     PROBLEM,
-    REVISION,
     Headers,
     LiveConnection,
     Request,
     Response,
     Route,
 )
-from raftkv.server.http.events import EventEncoder, encoder_of
 
 # Delay before ending an error stream, because some clients ignore `retry` and reconnect instantly.
 _PAUSE_SECONDS: Final = 1.0
@@ -135,7 +135,7 @@ async def watch(service: Service, request: Request) -> Response:
     parsed = parse_watch(request.query, request.headers)
     request.must_be_allowed(parsed.access)
     service.watches.check_capacity()
-    cluster_id = service.driver.status().cluster_id
+    cluster_id = service.driver.view.status().cluster_id
     if cluster_id is None:
         raise Refused(p.UNINITIALISED, "this node has not joined a cluster yet")
     encoder, after = encoder_of(cluster_id), parsed.after
@@ -300,7 +300,7 @@ async def _as_events(service: Service, problem: ApiProblem) -> bytes | None:
         # Add jitter to the reconnection delay, and back off further under overload.
         retry_ms = (1000 + secrets.randbelow(1000)) * (5 if kind is p.OVERLOADED else 1)
         return f": {' '.join(problem.detail.split())}\nretry: {retry_ms}\n\n".encode()
-    cluster_id, position = service.driver.status().cluster_id, service.revision
+    cluster_id, position = service.driver.view.status().cluster_id, service.revision
     if kind not in (p.COMPACTED, p.EPOCH_CHANGED) or cluster_id is None:
         return None
     encoder = encoder_of(cluster_id)

@@ -31,10 +31,10 @@ from typing_extensions import override
 
 from raftkv.node.messages import PeerFrame
 from raftkv.raft.messages import NodeId
-from raftkv.server.addresses import parse_address
+from raftkv.server.net.addresses import parse_address
+from raftkv.server.net.sockets import limit_unacknowledged, send_immediately
 from raftkv.server.peers.flow import Flow, Part
 from raftkv.server.peers.resolver import connect
-from raftkv.server.sockets import limit_unacknowledged, send_immediately
 from raftkv.server.tls.contexts import PeerTls, describe
 
 PROTOCOL_VERSION: Final = 2

@@ -9,7 +9,7 @@ import hashlib
 from dataclasses import dataclass
 from typing import Final
 
-from raftkv.server.addresses import Address, parse_address
+from raftkv.server.net.addresses import Address, parse_address
 from raftkv.text_files import BYTE_ORDER_MARK
 
 PEERS_MAX: Final = 31

@@ -14,7 +14,7 @@ from contextlib import suppress
 from functools import cache
 from typing import Any, Final
 
-from raftkv.server.addresses import Address
+from raftkv.server.net.addresses import Address
 
 _LOG: Final = logging.getLogger(__name__)
 

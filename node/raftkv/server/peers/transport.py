@@ -23,9 +23,9 @@ from typing_extensions import override
 from raftkv.node.events import FrameReceived, IdAssigned, PeerDown, PeerUp
 from raftkv.node.messages import Channel, PeerFrame
 from raftkv.raft.messages import Member, NodeId
-from raftkv.server.addresses import Address, parse_address
-from raftkv.server.listening import ListeningSockets, listen
 from raftkv.server.metrics.etcd import Traffic
+from raftkv.server.net.addresses import Address, parse_address
+from raftkv.server.net.listening import ListeningSockets, listen
 from raftkv.server.peers.address_book import AddressBook, Caller
 from raftkv.server.peers.connection import (
     BODY_BYTES_MAX,

@@ -18,11 +18,11 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from raftkv.kv.commands import COMMAND_LEVEL
-from raftkv.server.addresses import Address
-from raftkv.server.driver import Turns
 from raftkv.server.etcd import rpc_pb2 as rpc
 from raftkv.server.grpc.frames import PREFACE
-from raftkv.server.listening import listen
+from raftkv.server.loop.turns import Turns
+from raftkv.server.net.addresses import Address
+from raftkv.server.net.listening import listen
 from raftkv.server.tls.contexts import LiveContext
 from tests.certificates import Authority
 from tests.server.grpc.support import headers, message

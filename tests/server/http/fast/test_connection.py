@@ -12,7 +12,7 @@ from raftkv.node.events import ReadRequest
 from raftkv.node.messages import Failure, FailureCode, RequestId
 from raftkv.node.status import State
 from raftkv.server.api.settings import ApiSettings
-from raftkv.server.driver import Done
+from raftkv.server.driver.driver import Done
 from raftkv.server.http.fast.connection import PIPELINED_MAX, FastConnection
 from tests.server.http.fake_driver import FakeDriver
 from tests.server.http.harness import Raw, Served, serving, until

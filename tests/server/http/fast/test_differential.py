@@ -29,7 +29,7 @@ from raftkv.kv.outcomes import (
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.server.api.settings import ApiSettings
 from raftkv.server.auth.tokens import Tokens
-from raftkv.server.driver import Work
+from raftkv.server.loop.turns import Work
 from tests.server.http import harness
 from tests.server.http.fake_driver import FakeDriver, store_at
 from tests.server.http.harness import SECONDS_MAX, Served, serving

@@ -13,7 +13,6 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from multidict import CIMultiDict
 
-from raftkv.server.http.connection import HEADER_BYTES_MAX, TARGET_BYTES_MAX
 from raftkv.server.http.fast.headers import (
     END,
     HEAD_BYTES_MAX,
@@ -22,6 +21,7 @@ from raftkv.server.http.fast.headers import (
     match_line,
     may_be_recognized,
 )
+from raftkv.server.web.connection import HEADER_BYTES_MAX, TARGET_BYTES_MAX
 
 HOST = b"Host: localhost\r\n"
 GET = b"GET /v1/kv/a HTTP/1.1\r\n" + HOST + b"\r\n"

@@ -15,11 +15,10 @@ from raftkv.node.events import (
     UsersKnown,
     WriteRequest,
 )
-from raftkv.server.api.settings import ApiSettings
-from raftkv.server.api_server import create_server
-from raftkv.server.driver import Driver
-from raftkv.server.http.calls import Listener
+from raftkv.server.api.settings import ApiSettings, Listener
+from raftkv.server.driver.driver import Driver
 from raftkv.server.http.fast.connection import FastConnection
+from raftkv.server.listener import create_server
 from raftkv.server.metrics import Metrics
 from tests.server.fakes import FakeDisk, FakeMetrics, FakeNode
 from tests.server.http.harness import SECONDS_MAX, serving, until

@@ -15,13 +15,6 @@ from typing import Final, cast
 from typing_extensions import override
 
 from raftkv.node.events import ReadResult, Result, Stale
-from raftkv.server.api.plain_clients import PlainClient
-from raftkv.server.http.connection import (
-    READ_BUFFER_BYTES,
-    LimitedServer,
-    body_timeout,
-    restarts_body_timeout,
-)
 from raftkv.server.http.fast.exchange import Exchange, Exchanges, log_bug
 from raftkv.server.http.fast.headers import (
     END,
@@ -32,7 +25,14 @@ from raftkv.server.http.fast.headers import (
     may_be_recognized,
 )
 from raftkv.server.http.routes import Api
-from raftkv.server.sockets import common_name, is_plain
+from raftkv.server.net.plain_clients import PlainClient
+from raftkv.server.net.sockets import common_name, is_plain
+from raftkv.server.web.connection import (
+    READ_BUFFER_BYTES,
+    LimitedServer,
+    body_timeout,
+    restarts_body_timeout,
+)
 
 # Concurrent reads per connection, unless the responses are large.
 PIPELINED_MAX = 32

@@ -30,13 +30,11 @@ from raftkv.node.events import (
     WriteRequest,
 )
 from raftkv.node.messages import Failure, RequestId
-from raftkv.server.api.problems import INTERNAL, ApiProblem, Refused
 from raftkv.server.api.service import Done, Reading, Service, reading
 from raftkv.server.auth.access import ANONYMOUS, Caller, ReadKey, WriteKey
 from raftkv.server.auth.audit import CLIENT_LEFT, AuditEvent
-from raftkv.server.driver import LINEARIZABLE, Driver, HowToRead
+from raftkv.server.driver.driver import LINEARIZABLE, Driver, HowToRead
 from raftkv.server.http.bodies import lease_text, text_of
-from raftkv.server.http.calls import EPOCH, Request, Response, encode
 from raftkv.server.http.fast.headers import Block
 from raftkv.server.http.guards import fingerprint_of, once
 from raftkv.server.http.keys import (
@@ -52,8 +50,11 @@ from raftkv.server.http.keys import (
     written_response,
 )
 from raftkv.server.http.parameters import key_of_path, parse_read_query
+from raftkv.server.http.responses import EPOCH, encode
 from raftkv.server.http.routes import Api
 from raftkv.server.metrics import Metrics
+from raftkv.server.problems import INTERNAL, ApiProblem, Refused
+from raftkv.server.web.calls import Request, Response
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -163,7 +164,9 @@ class PlainPut(Exchange):
         command: Put | Once = put
         if self.idempotency_key is not None:
             digest = fingerprint_of(b"PUT", self.target, body)
-            command = once(put, self.idempotency_key, digest, self.caller, driver.command_level)
+            command = once(
+                put, self.idempotency_key, digest, self.caller, driver.view.command_level
+            )
         request = driver.write_request(
             encode_command(command), self.timeout_seconds, self.caller.authorize
         )
@@ -239,7 +242,7 @@ class Exchanges:
             is_plain = block.is_plain_read
         else:
             # Below level 3, `Api.admit` decides whose record a key may find.
-            is_keyed = block.only_key is not None and self._driver.command_level >= LEVEL_3
+            is_keyed = block.only_key is not None and self._driver.view.command_level >= LEVEL_3
             is_plain = method == b"PUT" and (block.is_plain_write or is_keyed)
         how = _only_timeout(query) if is_plain and path.startswith(_KEYS) else None
         if how is None:

@@ -16,9 +16,9 @@ from typing import Final, NamedTuple
 
 from multidict import CIMultiDict
 
-from raftkv.server.api.problems import Refused
-from raftkv.server.http.calls import Headers
-from raftkv.server.http.routes import check_headers
+from raftkv.server.problems import Refused
+from raftkv.server.web.calls import Headers
+from raftkv.server.web.origins import check_headers
 
 #: Longer header blocks go to aiohttp, whose limit for a single header is about the same.
 HEAD_BYTES_MAX: Final = 32_000

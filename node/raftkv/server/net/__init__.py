@@ -1,0 +1,1 @@
+"""Addresses, listening sockets and their options, for clients and peers alike."""

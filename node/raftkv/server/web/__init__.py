@@ -1,0 +1,1 @@
+"""HTTP/1.1 as both APIs use it: connections and their limits, requests and responses."""
