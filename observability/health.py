@@ -87,7 +87,9 @@ class Nodes:
 
     def errors(self, more: str = "", *, within: str = "") -> str:
         """Return the problems that keep a member from serving, now or ``within`` a duration."""
-        problem = self.metric("raftkv_problem", ", ".join(filter(None, ('severity="error"', more))))
+        # `leaderless` covers a lost quorum, also for the nodes of earlier releases.
+        labels = ('severity="error"', more or 'code!="QuorumLost"')
+        problem = self.metric("raftkv_problem", ", ".join(labels))
         return f"max_over_time({problem}[{within}]) == 1" if within else f"{problem} == 1"
 
     @property

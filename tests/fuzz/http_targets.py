@@ -22,9 +22,7 @@ _STATUS_LINE: Final = re.compile(rb"HTTP/[0-9]\.[0-9] [1-5][0-9][0-9] ")
 async def _serve(content: bytes, step: int) -> bytes:
     server = create_server(
         Listener.CLIENT | Listener.ADMIN,
-        FakeDriver(),
-        ApiSettings(node_name="n1", linger_seconds=0.0),
-        Metrics(),
+        Service(FakeDriver(), ApiSettings(node_name="n1", linger_seconds=0.0), Metrics()),
         host="127.0.0.1",
         tokens=None,
     )

@@ -358,3 +358,27 @@ def test_a_revision_that_is_not_reached_by_the_deadline_is_no_missing_leader():
     assert client.code(1) is FailureCode.DEADLINE
     assert client.code(2) is FailureCode.NO_LEADER
     assert client.reads.count == 0
+
+
+def test_a_serializable_read_waits_for_the_revision_that_was_acknowledged():
+    reads = _reads()
+    reads.on_read(_read(1, Consistency.ACKNOWLEDGED, min_revision=5))
+    assert reads.served(revision=4) == []
+    assert reads.served(revision=5, now=0.9) == [1]
+
+
+@pytest.mark.parametrize(
+    ("deadline", "makes_progress", "served_at"),
+    [(5.0, True, 1.0), (0.4, True, 0.2), (5.0, False, 0)],
+)
+def test_it_waits_only_briefly_and_while_the_member_makes_progress(
+    deadline, makes_progress, served_at
+):
+    reads = _reads()
+    reads.tick(makes_progress=makes_progress)
+    reads.on_read(_read(1, Consistency.ACKNOWLEDGED, min_revision=5, deadline=deadline))
+    times = (tenths / 10 for tenths in range(50))
+    assert next(now for now in times if reads.served(revision=4, now=now)) == served_at
+    assert reads.results[1].found.revision == 4
+    reads.tick()
+    assert not reads._patient_until

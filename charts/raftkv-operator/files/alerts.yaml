@@ -33,24 +33,24 @@ groups:
       description: Prometheus can reach fewer voters than a quorum. The cluster cannot accept writes.
       runbook: docs/monitoring.md#raftkvinsufficientmembers
   - alert: RaftKVNotServing
-    expr: count by (job, namespace, app_kubernetes_io_instance, code) (((max_over_time(raftkv_problem{severity="error"}[1m])
-      == 1 unless (max_over_time(raftkv_problem{severity="error", code="Lagging"}[1m]) == 1 and on (job,
-      instance) raftkv_is_learner == 1)) or on (job, instance) label_replace(raftkv_ready == 0 and on
-      (job, instance) ((up == 1 and on (job, instance) raftkv_voters > 0) unless on (job, instance) raftkv_is_learner
-      == 1) unless on (job, instance) (raftkv_has_leader == 0 and raftkv_voters > 0), "code", "NotReady",
-      "", ""))) and on (job, namespace, app_kubernetes_io_instance) ((count by (job, namespace, app_kubernetes_io_instance)
-      (max_over_time(raftkv_problem{severity="error", code=~"QuotaExceeded|NoSpaceAlarm|CommitStalled"}[1m])
-      == 1) or (count by (job, namespace, app_kubernetes_io_instance) (((up == 1 and on (job, instance)
-      raftkv_voters > 0) unless on (job, instance) raftkv_is_learner == 1) unless on (job, instance) raftkv_problem{severity="error",
-      code="DiskFull"} == 1) or 0 * (max by (job, namespace, app_kubernetes_io_instance) (raftkv_voters
-      > 0) or max by (job, namespace, app_kubernetes_io_instance) (last_over_time(raftkv_voters[1d]) >
-      0))) < floor((max by (job, namespace, app_kubernetes_io_instance) (raftkv_voters > 0) or max by
-      (job, namespace, app_kubernetes_io_instance) (last_over_time(raftkv_voters[1d]) > 0)) / 2) + 1)
-      or ((max by (job, namespace, app_kubernetes_io_instance) (raftkv_voters > 0) or max by (job, namespace,
-      app_kubernetes_io_instance) (last_over_time(raftkv_voters[1d]) > 0)) unless on (job, namespace,
-      app_kubernetes_io_instance) ((up == 1 and on (job, instance) raftkv_voters > 0) unless on (job,
-      instance) (raftkv_has_leader == 0 and raftkv_voters > 0) unless on (job, instance) raftkv_ready
-      == 0 unless on (job, instance) raftkv_problem{severity="error", code!~"QuotaExceeded|NoSpaceAlarm|CommitStalled"}
+    expr: count by (job, namespace, app_kubernetes_io_instance, code) (((max_over_time(raftkv_problem{severity="error",
+      code!="QuorumLost"}[1m]) == 1 unless (max_over_time(raftkv_problem{severity="error", code="Lagging"}[1m])
+      == 1 and on (job, instance) raftkv_is_learner == 1)) or on (job, instance) label_replace(raftkv_ready
+      == 0 and on (job, instance) ((up == 1 and on (job, instance) raftkv_voters > 0) unless on (job,
+      instance) raftkv_is_learner == 1) unless on (job, instance) (raftkv_has_leader == 0 and raftkv_voters
+      > 0), "code", "NotReady", "", ""))) and on (job, namespace, app_kubernetes_io_instance) ((count
+      by (job, namespace, app_kubernetes_io_instance) (max_over_time(raftkv_problem{severity="error",
+      code=~"QuotaExceeded|NoSpaceAlarm|CommitStalled"}[1m]) == 1) or (count by (job, namespace, app_kubernetes_io_instance)
+      (((up == 1 and on (job, instance) raftkv_voters > 0) unless on (job, instance) raftkv_is_learner
+      == 1) unless on (job, instance) raftkv_problem{severity="error", code="DiskFull"} == 1) or 0 * (max
+      by (job, namespace, app_kubernetes_io_instance) (raftkv_voters > 0) or max by (job, namespace, app_kubernetes_io_instance)
+      (last_over_time(raftkv_voters[1d]) > 0))) < floor((max by (job, namespace, app_kubernetes_io_instance)
+      (raftkv_voters > 0) or max by (job, namespace, app_kubernetes_io_instance) (last_over_time(raftkv_voters[1d])
+      > 0)) / 2) + 1) or ((max by (job, namespace, app_kubernetes_io_instance) (raftkv_voters > 0) or
+      max by (job, namespace, app_kubernetes_io_instance) (last_over_time(raftkv_voters[1d]) > 0)) unless
+      on (job, namespace, app_kubernetes_io_instance) ((up == 1 and on (job, instance) raftkv_voters >
+      0) unless on (job, instance) (raftkv_has_leader == 0 and raftkv_voters > 0) unless on (job, instance)
+      raftkv_ready == 0 unless on (job, instance) raftkv_problem{severity="error", code!~"QuotaExceeded|NoSpaceAlarm|CommitStalled"}
       == 1)))
     for: 2m
     labels:
@@ -61,7 +61,7 @@ groups:
       description: Writes fail, or no member is ready. `raftkv status` names the members and the remedy.
       runbook: docs/monitoring.md#raftkvnotserving
   - alert: RaftKVMemberUnhealthy
-    expr: ((max_over_time(raftkv_problem{severity="error"}[1m]) == 1 unless (max_over_time(raftkv_problem{severity="error",
+    expr: ((max_over_time(raftkv_problem{severity="error", code!="QuorumLost"}[1m]) == 1 unless (max_over_time(raftkv_problem{severity="error",
       code="Lagging"}[1m]) == 1 and on (job, instance) raftkv_is_learner == 1)) or on (job, instance)
       label_replace(raftkv_ready == 0 and on (job, instance) ((up == 1 and on (job, instance) raftkv_voters
       > 0) unless on (job, instance) raftkv_is_learner == 1) unless on (job, instance) (raftkv_has_leader

@@ -112,6 +112,7 @@ class Consistency(IntEnum):
     LINEARIZABLE = 0
     LOCAL = 1
     BOUNDED = 2  # at most `ReadRequest.max_stale_seconds` old, else linearizable
+    ACKNOWLEDGED = 3  # like LOCAL, but it is served even if `min_revision` does not come soon
 
 
 class Get(msgspec.Struct, frozen=True):

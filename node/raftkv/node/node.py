@@ -105,8 +105,8 @@ class Node:
         "_joining", "_now", "_outbox", "_prefetches", "_reported_revision", "_reported_users",
         "_rng", "_scrubber", "_slow_tick_at", "_submissions", "_waiting_at", "_wal_writes",
         "admin", "applying", "core", "frames_dropped", "hand_over", "hash_check", "health",
-        "is_stopped", "leader_seen_at", "reads", "reports", "round_trips", "settings", "snapshots",
-        "space", "supervisor", "versions", "waited_seconds", "writes",
+        "in_cluster_since", "is_stopped", "leader_seen_at", "reads", "reports", "round_trips",
+        "settings", "snapshots", "space", "supervisor", "versions", "waited_seconds", "writes",
     )  # fmt: skip
 
     def __init__(self, settings: NodeSettings, engine_factory: EngineFactory, rng: Rng) -> None:
@@ -191,6 +191,7 @@ class Node:
         self.waited_seconds: defaultdict[tuple[str, str], float] = defaultdict(float)
         self._waiting_at: float | None = None  # the last tick, if it found a wait
         self.leader_seen_at: float | None = None
+        self.in_cluster_since: float | None = None  # when this process first knew its cluster
         self.is_stopped = False
         self._handlers: dict[type, Callable[..., None]] = {
             events.Tick: self._on_tick,
@@ -427,7 +428,8 @@ class Node:
         for _ in range(tick.count):
             core.raft.tick()
         self._prefetches.tick(tick.residency, self._now)
-        self.reads.tick()
+        makes_progress = core.raft.leader_id is not None and self.health.problem is None
+        self.reads.tick(makes_progress=makes_progress)
         self.writes.tick(self._now, is_draining=self.hand_over.is_draining)
         self.writes.retry_parked(self._now, core.store)
         self.admin.pending.tick()
@@ -463,6 +465,8 @@ class Node:
         if probes_members:
             self.versions.slow_tick(core, now)
         if core.identity.cluster_id is not None:
+            if self.in_cluster_since is None:
+                self.in_cluster_since = now
             self.supervisor.slow_tick(core, now)
 
     def _on_commit_timer(self, _: events.CommitTimerExpired) -> None:

@@ -24,6 +24,7 @@ class ProblemCode(StrEnum):
     IDEMPOTENCY_FULL = "IdempotencyFull"
     LAGGING = "Lagging"
     COMMIT_STALLED = "CommitStalled"
+    QUORUM_LOST = "QuorumLost"
     SNAPSHOT_FAILED = "SnapshotFailed"
     STATE_DIVERGED = "StateDiverged"
     CERTIFICATE_REJECTED = "CertificateRejected"

@@ -13,6 +13,9 @@ IDLE_SECONDS: Final = 0.08
 #: A request's usual timeout. A member that is further behind than this cannot serve its clients.
 REQUEST_SECONDS: Final = 5.0
 
+#: How long a follower's local read may wait for a write that the follower has acknowledged.
+ACKNOWLEDGED_SECONDS: Final = 1.0
+
 #: How long a member may lag, or writes may wait for space, before that is reported as an error.
 UNHEALTHY_SECONDS: Final = REQUEST_SECONDS
 #: How long a leader may fail to commit, or be without space, before it hands over.

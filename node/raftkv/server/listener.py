@@ -13,19 +13,17 @@ from typing import TYPE_CHECKING
 
 from typing_extensions import override
 
-from raftkv.server.api.availability import Availability, AvailabilityMonitor
-from raftkv.server.api.recovery import Recovery
+from raftkv.server.api.availability import AvailabilityMonitor
 from raftkv.server.api.service import Service
+from raftkv.server.api.serving import EtcdClients
 from raftkv.server.api.settings import ApiSettings, Listener
 from raftkv.server.auth.audit import Audit
 from raftkv.server.auth.tokens import Tokens
-from raftkv.server.driver.driver import Driver
 from raftkv.server.etcd import probes as etcd_probes
 from raftkv.server.grpc.frames import PREFACE
 from raftkv.server.http.app import HttpServer
 from raftkv.server.http.fast.connection import FastConnection, FastServer
 from raftkv.server.http.routes import Api
-from raftkv.server.metrics import Metrics
 from raftkv.server.problems import Refused
 from raftkv.server.web.calls import Request, Response
 from raftkv.server.web.connection import ClientConnection
@@ -39,14 +37,12 @@ if TYPE_CHECKING:
 class ApiServer(HttpServer):
     """Serves all protocols on one port, with a shared connection limit."""
 
-    def __init__(self, api: Api, *, is_fast: bool) -> None:
-        super().__init__(api)
+    def __init__(self, api: Api, settings: ApiSettings, *, is_fast: bool) -> None:
+        super().__init__(api, settings)
         self._fast = FastServer(self, api, PREFACE, self._start_grpc) if is_fast else None
         self._grpc: GrpcServer | None = None
         self._gateway: Gateway | None = None
-        self._availability = AvailabilityMonitor(
-            api.service.driver, self.settings, self._on_availability
-        )
+        self._availability = AvailabilityMonitor(api.service.serving, self._on_availability)
 
     # ---- choosing the protocol --------------------------------------------------------------
 
@@ -55,19 +51,19 @@ class ApiServer(HttpServer):
         return super().__call__() if self._fast is None else FastConnection(self._fast)
 
     def _start_grpc(self, transport: asyncio.Transport, data: bytes) -> None:
-        availability = self._availability.current()
-        if availability is Availability.NO_LONGER:
+        availability = self._availability.poll()
+        if availability is EtcdClients.REFUSED:
             transport.close()
         else:
-            is_held = availability is not Availability.SERVING
+            is_held = availability is not EtcdClients.SERVED
             self._grpc_server().take_over(transport, data, is_held=is_held)
 
-    def _on_availability(self, availability: Availability) -> None:
+    def _on_availability(self, availability: EtcdClients) -> None:
         if self._grpc is None:  # the gateway needs it too
             return
-        if availability is Availability.SERVING:
+        if availability is EtcdClients.SERVED:
             self._grpc.release()
-        elif availability is not Availability.NOT_YET:
+        elif availability is not EtcdClients.HELD:
             self._grpc.end_streams()
             if self._gateway is not None:
                 self._gateway.end_streams()
@@ -91,7 +87,7 @@ class ApiServer(HttpServer):
 
             api = self.api
             self._grpc = create_grpc_server(
-                api.listener, api.service, api.callers, api.audit, self.metrics
+                api.listener, api.service, api.callers, api.audit, self.settings
             )
         return self._grpc
 
@@ -127,9 +123,9 @@ class ApiServer(HttpServer):
 
     def end_watches(self) -> None:
         """End all current and future watches and long polls, at the end of a drain."""
-        if self.api.serves_keys:
-            self.api.service.watches.close()
-        self._availability.close()
+        self.api.service.stop()
+        if self._grpc is not None:
+            self._availability.poll()
 
     @override
     def pre_shutdown(self) -> None:
@@ -148,21 +144,20 @@ class ApiServer(HttpServer):
 
 def create_server(
     listener: Listener,
-    driver: Driver,
-    settings: ApiSettings,
-    metrics: Metrics,
+    service: Service,
     *,
     host: str,
+    settings: ApiSettings | None = None,
     tokens: Tokens | None = None,
     audit: Audit | None = None,
-    recovery: Recovery | None = None,
     is_fast: bool = True,
 ) -> ApiServer:
     """Create the server for a socket bound to ``host``. Requires a running event loop.
 
     ``listener`` selects the routes: without an admin address, the client port is
-    ``CLIENT | ADMIN``. ``is_fast=False`` lets aiohttp serve everything, for differential tests.
+    ``CLIENT | ADMIN``. ``settings`` has the limits on its connections, if they differ from the
+    service's. ``is_fast=False`` lets aiohttp serve everything, for differential tests.
     """
-    service = Service(driver, settings, metrics, recovery)
     api = Api(listener, service, must_be_local=is_local_host(host), tokens=tokens, audit=audit)
-    return ApiServer(api, is_fast=is_fast and listener is not Listener.METRICS)
+    is_fast = is_fast and listener is not Listener.METRICS
+    return ApiServer(api, settings or service.settings, is_fast=is_fast)

@@ -96,7 +96,9 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
 
     @property
     def errors(self) -> list[NodeProblem]:
-        return [item for item in self.problems or () if item.severity == "error"]
+        """The node's own errors. A lost quorum is not one: only all members together explain it."""
+        errors = (item for item in self.problems or () if item.severity == "error")
+        return [item for item in errors if item.code != "QuorumLost"]
 
     @property
     def leaderless_seconds(self) -> float:

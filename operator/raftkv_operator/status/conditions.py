@@ -235,7 +235,7 @@ def node_warning(observed: Observed) -> Verdict:
             found.setdefault(Reason.UNCLASSIFIED, f"{pod.name}: {'; '.join(pod.node.warnings)}")
         for item in pod.node.problems or ():
             # The Encrypted condition reports plain text, which the spec may ask for.
-            if item not in pod.node.errors and item.code != "InsecureListener":
+            if item.severity != "error" and item.code != "InsecureListener":
                 found.setdefault(item.code, f"{pod.name}: {item.message}")
     if not found:
         return false(kind, Reason.NO_WARNINGS, "no member reports a warning")

@@ -14,7 +14,7 @@ from tests.server.etcd.client import RpcError, connected, etcd
 from tests.server.etcd.test_gateway import post
 from tests.server.etcd.test_watch import Watching
 from tests.server.http.conftest import pytest_asyncio_loop_factories  # noqa: F401
-from tests.server.http.fake_driver import STATUS, FakeDriver
+from tests.server.http.fake_driver import LEADER_ID, STATUS, FakeDriver
 from tests.server.http.harness import serving, until
 
 
@@ -85,7 +85,7 @@ async def test_lagging_member_takes_no_etcd_clients_until_it_has_caught_up():
     async with etcd() as client:
         served, watching = client.served, Watching(client)
         await watching.create(key=b"k")
-        client.driver.is_lagging = True
+        client.driver.change(healthy=False, role="follower", leader=LEADER_ID)
         with pytest.raises(RpcError, match="server stopped"):
             await watching.next()
         await until(client.lost.done)
@@ -94,7 +94,7 @@ async def test_lagging_member_takes_no_etcd_clients_until_it_has_caught_up():
             assert (await post(served, "maintenance/status", {})).status == 200
             assert (await post(served, "watch", {})).status == 503
             assert later.h2.remote_settings.header_table_size > 0, "there was no handshake"
-            client.driver.is_lagging = False
+            client.driver.change(healthy=True)
             await putting
 
 

@@ -364,7 +364,7 @@ async def test_read_only_transaction_writes_no_log_entry(client):
 
 @pytest.mark.parametrize(
     ("flags", "consistency"),
-    [([True, True], Consistency.LOCAL), ([True, False], Consistency.LINEARIZABLE)],
+    [([True, True], Consistency.ACKNOWLEDGED), ([True, False], Consistency.LINEARIZABLE)],
 )
 async def test_transaction_of_serializable_reads_is_local(client, flags, consistency):
     ops = [RequestOp(request_range=RangeRequest(key=b"k", serializable=flag)) for flag in flags]

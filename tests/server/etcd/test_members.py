@@ -165,7 +165,7 @@ async def test_strict_check_needs_a_steady_quorum(nodes, method, message, connec
     driver = FakeDriver(members=replace(CLUSTER, voters=(NODE_ID, LEADER_ID)))
     driver.store.command_level = 2
     driver.transport = SimpleNamespace(
-        connected=lambda seconds=0: {LEADER_ID} if seconds <= connected_seconds else set()
+        tls=None, connected=lambda seconds=0: {LEADER_ID} if seconds <= connected_seconds else set()
     )
     async with etcd(driver, settings=ApiSettings("n1", strict_reconfig_check=True)) as client:
         if connected_seconds > 5:

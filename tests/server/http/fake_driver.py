@@ -164,7 +164,7 @@ class FakeDriver:
     is_last_sweep_due: bool = False
     client_compaction: int = 0
     is_warming: bool = False
-    is_lagging: bool = False
+    why_unhealthy: str = ""
     unapplied: Command | None = None  # a change of the users; applied before the next request
     last_id: int = 0
     begun: dict[RequestId, asyncio.Task[Result]] = field(default_factory=dict)
@@ -391,8 +391,8 @@ class FakeDriver:
         return self.failure or Drained(draining)
 
     @property
-    def is_removed(self):
-        return self.state.removed
+    def leaderless_seconds(self):
+        return self.state.seconds_since_leader or 0.0
 
     @property
     def compacted_revision(self):

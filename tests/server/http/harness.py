@@ -9,6 +9,7 @@ from typing import Any
 
 from multidict import CIMultiDict
 
+from raftkv.server.api.service import Service
 from raftkv.server.api.settings import ApiSettings, Listener
 from raftkv.server.api.watches import WatchHub
 from raftkv.server.auth.audit import Audit
@@ -150,13 +151,10 @@ async def serving(
     settings = settings or ApiSettings(node_name="n1")
     server = create_server(
         listener,
-        driver,
-        settings,
-        metrics,
+        Service(driver, settings, metrics, recovery),
         host=host,
         tokens=tokens,
         audit=audit,
-        recovery=recovery,
         is_fast=is_fast,
     )
     listening = await listen(Address("127.0.0.1", 0), server.admit)

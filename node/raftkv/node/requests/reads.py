@@ -11,6 +11,10 @@ was committed when that round started.
     linearizable   -> waiting -> in the round -> in a confirmed round -> at the store -> response
     local, bounded ---------------------------------------------------> at the store -> response
 
+A follower responds to a write before it has applied it, which etcd never does. etcd's serializable
+reads therefore wait for the last acknowledged revision. They are meant to work without a quorum, so
+they wait only briefly, and only while the member makes progress.
+
 A read at the store that turns out to need a round becomes linearizable, and waits for one.
 """
 
@@ -44,6 +48,7 @@ from raftkv.node.messages import Failure, FailureCode, RequestId
 from raftkv.node.replica.prefetches import Prefetches
 from raftkv.node.requests.authorization import refusal_of
 from raftkv.node.requests.pending import FULL
+from raftkv.node.tuning import ACKNOWLEDGED_SECONDS
 from raftkv.raft import RawNode, ReadDropped
 from raftkv.raft.messages import Index
 
@@ -96,6 +101,9 @@ class Reads:
         # Whether the store has reached the index of this process's first read round.
         self.is_caught_up = False
         self._has_delayed_entry = False  # since the last tick
+        self._makes_progress = True
+        # Until when each ACKNOWLEDGED read waits for its revision, once it has had to wait.
+        self._patient_until: dict[RequestId, float] = {}
 
     # ---- read lifecycle -----------------------------------------------------------------------
 
@@ -139,7 +147,7 @@ class Reads:
         if is_paused and self._has_delayed_entry:
             return False  # all writes and lease renewals wait for the entry, so it gets most turns
         age, users = self.age_seconds(now), store.users
-        ready = self._take_ready(store, age)
+        ready = self._take_ready(store, age, now)
         if not ready:
             return False
         self._has_delayed_entry = is_paused
@@ -153,7 +161,7 @@ class Reads:
         self._at_store[:0] = ready[len(found) :]
         return len(found) < len(ready) or len(ready) == CHUNK_KEYS
 
-    def _take_ready(self, store: Store, age: float | None) -> list[ReadRequest]:
+    def _take_ready(self, store: Store, age: float | None, now: float) -> list[ReadRequest]:
         """Remove and return the first reads that the store can serve now, at most one chunk."""
         ready: list[ReadRequest] = []
         kept: list[ReadRequest] = []
@@ -167,7 +175,7 @@ class Reads:
             ):
                 self.waiting.append(replace(request, consistency=Consistency.LINEARIZABLE))
             elif (
-                request.min_revision > revision
+                (request.min_revision > revision and self._awaits_revision(request, now))
                 or (is_paused and not isinstance(request.query, VersionedQuery))
                 or (needs_users and not self._knows_users())
             ):
@@ -178,6 +186,13 @@ class Reads:
                     break
         self._at_store = [*kept, *queue]
         return ready
+
+    def _awaits_revision(self, request: ReadRequest, now: float) -> bool:
+        if request.consistency is not Consistency.ACKNOWLEDGED:
+            return True
+        seconds = min(ACKNOWLEDGED_SECONDS, (request.deadline - now) / 2)
+        until = self._patient_until.setdefault(request.id, now + seconds)
+        return self._makes_progress and now < until
 
     def cancel(self, request_id: RequestId) -> None:
         self._pending.discard(request_id)
@@ -239,9 +254,13 @@ class Reads:
             self.abandon_round()
             self._is_deferred = True
 
-    def tick(self) -> None:
+    def tick(self, *, makes_progress: bool = True) -> None:
         """Allow a dropped round to be retried. The core itself repeats a request that was lost."""
         self._is_deferred = self._has_delayed_entry = False
+        self._makes_progress = makes_progress
+        if self._patient_until:
+            waiting = self._patient_until.items()
+            self._patient_until = {each: until for each, until in waiting if each in self._pending}
 
     def confirm(self, context: int, index: Index) -> None:
         """Record a round's read index. Its reads can be served once ``index`` is applied.

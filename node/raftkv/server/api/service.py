@@ -18,6 +18,7 @@ from raftkv.kv.changes import Changes, ChangesAfter
 from raftkv.kv.commands import AcquireLock, Command, encode_command
 from raftkv.kv.listing import GetLease, LeaseFound
 from raftkv.kv.outcomes import (
+    Compacted,
     Item,
     LockQueued,
     Outcome,
@@ -45,10 +46,12 @@ from raftkv.node.events import (
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.node.problems import NodeProblem, ProblemCode, Severity
 from raftkv.node.status import ClusterStatus, State
+from raftkv.node.tuning import ACKNOWLEDGED_SECONDS
 from raftkv.server.api.counts import Counts
 from raftkv.server.api.recovery import Recovery
+from raftkv.server.api.serving import Facts, Serving, serving_of
 from raftkv.server.api.settings import ApiSettings
-from raftkv.server.api.watches import WatchHub, is_isolated
+from raftkv.server.api.watches import WatchHub
 from raftkv.server.auth.access import (
     NODE,
     Caller,
@@ -117,7 +120,7 @@ class Done(NamedTuple):
 
 
 class Service:
-    """Executes the requests of one listener."""
+    """Executes the requests of all listeners. A node has one."""
 
     def __init__(
         self,
@@ -132,29 +135,55 @@ class Service:
         self.metrics = metrics
         self.counts = Counts(driver, self.next_page)
         self.started_at = time.monotonic()
-        #: The newest revision that this listener has acknowledged to a writer. On a follower, it
-        #: can be ahead of the store.
-        self.acknowledged_revision = 0
+        self._written_revision = 0  # the newest that a writer has been told
+        self._is_stopping = False
         self._rechecks: set[Callable[[], None]] = set()
         driver.on_users.append(self._recheck_waiting)
 
     @cached_property
     def watches(self) -> WatchHub:
-        """The listener's watches, created on first use."""
-        return WatchHub(self.driver, self.metrics, self.settings)
+        """The node's watches, created on first use."""
+        return WatchHub(self.driver, self.metrics, self.settings, self.serving)
 
     @property
     def revision(self) -> int:
         """The store's current revision."""
-        return self.driver.view.status().revision
+        return self.driver.view.revision
+
+    @property
+    def acknowledged_revision(self) -> int:
+        """The newest revision that a client can have learned from this node.
+
+        A follower responds to a write before it has applied it, so this may be ahead of the store.
+        """
+        return max(self._written_revision, self.driver.view.revision)
+
+    def serving(self) -> Serving:
+        view = self.driver.view
+        facts = Facts(
+            view.status(),
+            view.leaderless_seconds,
+            view.why_unhealthy,
+            knows_users=view.knows_users(),
+            is_warming=view.is_warming,
+            is_unlisted=self.settings.is_unlisted(),
+            is_stopping=self._is_stopping,
+        )
+        return serving_of(facts)
+
+    def stop(self) -> None:
+        """Send all watches and etcd's clients elsewhere, because the listeners have closed."""
+        self._is_stopping = True
+        self.watches.close()
 
     def problems(self) -> tuple[list[NodeProblem], list[NodeProblem]]:
         """Return the problems of the node, and those of the process and its files."""
+        of_node = [*self.serving().problems, *self.driver.view.problems()]
         of_process = [
             NodeProblem(ProblemCode.INSECURE_LISTENER, Severity.WARNING, warning)
             for warning in self.settings.warnings
         ]
-        return list(self.driver.view.problems()), [*of_process, *self.settings.file_problems()]
+        return of_node, [*of_process, *self.settings.file_problems()]
 
     def cluster_for(self, caller: Caller) -> ClusterStatus:
         """Return the configuration, with client URLs that ``caller`` can use safely.
@@ -181,7 +210,16 @@ class Service:
         request = self.driver.write_request(
             encode_command(command), timeout_seconds, caller.authorize
         )
-        return self.done(await self.driver.ask(request))
+        done = self.done(await self.driver.ask(request))
+        if isinstance(done.outcome, Compacted):
+            await self._await_compaction(done.outcome.compacted_revision)
+        return done
+
+    async def _await_compaction(self, revision: int) -> None:
+        """Let a follower apply a compaction before it responds. Reads wait only for revisions."""
+        if self.driver.view.compacted_revision < revision and not self.serving().ends_watches:
+            with suppress(Refused):
+                await self.barrier(ACKNOWLEDGED_SECONDS)
 
     async def take_lock(
         self,
@@ -237,8 +275,8 @@ class Service:
     def record_write(self, revision: int) -> None:
         """Record an applied write. Every path that acknowledges a write must call this."""
         self.metrics.proposals_committed.inc()
-        if revision > self.acknowledged_revision:  # noqa: PLR1730 - cheaper than max()
-            self.acknowledged_revision = revision
+        if revision > self._written_revision:  # noqa: PLR1730 - cheaper than max()
+            self._written_revision = revision
 
     # ---- queries ----------------------------------------------------------------------------
 
@@ -257,6 +295,14 @@ class Service:
         if may_be_ahead and how.consistency is not Consistency.LINEARIZABLE:
             await self.barrier(how.timeout_seconds)
         return await self.read(query, how, kind, caller)
+
+    def how_to_read_acknowledged(self, seconds: float = TIMEOUT_SECONDS_DEFAULT) -> HowToRead:
+        """Return the options of a local read that includes the writes acknowledged here."""
+        return HowToRead(Consistency.ACKNOWLEDGED, self._written_revision, seconds)
+
+    async def await_acknowledged(self) -> None:
+        """Wait briefly until the store has the writes that this node has acknowledged."""
+        await self.read(_EMPTY_RANGE, self.how_to_read_acknowledged(), Page, NODE)
 
     async def barrier(
         self, timeout_seconds: float = TIMEOUT_SECONDS_DEFAULT, caller: Caller = NODE
@@ -326,8 +372,7 @@ class Service:
             return await self.barrier(timeout_seconds, caller)
         await self.confirm_users(caller, timeout_seconds)
         caller.recheck()
-        status = self.driver.view.status()
-        if after > status.revision or is_isolated(status):
+        if after > self.revision or self.serving().ends_watches:
             revision = await self.barrier(timeout_seconds, caller)
             if after > revision:
                 detail = f"revision {after} is in the future: the store is at {revision}"

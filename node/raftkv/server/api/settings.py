@@ -51,7 +51,7 @@ class CertificateStatus(msgspec.Struct, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class ApiSettings:
-    """The settings of one listener, for all protocols."""
+    """The settings for all protocols. Listeners differ only in those for their connections."""
 
     node_name: str  # printable ASCII, because it is sent in a header of every response
     value_bytes_max: int = 1 << 20

@@ -16,11 +16,11 @@ from typing_extensions import override
 from raftkv.kv.changes import ChangesAfter
 from raftkv.kv.records import revision_of
 from raftkv.node.events import Consistency
-from raftkv.node.status import Status
 from raftkv.server.api import feeds
 from raftkv.server.api.change_pages import change_pages
 from raftkv.server.api.feeds import EncodedEvent, Span, Subscription, Watch
 from raftkv.server.api.hub import Host, Hub
+from raftkv.server.api.serving import Serving
 from raftkv.server.api.settings import ApiSettings
 from raftkv.server.driver.driver import Driver, HowToRead
 from raftkv.server.metrics import Metrics
@@ -29,23 +29,21 @@ from raftkv.server.problems import COMPACTED, OVERLOADED, Refused
 _LOG: Final = logging.getLogger(__name__)
 
 CHECK_SECONDS: Final = 1.0
-# After this long without a leader, the node's data is too stale for watches.
-LEADER_SEEN_SECONDS_MAX: Final = 10.0
 #: A watch is not ready while its client leaves more than this unread.
 UNREAD_BYTES_MAX: Final = 1 << 20
 _WARNING_SECONDS: Final = 300.0
 
 
-def is_isolated(status: Status) -> bool:
-    """Return whether the node may be far out of date without its watchers noticing."""
-    seen = status.seconds_since_leader
-    return not status.healthy or seen is None or seen > LEADER_SEEN_SECONDS_MAX
-
-
 class WatchHub(Hub):
-    """The hub of one listener. Not thread-safe."""
+    """The hub of a node. Not thread-safe."""
 
-    def __init__(self, driver: Driver, metrics: Metrics, settings: ApiSettings) -> None:
+    def __init__(
+        self,
+        driver: Driver,
+        metrics: Metrics,
+        settings: ApiSettings,
+        serving: Callable[[], Serving],
+    ) -> None:
         progress_seconds = min(settings.watch_progress_seconds, settings.etcd_progress_seconds)
         self._loop = asyncio.get_running_loop()
         host = Host(
@@ -57,11 +55,12 @@ class WatchHub(Hub):
             record_lag=metrics.watch_lag_seconds.observe,
             check_seconds=min(CHECK_SECONDS, progress_seconds / 2),
         )
-        super().__init__(host, driver.view.status().revision)
+        super().__init__(host, driver.view.revision)
         self.driver = driver
         #: Backlogs read one page at a time, because other reads queue behind theirs.
         self.reading = asyncio.Lock()
         self._settings = settings
+        self._serving = serving
         self._is_closing = self._was_draining = False
         self._warned_at = -inf
         driver.on_revision, driver.on_compaction = self.on_revision, self.on_compaction
@@ -133,9 +132,8 @@ class WatchHub(Hub):
         # A drain sends watches away only once: one that comes back may have no other node.
         driver, was_draining = self.driver, self._was_draining
         self._was_draining = driver.draining_since is not None
-        is_leaving = self._is_closing or (self._was_draining and not was_draining)
-        is_removed = driver.view.is_removed or self._settings.is_unlisted()
-        return is_leaving or is_removed or is_isolated(driver.view.status())
+        has_started_to_drain = self._was_draining and not was_draining
+        return has_started_to_drain or self._serving().ends_watches
 
 
 # ---- long polls -----------------------------------------------------------------------------

@@ -71,22 +71,26 @@ class NodeView:
         return self._node.reads.is_caught_up
 
     @property
-    def is_lagging(self) -> bool:
-        """Whether this node follows a leader, but does not keep up with it."""
-        if self._node.health.problem is None:
-            return False
-        status = self.status()
-        return status.leader not in (None, status.member_id)
+    def revision(self) -> int:
+        return 0 if self._node.core is None else self._node.core.store.revision
+
+    @property
+    def why_unhealthy(self) -> str:
+        """Why this member makes no progress, or an empty string."""
+        problem = self._node.health.problem
+        return "" if problem is None else problem.message
+
+    @property
+    def leaderless_seconds(self) -> float:
+        """How long this process has been in a cluster without knowing a leader."""
+        seen_at = self._node.leader_seen_at
+        since = self._node.in_cluster_since if seen_at is None else seen_at
+        return 0.0 if since is None else self._loop.time() - since
 
     @property
     def is_warming(self) -> bool:
         """Whether the store is still being read into memory after the start."""
         return self._page_cache is not None and self._page_cache.is_warming
-
-    @property
-    def is_removed(self) -> bool:
-        """Whether this node knows that it is no longer a member."""
-        return self._node.core is not None and self._node.core.raft.is_removed
 
     @property
     def has_unstarted_members(self) -> bool:

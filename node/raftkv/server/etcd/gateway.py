@@ -17,7 +17,8 @@ from typing import Final
 from aiohttp import WSMsgType, web
 from typing_extensions import override
 
-from raftkv.server.api.availability import Availability, AvailabilityMonitor
+from raftkv.server.api.availability import AvailabilityMonitor
+from raftkv.server.api.serving import EtcdClients
 from raftkv.server.api.settings import ApiSettings
 from raftkv.server.etcd import errors
 from raftkv.server.etcd.errors import EtcdError, RpcStatus
@@ -219,8 +220,8 @@ class Gateway:
             raise EtcdError(RpcStatus(Code.INVALID_ARGUMENT, text))
         deadline = asyncio.get_running_loop().time() + seconds
         availability = await self._availability.wait(min(seconds, TIMEOUT_SECONDS))
-        if availability not in (Availability.SERVING, Availability.LAGGING):
-            is_starting = availability is Availability.NOT_YET
+        if availability not in (EtcdClients.SERVED, EtcdClients.SENT_AWAY):
+            is_starting = availability is EtcdClients.HELD
             raise EtcdError(errors.NO_LEADER if is_starting else errors.STOPPED)
         return deadline
 
@@ -255,7 +256,7 @@ class Gateway:
         call = _JsonCall(path, self._methods[path], request)
         if call.method.is_stream:
             self._streams.add(call)
-            if self._availability.current() in (Availability.LAGGING, Availability.NO_LONGER):
+            if self._availability.current() in (EtcdClients.SENT_AWAY, EtcdClients.REFUSED):
                 call.end(*errors.STOPPED)
         if deadline < inf:
             call.expire_after(deadline - asyncio.get_running_loop().time())

@@ -126,8 +126,10 @@ class Keys:
     # ---- reads ------------------------------------------------------------------------------
 
     def _how(self, call: Call, is_serializable: bool) -> HowToRead:
-        consistency = Consistency.LOCAL if is_serializable else Consistency.LINEARIZABLE
-        return HowToRead(consistency, 0, self._etcd.timeout_of(call))
+        seconds = self._etcd.timeout_of(call)
+        if is_serializable:
+            return self._service.how_to_read_acknowledged(seconds)
+        return HowToRead(Consistency.LINEARIZABLE, 0, seconds)
 
     def range(self, call: Call, caller: Caller, message: bytes) -> None:
         query, is_serializable = parse_range(message)

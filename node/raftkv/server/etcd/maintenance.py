@@ -234,6 +234,6 @@ class Maintenance:
         status = HealthCheckResponse.SERVING
         if service:
             status = HealthCheckResponse.SERVICE_UNKNOWN
-        elif (node := self._driver.view.status()).leader is None or not node.healthy:
+        elif self._etcd.service.serving().why_unhealthy_for_etcd:
             status = HealthCheckResponse.NOT_SERVING
         return HealthCheckResponse(status=status).SerializeToString()

@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 from google.protobuf.message import Message
 
 from raftkv.server.api.service import Service
-from raftkv.server.api.settings import ADMIN, CLIENT, Listener
+from raftkv.server.api.settings import ADMIN, CLIENT, ApiSettings, Listener
 from raftkv.server.auth.audit import Audit, AuditClass
 from raftkv.server.auth.callers import Callers
 from raftkv.server.etcd import rpc_pb2
@@ -31,7 +31,6 @@ from raftkv.server.etcd.watch import WatchService
 from raftkv.server.grpc.call import Call, Code, Method
 from raftkv.server.grpc.server import GrpcServer
 from raftkv.server.grpc.stream import GrpcCall
-from raftkv.server.metrics import Metrics
 
 
 class Style(Enum):
@@ -211,9 +210,14 @@ def _bind(etcd: EtcdService, rpc: Rpc, handler: Callable[..., Any]) -> Method:
 
 
 def create_grpc_server(
-    listener: Listener, service: Service, callers: Callers, audit: Audit | None, metrics: Metrics
+    listener: Listener,
+    service: Service,
+    callers: Callers,
+    audit: Audit | None,
+    settings: ApiSettings,
 ) -> GrpcServer:
     """Create the gRPC server of one listener."""
+    metrics = service.metrics
 
     def observe(call: GrpcCall, code: int) -> None:
         method = call.headers.method
@@ -233,6 +237,6 @@ def create_grpc_server(
 
     handled, traffic = metrics.etcd.handled, metrics.etcd.client_traffic
     methods = all_methods(listener, service, callers, audit)
-    server = GrpcServer(methods, service.settings, service.driver.turns, observe, traffic)
+    server = GrpcServer(methods, settings, service.driver.turns, observe, traffic)
     metrics.etcd.add_server({path: rpc.grpc_type for path, rpc in RPCS.items()}, open_calls)
     return server

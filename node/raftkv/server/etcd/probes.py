@@ -52,10 +52,9 @@ async def _health(service: Service, excluded_alarms: list[str], *, is_local: boo
     """Return etcd's message for why the node is unhealthy, or an empty string."""
     if service.driver.view.all_alarms() and "NOSPACE" not in excluded_alarms:
         return "ALARM NOSPACE"
-    if not is_local and service.driver.view.status().leader is None:
-        return "RAFT NO LEADER"
-    if not is_local and not service.driver.view.status().healthy:
-        return f"RANGE ERROR:{service.driver.view.problems()[0].message}"
+    if not is_local and (reason := service.serving().why_unhealthy_for_etcd):
+        has_leader = service.driver.view.status().leader is not None
+        return f"RANGE ERROR:{reason}" if has_leader else "RAFT NO LEADER"
     failure = await _check(service, "serializable_read" if is_local else "linearizable_read")
     return failure and f"RANGE ERROR:{failure}"
 

@@ -97,12 +97,7 @@ class EtcdService:
         return _header(self.driver.view.identity, revision, self.driver.view.term)
 
     def current_header(self) -> ResponseHeader:
-        """Return a response header whose revision includes every write acknowledged here.
-
-        A follower acknowledges a write before it applies it, which etcd never does. Clients that
-        compact to the revision of `Status` would otherwise keep what they have just deleted.
-        """
-        return self.header(max(self.service.revision, self.service.acknowledged_revision))
+        return self.header(self.service.acknowledged_revision)
 
     def header_field(self, revision: int) -> bytes:
         """Return `header` encoded as field 1, to which the other encoded fields can be appended."""

@@ -405,11 +405,12 @@ class WatchService:
         request = WatchRequest.FromString(message)
         if call.state is None:
             call.state = WatchStream(self.etcd, call)
-        stream = call.state
+        stream, service = call.state, self.etcd.service
         # A watch without a start revision starts where this node is when the request arrives, so
         # that it sees every write sent after it. The revision of a starting node is meaningless.
-        revision = self._current_revision() if self._driver.view.is_caught_up else None
+        revision = service.acknowledged_revision if self._driver.view.is_caught_up else None
         is_ready = self._driver.view.etcd_enabled and not self._must_confirm_users(stream, request)
+        is_ready = is_ready and not self._is_behind(request, revision)
         if is_ready and not stream.waiting and not _needs_revision(request, revision):
             self._handle(stream, request, revision)
             return
@@ -419,9 +420,9 @@ class WatchService:
         elif len(stream.waiting) >= _WAITING_MAX:
             call.pause()
 
-    def _current_revision(self) -> int:
-        """Return the store's revision, or that of a write we acknowledged before applying it."""
-        return max(self._hub.store_revision, self.etcd.service.acknowledged_revision)
+    def _is_behind(self, request: WatchRequest, revision: int | None) -> bool:
+        """Return whether the progress reported now would omit a write acknowledged earlier."""
+        return request.HasField("progress_request") and (revision or 0) > self._hub.store_revision
 
     def _must_confirm_users(self, stream: WatchStream, request: WatchRequest) -> bool:
         is_create = request.HasField("create_request")
@@ -435,6 +436,8 @@ class WatchService:
             try:
                 if self._must_confirm_users(stream, request):
                     await service.confirm_users(stream.caller, _READ_SECONDS_MAX)
+                if self._is_behind(request, revision):
+                    await service.await_acknowledged()
                 if _needs_revision(request, revision):
                     revision = await service.barrier(_READ_SECONDS_MAX)
             except Refused:

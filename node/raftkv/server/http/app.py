@@ -53,9 +53,8 @@ _TOKEN_LINE: Final = re.compile(rb"(?:authorization:[ \t]*)?bearer ", re.IGNOREC
 class HttpServer(LimitedServer):
     """Serves the HTTP API with aiohttp."""
 
-    def __init__(self, api: Api) -> None:
-        service = api.service
-        super().__init__(self._serve, self._error_response, service.settings, service.metrics)
+    def __init__(self, api: Api, settings: ApiSettings) -> None:
+        super().__init__(self._serve, self._error_response, settings, api.service.metrics)
         self.api = api
 
     async def dispatch(self, request: Request, *, is_guest: bool) -> Response:

@@ -56,6 +56,7 @@ def _status_body(service: Service, status: Status) -> dict[str, object]:
     body = msgspec.structs.asdict(status)
     body["member_id"] = hex_id(status.member_id)
     body["leader"] = _hex_or_none(status.leader)
+    body["healthy"] = service.serving().is_healthy
     body["uptime_seconds"] = round(time.monotonic() - service.started_at, 3)
     of_node, of_process = service.problems()
     body["warnings"] = [problem.message for problem in of_process]

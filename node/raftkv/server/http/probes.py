@@ -6,17 +6,13 @@ from urllib.parse import unquote_plus
 
 from prometheus_client import CONTENT_TYPE_LATEST
 
-from raftkv.node.status import State, Status
 from raftkv.server.api.service import Service
+from raftkv.server.api.serving import CHECKS, QUORUM_CHECKS
 from raftkv.server.api.settings import ANY
 from raftkv.server.auth.access import AnyRole
-from raftkv.server.driver.driver import Driver
 from raftkv.server.http import parameters as take
 from raftkv.server.problems import BAD_PARAMETER, Refused
 from raftkv.server.web.calls import TEXT, Request, Response, Route
-
-# A node that has had no leader for this long is not ready.
-LEADER_SEEN_SECONDS_MAX: Final = 10.0
 
 
 async def livez(service: Service, request: Request) -> Response:
@@ -32,10 +28,10 @@ async def readyz(service: Service, request: Request) -> Response:
     query, excluded = _split_excluded(request.query)
     verbose = take.parse_query(query, ("verbose",)).get("verbose")
     is_verbose = verbose == "" or take.flag("verbose", verbose)
-    checks = _checks(service.driver)
     if "linearizable_read" in excluded:  # etcd's name for the checks that need a quorum
-        excluded |= {"caught up", "makes progress", "knew a leader within 10 s"}
-    checks = tuple(check for check in checks if check[0] not in excluded)
+        excluded.update(QUORUM_CHECKS)
+    failed = service.serving().failed_checks
+    checks = [(name, name not in failed) for name in CHECKS if name not in excluded]
     is_ready = all(passed for _, passed in checks)
     if is_ready and not is_verbose:
         return _text(200, "ok\n")
@@ -53,30 +49,12 @@ def _split_excluded(query: str) -> tuple[str, set[str]]:
     return "&".join(part for part in parts if not part.startswith("exclude=")), excluded
 
 
-def _checks(driver: Driver) -> tuple[tuple[str, bool], ...]:
-    return (*readiness(driver.view.status()), ("store is warm", not driver.view.is_warming))
-
-
-def readiness(status: Status) -> tuple[tuple[str, bool], ...]:
-    """Return the name and result of each readiness check."""
-    seen = status.seconds_since_leader
-    is_initialised = status.cluster_id is not None and status.state is not State.FAILED
-    return (
-        ("initialised", is_initialised),
-        ("a member", not status.removed),
-        ("caught up", status.caught_up),
-        ("knew a leader within 10 s", seen is not None and seen <= LEADER_SEEN_SECONDS_MAX),
-        ("makes progress", status.healthy),
-        ("not draining", status.state is not State.DRAINING),
-    )
-
-
 async def scrape(service: Service, request: Request) -> Response:
     """Return the metrics in the Prometheus text format."""
     request.must_be_allowed(AnyRole())
     take.parse_query(request.query, ())
     driver = service.driver
-    is_ready = all(passed for _, passed in _checks(driver))
+    is_ready = not service.serving().failed_checks
     problems = chain(*service.problems())
     service.metrics.health.sample(
         driver.view.vitals(), problems, driver.view.upgrade(), is_ready=is_ready

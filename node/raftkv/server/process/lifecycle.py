@@ -30,6 +30,7 @@ from raftkv.node.node import Node
 from raftkv.pacing import DiskPacer
 from raftkv.raft.messages import NodeId
 from raftkv.server.api.recovery import Recovery
+from raftkv.server.api.service import Service
 from raftkv.server.api.settings import Listener, TlsStatus
 from raftkv.server.auth.audit import Audit
 from raftkv.server.config.capacity import (
@@ -198,7 +199,15 @@ class NodeProcess:
             self._metrics.registry.register(self._plain_clients)
         end = partial(self._on_signal, 0.0)
         self._removal_check = RemovalCheck(driver)
-        self._recovery = Recovery(settings.data, driver, end)
+        api_settings = replace(
+            settings.api_settings(),
+            file_problems=self._security.problems,
+            tls_status=self._tls_status,
+            certificates=self._security.certificates,
+            is_unlisted=self._removal_check.is_unlisted,
+        )
+        recovery = Recovery(settings.data, driver, end)
+        self._service = Service(driver, api_settings, self._metrics, recovery)
         # The first signal resolves this to the drain time. A second one shortens the drain.
         self._shutdown: asyncio.Future[float] = asyncio.get_running_loop().create_future()
         self._forced_exit = ForcedExit()
@@ -300,23 +309,17 @@ class NodeProcess:
         is_open = listener is Listener.METRICS
         is_for_clients = Listener.CLIENT in listener
         settings = replace(
-            self._settings.api_settings(),
-            file_problems=security.problems,
+            self._service.settings,
             connections_max=connections_max,
             plain_clients=self._plain_clients if is_for_clients else None,
-            tls_status=self._tls_status,
-            certificates=security.certificates,
-            is_unlisted=self._removal_check.is_unlisted,
         )
         server = create_server(
             listener,
-            self._driver,
-            settings,
-            self._metrics,
+            self._service,
             host=address.host,
+            settings=settings,
             tokens=None if is_open else security.tokens,
             audit=self._audit,
-            recovery=self._recovery,
         )
         tls: LiveContext | None = None
         if security.clients is not None and not is_open:

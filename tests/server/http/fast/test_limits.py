@@ -15,6 +15,7 @@ from raftkv.node.events import (
     UsersKnown,
     WriteRequest,
 )
+from raftkv.server.api.service import Service
 from raftkv.server.api.settings import ApiSettings, Listener
 from raftkv.server.driver.driver import Driver
 from raftkv.server.http.fast.connection import FastConnection
@@ -54,7 +55,9 @@ async def test_tenfold_overload_is_rejected_immediately_and_then_recovers() -> N
     most = PENDING_MAX
     driver = Driver(node, disk, metrics, Random(1), tick_seconds=60, pending_requests_max=most)
     driver._on_users_known(UsersKnown(NO_USERS))
-    server = create_server(Listener.CLIENT, driver, ApiSettings("n1"), Metrics(), host="127.0.0.1")
+    server = create_server(
+        Listener.CLIENT, Service(driver, ApiSettings("n1"), Metrics()), host="127.0.0.1"
+    )
     sockets = await asyncio.get_running_loop().create_server(server, "127.0.0.1", 0)
     port = sockets.sockets[0].getsockname()[1]
 
