@@ -46,3 +46,10 @@ def parse_bytes(text: str) -> int:
     power = " KMGT".index(unit.upper()) if unit else 0
     base = 1024 if binary else 1000
     return round(float(number) * float(base**power))
+
+
+def format_bytes(size_bytes: float) -> str:
+    """Format a size for a message, as in "250 KiB" or "1200 MiB"."""
+    if size_bytes < 10 << 20:
+        return f"{size_bytes / (1 << 10):.0f} KiB"
+    return f"{size_bytes / (1 << 20):.0f} MiB"

@@ -233,7 +233,7 @@ def test_a_member_with_a_full_volume_fails_alone_and_says_why(start, role):
     }
     cluster = cluster_of(leader, script.world.now)
     (unhealthy,) = [member for member in cluster.members if not member.healthy]
-    assert unhealthy.problem.startswith(f"the volume of {full.name} is full")
+    assert f"no entries, because the volume of {full.name} has " in unhealthy.problem
     assert (cluster.fault_tolerance, alarms_of(leader)) == (0, ())
     assert status_of(node(full), script.world.now).quota_bytes > MIB
     assert store(full).revision < leader.core.store.revision

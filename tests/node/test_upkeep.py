@@ -1,5 +1,6 @@
 """The commands that the leader proposes automatically."""
 
+from collections import deque
 from typing import Any
 
 import pytest
@@ -21,7 +22,12 @@ from raftkv.kv.commands import (
     join_batch,
 )
 from raftkv.kv.store import Store
-from raftkv.node.requests.upkeep import IN_FLIGHT_MAX, Housekeeping, Upkeep
+from raftkv.node.requests.upkeep import (
+    ENTRIES_IN_FLIGHT_MAX,
+    EXPIRIES_PER_ENTRY_MAX,
+    Housekeeping,
+    Upkeep,
+)
 from raftkv.node.settings import NodeSettings
 from raftkv.node.space.retention import Retention
 from raftkv.raft import Entry, EntryType
@@ -133,20 +139,43 @@ def test_a_new_leader_counts_from_its_election() -> None:
 
 def test_command_in_flight_is_not_proposed_again_until_it_is_applied() -> None:
     leader = Leader()
-    for _ in range(IN_FLIGHT_MAX + 10):
-        leader.apply(GrantLease(1, 10))
+    leader.apply(*[GrantLease(1, 10)] * (ENTRIES_IN_FLIGHT_MAX * EXPIRIES_PER_ENTRY_MAX + 10))
     leader.apply(Stamp(10_000))
-    housekeeping = leader.turn()
-    first = [decode_command(command) for command in housekeeping.commands]
-    assert len(first) == IN_FLIGHT_MAX
-    assert all(isinstance(command, Expire) for command in first)
-    leader.upkeep.proposed(housekeeping, leader.store.applied_index + 1)
-    assert leader.commands() == []
-    leader.apply(*first)
+    entries = []
+    while (housekeeping := leader.turn()).commands:
+        entries.append([decode_command(command) for command in housekeeping.commands])
+        leader.upkeep.proposed(housekeeping, leader.store.applied_index + len(entries))
+    assert list(map(len, entries)) == [EXPIRIES_PER_ENTRY_MAX] * ENTRIES_IN_FLIGHT_MAX
+    assert len({command.lease for entry in entries for command in entry}) == sum(map(len, entries))
+    assert all(isinstance(command, Expire) for command in entries[0])
+    leader.apply(*entries[0])
     assert len(leader.commands()) == 10
     # A new leader does not know what the last one proposed.
     leader.term += 1
-    assert len(leader.commands()) == 10
+    assert len(leader.commands()) == EXPIRIES_PER_ENTRY_MAX
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("keys_per_lease", [1, 3])
+def test_leases_that_end_together_are_not_late_on_a_long_link(keys_per_lease):
+    count, round_trip_seconds = 12_000, 0.1
+    leader = Leader()
+    leader.apply(*[GrantLease(1, 10)] * count)
+    leases = range(1, count + 1)
+    leader.apply(
+        *[Put(b"%d/%d" % (n, k), b"", None, n) for n in leases for k in range(keys_per_lease)]
+    )
+    assert leader.store.key_count == count * keys_per_lease
+    leader.apply(Stamp(100))
+    in_flight = deque()
+    while leader.store.lease_count and leader.now < 2.0:
+        housekeeping = leader.turn(TICK)
+        if housekeeping.commands:
+            in_flight.append((leader.now + round_trip_seconds, housekeeping.commands))
+            leader.upkeep.proposed(housekeeping, leader.store.applied_index + len(in_flight))
+        while in_flight and in_flight[0][0] <= leader.now:
+            leader.apply(*map(decode_command, in_flight.popleft()[1]))
+    assert (leader.store.lease_count, leader.store.key_count) == (0, 0)
 
 
 def test_history_is_compacted_after_its_retention_period() -> None:

@@ -1,10 +1,12 @@
 """The verdict on space, row by row. Member 1 leads."""
 
 import pytest
+from msgspec.structs import replace
 
 from raftkv.node.messages import Chore, Level, Pressure, Volume
-from raftkv.node.space.verdict import Usage, verdict_of, volume_of
+from raftkv.node.space.verdict import UNLIMITED_ROOM, Usage, room_of, verdict_of, volume_of
 from raftkv.raft import ConfState, Member
+from raftkv.raft.configuration import Quorum
 
 CONF = ConfState(
     voters=(1, 2, 3), members=tuple(Member(each, f"n{each}", "", "") for each in (1, 2, 3))
@@ -43,11 +45,36 @@ def test_what_a_majority_can_hold_decides(usage, volumes, level, limit_bytes, me
 
 @pytest.mark.parametrize(
     ("volume", "remedy"),
-    [(FULL, "remove other files from it"), (SMALL, "remove other files from it, or delete keys")],
+    [
+        (FULL, "remove other files from it"),
+        (SMALL, "remove other files from it, or delete keys"),
+        (Volume(Pressure.FULL, 400, room_bytes=-1), "remove other files from it"),
+    ],
 )
 def test_the_reason_names_the_members_and_a_remedy_that_works(volume, remedy):
-    reason = verdict_of(LATER, CONF, 1, {1: WELL, 2: volume, 3: volume}).reason
-    assert reason == f"no space is left on the volume of n2 and n3: enlarge it, or {remedy}"
+    measured = replace(volume, free_bytes=300 << 20, needed_bytes=400 << 20)
+    reason = verdict_of(LATER, CONF, 1, {1: WELL, 2: measured, 3: volume}).reason
+    assert reason == (
+        "the volume of n2 has 300 MiB free and needs more than 400 MiB, and the volume of n3 "
+        "needs more free space, for snapshots, the log and a margin for deletes: "
+        f"enlarge it, or {remedy}"
+    )
+
+
+@pytest.mark.parametrize(
+    ("rooms", "room_bytes"),
+    [
+        ((None, None, -5), UNLIMITED_ROOM),
+        ((None, 100, 200), 200),
+        ((50, None, None), 50),
+        ((None, "silent", 100), 100),
+        ((None, "silent", -5), -1),
+        ((None, "silent", "silent"), UNLIMITED_ROOM),
+    ],
+)
+def test_a_delete_must_fit_the_leader_and_a_majority(rooms, room_bytes):
+    volumes = {n: Volume(room_bytes=room) for n, room in enumerate(rooms, 1) if room != "silent"}
+    assert room_of(Quorum.of(CONF), 1, volumes) == room_bytes
 
 
 def test_room_is_measured_in_margins():

@@ -348,3 +348,22 @@ def test_a_single_node_enables_the_etcd_api():
     alone.settle()
     alone.handle()
     assert alone.node.etcd_enabled
+
+
+@pytest.mark.parametrize("period", [PERIOD, 0.0])
+def test_the_way_back_stays_open_while_writes_lack_space(period):
+    cluster = Cluster()
+    for member in cluster.members:
+        member.start(period=period)
+        member.versions.has_space = False
+    assert not cluster.run(2 * PERIOD)
+    assert cluster[2].status().finalizes_in_seconds == period
+    for member in cluster.members:
+        member.versions.has_space = True
+    assert cluster.run(period + 5)
+
+
+def test_an_administrator_may_finalize_while_writes_lack_space():
+    cluster = Cluster().upgrade()
+    cluster[1].versions.has_space = False
+    assert cluster.request_finalize()

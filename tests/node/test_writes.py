@@ -1,5 +1,6 @@
 """Forwarded writes: what a leader refuses, and how a follower handles its responses."""
 
+import itertools
 from types import SimpleNamespace
 from typing import Any
 
@@ -108,9 +109,33 @@ def _replies(harness: Harness) -> list[bytes | int | None]:
 def test_full_leader_refuses_forwarded_writes_with_a_final_error() -> None:
     """If returned instead, they would be resent immediately and keep both nodes busy."""
     leader = Harness(pending_requests_max=1)
-    frame = ForwardWrites(5, ((1, COMMAND), (2, COMMAND)))
+    large = encode_command(Put(b"k", bytes(10_000)))
+    frame = ForwardWrites(5, ((1, large), (2, large)))
     leader.writes.on_forward(FOLLOWER, frame, 0.0, is_leader=True)
     assert _replies(leader) == [FailureCode.OVERLOADED]
+
+
+@pytest.mark.parametrize(
+    "limit",
+    [{"pending_bytes_max": 100_000, "pending_requests_max": 100}, {"pending_requests_max": 8}],
+)
+def test_large_writes_leave_capacity_for_small_ones_and_both_for_renewals(limit):
+    node = Harness(**limit)
+    node.raft.leader_id = None
+    numbers = itertools.count(1)
+
+    def fill(command):
+        """Return how many of these writes are accepted."""
+        first = number = next(numbers)
+        node.write(number, encode_command(command))
+        while number not in node.results:
+            node.write(number := next(numbers), encode_command(command))
+        assert node.code(number) is FailureCode.OVERLOADED
+        return number - first
+
+    assert fill(Put(b"k", bytes(10_000))) >= 8
+    assert fill(Put(b"k", bytes(1000))) >= 2
+    assert fill(KeepLeaseAlive(1)) >= 6
 
 
 def test_invalid_command_never_reaches_the_log() -> None:

@@ -15,7 +15,7 @@ store that a crash left paused cannot be opened, and is rebuilt from the snapsho
 Source: Raft paper 5.3 (apply in log order), thesis 5.1 (memory or disk state machines).
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from itertools import islice
 from typing import Any, Final, cast
 
@@ -174,12 +174,16 @@ class Store:
             return min(records.decode_number(key) for first in firsts for key, _ in first)
 
     def due(
-        self, now_ms: int, limit: int, spares: Callable[[int, int], bool] = lambda *_: False
+        self,
+        now_ms: int,
+        limit: int,
+        spares: Callable[[int, int], bool] = lambda *_: False,
+        in_flight: Container[Command] = (),
     ) -> list[LeaderCommand]:
         """Return up to ``limit`` expiry and sweep commands that are due at log time ``now_ms``.
 
-        They are returned again until they are applied, so the caller must track which are in
-        flight. A lease is skipped if ``spares`` holds for its milliseconds overdue and its TTL.
+        They are returned again until they are applied, except for the expiries ``in_flight``. A
+        lease is skipped if ``spares`` holds for its milliseconds overdue and its TTL.
         """
         needs_sweep = not self.is_swept
         if limit <= 0 or not (needs_sweep or self.is_time_needed):
@@ -189,16 +193,21 @@ class Store:
         with self.engine.read() as reader:
             if needs_sweep or next(reader.scan(Table.ONCE_END, b"", end), None) is not None:
                 due.append(self._sweep_command()(SWEEP_RECORDS))
-            ended = islice(reader.scan(Table.DEADLINE, b"", end), limit - len(due))
+            ended = (
+                commands.Expire(records.decode_number(deadline[8:]))
+                for deadline, _ in reader.scan(Table.DEADLINE, b"", end)
+            )
             key_count = 0
-            for deadline, _ in ended:
+            for expire in islice(
+                (each for each in ended if each not in in_flight), limit - len(due)
+            ):
                 if key_count >= KEYS_EXPIRED_TOGETHER:
                     break
-                record = reader.get(Table.LEASE, deadline[8:])
+                record = reader.get(Table.LEASE, records.encode_number(expire.lease))
                 assert record is not None, "DEADLINE refers to a lease that does not exist"
                 lease = records.decode_lease(record)
                 if not spares(now_ms - lease.ends_at_ms, lease.ttl_ms):
-                    due.append(commands.Expire(records.decode_number(deadline[8:])))
+                    due.append(expire)
                     key_count += lease.key_count
         return due
 

@@ -297,7 +297,8 @@ class VolumeMeasured(msgspec.Struct, frozen=True):
 
     total_bytes: int
     free_bytes: int
-    own_bytes: int  # this node's store, log and snapshots
+    own_bytes: int  # this node's store, log and snapshots, and its reserve
+    reserve_bytes: int = 0  # a file that the host removes when nothing else is free
 
 
 class FrameReceived(msgspec.Struct, frozen=True):

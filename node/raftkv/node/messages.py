@@ -163,6 +163,11 @@ class Volume(msgspec.Struct, frozen=True, array_like=True):
     pressure: Pressure = Pressure.NONE
     capacity_bytes: int | None = None  # the logical size that it can hold, if that is near
     chore: Chore = Chore.NONE
+    # Release 0.4 omits the remaining fields. The first two only explain a limit that is near.
+    free_bytes: int = 0
+    needed_bytes: int = 0  # the free space above which it could take more data
+    #: Only if it is FULL: by how much deletes may grow its store. Negative if it takes no entries.
+    room_bytes: int | None = None
 
     def holds(self, logical_bytes: int) -> bool:
         fits = self.capacity_bytes is None or logical_bytes <= self.capacity_bytes

@@ -49,6 +49,7 @@ from raftkv.node.messages import (
     ForwardAdmin,
     ForwardReplies,
     ForwardWrites,
+    Level,
     PeerFrame,
     PeerMessage,
     Report,
@@ -283,24 +284,22 @@ class Node:
         try:
             for event in inputs:
                 self._handlers[type(event)](event)
-            if self.core is not None:
+            if (core := self.core) is not None:
                 is_ticking, self._is_tick_taken = self._is_tick_taken, False
                 if is_ticking:
-                    self._watch_disk(self.core)
+                    self._watch_disk(core)
                 if not self.is_stopped:
-                    ready = self._offer(self.core)
+                    ready = self._offer(core)
                     has_entries = bool(self.applying.waiting)
                     if has_entries and (self._submissions or self._outbox):
                         yield from self._take_effects()
                     is_writing = self._wal_writes.started_at is not None
                     if not has_entries or not self.applying.should_defer(
-                        self.core.raft, is_ticking=is_ticking, is_writing=is_writing
+                        core.raft, is_ticking=is_ticking, is_writing=is_writing
                     ):
-                        self._apply_and_respond(self.core, ready)
-                    if self.core.store.rewrite is not None and self.space.continue_rewrite(
-                        self.core, is_ticking=is_ticking, is_writing=is_writing
-                    ):
-                        self._effects.append(Continue())
+                        self._apply_and_respond(core, ready)
+                    if core.store.rewrite is not None:
+                        self._continue_rewrite(core, is_ticking=is_ticking, is_writing=is_writing)
         except DamagedError as error:
             self._stop(str(error), is_repairable=self.core is not None)
         except (DiskError, StorageError, StoreError) as error:
@@ -444,6 +443,7 @@ class Node:
             self.supervisor.check(core, self._now)
         self.snapshots.tick(core)
         if core.raft.role.kind is Role.LEADER:
+            self.versions.has_space = self.writes.quota.verdict.level is Level.OPEN
             self.writes.upkeep.new_commands = self.versions.due(core, self._now)
             self.admin.promote_learners(core.raft)
             if self.hand_over.is_draining or self.health.must_hand_over:
@@ -463,6 +463,7 @@ class Node:
         core.store.pins.tick(now)
         self.hash_check.slow_tick(core.store, core.raft.leader_id, core.raft.id, now)
         if probes_members:
+            self.versions.has_space = self.writes.quota.verdict.level is Level.OPEN
             self.versions.slow_tick(core, now)
         if core.identity.cluster_id is not None:
             if self.in_cluster_since is None:
@@ -532,7 +533,7 @@ class Node:
     def _step(self, core: Core, message: Message) -> None:
         if isinstance(message, TimeoutNow) and (self.hand_over.is_draining or self.health.problem):
             return  # the sender will try another voter, or remain leader
-        if not self.supervisor.takes_entries and type(message) is Append:
+        if type(message) is Append and not self.supervisor.takes(message):
             return
         self.round_trips.received(message, self._now)
         core.raft.step(message)
@@ -595,6 +596,8 @@ class Node:
     def _offer(self, core: Core) -> Ready | None:
         """Pass pending requests to the core, then carry out and return its `Ready`, if any."""
         admin, writes, raft = self.admin, self.writes, core.raft
+        if self.supervisor.is_full:
+            self.supervisor.check(core, self._now)
         if admin.pending.held_count or admin.running_requests:
             admin.turn(raft)
         if writes.pending.held_count or writes.upkeep.is_check_due:
@@ -637,6 +640,10 @@ class Node:
         if writes.upkeep.wants_turn:
             writes.upkeep.wants_turn, has_work = False, True
         if has_work or (core_has_input and core.raft.has_ready()):
+            self._effects.append(Continue())
+
+    def _continue_rewrite(self, core: Core, *, is_ticking: bool, is_writing: bool) -> None:
+        if self.space.continue_rewrite(core, is_ticking=is_ticking, is_writing=is_writing):
             self._effects.append(Continue())
 
     def _offer_reads(self, core: Core) -> bool:

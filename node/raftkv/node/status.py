@@ -6,10 +6,12 @@ from functools import partial
 
 import msgspec
 
+from raftkv.kv.commands import COMMAND_LEVEL
 from raftkv.node.cluster.reports import MemberReport, RoleChange, role_of
 from raftkv.node.messages import Level, Pressure
 from raftkv.node.node import Node
 from raftkv.node.problems import NodeProblem, ProblemCode, Severity
+from raftkv.quantities import format_bytes
 from raftkv.raft import ConfState, Member, NodeId, Role
 
 
@@ -213,10 +215,14 @@ def problems_of(node: Node) -> Iterator[NodeProblem]:
     if problem is not None:
         yield problem
     if verdict.level is Level.REFUSED:
-        yield NodeProblem(verdict.code, Severity.ERROR, f"writes are refused: {verdict.reason}")
+        message = f"writes are refused: {verdict.reason}"
+        if node.core.store.command_level < COMMAND_LEVEL:
+            message += "; until then, the upgrade is not finalized automatically"
+        yield NodeProblem(verdict.code, Severity.ERROR, message)
     elif problem is None and (space.is_nearly_full or space.volume.pressure >= Pressure.SHORT):
         message = (
-            f"the volume of {node.settings.name} is nearly full: "
+            f"the volume of {node.settings.name} is nearly full, with "
+            f"{format_bytes(space.volume.free_bytes)} free: "
             "enlarge it, remove other files from it, or delete keys"
         )
         yield NodeProblem(ProblemCode.DISK_NEARLY_FULL, Severity.WARNING, message)

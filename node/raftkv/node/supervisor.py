@@ -4,6 +4,7 @@
     is not healthy (`health`)                      declines leadership, and hands it over
     is full, and a majority has space (`verdict`)  takes no entries
     is far behind in applying its log              takes no entries, which bounds its memory and log
+    is full, but the majority needs it             takes only the entries that it can also apply
     has no free space for the store to grow        applies no entries
 
 To the leader, a member that takes no entries is like one whose messages are lost. It keeps sending
@@ -11,6 +12,9 @@ heartbeats, and replication resumes by itself once the member responds to an App
 """
 
 from math import inf
+from typing import Final
+
+from msgspec.structs import replace
 
 from raftkv.node.applying import Applying
 from raftkv.node.cluster.health import Health
@@ -22,9 +26,14 @@ from raftkv.node.snapshots.lifecycle import Snapshots
 from raftkv.node.space.budget import COMMIT_BYTES
 from raftkv.node.space.housekeeping import Space
 from raftkv.node.space.quota import Quota
-from raftkv.node.space.verdict import capacity_of
+from raftkv.node.space.verdict import capacity_of, describe_shortage
 from raftkv.node.tuning import REPORT_SECONDS
-from raftkv.raft import NodeId, RawNode, Role
+from raftkv.raft import Append, NodeId, RawNode, Role
+
+# An entry takes its size in the log, and up to about four times that in the store's pages.
+_SPACE_PER_ENTRY_BYTE: Final = 5
+# With less free space, a leader does not even log renewals and the time.
+_LAST_BYTES: Final = 256 << 10
 
 
 class Supervisor:
@@ -40,6 +49,8 @@ class Supervisor:
     ) -> None:
         self.health = Health(reports)
         self.takes_entries = True
+        #: Whether the volume is so full that each entry counts, and `check` must run in every turn.
+        self.is_full = False
         self.announced_verdict = quota.verdict
         self._settings = settings
         self._space = space
@@ -48,14 +59,14 @@ class Supervisor:
         self._reports = reports
         self._applying = applying
         self._is_needed = False  # no majority has space without this member
+        # While it is full: the entries that it has taken and not applied, and the last refused one.
+        self._taken_bytes = self._refused_bytes = 0
 
     def slow_tick(self, core: Core, now: float) -> None:
         raft, lack_of_space = core.raft, ""
         if self._has_failed:
-            lack_of_space = (
-                f"the volume of {self._settings.name} is full, so that member takes no entries: "
-                "enlarge the volume, or remove other files from it"
-            )
+            shortage = describe_shortage({self._settings.name: self._space.volume})
+            lack_of_space = f"this member takes no entries, because {shortage}"
         self.health.slow_tick(raft, now, lack_of_space)
         if raft.role.kind is Role.LEADER:
             is_near = 2 * core.store.logical_bytes > self._space.quota_bytes
@@ -71,6 +82,7 @@ class Supervisor:
         others = self._reports.conditions(now)
         space.is_lagging = self.health.is_lagging
         space.check(core, others, now)
+        self._measure_room(raft)
         if raft.role.kind is Role.LEADER:
             volumes = self._volumes(raft, others)
             quota.quota_bytes = self._quota_bytes(raft, now)
@@ -86,6 +98,40 @@ class Supervisor:
         self._applying.is_held = self._must_hold_store(core)
         self.announce(core, now)
 
+    def takes(self, append: Append) -> bool:
+        """Return whether this member has the space to log these entries, and to apply them."""
+        if not (self.takes_entries and self.is_full):
+            return self.takes_entries
+        size_bytes = sum(len(entry.data) for entry in append.entries)
+        if _SPACE_PER_ENTRY_BYTE * (self._taken_bytes + size_bytes) > self._spare_bytes:
+            self._refused_bytes = size_bytes
+            return False
+        self._taken_bytes += size_bytes
+        self._refused_bytes = 0 if size_bytes else self._refused_bytes
+        return True
+
+    @property
+    def _spare_bytes(self) -> float:
+        """The free space beyond what the log and the store's next commit need to continue."""
+        return self._space.free_bytes - self._settings.segment_bytes // 2 - self._space.commit_bytes
+
+    def _measure_room(self, raft: RawNode) -> None:
+        space = self._space
+        self.is_full = space.volume.pressure is Pressure.FULL
+        if not self.is_full or raft.applied_index >= raft.last_index:
+            self._taken_bytes = 0
+        if not self.is_full or raft.role.kind is Role.LEADER:
+            self._refused_bytes = 0
+        reserve_bytes = 0 if space.measured is None else space.measured.reserve_bytes
+        self._quota.can_log = space.free_bytes + reserve_bytes >= _LAST_BYTES
+        if self.is_full:
+            # Later entries cannot pass one that it has refused.
+            blocked_bytes = _SPACE_PER_ENTRY_BYTE * self._refused_bytes
+            room_bytes = int(self._spare_bytes) + reserve_bytes - blocked_bytes
+            # Deletes leave some of it to the compaction that must follow them.
+            kept_bytes = min(max(room_bytes, 0), self._settings.segment_bytes // 2)
+            space.volume = replace(space.volume, room_bytes=room_bytes - kept_bytes)
+
     def _is_log_full(self, core: Core) -> bool:
         raft, wal, space, settings = core.raft, core.wal, self._space, self._settings
         if raft.applied_index < raft.commit_index:
@@ -95,9 +141,7 @@ class Supervisor:
             backlog_bytes = wal.bytes_from(raft.applied_index) - wal.bytes_from(raft.commit_index)
             if space.measured and backlog_bytes > max(space.margin_bytes, settings.segment_bytes):
                 return True
-        # The next segment must leave space for the store's next commit.
-        needed_bytes = settings.segment_bytes + min(COMMIT_BYTES, space.large_command_bytes)
-        return space.volume.pressure is Pressure.FULL and space.free_bytes < needed_bytes
+        return self.is_full and self._spare_bytes < 0
 
     def _must_hold_store(self, core: Core) -> bool:
         volume, large_bytes = self._space.volume, self._space.large_command_bytes
@@ -106,7 +150,11 @@ class Supervisor:
         would_outgrow = self.health.is_lagging and volume.capacity_bytes is not None
         if self._snapshots.is_copying and (would_outgrow or volume.pressure >= Pressure.SHORT):
             return True
-        needed_bytes = max(COMMIT_BYTES * self._has_failed, large_bytes * core.store.is_paused)
+        needed_bytes = COMMIT_BYTES if self._has_failed else 0
+        if core.store.is_paused:
+            # The leader has checked that the command fits, so other files have taken its space.
+            step_bytes = min(self._settings.segment_bytes // 2, large_bytes)
+            needed_bytes = max(needed_bytes, self._space.commit_bytes, step_bytes)
         # A follower's backlog can write as much as a large command, and no other member waits for
         # it. The last space is kept for the deletes that follow when the cluster refuses writes.
         awaits_deletes = self._is_needed and self._quota.verdict.level is Level.REFUSED

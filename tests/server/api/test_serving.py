@@ -15,12 +15,10 @@ from raftkv.server.api.serving import Facts, Serving, serving_of
 from raftkv.server.etcd.rpc_pb2 import (
     CompactionRequest,
     RangeRequest,
-    WatchProgressRequest,
-    WatchRequest,
 )
 from tests.server.etcd.client import etcd
 from tests.server.etcd.test_watch import Watching
-from tests.server.http.fake_driver import LEADER_ID, STATUS, FakeDriver
+from tests.server.http.fake_driver import LEADER_ID, STATUS, FakeDriver, store_at
 from tests.server.http.harness import serving, until
 
 
@@ -96,7 +94,7 @@ async def acknowledge_without_applying(client):
 
 
 async def test_only_serializable_reads_wait_for_an_acknowledged_write():
-    async with etcd() as client:
+    async with etcd(FakeDriver(store=store_at(0))) as client:
         await acknowledge_without_applying(client)
         await client.call("KV/Range", RangeRequest(key=b"k", serializable=True))
         assert client.driver.reads[-1][1:3] == (Consistency.ACKNOWLEDGED, 2)
@@ -106,12 +104,12 @@ async def test_only_serializable_reads_wait_for_an_acknowledged_write():
 
 
 async def test_a_progress_report_includes_an_acknowledged_write():
-    async with etcd() as client:
+    async with etcd(FakeDriver(store=store_at(0))) as client:
         driver, watching = client.driver, Watching(client)
         await watching.create(key=b"other")
         await acknowledge_without_applying(client)
         driver.gate = asyncio.Event()
-        watching.stream.send(WatchRequest(progress_request=WatchProgressRequest()))
+        watching.ask_progress()
         await until(lambda: driver.waiting)
         assert driver.reads[-1][1:3] == (Consistency.ACKNOWLEDGED, 2)
         driver.apply_put(b"k")
@@ -120,7 +118,7 @@ async def test_a_progress_report_includes_an_acknowledged_write():
 
 
 async def test_a_follower_applies_a_compaction_before_it_acknowledges_it():
-    async with etcd() as client:
+    async with etcd(FakeDriver(store=store_at(0))) as client:
         driver = client.driver
         for _ in range(3):
             await client.put(b"k")

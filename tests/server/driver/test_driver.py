@@ -75,7 +75,6 @@ class Setting:
         disk: FakeDisk | None = None,
         *,
         tick_seconds: float = LONG_TICK_SECONDS,
-        pending_requests_max: int = 100,
     ) -> Driver:
         made = Driver(
             node,
@@ -83,7 +82,6 @@ class Setting:
             self.metrics,
             NoDelay(),
             tick_seconds=tick_seconds,
-            pending_requests_max=pending_requests_max,
             on_role=self.roles.append,
         )
         self.drivers.append(made)
@@ -272,37 +270,6 @@ async def test_completed_request_is_not_cancelled(setting: Setting) -> None:
     driver.post(Tick())
     await until("another turn", lambda: len(node.turns) == 2)
     assert node.events(CancelRequest) == []
-
-
-async def test_requests_beyond_the_limit_are_rejected_immediately(
-    setting: Setting,
-) -> None:
-    node = FakeNode()
-    driver = setting.driver(node, pending_requests_max=3)
-    waiting = [asyncio.ensure_future(write(driver)) for _ in range(3)]
-    await until("three requests", lambda: driver.pending_count == 3)
-    refused = await driver.ask(reading(driver))
-    assert isinstance(refused, Failure)
-    assert refused.code == FailureCode.OVERLOADED
-    assert len(node.events(ReadRequest)) == 0
-    for each in waiting:
-        each.cancel()
-    await until("none", lambda: driver.pending_count == 0)
-
-
-async def test_an_overloaded_node_can_be_drained(setting: Setting) -> None:
-    """If the drain were rejected, the node would stay ready and lead until it is killed."""
-    node = FakeNode(
-        react=lambda event: (
-            [Reply(event.id, Drained(event.draining))] if isinstance(event, DrainRequest) else []
-        )
-    )
-    driver = setting.driver(node, pending_requests_max=1)
-    waiting = asyncio.ensure_future(write(driver))
-    await until("a request", lambda: driver.pending_count == 1)
-    assert await driver.drain(draining=True) == Drained(draining=True)
-    waiting.cancel()
-    await until("none", lambda: driver.pending_count == 0)
 
 
 # ---- the disk -------------------------------------------------------------------------------

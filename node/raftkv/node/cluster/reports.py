@@ -241,10 +241,16 @@ class Reports:
 def _gist(condition: Condition) -> tuple[object, ...]:
     """Return a condition without its figures, whose every change is not worth a message."""
     volume, verdict = condition.volume, condition.verdict
-    # The capacity counts as changed when it has moved by about a sixteenth.
-    capacity = volume.capacity_bytes and round(16 * log(volume.capacity_bytes))
+    sizes = _rounded(volume.capacity_bytes), _rounded(volume.room_bytes)
     decision = verdict and (verdict.level, verdict.code, verdict.members)
-    return volume.pressure, volume.chore, capacity, bool(condition.problem), decision
+    return volume.pressure, volume.chore, sizes, bool(condition.problem), decision
+
+
+def _rounded(size_bytes: int | None) -> int | None:
+    """Return a number that changes when the size has moved by about a sixteenth."""
+    if size_bytes is None:
+        return None
+    return round(16 * log(size_bytes)) if size_bytes > 0 else 0
 
 
 def role_of(raft: RawNode) -> str:

@@ -16,6 +16,9 @@ zero whenever it hears from an earlier release. The leader finalizes once *every
 reported that its own period is over. A restart, an election or a wrong wall clock therefore cannot
 shorten the period, and a hold that only one member knows of is enough.
 
+A new release may need more space than the last one. So the period does not count, and does not end,
+while writes wait or are refused for lack of space.
+
 etcd's API is older than the levels, and has its own switch. The first client of that API makes the
 leader propose `EnableEtcd`, if all members support it.
 """
@@ -98,6 +101,8 @@ class Versions:
         send: Callable[[NodeId, PeerMessage], None],
     ) -> None:
         """``period_seconds`` is the waiting period, or None to finalize only on request."""
+        #: Whether the verdict on space accepts all writes.
+        self.has_space = True
         self._period_seconds = period_seconds
         self._disk = disk
         self._send = send
@@ -125,9 +130,10 @@ class Versions:
         self._ticked_at = now
         if not _is_finalized(core):
             waited = self._progress.waited_seconds
+            counts = core.raft.leader_id and self.has_space and elapsed <= REQUEST_SECONDS
             if waited is None and core.identity.founding is not None:
                 self._progress = replace(self._progress, waited_seconds=0.0, is_new_cluster=True)
-            elif waited is not None and core.raft.leader_id and elapsed <= REQUEST_SECONDS:
+            elif waited is not None and counts:
                 self._progress = replace(self._progress, waited_seconds=waited + elapsed)
         if not (self._is_writing or self._is_marked) and now >= self._write_not_before:
             self._write_files(core, now)
@@ -231,8 +237,10 @@ class Versions:
         upgraded = [report for report in reports if report is not None]
         if len(upgraded) < len(reports):
             return False
-        is_requested = now - self._finalize_requested_at <= REPORT_SECONDS
-        return is_requested or self._seconds_until_finalized(upgraded) == 0
+        if now - self._finalize_requested_at <= REPORT_SECONDS:
+            return True
+        is_due = self._seconds_until_finalized(upgraded) == 0
+        return is_due and (self.has_space or self._progress.is_new_cluster)
 
     def _can_enable_etcd(self, core: Core, now: float) -> bool:
         if now - self._etcd_requested_at > REPORT_SECONDS:

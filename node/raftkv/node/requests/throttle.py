@@ -18,16 +18,16 @@ from raftkv.window import WINDOW_BYTES_MIN, Window
 _QUEUE_SECONDS: Final = 0.25  # far below the shortest useful TTL
 
 
-class _Kind(IntEnum):
+class Kind(IntEnum):
     RENEWAL = auto()
     SMALL = auto()
     LARGE = auto()
 
 
-def _kind(write: PendingWrite) -> _Kind:
-    if len(write.command) > WINDOW_BYTES_MIN // 8:
-        return _Kind.LARGE
-    return _Kind.RENEWAL if is_renewal(write.command) else _Kind.SMALL
+def kind_of(command: bytes) -> Kind:
+    if len(command) > WINDOW_BYTES_MIN // 8:
+        return Kind.LARGE
+    return Kind.RENEWAL if is_renewal(command) else Kind.SMALL
 
 
 class Throttle:
@@ -54,13 +54,13 @@ class Throttle:
         return self._pending.take_batch(commands_max, bytes_max)
 
     def _allowance(self) -> Callable[[PendingWrite], bool]:
-        used, limit_bytes = Counter[_Kind](), self._window.limit_bytes
+        used, limit_bytes = Counter[Kind](), self._window.limit_bytes
         for write in self._in_flight.values():
-            used[_kind(write)] += len(write.command)
-        full: set[_Kind] = set()
+            used[kind_of(write.command)] += len(write.command)
+        full: set[Kind] = set()
 
         def fits(write: PendingWrite) -> bool:
-            kind, size = _kind(write), len(write.command)
+            kind, size = kind_of(write.command), len(write.command)
             if kind in full or (used[kind] and used[kind] + size // 2 > limit_bytes):
                 full.add(kind)
                 return False

@@ -8,12 +8,13 @@ again while it is in flight.
 """
 
 from collections import deque
+from collections.abc import Callable
 from functools import partial
 from typing import Final
 
 import msgspec
 
-from raftkv.kv.commands import Compact, EnableEtcd, LeaderCommand, RaiseLevel, Stamp, encode_command
+from raftkv.kv.commands import Command, EnableEtcd, RaiseLevel, Stamp, encode_command
 from raftkv.kv.store import Store
 from raftkv.node.requests.log_time import Delays, LogClock
 from raftkv.node.settings import NodeSettings
@@ -29,8 +30,10 @@ _IDLE_STAMP_SHARE: Final = 0.001
 _IDLE_STAMP_SECONDS_MAX: Final = 30.0
 # The same while the store is paused, when the stamps also measure how long entries are delayed.
 _PAUSED_STAMP_SECONDS: Final = 0.1
-# Limit on commands in flight. `Store.due` separately limits the keys that expire in one turn.
-IN_FLIGHT_MAX: Final = 64
+# Limits on the expiries in one entry, and on such entries in flight. `Store.due` also limits the
+# keys that one entry deletes, so renewals never wait long behind them.
+EXPIRIES_PER_ENTRY_MAX: Final = 512
+ENTRIES_IN_FLIGHT_MAX: Final = 8
 
 
 class Housekeeping(msgspec.Struct, frozen=True):
@@ -38,7 +41,7 @@ class Housekeeping(msgspec.Struct, frozen=True):
 
     commands: tuple[bytes, ...] = ()
     stamp_ms: int = 0
-    names: tuple[bytes, ...] = ()  # the commands that must not be repeated while in flight
+    due: tuple[Command, ...] = ()  # the commands that must not be repeated while in flight
 
 
 NO_HOUSEKEEPING: Final = Housekeeping()
@@ -47,7 +50,13 @@ NO_HOUSEKEEPING: Final = Housekeeping()
 class Upkeep:
     """Decides which leader commands are due."""
 
-    def __init__(self, settings: NodeSettings, retention: Retention) -> None:
+    def __init__(
+        self,
+        settings: NodeSettings,
+        retention: Retention,
+        has_room_for: Callable[[Store, object], bool] = lambda *_: True,
+    ) -> None:
+        self._has_room_for = has_room_for
         self.retention = retention
         self._delays = Delays()
         self._clock = LogClock(self._delays)
@@ -58,7 +67,8 @@ class Upkeep:
         self._margin_ms = int(settings.tick_seconds * 1000) + 1
         self._stamps: deque[tuple[Index, float]] = deque()  # in flight, and when they were proposed
         self._paused: tuple[Index, float] | None = None  # the last paused entry, and since when
-        self._in_flight: dict[bytes, Index] = {}
+        self._in_flight: dict[Index, frozenset[Command]] = {}  # by the index of their entry
+        self._proposed: set[Command] = set()  # the same commands
         self.is_check_due = False
         #: A command has been applied, and the next sweep or expiry should not wait for a tick.
         self.wants_turn = False
@@ -74,9 +84,9 @@ class Upkeep:
         """Clear the in-flight commands that have been applied. Call this after every slice."""
         if self._in_flight:
             index = store.applied_index
-            done = [name for name, at in self._in_flight.items() if at <= index]
-            for name in done:
-                del self._in_flight[name]
+            done = [at for at in self._in_flight if at <= index]
+            for at in done:
+                self._proposed -= self._in_flight.pop(at)
             if done:
                 self.is_check_due = self.wants_turn = True
         if store.is_paused:
@@ -95,14 +105,15 @@ class Upkeep:
         self._now = now
         if self._clock.lead(raft.term, now):
             self._in_flight.clear()
+            self._proposed.clear()
             self._stamps.clear()
             self.is_check_due = True
         commands: list[bytes] = []
-        names: tuple[bytes, ...] = ()
+        due: tuple[Command, ...] = ()
         if self.is_check_due:
             self.is_check_due = False
-            names = tuple(encode_command(command) for command in self._due(store))
-            commands += names
+            due = self._due(store)
+            commands += map(encode_command, due)
         if self._clock.unstamped_seconds > _IDLE_STAMP_SECONDS_MAX and not store.is_time_needed:
             # A larger jump could end a session that has just been offered (`raftkv.kv.slots`).
             self._clock.unstamped_seconds = _IDLE_STAMP_SECONDS_MAX
@@ -115,19 +126,22 @@ class Upkeep:
         stamp_ms = self._clock.unstamped_ms if is_stamp_due else 0
         if stamp_ms:
             commands.insert(0, encode_command(Stamp(stamp_ms)))
-        return Housekeeping(tuple(commands), stamp_ms, names) if commands else NO_HOUSEKEEPING
+        return Housekeeping(tuple(commands), stamp_ms, due) if commands else NO_HOUSEKEEPING
 
     def proposed(self, housekeeping: Housekeeping, index: Index) -> None:
         """Record that the commands are in this leader's entry at ``index``."""
         if housekeeping.stamp_ms:
             self._clock.stamped(housekeeping.stamp_ms)
             self._stamps.append((index, self._now))
-        for name in housekeeping.names:
-            self._in_flight[name] = index
+        if housekeeping.due:
+            self._in_flight[index] = frozenset(housekeeping.due)
+            self._proposed.update(housekeeping.due)
+            if len(housekeeping.due) > 1:  # more may be due, and need not wait for a tick
+                self.is_check_due = self.wants_turn = True
 
     def dropped(self, housekeeping: Housekeeping) -> None:
         """Schedule another check, because the core has dropped the proposal."""
-        self.is_check_due = self.is_check_due or bool(housekeeping.names)
+        self.is_check_due = self.is_check_due or bool(housekeeping.due)
 
     def _idle_stamp_seconds(self, store: Store) -> float:
         """Return after how much unstamped time a stamp gets an entry of its own."""
@@ -139,16 +153,18 @@ class Upkeep:
         share = min(left_seconds * _IDLE_STAMP_SHARE, _IDLE_STAMP_SECONDS_MAX)
         return max(IDLE_STAMP_SECONDS, share)
 
-    def _due(self, store: Store) -> list[Compact | LeaderCommand]:
-        due: list[Compact | LeaderCommand] = [*self.new_commands]
+    def _due(self, store: Store) -> tuple[Command, ...]:
+        due: list[Command] = [*self.new_commands]
         self.new_commands = ()  # the next tick sets them again if they are still needed
         if (compaction := self.retention.due(store, self._now)) is not None:
             due.append(compaction)
         self._measure_delay(store)
-        spares = partial(self._delays.spares, self._now)
-        due += store.due(max(0, store.log_time_ms - self._margin_ms), IN_FLIGHT_MAX, spares)
-        free_slots = IN_FLIGHT_MAX - len(self._in_flight)
-        return [c for c in due if encode_command(c) not in self._in_flight][:free_slots]
+        if len(self._in_flight) < ENTRIES_IN_FLIGHT_MAX:
+            now_ms = max(0, store.log_time_ms - self._margin_ms)
+            spares = partial(self._delays.spares, self._now)
+            due += store.due(now_ms, EXPIRIES_PER_ENTRY_MAX, spares, self._proposed)
+        new = [each for each in due if each not in self._proposed]
+        return tuple([each for each in new if self._has_room_for(store, each)])
 
     def _measure_delay(self, store: Store) -> None:
         """Note how long the oldest stamp has waited. A renewal next to it has waited as long."""

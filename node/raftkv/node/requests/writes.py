@@ -47,11 +47,11 @@ from raftkv.node.requests.pending import (
     PendingWrites,
     ReplyBuffer,
 )
-from raftkv.node.requests.throttle import Throttle
+from raftkv.node.requests.throttle import Kind, Throttle, kind_of
 from raftkv.node.requests.upkeep import NO_HOUSEKEEPING, Upkeep
 from raftkv.node.settings import NodeSettings
-from raftkv.node.space.quota import Quota, bare_release
-from raftkv.node.space.verdict import UNSPECIFIED
+from raftkv.node.space.quota import Quota, Shortage, bare_release
+from raftkv.node.space.verdict import UNLIMITED_ROOM, UNSPECIFIED
 from raftkv.node.tuning import REQUEST_SECONDS, RETRY_SECONDS, SLOW_TICK_SECONDS
 from raftkv.node.waits import Wait
 from raftkv.raft import NodeId, ProposalDropped, RawNode, Role
@@ -62,6 +62,9 @@ _GRACE_ELECTIONS = 5
 # Writes that are slowed for the sake of watchers are passed on at this interval. Parked writes are
 # offered again at the same interval, and on every tick while the store shrinks.
 _PAUSE_SECONDS = SLOW_TICK_SECONDS / 2
+
+# Large writes cannot use up the capacity for small ones, and neither can for renewals.
+_SHARE_OF_LIMITS = {Kind.LARGE: 1.0, Kind.SMALL: 1.25, Kind.RENEWAL: 2.0}
 
 _REFUSALS = {
     FailureCode.OVERLOADED: "too many requests are in flight on the leader",
@@ -104,7 +107,7 @@ class Writes:
         self.pending = PendingWrites()
         self.throttle = Throttle(self.pending)
         self.quota = Quota(settings)
-        self.upkeep = Upkeep(settings, self.quota.retention)
+        self.upkeep = Upkeep(settings, self.quota.retention, self.quota.has_room_for)
         self.user_tracker = UserTracker(_GRACE_ELECTIONS * settings.election_ticks)
         #: Why the last `offer` has left writes held.
         self.held_for: Wait | None = None
@@ -141,7 +144,7 @@ class Writes:
     # ---- events -----------------------------------------------------------------------------
 
     def on_write(self, request: WriteRequest) -> None:
-        if self._is_full():
+        if self._is_full(request.command):
             self._respond(request.id, FULL)
         else:
             self.pending.hold(
@@ -149,7 +152,7 @@ class Writes:
             )
 
     def on_lock(self, request: LockRequest) -> None:
-        if self._is_full() or len(self.locks) >= self._settings.pending_requests_max:
+        if self._is_full(request.command) or len(self.locks) >= self._settings.pending_requests_max:
             self._respond(request.id, FULL)
             return
         then = self.locks.ask(request)
@@ -178,7 +181,7 @@ class Writes:
                 self.replies.add(origin, None)
             elif not _is_command(command):
                 self.replies.add(origin, FailureCode.INVALID)
-            elif self._is_full():
+            elif self._is_full(command):
                 # A failure code rather than None, which would make the sender retry immediately.
                 self.replies.add(origin, FailureCode.OVERLOADED)
             else:
@@ -326,12 +329,16 @@ class Writes:
 
     def _propose(self, raft: RawNode, store: Store, batch: list[PendingWrite]) -> bool:
         """Propose the due leader commands and ``batch``. Return False if the core drops them."""
-        housekeeping = self.upkeep.collect(raft, store, self._now, has_batch=bool(batch))
+        housekeeping = NO_HOUSEKEEPING
+        if self.quota.can_log:
+            housekeeping = self.upkeep.collect(raft, store, self._now, has_batch=bool(batch))
+        else:
+            self.upkeep.is_check_due = False
         if housekeeping is NO_HOUSEKEEPING and not batch:
             return True
-        batch = self._admit(store, batch) if batch else []
+        batch, room_bytes = self._admit(store, batch) if batch else ([], 0)
         commands = [write.command for write in batch]
-        size_bytes = sum(map(len, commands))
+        size_bytes = sum(map(len, commands)) + room_bytes
         commands[:0] = housekeeping.commands
         if not commands:
             return True
@@ -350,34 +357,52 @@ class Writes:
             self.user_tracker.settled_term = None
         return True
 
-    def _admit(self, store: Store, batch: list[PendingWrite]) -> list[PendingWrite]:
-        """Return the writes of a batch that the quota admits. Park or reject the others."""
+    def _admit(self, store: Store, batch: list[PendingWrite]) -> tuple[list[PendingWrite], int]:
+        """Return the writes of a batch that the quota admits, and the room that they claim.
+
+        Park or reject the others.
+        """
         # An upper bound on the batch's size: only a single command can exceed the limit.
         most_bytes = max(self._settings.batch_bytes_max, len(batch[0].command))
         quota, proposed_bytes = self.quota, self.pending.proposed_bytes
         if quota.is_open(store, proposed_bytes + most_bytes):
-            return batch
+            return batch, 0
         admitted: list[PendingWrite] = []
+        claimed_bytes = 0
         for write in batch:
             size_bytes = len(write.command)
             code = quota.refuse(store, proposed_bytes + size_bytes, write.command)
             if code is FailureCode.IDEMPOTENCY_FULL and (release := bare_release(write.command)):
                 write.command, code = release, None
-            if code is None:
-                admitted.append(write)
-                proposed_bytes += size_bytes
-                continue
-            may_wait, refusal = False, _refusal(code)
-            if code is FailureCode.QUOTA:
+            claim: int | Shortage = 0
+            if code is None and quota.room_bytes != UNLIMITED_ROOM:
+                claim = quota.claim_room(store, proposed_bytes, write.command)
+            if isinstance(claim, Shortage):
+                refusal = Failure(FailureCode.QUOTA, claim.reason)
+                self._decline(write, refusal, may_wait=claim.may_wait)
+            elif code is FailureCode.QUOTA:
                 may_wait = quota.may_fit_later(store, size_bytes)
-                refusal = Failure(code, quota.verdict.reason)
-            if write.origin is None:
-                self._refuse(write, refusal, may_wait=may_wait)
+                self._decline(write, Failure(code, quota.verdict.reason), may_wait=may_wait)
+            elif code is not None:
+                self._decline(write, _refusal(code), may_wait=False)
             else:
-                self.replies.add(write.origin, code)
-                self.replies.may_fit_later |= may_wait
-                self.replies.reason = quota.verdict.reason
-        return admitted
+                admitted.append(write)
+                proposed_bytes += size_bytes + claim
+                claimed_bytes += claim
+        return admitted, claimed_bytes
+
+    def _decline(self, write: PendingWrite, refusal: Failure, *, may_wait: bool) -> None:
+        """Refuse a write on the leader, or have it parked on the node that has its client."""
+        if write.origin is None:
+            self._refuse(write, refusal, may_wait=may_wait)
+            return
+        replies = self.replies
+        if refusal.code is FailureCode.QUOTA:
+            if replies.reason not in ("", refusal.detail):
+                replies.flush(self._send)  # a message has one reason
+            replies.may_fit_later |= may_wait
+            replies.reason = refusal.detail
+        replies.add(write.origin, refusal.code)
 
     def _refuse(self, write: PendingWrite, refusal: Failure, *, may_wait: bool) -> None:
         """Fail a local write, or park it. Parked writes have half the limits of held ones."""
@@ -445,12 +470,14 @@ class Writes:
         self.upkeep.wants_turn |= self.throttle.is_holding and bool(writes)
         return writes
 
-    def _is_full(self) -> bool:
-        writes = self.pending
-        return (
-            writes.held_count + len(writes.forwarded) >= self._settings.pending_requests_max
-            or writes.held_bytes >= self._settings.pending_bytes_max
+    def _is_full(self, command: bytes) -> bool:
+        """Return whether a new write exceeds the limits, which depend on its kind."""
+        writes, settings = self.pending, self._settings
+        used = max(
+            (writes.held_count + len(writes.forwarded)) / settings.pending_requests_max,
+            writes.held_bytes / settings.pending_bytes_max,
         )
+        return used >= 1 and used >= _SHARE_OF_LIMITS[kind_of(command)]
 
     def _hold_again(self, write: PendingWrite) -> None:
         """Retry a write that is known not to have taken effect, or return it to its sender."""

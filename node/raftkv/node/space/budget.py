@@ -59,6 +59,11 @@ def store_share_bytes(usable_bytes: int, volume_bytes: int, segment_bytes: int) 
     return (usable_bytes - spare_bytes) // _TIMES_STORE
 
 
+def missing_bytes(share_bytes: int, used_bytes: int) -> int:
+    """Return how much more free space would raise ``share_bytes`` to ``used_bytes``."""
+    return max(0, _TIMES_STORE * (used_bytes - share_bytes))
+
+
 def capacity_bytes(share_bytes: int, used_bytes: int, logical_bytes: int) -> int:
     """Return the logical size at which the store's pages will reach ``share_bytes``.
 

@@ -50,6 +50,8 @@ class Space:
         #: The free space now, which may have fallen by megabytes since the measurement.
         self.free_bytes = inf
         self.margin_bytes = 0
+        #: The free space that the store's next commit may take, besides new records.
+        self.commit_bytes = 0
         self.is_lagging = False
         self.reclaiming = reclaiming
         self._settings = settings
@@ -145,7 +147,7 @@ class Space:
 
     @property
     def large_command_bytes(self) -> int:
-        """The free space without which a large command waits.
+        """What a large command or a backlog may write before a lack of space is noticed.
 
         A delete records each key, so the store may double before a sweep shrinks it. Free pages are
         no help for long records, which need adjacent ones.
@@ -189,6 +191,18 @@ class Space:
             budget.capacity_bytes(share_bytes, used_bytes, logical_bytes),
             Usage(quota_bytes, logical_bytes),
         )
+        if self.volume != Volume():
+            missing_bytes = max(
+                budget.missing_bytes(share_bytes, used_bytes),
+                self.margin_bytes + self.margin_bytes // 2 - left_bytes,  # not to be SHORT
+            )
+            free_bytes = max(0, int(self.free_bytes))
+            needed_bytes = max(1, free_bytes + int(missing_bytes))
+            self.volume = replace(self.volume, free_bytes=free_bytes, needed_bytes=needed_bytes)
+        # A commit copies the pages that it changes. Those that the last one freed are not free yet.
+        unused_bytes = store.engine.size_bytes() - used_bytes  # negative until growth is committed
+        reusable_bytes = min(unused_bytes, unused_bytes // 2)
+        self.commit_bytes = max(0, min(budget.COMMIT_BYTES, used_bytes) - reusable_bytes)
         snapshots.may_keep_log = not self.is_tight
         if self.is_tight and snapshots.last_refusal and store.applied_index:
             self._is_snapshot_pending = True  # only a success ends the problem `SnapshotFailed`

@@ -4,7 +4,8 @@
     size     By default, older history is kept too, as long as all of it fits a budget.
     space    When the store is nearly full, history may take half of what the current values leave.
              The rest is compacted early, the older half first. If a write does not fit, that
-             happens only if the history is large enough to free space for it.
+             happens only if the history is large enough to free space for it. On full volumes,
+             all history goes once a client deletes keys to free them.
 
 Every node samples the revision over log time, so that a new leader knows the age of the history.
 History from before this process started has no samples, and is kept a little longer.
@@ -35,6 +36,8 @@ class Retention:
         #: The limit on the store's size, and the size of a write that is to fit (`Quota`).
         self.limit_bytes = settings.quota_bytes
         self.write_bytes = 0
+        #: Whether keys are being deleted to free full volumes, which only a compaction achieves.
+        self.is_room_needed = False
         self._quota_bytes = settings.quota_bytes
         self._keep_ms = settings.history_keep_ms
         self._budget_bytes = settings.history_budget_bytes
@@ -127,7 +130,8 @@ class Retention:
         if 0 < self._early_revision <= compacted:
             self.early_compaction_count += self._early_revision > expired
             self._early_revision = 0
-        if not (store.is_swept and self.limit_bytes and self._is_nearly_full(store)):
+        is_needed = self.is_room_needed or (self.limit_bytes and self._is_nearly_full(store))
+        if not (store.is_swept and is_needed):
             self._old_values = OldValues()
             return None
         kept = store.revision - compacted
@@ -144,6 +148,8 @@ class Retention:
 
     def _is_history_in_the_way(self, store: Store) -> bool:
         """Return whether history takes more than the space that is left, or that is missing."""
+        if self.is_room_needed and store.has_old_values:
+            return True
         enough_bytes = max(1, abs(self.limit_bytes - store.logical_bytes - self.write_bytes))
         old = self._old_values
         is_outdated = old.is_complete and old.revision != store.revision

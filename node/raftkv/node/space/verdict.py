@@ -17,8 +17,10 @@ counts, so a minority never stops the others:
     WAITING   wait, because a compaction, a snapshot or a rewrite is freeing space
     REFUSED   fail; the problem in the status, etcd's alarm and the 507 all give the reason
 
-Deletes and renewals are accepted at every level. They need a majority too, so if no majority has
-space, FULL members keep taking entries.
+Renewals and deletes are accepted at every level. They need a majority too, so if no majority has
+space, FULL members keep taking the entries that fit. But a delete needs space before it frees any,
+and an entry that is committed and cannot be applied would stop all reads. So each FULL member
+reports the room that it has left, and a delete must fit that of a majority (`room_of`).
 """
 
 from collections.abc import Mapping
@@ -27,6 +29,7 @@ from typing import Final, NamedTuple
 from raftkv.node.messages import Level, Pressure, Verdict, Volume
 from raftkv.node.problems import ProblemCode
 from raftkv.node.tuning import UNHEALTHY_SECONDS
+from raftkv.quantities import format_bytes
 from raftkv.raft import ConfState, NodeId
 from raftkv.raft.configuration import Quorum
 
@@ -42,6 +45,8 @@ class Usage(NamedTuple):
     waited_seconds: float = 0.0  # since the level was last OPEN
 
 
+UNLIMITED_ROOM: Final = 1 << 62
+DELETE_KEYS: Final = ", or delete keys"
 _ALARM: Final = "the NOSPACE alarm is raised: clear it with `etcdctl alarm disarm`"
 #: For a refusal by a leader that gives no reason, as in earlier releases.
 UNSPECIFIED: Final = "the quota or a volume is full, or an alarm is raised"
@@ -49,7 +54,14 @@ UNSPECIFIED: Final = "the quota or a volume is full, or an alarm is raised"
 
 def volume_of(spare_bytes: float, margin_bytes: int, capacity_bytes: int, usage: Usage) -> Volume:
     """Assess a volume on which the files may grow by ``spare_bytes``."""
-    pressure = Pressure(sum(spare_bytes < limit for limit in (margin_bytes, margin_bytes // 2, 0)))
+    if spare_bytes < 0:
+        pressure = Pressure.FULL
+    elif spare_bytes < margin_bytes // 2:
+        pressure = Pressure.SHORT
+    elif spare_bytes < margin_bytes:
+        pressure = Pressure.TIGHT
+    else:
+        pressure = Pressure.NONE
     is_near = capacity_bytes < min(usage.quota_bytes, 2 * (usage.logical_bytes + margin_bytes))
     return Volume(pressure, capacity_bytes if is_near else None)
 
@@ -75,11 +87,39 @@ def verdict_of(
             "delete keys, compact the history, or raise the quota and enlarge the volumes"
         )
         return Verdict(level, limit_bytes, ProblemCode.QUOTA_EXCEEDED, reason)
-    names = " and ".join(sorted(member.name for member in conf.members if member.id in members))
-    reason = f"no space is left on the volume of {names}: enlarge it, or remove other files from it"
-    if any(volumes[member].capacity_bytes != 0 for member in members):
-        reason += ", or delete keys"
+    names = {member.id: member.name for member in conf.members}
+    reason = describe_shortage({names[member]: volumes[member] for member in members})
+    has_room = room_of(Quorum.of(conf), leader, volumes) > 0
+    if has_room and any(volumes[member].capacity_bytes != 0 for member in members):
+        reason += DELETE_KEYS
     return Verdict(level, limit_bytes, ProblemCode.DISK_FULL, reason, members, is_freeing_space)
+
+
+def describe_shortage(volumes: Mapping[str, Volume]) -> str:
+    """Say what the volumes of the named members have, what they need and why, and what helps."""
+    figures = [
+        f"the volume of {name} has {format_bytes(volume.free_bytes)} free "
+        f"and needs more than {format_bytes(volume.needed_bytes)}"
+        if volume.needed_bytes
+        else f"the volume of {name} needs more free space"  # an earlier release
+        for name, volume in sorted(volumes.items())
+    ]
+    return (
+        f"{', and '.join(figures)}, for snapshots, the log and a margin for deletes: "
+        "enlarge it, or remove other files from it"
+    )
+
+
+def room_of(quorum: Quorum, leader: NodeId, volumes: Mapping[NodeId, Volume]) -> int:
+    """Return by how much the store may grow on the leader and on a majority that responds."""
+    rooms = {
+        member: UNLIMITED_ROOM if volume.room_bytes is None else volume.room_bytes
+        for member, volume in volumes.items()
+    }
+    if not quorum.is_reached(lambda voter: voter in rooms):
+        return rooms.get(leader, UNLIMITED_ROOM)  # space is not what the cluster lacks
+    of_majority = quorum.agreed_value(lambda voter: rooms.get(voter, -1))
+    return min(of_majority, rooms.get(leader, UNLIMITED_ROOM))
 
 
 def _limit(

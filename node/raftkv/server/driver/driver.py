@@ -75,14 +75,11 @@ ResultT = TypeVar("ResultT")
 #: A callback that receives the result of a request, exactly once.
 Done = Callable[[Result], object]
 
-# Rejected under overload. Admin requests are always accepted.
-_CLIENT_REQUESTS: Final = frozenset({WriteRequest, ReadRequest, LockRequest})
 # If the node stops before responding to these, their outcome is unknown.
 _MUTATIONS: Final = frozenset({WriteRequest, LockRequest, ConfigChangeRequest, TransferRequest})
 _INTERRUPTED: Final = Failure(
     FailureCode.UNKNOWN, "the node stopped while the request was in flight"
 )
-_OVERLOADED: Final = Failure(FailureCode.OVERLOADED, "too many requests are in flight on this node")
 _STOPPED: Final = Failure(FailureCode.STOPPED, "the node is stopping")
 
 _TIMER_SECONDS: Final = 0.001  # uvloop's timers may fire this much early
@@ -130,7 +127,6 @@ class Driver:
         "_node",
         "_page_cache",
         "_pending",
-        "_pending_requests_max",
         "_perform",
         "_tick_due_at",
         "_tick_seconds",
@@ -157,7 +153,6 @@ class Driver:
         rng: Random,
         *,
         tick_seconds: float,
-        pending_requests_max: int,
         on_role: Callable[[RoleChanged], None] = lambda _: None,
         page_cache: PageCache | None = None,
     ) -> None:
@@ -167,7 +162,6 @@ class Driver:
         self.view: Final = NodeView(node, page_cache)
         self._metrics = metrics
         self._tick_seconds = tick_seconds
-        self._pending_requests_max = pending_requests_max
         self._log_times = LogTimes(
             metrics.wal_queue_seconds.observe, metrics.commit_seconds.observe
         )
@@ -313,9 +307,7 @@ class Driver:
 
     def submit(self, request: Request[Any], done: Done) -> None:
         """Submit ``request``; ``done`` is called with the result, never synchronously."""
-        if len(self._pending) >= self._pending_requests_max and type(request) in _CLIENT_REQUESTS:
-            self._loop.call_soon(done, _OVERLOADED)
-        elif self._is_closing:
+        if self._is_closing:
             self._loop.call_soon(done, _STOPPED)
         else:
             self._pending[request.id] = request, done

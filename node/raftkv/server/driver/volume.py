@@ -16,6 +16,8 @@ from pathlib import Path
 from time import monotonic, sleep  # noqa: TID251 - only a thread sleeps
 from typing import Final
 
+from msgspec.structs import replace
+
 from raftkv.node.events import VolumeMeasured
 from raftkv.node.space import budget
 from raftkv.storage.layout import IDENTITY, SNAPSHOTS, TEMPORARY_SUFFIX, WAL
@@ -136,7 +138,7 @@ class VolumeMonitor:
             sudden_bytes = min(budget.reserve_bytes(self._segment_bytes), free_bytes // 2)
             if last and last.free_bytes - free_bytes > sudden_bytes:
                 # This cannot wait until the node's own files have been added up.
-                self._report(VolumeMeasured(total_bytes, free_bytes, last.own_bytes))
+                self._report(replace(last, total_bytes=total_bytes, free_bytes=free_bytes))
                 self._measured_at = -inf
             needed_bytes = max(self._segment_bytes, write_bytes) + budget.COMMIT_BYTES
             if free_bytes < max(needed_bytes, budget.LARGE_COMMAND_BYTES):
@@ -149,11 +151,12 @@ class VolumeMonitor:
         if last is not None and (last.total_bytes, last.free_bytes) == (volume.total, volume.free):
             return last  # no file has grown or shrunk
         own_bytes = sum(_tree_bytes(self._data / name) for name in (WAL, SNAPSHOTS, "store"))
+        reserve_bytes = 0
         with contextlib.suppress(FileNotFoundError):
-            own_bytes += self._reserve.stat().st_blocks * _BLOCK_BYTES
+            reserve_bytes = self._reserve.stat().st_blocks * _BLOCK_BYTES
         # A busy event loop slows this thread down, and may have written megabytes by now.
         free_bytes = min(volume.free, shutil.disk_usage(self._data).free)
-        return VolumeMeasured(volume.total, free_bytes, own_bytes)
+        return VolumeMeasured(volume.total, free_bytes, own_bytes + reserve_bytes, reserve_bytes)
 
     def _create_reserve_if_it_fits(self, total_bytes: int, free_bytes: int) -> None:
         reserve_bytes = budget.reserve_bytes(self._segment_bytes)

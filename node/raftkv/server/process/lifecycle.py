@@ -174,7 +174,6 @@ class NodeProcess:
             self._metrics,
             self._rng,
             tick_seconds=node_settings.tick_seconds,
-            pending_requests_max=node_settings.pending_requests_max,
             on_role=self._on_role,
             page_cache=page_cache,
         )

@@ -15,6 +15,7 @@ from raftkv.node.events import (
     UsersKnown,
     WriteRequest,
 )
+from raftkv.node.requests.pending import FULL
 from raftkv.server.api.service import Service
 from raftkv.server.api.settings import ApiSettings, Listener
 from raftkv.server.driver.driver import Driver
@@ -40,6 +41,8 @@ class LazyNode(FakeNode):
 
     def ask(self, event: Event) -> list[Effect]:
         if isinstance(event, ReadRequest | WriteRequest):
+            if len(self.asked) == PENDING_MAX:
+                return [Reply(event.id, FULL)]
             self.asked.append(event)
         return self.answers() if self.is_awake else []
 
@@ -52,8 +55,7 @@ class LazyNode(FakeNode):
 async def test_tenfold_overload_is_rejected_immediately_and_then_recovers() -> None:
     node = LazyNode()
     disk, metrics = FakeDisk(), FakeMetrics()
-    most = PENDING_MAX
-    driver = Driver(node, disk, metrics, Random(1), tick_seconds=60, pending_requests_max=most)
+    driver = Driver(node, disk, metrics, Random(1), tick_seconds=60)
     driver._on_users_known(UsersKnown(NO_USERS))
     server = create_server(
         Listener.CLIENT, Service(driver, ApiSettings("n1"), Metrics()), host="127.0.0.1"

@@ -1,0 +1,174 @@
+"""Whatever commits can be applied: what is refused before the log when a majority is full."""
+
+import re
+
+import pytest
+
+from raftkv.kv.commands import (
+    Delete,
+    DeleteRange,
+    EtcdBranch,
+    EtcdDelete,
+    EtcdTxn,
+    Expire,
+    GrantLease,
+    KeepLeaseAlive,
+    Once,
+    Put,
+    RevokeLease,
+    Txn,
+)
+from raftkv.node.events import Consistency, Get, ReadRequest, ReadResult, Stale
+from raftkv.node.messages import Failure, FailureCode
+from raftkv.node.space import deletes
+from raftkv.node.status import problems_of
+from tests.node.test_space import MIB, node, start, store  # noqa: F401
+from tests.node.test_upkeep import Leader
+
+KEY_COUNT = 1500
+
+
+def key_of(number):
+    return (b"k%05d" % number).ljust(1000)
+
+
+def read(script, machine, consistency=Consistency.LINEARIZABLE):
+    query = Get(b"kept")
+    return script.call(machine, lambda rid, until: ReadRequest(rid, query, consistency, 0, until))
+
+
+def fill_with_long_keys(script, lease=0):
+    script.apply(Put(b"kept", b""))
+    for first in range(0, KEY_COUNT, 50):
+        puts = [Put(key_of(number), b"", None, lease) for number in range(first, first + 50)]
+        assert not isinstance(script.apply(Txn((), tuple(puts), (), 1000, 0)), Failure)
+    script.wait(1.0)
+    for machine in script.voters:
+        store(machine).engine.commit()
+        script.volumes.fill(machine, 5 * MIB)
+    script.wait(6.0)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("through", ["leader", "follower"])
+def test_a_delete_that_does_not_fit_is_refused_with_advice_that_works(start, through):  # noqa: F811
+    script = start(3)
+    fill_with_long_keys(script)
+    if through == "follower":
+        script.first = script.followers[0]
+    assert script.apply(Put(b"k", b"v")).code is FailureCode.QUOTA
+    for _ in range(100):
+        left = store(script.leader()).key_count - 1
+        refusal = script.apply(DeleteRange(b"k0", b"k1", 0xFFFF))
+        assert all(isinstance(read(script, each), ReadResult) for each in script.voters)
+        if not isinstance(refusal, Failure):
+            break
+        assert refusal.code is FailureCode.QUOTA
+        count = int(re.search(r"delete at most (\d+) keys at a time", refusal.detail)[1])
+        deleted = script.apply(DeleteRange(key_of(left - count), b"k1", 0xFFFF))
+        assert not isinstance(deleted, Failure), deleted
+        script.wait(1.5)
+    assert 0 < left < KEY_COUNT
+    assert store(script.leader()).key_count == 1
+
+
+@pytest.mark.long
+def test_a_lease_whose_keys_do_not_fit_ends_only_when_there_is_space(start):  # noqa: F811
+    script = start(3)
+    lease = script.apply(GrantLease(15_000, 0xFFFF)).lease
+    fill_with_long_keys(script, lease)
+    assert script.apply(RevokeLease(lease)).code is FailureCode.QUOTA
+    assert not isinstance(script.apply(KeepLeaseAlive(lease)), Failure)
+    script.wait(20.0)
+    assert all(isinstance(read(script, each), ReadResult) for each in script.voters)
+    assert store(script.first).lease_count == 1
+    for machine in script.voters:
+        script.volumes.free(machine)
+    script.until(lambda: store(script.first).key_count == 1, "the expiry")
+
+
+def test_a_full_member_that_the_majority_needs_stays_up(start):  # noqa: F811
+    script = start(3)
+    full = script.followers[0]
+    script.apply(Put(b"kept", b""))
+    script.wait(0.5)
+    script.volumes.fill(full)
+    script.wait(4.0)
+    assert all(script.put(number) for number in range(20))
+    script.only_links([script.first, full])
+    script.wait(10.0)
+    for command in (Put(b"new", b""), Delete(b"kept")):
+        refusal = script.apply(command)
+        assert (refusal.code, full.name in refusal.detail) == (FailureCode.QUOTA, True)
+    assert isinstance(read(script, script.first), ReadResult)
+    assert isinstance(read(script, full, Consistency.LOCAL), Stale)
+    assert store(full).revision < store(script.first).revision
+    script.volumes.free(full)
+    script.until(lambda: store(full).revision == store(script.first).revision, "it to catch up")
+    assert script.put(0)
+
+
+def test_a_leader_without_any_space_stops_logging(start):  # noqa: F811
+    script = start()
+    lease = script.apply(GrantLease(60_000, 1)).lease
+    script.volumes.fill(script.first, 200 << 10)
+    script.wait(1.0)
+    last_index = script.raft(script.first).last_index
+    assert script.apply(KeepLeaseAlive(lease)).code is FailureCode.QUOTA
+    script.wait(10.0)
+    assert script.raft(script.first).last_index == last_index
+    script.volumes.free(script.first)
+    script.wait(1.0)
+    assert not isinstance(script.apply(KeepLeaseAlive(lease)), Failure)
+
+
+def test_a_volume_that_is_half_empty_says_what_it_has_and_needs(start):  # noqa: F811
+    script = start()
+    script.fill()
+    script.wait(1.0)
+    (problem,) = problems_of(node(script.first))
+    figures = re.search(
+        r"has (\d+) MiB free and needs more than (\d+) MiB, for snap", problem.message
+    )
+    free_mebibytes, needed_mebibytes = map(int, figures.groups())
+    assert free_mebibytes == pytest.approx(
+        script.volumes.measured(script.first).free_bytes / MIB, abs=1
+    )
+    assert 10 < free_mebibytes <= needed_mebibytes
+
+
+@pytest.mark.parametrize(
+    ("command", "key_count"),
+    [
+        (Put(b"a", b""), 0),
+        (Delete(b"a0"), 1),
+        (DeleteRange(b"a", b"b", 100), 3),
+        (DeleteRange(b"b", b"a", 100), 0),
+        (DeleteRange(b"b", None, 100), 13),  # too many to count
+        (
+            Once(
+                b"id", bytes(16), 1, Txn((), (Delete(b"x"),), (DeleteRange(b"a", b"b", 9),), 9, 9)
+            ),
+            4,
+        ),
+        (
+            EtcdTxn(
+                EtcdBranch((), (EtcdBranch((), (EtcdDelete(b"a", b"a2"), EtcdDelete(b"c"))),)),
+                9,
+                9,
+                9,
+            ),
+            3,
+        ),
+        (RevokeLease(1), 10),
+        (Expire(1), 10),
+        (RevokeLease(99), 0),
+    ],
+)
+def test_the_keys_of_a_delete_are_counted(monkeypatch, command, key_count):
+    monkeypatch.setattr(deletes, "SCANNED_KEYS", 5)
+    leader = Leader()
+    leader.apply(GrantLease(1000, 100))
+    leader.apply(*[Put(b"a%d" % number, b"") for number in range(3)])
+    leader.apply(*[Put(b"b%d" % number, b"", None, 1) for number in range(10)])
+    assert deletes.cost_of(leader.store, command).key_count == key_count
