@@ -100,6 +100,18 @@ def test_a_larger_store_is_cold_while_it_causes_page_faults(evicted, tmp_path, c
     assert [cache.residency() for _ in range(200)][-1] is not Residency.COLD
 
 
+def test_a_busy_node_with_few_ticks_becomes_warm_as_soon(evicted, tmp_path, monkeypatch):
+    now = [0.0]
+    monkeypatch.setattr(page_cache, "monotonic", lambda: now[0])
+    cache = attached(evicted, tmp_path, 1000)
+    faults_of_reading(evicted)
+    for seconds in (0.0, 0.5):
+        now[0] = seconds
+        assert cache.residency() is Residency.COLD
+    now[0] = 4.0
+    assert cache.residency() is Residency.PARTIAL
+
+
 def test_threads_take_the_page_faults_of_a_range(evicted, tmp_path, monkeypatch):
     monkeypatch.setattr(page_cache, "FETCH_SECONDS_MAX", 30)
     cache = attached(evicted, tmp_path, 1000)

@@ -39,7 +39,9 @@ _BUDGET_SECONDS: Final = 0.003
 
 # Each tick keeps this share of the page faults so far, and the store is cold above a threshold. So
 # it becomes cold after a burst of five faults or ten per second, and warm a second or two later.
+# A late tick counts for all that it stands for, or a busy node would stay cold, and so stay busy.
 _FAULTS_KEPT: Final = 0.95
+_TICK_SECONDS: Final = 0.02
 _COLD_FAULTS: Final = 4
 _PARTIAL_SECONDS: Final = 10.0  # after any fault
 # Warming is repeated after this many faults, including those of a snapshot but not of the scrub.
@@ -137,6 +139,7 @@ class PageCache:
         self._excused_faults = 0  # of the process: before the latest pass ended, or by the scrub
         self._faults = 0.0  # on behalf of requests, decaying
         self._faulted_at = float("-inf")
+        self._ticked_at = inf
         self._queue: PriorityQueue[tuple[float, int, _Job, Fetch]] = PriorityQueue()
         self._next_number = itertools.count().__next__
         self._lock = threading.Lock()  # for the counts of faults and fetches
@@ -162,8 +165,9 @@ class PageCache:
     def residency(self) -> Residency:
         """Classify the store by the recent page faults. Call this once per tick."""
         now, faults = monotonic(), self.budget.take_faults()
+        ticks, self._ticked_at = max(1.0, (now - self._ticked_at) / _TICK_SECONDS), now
         with self._lock:
-            self._faults = self._faults * _FAULTS_KEPT + faults
+            self._faults = self._faults * _FAULTS_KEPT**ticks + faults
         if faults:
             self._faulted_at = now
         if self._next_pass_at is None:
