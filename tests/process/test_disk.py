@@ -6,6 +6,7 @@ cannot continue exits with a reason, and the others keep serving.
 
 import asyncio
 import io
+import re
 from collections.abc import AsyncIterator, Callable
 from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
@@ -143,7 +144,7 @@ async def test_a_node_starts_on_a_full_disk(tmp_path: Path, has_reserve: bool) -
         await wait_for_writes(node)
 
 
-async def test_a_large_delete_on_a_full_disk_waits_for_space(tmp_path: Path) -> None:
+async def test_a_large_delete_on_a_full_disk_is_refused_and_reads_go_on(tmp_path: Path) -> None:
     """The records of these deletions need more space than the reserve gives back."""
     async with cluster_on_volumes(tmp_path, 1, 400 * MIB) as (cluster, made):
         (node,) = cluster.nodes
@@ -154,10 +155,22 @@ async def test_a_large_delete_on_a_full_disk_waits_for_space(tmp_path: Path) -> 
             made.of(node).fill(MIB)
             await wait_for_quota_below(cluster, node, 10 * MIB)
             async with session.delete("/v1/kv", params={"prefix": "long/"}) as response:
-                assert response.status == 504, "the outcome is unknown"
-        assert made.of(node).free_bytes > MIB, node.log_tail()
-        made.of(node).free()
-        await wait_for_writes(node)
+                refusal = await response.json()
+            assert (refusal["status"], refusal["outcome"]) == (507, "not_committed")
+            assert await get(node, f"long/{0:k<5000}") is not None
+            assert (await cluster.status(node))["keys"] == 3500
+            count = int(re.search(r"at most (\d+) keys", refusal["detail"])[1])
+            async with session.get(
+                "/v1/kv", params={"limit": count + 1, "keys_only": "true"}
+            ) as page:
+                end = (await page.json())["items"][-1]["key"]
+            async with session.delete("/v1/kv", params={"start": "long/", "end": end}) as response:
+                assert (await response.json())["deleted"] == count
+            assert made.of(node).free_bytes > MIB, node.log_tail()
+            made.of(node).free()
+            await wait_for_writes(node)
+            async with session.delete("/v1/kv", params={"prefix": "long/"}) as response:
+                assert response.status == 200
         assert (await cluster.status(node))["keys"] == 1
 
 

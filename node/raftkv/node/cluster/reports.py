@@ -142,7 +142,7 @@ class Reports:
         """Tell the other members this one's condition, if it is news or due to be repeated."""
         before, self._own_condition = self._own_condition, condition
         is_due = condition != ALL_IS_WELL and now - self._announced_at >= REPORT_SECONDS
-        if is_due or _gist(condition) != _gist(before):
+        if is_due or (condition != before and _gist(condition) != _gist(before)):
             self._announced_at = now
             for member in raft.contacts:
                 self._send(member.id, self._full_report(raft, store, ReportRequest().poll_id))

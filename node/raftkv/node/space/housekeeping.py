@@ -174,9 +174,14 @@ class Space:
             needed_bytes -= self._snapshot_bytes
         left_bytes = self.free_bytes - max(0, needed_bytes)
         segment_bytes, usable_bytes = self._settings.segment_bytes, max(self._usable)
-        # A member without space takes no writes, so two segments are enough for the log. A small
-        # store may use even those, or deleting keys could never free a full volume.
-        snapshots.keep_free_bytes = min(2 * segment_bytes, used_bytes)
+        # A commit copies the pages that it changes. Those that the last one freed are not free yet.
+        unused_bytes = store.engine.size_bytes() - used_bytes  # negative until growth is committed
+        reusable_bytes = min(unused_bytes, unused_bytes // 2)
+        self.commit_bytes = max(0, min(budget.COMMIT_BYTES, used_bytes) - reusable_bytes)
+        # A member without space takes no writes, so it needs little for the log and a commit. A
+        # small store may use even that, or deleting keys could never free a full volume.
+        to_continue_bytes = segment_bytes + max(segment_bytes, self.commit_bytes)
+        snapshots.keep_free_bytes = min(to_continue_bytes, used_bytes)
         has_copy = snapshots.is_creating or self._replaced_bytes or store.rewrite
         if not (has_copy or self._has_space_for_copy()):
             # Only a rewrite gives the free pages back, and the store must shrink before one fits.
@@ -199,10 +204,6 @@ class Space:
             free_bytes = max(0, int(self.free_bytes))
             needed_bytes = max(1, free_bytes + int(missing_bytes))
             self.volume = replace(self.volume, free_bytes=free_bytes, needed_bytes=needed_bytes)
-        # A commit copies the pages that it changes. Those that the last one freed are not free yet.
-        unused_bytes = store.engine.size_bytes() - used_bytes  # negative until growth is committed
-        reusable_bytes = min(unused_bytes, unused_bytes // 2)
-        self.commit_bytes = max(0, min(budget.COMMIT_BYTES, used_bytes) - reusable_bytes)
         snapshots.may_keep_log = not self.is_tight
         if self.is_tight and snapshots.last_refusal and store.applied_index:
             self._is_snapshot_pending = True  # only a success ends the problem `SnapshotFailed`

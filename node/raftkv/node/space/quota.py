@@ -69,10 +69,11 @@ class Quota:
     ) -> None:
         """Renew the verdict, given the volumes of the voters that respond to ``leader``."""
         self._voters, self._now = (conf, leader, volumes), now
-        self.room_bytes = room_of(Quorum.of(conf), leader, volumes)
-        if self.room_bytes == UNLIMITED_ROOM:
-            self.retention.is_room_needed = False
         self._decide(store)
+        if self.verdict.limit_bytes:
+            self.room_bytes, self.retention.is_room_needed = UNLIMITED_ROOM, False
+        else:
+            self.room_bytes = room_of(Quorum.of(conf), leader, volumes)
 
     def follow(self, store: Store, announced: Verdict | None) -> None:
         """Adopt the leader's verdict. It announces none while it accepts all writes."""
