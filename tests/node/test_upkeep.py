@@ -323,3 +323,13 @@ def test_a_feature_is_not_enabled_again_before_the_next_tick() -> None:
     leader.pass_time(TICK)
     assert leader.store.etcd_enabled
     assert leader.upkeep.collect(leader, leader.store, leader.now, has_batch=False).commands == ()
+
+
+def test_sweeps_keep_up_with_large_writes():
+    leader = Leader()
+    for _ in range(10):  # each round trip carries the sweeps, and 6 MiB of writes
+        sweeps = leader.commands()
+        leader.upkeep.written_bytes += 6 << 20
+        leader.apply(*sweeps, *[Put(b"k", bytes(1 << 20))] * 6)
+        leader.apply(Compact(leader.store.revision))
+    assert leader.store.logical_bytes < 14 << 20

@@ -14,7 +14,15 @@ from typing import Final
 
 import msgspec
 
-from raftkv.kv.commands import Command, EnableEtcd, RaiseLevel, Stamp, encode_command
+from raftkv.kv.commands import (
+    Command,
+    EnableEtcd,
+    EtcdSweep,
+    RaiseLevel,
+    Stamp,
+    Sweep,
+    encode_command,
+)
 from raftkv.kv.store import Store
 from raftkv.node.requests.log_time import Delays, LogClock
 from raftkv.node.settings import NodeSettings
@@ -34,6 +42,9 @@ _PAUSED_STAMP_SECONDS: Final = 0.1
 # keys that one entry deletes, so renewals never wait long behind them.
 EXPIRIES_PER_ENTRY_MAX: Final = 512
 ENTRIES_IN_FLIGHT_MAX: Final = 8
+# One sweep removes 4 MiB at most, and the next is proposed only when it has been applied.
+_WRITTEN_BYTES_PER_SWEEP: Final = 3 << 20
+_EXTRA_SWEEPS_MAX: Final = 4
 
 
 class Housekeeping(msgspec.Struct, frozen=True):
@@ -69,6 +80,8 @@ class Upkeep:
         self._paused: tuple[Index, float] | None = None  # the last paused entry, and since when
         self._in_flight: dict[Index, frozenset[Command]] = {}  # by the index of their entry
         self._proposed: set[Command] = set()  # the same commands
+        #: The size of the writes that have been proposed since the last sweep.
+        self.written_bytes = 0
         self.is_check_due = False
         #: A command has been applied, and the next sweep or expiry should not wait for a tick.
         self.wants_turn = False
@@ -163,7 +176,14 @@ class Upkeep:
             now_ms = max(0, store.log_time_ms - self._margin_ms)
             spares = partial(self._delays.spares, self._now)
             due += store.due(now_ms, EXPIRIES_PER_ENTRY_MAX, spares, self._proposed)
+        if not due:
+            self.written_bytes = 0
+            return ()
         new = [each for each in due if each not in self._proposed]
+        if sweeps := [each for each in new if isinstance(each, Sweep | EtcdSweep)]:
+            # Unless history goes as fast as it comes, the store grows while the load lasts.
+            new += sweeps * min(self.written_bytes // _WRITTEN_BYTES_PER_SWEEP, _EXTRA_SWEEPS_MAX)
+            self.written_bytes = 0
         return tuple([each for each in new if self._has_room_for(store, each)])
 
     def _measure_delay(self, store: Store) -> None:

@@ -351,6 +351,7 @@ class Writes:
             return False
         self.pending.propose(entry, batch, len(housekeeping.commands), size_bytes)
         self.throttle.sent(batch, self._now)
+        self.upkeep.written_bytes += size_bytes
         self.upkeep.proposed(housekeeping, entry.index)
         # `ChangeUsers` never shares a batch with another write: see `effort_of`.
         if len(batch) == 1 and is_change_of_users(batch[0].command):
