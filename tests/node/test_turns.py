@@ -17,6 +17,7 @@ from raftkv.node.events import (
     Get,
     ReadRequest,
     Reply,
+    Send,
     SetCommitTimer,
     SubmitDisk,
     Tick,
@@ -116,6 +117,29 @@ def test_idle_follower_sleeps_until_just_before_its_election_timeout() -> None:
         node.handle(Tick(count=count))
         assert node.raft.leader_id == LEADER
     assert node.raft.election_elapsed_ticks == node.raft.config.election_ticks - 1
+
+
+def test_missed_ticks_do_not_bring_a_follower_closer_to_an_election() -> None:
+    node = Follower()
+    node.entry(2, commit=2)
+    node.settle()
+    node.handle(Tick(missed=100))
+    assert (node.raft.leader_id, node.raft.election_elapsed_ticks) == (LEADER, 1)
+
+
+def test_a_busy_leader_sends_heartbeats_with_each_late_tick() -> None:
+    script = Script(seed=3, size=3)
+    leader = script.elected(script.voters)
+    script.world.run_until(script.world.now + 1)
+    node, raft = leader.process.node, script.raft(leader)
+
+    def heartbeats(tick):
+        frames = (each.frame for each in node.handle([tick], node._now) if type(each) is Send)
+        return sum(type(message) is Heartbeat for frame in frames for message in frame.messages)
+
+    assert sum(heartbeats(Tick()) for _ in range(raft.config.heartbeat_ticks)) == 2
+    assert [heartbeats(Tick(missed=100)) for _ in range(2)] == [2, 2]
+    assert raft.leader_id == leader.member_id, "its followers had no chance to respond"
 
 
 def test_follower_without_readers_applies_at_a_tick() -> None:

@@ -42,6 +42,7 @@ class Pins:
     """The pinned revisions of one store, and the swept records that they need."""
 
     def __init__(self) -> None:
+        self.saved_bytes_max = SAVED_BYTES_MAX
         self._now = self._expired_at = 0.0
         self._used_at: dict[int, float] = {}  # by revision; the least recently used comes first
         self._revisions: list[int] | None = None  # the same revisions, sorted on demand
@@ -68,7 +69,7 @@ class Pins:
         """Save a swept entry of REPLACED or DELETED and its REV record, if a pin needs them."""
         if self._used_at and self._is_needed(table, entry, version):
             self._saved.add(table, entry, version, record)
-            while self._saved.size_bytes > SAVED_BYTES_MAX:
+            while self._saved.size_bytes > self.saved_bytes_max:
                 self._unpin(list(islice(self._used_at, (len(self._used_at) + 1) // 2)))
 
     def tick(self, now: float) -> None:

@@ -284,6 +284,7 @@ class Tick(msgspec.Struct, frozen=True):
     slows_writes: bool = False
     residency: Residency = Residency.WARM  # how much of the store is in memory
     count: int = 1  # the intervals that an idle node has slept through (`Node.idle_ticks`)
+    missed: int = 0  # the further intervals that have passed because the process was busy
 
 
 class AwaitWatches(msgspec.Struct, frozen=True):

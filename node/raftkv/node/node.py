@@ -424,7 +424,11 @@ class Node:
         if core is None:
             self._expire_requests()
             return
-        for _ in range(tick.count):
+        count = tick.count
+        if tick.missed and core.raft.role.kind is Role.LEADER:
+            # Its followers count real time, so a busy leader must not space out its heartbeats.
+            count += min(tick.missed, self.settings.heartbeat_ticks - 1)
+        for _ in range(count):
             core.raft.tick()
         self._prefetches.tick(tick.residency, self._now)
         makes_progress = core.raft.leader_id is not None and self.health.problem is None
@@ -460,6 +464,7 @@ class Node:
     def _on_slow_tick(self, core: Core, *, probes_members: bool) -> None:
         now = self._now
         self._slow_tick_at = now + SLOW_TICK_SECONDS - self.settings.tick_seconds / 2
+        core.store.pins.saved_bytes_max = self.settings.pinned_bytes_max
         core.store.pins.tick(now)
         self.hash_check.slow_tick(core.store, core.raft.leader_id, core.raft.id, now)
         if probes_members:

@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 from typing import Final
 
+from raftkv.kv.pins import SAVED_BYTES_MAX
 from raftkv.kv.slice import CHUNK_KEYS
 from raftkv.raft import Config
 from raftkv.raft.messages import Member, NodeId
@@ -61,6 +62,8 @@ class NodeSettings:
     # Limits on pending writes and reads, above which new ones are refused (429).
     pending_requests_max: int = 16384
     pending_bytes_max: int = 128 << 20
+    # Limit on the swept history that is kept in memory for reads in progress (`raftkv.kv.pins`).
+    pinned_bytes_max: int = SAVED_BYTES_MAX
     # Limit on forwarded bytes awaiting the leader's response. It is well below the frame limit.
     forwarded_bytes_max: int = 8 << 20
 

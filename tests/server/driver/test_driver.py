@@ -414,7 +414,9 @@ async def test_a_late_tick_counts_once(setting: Setting, virtual_time: VirtualLo
     virtual_time.now += 0.5  # the loop was blocked for ten ticks
     for _ in range(10):
         await asyncio.sleep(0)
-    assert len(node.events(Tick)) == 1
+    (tick,) = node.events(Tick)
+    assert tick.count == 1
+    assert tick.missed in (8, 9)
     assert max(setting.metrics.event_loop_lag_seconds) > 0.4
 
 

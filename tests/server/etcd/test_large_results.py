@@ -11,7 +11,9 @@ from raftkv.kv.outcomes import Item
 from raftkv.kv.ranges import Packed
 from raftkv.kv.records import encode_current, rev_key
 from raftkv.node.requests import reads
+from raftkv.server.api.admission import Share
 from raftkv.server.api.counts import Counts
+from raftkv.server.api.settings import ApiSettings
 from raftkv.server.etcd import keys, ranges
 from raftkv.server.etcd import rpc_pb2 as rpc
 from raftkv.server.etcd.messages import key_value
@@ -138,8 +140,17 @@ async def test_deferred_results_equal_gathered_ones(
     monkeypatch.setattr(ranges, "_PAGE_KEYS", 6)
     monkeypatch.setattr(ranges, "_PAGE_KEYS_SORTED", 7)
     monkeypatch.setattr(ranges, "_PAGE_BYTES", 30)
-    monkeypatch.setattr(ranges, "_BUFFERED_BYTES_MAX", buffered_bytes)
+    keep_at_most(monkeypatch, buffered_bytes)
     assert await responses(filled(40)) == gathered
+
+
+def keep_at_most(monkeypatch, size_bytes):
+    keep = Share.keep
+    monkeypatch.setattr(
+        Share,
+        "keep",
+        lambda share, more: share.held_bytes + more <= size_bytes and keep(share, more),
+    )
 
 
 def compact_between_reads(monkeypatch, *, times=1000):
@@ -175,7 +186,7 @@ async def test_a_compaction_does_not_change_a_result_that_is_being_read(
     monkeypatch.setattr(keys, "_GATHERED_KEYS_MAX", 3)
     for name in ("_PAGE_KEYS", "_PAGE_KEYS_SORTED", "COUNTED_KEYS"):
         monkeypatch.setattr(ranges, name, 6)
-    monkeypatch.setattr(ranges, "_BUFFERED_BYTES_MAX", 100)
+    keep_at_most(monkeypatch, 100)
     compact_between_reads(monkeypatch)
     assert await response() == expected
 
@@ -194,16 +205,16 @@ async def test_an_unbuffered_range_keeps_its_size_if_keys_are_added(
 ) -> None:
     """New keys move the page boundaries of the second pass, and those determine the padding."""
     monkeypatch.setattr(ranges, "_PAGE_KEYS", 100)
-    monkeypatch.setattr(ranges, "_BUFFERED_BYTES_MAX", 100)
+    keep_at_most(monkeypatch, 100)
     driver = filled(450)
     driver.apply(*(encode_command(Put(b"k0120", b"")) for _ in range(200)))  # a wider version
     expected = [key_value(item) for _, item in sorted(driver.items.items())]
     total = Counts.total
 
-    async def total_and_add_keys(*arguments):
+    async def total_and_add_keys(*arguments, **options):
         driver.apply(*(encode_command(Put(b"k0150/%d" % n, b"")) for n in range(60)))
         driver.apply(encode_command(Put(b"k0020/", b"")))
-        return await total(*arguments)
+        return await total(*arguments, **options)
 
     monkeypatch.setattr(Counts, "total", total_and_add_keys)
     async with etcd(driver) as client:
@@ -238,7 +249,7 @@ async def test_sorting_reads_only_the_values_of_one_page_and_of_the_result(
 async def test_the_values_of_a_sorted_result_count_toward_its_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(ranges, "_SORTED_BYTES_MAX", 100_000)
+    monkeypatch.setattr(ranges, "_SORTED_BUDGETS", 100_000 / ApiSettings("n1").admission_bytes)
     driver = filled(600)
     driver.apply(*(encode_command(Put(b"k9%d" % n, b"x" * 60_000)) for n in range(2)))
     async with etcd(driver) as client:

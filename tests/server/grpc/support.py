@@ -6,6 +6,7 @@ import h2.config
 import h2.connection
 import h2.events
 
+from raftkv.server.api.admission import Lane
 from raftkv.server.api.settings import ApiSettings
 from raftkv.server.grpc.call import Call, Method
 from raftkv.server.grpc.frames import PREFACE
@@ -83,7 +84,13 @@ class Server:
     def __init__(self, methods=METHODS, settings=SETTINGS):
         self.statuses = []
         observe = lambda call, code: self.statuses.append((call.headers.path, int(code)))  # noqa: E731
-        self.server = GrpcServer(methods, settings, Turns(lambda: None), observe)
+        self.server = GrpcServer(
+            methods,
+            settings,
+            Turns(lambda: None),
+            observe,
+            large_writes=Lane("writes", 1 << 40, 1 << 39),
+        )
         self.transport = FakeTransport()
         self.server.take_over(self.transport, b"")
         self.connection = self.transport.protocol

@@ -439,13 +439,19 @@ def held_call(client):
     return stream, client.server.connection._calls[stream]
 
 
+def respond_in_parts(call, chunks):
+    call.start_message(sum(map(len, chunks)))
+    for chunk in chunks:
+        call.send_part(chunk)
+    call.end()
+
+
 @pytest.mark.parametrize("sizes", [[], [0], [5], [0, 3, 0], [16384, 1, 16379], [300_000, 70_000]])
 async def test_chunks_form_one_message(client, sizes):
     stream, call = held_call(client)
     chunks = [bytes([number]) * size for number, size in enumerate(sizes)]
     expected = b"".join(chunks)
-    call.respond_chunks(chunks)
-    assert chunks == []
+    respond_in_parts(call, chunks)
     client.exchange()
     client.exchange()
     assert client.messages(stream) == [expected]
@@ -457,7 +463,7 @@ async def test_large_response_is_written_in_bounded_turns_and_shares_the_connect
     client.h2.increment_flow_control_window(1 << 30)
     (large, call), (small, other) = held_call(client), held_call(client)
     server = client.server
-    call.respond_chunks([bytes(1 << 20) for _ in range(4)])
+    respond_in_parts(call, [bytes(1 << 20) for _ in range(4)])
     other.respond(b"small")
     turns = 0
     while large not in client.ended:

@@ -4,10 +4,10 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
-from raftkv.node.tuning import SLOW_TICK_SECONDS
 from raftkv.server.api.serving import EtcdClients, Serving
 
 POLL_SECONDS: Final = 0.05
+_SERVING_POLL_SECONDS: Final = 0.5  # a member needs seconds to become unhealthy
 
 
 class AvailabilityMonitor:
@@ -36,7 +36,7 @@ class AvailabilityMonitor:
     def poll(self) -> EtcdClients:
         current = self._serving().etcd_clients
         if self._timer is None:
-            seconds = SLOW_TICK_SECONDS if current is EtcdClients.SERVED else POLL_SECONDS
+            seconds = _SERVING_POLL_SECONDS if current is EtcdClients.SERVED else POLL_SECONDS
             self._timer = asyncio.get_running_loop().call_later(seconds, self._on_timer)
         if current is not self._last:
             self._last = current

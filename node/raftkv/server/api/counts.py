@@ -13,6 +13,7 @@ from typing import Final
 from raftkv.kv.changes import ChangesAfter
 from raftkv.kv.ranges import COUNTED_KEYS, Page, Range
 from raftkv.kv.records import rev_key_last
+from raftkv.server.api.admission import Share
 from raftkv.server.api.change_pages import change_pages
 from raftkv.server.driver.driver import Driver
 from raftkv.server.problems import Refused
@@ -33,8 +34,18 @@ class Counts:
         # The revision and the count, by range. The least recently used comes first.
         self._known: OrderedDict[tuple[bytes, bytes | None], tuple[int, int]] = OrderedDict()
 
-    async def total(self, scan: Range, last: Page, seen: int, seconds: float = _SECONDS_MAX) -> int:
-        """Count the range ``scan``, whose pages up to ``last`` had ``seen`` keys."""
+    async def total(
+        self,
+        scan: Range,
+        last: Page,
+        seen: int,
+        seconds: float = _SECONDS_MAX,
+        share: Share | None = None,
+    ) -> int:
+        """Count the range ``scan``, whose pages up to ``last`` had ``seen`` keys.
+
+        If that takes more than a page, ``share`` waits for a turn.
+        """
         if last.resume is None:
             return seen
         deadline = time.monotonic() + seconds
@@ -48,6 +59,8 @@ class Counts:
             )
             total, page = seen, Page(last.revision, resume=start)
             while page.resume is not None:
+                if share is not None and page.count:
+                    await share.turn()
                 page = await self._next_page(rest, page, 0, deadline - time.monotonic())
                 total += page.count
         if scan.sub_revision:  # a count from inside a transaction holds at no revision

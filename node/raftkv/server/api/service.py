@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from functools import cached_property
+from math import inf
 from typing import Final, Generic, NamedTuple, TypeVar
 
 import msgspec
@@ -47,6 +48,7 @@ from raftkv.node.messages import Failure, FailureCode
 from raftkv.node.problems import NodeProblem, ProblemCode, Severity
 from raftkv.node.status import ClusterStatus, State
 from raftkv.node.tuning import ACKNOWLEDGED_SECONDS
+from raftkv.server.api.admission import Admission, Share
 from raftkv.server.api.counts import Counts
 from raftkv.server.api.recovery import Recovery
 from raftkv.server.api.serving import Facts, Serving, serving_of
@@ -89,6 +91,8 @@ _POLL_USERS_SECONDS: Final = 0.02
 # How often waiting requests are checked against the token files.
 _RECHECK_SECONDS: Final = 1.0
 _QUEUE_GRACE_MS: Final = 1000  # how long a lock waiter stays queued after its timeout
+_STREAM_SECONDS: Final = 1.0
+_STREAM_PAUSE_SECONDS: Final = 0.1
 _EXTRA_PAGE_KEYS: Final = 16
 _BACKUP_CHUNK_BYTES: Final = 256 << 10
 # An empty range, for reads that only need the store's revision.
@@ -133,6 +137,8 @@ class Service:
         self.driver = driver
         self.settings = settings
         self.metrics = metrics
+        self.admission = Admission(settings.admission_bytes)
+        metrics.health.lanes = {"reads": self.admission.reads, "writes": self.admission.writes}
         self.counts = Counts(driver, self.next_page)
         self.started_at = time.monotonic()
         self._written_revision = 0  # the newest that a writer has been told
@@ -288,13 +294,52 @@ class Service:
         return reading(reply, how.consistency, kind)
 
     async def read_at_revision(
-        self, query: Get | Range, how: HowToRead, kind: type[FoundT], caller: Caller
+        self, query: Get, how: HowToRead, kind: type[FoundT], caller: Caller
     ) -> Reading[FoundT]:
-        """Like `read`, but ask the leader before calling the query's revision a future one."""
-        may_be_ahead = query.revision > how.min_revision and query.revision > self.revision
+        await self.confirm_revision(query.revision, how)
+        return await self.read(query, how, kind, caller)
+
+    async def confirm_revision(self, revision: int, how: HowToRead) -> None:
+        """Ask the leader before a local read would call ``revision`` a future one."""
+        may_be_ahead = revision > how.min_revision and revision > self.revision
         if may_be_ahead and how.consistency is not Consistency.LINEARIZABLE:
             await self.barrier(how.timeout_seconds)
-        return await self.read(query, how, kind, caller)
+
+    async def first_page(
+        self, query: Range, limit: int, how: HowToRead, caller: Caller, share: Share
+    ) -> Reading[Page]:
+        """Read the first of up to ``limit`` items, with a turn for ``share`` if more pages follow.
+
+        A request that has to wait holds no page, and its turn does not wait for a quorum: after one
+        linearizable read, a local read includes all that it must.
+        """
+        is_one_page = query.count_only or 0 < limit <= query.scan_max
+        probe = query
+        if share.lane.waiting_count and not (is_one_page or share.has_turn):
+            # This request will probably wait too, and counting is cheaper than a wasted page.
+            probe = msgspec.structs.replace(query, count_only=True, is_descending=False)
+        first = await self.read(probe, how, Page, caller)
+        is_last = first.found.resume is None or query.count_only or 0 < limit <= first.found.count
+        if is_last or share.try_turn():
+            if probe is query:
+                return first
+        else:
+            first = msgspec.structs.replace(first, found=Page(first.found.revision))
+            await share.turn()
+        if how.consistency is not Consistency.LINEARIZABLE:
+            return await self._read_page_again(query, limit, how, caller, share)
+        local = how._replace(consistency=Consistency.LOCAL)
+        again = await self._read_page_again(query, limit, local, caller, share)
+        return Reading(again.found, Consistency.LINEARIZABLE)
+
+    async def _read_page_again(
+        self, query: Range, limit: int, how: HowToRead, caller: Caller, share: Share
+    ) -> Reading[Page]:
+        if not share.has_turn:  # it has few keys, but their values may be large
+            return await self.first_page(
+                query, min(limit or query.scan_max, query.scan_max), how, caller, share
+            )
+        return await self.read(query, how, Page, caller)
 
     def how_to_read_acknowledged(self, seconds: float = TIMEOUT_SECONDS_DEFAULT) -> HowToRead:
         """Return the options of a local read that includes the writes acknowledged here."""
@@ -335,6 +380,17 @@ class Service:
             page_keys = min(page.count * 9 // 8 + _EXTRA_PAGE_KEYS, first.scan_max)
             page_keys = min(page_keys, limit - count) if limit else page_keys
             page = await self.next_page(first, page, page_keys, TIMEOUT_SECONDS_DEFAULT)
+
+    async def streamed(self, pages: AsyncIterator[T], share: Share) -> AsyncIterator[T]:
+        """Yield ``pages``. A stream may last long, so its turn lapses if the client falls behind.
+
+        So does that of a stream without a deadline after a while, since no delay can make it fail.
+        """
+        lapses_at = time.monotonic() + _STREAM_SECONDS if share.deadline == inf else inf
+        async for page in pages:
+            share.lapses_at = min(lapses_at, time.monotonic() + _STREAM_PAUSE_SECONDS)
+            yield page
+            share.lapses_at = lapses_at
 
     async def backup(self) -> BackupOpened:
         """Take a snapshot and open its file. The caller must consume `backup_chunks`."""

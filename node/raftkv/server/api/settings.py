@@ -13,6 +13,7 @@ from raftkv.server.net.plain_clients import PlainClients
 # etcd's defaults.
 ETCD_VALUE_BYTES_DEFAULT = 1536 << 10
 TXN_OPS_DEFAULT = 128
+ADMISSION_BYTES_MAX = 128 << 20
 
 
 class Listener(Flag):
@@ -58,6 +59,7 @@ class ApiSettings:
     etcd_value_bytes_max: int = ETCD_VALUE_BYTES_DEFAULT
     txn_ops_max: int = TXN_OPS_DEFAULT  # in each list of a transaction
     watchers_max: int = 10_000
+    admission_bytes: int = ADMISSION_BYTES_MAX  # see `raftkv.server.api.admission`
     token_ttl_seconds: float | None = None  # lifetime of etcd user tokens; None means no expiry
     strict_reconfig_check: bool = False  # see `raftkv.server.etcd.members`
     strict_etcd: bool = False  # see `raftkv.server.etcd.strict`

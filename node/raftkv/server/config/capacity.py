@@ -1,4 +1,4 @@
-"""Connection, watch and log limits, derived from the process's descriptor and memory limits.
+"""The limits that follow from the process's limits on descriptors and memory.
 
 Clients may use most file descriptors but never all. Without a spare one, the node could not start a
 log segment, write a snapshot, connect to a peer or serve a health check. Connections also cost
@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from raftkv.node.settings import LOG_BYTES_MAX
+from raftkv.server.api.settings import ADMISSION_BYTES_MAX
 from raftkv.storage.disk import DiskError
 
 _LOG: Final = logging.getLogger(__name__)
@@ -41,6 +42,10 @@ _SMALLEST_NODE_BYTES: Final = 128 << 20
 _WATCH_BYTES: Final = 1280
 _WATCHERS_MIN: Final = 10_000
 WATCHERS_MAX_MAX: Final = 1_000_000
+# Expensive work gets a quarter of the remaining memory (`raftkv.server.api.admission`). There is a
+# ceiling, because a pod without a limit sees the whole machine's memory.
+_ADMISSION_PART: Final = 4
+_ADMISSION_BYTES_MIN: Final = 24 << 20
 _WAIT_SECONDS: Final = 0.05
 _LOG_INTERVAL_SECONDS: Final = 30.0
 _MACOS_OPEN_MAX: Final = 10_240  # the default limit there is only 256
@@ -106,6 +111,12 @@ def watchers_max(memory: int) -> int:
 def log_bytes_max(memory: int) -> int:
     """Return how many bytes of applied log entries to keep in memory for lagging followers."""
     return min(LOG_BYTES_MAX, max(_LOG_BYTES_MIN, (memory - _PROCESS_BYTES) // _LOG_PART))
+
+
+def admission_bytes(memory: int) -> int:
+    """Return the budget for large reads and large writes."""
+    fitting = (memory - _PROCESS_BYTES) // _ADMISSION_PART
+    return min(ADMISSION_BYTES_MAX, max(_ADMISSION_BYTES_MIN, fitting))
 
 
 def cache_bytes(memory: int) -> int:

@@ -15,6 +15,7 @@ from raftkv.quantities import parse_bytes, parse_seconds
 from raftkv.server.api.settings import ETCD_VALUE_BYTES_DEFAULT, TXN_OPS_DEFAULT, ApiSettings
 from raftkv.server.config.capacity import (
     WATCHERS_MAX_MAX,
+    admission_bytes,
     log_bytes_max,
     memory_bytes,
     watchers_max,
@@ -242,6 +243,8 @@ class ServerSettings:
             snapshot_bytes_min=self.snapshot_bytes_min,
             finalize_after_seconds=self.finalize_after_seconds,
             log_bytes_max=log_bytes_max(memory_bytes()),
+            pinned_bytes_max=admission_bytes(memory_bytes()) // 4,
+            pending_bytes_max=admission_bytes(memory_bytes()) // 2,
         )
 
     def api_settings(self) -> ApiSettings:
@@ -254,6 +257,7 @@ class ServerSettings:
             watchers_max=(
                 watchers_max(memory_bytes()) if self.watchers_max is None else self.watchers_max
             ),
+            admission_bytes=admission_bytes(memory_bytes()),
             token_ttl_seconds=self.token_ttl_seconds,
             strict_reconfig_check=self.strict_reconfig_check,
             strict_etcd=self.strict_etcd,

@@ -488,9 +488,10 @@ class Driver:
         news = self.view.command_level, node.writes.quota.retention.early_compaction_count
         if (news, node.health.problem is None, node.writes.quota.verdict.level) != self._logged:
             self._log_news(*news)
-        # Missed ticks are not replayed, because a pause of this process is no evidence that the
-        # leader failed. A tick that is less than one interval late does not shift the schedule.
+        # Missed ticks count only toward heartbeats, because a pause of this process is no evidence
+        # that the leader failed. A tick that is less than an interval late keeps the schedule.
         next_due_at = self._tick_due_at + count * self._tick_seconds
+        missed = max(0, int((now - next_due_at) / self._tick_seconds))
         self._tick_due_at = next_due_at if next_due_at > now else now + self._tick_seconds
         residency = Residency.WARM if self._page_cache is None else self._page_cache.residency()
         return Tick(
@@ -499,6 +500,7 @@ class Driver:
             slows_writes=self.slows_writes(),
             residency=residency,
             count=count,
+            missed=missed,
         )
 
     def _log_news(self, level: int, early_compactions: int) -> None:

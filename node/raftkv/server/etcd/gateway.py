@@ -17,6 +17,7 @@ from typing import Final
 from aiohttp import WSMsgType, web
 from typing_extensions import override
 
+from raftkv.server.api.admission import Client
 from raftkv.server.api.availability import AvailabilityMonitor
 from raftkv.server.api.serving import EtcdClients
 from raftkv.server.api.settings import ApiSettings
@@ -30,7 +31,7 @@ from raftkv.server.etcd.service import TIMEOUT_SECONDS
 from raftkv.server.grpc.call import Call, Code, Method
 from raftkv.server.grpc.headers import RequestHeaders, parse_timeout
 from raftkv.server.loop.pacing import Pacer
-from raftkv.server.problems import UNKNOWN, Refused
+from raftkv.server.problems import OVERLOADED, UNKNOWN, Refused
 from raftkv.server.web.calls import JSON, Request, Response
 from raftkv.server.web.origins import check_headers
 
@@ -52,7 +53,7 @@ class _JsonCall(Call):
     """A call whose responses are queued for the gateway."""
 
     __slots__ = (
-        "_encoder", "_pacer", "_request", "_responses", "_resumed", "method", "rpc", "status"
+        "_pacer", "_request", "_responses", "_resumed", "method", "rpc", "status"
     )  # fmt: skip
 
     def __init__(self, path: str, method: Method, request: Request) -> None:
@@ -66,7 +67,6 @@ class _JsonCall(Call):
         self._request = request
         # The size of each message, followed by its parts. None marks the end.
         self._responses: asyncio.Queue[int | bytes | None] = asyncio.Queue()
-        self._encoder = JsonEncoder(self._next_part)
         self._resumed = asyncio.Event()
         self._pacer = Pacer()
         request.is_audited = True
@@ -88,6 +88,11 @@ class _JsonCall(Call):
     def origin(self) -> tuple[str | None, str, str]:
         request = self._request
         return request.address, request.method, request.target.partition("?")[0]
+
+    @property
+    @override
+    def client(self) -> Client:
+        return Client(self._request.address, id(self))
 
     @override
     def send(self, message: bytes) -> None:
@@ -152,10 +157,12 @@ class _JsonCall(Call):
     async def chunks(self) -> AsyncIterator[_Chunk]:
         """Yield the JSON of the responses until the call ends."""
         before, after = (b'{"result":', b"}\n") if _is_streamed(self.rpc) else (b"", b"")
+        # Not an attribute: in a reference cycle, a large request would outlive its call.
+        encoder = JsonEncoder(self._next_part)
         while (size := await self._responses.get()) is not None:
             assert isinstance(size, int), "a message is longer than announced"
             held, held_bytes = [before], 0
-            async for text in self._encoder.encode(self.rpc.response_type, size):
+            async for text in encoder.encode(self.rpc.response_type, size):
                 if held_bytes >= _CHUNK_BYTES:
                     yield b"".join(held), False
                     held, held_bytes = [], 0
@@ -226,10 +233,15 @@ class Gateway:
         return deadline
 
     async def _serve_post(self, path: str, request: Request, deadline: float) -> Response:
+        request.timeout_seconds = deadline - asyncio.get_running_loop().time()
         try:
             messages = await self._parse(await request.read_body(self._body_bytes_max), RPCS[path])
         except ValueError as error:
             return _error_response(Code.INVALID_ARGUMENT, str(error))
+        except Refused as refused:
+            if refused.problem.kind is not OVERLOADED:
+                raise
+            return _error_response(*errors.TOO_MANY_REQUESTS, is_stream=_is_streamed(RPCS[path]))
         call = self._open(path, request, deadline)
         if call.method.is_stream:
             call.run(call.deliver_all(messages, is_last=True))

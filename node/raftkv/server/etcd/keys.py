@@ -7,6 +7,7 @@ the results that a transaction has deferred, are read by `raftkv.server.etcd.ran
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterator
+from contextlib import closing
 from functools import partial
 from typing import Any, Final
 
@@ -37,9 +38,9 @@ from raftkv.kv.outcomes import (
     Removed,
     Written,
 )
-from raftkv.kv.ranges import Page
 from raftkv.node.events import Consistency, Get, ReadResult, ReadTxn, Result, Stale, TxnFound
 from raftkv.node.messages import Failure
+from raftkv.server.api.admission import SMALL_BYTES, Share
 from raftkv.server.api.service import reading
 from raftkv.server.auth.access import (
     NODE,
@@ -145,9 +146,9 @@ class Keys:
             Get(query.start, query.revision), how, caller.authorize
         )
         call.on_cancel = partial(self._etcd.driver.cancel, read.id)
-        self._etcd.driver.submit(read, partial(self._on_read, call, query))
+        self._etcd.driver.submit(read, partial(self._on_read, call, query, caller))
 
-    def _on_read(self, call: Call, query: EtcdRange, result: Result) -> None:
+    def _on_read(self, call: Call, query: EtcdRange, caller: Caller, result: Result) -> None:
         """Respond to a single-key read. This runs inside the driver, so it must not raise."""
         try:
             if not isinstance(result, ReadResult):
@@ -162,24 +163,46 @@ class Keys:
                 item = item if query.with_values else replace(item, value=b"")
                 if item != self._last_read[0]:
                     self._last_read = item, encode_items(KVS, (item,)) + _COUNT_ONE
-                call.respond(header + self._last_read[1])
+                if len(item.value) <= SMALL_BYTES:
+                    call.respond(header + self._last_read[1])
+                else:
+                    parts: Parts = [header, self._last_read[1]]
+                    call.run(self._respond_with_value(call, query, caller, parts))
         except Exception as error:  # noqa: BLE001 - reported to the client
             call.failed(error)
+
+    def _share_of(self, call: Call) -> Share:
+        return Share(self._service.admission.reads, call.client, call.timeout_seconds)
+
+    async def _respond_with_value(
+        self, call: Call, query: EtcdRange, caller: Caller, parts: Parts
+    ) -> None:
+        """Send a large value, or read it again in its turn if there is no memory for it now."""
+        with closing(self._share_of(call)) as share:
+            if not share.keep(size_of(parts)):
+                parts.clear()
+                how = HowToRead(Consistency.LOCAL, 0, self._etcd.timeout_of(call))
+                parts = await self._read(query, how, caller, share)
+            await send_parts(call, parts, share)
 
     async def _respond_with_range(
         self, call: Call, query: EtcdRange, how: HowToRead, caller: Caller
     ) -> None:
-        await send_parts(call, await self._read(query, how, caller))
+        with closing(self._share_of(call)) as share:
+            if query.revision and query.limit:  # as in the later pages of Kubernetes' lists
+                share.continue_list()
+            await send_parts(call, await self._read(query, how, caller, share), share)
 
-    async def _read(self, query: EtcdRange, how: HowToRead, caller: Caller) -> Parts:
+    async def _read(self, query: EtcdRange, how: HowToRead, caller: Caller, share: Share) -> Parts:
         """Return a RangeResponse."""
         try:
-            found = await self._ranges.select(query, how, caller)
+            found = await self._ranges.select(query, how, caller, share)
         except Refused as refused:
             if query.revision or refused.problem.kind is not COMPACTED:
                 raise
             # More changed during the read than its pin could save, or a snapshot was installed.
-            found = await self._ranges.select(query, how, caller)
+            share.free(share.held_bytes)
+            found = await self._ranges.select(query, how, caller, share)
         return [*found.items, self._range_end(query, found.revision, found.total, found.has_more)]
 
     def _range_end(self, query: EtcdRange, revision: int, total: int, has_more: bool) -> bytes:
@@ -201,15 +224,24 @@ class Keys:
     async def _send_chunks(self, call: Call, query: EtcdRange, how: HowToRead) -> None:
         caller = await self._etcd.admit(call, is_gated=True)
         caller.must_be_allowed(_reads(query.start, query.end))
-        if query.count_only or query.sort_by:
-            await send_parts(call, nested(1, await self._read(query, how, caller)))
-            return
-        scan, count = scan_of(query), 0
-        first = (await self._service.read(scan, how, Page, caller)).found
-        async for page in self._service.pages(scan, first, query.limit):
+        with closing(self._share_of(call)) as share:
+            if query.count_only or query.sort_by:
+                await send_parts(
+                    call, nested(1, await self._read(query, how, caller, share)), share
+                )
+            else:
+                await self._send_pages(call, query, how, caller, share)
+
+    async def _send_pages(
+        self, call: Call, query: EtcdRange, how: HowToRead, caller: Caller, share: Share
+    ) -> None:
+        service, scan, count = self._service, scan_of(query), 0
+        call.unsent_bytes_max = SMALL_BYTES
+        first = (await service.first_page(scan, query.limit, how, caller, share)).found
+        async for page in service.streamed(service.pages(scan, first, query.limit), share):
             chunk, count = encode_packed(KVS, page.packed), count + page.count
             if page.resume is None or 0 < query.limit <= count:
-                total = await self._service.counts.total(scan, page, count)
+                total = await service.counts.total(scan, page, count)
                 chunk += self._range_end(query, page.revision, total, total > count)
             try:
                 caller.recheck()
@@ -267,7 +299,7 @@ class Keys:
             (result,) = done.results
             if not isinstance(result, Deferred):
                 return encode(result).SerializeToString()
-            read = partial(self._read_deferred, branch.success[0], result, 0)
+            read = partial(self._read_deferred, branch.success[0], result)
             call.run(self._respond_after_write(call, done.revision, read))
             return None
 
@@ -299,7 +331,8 @@ class Keys:
                 raise EtcdError(status_of_reason(done.reason))
             done = await self._etcd.write(self._txn_of(branch, _SCANS_MAX), Branched, caller)
         header = self._etcd.header_field(done.revision)
-        await send_parts(call, [header, *await self._read_branch(branch, done, 0)])
+        with closing(self._share_of(call)) as share:
+            await send_parts(call, [header, *await self._read_branch(branch, done, share)], share)
 
     async def _attach(
         self, call: Call, caller: Caller, leases: set[int], command: Command, respond: Respond
@@ -350,16 +383,20 @@ class Keys:
             return single_put_response(done.results[0])
         if not _is_deferred(done):
             return txn_response(done).SerializeToString()
-        read = partial(self._read_branch, branch, done, 0)
+        read = partial(self._read_branch, branch, done)
         call.run(self._respond_after_write(call, done.revision, read))
         return None
 
     async def _respond_after_write(
-        self, call: Call, revision: int, read: Callable[[], Awaitable[Parts]]
+        self, call: Call, revision: int, read: Callable[[Share], Awaitable[Parts]]
     ) -> None:
         """Respond with what ``read`` returns. A failure must not suggest that the write failed."""
+        # The write has been applied, so its results wait for as long as the client does.
+        share = Share(self._service.admission.reads, call.client, None)
         try:
-            await send_parts(call, [self._etcd.header_field(revision), *await read()])
+            with closing(share):
+                header = self._etcd.header_field(revision)
+                await send_parts(call, [header, *await read(share)], share)
         except (EtcdError, Refused) as error:
             status = status_of(error)
             assert status is not None
@@ -367,7 +404,7 @@ class Keys:
             text = f"etcdserver: applied at revision {revision}, but the results are lost: {cause}"
             raise EtcdError(RpcStatus(Code.UNKNOWN, text)) from error
 
-    async def _read_branch(self, branch: EtcdBranch, done: Branched, preceding_bytes: int) -> Parts:
+    async def _read_branch(self, branch: EtcdBranch, done: Branched, share: Share) -> Parts:
         """Return a TxnResponse without its header."""
         if not _is_deferred(done):
             return [txn_response(done).SerializeToString()]
@@ -377,18 +414,17 @@ class Keys:
             response: Parts
             if isinstance(result, Deferred):
                 header = ResponseHeader(revision=result.outcome.revision).SerializeToString()
-                response = await self._read_deferred(op, result, preceding_bytes)
+                response = await self._read_deferred(op, result, share)
                 response = nested(_RESPONSE_FIELDS[type(op)], [field(1, header), *response])
             elif isinstance(op, EtcdBranch) and isinstance(result, Branched):
-                response = await self._read_branch(op, result, preceding_bytes)
+                response = await self._read_branch(op, result, share)
                 response = nested(_RESPONSE_FIELDS[EtcdBranch], [field(1, b""), *response])
             else:
                 response = [response_op(result).SerializeToString()]
             parts += nested(_RESPONSES, response)
-            preceding_bytes += size_of(response)
         return parts
 
-    async def _read_deferred(self, op: EtcdOp, result: Deferred, preceding_bytes: int) -> Parts:
+    async def _read_deferred(self, op: EtcdOp, result: Deferred, share: Share) -> Parts:
         """Return the response to one operation without its header, reading its items."""
         assert not isinstance(op, EtcdBranch), "only its operations are deferred"
         number = _PREVIOUS_ITEMS if isinstance(op, EtcdDelete) else KVS
@@ -402,9 +438,9 @@ class Keys:
             query,
             HowToRead(Consistency.LOCAL, revision, _CATCH_UP_SECONDS),
             NODE,
+            share,
             deferred=result,
             number=number,
-            preceding_bytes=preceding_bytes,
         )
         totals: Message = RangeResponse()
         if isinstance(result.outcome, Removed):

@@ -12,12 +12,11 @@ from collections.abc import Callable, Coroutine
 from enum import IntEnum
 from typing import Any, Final, NamedTuple
 
+from raftkv.server.api.admission import Client
 from raftkv.server.grpc.headers import RequestHeaders
 
 _LOG: Final = logging.getLogger(__name__)
 
-# A producer that calls `Call.drain` stays at most this far ahead of the client.
-_UNSENT_BYTES_MAX: Final = 1 << 20
 #: How long a call without a deadline waits for the cluster, as in etcd with its defaults.
 PATIENCE_SECONDS: Final = 7.0
 
@@ -67,7 +66,7 @@ class Call(ABC):
     __slots__ = (
         "_drained", "_tasks", "caller", "failure", "headers", "is_half_closed", "is_over",
         "is_paused", "on_cancel", "on_failure", "on_half_close", "on_stop", "state",
-        "unsent_bytes", "why_give_up",
+        "unsent_bytes", "unsent_bytes_max", "why_give_up",
     )  # fmt: skip
 
     def __init__(self, headers: RequestHeaders[Method]) -> None:
@@ -91,6 +90,7 @@ class Call(ABC):
         self.failure: tuple[int, str] | None = None
         self.is_over = False  # the status was sent, or the call was canceled
         self.unsent_bytes = 0  # response bytes that are waiting for the client
+        self.unsent_bytes_max = 1 << 20  # how far a producer that calls `drain` may be ahead
         self._tasks: set[asyncio.Task[None]] = set()
         self._drained: asyncio.Event | None = None
 
@@ -113,6 +113,11 @@ class Call(ABC):
     @abstractmethod
     def origin(self) -> tuple[str | None, str, str]:
         """The client's address, and the method and path as the audit log shows them."""
+
+    @property
+    @abstractmethod
+    def client(self) -> Client:
+        """Who takes turns with the other clients."""
 
     @abstractmethod
     def send(self, message: bytes) -> None:
@@ -144,24 +149,6 @@ class Call(ABC):
         self.send(message)
         self.end()
 
-    def send_chunks(self, chunks: list[bytes]) -> None:
-        """Send the concatenation of ``chunks`` as one message, without joining them.
-
-        The list is emptied, so that each chunk is freed as soon as it has been sent.
-        """
-        self.start_message(sum(map(len, chunks)))
-        for chunk in chunks:
-            self.send_part(chunk)
-        chunks.clear()
-
-    def respond_chunks(self, chunks: list[bytes]) -> None:
-        """Like `respond`, for a message that is given as in `send_chunks`."""
-        if len(chunks) == 1:
-            self.respond(chunks.pop())
-        else:
-            self.send_chunks(chunks)
-            self.end()
-
     def send_each(self, messages: list[bytes]) -> None:
         """Send several small response messages."""
         for message in messages:
@@ -177,14 +164,14 @@ class Call(ABC):
 
     async def drain(self) -> None:
         """Wait until the client has read most of the responses."""
-        while self.unsent_bytes > _UNSENT_BYTES_MAX:
+        while self.unsent_bytes > self.unsent_bytes_max:
             self._drained = self._drained or asyncio.Event()
             await self._drained.wait()
 
     def sent(self, size: int) -> None:
         """Record that ``size`` of the `unsent_bytes` have gone to the client."""
         self.unsent_bytes -= size
-        if self._drained is not None and self.unsent_bytes <= _UNSENT_BYTES_MAX:
+        if self._drained is not None and self.unsent_bytes <= self.unsent_bytes_max:
             self._drained.set()
             self._drained = None
 

@@ -20,6 +20,7 @@ from typing import Final, cast
 
 from typing_extensions import override
 
+from raftkv.server.api.admission import Lane
 from raftkv.server.api.settings import ApiSettings
 from raftkv.server.grpc.call import Code, Method
 from raftkv.server.grpc.deadlines import Deadlines, NewCalls
@@ -84,7 +85,7 @@ class GrpcConnection(asyncio.Protocol):
         "_new_calls", "_open_block", "_opened_at", "_out", "_out_bytes", "_pongs", "_progress_at",
         "_receive_window", "_send_window", "_sending_pongs", "_settings", "_traffic", "_transport",
         "_turn_ends_at", "_turns", "_unacknowledged_windows", "_undelivered", "_waiting",
-        "incoming", "initial_receive_window", "initial_send_window",
+        "incoming", "initial_receive_window", "initial_send_window", "large_writes",
         "message_bytes_max", "observe",
     )  # fmt: skip
 
@@ -96,6 +97,7 @@ class GrpcConnection(asyncio.Protocol):
         observe: Callable[[GrpcCall, int], None],
         connections: "set[GrpcConnection]",
         *,
+        large_writes: Lane,
         traffic: Traffic | None = None,
         deadlines: Deadlines | None = None,
         is_held: bool = False,
@@ -113,8 +115,12 @@ class GrpcConnection(asyncio.Protocol):
         self.initial_send_window = INITIAL_WINDOW
         self.message_bytes_max = settings.etcd_request_bytes_max
         self.incoming = IncomingMessages()
-        # Any request fits, so that none waits a round trip for its window. See `narrow_windows`.
+        # Any request fits, so that none waits a round trip for its window. But such a window also
+        # admits requests that have no turn, so it is only for as many connections as memory allows.
         self.initial_receive_window = min(WINDOW_MAX, self.message_bytes_max + INITIAL_WINDOW)
+        if large_writes.waiting_count or len(connections) * _WINDOW >= large_writes.memory_bytes:
+            self.initial_receive_window = INITIAL_WINDOW
+        self.large_writes = large_writes
         self._unacknowledged_windows: deque[int] = deque()  # one for each SETTINGS frame
         self._calls_max = settings.watchers_max + CALLS_MAX
         self._transport: asyncio.Transport | None = None

@@ -5,6 +5,7 @@ from collections.abc import Callable, Mapping
 from time import perf_counter
 from typing import Final
 
+from raftkv.server.api.admission import Lane
 from raftkv.server.api.settings import ApiSettings
 from raftkv.server.grpc.call import Method
 from raftkv.server.grpc.connection import GrpcConnection
@@ -26,6 +27,8 @@ class GrpcServer:
         turns: Turns,
         observe: Callable[[GrpcCall, int], None] = lambda _call, _code: None,
         traffic: Traffic | None = None,
+        *,
+        large_writes: Lane,
     ) -> None:
         """``observe`` is called with each finished call and its status code."""
         self.methods = methods
@@ -33,6 +36,7 @@ class GrpcServer:
         self.turns = turns
         self.observe = observe
         self._traffic = traffic
+        self._large_writes = large_writes
         self._deadlines = Deadlines()
         self.connections: set[GrpcConnection] = set()
         self.loop = asyncio.get_running_loop()
@@ -48,6 +52,7 @@ class GrpcServer:
             self.turns,
             self.observe,
             self.connections,
+            large_writes=self._large_writes,
             traffic=self._traffic,
             deadlines=self._deadlines,
             is_held=is_held,

@@ -11,6 +11,14 @@ from urllib.parse import quote
 
 from typing_extensions import override
 
+from raftkv.server.api.admission import (
+    SMALL_BYTES,
+    UPLOAD_SECONDS,
+    WRITE_SECONDS,
+    Client,
+    Lane,
+    Share,
+)
 from raftkv.server.grpc.call import Call, Code, Method
 from raftkv.server.grpc.frames import (
     END,
@@ -24,6 +32,7 @@ from raftkv.server.grpc.frames import (
     frame,
 )
 from raftkv.server.grpc.headers import RequestHeaders, literal, timeout_in
+from raftkv.server.problems import ApiProblem, Refused
 
 _PREFIX: Final = struct.Struct(">BL")  # compression flag and length of a message
 _PREFIX_BYTES: Final = 5
@@ -98,6 +107,7 @@ class Connection(Protocol):
     initial_receive_window: int
     message_bytes_max: int
     incoming: "IncomingMessages"
+    large_writes: Lane
     observe: "Callable[[GrpcCall, int], None]"
 
     @property
@@ -118,7 +128,7 @@ class GrpcCall(Call):
     """A call on an HTTP/2 stream."""
 
     __slots__ = (
-        "_headers_sent", "_is_buffering", "_message_started_at", "_received", "buffer",
+        "_headers_sent", "_is_buffering", "_message_started_at", "_received", "_share", "buffer",
         "connection", "header_block", "receive_window", "send_window", "started_at", "stream",
         "unsent",
     )  # fmt: skip
@@ -139,6 +149,7 @@ class GrpcCall(Call):
         self._received = 0
         self._message_started_at = 0.0
         self._headers_sent = False
+        self._share: Share | None = None  # of a large request
 
     # ---- `Call` -----------------------------------------------------------------------------
 
@@ -163,6 +174,11 @@ class GrpcCall(Call):
     @override
     def origin(self) -> tuple[str | None, str, str]:
         return self.connection.address, "gRPC", self.headers.path
+
+    @property
+    @override
+    def client(self) -> Client:
+        return Client(self.connection.address, self.connection)
 
     @override
     def respond(self, message: bytes) -> None:
@@ -253,6 +269,8 @@ class GrpcCall(Call):
     def cancelled(self) -> None:
         was_over = self.is_over
         self.unsent.clear()
+        if self._share is not None:
+            self._share.close()
         super().cancelled()
         if not was_over:
             self.connection.observe(self, Code.CANCELLED)
@@ -281,11 +299,46 @@ class GrpcCall(Call):
         if not self.buffer:
             self._message_started_at = perf_counter()
         self.buffer += data
+        if self._share is not None:
+            self._share.hold(len(data))
+        elif not method.is_stream and len(self.buffer) >= _PREFIX_BYTES:
+            self._ask_for_turn()
+        if self._share is None or not self.is_paused:
+            self._consume(method)
+
+    def _consume(self, method: Method) -> None:
         self._dispatch_messages(method)
-        if is_last and not self.is_over:
+        if self.is_half_closed and not self.is_over:
             self._on_half_close(method)
         else:
             self.open_window()
+
+    def _ask_for_turn(self) -> None:
+        """If the request is large and has to wait, let flow control keep the rest at the client."""
+        size = _PREFIX.unpack_from(self.buffer)[1]
+        if not SMALL_BYTES < size <= self.connection.message_bytes_max:
+            return
+        share = self._share = Share(self.connection.large_writes, self.client, self.timeout_seconds)
+        share.deadline -= perf_counter() - self.started_at
+        if share.try_turn(size):
+            share.lapse_after(UPLOAD_SECONDS)
+        else:
+            self.pause()
+            share.wait(size, self._on_decided)
+            share.hold(len(self.buffer))
+
+    def _on_decided(self, refusal: ApiProblem | None) -> None:
+        assert self._share is not None
+        assert self.headers.method is not None
+        if refusal is not None:
+            self.failed(Refused.because(refusal))
+            return
+        self._share.lapse_after(UPLOAD_SECONDS)
+        self.is_paused, self._message_started_at = False, perf_counter()
+        try:
+            self._consume(self.headers.method)
+        except Exception as error:  # noqa: BLE001 - reported to the client
+            self.failed(error)
 
     def _is_message(self, data: bytes) -> bool:
         """Return whether ``data`` is exactly one uncompressed message."""
@@ -311,6 +364,8 @@ class GrpcCall(Call):
             message: bytes | None = bytes(buffer[_PREFIX_BYTES:end])
             del buffer[:end]
             self._release()
+            if self._share is not None:
+                self._share.lapse_after(WRITE_SECONDS)
             if is_compressed:
                 message = self._decompress(message or b"", size_max)
             if message is not None:
@@ -409,6 +464,9 @@ class GrpcCall(Call):
         """Release the call's buffers and tasks."""
         if self._is_buffering:
             self._release()
+            self.buffer = bytearray()
+        if self._share is not None:
+            self._share.close()
             self.buffer = bytearray()
         if self._tasks:
             self.cancel_tasks()

@@ -22,13 +22,10 @@ from raftkv.server.http.responses import problem_response
 from raftkv.server.http.routes import Api
 from raftkv.server.net.sockets import common_name
 from raftkv.server.problems import (
-    BAD_BODY,
-    EXPECTATION_FAILED,
     HEAD_TOO_LARGE,
     INTERNAL,
     MALFORMED,
     TARGET_TOO_LONG,
-    TOO_LARGE,
     UNAUTHENTICATED,
     ApiProblem,
     Refused,
@@ -40,9 +37,8 @@ from raftkv.server.web.connection import (
     TARGET_BYTES_MAX,
     Connection,
     LimitedServer,
-    body_timeout,
-    restarts_body_timeout,
 )
+from raftkv.server.web.request_bodies import BodyReader, read_chunks
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -67,9 +63,9 @@ class HttpServer(LimitedServer):
 
     async def _serve(self, raw: web.BaseRequest) -> web.StreamResponse:
         started_at = perf_counter()
-        read_body = partial(_read_body, raw, self.settings)
-        read_chunks = partial(_read_chunks, raw, self.settings)
-        request = Request(raw.method, raw.raw_path, raw.headers, read_body, read_chunks)
+        body = BodyReader(raw, self.settings, self.api.service.admission.writes)
+        chunks = partial(read_chunks, raw, self.settings)
+        request = body.request = Request(raw.method, raw.raw_path, raw.headers, body.read, chunks)
         request.certified, request.address = common_name(raw.transport), raw.remote
         if raw.secure or self.settings.serves_both_schemes:
             request.scheme = raw.scheme
@@ -81,7 +77,10 @@ class HttpServer(LimitedServer):
             detail = "this port requires TLS: use https:// instead of http://"
             response = problem_response(ApiProblem(MALFORMED, detail), None)
         elif raw.version in (HttpVersion11, HttpVersion10):
-            response = await self.dispatch(request, is_guest=_is_guest(raw))
+            try:
+                response = await self.dispatch(request, is_guest=_is_guest(raw))
+            finally:
+                body.close()
         else:
             problem = ApiProblem(MALFORMED, "only HTTP/1.1 and HTTP/1.0 are supported")
             response = problem_response(problem, None)
@@ -199,62 +198,3 @@ def _parse_problem(error: BaseException | None, *, needs_token: bool) -> ApiProb
     if isinstance(error, BadHttpMessage) and error.message == "Too many headers received":
         return ApiProblem(HEAD_TOO_LARGE, f"there are more than {HEADERS_MAX} headers")
     return ApiProblem(MALFORMED, "this is not an HTTP/1.1 request")
-
-
-async def _read_body(request: web.BaseRequest, settings: ApiSettings, bytes_max: int) -> bytes:
-    """Read the whole body. Raise Refused (413) before buffering more than ``bytes_max``."""
-    declared = request.content_length
-    if declared is not None and declared > bytes_max:
-        raise _too_large(bytes_max)
-    await _handle_expect(request)
-    content = request.content
-    try:
-        if content.is_eof():  # usually the body arrives with the headers
-            body = content.read_nowait()
-            if len(body) > bytes_max:
-                raise _too_large(bytes_max)
-            return body
-        parts = bytearray()
-        async with asyncio.timeout(settings.body_seconds_max) as timeout:
-            while part := await content.readany():
-                if len(parts) + len(part) > bytes_max:
-                    raise _too_large(bytes_max)
-                if restarts_body_timeout(len(parts), len(part)):
-                    now = asyncio.get_running_loop().time()
-                    timeout.reschedule(now + settings.body_seconds_max)
-                parts += part
-        return bytes(parts)
-    except TimeoutError:
-        raise Refused.because(body_timeout(settings)) from None
-    except web.RequestPayloadError:
-        raise Refused(BAD_BODY, "the body does not match its framing headers") from None
-
-
-async def _read_chunks(request: web.BaseRequest, settings: ApiSettings) -> AsyncIterator[bytes]:
-    await _handle_expect(request)
-    try:
-        while True:
-            async with asyncio.timeout(settings.body_seconds_max):
-                part = await request.content.readany()
-            if not part:
-                return
-            yield part
-    except TimeoutError:
-        raise Refused.because(body_timeout(settings)) from None
-    except web.RequestPayloadError:
-        raise Refused(BAD_BODY, "the body does not match its framing headers") from None
-
-
-async def _handle_expect(request: web.BaseRequest) -> None:
-    expectation = request.headers.get("Expect")
-    if expectation is None or request.version == HttpVersion10:
-        return
-    if expectation.lower() != "100-continue":
-        raise Refused(EXPECTATION_FAILED, "only Expect: 100-continue is supported")
-    if not request.content.is_eof():
-        await request.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
-        request.writer.output_size = 0  # an interim response does not start the response
-
-
-def _too_large(bytes_max: int) -> Refused:
-    return Refused(TOO_LARGE, f"the body is larger than the limit of {bytes_max} bytes")

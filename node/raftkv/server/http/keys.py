@@ -306,6 +306,7 @@ async def write_key(service: Service, request: Request) -> Response:
     redirect(service, request, write.how)
     body = b""
     if write.has_body:
+        request.timeout_seconds = write.how.timeout_seconds
         body = await request.read_body(service.settings.value_bytes_max)
     elif request.method == "POST":
         await request.refuse_body()

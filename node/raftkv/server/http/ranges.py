@@ -11,6 +11,7 @@ import zlib
 from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import dataclass
 from itertools import chain
+from math import inf
 from typing import Final
 
 import msgspec
@@ -21,6 +22,7 @@ from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.kv.outcomes import Item
 from raftkv.node.events import Consistency
 from raftkv.server import problems as p
+from raftkv.server.api.admission import Share
 from raftkv.server.api.search import Search
 from raftkv.server.api.service import KEYS_REMOVED_MAX, Reading, Service, resumed
 from raftkv.server.api.settings import CLIENT
@@ -42,6 +44,7 @@ PAGE_BYTES_MAX: Final = 4 << 20  # keys, values and prefixes; the last chunk may
 # How much one chunk may return and scan, so that it blocks the event loop for only about 2 ms.
 _CHUNK_BYTES_MAX: Final = 256 << 10
 _CHUNK_SCAN_MAX: Final = 500
+_ITEM_BYTES: Final = 150  # the JSON of an item besides its key and value
 
 _READ_PARAMETERS: Final = (
     "prefix", "start", "end", "limit", "cursor", "keys_only", "count_only", "delimiter", "order",
@@ -131,27 +134,48 @@ async def read_range(service: Service, request: Request) -> Response:
     first, how = parsed.first, parsed.how
     request.must_be_allowed(ReadRange(first.start, first.end))
     deadline = time.monotonic() + how.timeout_seconds
-    reading = await service.read_at_revision(first, how, kv.Page, request)
+    share = request.open_share(service.admission.reads, how.timeout_seconds)
+    if first.is_continued:
+        share.continue_list()
+    await service.confirm_revision(first.revision, how)
+    reading = await service.first_page(first, first.limit, how, request, share)
     page = reading.found
     if parsed.as_lines:
-        lines = None if request.method == "HEAD" else _lines(service, parsed, page, request.recheck)
-        return Response(200, read_headers(reading, LINES), stream=lines)
+        share.deadline = inf  # the timeout applies to each chunk
+        lines = service.streamed(_lines(service, parsed, page, request.recheck), share)
+        return Response(
+            200, read_headers(reading, LINES), stream=None if request.method == "HEAD" else lines
+        )
     if parsed.search is not None:
         page = await parsed.search.find(service, first, page, parsed.match_limit, deadline)
         request.recheck()
-        return await _page_response(parsed, reading, [page])
-    if first.count_only:
-        total = await service.counts.total(first, page, page.count, deadline - time.monotonic())
-        return found_response(reading, {"revision": page.revision, "count": total})
+        response = await _page_response(parsed, reading, [page])
+    elif first.count_only:
+        seconds = deadline - time.monotonic()
+        total = await service.counts.total(first, page, page.count, seconds, share)
+        response = found_response(reading, {"revision": page.revision, "count": total})
+    else:
+        pages = await _fill_page(service, first, page, share, deadline)
+        response = await _page_response(parsed, reading, pages)
+    share.start_sending()
+    return response
+
+
+async def _fill_page(
+    service: Service, first: kv.Range, page: kv.Page, share: Share, deadline: float
+) -> list[kv.Page]:
+    """Return ``page`` and the chunks after it, up to the limits or while there is memory."""
     pages, count, size = [page], page.count, 0
     while page.resume is not None and count < first.limit:
-        if (size := size + _size_of(page)) >= PAGE_BYTES_MAX:
+        chunk_bytes = _size_of(page)
+        size += chunk_bytes
+        if size >= PAGE_BYTES_MAX or not share.keep(chunk_bytes + _ITEM_BYTES * page.count):
             break
         left = first.limit - count
         page = await service.next_page(first, page, left, deadline - time.monotonic())
         pages.append(page)
         count += page.count
-    return await _page_response(parsed, reading, pages)
+    return pages
 
 
 async def _lines(

@@ -166,6 +166,7 @@ async def transact(service: Service, request: Request) -> Response:
     request.must_be_allowed(AnyRole())
     redirect(service, request, how)
     limit = service.settings.value_bytes_max
+    request.timeout_seconds = how.timeout_seconds
     # Allow at least one value of the maximum size in base64.
     body = await request.read_body(max(BODY_BYTES_MAX, 2 * limit))
     parsed = parse_txn(body, limit, service.settings.txn_ops_max)

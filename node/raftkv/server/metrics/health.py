@@ -1,7 +1,8 @@
 """The metrics that say whether a node serves its clients and, if not, why."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from math import nan
+from typing import Protocol
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
@@ -10,10 +11,20 @@ from raftkv.node.problems import NodeProblem
 from raftkv.node.status import Vitals
 
 
+class LaneFigures(Protocol):
+    """See `raftkv.server.api.admission.Lane`."""
+
+    waiting_count: int
+    waited_seconds: float
+    refused_count: int
+    held_bytes: int
+
+
 class HealthMetrics:
     """Each scrape calls `sample` first."""
 
     def __init__(self) -> None:
+        self.lanes: dict[str, LaneFigures] = {}
         self.sample(Vitals(), (), None, is_ready=False)
 
     def sample(
@@ -64,3 +75,42 @@ class HealthMetrics:
         for gate, seconds in vitals.waited_seconds.items():
             waits.add_metric(gate, seconds)
         yield waits
+        yield from self._admission()
+
+    def _admission(self) -> Iterator[Metric]:
+        def family(
+            kind: type[GaugeMetricFamily | CounterMetricFamily],
+            name: str,
+            text: str,
+            figure: Callable[[LaneFigures], float],
+        ) -> Metric:
+            metric = kind(f"raftkv_admission_{name}", text, labels=["lane"])
+            for label, lane in self.lanes.items():
+                metric.add_metric([label], figure(lane))
+            return metric
+
+        gauge, counter = GaugeMetricFamily, CounterMetricFamily
+        yield family(
+            gauge,
+            "waiting",
+            "Large requests that wait for their turn",
+            lambda lane: lane.waiting_count,
+        )
+        yield family(
+            gauge,
+            "held_bytes",
+            "Memory of waiting requests and unsent responses",
+            lambda lane: lane.held_bytes,
+        )
+        yield family(
+            counter,
+            "wait_seconds",
+            "Time that large requests have waited for their turn",
+            lambda lane: lane.waited_seconds,
+        )
+        yield family(
+            counter,
+            "refused",
+            "Large requests that were refused instead of being started",
+            lambda lane: lane.refused_count,
+        )

@@ -54,6 +54,7 @@ from raftkv.server.peers.connection import ProbeReply, probe
 from raftkv.server.process.drain import ForcedExit, drain
 from raftkv.server.process.exit_reason import ExitReason, report_exit
 from raftkv.server.process.formation import admit_reserved, form_cluster, publish_client_url
+from raftkv.server.process.heap import trim_after_large_requests
 from raftkv.server.process.logs import LogContext, configure_logging
 from raftkv.server.process.removal import RemovalCheck
 from raftkv.server.process.security import Security, SecurityError
@@ -220,19 +221,20 @@ class NodeProcess:
             await self._listen()
             self._lock_data()
             async with asyncio.TaskGroup() as group:
-                starting = group.create_task(self._start())
-                admitting = group.create_task(admit_reserved(self._driver))
                 client_url = self._settings.advertise_client
-                publishing = group.create_task(publish_client_url(self._driver, client_url))
-                checking_removal = group.create_task(self._removal_check.run())
+                tasks = [
+                    group.create_task(self._start()),
+                    group.create_task(admit_reserved(self._driver)),
+                    group.create_task(publish_client_url(self._driver, client_url)),
+                    group.create_task(self._removal_check.run()),
+                    group.create_task(trim_after_large_requests(self._service.admission)),
+                ]
                 await asyncio.wait((self._shutdown, stopped), return_when=asyncio.FIRST_COMPLETED)
                 if not stopped.done():
                     seconds = self._shutdown.result()
                     await drain(self._driver, self._listeners, seconds, self._forced_exit)
-                starting.cancel()
-                admitting.cancel()
-                publishing.cancel()
-                checking_removal.cancel()
+                for task in tasks:
+                    task.cancel()
         finally:
             await self._close()
         if stopped.done():

@@ -1,11 +1,14 @@
 """`Request`, `Response` and `Route`, independent of aiohttp."""
 
+import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, Protocol
 
 from multidict import MultiMapping
 
+from raftkv.node.tuning import REQUEST_SECONDS
+from raftkv.server.api.admission import Client, Lane, Share
 from raftkv.server.api.service import Service
 from raftkv.server.api.settings import Listener
 from raftkv.server.auth.access import Caller
@@ -53,6 +56,17 @@ class Request(Caller):
     is_public: bool = False
     #: The cluster's command level. It is set only for a write with credentials.
     command_level: int = 0
+    #: The time that its client allows, which limits how long a large body waits for its turn.
+    timeout_seconds: float = REQUEST_SECONDS
+
+    def open_share(self, lane: Lane, timeout_seconds: float) -> Share:
+        """Return a share that is closed with the current task, after the response is sent."""
+        # A connection has one request at a time, so taking turns among requests is the same.
+        share = Share(lane, Client(self.address, id(self)), timeout_seconds)
+        task = asyncio.current_task()
+        assert task is not None
+        task.add_done_callback(lambda _: share.close())
+        return share
 
     async def refuse_body(self) -> None:
         """Reject the request if it has a body, which this route would ignore."""

@@ -30,6 +30,9 @@ READ_BUFFER_BYTES: Final = 64 << 10
 # The time for a body starts again after each such part, so only a trickle times out.
 _BODY_STEP_BYTES: Final = 64 << 10
 
+#: A large body asks for a turn once this much has arrived, so a stalled client mostly takes none.
+ASKING_BYTES: Final = 32 << 10
+
 # Limits on the request line and headers. The first two must differ, because aiohttp's error
 # identifies the exceeded limit only by its value. Percent-encoding makes a key up to 24 KiB long. A
 # target can hold four keys and a cursor, and a header holds at most one key.
@@ -319,6 +322,8 @@ class Connection(RequestHandler):
     ) -> tuple[web.StreamResponse, bool]:
         finished = await super().finish_response(request, resp, start_time)
         self._idle_since = perf_counter()
+        if isinstance(resp, web.Response):
+            resp.body = None  # aiohttp keeps the last response while the connection is idle
         return finished
 
     @override

@@ -15,6 +15,7 @@ from typing import Final, cast
 from typing_extensions import override
 
 from raftkv.node.events import ReadResult, Result, Stale
+from raftkv.server.api.admission import SMALL_BYTES, UPLOAD_SECONDS, WRITE_SECONDS, Client, Share
 from raftkv.server.http.fast.exchange import Exchange, Exchanges, log_bug
 from raftkv.server.http.fast.headers import (
     END,
@@ -27,7 +28,9 @@ from raftkv.server.http.fast.headers import (
 from raftkv.server.http.routes import Api
 from raftkv.server.net.plain_clients import PlainClient
 from raftkv.server.net.sockets import common_name, is_plain
+from raftkv.server.problems import ApiProblem
 from raftkv.server.web.connection import (
+    ASKING_BYTES,
     READ_BUFFER_BYTES,
     LimitedServer,
     body_timeout,
@@ -69,6 +72,7 @@ class FastConnection(asyncio.Protocol):
         "_plain",
         "_queue",
         "_server",
+        "_share",
         "_transport",
     )  # fmt: skip
 
@@ -81,6 +85,7 @@ class FastConnection(asyncio.Protocol):
         self._awaiting: Exchange | None = None  # waiting for the remainder of its body
         self._body = bytearray()  # received so far
         self._missing = 0  # bytes of the body still expected, or to discard after the end
+        self._share: Share | None = None  # of a large write, until it has its result
         self._peer: object = None  # the client's socket address
         self._certified: str | None = None  # the common name of the client's certificate
         self._header_chunks = 0
@@ -151,12 +156,12 @@ class FastConnection(asyncio.Protocol):
 
     @override
     def data_received(self, data: bytes) -> None:
-        if not self._arrived:
+        if not self._arrived and len(data) < ASKING_BYTES:
             self._arrived = data
             self._server.turns.before(self._process_arrived)
             return
-        # A second read within one turn is processed now, so that reading can pause. It joins the
-        # first, because after that one the connection may belong to another protocol.
+        # A large read, or a second one within a turn, is processed now, so that reading can pause.
+        # It joins the first, because after that one the connection may belong to another protocol.
         self._arrived += data
         self._process_arrived()
 
@@ -195,6 +200,7 @@ class FastConnection(asyncio.Protocol):
         self._transport = None
         self._awaiting = None
         self._arrived = b""
+        self._close_share()
         self._out.clear()
         self._server.remove(self)
         for exchange in self._queue:
@@ -237,7 +243,7 @@ class FastConnection(asyncio.Protocol):
                 break
             self._header_chunks = 0
             position = body_at + exchange.body_bytes
-            if position > size:
+            if position > size or exchange.body_bytes > SMALL_BYTES:
                 self._await_body(exchange, data[body_at:])
                 return
             if self._deadline is not None:
@@ -256,8 +262,9 @@ class FastConnection(asyncio.Protocol):
         self._pace()
 
     def _pace(self) -> None:
-        """Pause or resume reading, according to the size of the buffer."""
-        must_pause = len(self._buffer) > READ_BUFFER_BYTES
+        """Pause reading while the buffer is full, or the rest of a body waits for its turn."""
+        is_queued = self._missing > 0 and self._share is not None and bool(self._share.decided)
+        must_pause = is_queued or len(self._buffer) > READ_BUFFER_BYTES
         transport = self._transport
         if must_pause == self._is_paused or transport is None or transport.is_closing():
             return
@@ -274,29 +281,81 @@ class FastConnection(asyncio.Protocol):
     def _await_body(self, exchange: Exchange, part: bytes) -> None:
         self._buffer = b""
         self._awaiting = exchange
-        self._body = bytearray(part)
-        self._missing = exchange.body_bytes - len(part)
+        self._missing = exchange.body_bytes
         self._expect_within(self._server.settings.body_seconds_max)
-        self._pace()
+        self._process_body(part)
 
     def _process_body(self, data: bytes) -> None:
-        missing = self._missing
-        if len(data) < missing:
-            if restarts_body_timeout(len(self._body), len(data)):
-                self._expect_within(self._server.settings.body_seconds_max)
-            self._body += data
-            self._missing = missing - len(data)
-            return
-        exchange = self._awaiting
+        exchange, missing = self._awaiting, self._missing
         assert exchange is not None
+        if self._deadline is not None and restarts_body_timeout(len(self._body), len(data)):
+            self._expect_within(self._server.settings.body_seconds_max)
         self._body += data[:missing]
+        self._buffer += data[missing:]
+        self._missing = max(0, missing - len(data))
+        if self._share is not None:
+            self._share.hold(len(data))
+        elif exchange.body_bytes > SMALL_BYTES and len(self._body) >= ASKING_BYTES:
+            self._ask_for_turn(exchange)
+        self._submit_if_complete(exchange)
+
+    def _ask_for_turn(self, exchange: Exchange) -> None:
+        host = str(self._peer[0]) if isinstance(self._peer, tuple) else None
+        lane = self._server.large_writes
+        share = self._share = Share(lane, Client(host, self), exchange.timeout_seconds)
+        if share.try_turn(exchange.body_bytes):
+            share.lapse_after(UPLOAD_SECONDS)
+        else:
+            self._expect_nothing()
+            share.wait(exchange.body_bytes, self._on_decided)
+            share.hold(len(self._body))
+
+    def _on_decided(self, refusal: ApiProblem | None) -> None:
+        exchange, share = self._awaiting, self._share
+        assert exchange is not None
+        assert share is not None
+        if refusal is not None:
+            self._refuse_body(refusal)
+            return
+        share.decided = None
+        share.lapse_after(UPLOAD_SECONDS)
+        self._expect_within(self._server.settings.body_seconds_max)
+        self._submit_if_complete(exchange)
+
+    def _submit_if_complete(self, exchange: Exchange) -> None:
+        share = self._share
+        if self._missing or (share is not None and share.decided is not None):
+            self._pace()
+            return
+        if share is not None:
+            share.lapse_after(WRITE_SECONDS)
         body = bytes(self._body)
         self._body = bytearray()
         self._awaiting = None
         self._expect_nothing()
         self._queue.append(exchange)
         exchange.submit(self._server.driver, body)
-        self._keep(data[missing:])
+        self._keep(self._buffer)
+
+    def _refuse_body(self, problem: ApiProblem) -> None:
+        """Respond, and stay connected for a while, so that the client gets to read that.
+
+        The rest of the body is discarded, or stays unread if it was waiting for its turn.
+        """
+        exchange = self._awaiting
+        assert exchange is not None
+        self._awaiting = None
+        self._body, self._buffer = bytearray(), b""
+        self._is_ended = True
+        self._close_share()
+        self._send(self._server.exchanges.refuse(exchange, problem))
+        self._expect_within(self._server.settings.linger_seconds)
+        self._discard(0)
+
+    def _close_share(self) -> None:
+        if self._share is not None:
+            self._share.close()
+            self._share = None
 
     def _proceed(self) -> None:
         """Continue with buffered input, now that a blocking request has finished."""
@@ -313,6 +372,8 @@ class FastConnection(asyncio.Protocol):
     def completed(self, exchange: Exchange, result: Result) -> None:
         """Handle the node's result. Must not raise, because it is called within a turn."""
         transport = self._transport
+        if self._share is not None:
+            self._close_share()
         if transport is None or not self._queue:
             return  # the connection is gone, or the cancellation came too late
         try:
@@ -396,17 +457,10 @@ class FastConnection(asyncio.Protocol):
         if self._deadline is None or now < self._deadline:
             return
         self._expect_nothing()
-        exchange, transport = self._awaiting, self._transport
-        if exchange is None or transport is None:
+        if self._awaiting is None or self._transport is None:
             self.force_close()
-            return
-        # Keep discarding the body for a while, so that the client gets to read the response.
-        self._awaiting = None
-        self._body = bytearray()
-        self._is_ended = True
-        problem = body_timeout(self._server.settings)
-        self._send(self._server.exchanges.refuse(exchange, problem))
-        self._expect_within(self._server.settings.linger_seconds)
+        else:
+            self._refuse_body(body_timeout(self._server.settings))
 
     def expire_idle(self, since: float) -> None:
         """Close the connection if it has been idle since ``since``."""
@@ -473,6 +527,7 @@ class FastServer:
         self.unread_limit = server.unread_limit
         self.driver = api.service.driver
         self.turns = self.driver.turns
+        self.large_writes = api.service.admission.writes
         self.exchanges = Exchanges(api, server.metrics)
         self.connections: set[FastConnection] = set()
         #: Connections that have a deadline.

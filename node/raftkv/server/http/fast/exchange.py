@@ -72,10 +72,11 @@ class Exchange:
 
     __slots__ = (
         "body_bytes", "caller", "completed", "is_deferred", "key", "label", "raw", "request_id",
-        "started_at",
+        "started_at", "timeout_seconds",
     )  # fmt: skip
 
     is_write = False
+    timeout_seconds: float  # only of a write
 
     def __init__(
         self, completed: "Completed", label: Label, key: bytes, body_bytes: int, started_at: float
@@ -151,10 +152,9 @@ class AnyRead(Exchange):
 class PlainPut(Exchange):
     """`PUT` of a key without options, except a timeout and an Idempotency-Key."""
 
-    __slots__ = ("idempotency_key", "target", "timeout_seconds")
+    __slots__ = ("idempotency_key", "target")
     idempotency_key: bytes | None
     target: bytes
-    timeout_seconds: float
 
     is_write = True
 
@@ -189,6 +189,7 @@ class AnyWrite(Exchange):
     ) -> None:
         super().__init__(completed, label, write.command.key, body_bytes, started_at)
         self.write = write
+        self.timeout_seconds = write.how.timeout_seconds
 
     @override
     def submit(self, driver: Driver, body: bytes) -> None:
