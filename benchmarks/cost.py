@@ -389,7 +389,7 @@ def main() -> None:
     columns = [_measure_commit(commit) for commit in commits]
     print(f"{'calls on the leader':36}" + "".join(f"{commit[:10]:>11}" for commit in commits))
     for name in columns[0]:
-        print(f"{name:36}" + "".join(f"{column[name]:11.1f}" for column in columns))
+        print(f"{name:36}" + "".join(f"{column[name]:11.2f}" for column in columns))
 
 
 if __name__ == "__main__":

@@ -38,10 +38,6 @@ def main() -> None:
 
     time.monotonic = time.perf_counter = clock
     sys.modules["uvloop"] = None  # type: ignore[assignment]  # its timers ignore this clock
-    import_module(
-        "raftkv.server.process.lifecycle"
-    )  # before the counter, which would slow the imports down
-    # With a stopped clock, the event loop would appear to hang.
     # Import the server before the counter starts, which would slow the imports down.
     _module("process.lifecycle", "process")
     # With a stopped clock, the event loop would appear to hang.

@@ -3,8 +3,7 @@
 import asyncio
 import sys
 import time
-from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -14,6 +13,7 @@ import psutil
 
 from benchmarks import failover, volumes
 from benchmarks.applications import Reported, run_client, run_probed, running
+from benchmarks.cpu_limit import cpu_limit
 from benchmarks.samples import OURS, Metric, Recorder
 from benchmarks.systems import NODES, System, SystemType, leader_first
 from tests.process.cluster import NodeProcess
@@ -26,7 +26,6 @@ DISTANCE: Final = "Distant members"
 IDLE: Final = "Starting and idling"
 _PYTHON_PROGRAM: Final = Path(__file__).with_name("python_program.py")
 _MILLICORES: Final = 500
-_CGROUPS: Final = Path("/sys/fs/cgroup")
 
 
 class Setup(NamedTuple):
@@ -72,7 +71,7 @@ async def secure(kind: SystemType, setup: Setup, recorder: Recorder) -> None:
 
 async def limited(kind: SystemType, setup: Setup, recorder: Recorder) -> None:
     async with kind(setup.directory) as system:
-        with _cpu_limit(system.nodes):
+        with cpu_limit(system.nodes, _MILLICORES):
             command = [*setup.command("grpc-put,grpc-get"), system.load_url(await system.leader())]
             for each in await run_client(command):
                 metric = each.metric(SMALL, f", CPU limit of {_MILLICORES}m")
@@ -101,25 +100,6 @@ async def _small(
             metric = Metric(SMALL, what, "µs", "lower")
             recorder.add(metric, system.name, 1e6 * used[each] / each.requests)
     return found
-
-
-@contextmanager
-def _cpu_limit(nodes: Sequence[NodeProcess]) -> Iterator[None]:
-    """Give each node a quota per 100 ms, as Kubernetes does, and end it afterward. Needs root."""
-    is_v2, quota = (_CGROUPS / "cgroup.controllers").exists(), _MILLICORES * 100
-    groups: list[Path] = []
-    try:
-        for node in nodes:
-            group = (_CGROUPS if is_v2 else _CGROUPS / "cpu") / f"raftkv-bench-{node.pid}"
-            group.mkdir()
-            groups.append(group)
-            (group / ("cpu.max" if is_v2 else "cpu.cfs_quota_us")).write_text(str(quota))
-            (group / "cgroup.procs").write_text(str(node.pid))
-        yield
-    finally:
-        for node, group in zip(nodes, groups, strict=False):
-            node.kill()
-            group.rmdir()
 
 
 # ---- the other scenarios --------------------------------------------------------------------
