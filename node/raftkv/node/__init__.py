@@ -43,7 +43,7 @@ load, the new commit index is not sent separately, but with the next entry (`out
 B responds in turn 6 with the outcome that A computed, before its own store has the key. A follower
 applies entries in bulk, because that is cheaper, unless a client is waiting for them (`applying`).
 The client still reads its own write on B: a linearizable read asks A for the commit index, and
-waits until B has applied entry 3 (`reads`).
+waits until B has applied entry 3 (`reads`). A serializable read of etcd's API waits without asking.
 
 THE SAME WRITE, WITH A FAILURE
 
@@ -88,6 +88,7 @@ WHAT THE NODE DELIBERATELY DOES NOT DO
   cluster has no spare voter until someone repairs it.
 - It does not look for the best leader, and replaces only one that fails. A slow one stays.
 - It does not repeat a write whose outcome is unknown. That takes the client's idempotency key.
-- It does not share throughput fairly among clients. Only renewals and small writes overtake.
+- It does not know its clients. Renewals and small writes overtake, and large requests take turns
+  before they get here (`raftkv.server.api.admission`).
 - It does not repair a damaged log from its peers. That member must be replaced.
 """

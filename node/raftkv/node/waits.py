@@ -2,6 +2,8 @@
 
 The first is before the log (`raftkv.node.requests.writes`), and the second before the store
 (`raftkv.node.applying`). The node adds up the time by gate and reason, for its metrics.
+
+Before a large request reaches the node, it may also wait for a turn: `raftkv.server.api.admission`.
 """
 
 from enum import StrEnum

@@ -7,8 +7,9 @@ works. So a member is healthy unless it has one of these problems:
     CommitStalled   It leads, has entries to commit, and has committed none for three seconds.
     DiskFull        Its volume is full, while a majority has space.
 
-Readiness, fault tolerance, promotion, streams and the status all read this verdict, and the other
-members learn it from the `Condition` in this one's reports. An unhealthy member avoids leadership.
+Fault tolerance and promotion read this verdict, and the other members learn it from the `Condition`
+in this one's reports. An unhealthy member avoids leadership. `raftkv.server.api.serving` combines
+the verdict with the other reasons for which a node is not ready, such as a lost quorum.
 
 Lag is measured against the leader and not against the commit index. An overloaded cluster, or one
 that applies a large command, is slow as a whole, and must not lose all its endpoints for that.

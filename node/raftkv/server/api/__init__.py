@@ -1,1 +1,9 @@
-"""The client API, independent of protocol: operations, watches, errors and limits."""
+"""What the HTTP API and etcd's API share, so that their handlers only translate.
+
+- `service`: the operations. A node has one `Service`.
+- `admission`: when a large request may start.
+- `serving`: whether the node can serve; `availability` follows that for a listener.
+- `hub`, `feeds`, `watches`, `change_pages`, `range_index`: watches.
+- `counts`, `search`: counting and searching large ranges.
+- `recovery`, `settings`: recovery from a lost majority, and size limits.
+"""
