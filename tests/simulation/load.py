@@ -11,7 +11,7 @@ from raftkv.kv.listing import GetLease
 from raftkv.kv.store import Store
 from raftkv.node.events import Consistency, Get, ReadRequest, Stale, WriteRequest
 from raftkv.node.status import problems_of, status_of
-from raftkv.server.http.probes import readiness
+from raftkv.server.api.serving import Facts, serving_of
 from tests.simulation.checkers import InvariantError
 from tests.simulation.cluster import Climate, Machine
 from tests.simulation.scenarios import Script
@@ -38,7 +38,8 @@ def problem_codes(machine: Machine) -> set[str]:
 def is_ready(machine: Machine) -> bool:
     """Return what `/readyz` says."""
     node = machine.process.node
-    return all(passed for _, passed in readiness(status_of(node, node._now)))
+    status = status_of(node, node._now)
+    return not serving_of(Facts(status, status.seconds_since_leader or 0.0)).failed_checks
 
 
 class Load(Script):
