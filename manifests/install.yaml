@@ -1,5 +1,5 @@
 # charts/raftkv-operator with its default values, rendered by `make manifests`.
-# Digest of the chart's sources: e573d0ad386fc703907485b92b1bc5acfec6fee6d95bd55f78c87d4f1c52fdc8
+# Digest of the chart's sources: 39f2d24ee83ed7ceeb25fe8817cb54c264d1abe0cb9e1dc119a25294ec45c845
 ---
 apiVersion: v1
 kind: Namespace

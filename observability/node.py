@@ -18,6 +18,32 @@ from observability.panels import (
 )
 
 _BAD_ABOVE_ZERO: Final = {None: "green", 1.0: "red"}
+_ADMISSION: Final = (
+    (
+        "Waiting for a turn",
+        "Lists and large writes, at each scrape",
+        "short",
+        f"raftkv_admission_waiting{JOB}",
+    ),
+    (
+        "Waiting, on average",
+        "Also counts the requests that waited between two scrapes",
+        "short",
+        f"rate(raftkv_admission_wait_seconds_total{JOB}[{RATE}])",
+    ),
+    (
+        "Refused before they started",
+        "They could not have finished in time, or the queue was full",
+        "reqps",
+        f"rate(raftkv_admission_refused_total{JOB}[{RATE}])",
+    ),
+    (
+        "Memory held",
+        "By waiting requests and unsent responses",
+        "bytes",
+        f"raftkv_admission_held_bytes{JOB}",
+    ),
+)
 
 
 def latency() -> Layout:
@@ -127,6 +153,19 @@ def latency() -> Layout:
             "none",
             Query(f"rate(process_cpu_seconds_total{JOB}[{RATE}])", "{{instance}}"),
         ),
+    )
+    page.heading("Large requests")
+    page.row(
+        *(
+            graph(
+                title,
+                description,
+                unit,
+                Query(f"sum by (lane) ({series})", "{{lane}}"),
+                no_value="Needs nodes newer than 0.4",
+            )
+            for title, description, unit, series in _ADMISSION
+        )
     )
     return page
 

@@ -105,8 +105,8 @@ def test_a_pin_ends_when_it_is_no_longer_used(store):
         read(store, query)
 
 
-def test_a_read_fails_rather_than_exceed_the_memory_limit(store, monkeypatch):
-    monkeypatch.setattr(pins, "SAVED_BYTES_MAX", 10_000)
+def test_a_read_fails_rather_than_exceed_the_memory_limit(store):
+    store.pins.saved_bytes_max = 10_000
     query = Range(revision=read(store, Range(limit=1)).revision, is_continued=True)
     apply(store, c.DeleteRange(b"", None, 0))
     purge(store)

@@ -11,7 +11,8 @@ from tests.operator.world import World
 
 async def test_every_code_reaches_a_condition(world: World) -> None:
     operator = await formed(world, replicas=1)
-    codes = {code.value for code in ProblemCode} - {"InsecureListener"}  # see Encrypted
+    # The first is in the condition Encrypted. The operator finds the second from all members.
+    codes = {code.value for code in ProblemCode} - {"InsecureListener", "QuorumLost"}
     for code in (*sorted(codes), "FromALaterRelease"):
         for severity, ready, warning in (
             ("error", ("False", code), ("False", "NoWarnings")),
@@ -23,6 +24,15 @@ async def test_every_code_reaches_a_condition(world: World) -> None:
             assert (world.condition("Ready"), world.condition("NodeWarning")) == (ready, warning)
             assert "the details" in message(world, "Degraded") + message(world, "NodeWarning")
             assert "no known problems" not in message(world, "Degraded")
+
+
+async def test_a_lost_quorum_is_judged_from_all_members(world: World) -> None:
+    operator = await formed(world)
+    lost = (NodeProblem(code="QuorumLost", severity="error", message="no leader for 11 s"),)
+    world.nodes.problems = lambda pod: lost if "-2" in str(pod) else ()
+    await world.step(operator)
+    assert world.condition("Degraded")[1] != "QuorumLost"
+    assert world.condition("NodeWarning") == ("False", "NoWarnings")
 
 
 async def test_majority_on_one_machine_is_a_warning(world: World) -> None:
