@@ -42,6 +42,7 @@ counts only if no request failed and no unplanned election took place.
 | a volume per member, also with a cold cache | `make bench VOLUMES="/mnt/a /mnt/b /mnt/c"` |
 | single requests over very many keys | `python -m benchmarks.large_requests` |
 | many watchers | `python -m benchmarks.fan_out` |
+| [overload](operations.md#a-node-is-overloaded), as root | `python -m benchmarks.overload` |
 | the function calls of two commits, also on a busy machine | `make cost COMMITS="A B"` |"""
 
 
