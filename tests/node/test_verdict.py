@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftkv.node.messages import Chore, Level, Pressure, Volume
-from raftkv.node.space.verdict import UNLIMITED_ROOM, Usage, room_of, verdict_of, volume_of
+from raftkv.node.space.verdict import UNLIMITED_HEADROOM, Usage, headroom_of, verdict_of, volume_of
 from raftkv.raft import ConfState, Member
 from raftkv.raft.configuration import Quorum
 
@@ -48,7 +48,7 @@ def test_what_a_majority_can_hold_decides(usage, volumes, level, limit_bytes, me
     [
         (FULL, "remove other files from it"),
         (SMALL, "remove other files from it, or delete keys"),
-        (Volume(Pressure.FULL, 400, room_bytes=-1), "remove other files from it"),
+        (Volume(Pressure.FULL, 400, headroom_bytes=-1), "remove other files from it"),
     ],
 )
 def test_the_reason_names_the_members_and_a_remedy_that_works(volume, remedy):
@@ -62,19 +62,23 @@ def test_the_reason_names_the_members_and_a_remedy_that_works(volume, remedy):
 
 
 @pytest.mark.parametrize(
-    ("rooms", "room_bytes"),
+    ("headrooms", "headroom_bytes"),
     [
-        ((None, None, -5), UNLIMITED_ROOM),
+        ((None, None, -5), UNLIMITED_HEADROOM),
         ((None, 100, 200), 200),
         ((50, None, None), 50),
         ((None, "silent", 100), 100),
         ((None, "silent", -5), -1),
-        ((None, "silent", "silent"), UNLIMITED_ROOM),
+        ((None, "silent", "silent"), UNLIMITED_HEADROOM),
     ],
 )
-def test_a_delete_must_fit_the_leader_and_a_majority(rooms, room_bytes):
-    volumes = {n: Volume(room_bytes=room) for n, room in enumerate(rooms, 1) if room != "silent"}
-    assert room_of(Quorum.of(CONF), 1, volumes) == room_bytes
+def test_a_delete_must_fit_the_leader_and_a_majority(headrooms, headroom_bytes):
+    volumes = {
+        n: Volume(headroom_bytes=headroom)
+        for n, headroom in enumerate(headrooms, 1)
+        if headroom != "silent"
+    }
+    assert headroom_of(Quorum.of(CONF), 1, volumes) == headroom_bytes
 
 
 def test_room_is_measured_in_margins():

@@ -167,7 +167,7 @@ class Volume(msgspec.Struct, frozen=True, array_like=True):
     free_bytes: int = 0
     needed_bytes: int = 0  # the free space above which it could take more data
     #: Only if it is FULL: by how much deletes may grow its store. Negative if it takes no entries.
-    room_bytes: int | None = None
+    headroom_bytes: int | None = None
 
     def holds(self, logical_bytes: int) -> bool:
         fits = self.capacity_bytes is None or logical_bytes <= self.capacity_bytes

@@ -82,7 +82,7 @@ class Supervisor:
         others = self._reports.conditions(now)
         space.is_lagging = self.health.is_lagging
         space.check(core, others, now)
-        self._measure_room(raft)
+        self._measure_headroom(raft)
         if raft.role.kind is Role.LEADER:
             volumes = self._volumes(raft, others)
             quota.quota_bytes = self._quota_bytes(raft, now)
@@ -115,7 +115,7 @@ class Supervisor:
         """The free space beyond what the log and the store's next commit need to continue."""
         return self._space.free_bytes - self._settings.segment_bytes // 2 - self._space.commit_bytes
 
-    def _measure_room(self, raft: RawNode) -> None:
+    def _measure_headroom(self, raft: RawNode) -> None:
         space = self._space
         self.is_full = space.volume.pressure is Pressure.FULL
         if not self.is_full or raft.applied_index >= raft.last_index:
@@ -127,10 +127,10 @@ class Supervisor:
         if self.is_full:
             # Later entries cannot pass one that it has refused.
             blocked_bytes = _SPACE_PER_ENTRY_BYTE * self._refused_bytes
-            room_bytes = int(self._spare_bytes) + reserve_bytes - blocked_bytes
+            headroom_bytes = int(self._spare_bytes) + reserve_bytes - blocked_bytes
             # Deletes leave some of it to the compaction that must follow them.
-            kept_bytes = min(max(room_bytes, 0), self._settings.segment_bytes // 2)
-            space.volume = replace(space.volume, room_bytes=room_bytes - kept_bytes)
+            kept_bytes = min(max(headroom_bytes, 0), self._settings.segment_bytes // 2)
+            space.volume = replace(space.volume, headroom_bytes=headroom_bytes - kept_bytes)
 
     def _is_log_full(self, core: Core) -> bool:
         raft, wal, space, settings = core.raft, core.wal, self._space, self._settings

@@ -21,7 +21,7 @@ each one a `listener.ApiServer`. They differ only in the routes that they offer.
        a request to /v3             aiohttp          `etcd.methods`     `etcd.leases`
        the preface of HTTP/2        `grpc`           `etcd.methods`     `etcd.keys`
 
-   A connection starts in `http.fast`, and moves to aiohttp or `grpc` for good. On the way to a
+   A connection starts in `http.fast`, and never returns once it has left. On the way to a
    handler, `auth` identifies the caller, and a large write waits for its turn (`api.admission`).
 3. The handler only translates. It calls `api.service.Service`, of which a node has one for all its
    ports and protocols. Permissions, turns for lists, watches and error codes are decided there.

@@ -241,7 +241,7 @@ class Reports:
 def _gist(condition: Condition) -> tuple[object, ...]:
     """Return a condition without its figures, whose every change is not worth a message."""
     volume, verdict = condition.volume, condition.verdict
-    sizes = _rounded(volume.capacity_bytes), _rounded(volume.room_bytes)
+    sizes = _rounded(volume.capacity_bytes), _rounded(volume.headroom_bytes)
     decision = verdict and (verdict.level, verdict.code, verdict.members)
     return volume.pressure, volume.chore, sizes, bool(condition.problem), decision
 

@@ -65,9 +65,9 @@ class Upkeep:
         self,
         settings: NodeSettings,
         retention: Retention,
-        has_room_for: Callable[[Store, object], bool] = lambda *_: True,
+        has_headroom_for: Callable[[Store, object], bool] = lambda *_: True,
     ) -> None:
-        self._has_room_for = has_room_for
+        self._has_headroom_for = has_headroom_for
         self.retention = retention
         self._delays = Delays()
         self._clock = LogClock(self._delays)
@@ -184,7 +184,7 @@ class Upkeep:
             # Unless history goes as fast as it comes, the store grows while the load lasts.
             new += sweeps * min(self.written_bytes // _WRITTEN_BYTES_PER_SWEEP, _EXTRA_SWEEPS_MAX)
             self.written_bytes = 0
-        return tuple([each for each in new if self._has_room_for(store, each)])
+        return tuple([each for each in new if self._has_headroom_for(store, each)])
 
     def _measure_delay(self, store: Store) -> None:
         """Note how long the oldest stamp has waited. A renewal next to it has waited as long."""

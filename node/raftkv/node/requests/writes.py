@@ -51,7 +51,7 @@ from raftkv.node.requests.throttle import Kind, Throttle, kind_of
 from raftkv.node.requests.upkeep import NO_HOUSEKEEPING, Upkeep
 from raftkv.node.settings import NodeSettings
 from raftkv.node.space.quota import Quota, Shortage, bare_release
-from raftkv.node.space.verdict import UNLIMITED_ROOM, UNSPECIFIED
+from raftkv.node.space.verdict import UNLIMITED_HEADROOM, UNSPECIFIED
 from raftkv.node.tuning import REQUEST_SECONDS, RETRY_SECONDS, SLOW_TICK_SECONDS
 from raftkv.node.waits import Wait
 from raftkv.raft import NodeId, ProposalDropped, RawNode, Role
@@ -107,7 +107,7 @@ class Writes:
         self.pending = PendingWrites()
         self.throttle = Throttle(self.pending)
         self.quota = Quota(settings)
-        self.upkeep = Upkeep(settings, self.quota.retention, self.quota.has_room_for)
+        self.upkeep = Upkeep(settings, self.quota.retention, self.quota.has_headroom_for)
         self.user_tracker = UserTracker(_GRACE_ELECTIONS * settings.election_ticks)
         #: Why the last `offer` has left writes held.
         self.held_for: Wait | None = None
@@ -336,9 +336,9 @@ class Writes:
             self.upkeep.is_check_due = False
         if housekeeping is NO_HOUSEKEEPING and not batch:
             return True
-        batch, room_bytes = self._admit(store, batch) if batch else ([], 0)
+        batch, headroom_bytes = self._admit(store, batch) if batch else ([], 0)
         commands = [write.command for write in batch]
-        size_bytes = sum(map(len, commands)) + room_bytes
+        size_bytes = sum(map(len, commands)) + headroom_bytes
         commands[:0] = housekeeping.commands
         if not commands:
             return True
@@ -359,7 +359,7 @@ class Writes:
         return True
 
     def _admit(self, store: Store, batch: list[PendingWrite]) -> tuple[list[PendingWrite], int]:
-        """Return the writes of a batch that the quota admits, and the room that they claim.
+        """Return the writes of a batch that the quota admits, and the headroom that they claim.
 
         Park or reject the others.
         """
@@ -376,8 +376,8 @@ class Writes:
             if code is FailureCode.IDEMPOTENCY_FULL and (release := bare_release(write.command)):
                 write.command, code = release, None
             claim: int | Shortage = 0
-            if code is None and quota.room_bytes != UNLIMITED_ROOM:
-                claim = quota.claim_room(store, proposed_bytes, write.command)
+            if code is None and quota.headroom_bytes != UNLIMITED_HEADROOM:
+                claim = quota.claim_headroom(store, proposed_bytes, write.command)
             if isinstance(claim, Shortage):
                 refusal = Failure(FailureCode.QUOTA, claim.reason)
                 self._decline(write, refusal, may_wait=claim.may_wait)

@@ -15,7 +15,7 @@ from raftkv.kv.store import Store
 
 #: This many keys are inspected for one command, which takes about a millisecond.
 SCANNED_KEYS: Final = 4000
-# Twice the usual growth, so that some room always remains for the compaction.
+# Twice the usual growth, so that some headroom always remains for the compaction.
 _BYTES_PER_KEY: Final = 256
 _BYTES_PER_KEY_BYTE: Final = 6
 
@@ -25,9 +25,9 @@ class Cost(NamedTuple):
     size_bytes: int = 0
     is_counted: bool = True  # if not, there were too many keys, and it may delete the whole store
 
-    def keys_within(self, room_bytes: int) -> int:
+    def keys_within(self, headroom_bytes: int) -> int:
         """Return how many such keys one command may delete."""
-        return min(SCANNED_KEYS, room_bytes * self.key_count // max(1, self.size_bytes))
+        return min(SCANNED_KEYS, headroom_bytes * self.key_count // max(1, self.size_bytes))
 
 
 def cost_of(store: Store, command: object) -> Cost:

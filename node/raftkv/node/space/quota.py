@@ -3,7 +3,7 @@
 To keep replicas identical, the store enforces only limits carried in the entries. The verdict on
 space (`raftkv.node.space.verdict`) is therefore enforced here, before proposing. Its limit applies
 to the store's replicated byte count plus the unapplied proposals. It does not apply to renewals,
-releases and the commands that free space, but those must fit the room that is left on full volumes.
+releases and the commands that free space, but those must fit the headroom of full volumes.
 Commands are not decoded while there is space.
 
 Idempotency records have a limit of their own. Clients that choose their keys can reach it, so the
@@ -22,10 +22,10 @@ from raftkv.node.space.deletes import cost_of
 from raftkv.node.space.retention import Retention
 from raftkv.node.space.verdict import (
     DELETE_KEYS,
-    UNLIMITED_ROOM,
+    UNLIMITED_HEADROOM,
     Usage,
     capacity_of,
-    room_of,
+    headroom_of,
     verdict_of,
 )
 from raftkv.quantities import format_bytes
@@ -48,7 +48,7 @@ class Quota:
         self.quota_bytes = settings.quota_bytes
         self.retention = Retention(settings)
         #: By how much deletes may grow the store, on the leader and on a majority.
-        self.room_bytes = UNLIMITED_ROOM
+        self.headroom_bytes = UNLIMITED_HEADROOM
         #: Whether this node's volume has space for any entry at all.
         self.can_log = True
         self._once_count_max = settings.once_count_max
@@ -71,14 +71,14 @@ class Quota:
         self._voters, self._now = (conf, leader, volumes), now
         self._decide(store)
         if self.verdict.limit_bytes:
-            self.room_bytes, self.retention.is_room_needed = UNLIMITED_ROOM, False
+            self.headroom_bytes, self.retention.is_headroom_needed = UNLIMITED_HEADROOM, False
         else:
-            self.room_bytes = room_of(Quorum.of(conf), leader, volumes)
+            self.headroom_bytes = headroom_of(Quorum.of(conf), leader, volumes)
 
     def follow(self, store: Store, announced: Verdict | None) -> None:
         """Adopt the leader's verdict. It announces none while it accepts all writes."""
         self._voters, self._open_at = (ConfState(), 0, {}), None
-        self.room_bytes = UNLIMITED_ROOM
+        self.headroom_bytes = UNLIMITED_HEADROOM
         usage = Usage(self.quota_bytes, 0, has_alarm=bool(store.alarms))
         is_outdated = announced and announced.code == ProblemCode.NO_SPACE_ALARM
         self.verdict = (
@@ -123,41 +123,43 @@ class Quota:
             self._decide(store)
         return FailureCode.QUOTA
 
-    def claim_room(self, store: Store, proposed_bytes: int, data: bytes) -> int | Shortage:
-        """Return the room that a command takes on full volumes, or why it does not fit.
+    def claim_headroom(self, store: Store, proposed_bytes: int, data: bytes) -> int | Shortage:
+        """Return the headroom that a command takes on full volumes, or why it does not fit.
 
-        Call this for the commands that `refuse` has admitted, unless the room is unlimited.
+        Call this for the commands that `refuse` has admitted, unless the headroom is unlimited.
         """
         # A leader that is the only full member is about to hand over.
         may_wait = self.verdict.level is Level.WAITING
         without_advice = self.verdict.reason.removesuffix(DELETE_KEYS)
         if commands.is_renewal(data):
             return 0 if self.can_log else Shortage(without_advice, may_wait)
-        room_bytes = self.room_bytes - proposed_bytes
+        headroom_bytes = self.headroom_bytes - proposed_bytes
         cost = cost_of(store, commands.decode_command(data))
-        if cost.size_bytes <= room_bytes:
+        if cost.size_bytes <= headroom_bytes:
             if cost.key_count and self.retention.limit_bytes:  # otherwise it would free too little
-                self.retention.is_room_needed = True
+                self.retention.is_headroom_needed = True
             return cost.size_bytes
-        if cost.is_counted and self.room_bytes >= 0 and store.has_old_values:
+        if cost.is_counted and self.headroom_bytes >= 0 and store.has_old_values:
             # The pages of the history can take the records of this delete.
-            self.retention.is_room_needed = True
+            self.retention.is_headroom_needed = True
             may_wait = may_wait or self.retention.may_free(store, 1)
-        key_count = cost.keys_within(self.room_bytes // 2)  # so that the advice holds for a while
+        key_count = cost.keys_within(
+            self.headroom_bytes // 2
+        )  # so that the advice holds for a while
         if key_count < 1:
             return Shortage(without_advice, may_wait)
         reason = (
             f"a delete takes space before it frees any: this one may need "
             f"{format_bytes(cost.size_bytes)}, and the volumes have "
-            f"{format_bytes(max(0, room_bytes))} for that: delete at most {key_count} keys at a "
-            "time, enlarge the volumes, or remove other files from them"
+            f"{format_bytes(max(0, headroom_bytes))} for that: delete at most {key_count} keys at "
+            "a time, enlarge the volumes, or remove other files from them"
         )
         return Shortage(reason, may_wait)
 
-    def has_room_for(self, store: Store, command: object) -> bool:
+    def has_headroom_for(self, store: Store, command: object) -> bool:
         """Return whether one of the leader's own commands can be applied."""
-        is_limited = self.room_bytes != UNLIMITED_ROOM
-        return not is_limited or cost_of(store, command).size_bytes <= max(0, self.room_bytes)
+        is_limited = self.headroom_bytes != UNLIMITED_HEADROOM
+        return not is_limited or cost_of(store, command).size_bytes <= max(0, self.headroom_bytes)
 
     def may_fit_later(self, store: Store, size_bytes: int) -> bool:
         """Return whether a refused write may fit soon, without any client freeing space."""

@@ -37,7 +37,7 @@ class Retention:
         self.limit_bytes = settings.quota_bytes
         self.write_bytes = 0
         #: Whether keys are being deleted to free full volumes, which only a compaction achieves.
-        self.is_room_needed = False
+        self.is_headroom_needed = False
         self._quota_bytes = settings.quota_bytes
         self._keep_ms = settings.history_keep_ms
         self._budget_bytes = settings.history_budget_bytes
@@ -130,7 +130,7 @@ class Retention:
         if 0 < self._early_revision <= compacted:
             self.early_compaction_count += self._early_revision > expired
             self._early_revision = 0
-        is_needed = self.is_room_needed or (self.limit_bytes and self._is_nearly_full(store))
+        is_needed = self.is_headroom_needed or (self.limit_bytes and self._is_nearly_full(store))
         if not (store.is_swept and is_needed):
             self._old_values = OldValues()
             return None
@@ -148,7 +148,7 @@ class Retention:
 
     def _is_history_in_the_way(self, store: Store) -> bool:
         """Return whether history takes more than the space that is left, or that is missing."""
-        if self.is_room_needed and store.has_old_values:
+        if self.is_headroom_needed and store.has_old_values:
             return True
         enough_bytes = max(1, abs(self.limit_bytes - store.logical_bytes - self.write_bytes))
         old = self._old_values

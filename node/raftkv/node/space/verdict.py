@@ -20,7 +20,7 @@ counts, so a minority never stops the others:
 Renewals and deletes are accepted at every level. They need a majority too, so if no majority has
 space, FULL members keep taking the entries that fit. But a delete needs space before it frees any,
 and an entry that is committed and cannot be applied would stop all reads. So each FULL member
-reports the room that it has left, and a delete must fit that of a majority (`room_of`).
+reports the headroom that it has left, and a delete must fit that of a majority (`headroom_of`).
 """
 
 from collections.abc import Mapping
@@ -45,7 +45,7 @@ class Usage(NamedTuple):
     waited_seconds: float = 0.0  # since the level was last OPEN
 
 
-UNLIMITED_ROOM: Final = 1 << 62
+UNLIMITED_HEADROOM: Final = 1 << 62
 DELETE_KEYS: Final = ", or delete keys"
 _ALARM: Final = "the NOSPACE alarm is raised: clear it with `etcdctl alarm disarm`"
 #: For a refusal by a leader that gives no reason, as in earlier releases.
@@ -89,8 +89,8 @@ def verdict_of(
         return Verdict(level, limit_bytes, ProblemCode.QUOTA_EXCEEDED, reason)
     names = {member.id: member.name for member in conf.members}
     reason = describe_shortage({names[member]: volumes[member] for member in members})
-    has_room = room_of(Quorum.of(conf), leader, volumes) > 0
-    if has_room and any(volumes[member].capacity_bytes != 0 for member in members):
+    has_headroom = headroom_of(Quorum.of(conf), leader, volumes) > 0
+    if has_headroom and any(volumes[member].capacity_bytes != 0 for member in members):
         reason += DELETE_KEYS
     return Verdict(level, limit_bytes, ProblemCode.DISK_FULL, reason, members, is_freeing_space)
 
@@ -110,16 +110,16 @@ def describe_shortage(volumes: Mapping[str, Volume]) -> str:
     )
 
 
-def room_of(quorum: Quorum, leader: NodeId, volumes: Mapping[NodeId, Volume]) -> int:
+def headroom_of(quorum: Quorum, leader: NodeId, volumes: Mapping[NodeId, Volume]) -> int:
     """Return by how much the store may grow on the leader and on a majority that responds."""
-    rooms = {
-        member: UNLIMITED_ROOM if volume.room_bytes is None else volume.room_bytes
+    headrooms = {
+        member: UNLIMITED_HEADROOM if volume.headroom_bytes is None else volume.headroom_bytes
         for member, volume in volumes.items()
     }
-    if not quorum.is_reached(lambda voter: voter in rooms):
-        return rooms.get(leader, UNLIMITED_ROOM)  # space is not what the cluster lacks
-    of_majority = quorum.agreed_value(lambda voter: rooms.get(voter, -1))
-    return min(of_majority, rooms.get(leader, UNLIMITED_ROOM))
+    if not quorum.is_reached(lambda voter: voter in headrooms):
+        return headrooms.get(leader, UNLIMITED_HEADROOM)  # a voter is missing, not space
+    of_majority = quorum.agreed_value(lambda voter: headrooms.get(voter, -1))
+    return min(of_majority, headrooms.get(leader, UNLIMITED_HEADROOM))
 
 
 def _limit(

@@ -1,14 +1,14 @@
 """Why a request waits before it reaches the node: expensive work takes turns within one budget.
 
-A node that starts every request at once runs out of memory, and finishes none of them in time. So
+A node that starts all requests together runs out of memory, and finishes none of them in time. So
 the two kinds of expensive work each get a `Lane` with half of the budget:
 
     lane    what takes a turn                     at a time  what is held in memory
     reads   a range or count of several pages     two        responses that have not been sent
     writes  a request of more than `SMALL_BYTES`  6 MiB      the first part of each waiting request
 
-Everything else starts at once, including renewals. The lanes are separate, so writes that wait for
-a quorum hold up no reads. Once a request has its turn, `raftkv.node.waits` says why it may wait.
+Everything else starts immediately, including renewals. The lanes are separate, so writes that wait
+for a quorum hold up no reads. Once a request has its turn, `raftkv.node.waits` says why it waits.
 
 A request holds a `Share` of its lane, which passes through these states:
 
@@ -286,7 +286,7 @@ class Lane:
             queues[connection] = queues.pop(connection)
             self._dequeue(share)
             self._start(share)
-            _tell(share, None)
+            _notify(share, None)
 
     # ---- the queue --------------------------------------------------------------------------
 
@@ -335,7 +335,7 @@ class Lane:
 
     def _refuse(self, share: Share, why: str) -> None:
         self._dequeue(share)
-        _tell(share, self.refusal(why))
+        _notify(share, self.refusal(why))
 
     def _dequeue(self, share: Share) -> None:
         host, connection = share.client
@@ -384,7 +384,7 @@ class Lane:
         self._timer = loop.call_later(_CHECK_SECONDS, self._check) if self._queues else None
 
 
-def _tell(share: Share, problem: ApiProblem | None) -> None:
+def _notify(share: Share, problem: ApiProblem | None) -> None:
     def unless_closed() -> None:
         if share.decided is not None:
             share.decided(problem)

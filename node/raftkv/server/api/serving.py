@@ -21,11 +21,11 @@ all read its result. They must react differently, and only in the way that this 
 If a node has several obstacles, the strictest entry of each column applies. These are the reasons
 for the differences:
 
-- A node stays ready during an election, or a Service would lose all its endpoints at once. etcd's
-  `/health` and gRPC's health check fail at once, as they do in etcd.
+- A node stays ready during an election, or a Service would lose all its endpoints. etcd's
+  `/health` and gRPC's health check fail immediately, as they do in etcd.
 - `healthy` is false only if someone must act, and the status then has a problem that says what.
 - Watches end when their node may be far behind without their noticing. They resume on another.
-- etcd's clients never look at a probe, and use every address that accepts a gRPC connection. A
+- etcd's clients never read a probe, and use every address that accepts a gRPC connection. A
   *held* connection gets no HTTP/2 handshake, so its client uses other members, or continues as soon
   as this one is ready. Clients that are *sent away* also lose their open connections.
 - A draining node serves until its listeners close, because a load balancer may still route to it.

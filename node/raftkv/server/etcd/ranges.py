@@ -53,7 +53,7 @@ class _Measured:
 
 
 class _Items:
-    """The encoded items of a range that goes on after its first page, which has pinned it."""
+    """The encoded items of a range that continues after its first page, which has pinned it."""
 
     def __init__(self, service: Service, scan: Range, number: int, share: Share) -> None:
         self.size = 0
