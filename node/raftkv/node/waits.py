@@ -1,9 +1,18 @@
-"""Why writes wait. A write passes two gates, and each returns one of these reasons, or None.
+"""Why a request waits inside the node, and the metric that shows it.
 
-The first is before the log (`raftkv.node.requests.writes`), and the second before the store
-(`raftkv.node.applying`). The node adds up the time by gate and reason, for its metrics.
+    a write waits                        in module             `raftkv_...`
+    at the gate before the log           `requests.writes`     write_wait_seconds_total, "propose"
+    for the leader's disk                `replica.disk_tasks`  wal_queue_seconds, wal_fsync_seconds
+    for a majority to store it           `raftkv.raft`         commit_seconds, peer_rtt_seconds
+    at the gate before the store         `applying`            write_wait_seconds_total, "apply"
 
-Before a large request reaches the node, it may also wait for a turn: `raftkv.server.api.admission`.
+Each gate returns a `Wait`, or None. The node adds up the time, with that as the label `reason`.
+
+A linearizable read waits for one round trip to a majority, and then until the store has all that
+was committed (`requests.reads`). So whatever stops the second gate delays reads too. A request for
+a lock also waits for its holder (`requests.lock_waits`).
+
+Before a large request reaches the node, it may wait for a turn: `raftkv.server.api.admission`.
 """
 
 from enum import StrEnum
@@ -12,9 +21,9 @@ from enum import StrEnum
 class Wait(StrEnum):
     # Before the log:
     LEADER = "leader"  # none is known or reachable, or leadership is being transferred
-    REPLICATION = "replication"  # earlier writes use all that the links and disks deliver
+    REPLICATION = "replication"  # backpressure: earlier writes fill the links and the disks
     USERS = "users"  # a change of the users must be applied first
-    UPGRADE = "upgrade"  # the write has a long key, and the upgrade is not finalized
+    UPGRADE = "upgrade"  # its key is too long for the last release, which may still return
     # At either gate:
     SPACE = "space"  # a compaction, a snapshot or a rewrite is freeing space
     WATCHERS = "watchers"  # they are behind, or must read history before it is removed

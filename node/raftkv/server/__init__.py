@@ -10,7 +10,7 @@ sockets, clocks and disks, and carries the effects out. Three files answer most 
 FROM A SOCKET TO THE NODE
 
 A node has a client port, and may have an admin port and a metrics port. `process.lifecycle` gives
-each one a `listener.ApiServer`. They differ only in the routes that they offer.
+each one a `listener.ApiServer`. They offer different routes, and the metrics port has only aiohttp.
 
 1. `net.listening` accepts a connection if the limit allows it, and completes the TLS handshake.
 2. `listener` chooses the protocol from the first bytes, and each protocol has a table of handlers:
@@ -21,8 +21,9 @@ each one a `listener.ApiServer`. They differ only in the routes that they offer.
        a request to /v3             aiohttp          `etcd.methods`     `etcd.leases`
        the preface of HTTP/2        `grpc`           `etcd.methods`     `etcd.keys`
 
-   A connection starts in `http.fast`, and never returns once it has left. On the way to a
-   handler, `auth` identifies the caller, and a large write waits for its turn (`api.admission`).
+   A connection starts in `http.fast`, which passes it on for good at the first request or header
+   that it does not know. The probes are routes too (`http.probes`). On the way to a handler, `auth`
+   identifies the caller, and a large write waits for its turn (`api.admission`).
 3. The handler only translates. It calls `api.service.Service`, of which a node has one for all its
    ports and protocols. Permissions, turns for lists, watches and error codes are decided there.
 4. `Service` passes a request to `driver.driver.Driver`. Once per iteration of the event loop, the
@@ -56,7 +57,7 @@ Each imports only those below it, which `make lint` checks.
 WHAT THE SERVER DELIBERATELY DOES NOT DO
 
 - It does not use a second core for requests. Threads only wait for the disk or do bulk work.
-- It does not queue a request for as long as it takes. One that cannot finish in time is refused
-  before it starts, so that its client knows the outcome.
+- It does not queue a request up to its deadline. One that cannot finish in time is refused before
+  it starts, so that its client knows the outcome.
 - It does not give clients quotas or priorities. They take turns by host and by connection.
 """

@@ -5,7 +5,7 @@
                                +--> anything else: aiohttp --+--> /v3/...: etcd's JSON gateway
                                                              +--> the HTTP API's routes
 
-The modules of etcd's API take several megabytes, so they are imported when first used.
+The handlers of etcd's API take several megabytes, so they are imported when first used.
 """
 
 import asyncio
@@ -59,7 +59,7 @@ class ApiServer(HttpServer):
             self._grpc_server().take_over(transport, data, is_held=is_held)
 
     def _on_availability(self, availability: EtcdClients) -> None:
-        if self._grpc is None:  # the gateway needs it too
+        if self._grpc is None:  # then there is no gateway either
             return
         if availability is EtcdClients.SERVED:
             self._grpc.release()

@@ -67,7 +67,7 @@ class Health:
         return self.problem is not None and self.problem is not _STALLED
 
     def slow_tick(self, raft: RawNode, now: float, lack_of_space: str) -> None:
-        """Renew the verdict. ``lack_of_space`` describes the volume if it alone is full."""
+        """Renew the verdict. ``lack_of_space`` is set if it is full while a majority is not."""
         self._measure_lag(raft, now)
         self._measure_stall(raft, now)
         self._full_seconds = self._full_seconds + SLOW_TICK_SECONDS if lack_of_space else 0.0

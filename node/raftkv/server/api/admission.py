@@ -8,7 +8,10 @@ the two kinds of expensive work each get a `Lane` with half of the budget:
     writes  a request of more than `SMALL_BYTES`  6 MiB      the first part of each waiting request
 
 Everything else starts immediately, including renewals. The lanes are separate, so writes that wait
-for a quorum hold up no reads. Once a request has its turn, `raftkv.node.waits` says why it waits.
+for a quorum hold up no reads. While reads are waiting, writes get only 1 MiB at a time.
+
+The metrics `raftkv_admission_*` show the queue and the refusals of each lane. For a request that
+has its turn, or needs none, `raftkv.node.waits` says why it waits.
 
 A request holds a `Share` of its lane, which passes through these states:
 
@@ -18,11 +21,11 @@ A request holds a `Share` of its lane, which passes through these states:
 - **Clients take turns.** The next turn goes to the next host, and there to the next connection.
 - **What was started is finished.** The next page of a list comes before the first page of another,
   unless no new list has started for a second.
-- **Waiting costs little.** A read has no result yet, and a write is not read from its socket.
+- **Waiting costs little.** A read has no result yet, and most of a write stays in its socket.
 - **Late work is dropped.** A request is refused once its remaining time is less than recent ones
   have needed. Otherwise each would start just before its deadline, and none would finish.
 - **No client keeps its turn by being slow.** A read gives it back before it sends its response, and
-  the turn of a stream or an upload *lapses*. Both continue at the client's pace.
+  the turn of a stream or an upload *lapses*, if there is memory for it to continue without one.
 - **Memory is optional for reads.** A range that cannot `Share.keep` a page reads it again when it
   is sent, or ends its response early with a cursor. So it can also give that memory back.
 """
@@ -47,7 +50,7 @@ _READ_TURN_BYTES: Final = 1 << 20
 _READ_TURNS: Final = 2
 # Enough to fill the entries that are on their way to the followers.
 _WRITE_TURNS_BYTES: Final = 6 << 20
-# A read advances by one page per iteration of the event loop, and each write makes those longer.
+# A read advances by one page per iteration of the event loop, and writes lengthen the iterations.
 _YIELDING_BYTES: Final = 1 << 20
 # A connection with this many unsent responses gets no turn until its client has read one.
 _OPEN_READS_MAX: Final = 4
@@ -62,11 +65,11 @@ _DROPS_PER_CHECK: Final = 50  # each costs a response, and the event loop must n
 _DURATIONS_NEEDED: Final = 3
 _NEEDED_SECONDS_MIN: Final = 0.5
 _NEEDED_SHARE_MAX: Final = 0.75
-# For this long after one was dropped, that quarter is all: waiting longer would serve no more.
+# For this long after a drop, none waits beyond that quarter: a longer queue would serve no more.
 _OVERLOAD_SECONDS: Final = 1.0
 #: A turn lapses after a client has taken this long to send its request.
 UPLOAD_SECONDS: Final = 0.5
-#: And after this long in the node, where a write may be waiting for a lock.
+#: And after this long in the node, where a request for a lock may wait for its holder.
 WRITE_SECONDS: Final = 2 * REQUEST_SECONDS
 # A response that has been unsent for this long gives its memory to any share that needs some.
 _SENDING_SECONDS: Final = 1.0

@@ -18,12 +18,17 @@ all read its result. They must react differently, and only in the way that this 
     draining          503      true     true           continue  served
     warming           503      true     true           continue  held
 
+A node is *catching up* until its store has all that was committed before it started, and *starting*
+while it also does not know its users. It is *warming* until it has read its store into memory, and
+*draining* from SIGTERM on. `/readyz` prints the names of the checks that fail (`CHECKS`).
+
 If a node has several obstacles, the strictest entry of each column applies. These are the reasons
 for the differences:
 
 - A node stays ready during an election, or a Service would lose all its endpoints. etcd's
   `/health` and gRPC's health check fail immediately, as they do in etcd.
-- `healthy` is false only if someone must act, and the status then has a problem that says what.
+- The status's `healthy` is false only if someone must act, and a problem then says how. So it stays
+  true for a removed member, which also has no leader.
 - Watches end when their node may be far behind without their noticing. They resume on another.
 - etcd's clients never read a probe, and use every address that accepts a gRPC connection. A
   *held* connection gets no HTTP/2 handshake, so its client uses other members, or continues as soon
@@ -32,7 +37,8 @@ for the differences:
   So does a node without a leader: like a member of etcd, it still has local reads to offer.
 
 Whether a member is failing is decided by `raftkv.node.cluster.health`. A lost quorum is not one of
-the problems there, because a failing member is slow to start an election.
+the problems there: a failing member delays its own candidacy, so all would be late to elect a
+leader when the quorum returns.
 """
 
 from collections.abc import Iterator
@@ -56,6 +62,7 @@ _WARM: Final = "store is warm"
 CHECKS: Final = (
     _INITIALISED, _A_MEMBER, _CAUGHT_UP, _KNEW_A_LEADER, _PROGRESS, _NOT_DRAINING, _WARM,
 )  # fmt: skip
+#: What etcd's `?exclude=linearizable_read` leaves out.
 QUORUM_CHECKS: Final = (_CAUGHT_UP, _KNEW_A_LEADER, _PROGRESS)
 
 
@@ -64,7 +71,7 @@ class EtcdClients(IntEnum):
 
     SERVED = 0
     SENT_AWAY = 1
-    HELD = 2
+    HELD = 2  # only at startup, so there are no connections to send away
     REFUSED = 3
 
 
@@ -131,7 +138,7 @@ def _of_membership(facts: Facts) -> Iterator[Obstacle]:
         yield Obstacle("removed", _A_MEMBER, ends_watches=True, etcd_clients=EtcdClients.REFUSED)
     if status.cluster_id is None or status.state is State.FAILED:
         yield _unavailable("no cluster", _INITIALISED)._replace(etcd_clients=EtcdClients.HELD)
-    # Before it has caught up, a node knows its users only once it has stopped waiting for a leader.
+    # A node that finds no leader falls back to the users in its own store after a while.
     if not status.caught_up and not facts.knows_users:
         yield Obstacle("starting", _CAUGHT_UP, etcd_clients=EtcdClients.HELD)
     elif not status.caught_up:

@@ -1,6 +1,6 @@
 """The table of etcd's methods. The gRPC server, the JSON gateway and the audit log all read it.
 
-To add a method, add its messages to `rpc.proto`, a handler to its service, and a row to `RPCS`.
+To add a method, add its messages to `rpc.proto`, a handler to its class, and a row to `_SERVICES`.
 """
 
 from collections.abc import Callable, Iterator
