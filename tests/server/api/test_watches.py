@@ -168,7 +168,7 @@ async def run(seed: int) -> int:
             followed.append((sink, subscription))
             await serving
 
-    async with asyncio.TaskGroup() as group:
+    async with asyncio.timeout(20), asyncio.TaskGroup() as group:
         for _ in range(60):
             if rng.random() < 0.2:
                 group.create_task(follow())
@@ -178,11 +178,10 @@ async def run(seed: int) -> int:
                 await asyncio.sleep(0)
         # Every stream is complete once it has the final progress event.
         done = ENCODER.progress(driver.revision)
-        async with asyncio.timeout(20):
-            while not all(sink.sent.endswith(done) for sink, _ in followed):  # noqa: ASYNC110
-                await asyncio.sleep(0.001)
-            while service.watches.count != len(followed):  # noqa: ASYNC110
-                await asyncio.sleep(0.001)
+        while not all(sink.sent.endswith(done) for sink, _ in followed):  # noqa: ASYNC110
+            await asyncio.sleep(0.001)
+        while service.watches.count != len(followed):  # noqa: ASYNC110
+            await asyncio.sleep(0.001)
         service.watches.close()
     for sink, subscription in followed:
         check(sink.sent, subscription, driver)

@@ -133,7 +133,7 @@ class WatchHub(Hub):
         driver, was_draining = self.driver, self._was_draining
         self._was_draining = driver.draining_since is not None
         has_started_to_drain = self._was_draining and not was_draining
-        return has_started_to_drain or self._serving().ends_watches
+        return self._is_closing or has_started_to_drain or self._serving().ends_watches
 
 
 # ---- long polls -----------------------------------------------------------------------------
