@@ -18,7 +18,8 @@ class Requests:
     def __init__(self, monkeypatch):
         self.now = 0.0
         monkeypatch.setattr(admission, "monotonic", lambda: self.now)
-        self.admission = Admission(48 * MIB)
+        self.are_writes_blocked = False
+        self.admission = Admission(48 * MIB, lambda: self.are_writes_blocked)
         self.lane = self.admission.reads
         self.shares, self.started, self.refused = {}, [], []
 
@@ -185,6 +186,18 @@ async def test_the_turn_of_a_slow_upload_lapses(requests):
     assert requests.started == ["a1"]
     await requests.pass_time(0.2)
     assert (requests.started, writes.held_bytes) == (["a1", "b1"], 6 * MIB)
+
+
+async def test_blocked_writes_give_their_turns_back_while_there_is_memory(requests):
+    writes = requests.admission.writes
+    requests.ask(*(f"a{number}" for number in range(30)), lane=writes)
+    await requests.pass_time(0.1)
+    assert len(requests.started) == 6
+    requests.are_writes_blocked = True
+    for _ in range(5):
+        await requests.pass_time(0.1)
+    assert (len(requests.started), requests.refused) == (6 + 17, [])
+    assert writes.held_bytes <= writes.memory_bytes
 
 
 async def test_a_request_that_leaves_the_queue_is_told_nothing(requests):

@@ -390,6 +390,9 @@ class FakeDriver:
         self.change(state=State.DRAINING if draining else State.RUNNING)
         return self.failure or Drained(draining)
 
+    def are_writes_blocked(self):
+        return False
+
     @property
     def leaderless_seconds(self):
         return self.state.seconds_since_leader or 0.0

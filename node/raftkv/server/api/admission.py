@@ -26,6 +26,8 @@ A request holds a `Share` of its lane, which passes through these states:
   have needed. Otherwise each would start just before its deadline, and none would finish.
 - **No client keeps its turn by being slow.** A read gives it back before it sends its response, and
   the turn of a stream or an upload *lapses*, if there is memory for it to continue without one.
+- **Turns also lapse while writes wait for a leader or for space.** The next ones then reach the
+  node too, and their clients learn that reason instead of being told that the node is busy.
 - **Memory is optional for reads.** A range that cannot `Share.keep` a page reads it again when it
   is sent, or ends its response early with a cursor. So it can also give that memory back.
 """
@@ -88,11 +90,11 @@ Decided = Callable[[ApiProblem | None], None]
 
 
 class Admission:
-    def __init__(self, budget_bytes: int) -> None:
+    def __init__(self, budget_bytes: int, are_writes_blocked: Callable[[], bool]) -> None:
         half = budget_bytes // 2
         self.reads = Lane("large reads", half, _READ_TURNS * _READ_TURN_BYTES, _OPEN_READS_MAX)
         self.writes = Lane("large writes", half, _WRITE_TURNS_BYTES)
-        self.writes.yields_to = self.reads
+        self.writes.yields_to, self.writes.is_blocked = self.reads, are_writes_blocked
         #: Set whenever a request gets a turn.
         self.has_worked = self.reads.has_worked = self.writes.has_worked
 
@@ -199,6 +201,8 @@ class Lane:
         self.held_bytes = 0
         #: A lane that gets more of the CPU while it has a queue.
         self.yields_to: Lane | None = None
+        #: Whether the requests that have a turn cannot use it.
+        self.is_blocked: Callable[[], bool] = lambda: False
         self.has_worked = asyncio.Event()
         self.overdrawn: Share | None = None
         #: The responses that are being sent: since when, and how to free their memory.
@@ -379,7 +383,8 @@ class Lane:
         late = (each for each in self._waiting() if self._is_late(each, usual_seconds))
         for share in list(islice(late, _DROPS_PER_CHECK)):
             self._drop(share)
-        for share in [each for each in self._running if each.lapses_at <= now]:
+        is_blocked = self.is_blocked()
+        for share in [each for each in self._running if is_blocked or each.lapses_at <= now]:
             if share.keep(share.turn_bytes):
                 self.end_turn(share)
         self._advance()

@@ -137,7 +137,7 @@ class Service:
         self.driver = driver
         self.settings = settings
         self.metrics = metrics
-        self.admission = Admission(settings.admission_bytes)
+        self.admission = Admission(settings.admission_bytes, driver.view.are_writes_blocked)
         metrics.health.lanes = {"reads": self.admission.reads, "writes": self.admission.writes}
         self.counts = Counts(driver, self.next_page)
         self.started_at = time.monotonic()

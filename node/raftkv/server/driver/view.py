@@ -18,6 +18,7 @@ from raftkv.node.status import (
     status_of,
     vitals_of,
 )
+from raftkv.node.waits import Wait
 from raftkv.storage.identity import Identity
 
 
@@ -64,6 +65,10 @@ class NodeView:
     def knows_users(self) -> bool:
         """Return whether `users` is up to date, as far as local state can show."""
         return self.users is not None and self._node.knows_users()
+
+    def are_writes_blocked(self) -> bool:
+        """Return whether writes wait for something that a lower load would not bring about."""
+        return self._node.writes.waits_for in (Wait.LEADER, Wait.SPACE, Wait.UPGRADE)
 
     @property
     def is_caught_up(self) -> bool:
