@@ -13,7 +13,7 @@ from raftkv.node.requests.log_time import LogClock
 from raftkv.node.snapshots.lifecycle import Snapshots
 from raftkv.node.space.retention import Retention
 from raftkv.raft import RawNode
-from raftkv.server.http import probes
+from raftkv.server.api import serving
 from tests.simulation.impairments import IMPAIRMENTS, ROLES, TTL_SECONDS, check_impairment
 from tests.simulation.mutants import assert_broken
 
@@ -48,7 +48,7 @@ def history_has_no_retention():
 
 
 def ready_without_a_leader():
-    return patch.object(probes, "LEADER_SEEN_SECONDS_MAX", inf)
+    return patch.object(serving, "LEADERLESS_SECONDS_MAX", inf)
 
 
 def leader_reports(*, is_healthy):
