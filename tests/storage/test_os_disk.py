@@ -50,6 +50,7 @@ from tests.simulation.disk import SimDisk
 from tests.storage.support import (
     Blob,
     BlobReader,
+    found_on,
     make_entries,
     make_snapshot,
     open_on,
@@ -462,3 +463,13 @@ def test_finished_segments_and_snapshots_leave_the_page_cache(tmp_path, monkeypa
     monkeypatch.setattr(os, "posix_fadvise", advise)
     lives(OsDisk(str(tmp_path)))
     assert evicted == {"wal", "snapshots"}
+
+
+@pytest.mark.skipif(not hasattr(os, "posix_fadvise"), reason="needs Linux")
+def test_the_open_segment_leaves_the_page_cache_in_steps(tmp_path, monkeypatch) -> None:
+    disk, evicted = OsDisk(str(tmp_path)), []
+    wal = found_on(disk, segment_bytes=16 << 20).wal
+    monkeypatch.setattr(os, "posix_fadvise", lambda _, *arguments: evicted.append(arguments))
+    for entry in make_entries(1, 10, size=1_000_000):
+        run_task(disk, wal.append(HardState(1, None, 0), [entry]))
+    assert evicted == [(0, size, os.POSIX_FADV_DONTNEED) for size in (4 << 20, 8 << 20)]

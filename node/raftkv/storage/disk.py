@@ -127,6 +127,8 @@ class Fdatasync(msgspec.Struct, frozen=True):
     """Make all earlier writes to a file durable."""
 
     handle: Handle
+    # How much of the start of the file to drop from the page cache afterward (see `Close.evicts`).
+    evicted_bytes: int = 0
 
 
 class Rename(msgspec.Struct, frozen=True):

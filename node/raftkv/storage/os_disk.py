@@ -249,8 +249,10 @@ class OsDisk:
         match op:
             case Pwrite(handle, offset, chunks):
                 _write_all(handle, offset, chunks)
-            case Fdatasync(handle):
+            case Fdatasync(handle, evicted_bytes):
                 sync_data(handle)
+                if sys.platform == "linux" and evicted_bytes:
+                    os.posix_fadvise(handle, 0, evicted_bytes, os.POSIX_FADV_DONTNEED)
             case Pread(handle, offset, size):
                 with self._pacer.step():
                     return _read_all(handle, offset, size)

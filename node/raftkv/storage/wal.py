@@ -200,6 +200,9 @@ def find_header(data: bytes, offset: int) -> int:
 # segment in one go would stall a slow disk for half a second.
 ZERO_AHEAD_BYTES: Final = 256 << 10
 
+# Only a restart reads the log. In the page cache, a whole segment would displace the store.
+CACHED_BYTES_MAX: Final = 4 << 20
+
 # Entry data per frame, unless a single entry is larger. Writing or reading a frame takes twice its
 # size in memory, and a temporarily slow disk can let a large write accumulate.
 _FRAME_DATA_BYTES: Final = 4 << 20
@@ -436,7 +439,9 @@ class Wal:
             ahead_bytes = ZERO_AHEAD_BYTES if len(payload) < ZERO_AHEAD_BYTES // 4 else 0
             segment.zeroed_end = min(end + ahead_bytes, segment.size_bytes)
             frame.append(bytes(segment.zeroed_end - end))
-        yield (Pwrite(segment.handle, segment.end, frame), Fdatasync(segment.handle))
+        passed_bytes = end - end % CACHED_BYTES_MAX
+        sync = Fdatasync(segment.handle, passed_bytes if passed_bytes > segment.end else 0)
+        yield (Pwrite(segment.handle, segment.end, frame), sync)
         self._count(end - segment.end)
         segment.end = end
         tail.sequence += 1

@@ -141,6 +141,12 @@ async def test_kernel_syncs_log_writes(setting: Setting) -> None:
     assert len(setting.synced) == 1
 
 
+async def test_a_sync_that_also_evicts_goes_to_the_thread(setting: Setting) -> None:
+    setting.lane.submit(SubmitDisk(1, (log_write(1).ops[0], Fdatasync(HANDLE, 4096))))
+    await until("it is durable", lambda: setting.done)
+    assert [where for where, _ in setting.disk.seen] == ["thread", "thread"]
+
+
 async def test_nothing_is_written_while_the_fdatasync_runs(setting: Setting) -> None:
     for submission in (log_write(1), other(2), log_write(3), log_write(4)):
         setting.lane.submit(submission)

@@ -127,7 +127,7 @@ class WalLane:
 
     def _start_in_kernel(self, submission: SubmitDisk) -> bool:
         match submission.ops:
-            case (Pwrite(chunks=chunks) as write, Fdatasync() as sync):
+            case (Pwrite(chunks=chunks) as write, Fdatasync(evicted_bytes=0) as sync):
                 pass
             case _:
                 return False
