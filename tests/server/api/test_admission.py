@@ -89,6 +89,14 @@ async def test_fewer_writes_start_while_reads_wait(requests):
     assert requests.started == ["r1", "r2", "w1"]
 
 
+@pytest.mark.parametrize(("seconds", "started"), [(0.4, ["w1", "w2"]), (0.6, ["w1"])])
+async def test_fewer_writes_start_while_a_read_is_slow(requests, seconds, started):
+    requests.ask("r1")
+    await requests.pass_time(seconds)
+    requests.ask("w1", "w2", lane=requests.admission.writes)
+    assert requests.started == ["r1", *started]
+
+
 async def test_a_write_that_exceeds_all_turns_runs_alone(requests):
     requests.ask("w1", "w2", lane=requests.admission.writes, size=20 * MIB)
     assert requests.started == ["w1"]
@@ -136,6 +144,16 @@ async def test_a_list_that_has_started_comes_first_but_not_for_ever(requests):
     await requests.pass_time(1.1)
     await requests.finish_all()
     assert requests.started == ["a1", "a2", "c1", "c2", "b1", "c3"]
+
+
+async def test_a_list_that_has_started_also_comes_first_if_pages_are_slow(requests):
+    requests.ask("a1", "a2", "b1", "d1", "e1")
+    await requests.pass_time(2.0)
+    await requests.finish("a1", "a2")
+    requests.ask("c1", continues=True)
+    await requests.pass_time(2.0)
+    await requests.finish_all()
+    assert requests.started[4:] == ["c1", "e1"]
 
 
 async def test_the_client_with_the_longest_queue_pays_for_a_full_one(requests):

@@ -8,7 +8,7 @@ the two kinds of expensive work each get a `Lane` with half of the budget:
     writes  a request of more than `SMALL_BYTES`  6 MiB      the first part of each waiting request
 
 Everything else starts immediately, including renewals. The lanes are separate, so writes that wait
-for a quorum hold up no reads. While reads are waiting, writes get only 1 MiB at a time.
+for a quorum hold up no reads. While reads wait or are slow, writes get only 1 MiB at a time.
 
 The metrics `raftkv_admission_*` show the queue and the refusals of each lane. For a request that
 has its turn, or needs none, `raftkv.node.waits` says why it waits.
@@ -20,7 +20,7 @@ A request holds a `Share` of its lane, which passes through these states:
 
 - **Clients take turns.** The next turn goes to the next host, and there to the next connection.
 - **What was started is finished.** The next page of a list comes before the first page of another,
-  unless no new list has started for a second.
+  unless no new list has started for a while.
 - **Waiting costs little.** A read has no result yet, and most of a write stays in its socket.
 - **Late work is dropped.** A request is refused once its remaining time is less than recent ones
   have needed. Otherwise each would start just before its deadline, and none would finish.
@@ -54,6 +54,7 @@ _READ_TURNS: Final = 2
 _WRITE_TURNS_BYTES: Final = 6 << 20
 # A read advances by one page per iteration of the event loop, and writes lengthen the iterations.
 _YIELDING_BYTES: Final = 1 << 20
+_SLOW_SECONDS: Final = 0.5  # for one turn
 # A connection with this many unsent responses gets no turn until its client has read one.
 _OPEN_READS_MAX: Final = 4
 _WAITER_BYTES: Final = 4 << 10  # the memory of a waiting request besides its data
@@ -75,7 +76,7 @@ UPLOAD_SECONDS: Final = 0.5
 WRITE_SECONDS: Final = 2 * REQUEST_SECONDS
 # A response that has been unsent for this long gives its memory to any share that needs some.
 _SENDING_SECONDS: Final = 1.0
-# For this long, the later pages of lists may take all turns.
+# For this long, or for several usual durations, the later pages of lists may take all turns.
 _CONTINUING_SECONDS: Final = 1.0
 _CONTINUING: Final = "(continuing)"  # their queue, in place of a host
 
@@ -199,7 +200,7 @@ class Lane:
         self.memory_bytes = budget_bytes - turns_bytes  # for what is held outside of turns
         self.immodest_bytes = self.memory_bytes * 3 // 4
         self.held_bytes = 0
-        #: A lane that gets more of the CPU while it has a queue.
+        #: A lane that gets more of the CPU while it `is_behind`.
         self.yields_to: Lane | None = None
         #: Whether the requests that have a turn cannot use it.
         self.is_blocked: Callable[[], bool] = lambda: False
@@ -223,6 +224,13 @@ class Lane:
         self._timer: asyncio.TimerHandle | None = None
 
     # ---- turns ------------------------------------------------------------------------------
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether a request waits for its turn, or has had it for long."""
+        slow_since = monotonic() - _SLOW_SECONDS
+        starts = (each.started_at for each in self._running)
+        return self.waiting_count > 0 or any(at is not None and at < slow_since for at in starts)
 
     def try_start(self, share: Share, size_bytes: int) -> bool:
         share.turn_bytes = size_bytes
@@ -258,7 +266,7 @@ class Lane:
 
     def _fits(self, share: Share) -> bool:
         limit_bytes = self._turns_bytes
-        if self.yields_to is not None and self.yields_to.waiting_count:
+        if self.yields_to is not None and self.yields_to.is_behind:
             limit_bytes = _YIELDING_BYTES
         return not self._running or self._running_bytes + share.turn_bytes <= limit_bytes
 
@@ -275,8 +283,10 @@ class Lane:
 
     def _next(self) -> Share | None:
         hosts: Iterable[dict[object, deque[Share]]] = self._queues.values()
-        if _CONTINUING in self._queues and monotonic() - self._new_at < _CONTINUING_SECONDS:
-            hosts = chain([self._queues[_CONTINUING]], hosts)
+        if _CONTINUING in self._queues:
+            seconds = max(_CONTINUING_SECONDS, _DURATIONS_NEEDED * median_low(self._durations))
+            if monotonic() - self._new_at < seconds:
+                hosts = chain([self._queues[_CONTINUING]], hosts)
         firsts = (queue[0] for queues in hosts for queue in queues.values())
         return next(filter(self._is_eligible, firsts), None)
 
