@@ -32,6 +32,17 @@ HURRIED = (
     "    jobs._LINGER_SECONDS = 0.2; await finish(job); jobs._LINGER_SECONDS = 10\n"
     "jobs._Job._let_finish = hurried; main()",
 )
+# The same command, which gives the job the terminal only once the file "typed" exists.
+LATE = (
+    sys.executable,
+    "-c",
+    "import os, time; from raftkv.__main__ import main; from raftkv.cli.jobs import Terminal;"
+    "offer = Terminal.offer\n"
+    "def late(terminal, group):\n"
+    "    while not os.path.exists('typed'): time.sleep(0.01)\n"
+    "    offer(terminal, group)\n"
+    "Terminal.offer = late; main()",
+)
 
 
 def is_running(pid):
@@ -211,17 +222,18 @@ def test_ctrl_c_stops_the_calling_script(node, tmp_path, shell_name, job, redire
             try:
                 until((folder / "running").exists)
                 os.write(ours, b"\x03")
+                assert os.read(ours, 2) == b"^C"  # the echo follows the signal
+                (folder / "typed").touch()
                 return process.wait(WAIT_SECONDS), (folder / "continued").exists()
             finally:
                 os.close(theirs)
                 os.close(ours)
 
     assert outcome("flock", "flock", "lockfile") == (-signal.SIGINT, False)
-    assert outcome("raftkv", *RAFTKV, "lock", "jobs", "--ttl", "1h", "--") == (
-        -signal.SIGINT,
-        False,
-    )
-    until(lambda: not lock_tokens(node))
+    for name, raftkv in (("raftkv", RAFTKV), ("late", LATE)):
+        wrapper = (*raftkv, "lock", "jobs", "--ttl", "1h", "--")
+        assert outcome(name, *wrapper) == (-signal.SIGINT, False), name
+        until(lambda: not lock_tokens(node))
 
 
 def test_ctrl_c_while_waiting_for_the_lock_ends_by_that_signal(node):

@@ -129,7 +129,8 @@ class _Job:
         self._signal_group(number)
         if number in _ENDING:
             self._received.append(number)
-            is_typed = self._terminal.foreground() == os.getpgrp()
+            # The job may have got the terminal since the signal was sent.
+            is_typed = self._terminal.foreground() in (os.getpgrp(), self.group)
             self._has_had_ctrl_c |= number == signal.SIGINT and is_typed
             self._signal_group(signal.SIGCONT)  # a stopped process would not see the signal
 
