@@ -21,9 +21,9 @@ each one a `listener.ApiServer`. They offer different routes, and the metrics po
        a request to /v3             aiohttp          `etcd.methods`     `etcd.leases`
        the preface of HTTP/2        `grpc`           `etcd.methods`     `etcd.keys`
 
-   A connection starts in `http.fast`, which passes it on for good at the first request or header
-   that it does not know. The probes are routes too (`http.probes`). On the way to a handler, `auth`
-   identifies the caller, and a large write waits for its turn (`api.admission`).
+   A connection starts in `http.fast`, which hands it over permanently at the first request or
+   header that it does not recognize. The probes are routes too (`http.probes`). On the way to a
+   handler, `auth` identifies the caller, and a large write waits for its turn (`api.admission`).
 3. The handler only translates. It calls `api.service.Service`, of which a node has one for all its
    ports and protocols. Permissions, turns for lists, watches and error codes are decided there.
 4. `Service` passes a request to `driver.driver.Driver`. Once per iteration of the event loop, the

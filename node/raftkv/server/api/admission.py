@@ -27,7 +27,7 @@ A request holds a `Share` of its lane, which passes through these states:
 - **No client keeps its turn by being slow.** A read gives it back before it sends its response, and
   the turn of a stream or an upload *lapses*, if there is memory for it to continue without one.
 - **Turns also lapse while writes wait for a leader or for space.** The next ones then reach the
-  node too, and their clients learn that reason instead of being told that the node is busy.
+  node too, so their errors name that cause instead of an overload.
 - **Memory is optional for reads.** A range that cannot `Share.keep` a page reads it again when it
   is sent, or ends its response early with a cursor. So it can also give that memory back.
 """

@@ -67,7 +67,7 @@ class NodeView:
         return self.users is not None and self._node.knows_users()
 
     def are_writes_blocked(self) -> bool:
-        """Return whether writes wait for something that a lower load would not bring about."""
+        """Return whether writes are waiting for a reason other than load."""
         return self._node.writes.waits_for in (Wait.LEADER, Wait.SPACE, Wait.UPGRADE)
 
     @property

@@ -314,7 +314,7 @@ class GrpcCall(Call):
             self.open_window()
 
     def _ask_for_turn(self) -> None:
-        """If the request is large and has to wait, let flow control keep the rest at the client."""
+        """If the request is large and has to wait, use flow control to pause its upload."""
         size = _PREFIX.unpack_from(self.buffer)[1]
         if not SMALL_BYTES < size <= self.connection.message_bytes_max:
             return
