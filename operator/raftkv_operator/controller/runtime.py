@@ -19,7 +19,6 @@ from itertools import repeat
 from pathlib import Path
 from typing import Any, cast
 
-import aiohttp
 import kopf
 from aiohttp import web
 from msgspec import Struct
@@ -39,7 +38,7 @@ from raftkv_operator.kube.watch import Caches
 from raftkv_operator.model import names
 from raftkv_operator.model.errors import KubeError
 from raftkv_operator.model.objects import JsonObject
-from raftkv_operator.nodes.client import HttpNodes
+from raftkv_operator.nodes.client import HttpNodes, open_node_session
 from raftkv_operator.nodes.credentials import Identity, account_of
 from raftkv_operator.resources import OWNED_KINDS, WATCHED_KINDS
 
@@ -100,7 +99,7 @@ async def operate(settings: Settings, failpoints: Failpoints) -> None:
         kinds = (*OWNED_KINDS, *WATCHED_KINDS)
         caches = Caches(kube, kinds, settings.namespaces, wake, wake_all=wake_all)
         endpoints = Endpoints(time.monotonic)
-        nodes = HttpNodes(await stack.enter_async_context(aiohttp.ClientSession()))
+        nodes = HttpNodes(await stack.enter_async_context(open_node_session()))
         executor = Executor(
             kube=kube,
             caches=caches,

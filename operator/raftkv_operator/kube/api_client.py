@@ -1,7 +1,7 @@
 """The Kubernetes API client: server address, trusted CAs and credentials.
 
 All connections to the API server, including kopf's, are opened here, so that they trust the same
-CAs and renew expired credentials.
+CAs, use the same proxy and renew expired credentials.
 """
 
 import asyncio
@@ -19,6 +19,7 @@ from kubernetes.aio.client import Configuration
 from kubernetes.aio.client.rest import RESTClientObject
 
 from raftkv_operator import __version__
+from raftkv_operator.kube.proxy import proxy_for
 from raftkv_operator.model.errors import KubeError, describe_error
 
 logger = logging.getLogger(__name__)
@@ -64,6 +65,7 @@ class ApiClient:
         configuration.disable_strict_ssl_verification = True
         self.server: Final[str] = configuration.host
         self._configuration = configuration
+        self._proxy = configuration.proxy or proxy_for(self.server, os.environ)
         self._tls = RESTClientObject(configuration).ssl_context
         self._renew = renew
         self._renewals = 0
@@ -75,10 +77,9 @@ class ApiClient:
         return aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(limit=connections_max, ssl=self._tls),
             headers={hdrs.USER_AGENT: f"raftkv-operator/{__version__}"},
-            middlewares=(self._authenticate,),
-            proxy=self._configuration.proxy,
+            middlewares=(_report_proxy_refusal, self._authenticate),
+            proxy=self._proxy,
             read_bufsize=_LINE_MAX_BYTES,
-            trust_env=True,
         )
 
     async def authorization(self) -> str | None:
@@ -128,3 +129,14 @@ class ApiClient:
                 return False
             self._renewals += 1
             return True
+
+
+async def _report_proxy_refusal(
+    request: aiohttp.ClientRequest, send: ClientHandlerType
+) -> aiohttp.ClientResponse:
+    """Replace aiohttp's error, which shows the proxy's password and which kopf does not retry."""
+    try:
+        return await send(request)
+    except aiohttp.ClientHttpProxyError as error:
+        text = f"the proxy responded with {error.status} {error.message}"
+        raise aiohttp.ClientConnectionError(f"{text}; is NO_PROXY complete?") from None

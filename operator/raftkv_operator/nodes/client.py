@@ -102,6 +102,12 @@ class Nodes(Protocol):
         """Hold, resume or finalize the upgrade. Idempotent."""
 
 
+def open_node_session() -> aiohttp.ClientSession:
+    """Open a session for `HttpNodes`. It uses no proxy, which could not reach the pod network."""
+    # Without a pool limit, one cluster's silent nodes cannot make another's miss their deadline.
+    return aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0), trust_env=False)
+
+
 class HttpNodes:
     """The HTTP implementation of `Nodes`. The caller owns and closes the session."""
 
