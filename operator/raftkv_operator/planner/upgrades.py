@@ -1,13 +1,17 @@
 """Hold or finalize an upgrade as `spec.upgrade` requests, and report whether it can be undone.
 
-The nodes finalize an upgrade automatically, a day after the last of them was upgraded.
+The nodes finalize an upgrade automatically, a day after the last of them was upgraded. A
+release that does not raise the command level has nothing to finalize, so its nodes report a
+finalized upgrade from the start, although earlier releases of that level can still read the data.
 """
+
+import re
 
 from msgspec import structs
 
 from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.objects import seconds_of
-from raftkv_operator.model.observed import NodeUpgrade, Observed, PodView
+from raftkv_operator.model.observed import NodeStatus, NodeUpgrade, Observed, PodView
 from raftkv_operator.model.spec import UpgradeSpec
 from raftkv_operator.model.status import UpgradeState, UpgradeStatus
 from raftkv_operator.planner.actions import ControlUpgrade
@@ -15,6 +19,8 @@ from raftkv_operator.planner.led_cluster import LedCluster
 
 # The nodes derive the time from a countdown, so it varies a little with each request.
 _JITTER_SECONDS = 60.0
+#: The release that introduced each command level. Nodes name it only until they finalize.
+FIRST_RELEASES = {3: "0.3", 4: "0.5"}
 
 
 def control_upgrade(led: LedCluster, *, is_settled: bool) -> ControlUpgrade | None:
@@ -54,7 +60,9 @@ def upgrade_status(cluster: Cluster, observed: Observed) -> UpgradeStatus | None
         level=upgrade.level,
         supported_level=upgrade.supported_level,
         rollback_possible=upgrade.rollback_possible,
-        rollback_to=upgrade.rollback_to,
+        rollback_to=upgrade.rollback_to
+        if upgrade.rollback_possible
+        else _earlier_release(cluster, observed, upgrade.level),
         rollback_until=upgrade.finalizes_at,
         held_by_spec=is_ours and upgrade.rollback_possible,
     )
@@ -65,14 +73,32 @@ def upgrade_status(cluster: Cluster, observed: Observed) -> UpgradeStatus | None
     return status
 
 
+def _earlier_release(cluster: Cluster, observed: Observed, level: int) -> str | None:
+    """Return the oldest release that can read data of ``level``, if a member runs a later one."""
+    first = FIRST_RELEASES.get(level)
+    newest = max(_numbers(node.version) for _, node in _members(cluster, observed))
+    return first if first is not None and _numbers(f"{first}.0") < newest else None
+
+
+def _numbers(version: str) -> tuple[int, ...]:
+    return tuple(map(int, re.findall(r"\d+", version)[:3]))
+
+
 def _reporter(cluster: Cluster, observed: Observed) -> tuple[PodView, NodeUpgrade] | None:
     """Return the report of the newest release among the members, preferably the leader's."""
     reports = [
-        (pod.node.upgrade.supported_level, pod.node.role == "leader", pod, pod.node.upgrade)
+        (node.upgrade.supported_level, node.role == "leader", pod, node.upgrade)
+        for pod, node in _members(cluster, observed)
+        if node.upgrade is not None
+    ]
+    return max(reports, key=lambda report: report[:2])[2:] if reports else None
+
+
+def _members(cluster: Cluster, observed: Observed) -> list[tuple[PodView, NodeStatus]]:
+    return [
+        (pod, pod.node)
         for pod in observed.pods
         if pod.node is not None
-        and pod.node.upgrade is not None
         and pod.node.cluster_id == cluster.status.cluster_id
         and not pod.is_deleting
     ]
-    return max(reports, key=lambda report: report[:2])[2:] if reports else None

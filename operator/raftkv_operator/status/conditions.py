@@ -265,15 +265,18 @@ def rollback_possible(cluster: Cluster, observed: Observed) -> Verdict:
     upgrade = upgrade_status(cluster, observed)
     if upgrade is None:
         return false(kind, Reason.NOT_REPORTED, "no member reports an upgrade")
-    if not upgrade.rollback_possible:
+    if upgrade.rollback_to is None:
         return false(kind, Reason.FINALIZED, "earlier releases cannot read the data")
+    back = f"spec.image can be set back to release {upgrade.rollback_to} or later"
+    if upgrade.state is UpgradeState.FINALIZED:
+        return true(kind, Reason.FINALIZED, f"{back} at any time")
     until = {
         UpgradeState.HELD: "while the upgrade is held",
         UpgradeState.PENDING: f"until {upgrade.rollback_until}",
     }.get(upgrade.state, "while members are being upgraded")
     text = (
-        f"spec.image can be set back to release {upgrade.rollback_to} {until}. To finalize the "
-        f"upgrade now, set spec.upgrade.finalizeLevel to {upgrade.supported_level}"
+        f"{back} {until}. To finalize the upgrade now, set spec.upgrade.finalizeLevel to "
+        f"{upgrade.supported_level}"
     )
     return true(kind, Reason(upgrade.state.value), text)
 

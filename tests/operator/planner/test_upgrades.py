@@ -1,9 +1,32 @@
 """Holding and finalizing upgrades, and resources that a later version has written."""
 
+from collections.abc import Sequence
+
+import pytest
 from msgspec import structs
 
+from raftkv.kv.commands import COMMAND_LEVEL
+from raftkv_operator.model.observed import NodeStatus, NodeUpgrade
+from raftkv_operator.planner.upgrades import FIRST_RELEASES
 from tests.operator.scenarios import PENDING, formed, message, uids
 from tests.operator.world import World
+from tests.releases import RELEASES, WITH_LEVEL_3
+
+
+def run_releases(
+    world: World, monkeypatch: pytest.MonkeyPatch, level: int, versions: Sequence[str]
+) -> None:
+    """Make the members report these versions, by ordinal, and nothing to finalize."""
+    world.nodes.upgrade = NodeUpgrade(
+        state="finalized", level=level, supported_level=level, rollback_possible=False
+    )
+    status = world.nodes.status
+
+    async def with_version(ip: str) -> NodeStatus:
+        found = await status(ip)
+        return structs.replace(found, version=versions[int(found.name.rpartition("-")[2])])
+
+    monkeypatch.setattr(world.nodes, "status", with_version)
 
 
 async def test_upgrade_is_held_released_and_finalized_without_a_restart(world: World) -> None:
@@ -22,8 +45,48 @@ async def test_upgrade_is_held_released_and_finalized_without_a_restart(world: W
         await world.settle(operator)
         assert world.condition("RollbackPossible")[1] == reason
     assert world.nodes.calls == ["hold", "resume", "hold", "finalize"]
+    assert world.condition("RollbackPossible")[0] == "False"
     assert world.status()["upgrade"]["rollbackPossible"] is False
     assert uids(world) == pods
+
+
+@pytest.mark.parametrize(
+    ("level", "versions", "rollback_to"),
+    [
+        (3, ("0.3.0", "0.3.0", "0.3.0"), None),
+        (3, ("0.3.0", "0.3.0", "0.4.0"), "0.3"),
+        (3, ("0.4.0", "0.3.0", "0.3.0"), "0.3"),
+        (3, ("0.4.0", "0.4.0", "0.4.0"), "0.3"),
+        (4, ("0.5.0", "0.5.0", "0.5.0"), None),
+        (4, ("0.5.0rc1", "0.5.0", ""), None),
+        (4, ("0.5.1", "0.5.1", "0.5.1"), "0.5"),
+        (4, ("0.10.0", "0.10.0", "0.10.0"), "0.5"),
+        (99, ("9.0.0", "9.0.0", "9.0.0"), None),  # a level that this operator does not know
+    ],
+)
+async def test_earlier_release_of_the_same_level_can_return_at_any_time(
+    world: World,
+    monkeypatch: pytest.MonkeyPatch,
+    level: int,
+    versions: Sequence[str],
+    rollback_to: str | None,
+) -> None:
+    run_releases(world, monkeypatch, level, versions)
+    operator = await formed(world)
+    world.apply_cluster(upgrade={"hold": True, "finalizeLevel": level})
+    await world.settle(operator)
+    assert world.condition("RollbackPossible") == (str(rollback_to is not None), "Finalized")
+    assert world.status()["upgrade"].get("rollbackTo") == rollback_to
+    if rollback_to is not None:
+        assert f"{rollback_to} or later at any time" in message(world, "RollbackPossible")
+    assert world.nodes.calls == []
+
+
+def test_first_release_of_every_level_is_known() -> None:
+    assert COMMAND_LEVEL in FIRST_RELEASES
+    for release in RELEASES[RELEASES.index(WITH_LEVEL_3) :]:
+        first = next(each for each in RELEASES if each.level == release.level)
+        assert f"{FIRST_RELEASES[release.level]}.0" == first.version
 
 
 async def test_hold_from_the_command_line_is_left_alone(world: World) -> None:
