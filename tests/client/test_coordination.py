@@ -9,6 +9,7 @@ import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 
 import pytest
 
@@ -308,7 +309,6 @@ async def test_wrong_kind_of_function_is_rejected(aclient):
         SyncClient(aclient.endpoints).election("leader").campaign(asyncio.sleep)
 
 
-# `signal.pause()` would block forever if the signal arrived just before its system call.
 IDLE = "import time\nwhile True: time.sleep(0.1)"
 PROGRAMS = {
     "run": "election.run(lambda term: term.wait(), ttl_seconds=600)",
@@ -327,7 +327,10 @@ PROGRAMS = {
 
 def terminated(client, program, *, prints=False):
     """Send SIGTERM to a program once it leads. Return its exit code, its output and its errors."""
-    source = "from raftkv.client import *\nelection = SyncClient().election('leader')\n"
+    source = (
+        "import signal\nsignal.signal(signal.SIGURG, lambda *_: None)\n"
+        "from raftkv.client import *\nelection = SyncClient().election('leader')\n"
+    )
     command = [sys.executable, "-c", source + program]
     with subprocess.Popen(
         command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
@@ -338,10 +341,20 @@ def terminated(client, program, *, prints=False):
             if prints:
                 process.stdout.readline()
             process.terminate()
-            output, errors = process.communicate(timeout=60)
+            output, errors = await_exit(process)
         finally:
             process.kill()
     return process.returncode, output, errors
+
+
+def await_exit(process):
+    # Python runs no handler for a signal that arrives just before a blocking system call, until
+    # something interrupts that call. SIGURG does so, and has no other effect.
+    for _ in range(59):
+        with suppress(subprocess.TimeoutExpired):
+            return process.communicate(timeout=1)
+        process.send_signal(signal.SIGURG)
+    return process.communicate(timeout=1)
 
 
 @pytest.mark.long

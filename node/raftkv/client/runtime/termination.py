@@ -7,6 +7,9 @@ default action after all:
 
 - a second after the handover, if other threads are keeping the process alive;
 - after ten seconds in any case. An unfinished `lead` ends with the process, and its lock expires.
+
+As with any handler in Python, a signal that arrives in the instant before the main thread blocks is
+handled only when that thread wakes up, or at the next signal.
 """
 
 import os
