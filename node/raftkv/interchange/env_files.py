@@ -4,6 +4,9 @@ r"""Parsing and writing of `.env` files. Variables are not expanded.
     B='\\files\team'      # single quotes keep every character, as in a shell
     C="one\ntwo"          # double quotes allow \\ \" \' \a \b \f \n \r \t \v
 
+A line that continues after a backslash is an error. Shells and systemd join it with the next one,
+while Docker and dotenv libraries keep the backslash.
+
 python-dotenv is not used, because it drops backslashes in single quotes, and its versions disagree
 about comments.
 """
@@ -30,6 +33,10 @@ _ASSIGNMENT: Final = re.compile(
     re.VERBOSE | re.DOTALL,
 )
 _COMMENT: Final = re.compile(r"\s#")
+# An odd number of backslashes at the end of a line, and in an unquoted value, text on the next one.
+_CONTINUED_DOUBLE: Final = re.compile(r"(?<!\\)(?:\\\\)*+\\\n")
+_CONTINUED_PLAIN: Final = re.compile(r"(?<!\\)(?:\\\\)*+\\[^\S\n]*+\Z")
+_LINE_WITH_TEXT: Final = re.compile(r"[^\S\n]*+\S")
 _ESCAPE: Final = re.compile(r"""\\([\\'"abfnrtv])""")
 _ESCAPED: Final = dict(zip("abfnrtv", "\a\b\f\n\r\t\v", strict=True))
 
@@ -44,11 +51,33 @@ def parse_env(text: str) -> Tree:
     while (blank := _BLANK.match(text, position)) and blank.end() < len(text):
         assignment = _ASSIGNMENT.match(text, blank.end())
         if assignment is None:
-            line = text.count("\n", 0, blank.end()) + 1
-            raise FormatError(f"line {line}: expected NAME=VALUE, with matching quotes")
-        values[assignment["name"] or assignment["quoted_name"]] = _value(assignment).encode()
+            raise _error(blank, "expected NAME=VALUE, with matching quotes")
+        name = assignment["name"] or assignment["quoted_name"]
+        if _is_continued(assignment):
+            raise _error(
+                blank,
+                f"the value of {quoted(name.encode())} continues after a backslash, which shells"
+                " and dotenv libraries read differently; write it on one line, or in single"
+                " quotes to keep the backslash",
+            )
+        values[name] = _value(assignment).encode()
         position = assignment.end()
     return values
+
+
+def _error(before: re.Match[str], problem: str) -> FormatError:
+    line = before.string.count("\n", 0, before.end()) + 1
+    return FormatError(f"line {line}: {problem}")
+
+
+def _is_continued(assignment: re.Match[str]) -> bool:
+    if (plain := assignment["plain"]) is None:
+        return bool(_CONTINUED_DOUBLE.search(assignment["double"] or ""))
+    return bool(
+        _CONTINUED_PLAIN.search(plain)
+        and not _COMMENT.search(plain)
+        and _LINE_WITH_TEXT.match(assignment.string, assignment.end())
+    )
 
 
 def _value(assignment: re.Match[str]) -> str:

@@ -17,7 +17,9 @@ class Format(StrEnum):
     ETCD = "etcd"
     JSON = "json"
     YAML = "yaml"
+    TOML = "toml"
     ENV = "env"
+    PROPERTIES = "properties"
     DIR = "dir"
 
     @property
@@ -26,9 +28,14 @@ class Format(StrEnum):
         return self in (Format.RAFTKV, Format.CONSUL, Format.ETCD)
 
     @property
+    def is_flat(self) -> bool:
+        """Whether the format is a list of names and values, without nesting."""
+        return self in (Format.ENV, Format.PROPERTIES)
+
+    @property
     def holds_folder_markers(self) -> bool:
         """Whether the format can represent the keys that `is_folder_marker` describes."""
-        return self not in (Format.DIR, Format.ENV)
+        return self is not Format.DIR and not self.is_flat
 
 
 _SUFFIXES: Final = {
@@ -39,7 +46,9 @@ _SUFFIXES: Final = {
     ".json5": Format.JSON,
     ".yaml": Format.YAML,
     ".yml": Format.YAML,
+    ".toml": Format.TOML,
     ".env": Format.ENV,
+    ".properties": Format.PROPERTIES,
 }
 
 

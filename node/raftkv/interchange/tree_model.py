@@ -1,4 +1,4 @@
-"""The parsed form of a JSON, YAML or `.env` file, and its conversion to keys and values.
+"""The parsed form of a configuration file, and its conversion to keys and values.
 
 Nested names are joined with slashes. Scalars are never converted to numbers or booleans, so `no`,
 `1.10` and `007` are stored as written. A list becomes one value, in JSON.

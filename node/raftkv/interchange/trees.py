@@ -1,4 +1,4 @@
-"""Reading and writing of the configuration formats: JSON, YAML and `.env`."""
+"""Reading and writing of the configuration formats: JSON, YAML, TOML, `.env` and `.properties`."""
 
 import json
 import os
@@ -6,9 +6,17 @@ import re
 from collections.abc import Callable
 from typing import Any, BinaryIO, Final
 
+import tomli_w
+
 from raftkv.interchange.env_files import format_env_line, parse_env
 from raftkv.interchange.json_files import parse_json
+from raftkv.interchange.properties_files import (
+    decode_properties,
+    format_properties,
+    parse_properties,
+)
 from raftkv.interchange.records import Format, FormatError, Record, is_folder_marker, require_text
+from raftkv.interchange.toml_files import parse_toml
 from raftkv.interchange.tree_model import FILE_BYTES_MAX, TOO_DEEP, flatten
 from raftkv.interchange.yaml_files import format_yaml, parse_yaml
 from raftkv.text_files import decode_text
@@ -19,13 +27,17 @@ _EXPORT_DEPTH_MAX: Final = 32
 
 
 def read_tree(file: BinaryIO, file_format: Format, *, is_json5: bool = False) -> dict[bytes, bytes]:
-    """Return the keys and values of a JSON, YAML or `.env` file."""
+    """Return the keys and values of a configuration file."""
     try:
-        text = _read_text(file)
+        text = _read_text(file, file_format)
         if file_format is Format.YAML:
             return flatten(parse_yaml(text))
         if file_format is Format.JSON:
             return flatten([parse_json(text, is_json5=is_json5)])
+        if file_format is Format.TOML:
+            return flatten([parse_toml(text)])
+        if file_format is Format.PROPERTIES:
+            return flatten([parse_properties(text)])
         return flatten([parse_env(text)])
     except RecursionError:
         raise FormatError(TOO_DEEP) from None
@@ -33,15 +45,16 @@ def read_tree(file: BinaryIO, file_format: Format, *, is_json5: bool = False) ->
         raise FormatError(str(error)) from None
 
 
-def _read_text(file: BinaryIO) -> str:
+def _read_text(file: BinaryIO, file_format: Format) -> str:
     if file.seek(0, os.SEEK_END) > FILE_BYTES_MAX:
         raise FormatError(_TOO_LARGE)
     file.seek(0)
-    return re.sub(r"\r\n?", "\n", decode_text(file.read()))
+    decode = decode_properties if file_format is Format.PROPERTIES else decode_text
+    return re.sub(r"\r\n?", "\n", decode(file.read()))
 
 
 class TreeWriter:
-    """Collects records and writes them as JSON, YAML or `.env` when finished."""
+    """Collects records and writes them as a configuration file when finished."""
 
     def __init__(self, write: Callable[[bytes], object], file_format: Format) -> None:
         self._write = write
@@ -64,7 +77,7 @@ class TreeWriter:
                 raise
             value = record.value  # written as !!binary
         node = self._tree
-        name, *parts = [key] if self._format is Format.ENV else key.split("/", _EXPORT_DEPTH_MAX)
+        name, *parts = [key] if self._format.is_flat else key.split("/", _EXPORT_DEPTH_MAX)
         for part in parts:
             child = node.setdefault(name, {})
             if isinstance(child, dict):
@@ -78,6 +91,10 @@ class TreeWriter:
             text = json.dumps(self._tree, ensure_ascii=False, indent=2) + "\n"
         elif self._format is Format.YAML:
             text = format_yaml(self._tree)
+        elif self._format is Format.TOML:
+            text = tomli_w.dumps(self._tree)
+        elif self._format is Format.PROPERTIES:
+            text = format_properties(self._tree)
         else:
             text = "".join(format_env_line(name, value) for name, value in self._tree.items())
         self._write(text.encode())

@@ -1,0 +1,47 @@
+"""Parsing and writing of `.properties` files, by the rules of `java.util.Properties`."""
+
+import re
+from typing import Final
+
+import javaproperties
+
+from raftkv.interchange.records import FormatError
+from raftkv.interchange.tree_model import Tree
+from raftkv.text_files import decode_text
+
+# Control characters in Latin-1. They indicate another encoding, such as Windows-1252.
+_NOT_LATIN_1: Final = re.compile(rb"[\x00\x80-\x9f]")
+
+
+def decode_properties(data: bytes) -> str:
+    """Decode a file as Java's resource bundles do: as UTF-8 if it is valid, or else as Latin-1."""
+    try:
+        return decode_text(data)
+    except ValueError:
+        is_partly_utf8 = not data.decode(errors="ignore").isascii()
+        if is_partly_utf8 or _NOT_LATIN_1.search(data):
+            raise
+    return data.decode("latin-1")
+
+
+def parse_properties(text: str) -> Tree:
+    """Parse a file. The last assignment wins, and dots in names have no meaning."""
+    values: dict[str, Tree] = {}
+    line = 1
+    try:
+        for element in javaproperties.parse(text):
+            if isinstance(element, javaproperties.KeyValue):
+                values[element.key] = element.value.encode()
+            line += element.source.count("\n")
+    except javaproperties.InvalidUEscapeError as error:
+        raise FormatError(
+            f"line {line}: {error.escape} is not a Unicode escape; write a backslash as \\\\"
+        ) from None
+    except UnicodeEncodeError:
+        raise FormatError(f"line {line}: a \\u escape is half of a surrogate pair") from None
+    return values
+
+
+def format_properties(values: dict[str, str]) -> str:
+    """Format a file in ASCII, which every version of Java reads alike."""
+    return javaproperties.dumps(values, timestamp=False)
