@@ -33,7 +33,12 @@ from raftkv_operator.kube.api_client import ApiClient, load_api_client
 from raftkv_operator.kube.clusters import ClusterKey, Clusters, cluster_key
 from raftkv_operator.kube.endpoints import Endpoints
 from raftkv_operator.kube.lease import leases_of
-from raftkv_operator.kube.rest import WATCH_SECONDS, Kube
+from raftkv_operator.kube.rest import (
+    CALL_TIMEOUT_SECONDS,
+    CONNECT_TIMEOUT_SECONDS,
+    WATCH_SECONDS,
+    Kube,
+)
 from raftkv_operator.kube.watch import Caches
 from raftkv_operator.model import names
 from raftkv_operator.model.errors import KubeError
@@ -71,7 +76,7 @@ async def operate(settings: Settings, failpoints: Failpoints) -> None:
     async with AsyncExitStack() as stack:
         access = await load_api_client()
         kube = await stack.enter_async_context(Kube(access))
-        # A separate connection pool, so that other requests cannot delay a Lease renewal.
+        # A separate pool, so that a renewal need not try the many dead connections of a busy one.
         lease_kube = await stack.enter_async_context(Kube(access))
         kube.on_request = lease_kube.on_request = metrics.count_api_request
         await _serve_metrics(stack, metrics, settings)
@@ -131,11 +136,16 @@ async def operate(settings: Settings, failpoints: Failpoints) -> None:
             on_error=metrics.reconcile_errors_total.inc,
             rng=random.Random(),  # noqa: S311 - jitter
         )
-        stack.push_async_callback(queue.close)
+        # A write can wait a minute for admission, by which time another operator may be acting.
+        # Canceling its pass closes the connection, and the API server then drops the request. So
+        # passes are canceled when a Lease is lost, and before the Leases are released.
+        renewals = [asyncio.create_task(lease.run(), name="lease") for lease in leases.all]
         background = [
-            *(asyncio.create_task(lease.run(), name="lease") for lease in leases.all),
+            asyncio.create_task(leases.watch(on_lost=queue.restart), name="gate"),
             asyncio.create_task(caches.run(), name="caches"),
         ]
+        stack.push_async_callback(_cancel_all, renewals)
+        stack.push_async_callback(queue.close)
         stack.push_async_callback(_cancel_all, background)
 
         def follow(change: str, body: JsonObject) -> None:
@@ -150,7 +160,7 @@ async def operate(settings: Settings, failpoints: Failpoints) -> None:
             metrics.discard(key)
             endpoints.discard(key)
 
-        await _follow_clusters(settings, access, follow, background)
+        await _follow_clusters(settings, access, follow, [*renewals, *background])
 
 
 def _allow_open_files() -> None:
@@ -224,7 +234,7 @@ async def _follow_clusters(
         if is_retry:  # kopf retries a rejected login immediately
             await asyncio.sleep(_API_WAIT_SECONDS)
         is_retry = True
-        session = access.open_session(connections_max=0)  # kopf closes it
+        session = access.open_session()  # kopf closes it
         return kopf.AiohttpSession(server=access.server, aiohttp_session=session)
 
     @kopf.on.event(names.GROUP, names.VERSION, names.CLUSTER_KIND.plural, registry=registry)
@@ -238,9 +248,9 @@ async def _follow_clusters(
     kopf_settings.queueing.idle_timeout = 1.0  # also how long a shutdown waits for idle workers
     kopf_settings.queueing.exit_timeout = 0.5
     kopf_settings.networking.error_backoffs = _Backoffs()
-    kopf_settings.networking.request_timeout = 10
+    kopf_settings.networking.request_timeout = CALL_TIMEOUT_SECONDS
+    kopf_settings.networking.connect_timeout = CONNECT_TIMEOUT_SECONDS
     kopf_settings.watching.server_timeout = WATCH_SECONDS
-    kopf_settings.watching.connect_timeout = 10
     kopf_task = asyncio.create_task(
         kopf.operator(
             registry=registry,
@@ -252,7 +262,9 @@ async def _follow_clusters(
             namespaces=settings.namespaces,
         )
     )
-    done, _ = await asyncio.wait([kopf_task, *background], return_when=asyncio.FIRST_COMPLETED)
-    await _cancel_all([kopf_task])
+    try:
+        done, _ = await asyncio.wait([kopf_task, *background], return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        await _cancel_all([kopf_task])
     for task in done:
         task.result()

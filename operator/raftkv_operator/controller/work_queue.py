@@ -56,6 +56,12 @@ class WorkQueue:
         if task is not None:
             task.cancel()
 
+    def restart(self) -> None:
+        """Cancel all running passes, and schedule new ones."""
+        for key in list(self._tasks):
+            self.remove(key)
+            self.wake(key)
+
     async def close(self) -> None:
         """Stop all tasks and wait for them."""
         tasks = list(self._tasks.values())

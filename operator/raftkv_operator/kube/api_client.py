@@ -72,10 +72,11 @@ class ApiClient:
         self._renewed_at = float("-inf")
         self._renewing = asyncio.Lock()
 
-    def open_session(self, *, connections_max: int) -> aiohttp.ClientSession:
-        """Open a session with its own connection pool (0 for no limit). The caller closes it."""
+    def open_session(self) -> aiohttp.ClientSession:
+        """Open a session with its own connection pool. The caller closes it."""
         return aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(limit=connections_max, ssl=self._tls),
+            # Slow calls could fill a limited pool. Each cluster makes one call at a time anyway.
+            connector=aiohttp.TCPConnector(limit=0, ssl=self._tls),
             headers={hdrs.USER_AGENT: f"raftkv-operator/{__version__}"},
             middlewares=(_report_proxy_refusal, self._authenticate),
             proxy=self._proxy,

@@ -2,10 +2,14 @@
 
 Leases keep operators from working against each other, but data safety does not depend on them,
 since a paused process can act on an expired Lease. Each action has its own preconditions for that.
+
+A renewal has a short deadline, so that a hung one is repeated in time. If the API server is slow,
+the deadline and the Lease's duration grow with it: a slow failover is better than no operator.
 """
 
 import asyncio
 import logging
+import math
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -13,7 +17,7 @@ from functools import partial
 from typing import Protocol
 
 from raftkv_operator.kube.rest import Kube
-from raftkv_operator.model.errors import ConflictError, KubeError, NotFoundError
+from raftkv_operator.model.errors import ConflictError, KubeError, NotFoundError, describe_error
 from raftkv_operator.model.objects import JsonObject, ResourceKind
 
 logger = logging.getLogger(__name__)
@@ -24,6 +28,8 @@ DURATION_SECONDS = 15
 RETRY_SECONDS = 3.0
 # Stop acting this long before the Lease expires, to allow for requests in flight.
 _MARGIN_SECONDS = 5.0
+_DEADLINE_MIN_SECONDS = 5.0
+_CHECK_SECONDS = 0.5  # well within the margin
 
 # The identity under which all per-release operators hold the common Lease.
 JOINT_HOLDER = "each-release-has-its-own-lease"
@@ -56,7 +62,8 @@ class Lease:
         self._namespace = namespace
         self._name = name
         self._identity = identity
-        self._duration_seconds = duration_seconds
+        self._duration_min_seconds = duration_seconds
+        self._attempt_seconds = 0.0  # how long the last attempt took
         self._monotonic = monotonic
         self._held_until = float("-inf")
         # The Lease as last written by this process, which saves a read before each renewal.
@@ -69,27 +76,43 @@ class Lease:
     def is_open(self) -> bool:
         return self._monotonic() < self._held_until
 
+    @property
+    def _deadline_seconds(self) -> float:
+        return max(_DEADLINE_MIN_SECONDS, 2 * self._attempt_seconds)
+
+    @property
+    def _duration_seconds(self) -> int:
+        """Long enough for this renewal, the next one and the margin."""
+        return max(self._duration_min_seconds, math.ceil(3 * self._deadline_seconds))
+
     async def run(self) -> None:
         """Acquire and renew the Lease until canceled, then release it."""
         try:
             while True:
                 await self._take_or_renew()
-                await asyncio.sleep(self._duration_seconds / 5 if self.is_open else RETRY_SECONDS)
+                interval_seconds = self._duration_min_seconds / 5 if self.is_open else RETRY_SECONDS
+                await asyncio.sleep(max(0.0, interval_seconds - self._attempt_seconds))
         finally:
             await self._release()
 
     async def _take_or_renew(self) -> None:
         was_open, last_holder = self.is_open, self._holder
         requested_at = self._monotonic()
+        held_until = requested_at + self._duration_seconds - _MARGIN_SECONDS
+        # A write that shortens the Lease may take effect although its response is lost.
+        self._held_until = min(self._held_until, held_until)
         try:
-            is_taken = await self.try_take()
+            async with asyncio.timeout(self._deadline_seconds):
+                is_taken = await self.try_take()
         except ConflictError:
             return  # a concurrent write; the next attempt shows who won
-        except KubeError as error:
-            logger.warning("lease %s: %s", self._name, error)
+        except (KubeError, TimeoutError) as error:
+            logger.warning("lease %s: %s", self._name, describe_error(error))
             return
+        finally:
+            self._attempt_seconds = self._monotonic() - requested_at
         if is_taken:
-            self._held_until = requested_at + self._duration_seconds - _MARGIN_SECONDS
+            self._held_until = held_until
             if not was_open:
                 logger.info("holding the lease %s as %s", self._name, self._identity)
         else:
@@ -156,11 +179,12 @@ class Lease:
         self._held_until = float("-inf")
         self._own = None
         try:
-            live = await self._kube.get(LEASE, self._namespace, self._name)
-            if (live.get("spec") or {}).get("holderIdentity") == self._identity:
-                await self._write(self._kube.replace, live, holder="")
-        except KubeError as error:
-            logger.info("lease %s was not released: %s", self._name, error)
+            async with asyncio.timeout(_DEADLINE_MIN_SECONDS):  # within the pod's grace period
+                live = await self._kube.get(LEASE, self._namespace, self._name)
+                if (live.get("spec") or {}).get("holderIdentity") == self._identity:
+                    await self._write(self._kube.replace, live, holder="")
+        except (KubeError, TimeoutError) as error:
+            logger.info("lease %s was not released: %s", self._name, describe_error(error))
 
 
 class Leases:
@@ -172,6 +196,14 @@ class Leases:
     @property
     def is_open(self) -> bool:
         return all(lease.is_open for lease in self.all)
+
+    async def watch(self, on_lost: Callable[[], None]) -> None:
+        """Call ``on_lost`` whenever the gate closes, until canceled."""
+        while True:
+            was_open = self.is_open
+            await asyncio.sleep(_CHECK_SECONDS)
+            if was_open and not self.is_open:
+                on_lost()
 
 
 def leases_of(

@@ -1,7 +1,6 @@
 """REST operations on Kubernetes objects, with HTTP errors mapped to `model/errors.py`.
 
-Nothing is retried here; the next reconcile pass is the retry. Every request except a watch times
-out after 10 s, so that observations cannot become stale within a pass.
+Nothing is retried here; the next reconcile pass is the retry.
 """
 
 import json
@@ -23,8 +22,11 @@ from raftkv_operator.model.errors import (
 )
 from raftkv_operator.model.objects import JsonObject, ResourceKind
 
-CALL_TIMEOUT_SECONDS = 10.0
-_CALLS_MAX = 100  # concurrent requests; further ones are queued
+# The API server ends a request after 60 s. Unreachable webhooks and large lists take much of that,
+# and a client that gives up earlier would fail on every retry.
+CALL_TIMEOUT_SECONDS = 65.0
+CONNECT_TIMEOUT_SECONDS = 10.0
+_CALL_TIMEOUT = aiohttp.ClientTimeout(total=CALL_TIMEOUT_SECONDS, connect=CONNECT_TIMEOUT_SECONDS)
 # The API server ends a watch after this time. The client times out a little later.
 WATCH_SECONDS = 240
 _WATCH_GRACE_SECONDS = 15
@@ -46,9 +48,7 @@ class Kube:
 
     def __init__(self, access: ApiClient) -> None:
         self._server = access.server
-        self._calls = access.open_session(connections_max=_CALLS_MAX)
-        # Watches hold their connections, so they get a separate pool that cannot starve requests.
-        self._watches = access.open_session(connections_max=0)
+        self._session = access.open_session()
         #: Called with the verb of each request: get, watch, create, update, patch or delete.
         self.on_request: Callable[[str], None] = lambda _verb: None
 
@@ -59,8 +59,7 @@ class Kube:
         await self.close()
 
     async def close(self) -> None:
-        await self._calls.close()
-        await self._watches.close()
+        await self._session.close()
 
     # ---- reading --------------------------------------------------------------------------
 
@@ -97,11 +96,11 @@ class Kube:
         if selector:
             query["labelSelector"] = selector
         timeout = aiohttp.ClientTimeout(
-            total=WATCH_SECONDS + _WATCH_GRACE_SECONDS, connect=CALL_TIMEOUT_SECONDS
+            total=WATCH_SECONDS + _WATCH_GRACE_SECONDS, connect=CONNECT_TIMEOUT_SECONDS
         )
         try:
             self.on_request("watch")
-            async with self._watches.get(
+            async with self._session.get(
                 f"{self._server}{_path(kind, namespace)}", params=query, timeout=timeout
             ) as response:
                 await _raise_for_status(response)
@@ -253,13 +252,13 @@ class Kube:
     ) -> JsonObject:
         self.on_request(_VERBS[method])
         try:
-            async with self._calls.request(
+            async with self._session.request(
                 method,
                 f"{self._server}{path}",
                 params=query,
                 headers={"Content-Type": content_type},
                 data=None if body is None else json.dumps(body),
-                timeout=aiohttp.ClientTimeout(total=CALL_TIMEOUT_SECONDS),
+                timeout=_CALL_TIMEOUT,
             ) as response:
                 await _raise_for_status(response)
                 result: JsonObject = await response.json(content_type=None)

@@ -1,0 +1,139 @@
+"""The whole operator, including kopf, with slow calls and late events."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from unittest.mock import AsyncMock, patch
+
+import pytest
+from aiohttp import web
+
+from raftkv_operator.controller import runtime
+from raftkv_operator.controller.failpoints import Failpoints
+from raftkv_operator.kube.lease import LEASE_NAME
+from raftkv_operator.model.objects import JsonObject, is_controlled_by
+from tests.operator.examples import body
+from tests.operator.slow_api import SlowApi, slow_api, until
+
+SETTINGS = runtime.Settings(
+    namespaces=(),
+    own_namespace=None,
+    lease_namespace="default",
+    assigns_users=False,
+    release=None,
+    identity="one",
+    metrics_host="127.0.0.1",
+    metrics_port=0,
+    resync_seconds=3600,
+)
+
+
+@pytest.fixture
+async def api() -> AsyncIterator[SlowApi]:
+    async with slow_api() as result:
+        yield result
+
+
+@asynccontextmanager
+async def operating(api: SlowApi) -> AsyncIterator[None]:
+    with (
+        patch.object(runtime, "load_api_client", AsyncMock(return_value=api.access)),
+        patch.object(runtime, "_allow_open_files"),
+        # At its exit, kopf cancels all newer tasks, which here include the API server's.
+        patch.object(asyncio, "all_tasks", set),
+    ):
+        task = asyncio.create_task(runtime.operate(SETTINGS, Failpoints()))
+        try:
+            yield
+        finally:
+            task.cancel()
+            await asyncio.wait([task])
+    assert task.cancelled()
+
+
+def create(api: SlowApi, name: str = "demo") -> JsonObject:
+    item = body()
+    del item["metadata"]["uid"]
+    item["metadata"]["name"] = name
+    return api.kubernetes.put("raftkvclusters", item)
+
+
+def is_handled(api: SlowApi, cluster: JsonObject) -> bool:
+    pods = api.kubernetes.get("statefulsets", cluster["metadata"]["name"])
+    return pods is not None and is_controlled_by(pods, cluster["metadata"]["uid"])
+
+
+def creates_pods_of_demo(request: web.Request) -> bool:
+    return request.method == "PATCH" and request.path.endswith("/statefulsets/demo")
+
+
+async def hold_a_write(api: SlowApi) -> JsonObject:
+    """Create the cluster `demo`, and wait until its StatefulSet is being written."""
+    api.is_slow = lambda request: creates_pods_of_demo(request) and not api.held
+    cluster = create(api)
+    await until(lambda: api.held)
+    return cluster
+
+
+async def skip_while_renewing(api: SlowApi, seconds: int) -> None:
+    def renewals() -> int:
+        return api.kubernetes.requests.count(f"PUT leases/{LEASE_NAME}")
+
+    for _ in range(seconds // 3):
+        before = renewals()
+        await api.skip(3)
+        await until(lambda: renewals() > before)  # noqa: B023 - called in this iteration
+        await api.skip(0)
+
+
+@pytest.mark.parametrize("plural", ["raftkvclusters", "pods"])
+async def test_slow_list_is_awaited(api: SlowApi, plural: str) -> None:
+    api.is_slow = lambda request: request.path.endswith(plural) and "watch" not in request.query
+    cluster = create(api)
+    async with operating(api):
+        await until(lambda: api.held)
+        await api.skip(59)
+        api.held[0].release()
+        await until(lambda: is_handled(api, cluster) or api.held[0].is_abandoned or api.held[1:])
+        assert is_handled(api, cluster)
+
+
+async def test_slow_write_holds_up_neither_other_clusters_nor_the_lease(api: SlowApi) -> None:
+    async with operating(api):
+        slow = await hold_a_write(api)
+        other = create(api, "other")
+        await until(lambda: is_handled(api, other))
+        await skip_while_renewing(api, 54)
+        assert not api.held[0].is_abandoned
+        api.held[0].release()
+        await until(lambda: is_handled(api, slow))
+
+
+async def test_write_is_abandoned_when_the_lease_is_lost(api: SlowApi) -> None:
+    async with operating(api):
+        cluster = await hold_a_write(api)
+        lease = api.kubernetes.get("leases", LEASE_NAME)
+        assert lease is not None
+        api.kubernetes.put("leases", {**lease, "spec": {**lease["spec"], "holderIdentity": "two"}})
+        await api.skip(3)
+        await until(lambda: api.held[0].is_abandoned)
+        assert not is_handled(api, cluster)
+        api.kubernetes.remove("leases", LEASE_NAME)
+        await api.skip(3)
+        await until(lambda: is_handled(api, cluster))
+
+
+async def test_write_is_abandoned_before_the_lease_is_released(api: SlowApi) -> None:
+    was_abandoned: list[bool] = []
+
+    def watch_release(request: web.Request) -> bool:
+        if request.method == "PUT" and "/leases/" in request.path:
+            was_abandoned.append(api.held[0].is_abandoned)
+        return False
+
+    async with operating(api):
+        await hold_a_write(api)
+        api.is_slow = watch_release
+    lease = api.kubernetes.get("leases", LEASE_NAME)
+    assert lease is not None
+    assert (lease["spec"]["holderIdentity"], was_abandoned[-1]) == ("", True)
