@@ -84,7 +84,6 @@ async def operate(settings: Settings, failpoints: Failpoints) -> None:
         assigns_users = settings.assigns_users
         if assigns_users is None:
             assigns_users = await kube.has_group(_OPENSHIFT_GROUP)
-        clusters = Clusters()
         leases = leases_of(
             settings.release,
             lease_kube,
@@ -92,6 +91,15 @@ async def operate(settings: Settings, failpoints: Failpoints) -> None:
             identity=settings.identity,
             monotonic=time.monotonic,
         )
+
+        def forget(key: ClusterKey) -> None:
+            """Drop everything that is kept by name, so that a successor starts afresh."""
+            queue.remove(key)
+            metrics.discard(key)
+            endpoints.discard(key)
+            wake(*key)
+
+        clusters = Clusters(on_gone=forget)
 
         def wake(namespace: str, name: str) -> None:
             if ClusterKey(namespace, name) in clusters:
@@ -148,17 +156,11 @@ async def operate(settings: Settings, failpoints: Failpoints) -> None:
         stack.push_async_callback(queue.close)
         stack.push_async_callback(_cancel_all, background)
 
-        def follow(change: str, body: JsonObject) -> None:
-            key = cluster_key(body)
-            if change != "DELETED":
+        def follow(change: str | None, body: JsonObject) -> None:
+            if clusters.follow(change, body):
+                key = cluster_key(body)
                 caches.follow(key.namespace)
-                if clusters.put(body):
-                    queue.wake(key)
-                return
-            clusters.remove(key)
-            queue.remove(key)
-            metrics.discard(key)
-            endpoints.discard(key)
+                queue.wake(key)
 
         await _follow_clusters(settings, access, follow, [*renewals, *background])
 
@@ -217,12 +219,12 @@ class _Backoffs:
 async def _follow_clusters(
     settings: Settings,
     access: ApiClient,
-    follow: Callable[[str, JsonObject], None],
+    follow: Callable[[str | None, JsonObject], None],
     background: list[asyncio.Task[None]],
 ) -> None:
     """Run kopf until a signal arrives or a background task fails.
 
-    ``follow`` receives the type and the object of each RaftKVCluster event.
+    ``follow`` receives the type (None in a list) and the object of each RaftKVCluster event.
     """
     registry = kopf.OperatorRegistry()
 
@@ -239,7 +241,7 @@ async def _follow_clusters(
 
     @kopf.on.event(names.GROUP, names.VERSION, names.CLUSTER_KIND.plural, registry=registry)
     async def forward(event: kopf.RawEvent, **_: Any) -> None:  # noqa: ANN401 - kopf's protocol
-        follow(str(event["type"]), cast("JsonObject", event["object"]))
+        follow(event["type"], cast("JsonObject", event["object"]))
 
     kopf_settings = kopf.OperatorSettings()
     kopf_settings.posting.enabled = False

@@ -28,6 +28,16 @@ _ABSENT_SECONDS = 300.0
 
 # Called with the namespace and name of the cluster that owns a changed object.
 Wake = Callable[[str, str], None]
+_Version = tuple[int, str]
+
+
+def _version(resource_version: str) -> _Version:
+    """Order the resourceVersions of one kind, which are decimal numbers of any length."""
+    return len(resource_version), resource_version
+
+
+def _version_of(item: JsonObject) -> _Version:
+    return _version(item["metadata"]["resourceVersion"])
 
 
 class Cache:
@@ -53,6 +63,7 @@ class Cache:
         self._wake = wake
         self._items: dict[tuple[str, str], JsonObject] = {}
         self._applied: dict[tuple[str, str], Applied] = {}
+        self._seen: _Version | None = None  # how far the list and its watch have come
 
     def get(self, namespace: str, name: str) -> JsonObject | None:
         return self._items.get((namespace, name))
@@ -68,14 +79,19 @@ class Cache:
     def put(self, result: JsonObject, *, applied: JsonObject) -> None:
         """Store the result of the operator's own write, ahead of the watch event."""
         key = (result["metadata"]["namespace"], result["metadata"]["name"])
-        self._items[key] = result
+        # After a slow response, no further event would correct an outdated or deleted object.
+        if self._seen is None or _version_of(result) > self._seen:
+            self._items[key] = result
         self._applied[key] = Applied(applied, result)
 
     def last_applied(self, namespace: str, name: str) -> Applied | None:
-        """Return the last apply by this process, if the object still exists."""
-        if (namespace, name) not in self._items:
-            self._applied.pop((namespace, name), None)
-        return self._applied.get((namespace, name))
+        """Return the last apply by this process, if the object of that UID still exists."""
+        key = (namespace, name)
+        last, live = self._applied.get(key), self._items.get(key)
+        if last and live and last.result["metadata"]["uid"] == live["metadata"]["uid"]:
+            return last
+        self._applied.pop(key, None)
+        return None
 
     async def run(self) -> None:
         """List and watch until canceled, listing again whenever the watch is lost."""
@@ -129,6 +145,7 @@ class Cache:
         self._items = {
             (item["metadata"]["namespace"], item["metadata"]["name"]): item for item in items
         }
+        self._seen = _version(since)
         self.is_current = True
         # Include objects that were deleted while the watch was down.
         self._wake_owners([*before.values(), *items])
@@ -144,9 +161,12 @@ class Cache:
             ):
                 item = change["object"]
                 since = item["metadata"]["resourceVersion"]
+                self._seen = _version(since)
                 if change["type"] == "BOOKMARK":
                     continue
                 key = (item["metadata"]["namespace"], item["metadata"]["name"])
+                if key in self._items and _version_of(self._items[key]) > self._seen:
+                    continue  # older than our own write, and possibly about a predecessor
                 if change["type"] == "DELETED":
                     self._items.pop(key, None)
                     self._applied.pop(key, None)

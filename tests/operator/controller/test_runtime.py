@@ -137,3 +137,23 @@ async def test_write_is_abandoned_before_the_lease_is_released(api: SlowApi) -> 
     lease = api.kubernetes.get("leases", LEASE_NAME)
     assert lease is not None
     assert (lease["spec"]["holderIdentity"], was_abandoned[-1]) == ("", True)
+
+
+async def test_late_events_of_a_deleted_cluster_spare_its_successor(api: SlowApi) -> None:
+    kubernetes = api.kubernetes
+    async with operating(api):
+        old = await hold_a_write(api)
+        del kubernetes.objects["raftkvclusters", "default", "demo"]  # its event comes later
+        for (plural, _, name), item in list(kubernetes.objects.items()):
+            if is_controlled_by(item, old["metadata"]["uid"]):
+                kubernetes.remove(plural, name)
+        new = create(api)
+        await until(lambda: api.held[0].is_abandoned)
+        for change in ("MODIFIED", "DELETED"):
+            kubernetes._version += 1
+            kubernetes._notify("raftkvclusters", change, old)
+        other = create(api, "other")
+        await until(lambda: is_handled(api, other))  # so the late events have arrived
+        await until(lambda: is_handled(api, new))
+        kubernetes.remove("statefulsets", "demo")
+        await until(lambda: is_handled(api, new))

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 
+import pytest
 from kubernetes.aio.client import Configuration
 
 from raftkv_operator.kube.api_client import ApiClient
@@ -125,6 +126,49 @@ async def test_own_write_is_visible_before_its_watch_event(world: World) -> None
     cache = Cache(world.kube, CONFIG_MAP, "default", Woken())
     cache.put(owned("mine"), applied=owned("mine"))
     assert cache.get("default", "mine") is not None
+
+
+@pytest.mark.parametrize("change", ["modified", "deleted", "recreated"])
+async def test_slow_response_does_not_replace_a_later_event(world: World, change: str) -> None:
+    woken = Woken()
+    cache = Cache(world.kube, CONFIG_MAP, "default", woken)
+    async with running(cache):
+        response = world.kubernetes.put("configmaps", owned("mine"))
+        if change != "modified":
+            world.kubernetes.remove("configmaps", "mine")
+        if change != "deleted":
+            world.kubernetes.put("configmaps", response if change == "modified" else owned("mine"))
+        world.kubernetes.put("configmaps", owned("last"))
+        await woken.until(lambda: cache.get("default", "last"))
+    before = cache.get("default", "mine")
+    cache.put(response, applied=owned("mine"))
+    assert cache.get("default", "mine") == before
+    assert (cache.last_applied("default", "mine") is not None) is (change == "modified")
+
+
+async def test_late_events_of_a_deleted_object_spare_its_successor(world: World) -> None:
+    woken = Woken()
+    old = world.kubernetes.put("configmaps", owned("mine"))
+    cache = Cache(world.kube, CONFIG_MAP, "default", woken)
+    async with running(cache):
+        await woken.until(lambda: cache.is_current)
+        world.kubernetes.put("configmaps", old)
+        world.kubernetes.remove("configmaps", "mine")
+        world.kubernetes.put("configmaps", owned("between"))
+        new = world.kubernetes.put("configmaps", owned("mine"))
+        cache.put(new, applied=owned("mine"))
+        await woken.until(lambda: cache.get("default", "between"))
+    assert cache.get("default", "mine") == new
+    assert cache.last_applied("default", "mine") is not None
+
+
+async def test_object_recreated_during_a_watch_outage_was_never_applied(world: World) -> None:
+    cache = Cache(world.kube, CONFIG_MAP, "default", Woken())
+    cache.put(world.kubernetes.put("configmaps", owned("mine")), applied=owned("mine"))
+    world.kubernetes.remove("configmaps", "mine")
+    world.kubernetes.put("configmaps", owned("mine"))
+    await cache.list()
+    assert cache.last_applied("default", "mine") is None
 
 
 async def test_caches_are_found_by_kind_and_by_what_is_watched(world: World) -> None:
