@@ -8,7 +8,7 @@
     async with Client("http://127.0.0.1:7400") as client:
         item = await client.get("greeting")
 
-Both cover the whole HTTP API. `raftkv.client.errors` lists the exceptions; see docs/client.md.
+See docs/client.md for a guide, and docs/client-reference.md for every class and method.
 
 THE PARTS
 

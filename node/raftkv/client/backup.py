@@ -39,6 +39,7 @@ class Backup(LoopBound):
         self._stream = response
         # None if the node does not know the size in advance.
         self.size_bytes = self._stream.response.number(b"content-length") or None
+        # The store revision that the backup holds.
         self.revision = self._stream.response.revision
 
     @bound_to_loop
@@ -67,7 +68,7 @@ class BackupCalls(Caller):
 
     @asynccontextmanager
     async def backup(self) -> AsyncIterator[Backup]:
-        """Download the store at one revision: ``async with client.backup() as backup``."""
+        """Download the store at one revision, for the duration of a ``with`` block."""
         streams = Streams(
             self._transport, "application/octet-stream", silence_seconds=_READ_TIMEOUT_SECONDS
         )

@@ -268,11 +268,11 @@ class BatchCalls(TxnCalls):
     """Batched writes."""
 
     def batch(self, *, fence: Fence | None = None) -> Batch:
-        """Return a `Batch`, which sends puts and deletes in transactions of 128."""
+        """Return a batch, which sends puts and deletes in transactions of 128."""
         return Batch(self, self._check_loop, fence=None if fence is None else checked_fence(fence))
 
     def writer(self, *, fence: Fence | None = None, pending_max: int = PENDING_MAX) -> Writer:
-        """Return a `Writer`, which combines the writes of concurrent tasks."""
+        """Return a writer, which combines the writes of concurrent threads or tasks."""
         pending_max = checked_number("pending_max", pending_max, least=1)
         fence = None if fence is None else checked_fence(fence)
         return Writer(self, self._check_loop, fence=fence, pending_max=pending_max)

@@ -1,10 +1,10 @@
 """The base class of the client: connection lifecycle, idempotency keys and leader discovery."""
 
 import copy
-import ssl as ssl_module
 from collections.abc import Sequence
 from contextlib import suppress
 from math import inf
+from ssl import SSLContext
 from types import TracebackType
 from typing import TYPE_CHECKING, Final, Self
 
@@ -63,7 +63,7 @@ class Caller:
         endpoints: "str | Sequence[str | URL] | None" = None,
         *,
         token: str | None = None,
-        ssl: ssl_module.SSLContext | None = None,
+        ssl: SSLContext | None = None,
         timeout_seconds: float = 5.0,
         read_your_writes: bool = False,
         retry_writes: bool = True,
@@ -79,7 +79,7 @@ class Caller:
                 configured like the command line: from RAFTKV_ENDPOINTS (by default the nodes of
                 `raftkv local`), RAFTKV_TOKEN, RAFTKV_TOKEN_FILE, RAFTKV_CACERT, RAFTKV_CERT and
                 RAFTKV_KEY.
-            token: a bearer token. Defaults to the mounted one (`raftkv.client.transport.identity`).
+            token: a bearer token. Defaults to the file ``token`` in /var/run/raftkv, if it exists.
             ssl: the TLS context for https endpoints, see `ssl_context`. By default the system's
                 CAs and the mounted CA are trusted.
             timeout_seconds: the deadline for each call, including retries. Waiting for a turn

@@ -16,6 +16,9 @@ class Client(
 ):
     """The asyncio client: ``async with Client("http://127.0.0.1:7400") as client``.
 
+    It takes the arguments of `SyncClient`. Its methods return the asyncio counterparts of the
+    blocking classes, for ``async with`` and ``async for``.
+
     A client belongs to one event loop, whose tasks can share it. Calls fail over between endpoints
     and are retried for up to ``timeout_seconds``. A retried write is applied only once. Any
     number of calls can be started together: they take turns on a bounded number of connections.

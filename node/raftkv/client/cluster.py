@@ -101,7 +101,7 @@ class ClusterCalls(Caller):
         return await self._change("POST", path, {"by": checked_text("by", by)}, config_index)
 
     async def remove_member(self, member_id: str, *, config_index: int | None = None) -> JsonObject:
-        """Remove a member. Its ID cannot be reused."""
+        """Remove a member. `add_member` refuses its ID afterward."""
         return await self._change("DELETE", _path(member_id), None, config_index)
 
     async def transfer_leader(self, target: str | None = None) -> JsonObject:

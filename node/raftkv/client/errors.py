@@ -39,10 +39,10 @@ class ClientError(Exception):
         outcome: Outcome = "not_committed",
     ) -> None:
         super().__init__(detail)
-        self.detail = detail
-        self.status = status
-        self.code = code
-        self.outcome: Outcome = outcome
+        self.detail = detail  # the message
+        self.status = status  # the HTTP status, or 0 without a response
+        self.code = code  # the API's stable name for the error, such as "no_leader"
+        self.outcome: Outcome = outcome  # whether a write took effect
 
     @property
     def is_transient(self) -> bool:

@@ -91,11 +91,7 @@ class WriteOptions(msgspec.Struct, frozen=True):
 
 
 class KeyCalls(Caller):
-    """Reads and writes of one key.
-
-    Every write accepts ``if_match``, ``fence`` and ``idempotency_key``, as described for `put`. A
-    failed condition raises `ConditionFailedError` and changes nothing.
-    """
+    """Reads and writes of one key."""
 
     async def get(
         self,
@@ -106,13 +102,13 @@ class KeyCalls(Caller):
         min_revision: int = 0,
         revision: int = 0,
     ) -> Item | None:
-        """Return the item stored under ``key``, or None.
+        """Return the item stored under ``key``, or None if the key does not exist.
 
         Args:
             key: 1 to 8,192 bytes.
             consistency: "linearizable" sees every acknowledged write; "bounded" may be up to
                 ``max_stale_seconds`` behind; "local" reads the node's current state.
-            max_stale_seconds: the bound for "bounded"; defaults to the node's setting.
+            max_stale_seconds: required with "bounded", and not allowed otherwise.
             min_revision: wait until the node has applied this revision.
             revision: read at this past revision; raises `CompactedError` if it was compacted.
         """
@@ -160,7 +156,7 @@ class KeyCalls(Caller):
         fence: Fence | None = None,
         idempotency_key: str | None = None,
     ) -> Written:
-        """Store ``value`` under ``key``.
+        """Store ``value`` under ``key``. The other writes use these arguments in the same way.
 
         Args:
             key: 1 to 8,192 bytes; text is encoded as UTF-8.
@@ -173,6 +169,10 @@ class KeyCalls(Caller):
             fence: write only while this lock is held.
             idempotency_key: 1 to 128 visible ASCII bytes. Identical calls with the same key are
                 applied once within ten minutes, even from different processes.
+
+        Raises:
+            ConditionFailedError: ``if_match``, ``create_only`` or ``fence`` does not hold, and
+                nothing was changed.
         """
         key = checked_bytes("key", key)
         value = checked_bytes("value", value)

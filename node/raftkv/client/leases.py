@@ -46,7 +46,7 @@ class _LeasesBody(msgspec.Struct, frozen=True):
 class Lease(KeptAlive):
     """A lease that is renewed in the background: ``async with client.lease(10) as lease``.
 
-    Exiting the block revokes it and deletes its keys. If the lease is lost, the block is cancelled
+    Exiting the block revokes it and deletes its keys. If the lease is lost, the block is canceled
     and raises `LeaseLostError`. Revoking it early through the same client is not a loss.
     """
 
@@ -135,7 +135,9 @@ class LeaseCalls(Caller):
             lane=Lane.RENEWAL,
         )
         response = await self._call_with([grant], request)
-        return decode(response, _LeaseBody, is_write=True).info()
+        renewed = decode(response, _LeaseBody, is_write=True).info()
+        grant.epoch = grant.epoch or response.epoch  # unknown if another client got the grant
+        return renewed
 
     async def revoke_lease(self, lease: str) -> None:
         """Revoke a lease and delete its keys atomically; raise `NotFoundError` if it is gone."""

@@ -83,7 +83,7 @@ class Lock(KeptAlive):
     Exiting the block releases it. If the lock is lost, the block is canceled and raises
     `LockLostError`. ``token`` increases with each holder; pass ``fence`` to every write.
 
-    Tasks can share one object, like an `asyncio.Lock`. It is not reentrant (`deadlocks`).
+    Tasks can share one object, like an `asyncio.Lock`. It is not reentrant.
     """
 
     def __init__(
@@ -313,8 +313,8 @@ class LockCalls(Caller):
             owner: the holder's identity, unique by default. Everyone who passes the same owner
                 holds the lock together, until the first of them releases it. Use ``label``,
                 unless a restarted process must take over its own lock.
-            cancel_on_loss: cancel the block if the lock is lost. If False, nothing is raised
-                either, so check ``lost``.
+            cancel_on_loss: if the lock is lost, cancel an ``async with`` block, and raise
+                `LockLostError` when any block exits. If False, check ``is_lost`` instead.
         """
         if wait_seconds is not None and wait_seconds != inf:
             wait_seconds = checked_wait("wait_seconds", wait_seconds)

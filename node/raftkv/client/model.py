@@ -35,10 +35,10 @@ class Item(msgspec.Struct, frozen=True):
     key: bytes
     value: bytes  # empty with keys_only=True
     create_revision: int
-    mod_revision: int
+    mod_revision: int  # the revision of the key's last change, for `if_match`
     version: int  # 1 on creation, incremented by each write
     revision: int  # the store's revision at the time of the read
-    lease: str = NO_LEASE
+    lease: str = NO_LEASE  # the lease's ID, or `NO_LEASE`
     # For bounded and local reads, an upper bound on staleness. None if current or unknown.
     age_seconds: float | None = None
 

@@ -30,11 +30,7 @@ _ACCEPT_PAGE: Final = {"Accept": f"{MESSAGE_PACK}, application/json"}
 
 
 class RangeCalls(Caller):
-    """Reads and deletes of key ranges.
-
-    A range contains the keys that start with ``prefix``, from ``start`` (inclusive) to ``end``
-    (exclusive). Both bounds are optional. Keys are ordered bytewise.
-    """
+    """Reads and deletes of key ranges."""
 
     async def list(
         self,
@@ -56,6 +52,9 @@ class RangeCalls(Caller):
         ignore_case: bool = False,
     ) -> Page:
         """Return one page of a range, at ``revision`` or by default the current one.
+
+        A range contains the keys that start with ``prefix``, from ``start`` (inclusive) to ``end``
+        (exclusive). Both bounds are optional. Keys are ordered bytewise.
 
         For the next page, repeat the call with ``cursor=page.next_cursor``, or use `range`. Keys
         that contain ``delimiter`` after the prefix are collapsed into ``prefixes``.
@@ -96,7 +95,10 @@ class RangeCalls(Caller):
         keys_only: bool = False,
         consistency: Consistency = "linearizable",
     ) -> AsyncGenerator[Item, None]:
-        """Iterate over a range page by page. All pages show the same revision."""
+        """Iterate over a range (see `list`) page by page. All pages show the same revision.
+
+        ``consistency`` is "linearizable" or "local".
+        """
         cursor = None
         while True:
             page = await self.list(
@@ -125,7 +127,7 @@ class RangeCalls(Caller):
         revision: int = 0,
         consistency: Consistency = "linearizable",
     ) -> int:
-        """Return the number of keys in a range."""
+        """Return the number of keys in a range. ``consistency`` is "linearizable" or "local"."""
         query = _range_query(prefix, start, end) | {"count_only": "true"}
         query |= read_query(consistency, None, 0, revision)
         response = await self._read(Request("GET", "/v1/kv", query, has_deadline=True))

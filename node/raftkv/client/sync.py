@@ -45,6 +45,7 @@ from raftkv.client.sync_blocks import (
     OpenableBlock,
     blocking,
     blocking_iterator,
+    declare_result,
     direct,
     direct_iterator,
 )
@@ -91,13 +92,14 @@ def _factory(
     def make(self: "SyncClient", /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Result:
         return wrapper(self, method(self._direct if is_direct else self._inner, *args, **kwargs))
 
+    declare_result(make, wrapper)
     return make
 
 
 def _signature_of(
     _original: Callable[Arguments, object],
 ) -> Callable[[Callable[..., None]], Callable[Concatenate["SyncClient", Arguments], None]]:
-    """Give a constructor the signature of another, for type checkers."""
+    """Give a constructor the signature of another for type checkers, as `wraps` does for `help`."""
     return lambda constructor: constructor
 
 
@@ -155,7 +157,7 @@ class SyncWatch(FeedWrapper[Watch, Event]):
 
     @property
     def revision(self) -> int:
-        """The revision up to which all changes have been received."""
+        """The revision up to which all changes have been received, though maybe not yet read."""
         return self._inner.revision
 
 
@@ -283,7 +285,9 @@ class SyncBackup:
     def __enter__(self) -> Self:
         refuse_running_loop()
         self._direct = run_here(self._block.__aenter__())
+        # None if the node does not know the size in advance.
         self.size_bytes = self._direct.size_bytes
+        # The store revision that the backup holds.
         self.revision = self._direct.revision
         return self
 
@@ -308,7 +312,12 @@ class SyncTxn(TxnParts):
     def commit(
         self, *, fence: Fence | None = None, idempotency_key: str | None = None
     ) -> TxnResult:
-        """Execute the transaction atomically."""
+        """Execute the transaction atomically.
+
+        Raises:
+            RequestFailedError: an operation failed ("not_a_counter", "too_large", ...), and
+                nothing was changed.
+        """
         return self._client.commit_txn(self.body(), fence, idempotency_key)
 
 
@@ -333,6 +342,7 @@ class SyncClient:
     """
 
     @_signature_of(Client)
+    @wraps(Client.__init__)
     def __init__(self, *args: Any, **kwargs: Any) -> None:  # noqa: ANN401 - see `_signature_of`
         self._make_client = partial(Client, *args, **kwargs)
         self._processes = {os.getpid(): _Process(self._make_client())}

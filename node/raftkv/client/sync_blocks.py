@@ -7,8 +7,8 @@ a lock, so it runs in the background thread while its caller waits.
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import AbstractAsyncContextManager, suppress
 from functools import wraps
-from inspect import unwrap
-from types import TracebackType
+from inspect import signature, unwrap
+from types import GenericAlias, TracebackType
 from typing import (
     Any,
     ClassVar,
@@ -18,6 +18,7 @@ from typing import (
     Protocol,
     Self,
     TypeVar,
+    get_args,
 )
 
 from raftkv.client.client import Client
@@ -41,6 +42,17 @@ class _Direct(Protocol[Inner_co]):
 
     @property
     def _direct(self) -> Inner_co: ...
+
+
+def declare_result(wrapper: Callable[..., object], result: object) -> None:
+    """Correct the return type that `functools.wraps` has copied, for `help` and `inspect`."""
+    vars(wrapper)["__signature__"] = signature(wrapper).replace(return_annotation=result)
+    wrapper.__annotations__ = wrapper.__annotations__ | {"return": result}
+
+
+def _declare_iterator(wrapper: Callable[..., object]) -> None:
+    yielded, _ = get_args(wrapper.__annotations__["return"])
+    declare_result(wrapper, GenericAlias(Iterator, yielded))
 
 
 def direct(
@@ -76,6 +88,7 @@ def direct_iterator(
         finally:
             run_here(values.aclose())
 
+    _declare_iterator(iterate)
     return iterate
 
 
@@ -119,6 +132,7 @@ def blocking_iterator(
             while True:
                 yield thread.run(_next_value, values)
 
+    _declare_iterator(iterate)
     return iterate
 
 

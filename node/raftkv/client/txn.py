@@ -112,7 +112,7 @@ class _TxnBody(msgspec.Struct, frozen=True):
 
 
 class compare:  # noqa: N801 read as a namespace: compare.value(...)
-    """Conditions for `Txn.when`."""
+    """Conditions for `Txn.when`. A ``sign`` is one of ``"="``, ``"!="``, ``"<"`` and ``">"``."""
 
     @staticmethod
     def value(key: Data, sign: Sign, value: Data) -> Compare:

@@ -63,9 +63,9 @@ class Watch(Feed[Event]):
         self._transport = transport
         self._query = query
         self._from_revision = from_revision
-        # The last complete revision received, as "<epoch>:<revision>".
+        # The last complete revision received, as `EPOCH:REVISION`.
         self.last_event_id: str | None = None
-        # The revision up to which all changes have been received.
+        # The revision up to which all changes have been received, though maybe not yet read.
         self.revision = from_revision or 0
         # Called with `revision` whenever all events up to it have been consumed, including on an
         # idle stream, and with the error whenever reconnecting fails.
@@ -188,7 +188,8 @@ class WatchCalls(Caller):
         Args:
             key: the key to watch.
             prefix: the prefix to watch instead; ``b""`` matches every key.
-            from_revision: start after this revision. By default, start now.
+            from_revision: start after this revision. By default, start now. To resume, pass the
+                revision of the last group from `groups` that you have handled completely.
             prev: include the previous item in each event.
         """
         if (key is None) == (prefix is None):
