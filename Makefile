@@ -168,7 +168,7 @@ screenshots-dashboards: $(DEV) ## take the screenshots of the dashboards for doc
 
 ##@ Benchmarks
 
-bench: $(DEV) $(VENV)-rivals/.installed ## compare with etcd and write docs/benchmarks.md: ten minutes; VOLUMES="DIR DIR DIR" adds cold starts
+bench: $(DEV) $(VENV)-rivals/.installed ## compare with etcd and write docs/benchmarks.md: 15 minutes; VOLUMES="DIR DIR DIR" adds cold starts
 	$(BIN)/python -m benchmarks --rivals $(VENV)-rivals/bin/python $(addprefix --volume ,$(VOLUMES)) $(BENCH_ARGS)
 
 COMMITS ?= HEAD .
@@ -188,9 +188,10 @@ docs: $(VENV)-docs/.installed ## build the documentation site in build/site
 	$(VENV)-docs/bin/sphinx-build -q -n -W --keep-going -c docs/site -b html . build/site
 	@echo "open build/site/index.html"
 
-reference: $(DEV) ## generate docs/cli.md and docs/http-reference.md
+reference: $(DEV) ## generate docs/cli.md, docs/http-reference.md and docs/client-reference.md
 	$(BIN)/python -m raftkv.cli.reference > docs/cli.md
 	$(BIN)/python -m raftkv.server.http.reference > docs/http-reference.md
+	$(BIN)/python -m tests.client.reference > docs/client-reference.md
 
 manifests: $(DEV) ## generate the CRD and manifests/install.yaml
 	$(BIN)/python -m tests.operator.render_manifests --write

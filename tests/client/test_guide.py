@@ -1,17 +1,28 @@
 """The samples in docs/client.md run as written."""
 
 import inspect
+import json
+import os
 import re
+import shlex
+import shutil
+import stat
+import subprocess
+from functools import partial
 from pathlib import Path
 from typing import Any
+from urllib.request import urlopen
 
 import pytest
 
 import raftkv.client
-from raftkv.client import Client
+from raftkv.client import AccessError, Client, Event, RequestFailedError, SyncClient, compare, op
+from tests.process.cluster import COMMAND
 
-GUIDE = (Path(__file__).parents[2] / "docs" / "client.md").read_text()
+DOCS = Path(__file__).parents[2] / "docs"
+GUIDE = (DOCS / "client.md").read_text()
 SAMPLES = re.findall(r"^```python\n(.*?)^```", GUIDE, re.DOTALL | re.MULTILINE)
+(LOGIN,) = (sample for sample in SAMPLES if "authenticate" in sample)
 
 
 @pytest.mark.long
@@ -20,15 +31,87 @@ def test_samples_run(raftkv_client, tmp_path: Path, monkeypatch: pytest.MonkeyPa
     monkeypatch.chdir(tmp_path)
     assert len(SAMPLES) > 8
     names: dict[str, Any] = {}
+    umask = os.umask(0o022)
     try:
         for number, sample in enumerate(SAMPLES):
-            exec(compile(sample, f"<sample {number}>", "exec"), names)
+            if sample != LOGIN:  # it needs users, so it has its own test
+                exec(compile(sample, f"<sample {number}>", "exec"), names)
     finally:
+        os.umask(umask)
         names["client"].close()
     assert raftkv_client.count() > 1000
     assert raftkv_client.get("log").text == "one line\norder 7\n"
     assert raftkv_client.get("report").text == "done"
     assert (tmp_path / "store.backup").stat().st_size > 1000
+    assert stat.S_IMODE((tmp_path / "store.backup").stat().st_mode) == 0o600
+
+
+@pytest.mark.process
+def test_a_watch_that_crashes_inside_a_revision_resumes_without_a_loss(raftkv_client) -> None:
+    names: dict[str, Any] = {"client": raftkv_client}
+    exec(next(sample for sample in SAMPLES if "def follow" in sample), names)
+    saved, handled = [raftkv_client.list("users/").revision], []
+    raftkv_client.put("users/first", "")
+    raftkv_client.txn().then(*(op.put(f"users/{letter}", "") for letter in "abcde")).commit()
+    raftkv_client.put("users/last", "")
+
+    def handle(crash_at: str, event: Event) -> None:
+        name = event.key.decode().removeprefix("users/")
+        if name in (crash_at, "last"):
+            raise InterruptedError
+        handled.append(name)
+
+    for crash_at in ("b", "last"):
+        with pytest.raises(InterruptedError):
+            names["follow"](saved[-1], partial(handle, crash_at), saved.append)
+    assert handled == ["first", "a", *"abcde"]
+
+
+@pytest.mark.process
+def test_a_bounded_read_has_no_default_bound(raftkv_client) -> None:
+    assert 'max_stale_seconds: required with "bounded"' in Client.get.__doc__
+    assert raftkv_client.get("a", consistency="bounded", max_stale_seconds=5) is None
+    for options in ({"consistency": "bounded"}, {"max_stale_seconds": 5}):
+        with pytest.raises(RequestFailedError, match="max_stale"):
+            raftkv_client.get("a", **options)
+
+
+@pytest.mark.long
+@pytest.mark.process
+@pytest.mark.skipif(not all(map(shutil.which, ("curl", "jq"))), reason="needs curl and jq")
+def test_an_etcd_user_logs_in_from_the_shell_and_from_python(raftkv_server) -> None:
+    url = raftkv_server.url
+    shop = {"permType": "READWRITE", "key": "c2hvcC8=", "range_end": "c2hvcDA="}
+    for path, body in (
+        ("user/add", {"name": "root", "password": "SECRET"}),
+        ("user/grant", {"user": "root", "role": "root"}),
+        ("role/add", {"name": "shop"}),
+        ("role/grant", {"name": "shop", "perm": shop}),
+        ("user/add", {"name": "ann", "password": "PASSWORD"}),
+        ("user/grant", {"user": "ann", "role": "shop"}),
+        ("enable", {}),
+    ):
+        urlopen(f"{url}/v3/auth/{path}", json.dumps(body).encode()).close()
+    with pytest.raises(AccessError):
+        raftkv_server.client().get("shop/a")
+
+    page = (DOCS / "etcd-api.md").read_text().replace("http://127.0.0.1:7400", url)
+    (block,) = re.findall(r"^    \$ LOGIN=.*\n(?:    \$ .*\n)+", page, re.MULTILINE)
+    script = block.replace("$ raftkv", shlex.join(COMMAND)).replace("    $ ", "")
+    assert subprocess.check_output(["sh", "-ec", script], text=True).splitlines()[-1] == "1"
+
+    names: dict[str, Any] = {"SyncClient": SyncClient}
+    exec(LOGIN.replace("http://127.0.0.1:7400", url), names)
+    with names["client"] as client:
+        assert client.get("shop/a").text == "1"
+        with pytest.raises(AccessError):
+            client.get("other")
+
+
+def test_guide_names_every_comparison_and_operation() -> None:
+    section = GUIDE.partition("## Transactions")[2].partition("\n## ")[0]
+    names = [name for name in (*vars(compare), *vars(op)) if not name.startswith("_")]
+    assert [name for name in names if f"`{name}`" not in section] == []
 
 
 @pytest.mark.long
@@ -48,11 +131,3 @@ def test_public_api_has_docstrings() -> None:
             assert value.__doc__, name
     for name, method in inspect.getmembers(Client, inspect.isfunction):
         assert name.startswith("_") or method.__doc__, name
-
-
-def test_guide_mentions_every_client_method() -> None:
-    calls = [name for name in dir(Client) if not name.startswith("_")]
-    others = {"acquire_lock", "keep_lock_alive", "release_lock", "get_lock", "list_locks"}
-    others |= {"commit_txn", "delete_prefix", "count", "endpoints", "revision"}
-    missing = [name for name in calls if name not in others and name not in GUIDE]
-    assert missing == []

@@ -47,13 +47,13 @@ async def test_commands_of_the_page(tmp_path: Path, monkeypatch: pytest.MonkeyPa
                 command = command.replace("curl", "curl --fail-with-body -sS", 1)
             elif "--endpoints" not in command:
                 command = command.replace("etcdctl", f"etcdctl --endpoints={url}", 1)
-            if "$TOKEN" in command:
+            if "$RAFTKV_TOKEN" in command:
                 await run(
                     "etcdctl", f"--endpoints={url}", "--user=ann:PASSWORD", "put", "shop/a", "1"
                 )
                 login = json.dumps({"name": "ann", "password": "PASSWORD"})
                 _, body = await run("curl", "-sS", "-d", login, f"{url}/v3/auth/authenticate")
-                monkeypatch.setenv("TOKEN", json.loads(body)["token"])
+                monkeypatch.setenv("RAFTKV_TOKEN", json.loads(body)["token"])
             code, output = await run("sh", "-c", command)
             assert code == 0, f"{written}\n{output}"
             assert expected in " ".join(output.split()), written
