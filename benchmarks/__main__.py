@@ -20,7 +20,7 @@ from benchmarks import applications, report, results
 from benchmarks.machine import inspect_machine
 from benchmarks.results import Result
 from benchmarks.samples import Measured, Recorder, rows
-from benchmarks.scenarios import SCENARIOS, Setup
+from benchmarks.scenarios import SCENARIOS, STEADY, STEADY_ROUNDS, Setup
 from benchmarks.systems import NODES, Etcd, RaftKV, SystemType
 
 _SCENARIO_SECONDS_MAX: Final = 90.0
@@ -28,9 +28,9 @@ _VOLUMES_SECONDS_MAX: Final = 900.0
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"], "show_default": True})
-@click.option("--rounds", type=click.IntRange(1), default=3)
+@click.option("--rounds", type=click.IntRange(1), default=5)
 @click.option("--minutes", type=float, help="Start no round that would end later than this.")
-@click.option("--seconds", type=float, default=1.5, help="Duration of each load of small requests.")
+@click.option("--seconds", type=float, default=1.5, help="Duration of each repeated load.")
 @click.option("--objects", type=click.IntRange(200), default=20_000, help="Objects of 3 kB.")
 @click.option("--only", multiple=True, type=click.Choice(list(SCENARIOS)), help="Write nothing.")
 @click.option(
@@ -102,7 +102,10 @@ def main(  # noqa: PLR0917 - click passes them by name
 
 async def _round(number: int, names: Sequence[str], setup: Setup, measured: Measured) -> None:
     systems: Sequence[SystemType] = (RaftKV, Etcd) if number % 2 else (Etcd, RaftKV)
+    measured.round = number
     for name in names:
+        if name in STEADY and number > STEADY_ROUNDS:
+            continue
         recorder = Recorder(name, measured, click.echo)
         seconds_max = _VOLUMES_SECONDS_MAX if name == "volumes" else _SCENARIO_SECONDS_MAX
         for system in systems:

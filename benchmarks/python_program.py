@@ -70,8 +70,8 @@ def measure_blocking(client, value_of, scan, seconds):
         with client.lock("job"):
             pass
 
-    for key in KEYS:
-        put(key)
+    with ThreadPoolExecutor(16) as pool:
+        list(pool.map(put, KEYS))
     for threads, text in ((1, "one thread"), (16, "16 threads")):
         in_threads(f"Python: gets, {text}", threads, get, seconds)
         in_threads(f"Python: puts, {text}", threads, put, seconds)

@@ -8,7 +8,8 @@ from typing import Final
 
 from benchmarks.failover import FIRST_WRITE
 from benchmarks.results import ROOT, Result
-from benchmarks.samples import ETCD, OURS, Row, Standing, standing
+from benchmarks.samples import ETCD, MARGIN, OURS, Row, standing
+from benchmarks.scenarios import STEADY_ROUNDS
 
 PAGE: Final = ROOT / "docs" / "benchmarks.md"
 README: Final = ROOT / "README.md"
@@ -17,28 +18,23 @@ _IN_README: Final = re.compile(r"\*\*Performance\.\*\*.*?\(docs/benchmarks\.md\)
 _HEADLINES: Final = (
     "puts",
     "gets",
-    "puts over HTTP",
-    "gets over HTTP",
-    "puts, TLS and users",
     "Python: gets, one thread",
     "Python: puts, one thread",
-    "Python: gets, 64 tasks",
-    "Python: puts, 64 tasks",
-    "Python: lists of 1,000 keys",
-    "a mutex passed among 40 sessions",
+    "list all keys without values",
     FIRST_WRITE.what,
     "CPU of an idle leader",
 )
 _REPEATING: Final = """\
 ## Repeat it
 
-`make bench` takes ten minutes, and writes this page from `docs/benchmarks/results.json`, which also
+`make bench` takes 15 minutes, and writes this page from `docs/benchmarks/results.json`, which also
 has the ranges. It needs `go`, `etcd` 3.7 (or set `ETCD`), and root for the CPU limit. A scenario
 counts only if no request failed and no unplanned election took place.
 
 | To measure | Run |
 |---|---|
 | one scenario, without writing the page | `make bench BENCH_ARGS="--only python"` |
+| more rounds, for narrower intervals | `make bench BENCH_ARGS="--rounds 10"` |
 | a volume per member, also with a cold cache | `make bench VOLUMES="/mnt/a /mnt/b /mnt/c"` |
 | single requests over very many keys | `python -m benchmarks.large_requests` |
 | many watchers | `python -m benchmarks.fan_out` |
@@ -60,16 +56,22 @@ def page(result: Result) -> str:
         f"{machine.fdatasync_ms_median:.2f} ms. A member of RaftKV uses one core and etcd uses "
         "all, so etcd gains on a larger machine."
     )
+    rounds = _plural(result.rounds, "round")
+    if result.rounds > STEADY_ROUNDS:
+        rounds += f", or of {STEADY_ROUNDS} where timers or distance set the pace"
     reading = (
-        f"Each figure is the median of {_plural(result.rounds, 'round')}, in which the systems "
-        'took turns. "Level" means that the ranges of the rounds overlap, or that the medians are '
-        "within 5 %."
+        f"Each figure is the median of {rounds}. The systems run back to back in each round, and "
+        "the ratio is the 95 % confidence interval of RaftKV's figure divided by etcd's. A row is "
+        f'"level" if that whole interval is within {100 * MARGIN:.0f} % of 1. Otherwise it is '
+        '"unclear" if the interval includes 1, because the rounds varied too much to tell.'
     )
     if not machine.is_quiet:
         reading += " **The machine was busy, so the figures are unreliable.**"
     blocks = ["# Benchmarks", _wrapped(conditions), _wrapped(reading)]
-    if losses := _with(rows, "behind"):
+    if losses := [row for row in rows if standing(row) == "behind"]:
         blocks += "RaftKV is behind etcd in these workloads:", _bullets(map(_loss, losses))
+    if doubts := [row for row in rows if standing(row) == "unclear" and _seems_worse(row)]:
+        blocks += "These are unclear, but its median is worse:", _bullets(map(_loss, doubts))
     if result.faults:
         blocks.append("These measurements failed, and are omitted:")
         blocks.append(_bullets(f"{fault.system}: {fault.what}" for fault in result.faults))
@@ -85,8 +87,8 @@ def with_headlines(readme: str, result: Result) -> str:
     before = (
         f"**Performance.** Three members share {result.machine.cores} cores with their clients, "
         f"at commit {result.commit}. A member uses one core and etcd uses all, so etcd gains on a "
-        "larger machine. The first rows have 64 clients in Go, and the Python rows compare our own "
-        "client with those of etcd. etcd is measured over gRPC in every row."
+        "larger machine. The first rows have 64 gRPC clients in Go, and the Python rows compare "
+        "our own client with etcd's. The ratio is a 95 % confidence interval."
     )
     after = "The [benchmarks](docs/benchmarks.md) start with the workloads in which etcd is faster."
     table = _table(row for what in _HEADLINES for row in rows if row.metric.what == what)
@@ -100,12 +102,11 @@ def _compared(result: Result) -> list[Row]:
     return [row for row in result.rows if row.systems.keys() >= {OURS, ETCD}]
 
 
-def _standing(row: Row) -> Standing:
-    return standing(row.metric, row.systems[OURS], row.systems[ETCD])
-
-
-def _with(rows: Iterable[Row], wanted: Standing) -> list[Row]:
-    return [row for row in rows if _standing(row) == wanted]
+def _seems_worse(row: Row) -> bool:
+    ours, theirs = (row.systems[system].median for system in (OURS, ETCD))
+    if row.metric.better == "higher":
+        return ours < (1 - MARGIN) * theirs
+    return ours > (1 + MARGIN) * theirs
 
 
 def _loss(row: Row) -> str:
@@ -114,8 +115,10 @@ def _loss(row: Row) -> str:
 
 
 def _table(rows: Iterable[Row]) -> str:
-    lines = ["| | RaftKV | etcd | RaftKV is |", "|---|---:|---:|---|"]
-    lines += [f"| {' | '.join((row.metric.what, *_figures(row), _verdict(row)))} |" for row in rows]
+    lines = ["| | RaftKV | etcd | ratio | RaftKV is |", "|---|---:|---:|---:|---|"]
+    for row in rows:
+        ratio = " to ".join(f"{bound:.2f}" for bound in row.ratio or ())
+        lines.append(f"| {' | '.join((row.metric.what, *_figures(row), ratio, _verdict(row)))} |")
     return "\n".join(lines)
 
 
@@ -128,7 +131,7 @@ def _verdict(row: Row) -> str:
     low, high = sorted(row.systems[system].median for system in (OURS, ETCD))
     factor = f", {high / low:.1f} times" if low else ""
     words = {"even": "level", "ahead": f"ahead{factor}", "behind": f"**behind{factor}**"}
-    return words[_standing(row)]
+    return words.get(standing(row), "unclear")
 
 
 def _number(value: float) -> str:

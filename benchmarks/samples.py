@@ -1,12 +1,12 @@
-"""Measurements and their statistics: medians and ranges.
+"""Measurements and their statistics: medians, ranges, and how the two systems compare.
 
 The page is derived from `Row`s, which summarize the `Sample`s of a run.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from math import isclose
-from statistics import median
+from math import exp, log, sqrt
+from statistics import fmean, median, stdev
 from typing import Final, Literal
 
 import msgspec
@@ -16,7 +16,12 @@ JSON: Final = "etcd JSON"
 ETCD: Final = "etcd"  # for metrics that do not depend on the interface
 
 Better = Literal["higher", "lower"]
-Standing = Literal["ahead", "even", "behind"]
+Standing = Literal["ahead", "even", "behind", "unclear"]
+
+#: Systems that differ by less than this share are even.
+MARGIN: Final = 0.1
+# Student's t for a two-sided confidence of 95 %, for 2 to 10 rounds. More rounds use the last.
+_T_FACTORS: Final = (12.71, 4.30, 3.18, 2.78, 2.57, 2.45, 2.36, 2.31, 2.26)
 
 
 class Metric(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -34,6 +39,7 @@ class Sample(msgspec.Struct, frozen=True):
     metric: Metric
     system: str
     value: float
+    round: int = 1
 
 
 class Fault(msgspec.Struct, frozen=True):
@@ -58,6 +64,7 @@ class Row(msgspec.Struct, frozen=True):
 
     metric: Metric
     systems: dict[str, Statistics]
+    ratio: tuple[float, float] | None = None  # see `ratio_interval`
 
 
 def statistics(values: Iterable[float]) -> Statistics:
@@ -68,23 +75,52 @@ def statistics(values: Iterable[float]) -> Statistics:
 
 def rows(samples: Sequence[Sample]) -> list[Row]:
     """Return one row per metric, in order of first measurement."""
-    values: dict[Metric, dict[str, list[float]]] = {}
+    values: dict[Metric, dict[str, dict[int, float]]] = {}
     for sample in samples:
-        values.setdefault(sample.metric, {}).setdefault(sample.system, []).append(sample.value)
+        of_system = values.setdefault(sample.metric, {}).setdefault(sample.system, {})
+        of_system[sample.round] = sample.value
     return [
-        Row(metric, {system: statistics(each) for system, each in of_systems.items()})
+        Row(
+            metric,
+            {system: statistics(each.values()) for system, each in of_systems.items()},
+            ratio_interval(of_systems.get(OURS, {}), of_systems.get(ETCD, {})),
+        )
         for metric, of_systems in values.items()
     ]
 
 
-def standing(metric: Metric, ours: Statistics, theirs: Statistics) -> Standing:
-    """Return "ahead" or "behind", or "even" if the ranges overlap or the medians nearly agree."""
-    if ours.count > 1 and ours.low <= theirs.high and theirs.low <= ours.high:
+def ratio_interval(ours: dict[int, float], theirs: dict[int, float]) -> tuple[float, float] | None:
+    """Return the 95 % confidence interval of ours divided by theirs, given the values by round.
+
+    A machine's speed drifts from minute to minute, by as much as the systems differ. They run back
+    to back, so the ratio within a round cancels most of that. There is no interval for a single
+    round, or if a value is zero.
+    """
+    pairs = [(ours[number], theirs[number]) for number in ours.keys() & theirs.keys()]
+    if len(pairs) < 2 or not all(map(all, pairs)):
+        return None
+    logs = [log(one / other) for one, other in pairs]
+    error = _T_FACTORS[: len(logs) - 1][-1] * stdev(logs) / sqrt(len(logs))
+    return exp(fmean(logs) - error), exp(fmean(logs) + error)
+
+
+def standing(row: Row) -> Standing:
+    """Return what the rounds prove. Noise makes a row "unclear", never "even"."""
+    ours, theirs = row.systems[OURS], row.systems[ETCD]
+    if row.ratio is not None:
+        low, high = row.ratio
+        if low >= 1 - MARGIN and high <= 1 + MARGIN:
+            return "even"
+        is_more, is_less = low > 1, high < 1
+    elif min(ours.count, theirs.count) < 2:
+        return "unclear"
+    elif ours.high == theirs.high == 0:
         return "even"
-    if isclose(ours.median, theirs.median, rel_tol=0.05):
-        return "even"
-    is_more = ours.median > theirs.median
-    return "ahead" if is_more == (metric.better == "higher") else "behind"
+    else:
+        is_more, is_less = ours.low > theirs.high, ours.high < theirs.low
+    if not (is_more or is_less):
+        return "unclear"
+    return "ahead" if is_more == (row.metric.better == "higher") else "behind"
 
 
 class Measured(msgspec.Struct):
@@ -93,6 +129,7 @@ class Measured(msgspec.Struct):
     samples: list[Sample] = []
     faults: list[Fault] = []
     notes: dict[str, str] = {}
+    round: int = 1  # the one in progress
 
 
 class Recorder:
@@ -106,7 +143,7 @@ class Recorder:
     def add(self, metric: Metric, system: str, value: float) -> None:
         """Record a valid measurement."""
         self.log(f"{system:<8}{metric.what:<56}{value:10,.1f} {metric.unit}")
-        self._measured.samples.append(Sample(metric, system, value))
+        self._measured.samples.append(Sample(metric, system, value, self._measured.round))
 
     def note(self, text: str, part: str) -> None:
         """Record how the table ``part`` is measured."""

@@ -26,12 +26,15 @@ DISTANCE: Final = "Distant members"
 IDLE: Final = "Starting and idling"
 _PYTHON_PROGRAM: Final = Path(__file__).with_name("python_program.py")
 _MILLICORES: Final = 500
+#: Timers or distance set the pace of these scenarios, so they vary little and need few rounds.
+STEADY: Final = ("regions", "failover", "idle")
+STEADY_ROUNDS: Final = 3
 
 
 class Setup(NamedTuple):
     client: Path  # the Go program
     directory: Path
-    seconds: float  # of each load of small requests
+    seconds: float  # of each repeated load
     objects: int
     volumes: Sequence[Path]
     rivals: Path = Path(sys.executable)  # a Python that has etcd's clients
@@ -123,12 +126,14 @@ async def python(kind: SystemType, setup: Setup, recorder: Recorder) -> None:
 
 async def applications(kind: SystemType, setup: Setup, recorder: Recorder) -> None:
     recorder.note(
-        f"etcd's Go client uses all members, and {setup.objects:,} objects of 3 kB. A separate "
-        "process probes `/livez` on every member every 20 ms.",
+        f"etcd's Go client uses all members, and {setup.objects:,} objects of 3 kB. Lists, counts "
+        f"and gets are repeated for {setup.seconds:g} s. A separate process probes `/livez` on "
+        "every member every 20 ms.",
         APPLICATIONS,
     )
     async with kind(setup.directory) as system:
-        found, livez_ms = await run_probed(system, [setup.client, f"-objects={setup.objects}"])
+        command = [setup.client, f"-objects={setup.objects}", f"-duration={setup.seconds}s"]
+        found, livez_ms = await run_probed(system, command)
     for each in (*found, Reported("longest response to `/livez` under load", "ms", livez_ms)):
         recorder.add(each.metric(APPLICATIONS), kind.name, each.value)
 

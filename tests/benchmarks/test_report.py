@@ -11,21 +11,27 @@ PUTS = Metric("Small requests", "puts", "/s", "higher")
 
 def result(*ours, faults=(), busy_share=0.01):
     machine = Machine(2, "a processor", 8, "6.1", "ext4", 0.1, 0.2, "3.13.0", busy_share)
-    samples = [Sample(PUTS, OURS, each) for each in ours]
-    samples += Sample(PUTS, ETCD, 990), Sample(PUTS, ETCD, 1010)
+    samples = [Sample(PUTS, OURS, each, number) for number, each in enumerate(ours)]
+    samples += [Sample(PUTS, ETCD, each, number) for number, each in enumerate((990, 1000, 1010))]
     notes = {PUTS.part: "A note."}
-    return Result("2025-01-02", "aaaaaaa", "etcd 3.7", 2, machine, notes, [*faults], rows(samples))
+    return Result("2025-01-02", "aaaaaaa", "etcd 3.7", 3, machine, notes, [*faults], rows(samples))
 
 
 def test_a_loss_is_marked_and_named_at_the_top():
-    page = report.page(result(400, 600))
-    assert "| puts | 500/s | 1,000/s | **behind, 2.0 times** |" in page
+    page = report.page(result(480, 500, 520))
+    assert "| puts | 500/s | 1,000/s | 0.46 to 0.54 | **behind, 2.0 times** |" in page
     assert page.index("- puts: 500/s, against 1,000/s on etcd") < page.index("## Small requests")
 
 
-def test_overlapping_rounds_are_no_win():
-    assert "| puts | 2,000/s | 1,000/s | level |" in report.page(result(1000, 3000))
-    assert "| puts | 2,120/s | 1,000/s | ahead, 2.1 times |" in report.page(result(1246, 3000))
+def test_noisy_rounds_are_neither_a_win_nor_level():
+    assert "| 2,000/s | 1,000/s | 0.47 to 7.04 | unclear |" in report.page(result(1000, 2000, 3000))
+    assert "| 1.76 to 2.26 | ahead, 2.0 times |" in report.page(result(1880, 2000, 2120))
+    assert "| 1.00 to 1.00 | level |" in report.page(result(990, 1000, 1010))
+
+
+def test_a_likely_loss_is_named_at_the_top_even_if_it_is_unclear():
+    assert "median is worse:\n\n- puts: 500/s" in report.page(result(200, 500, 1100))
+    assert "median is worse" not in report.page(result(1000, 2000, 3000))
 
 
 def test_faults_are_listed_before_the_results():

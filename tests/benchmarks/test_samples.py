@@ -12,14 +12,13 @@ from benchmarks.samples import (
     Sample,
     rows,
     standing,
-    statistics,
 )
 
 PUT = Metric("Closed loop", "PUT", "operations/s", "higher")
 
 
 def samples(metric: Metric, system: str, *values: float) -> list[Sample]:
-    return [Sample(metric, system, value) for value in values]
+    return [Sample(metric, system, value, number) for number, value in enumerate(values, 1)]
 
 
 def test_a_row_has_the_median_and_the_range_of_each_system() -> None:
@@ -32,21 +31,37 @@ def test_a_row_has_the_median_and_the_range_of_each_system() -> None:
 @pytest.mark.parametrize(
     ("better", "ours", "theirs", "said"),
     [
-        ("higher", (10, 11), (5, 6), "ahead"),
-        ("higher", (5, 6), (10, 11), "behind"),
-        ("lower", (5, 6), (10, 11), "ahead"),
-        ("lower", (10, 11), (5, 6), "behind"),
-        ("higher", (10, 20), (15, 16), "even"),
-        ("higher", (10,), (9,), "ahead"),
-        ("higher", (10,), (9.9,), "even"),
-        ("lower", (7,), (7,), "even"),
+        ("higher", (10, 11, 12), (5, 6, 6), "ahead"),
+        ("higher", (5, 6, 6), (10, 11, 12), "behind"),
+        ("lower", (5, 6, 6), (10, 11, 12), "ahead"),
+        ("lower", (10, 11, 12), (5, 6, 6), "behind"),
+        # The ranges overlap because the machine's speed drifts, but each round has the same winner.
+        ("lower", (830, 560, 1200, 900, 700), (516, 390, 700, 610, 400), "behind"),
+        ("higher", (100, 150, 203), (101, 148, 200), "even"),
+        ("lower", (7, 7), (7, 7), "even"),
+        ("higher", (10, 20, 15), (15, 16, 14), "unclear"),
+        ("higher", (10,), (5,), "unclear"),
+        ("lower", (0, 0), (0, 0), "even"),
+        ("lower", (0, 3), (500, 520), "ahead"),
+        ("lower", (0, 3), (0, 0), "unclear"),
     ],
 )
-def test_overlapping_ranges_are_even(
+def test_the_standing_is_what_the_rounds_prove(
     better: Better, ours: tuple[float, ...], theirs: tuple[float, ...], said: str
 ) -> None:
     metric = Metric("part", "what", "unit", better)
-    assert standing(metric, statistics(ours), statistics(theirs)) == said
+    (row,) = rows(samples(metric, OURS, *ours) + samples(metric, ETCD, *theirs))
+    assert standing(row) == said
+
+
+def test_a_round_in_which_one_system_failed_is_not_compared() -> None:
+    measured = Measured()
+    recorder = Recorder("part", measured, print)
+    for measured.round, ours, theirs in ((1, 10, None), (2, 20, 10), (3, 60, 30)):
+        recorder.add(PUT, OURS, ours)
+        if theirs:
+            recorder.add(PUT, ETCD, theirs)
+    assert rows(measured.samples)[0].ratio == pytest.approx((2, 2))
 
 
 def test_failed_step_is_reported_and_later_steps_run() -> None:
