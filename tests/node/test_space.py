@@ -28,7 +28,7 @@ from raftkv.node.events import (
     VolumeMeasured,
     WriteRequest,
 )
-from raftkv.node.messages import Failure, FailureCode, SnapshotOffer
+from raftkv.node.messages import Failure, FailureCode, Pressure, SnapshotOffer
 from raftkv.node.space import budget
 from raftkv.node.status import alarms_of, cluster_of, problems_of, status_of
 from raftkv.raft import AddLearner, PromoteLearner
@@ -214,6 +214,24 @@ def test_entries_that_were_unapplied_at_the_last_snapshot_count_toward_the_next(
         wal.bytes_since_snapshot = 0  # as if the entry were older than the snapshot's record
     script.wait(1.0)
     assert wal.base_index > base_index
+
+
+def test_a_member_that_is_short_of_space_is_no_spare(start):
+    script = start(3)
+    short = script.followers[0]
+    assert script.put(0)
+    script.volumes.fill(short, 64 * MIB)
+    for free_mib in range(63, 0, -1):
+        script.wait(0.5)
+        if node(short).space.volume.pressure >= Pressure.SHORT:
+            break
+        assert cluster_of(node(script.leader()), script.world.now).fault_tolerance == 1
+        script.volumes.fill(short, free_mib * MIB)
+    script.wait(2.0)
+    cluster = cluster_of(node(script.leader()), script.world.now)
+    assert all(member.healthy for member in cluster.members)
+    assert [member.name for member in cluster.members if not member.has_space] == [short.name]
+    assert cluster.fault_tolerance == 0
 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])

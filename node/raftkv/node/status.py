@@ -44,6 +44,8 @@ class MemberStatus(msgspec.Struct, frozen=True):
     report: MemberReport | None = None  # None if it has not reported since polling started
     unanswered_seconds: float = 0.0  # how long its report has been outstanding
     problem: str = ""  # why it is not healthy, or why a learner cannot be promoted
+    # Whether it counts toward the majority that a write needs (`raftkv.node.space.verdict`).
+    has_space: bool = True
 
 
 class Unstarted(msgspec.Struct, frozen=True):
@@ -289,11 +291,6 @@ def cluster_of(node: Node, now: float) -> ClusterStatus:
         return ClusterStatus(None, None, None, 0, 0, (), (), (), (), None, "", 0)
     raft, conf = core.raft, core.raft.conf_state
     members = tuple(_member(node, member, now) for member in conf.members)
-    tolerance = None
-    if raft.role.kind is Role.LEADER:
-        healthy = {member.id for member in members if member.healthy}
-        halves = [half for half in (conf.voters, conf.voters_outgoing) if half]
-        tolerance = min(len(healthy.intersection(half)) - (len(half) // 2 + 1) for half in halves)
     return ClusterStatus(
         cluster_id=core.identity.cluster_id,
         leader=raft.leader_id,
@@ -304,7 +301,7 @@ def cluster_of(node: Node, now: float) -> ClusterStatus:
         learners=conf.learners,
         voters_outgoing=conf.voters_outgoing,
         members=members,
-        fault_tolerance=tolerance,
+        fault_tolerance=_fault_tolerance(conf, members) if raft.role.kind is Role.LEADER else None,
         state_hash=core.store.chain_hash.hex(),
         state_hash_index=core.store.applied_index,
         auto_promote=conf.auto_promote,
@@ -316,6 +313,18 @@ def cluster_of(node: Node, now: float) -> ClusterStatus:
         hash_mismatches=node.hash_check.mismatch_count,
         role_changes=node.reports.role_changes(partial(_name_of, conf), now),
     )
+
+
+def _fault_tolerance(conf: ConfState, members: tuple[MemberStatus, ...]) -> int:
+    """Return how many voters can fail while writes continue. Negative without a healthy quorum."""
+
+    def spare(counted: set[NodeId]) -> int:
+        halves = [half for half in (conf.voters, conf.voters_outgoing) if half]
+        return min(len(counted.intersection(half)) - (len(half) // 2 + 1) for half in halves)
+
+    healthy = {member.id for member in members if member.healthy}
+    with_space = {member.id for member in members if member.healthy and member.has_space}
+    return min(spare(healthy), max(0, spare(with_space)))
 
 
 def _member(node: Node, member: Member, now: float) -> MemberStatus:
@@ -341,6 +350,7 @@ def _member(node: Node, member: Member, now: float) -> MemberStatus:
         problem = obstacle if is_final else problem or obstacle
     is_voter = member.id in raft.conf_state.voters or member.id in raft.conf_state.voters_outgoing
     role = "leader" if member.id == raft.leader_id else "follower" if is_voter else "learner"
+    volume = node.space.volume if is_self else node.reports.condition(member.id, now).volume
     return MemberStatus(
         id=member.id,
         name=member.name,
@@ -354,6 +364,7 @@ def _member(node: Node, member: Member, now: float) -> MemberStatus:
         rtt_seconds=None if progress is None else node.round_trips.seconds.get(member.id),
         healthy=healthy,
         problem=problem,
+        has_space=volume.pressure < Pressure.SHORT,
         diverged=node.hash_check.differs_from(member.id),
         unanswered_seconds=node.reports.unanswered_seconds(member.id, now),
         report=node.reports.of(member.id, raft, core.store, now),
