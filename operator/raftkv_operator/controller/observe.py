@@ -45,7 +45,7 @@ from raftkv_operator.model.observed import (
     PodView,
     TokenKeys,
 )
-from raftkv_operator.model.pod_status import is_ready, is_stuck, lost_seconds
+from raftkv_operator.model.pod_status import is_ready, is_stuck
 from raftkv_operator.nodes.ca import Secrets
 from raftkv_operator.nodes.client import Nodes
 from raftkv_operator.nodes.credentials import Identity
@@ -121,6 +121,7 @@ async def observe(
                 config=config,
                 routing=routing[pod["metadata"]["uid"]],
                 down_reason=down_reason,
+                lost_seconds=pod_failures.lost_seconds(pod, now),
                 error=response if isinstance(response, NodeError) else None,
                 now=now,
             )
@@ -372,6 +373,7 @@ def _pod_view(
     config: NodeCluster | None,
     routing: Routing,
     down_reason: str | None,
+    lost_seconds: float,
     error: NodeError | None,
     now: datetime,
 ) -> PodView:
@@ -407,7 +409,7 @@ def _pod_view(
         last_exit=last_exit,
         node=status,
         config=config,
-        lost_seconds=lost_seconds(pod, now.timestamp()),
+        lost_seconds=lost_seconds,
         is_routed=routing.is_routed,
         routing_seconds=routing.seconds,
     )

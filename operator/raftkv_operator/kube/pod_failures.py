@@ -27,6 +27,7 @@ _CACHE_SECONDS_MAX = 120.0
 # A restarting pod is briefly missing, and old Events would give a wrong explanation.
 _MISSING_SECONDS = 1.0
 _EXPIRE_SECONDS = 60.0
+_EXCUSED_MAX = 10_000
 _TEXT_MAX = 400
 # The status explains why a backup, restore or archiver pod has not started after this long.
 _STALLED_SECONDS = 15.0
@@ -51,6 +52,7 @@ class PodFailures:
         self._kube = kube
         self._cache: dict[str, _Cached] = {}
         self._missing: dict[tuple[str, str], _Missing] = {}  # by the StatefulSet's uid and the pod
+        self._excused_at: dict[str, datetime] = {}  # by the uid of an unschedulable pod
 
     async def of_missing(
         self, stateful_set: JsonObject, missing: Collection[str], now: datetime
@@ -86,6 +88,20 @@ class PodFailures:
             if seconds[matched[1]] >= (_MISSING_SECONDS if is_recent else STARTING_SECONDS):
                 found[matched[1]] = matched[2][:_TEXT_MAX]
         return found
+
+    def lost_seconds(self, pod: JsonObject, now: datetime) -> float:
+        """Return `pod_status.lost_seconds`, without the time that the pod had another excuse.
+
+        An unschedulable pod's condition keeps its time when the scheduler's reason changes.
+        """
+        seconds, uid = pod_status.lost_seconds(pod, now.timestamp()), pod["metadata"]["uid"]
+        if pod_status.is_unschedulable(pod) and not seconds:
+            self._excused_at.pop(uid, None)
+            self._excused_at[uid] = now
+            if len(self._excused_at) > _EXCUSED_MAX:
+                del self._excused_at[next(iter(self._excused_at))]
+        since = self._excused_at.get(uid)
+        return seconds if since is None else min(seconds, (now - since).total_seconds())
 
     async def of_waiting(
         self, pod: JsonObject, claim: JsonObject | None, now: datetime

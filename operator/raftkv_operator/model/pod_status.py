@@ -14,8 +14,15 @@ from raftkv_operator.model.objects import JsonObject, is_deleting, seconds_of, t
 
 # The limit of the startup probe. Replaying a large log can take this long.
 _START_SECONDS = 600.0
-# The scheduler's message when a volume is bound to a machine that no longer exists.
+# The scheduler gives one reason for each machine that it has ruled out:
+#   0/3 nodes are available: 1 Insufficient cpu, 2 node(s) had volume node affinity conflict. ...
+_RULED_OUT = re.compile(r"(?:^|: |, )\d+ (.+?)(?=, \d+ |\. |\.?$)")
 _BOUND_ELSEWHERE = re.compile(r"volume('s)? node affinity", re.IGNORECASE)
+# The machine is drained or down, or it belongs to the control plane.
+_OUT_OF_USE = re.compile(
+    r"were unschedulable|taint \{(node\.kubernetes\.io/(unreachable|not-ready|out-of-service)"
+    r"|node\.cloudprovider\.kubernetes\.io/shutdown|node-role\.kubernetes\.io/control-plane):"
+)
 
 # Provisioning and scheduling normally finish within this time.
 STARTING_SECONDS = 10.0
@@ -107,7 +114,8 @@ def is_new(pod: JsonObject) -> bool:
 def sidecars(pod: JsonObject) -> frozenset[str]:
     """Return the names of the containers that run next to the node."""
     spec = pod.get("spec", {})
-    lasting = [item for item in spec.get("initContainers") or () if item.get("restartPolicy")]
+    initial = spec.get("initContainers") or ()
+    lasting = [item for item in initial if item.get("restartPolicy") == "Always"]
     found = frozenset(item["name"] for item in (*spec.get("containers", ()), *lasting))
     return found - {names.CONTAINER}
 
@@ -220,8 +228,8 @@ def lost_seconds(pod: JsonObject, now_seconds: float) -> float:
         return 0.0
     scheduled = _condition(pod, "PodScheduled")
     if scheduled is not None and scheduled["status"] == "False":
-        is_bound = _BOUND_ELSEWHERE.search(str(scheduled.get("message", "")))
-        return _seconds_since(scheduled, now_seconds) if is_bound else 0.0
+        is_gone = _is_volume_out_of_reach(str(scheduled.get("message", "")))
+        return _seconds_since(scheduled, now_seconds) if is_gone else 0.0
     unready = _condition(pod, "Ready")
     seconds = 0.0 if unready is None else _seconds_since(unready, now_seconds)
     if is_deleting(pod):
@@ -231,6 +239,17 @@ def lost_seconds(pod: JsonObject, now_seconds: float) -> float:
     if down_reason(pod) is not None:
         return 0.0
     return 0.0 if is_starting(pod) and seconds < _START_SECONDS else seconds
+
+
+def _is_volume_out_of_reach(scheduler_message: str) -> bool:
+    """Return whether no machine that is in use can mount the pod's volume.
+
+    The scheduler checks volumes last. So a machine that it rules out for another reason, such as a
+    lack of CPU, may be running and hold the volume.
+    """
+    reasons = _RULED_OUT.findall(scheduler_message.partition(" preemption:")[0])
+    others = [reason for reason in reasons if not _BOUND_ELSEWHERE.search(reason)]
+    return len(others) < len(reasons) and all(map(_OUT_OF_USE.search, others))
 
 
 def _containers(pod: JsonObject) -> list[JsonObject]:

@@ -6,7 +6,13 @@ from typing import Any
 import pytest
 
 from raftkv_operator.model.objects import JsonObject
-from raftkv_operator.model.pod_status import down_reason, is_ready, lost_seconds
+from raftkv_operator.model.pod_status import (
+    down_reason,
+    is_ready,
+    lost_seconds,
+    recent_exits,
+    sidecars,
+)
 
 NOW = datetime(2026, 11, 21, 10, 0, 0, tzinfo=UTC)
 TEN_MINUTES_AGO = "2026-11-21T09:50:00Z"
@@ -109,3 +115,40 @@ def test_machine_failure_is_inferred_from_pod_status(seen: JsonObject, seconds: 
 def test_down_reason_uses_kubernetes_messages(seen: JsonObject, reason: str | None) -> None:
     assert down_reason(seen) == reason
     assert not is_ready(seen)
+
+
+@pytest.mark.parametrize(
+    ("reason", "is_lost"),
+    [
+        ("node(s) were unschedulable", True),
+        ("node(s) had untolerated taint {node.kubernetes.io/unreachable: }", True),
+        ("node(s) had untolerated taint {node-role.kubernetes.io/control-plane: }", True),
+        ("Insufficient cpu", False),
+        ("Insufficient cpu, 1 Insufficient memory", False),
+        ("Insufficient example.com/device", False),
+        ("Too many pods", False),
+        ("node(s) had untolerated taint {node.kubernetes.io/disk-pressure: }", False),
+        ("node(s) had untolerated taint(s)", False),
+        ("node(s) didn't match Pod's node affinity/selector", False),
+        ("node(s) didn't match pod anti-affinity rules", False),
+    ],
+)
+@pytest.mark.parametrize("is_first", [True, False])
+def test_volume_is_lost_only_if_no_running_machine_can_hold_it(reason, is_lost, is_first) -> None:
+    reasons = [f"1 {reason}", "2 node(s) didn't match PersistentVolume's node affinity"]
+    text = (
+        f"0/3 nodes are available: {', '.join(reasons if is_first else reasons[::-1])}. no new "
+        "claims to deallocate, preemption: 0/3 nodes are available: 3 Preemption is not helpful."
+    )
+    seen = pod(ready=None, scheduled={**UNSCHEDULED, "message": text})
+    assert lost_seconds(seen, NOW.timestamp()) == 600.0 * is_lost
+
+
+@pytest.mark.parametrize("policy", ["Always", "OnFailure", "Never", None])
+def test_only_an_init_container_that_always_restarts_is_a_sidecar(policy) -> None:
+    seen = pod(RUNNING, ready="True")
+    seen["spec"] = {"initContainers": [{"name": "setup", "restartPolicy": policy}]}
+    ended = {"name": "setup", "state": {"terminated": {"exitCode": 0}}}
+    seen["status"]["initContainerStatuses"] = [ended]
+    is_sidecar = policy == "Always"
+    assert (bool(sidecars(seen)), recent_exits(seen, NOW.timestamp())[0]) == (is_sidecar,) * 2
