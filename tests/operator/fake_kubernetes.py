@@ -65,6 +65,7 @@ class FakeKubernetes:
         self.on_claim_gone: Callable[[str], None] = lambda _pod: None
         self.refused_pods: dict[str, str] = {}  # rejection messages, by pod name
         self.broken_classes: set[str] = set()  # storage classes that provision nothing
+        self.default_class: str | None = None
         self.stuck_volumes: set[str] = set()  # claims that are never resized
         self.webhook: Callable[[JsonObject], None] = lambda _item: None  # may mutate or refuse
         self.signing_key = "k1"  # signs new tokens
@@ -133,7 +134,10 @@ class FakeKubernetes:
             self._finish_claims()
             for name, ordinal in expected.items():
                 if self.get("persistentvolumeclaims", f"data-{name}") is None:
-                    self.put("persistentvolumeclaims", _claim(stateful_set, name))
+                    claim = _claim(stateful_set, name)
+                    if self.default_class is not None:
+                        claim["spec"].setdefault("storageClassName", self.default_class)
+                    self.put("persistentvolumeclaims", claim)
                 if self.get("pods", name) is None and name in self.refused_pods:
                     text = f"create Pod {name} in StatefulSet demo failed error: "
                     self.warn(stateful_set, "FailedCreate", text + self.refused_pods[name])

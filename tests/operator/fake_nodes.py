@@ -54,6 +54,7 @@ class FakeNodes:
         self.broken: set[str] = set()  # UIDs of pods that never start
         self.lagging: set[str] = set()  # pods of learners that do not catch up
         self.unfit: dict[str, str] = {}  # why the leader does not promote these learners
+        self.short: set[str] = set()  # pods that are healthy, but short of space
         self.held: set[str] = set()  # pods that a sidecar or a readiness gate keeps unready
         self.impaired: dict[str, str] = {}  # the error of nodes that respond but are unhealthy
         self.are_isolated: Callable[[str], bool] = lambda _pod: False  # from their peers
@@ -85,6 +86,11 @@ class FakeNodes:
     def has_quorum(self) -> bool:
         (cluster,) = self.formed.values()
         return self._has_quorum(list(cluster.voters))
+
+    def accepts_writes(self) -> bool:
+        (cluster,) = self.formed.values()
+        with_space = [voter for voter, pod in cluster.voters.items() if pod not in self.short]
+        return sum(map(self._is_alive, with_space)) > len(cluster.voters) // 2
 
     def is_well(self) -> bool:
         """Return whether all voters are alive and there are no learners."""
@@ -169,6 +175,7 @@ class FakeNodes:
                     voter=cluster is not None and member_id in cluster.voters,
                     healthy=self._is_alive(member_id) and name not in self.impaired,
                     problem=self.impaired.get(name) or self.unfit.get(name, ""),
+                    has_space=name not in self.short,
                     last_contact_seconds=0.1 if self._is_alive(member_id) else None,
                     lag_entries=99_999 if name in self.lagging else 0,
                 )

@@ -185,6 +185,25 @@ def grown(world: World) -> bool:
     return sizes(world) == {"2Gi"} and template_size(world) == "2Gi"
 
 
+def classes(world: World) -> list[str | None]:
+    return [
+        item["spec"].get("storageClassName")
+        for item in world.kubernetes.of("persistentvolumeclaims")
+    ]
+
+
+def share_a_machine(world: World) -> None:
+    """demo-2 has moved to the machine of demo-1, and its next pod gets another one."""
+    moved = uids(world)["demo-2"]
+
+    def schedule() -> None:
+        for pod in world.kubernetes.of("pods"):
+            is_moved = pod["metadata"]["uid"] == moved and "placement" in world.status()
+            pod["spec"]["nodeName"] = "demo-1" if is_moved else pod["metadata"]["name"]
+
+    world.on_pods = schedule
+
+
 def encrypted(world: World, *, step: int = 3) -> bool:
     """Return whether the status, all nodes and all connections are at this TLS step."""
     states = [world.tls.status_of(pod) for pod in pods(world)]
@@ -327,6 +346,17 @@ SCENARIOS = {
         {}, hold_upgrade, settled(3, held=lambda world: world.nodes.calls == ["hold"])
     ),
     "growth": Scenario({}, apply(storage={"size": "2Gi"}), settled(3, grown=grown)),
+    "storage-class": Scenario(
+        {"storage": {"storageClassName": "old"}},
+        apply(storage={"storageClassName": "new"}),
+        settled(3, moved=lambda world: classes(world) == ["new"] * 3),
+    ),
+    "spreading": Scenario(
+        {},
+        share_a_machine,
+        settled(3, spread=lambda world: world.condition("SharedMachine")[1] == "Spread"),
+        idle=TEN_MINUTES,
+    ),
 }
 
 

@@ -13,7 +13,7 @@ from click.testing import CliRunner
 from raftkv_operator.controller.failpoints import Failpoints, crash_points
 from raftkv_operator.controller.metrics import Metrics, build_app
 from raftkv_operator.main import main
-from raftkv_operator.model.status import ClusterStatus, ReplacementRecord
+from raftkv_operator.model.status import ClusterStatus, PlacementStatus, ReplacementRecord
 from raftkv_operator.planner.actions import (
     Action,
     AddLearner,
@@ -32,8 +32,10 @@ from raftkv_operator.planner.actions import (
     PostEvent,
     PromoteLearner,
     RecordBootstrap,
+    RecordClassChange,
     RecordHibernation,
     RecordReplacement,
+    RecordSpreading,
     RecordTls,
     Recover,
     RefreshPod,
@@ -55,6 +57,8 @@ assert TLS is not None
 CALL = Call(ip="10.0.0.1", cluster_id="c", config_index=1)
 EXAMPLES: tuple[Action, ...] = (
     RecordHibernation(record().members),
+    RecordClassChange(None, "the end of the change"),
+    RecordSpreading(PlacementStatus()),
     RecordReplacement((ReplacementRecord(pod="demo-0", member_id="a", at="2026-11-21T10:00:00Z"),)),
     CreateCa(secret="demo-ca-0a1b2c3d", certificate="PEM", key="PEM"),
     RecordTls(TLS, "every member is ready for it"),

@@ -5,7 +5,7 @@ metadata:
   name: raftkvclusters.raftkv.io
   annotations:
     helm.sh/resource-policy: keep
-    raftkv.io/schema: a7f1d99e1dc0420a
+    raftkv.io/schema: 5a288373613ba4f0
   labels:
     app.kubernetes.io/name: raftkv-operator
 spec:
@@ -76,14 +76,6 @@ spec:
             && (self.status.clusterID == oldSelf.status.clusterID || (has(self.status.bootstrap) && has(self.status.bootstrap.recoveredFrom)
             && self.status.bootstrap.recoveredFrom == oldSelf.status.clusterID)))'
           message: status.clusterID cannot be changed once it is set
-        - rule: quantity(self.spec.storage.size).compareTo(quantity(oldSelf.spec.storage.size)) >= 0 ||
-            (has(oldSelf.status) && has(oldSelf.status.storageSize) && quantity(self.spec.storage.size).compareTo(quantity(oldSelf.status.storageSize))
-            >= 0)
-          message: 'storage.size may only grow: a volume cannot be made smaller'
-        - rule: (has(oldSelf.status) && has(oldSelf.status.storageSize) && oldSelf.status.storageSize
-            == '0') || (has(self.spec.storage.storageClassName) == has(oldSelf.spec.storage.storageClassName)
-            && (!has(self.spec.storage.storageClassName) || self.spec.storage.storageClassName == oldSelf.spec.storage.storageClassName))
-          message: 'storage.storageClassName cannot be changed: existing volumes cannot be moved'
         properties:
           apiVersion:
             type: string
@@ -119,12 +111,13 @@ spec:
                     type: string
                     pattern: ^[0-9]+(\.[0-9]+)?([KMGTPE]i|[mkMGTPE])?$
                     maxLength: 32
-                    description: Size of each node's volume. May only grow.
+                    description: Size of each node's volume. Volumes grow, but never shrink.
                     default: 1Gi
                   storageClassName:
                     type: string
                     nullable: true
-                    description: Storage class. Uses the default class if unset. Immutable.
+                    description: Storage class. Uses the default class if unset. Changing it replaces
+                      the volumes, one at a time.
                   whenScaled:
                     type: string
                     enum:
@@ -830,10 +823,12 @@ spec:
             description: 'The observed state of the cluster.
 
 
-              The planner reads `bootstrap`, `clusterID`, `hibernated`, `replacements`, `template` and
-              `tls`
+              The planner reads `bootstrap`, `clusterID`, `hibernated`, `placement`, `replacements`,
 
-              back as its persistent state, and `members` while there is no leader.'
+              `storageClassChange`, `storageSize`, `template` and `tls` back as its persistent state,
+              and
+
+              `members` while there is no leader.'
             properties:
               observedGeneration:
                 type: integer
@@ -925,7 +920,7 @@ spec:
                 type: integer
                 format: int64
                 nullable: true
-                description: How many more voters can fail. Absent if unknown.
+                description: How many more voters can fail while writes continue.
               storageSize:
                 type: string
                 maxLength: 64
@@ -1009,6 +1004,81 @@ spec:
                   - memberID
                   - pod
                 description: Members replaced after a machine failure in the last hour.
+              placement:
+                type: object
+                x-kubernetes-preserve-unknown-fields: true
+                description: What the operator knows about machines, and its attempts to spread the voters
+                  over them.
+                properties:
+                  members:
+                    type: array
+                    items:
+                      type: object
+                      x-kubernetes-preserve-unknown-fields: true
+                      description: The machine on which a member last ran.
+                      properties:
+                        memberID:
+                          type: string
+                        machine:
+                          type: string
+                        movable:
+                          type: boolean
+                          description: Its volume has followed it to another machine.
+                      required:
+                      - machine
+                      - memberID
+                  machines:
+                    type: integer
+                    format: int64
+                    description: The most machines that the voters have used at one time.
+                  attempts:
+                    type: object
+                    x-kubernetes-preserve-unknown-fields: true
+                    description: Present while the voters could be spread better.
+                    properties:
+                      count:
+                        type: integer
+                        format: int64
+                      nextAt:
+                        type: string
+                        nullable: true
+                        description: The earliest time of the next attempt. Absent after the last one.
+                        format: date-time
+                    nullable: true
+                  restarting:
+                    type: object
+                    x-kubernetes-preserve-unknown-fields: true
+                    description: The pod of the attempt in progress.
+                    properties:
+                      pod:
+                        type: string
+                      memberID:
+                        type: string
+                      podUID:
+                        type: string
+                        nullable: true
+                      claimUID:
+                        type: string
+                        nullable: true
+                      at:
+                        type: string
+                        format: date-time
+                    required:
+                    - at
+                    - memberID
+                    - pod
+                    nullable: true
+                nullable: true
+              storageClassChange:
+                type: object
+                x-kubernetes-preserve-unknown-fields: true
+                description: Present while volumes are being replaced because the storage class has changed.
+                properties:
+                  extraMember:
+                    type: string
+                    nullable: true
+                    description: The pod that is added for the change. Its claim is deleted.
+                nullable: true
               backup:
                 type: object
                 x-kubernetes-preserve-unknown-fields: true
@@ -1197,11 +1267,25 @@ spec:
                   withdrawn:
                     type: string
                     nullable: true
-                    description: A hash of the pod settings that are not tried again.
+                    description: A hash of the pod settings that were withdrawn.
                   failure:
                     type: string
                     nullable: true
                     description: Why they were withdrawn.
+                  retry:
+                    type: object
+                    x-kubernetes-preserve-unknown-fields: true
+                    description: Present if Kubernetes may yet accept them.
+                    properties:
+                      count:
+                        type: integer
+                        format: int64
+                      nextAt:
+                        type: string
+                        nullable: true
+                        description: The earliest time of the next attempt. Absent after the last one.
+                        format: date-time
+                    nullable: true
                 required:
                 - working
                 nullable: true

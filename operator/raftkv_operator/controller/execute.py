@@ -52,9 +52,12 @@ from raftkv_operator.planner.actions import (
     OwnClaim,
     PostEvent,
     PromoteLearner,
+    Record,
     RecordBootstrap,
+    RecordClassChange,
     RecordHibernation,
     RecordReplacement,
+    RecordSpreading,
     RecordTls,
     Recover,
     RefreshPod,
@@ -186,7 +189,7 @@ class Executor:
                 await self._change_storage(namespace, action)
             case CreateCa() | StartRestore():
                 await self._create(body, action)
-            case RecordBootstrap() | RecordHibernation() | RecordReplacement() | RecordTls():
+            case _ if isinstance(action, Record):
                 await self._record(body, action)
             case (
                 AddLearner()
@@ -207,11 +210,7 @@ class Executor:
             case _:
                 assert_never(action)
 
-    async def _record(
-        self,
-        body: JsonObject,
-        action: RecordBootstrap | RecordHibernation | RecordReplacement | RecordTls,
-    ) -> None:
+    async def _record(self, body: JsonObject, action: Record) -> None:
         """Write a record to the status, before the action that depends on it."""
         values: dict[str, object]
         match action:
@@ -221,11 +220,16 @@ class Executor:
                 values = {"hibernated": [to_json(member) for member in members]}
             case RecordReplacement(records=records):
                 values = {"replacements": [to_json(item) for item in records]}
+            case RecordSpreading(placement=placement):
+                values = {"placement": to_json(placement)}
+            case RecordClassChange(change=change):
+                values = {"storageClassChange": None if change is None else to_json(change)}
             case RecordTls(tls=tls):
                 values = {"tls": to_json(tls)}
             case _:
                 assert_never(action)
-        await self._write_status(body, {**(body.get("status") or {}), **values})
+        status = {**(body.get("status") or {}), **values}
+        await self._write_status(body, {k: v for k, v in status.items() if v is not None})
 
     async def _change_members(
         self,

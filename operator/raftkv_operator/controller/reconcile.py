@@ -29,14 +29,7 @@ from raftkv_operator.model.status import ClusterStatus
 from raftkv_operator.nodes.ca import Secrets, generate_ca
 from raftkv_operator.nodes.client import Nodes
 from raftkv_operator.nodes.credentials import Identity
-from raftkv_operator.planner.actions import (
-    Action,
-    RecordBootstrap,
-    RecordHibernation,
-    RecordReplacement,
-    RecordTls,
-    WriteStatus,
-)
+from raftkv_operator.planner.actions import Action, Record, WriteStatus
 from raftkv_operator.planner.backups import freshness
 from raftkv_operator.planner.encryption import needs_ca
 from raftkv_operator.planner.plan import plan
@@ -50,8 +43,6 @@ FAILED_SECONDS = 5.0
 # A cluster that makes no progress is polled after this share of the time that it has been stalled.
 _STALL_SHARE = 0.1
 _STALLED_SECONDS_MAX = 30.0
-
-_RECORDS = (RecordBootstrap, RecordHibernation, RecordReplacement, RecordTls)
 
 
 class Reconciler:
@@ -150,7 +141,7 @@ class Reconciler:
         outcome = await self._executor.execute(body, planned.actions, now=now, channel=channel)
         if outcome.is_stale:
             return STALE_SECONDS
-        if any(isinstance(item, _RECORDS) for item in outcome.performed):
+        if any(isinstance(item, Record) for item in outcome.performed):
             return 0.0  # act on a record only after reading it back
         failures = tuple(outcome.problems)
         status = build_status(cluster, observed, planned, failures, _rfc3339(now))
@@ -168,7 +159,8 @@ class Reconciler:
             if planned.operation and outcome.performed:
                 return STALE_SECONDS
             return max(FAILED_SECONDS, patience)
-        if planned.actions and not outcome.problems:  # a rejected resize is retried slowly
+        # A rejected resize is retried slowly.
+        if outcome.performed or (planned.actions and not outcome.problems):
             return STALE_SECONDS  # observe the results soon
         return None if planned.wait is None else max(planned.wait.seconds, patience)
 

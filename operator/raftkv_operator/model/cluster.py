@@ -7,7 +7,7 @@ from msgspec import Struct
 
 from raftkv_operator.model.errors import InvalidSpecError
 from raftkv_operator.model.fields import unknown_paths
-from raftkv_operator.model.objects import JsonObject, is_deleting
+from raftkv_operator.model.objects import JsonObject, is_deleting, quantity
 from raftkv_operator.model.spec import Retention, Rule, Spec, TlsMode
 from raftkv_operator.model.status import CaRecord, ClusterStatus, TlsStatus
 
@@ -29,21 +29,6 @@ ROOT_RULES = (
         "(has(self.status.bootstrap) && has(self.status.bootstrap.recoveredFrom) && "
         "self.status.bootstrap.recoveredFrom == oldSelf.status.clusterID)))",
         "status.clusterID cannot be changed once it is set",
-    ),
-    # Size and class can be corrected until a volume has been provisioned with them.
-    Rule(
-        "quantity(self.spec.storage.size).compareTo(quantity(oldSelf.spec.storage.size)) >= 0 || "
-        "(has(oldSelf.status) && has(oldSelf.status.storageSize) && "
-        "quantity(self.spec.storage.size).compareTo(quantity(oldSelf.status.storageSize)) >= 0)",
-        "storage.size may only grow: a volume cannot be made smaller",
-    ),
-    Rule(
-        "(has(oldSelf.status) && has(oldSelf.status.storageSize) && "
-        "oldSelf.status.storageSize == '0') || "
-        "(has(self.spec.storage.storageClassName) == has(oldSelf.spec.storage.storageClassName) && "
-        "(!has(self.spec.storage.storageClassName) || "
-        "self.spec.storage.storageClassName == oldSelf.spec.storage.storageClassName))",
-        "storage.storageClassName cannot be changed: existing volumes cannot be moved",
     ),
 )
 
@@ -70,6 +55,20 @@ class Cluster(Struct, frozen=True, kw_only=True):
             "annotations": {**inherited.annotations, **(annotations or {})},
         }
         return {name: values for name, values in merged.items() if values}
+
+    @property
+    def volume_size(self) -> str:
+        """The size of a new volume. The data may need all that the existing ones have reached."""
+        sizes = [self.spec.storage.size]
+        if self.status.bootstrap is not None and self.status.storage_size is not None:
+            sizes.append(self.status.storage_size)
+        return max(sizes, key=lambda size: quantity(size) or 0)
+
+    @property
+    def extra_member(self) -> str | None:
+        """The pod that is added while the storage class changes."""
+        change = self.status.storage_class_change
+        return None if change is None else change.extra_member
 
     @property
     def retains_data(self) -> bool:

@@ -120,6 +120,7 @@ class NodeMember(Struct, frozen=True, kw_only=True):
     match_index: int | None = None  # 0 if the member has never responded to this leader
     last_contact_seconds: float | None = None
     problem: str = ""  # why it is unhealthy, or is not promoted; older images omit it
+    has_space: bool = True  # writes need a majority that has; older images omit it
 
 
 class NodeCluster(Struct, frozen=True, kw_only=True):
@@ -137,6 +138,9 @@ class NodeCluster(Struct, frozen=True, kw_only=True):
     def is_healthy(self, member: NodeMember) -> bool:
         """Return the leader's verdict. To older images, every member in contact is healthy."""
         return bool(member.healthy) or (member.id == self.leader and not member.problem)
+
+    def takes_writes(self, member: NodeMember) -> bool:
+        return self.is_healthy(member) and member.has_space
 
     def is_in_contact(self, member: NodeMember) -> bool:
         """Return whether ``member`` responds to the leader, even if it is full or lagging."""
@@ -244,8 +248,11 @@ class Observed(Struct, frozen=True, kw_only=True):
 
     def is_claim_terminating(self, pod: str) -> bool:
         """Return whether the pod's claim is terminating, so its data is lost when it stops."""
-        claim = self.claims.get(names.claim(pod))
+        claim = self.claim_of(pod)
         return claim is not None and is_deleting(claim)
+
+    def claim_of(self, pod: str) -> JsonObject | None:
+        return self.claims.get(names.claim(pod))
 
     def pod(self, name: str) -> PodView | None:
         return next((pod for pod in self.pods if pod.name == name), None)

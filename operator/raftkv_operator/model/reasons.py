@@ -22,6 +22,8 @@ class Reason(StrEnum):
     SCALE_UP = "ScaleUp"
     SCALE_DOWN = "ScaleDown"
     REPLACE_MEMBER = "ReplaceMember"
+    CHANGE_STORAGE_CLASS = "ChangeStorageClass"
+    SPREAD_MEMBERS = "SpreadMembers"
     RECOVER_QUORUM = "RecoverQuorum"
     HIBERNATE = "Hibernate"
     WAKE = "Wake"
@@ -48,6 +50,7 @@ class Reason(StrEnum):
     BOOTSTRAP_TARGET_LOST = "BootstrapTargetLost"
     NAME_CONFLICT = "NameConflict"
     STORAGE_RESIZE = "StorageResize"
+    STORAGE_CLASS_BLOCKED = "StorageClassBlocked"
     INVALID_SPEC = "InvalidSpec"
     FORBIDDEN = "Forbidden"
     KUBERNETES_ERROR = "KubernetesError"
@@ -68,6 +71,7 @@ class Reason(StrEnum):
     ODD_REPLICAS = "OddReplicas"
 
     # StorageResize and Paused
+    LARGER_THAN_SPECIFIED = "LargerThanSpecified"
     GROWING = "Growing"
     REFUSED = "Refused"
     REQUESTED = "Requested"

@@ -15,6 +15,8 @@ from msgspec import Meta, Struct, field
 
 from raftkv_operator.model.objects import JsonObject
 
+REPLICAS_MAX = 9  # a node accepts no more voters
+
 
 class Rule(NamedTuple):
     """A CEL validation rule and its error message."""
@@ -62,9 +64,15 @@ class StorageSpec(Value, frozen=True, kw_only=True):
         ),
     )
 
-    size: Annotated[Size, Meta(description="Size of each node's volume. May only grow.")] = "1Gi"
+    size: Annotated[
+        Size, Meta(description="Size of each node's volume. Volumes grow, but never shrink.")
+    ] = "1Gi"
     storage_class_name: Annotated[
-        str | None, Meta(description="Storage class. Uses the default class if unset. Immutable.")
+        str | None,
+        Meta(
+            description="Storage class. Uses the default class if unset. Changing it replaces the "
+            "volumes, one at a time."
+        ),
     ] = None
     when_scaled: Annotated[
         Retention, Meta(description="Whether to keep a member's claim after a scale-down.")

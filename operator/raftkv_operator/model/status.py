@@ -195,6 +195,19 @@ class RecoveryStatus(_StatusValue, frozen=True, kw_only=True):
     message: str
 
 
+class Attempts(_StatusValue, frozen=True, kw_only=True):
+    """The attempts at something that restarts a pod. The delay between them doubles."""
+
+    count: int = 0
+    next_at: Annotated[
+        str | None,
+        Meta(
+            description="The earliest time of the next attempt. Absent after the last one.",
+            extra_json_schema={"format": "date-time"},
+        ),
+    ] = None
+
+
 class TemplateStatus(_StatusValue, frozen=True, kw_only=True):
     """What a replaced pod falls back to while an update has not worked yet."""
 
@@ -202,9 +215,45 @@ class TemplateStatus(_StatusValue, frozen=True, kw_only=True):
         str, Meta(description="The pod settings that last worked on all members, as JSON.")
     ]
     withdrawn: Annotated[
-        str | None, Meta(description="A hash of the pod settings that are not tried again.")
+        str | None, Meta(description="A hash of the pod settings that were withdrawn.")
     ] = None
     failure: Annotated[str | None, Meta(description="Why they were withdrawn.")] = None
+    retry: Annotated[
+        Attempts | None, Meta(description="Present if Kubernetes may yet accept them.")
+    ] = None
+
+
+class MemberPlacement(_StatusValue, frozen=True, kw_only=True):
+    """The machine on which a member last ran."""
+
+    member_id: str = field(name="memberID")
+    machine: str
+    movable: Annotated[bool, Meta(description="Its volume has followed it to another machine.")] = (
+        False
+    )
+
+
+class PlacementStatus(_StatusValue, frozen=True, kw_only=True):
+    """What the operator knows about machines, and its attempts to spread the voters over them."""
+
+    members: tuple[MemberPlacement, ...] = ()
+    machines: Annotated[
+        int, Meta(description="The most machines that the voters have used at one time.")
+    ] = 0
+    attempts: Annotated[
+        Attempts | None, Meta(description="Present while the voters could be spread better.")
+    ] = None
+    restarting: Annotated[
+        ReplacementRecord | None, Meta(description="The pod of the attempt in progress.")
+    ] = None
+
+
+class StorageClassChange(_StatusValue, frozen=True, kw_only=True):
+    """Present while volumes are being replaced because the storage class has changed."""
+
+    extra_member: Annotated[
+        str | None, Meta(description="The pod that is added for the change. Its claim is deleted.")
+    ] = None
 
 
 class UpgradeState(StrEnum):
@@ -271,8 +320,9 @@ class Condition(_StatusValue, frozen=True, kw_only=True):
 class ClusterStatus(_StatusValue, frozen=True, kw_only=True):
     """The observed state of the cluster.
 
-    The planner reads `bootstrap`, `clusterID`, `hibernated`, `replacements`, `template` and `tls`
-    back as its persistent state, and `members` while there is no leader.
+    The planner reads `bootstrap`, `clusterID`, `hibernated`, `placement`, `replacements`,
+    `storageClassChange`, `storageSize`, `template` and `tls` back as its persistent state, and
+    `members` while there is no leader.
     """
 
     observed_generation: int | None = None
@@ -284,7 +334,7 @@ class ClusterStatus(_StatusValue, frozen=True, kw_only=True):
     ready_replicas: int | None = None
     selector: str | None = None
     fault_tolerance: Annotated[
-        int | None, Meta(description="How many more voters can fail. Absent if unknown.")
+        int | None, Meta(description="How many more voters can fail while writes continue.")
     ] = None
     storage_size: Annotated[
         Annotated[str, Meta(max_length=64)] | None,
@@ -299,6 +349,8 @@ class ClusterStatus(_StatusValue, frozen=True, kw_only=True):
         tuple[ReplacementRecord, ...],
         Meta(description="Members replaced after a machine failure in the last hour."),
     ] = ()
+    placement: PlacementStatus | None = None
+    storage_class_change: StorageClassChange | None = None
     backup: BackupStatus | None = None
     restore: RestoreStatus | None = None
     recovery: RecoveryStatus | None = None

@@ -15,7 +15,9 @@ from raftkv_operator.model.status import (
     BootstrapMember,
     BootstrapRecord,
     ClusterStatus,
+    PlacementStatus,
     ReplacementRecord,
+    StorageClassChange,
     TlsStatus,
 )
 from raftkv_operator.resources import OWNED_KINDS, SWITCHED_KINDS
@@ -127,6 +129,23 @@ class RecordReplacement(Struct, frozen=True):
     point: ClassVar[str] = "record-replacement"
 
     records: tuple[ReplacementRecord, ...]  # all recent records, the new one last
+
+
+class RecordSpreading(Struct, frozen=True):
+    """Record an attempt to spread the members, with the pod to restart."""
+
+    point: ClassVar[str] = "record-spreading"
+
+    placement: PlacementStatus
+
+
+class RecordClassChange(Struct, frozen=True):
+    """Record the progress of a change of the storage class. None ends it."""
+
+    point: ClassVar[str] = "record-class-change"
+
+    change: StorageClassChange | None
+    why: str
 
 
 class CreateCa(Struct, frozen=True, kw_only=True):
@@ -326,18 +345,25 @@ class WriteStatus(Struct, frozen=True):
     status: ClusterStatus
 
 
+# The actions that write to the status. The next pass reads the record back before it acts on it.
+Record = (
+    RecordBootstrap
+    | RecordHibernation
+    | RecordReplacement
+    | RecordSpreading
+    | RecordClassChange
+    | RecordTls
+)
+
 Action = (
     Apply
     | Delete
     | ReplacePod
-    | RecordBootstrap
+    | Record
     | Bootstrap
     | Recover
     | StartRestore
-    | RecordHibernation
-    | RecordReplacement
     | CreateCa
-    | RecordTls
     | AddLearner
     | PromoteLearner
     | ReplaceMember
@@ -384,16 +410,12 @@ def describe(action: Action) -> str:
             return f"{verb} {action.item['kind']} {action.item['metadata']['name']}"
         case Delete():
             return f"delete {action.kind} {action.name}"
-        case RecordBootstrap():
-            verb = "adopt" if action.record.adopted else "record"
-            members = ", ".join(member.pod for member in action.record.members)
-            return f"{verb} cluster {action.record.cluster_id} of {members}"
+        case _ if isinstance(action, Record):
+            return _describe_record(action)
         case Bootstrap():
             return f"ask {action.pod} to bootstrap cluster {action.record.cluster_id}"
         case CreateCa():
             return "create a Secret with a new CA"
-        case RecordTls():
-            return f"record TLS step {action.tls.step}: {action.why}"
         case StartRestore():
             return f"start Job {action.job['metadata']['name']}"
         case PostEvent():
@@ -402,8 +424,6 @@ def describe(action: Action) -> str:
             return f"write status {to_json(action.status)}"
         case (
             Recover()
-            | RecordHibernation()
-            | RecordReplacement()
             | AddLearner()
             | PromoteLearner()
             | ReplaceMember()
@@ -416,10 +436,29 @@ def describe(action: Action) -> str:
             return _describe_pod(action)
 
 
+def _describe_record(action: Record) -> str:
+    match action:
+        case RecordBootstrap():
+            verb = "adopt" if action.record.adopted else "record"
+            members = ", ".join(member.pod for member in action.record.members)
+            return f"{verb} cluster {action.record.cluster_id} of {members}"
+        case RecordHibernation():
+            members = ", ".join(member.pod for member in action.members)
+            return f"record {members} before hibernating"
+        case RecordReplacement():
+            return f"record the replacement of {action.records[-1].pod}"
+        case RecordSpreading():
+            return "record an attempt to spread the members"
+        case RecordClassChange():
+            return f"record {action.why}"
+        case RecordTls():
+            return f"record TLS step {action.tls.step}: {action.why}"
+        case _:
+            assert_never(action)
+
+
 def _describe_member(
     action: Recover
-    | RecordHibernation
-    | RecordReplacement
     | AddLearner
     | PromoteLearner
     | ReplaceMember
@@ -430,11 +469,6 @@ def _describe_member(
     match action:
         case Recover():
             return f"start cluster {action.record.cluster_id} from the data of {action.pod}"
-        case RecordHibernation():
-            members = ", ".join(member.pod for member in action.members)
-            return f"record {members} before hibernating"
-        case RecordReplacement():
-            return f"record the replacement of {action.records[-1].pod}"
         case AddLearner():
             what = "again, with its existing data" if action.rejoins else "as a learner"
             return f"add {action.pod} ({action.member_id}) {what}"

@@ -5,10 +5,12 @@ holds the last working template, which `status.template` records, in every `Stag
 one must not spread.
 
 The update is withdrawn if Kubernetes refuses to create the canary, or if the canary fails and the
-cluster needs it back. It is tried again when the spec's pod settings change.
+cluster needs it back. It is tried again when the spec's pod settings change. A refusal may have a
+cause outside the spec, so a refused update is also tried again after growing delays.
 """
 
 import hashlib
+import re
 from contextlib import suppress
 from enum import Enum, auto
 
@@ -21,6 +23,7 @@ from raftkv_operator.model.pod_status import LASTING_SECONDS
 from raftkv_operator.model.reasons import Reason
 from raftkv_operator.model.spec import Override, Spec
 from raftkv_operator.model.status import TemplateStatus
+from raftkv_operator.planner import attempts
 from raftkv_operator.planner.led_cluster import Fault, LedCluster
 from raftkv_operator.planner.pods import (
     has_failed,
@@ -43,6 +46,10 @@ from raftkv_operator.resources.stateful_set import (
 _CRASH_LOOP_EXITS = 3
 # What this release, and the earlier ones, say when they exit on data that is too new.
 _DATA_TOO_NEW = ("DataTooNew", "-or-later.do-not-remove")
+# Why a pod is missing if Kubernetes has not objected to it: a controller or a webhook is away.
+_NO_OBJECTION = re.compile(
+    r"was not created|failed calling webhook|internal error|timeout", re.IGNORECASE
+)
 
 
 class Stage(Enum):
@@ -78,7 +85,10 @@ class Rollout(Struct, frozen=True, kw_only=True):
 
 def assess_rollout(cluster: Cluster, observed: Observed, led: LedCluster | None) -> Rollout:
     rollout = _assess(cluster, observed, led)
-    return structs.replace(rollout, record=_record(cluster, observed, led, rollout))
+    problem = rollout.problem or (None if rollout.is_proven else _withdrawal(cluster, observed))
+    return structs.replace(
+        rollout, problem=problem, record=_record(cluster, observed, led, rollout)
+    )
 
 
 def _assess(cluster: Cluster, observed: Observed, led: LedCluster | None) -> Rollout:
@@ -118,13 +128,8 @@ def _stage_of(
     cluster: Cluster, observed: Observed, led: LedCluster | None, canaries: tuple[PodView, ...]
 ) -> tuple[Stage, Fault | None]:
     """Return the stage of an update that has not proven itself, and what is wrong with it."""
-    record = cluster.status.template
-    if record is not None and record.withdrawn == _digest(cluster):
-        text = (
-            f"the update was withdrawn, and the pods keep their previous settings: "
-            f"{record.failure}. Correct the spec, or change spec.restartAt to try again"
-        )
-        return Stage.STOPPED, Fault(Reason.UPDATE_STALLED, text)
+    if _is_withdrawn(cluster, observed):
+        return Stage.STOPPED, None
     if "StatefulSet" in override.errors(cluster):
         return Stage.STOPPED, None  # reported as an invalid spec
     for pod in canaries:
@@ -134,6 +139,28 @@ def _stage_of(
             text = f"the update is held at one pod until the spec is corrected: {why}"
             return Stage.HELD, Fault(Reason.UPDATE_STALLED, text)
     return Stage.TRYING, None
+
+
+def _is_withdrawn(cluster: Cluster, observed: Observed) -> bool:
+    record = cluster.status.template
+    if record is None or record.withdrawn != _digest(cluster):
+        return False
+    return not attempts.is_due(record.retry, observed.now_seconds)
+
+
+def _withdrawal(cluster: Cluster, observed: Observed) -> Fault | None:
+    """Report a withdrawn update, until it has worked on a pod."""
+    record = cluster.status.template
+    if record is None or record.withdrawn != _digest(cluster):
+        return None
+    if record.retry is None or record.retry.next_at is None:
+        remedy = "Correct the spec, or change spec.restartAt to try again"
+    elif _is_withdrawn(cluster, observed):
+        remedy = f"It is tried again at {record.retry.next_at}"
+    else:
+        remedy = "It is being tried again"
+    text = "the update was withdrawn, and the pods keep their previous settings"
+    return Fault(Reason.UPDATE_STALLED, f"{text}: {record.failure}. {remedy}")
 
 
 def is_broken(cluster: Cluster, led: LedCluster | None, pod: PodView) -> bool:
@@ -253,11 +280,23 @@ def _record(
     known = cluster.status.template
     if led is not None and _has_lasted(led, rollout):
         return TemplateStatus(working=_encode(cluster))
-    if known is None or (not rollout.is_proven and known.withdrawn == _digest(cluster)):
+    if known is None or (not rollout.is_proven and _is_withdrawn(cluster, observed)):
         return known
-    failure = None if rollout.is_proven else _reason_to_withdraw(cluster, observed, led, rollout)
-    withdrawn = None if failure is None else _digest(cluster)
-    return TemplateStatus(working=known.working, withdrawn=withdrawn, failure=failure)
+    cleared = TemplateStatus(working=known.working)
+    if rollout.is_proven:
+        return cleared
+    is_retry = known.withdrawn == _digest(cluster)
+    refusal = _refusal(cluster, observed, led)
+    failure = refusal or _needed_failure(cluster, led, rollout)
+    if failure is None:
+        return known if is_retry else cleared
+    # With fewer than three voters, clients wait during each attempt.
+    is_harmless = len(voter_names(cluster, led)) > 2
+    retry = None
+    if refusal is not None and (is_harmless or _NO_OBJECTION.search(refusal)):
+        count = known.retry.count + 1 if is_retry and known.retry is not None else 0
+        retry = attempts.after(count, observed.now_seconds)
+    return structs.replace(cleared, withdrawn=_digest(cluster), failure=failure, retry=retry)
 
 
 def _has_lasted(led: LedCluster, rollout: Rollout) -> bool:
@@ -284,13 +323,16 @@ def _is_finalizing(cluster: Cluster) -> bool:
     return state.rollback_possible and state.supported_level <= (wanted.finalize_level or 0)
 
 
-def _reason_to_withdraw(
-    cluster: Cluster, observed: Observed, led: LedCluster | None, rollout: Rollout
-) -> str | None:
-    voters = voter_names(cluster, led)
-    for name in voters:
+def _refusal(cluster: Cluster, observed: Observed, led: LedCluster | None) -> str | None:
+    for name in voter_names(cluster, led):
         if name in observed.refused and _is_offered(cluster, observed):
             return f"{name} could not be created: {observed.refused[name]}"
+    return None
+
+
+def _needed_failure(cluster: Cluster, led: LedCluster | None, rollout: Rollout) -> str | None:
+    """Describe the failure of a canary that the cluster needs back."""
+    voters = voter_names(cluster, led)
     for pod in rollout.canaries:
         is_needed = (
             led is None

@@ -24,6 +24,7 @@ from raftkv_operator.planner.actions import (
 )
 from raftkv_operator.planner.led_cluster import LedCluster, Operation, Step, acting, waiting
 from raftkv_operator.planner.scaling import await_learner, join
+from raftkv_operator.planner.spreading import is_movable
 
 _HOUR_SECONDS = 3600.0
 
@@ -87,7 +88,7 @@ def _replace_lost_machine(led: LedCluster) -> Step | None:
         record = _record_of(led, voter)
         if record is not None:
             return _delete_recorded(led, voter, record)
-        if pod is not None and _is_lost(led, pod):
+        if pod is not None and _is_lost(led, voter, pod):
             return _record(led, voter, pod)
     return None
 
@@ -96,11 +97,14 @@ def _others_are_healthy(led: LedCluster, lost: NodeMember) -> bool:
     return all(led.is_healthy(member) for member in led.voters if member.id != lost.id)
 
 
-def _is_lost(led: LedCluster, pod: PodView) -> bool:
+def _is_lost(led: LedCluster, voter: NodeMember, pod: PodView) -> bool:
     """Return whether the pod's machine has been down for `replaceAfter`.
 
-    A response from the node overrides what the API server says.
+    A response from the node overrides what the API server says. A volume that can move is not lost
+    with any machine, so its pod is only waiting for one, as it may after `spreading` restarted it.
     """
+    if pod.machine is None and is_movable(led.cluster, voter.id):
+        return False
     after = led.cluster.spec.node_failure.replace_after
     return after is not None and pod.node is None and pod.lost_seconds >= duration_seconds(after)
 
@@ -139,7 +143,7 @@ def _delete_recorded(led: LedCluster, voter: NodeMember, record: ReplacementReco
     actions: list[Action] = []
     if claim is not None and claim["metadata"]["uid"] == record.claim_uid:
         if not is_deleting(claim):
-            if pod is None or not _is_lost(led, pod):
+            if pod is None or not _is_lost(led, voter, pod):
                 # The pod came back in time. The record remains for an hour, but must not cause a
                 # deletion during a later restart.
                 return None

@@ -6,7 +6,7 @@ and the leader's configuration.
 
 from collections.abc import Collection
 
-from msgspec import Struct
+from msgspec import Struct, structs
 
 from raftkv_operator.model import names
 from raftkv_operator.model.cluster import Cluster
@@ -60,6 +60,11 @@ class Step(Struct, frozen=True, kw_only=True):
     wait: Wait | None = None
     problem: Fault | None = None
     is_stuck: bool = False  # the wait may never end, so a rolling restart may proceed
+
+    def part_of(self, kind: Reason) -> "Step":
+        """Return this step for an operation that borrows it from another."""
+        assert self.operation is not None
+        return structs.replace(self, operation=structs.replace(self.operation, type=kind))
 
 
 class LedCluster(Struct, frozen=True, kw_only=True):
@@ -135,6 +140,24 @@ class LedCluster(Struct, frozen=True, kw_only=True):
         healthy = [member.id for member in left if self.is_healthy(member)]
         return is_quorum(healthy, tuple(member.id for member in left))
 
+    def lacking_space(self, leaving: NodeMember, *, is_removed: bool = False) -> str | None:
+        """Explain why writes would be refused while ``leaving`` is away. Return None if not.
+
+        If they are refused already, the change costs nothing more, and may be the remedy. So it is
+        if the other voters are too few in any case.
+        """
+        writing = {member.id for member in self.voters if self.view.takes_writes(member)}
+        others = {member.id for member in self.voters if member.id != leaving.id}
+        voters = tuple(others) if is_removed else self.view.voters
+        is_served = is_quorum(writing, self.view.voters) and is_quorum(others, voters)
+        short = [item.name for item in self.voters if item.id in others and not item.has_space]
+        if not short or not is_served or is_quorum(writing & others, voters):
+            return None
+        return (
+            f"writes would be refused without {leaving.name}, because of a lack of space on "
+            f"{', '.join(short)}: enlarge the volumes, or delete keys"
+        )
+
     def keeps_data_without(self, leaving: Collection[NodeMember]) -> bool:
         """Return whether a quorum of the remaining voters has claims that survive a restart.
 
@@ -175,7 +198,8 @@ class LedCluster(Struct, frozen=True, kw_only=True):
 
     def transfer_leadership(self, leader: NodeMember) -> TransferLeader | None:
         """Transfer leadership to the serving voter with the lowest ordinal, if any."""
-        for member in self.voters:  # a scale-down removes the lowest ordinal last
+        # A scale-down removes the lowest ordinal last.
+        for member in sorted(self.voters, key=lambda member: not member.has_space):
             if member.id != leader.id and self.serves(member):
                 return TransferLeader(
                     ip=self.leader_ip,

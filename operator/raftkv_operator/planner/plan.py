@@ -23,6 +23,7 @@ from raftkv_operator.planner.actions import (
     Bootstrap,
     CleanUp,
     CreateCa,
+    GrowClaim,
     RecordBootstrap,
     ReplacePod,
     SetDrain,
@@ -62,13 +63,13 @@ from raftkv_operator.planner.restore import (
     restore_step,
 )
 from raftkv_operator.planner.rolling import (
-    WAIT_FOR_POD,
     await_restart,
     replace_broken_pods,
     replace_unready_voter,
     roll,
 )
 from raftkv_operator.planner.scaling import desired_pods, newcomers, scale_down, scale_up
+from raftkv_operator.planner.spreading import spread
 from raftkv_operator.planner.storage import (
     empty_claims,
     leftover,
@@ -76,6 +77,11 @@ from raftkv_operator.planner.storage import (
     ownership,
     resizes,
     unfinished,
+)
+from raftkv_operator.planner.storage_class import (
+    change_class,
+    empty_former_member,
+    start_class_change,
 )
 from raftkv_operator.planner.upgrades import control_upgrade
 from raftkv_operator.resources import (
@@ -92,6 +98,8 @@ UNHEALTHY_WAIT_SECONDS = 3.0
 
 # These operations restore lost voters, so no problem with the spec may hold them up.
 _HEALING = (Reason.REPLACE_MEMBER, Reason.RECOVER_QUORUM)
+# The steps during which the operation's target stays drained.
+_LEAVING = ("TransferLeader", "Drain", "RemoveMember", "RestartPod", "ReplacePod")
 
 
 class Plan(Struct, frozen=True, kw_only=True):
@@ -191,9 +199,11 @@ def _plan_all(
             problems=problems,
             operation=encryption.operation,
         )
+    if is_formed and (record := start_class_change(cluster, observed)) is not None:
+        return Plan(formation=formation, led=led, actions=(record,), problems=problems)
     due = _due(cluster, targets, desired, is_formed=is_formed)
     repaired, is_held = _with_fallback(cluster, observed, targets, repairs(observed, due))
-    template = None if is_formed or repaired else new_template(cluster, observed, led)
+    template = None if is_formed or repaired else new_template(cluster, observed)
     recreated = empty_claims(cluster, observed) if template is None else (template,)
     change = Step()
     if is_formed:
@@ -380,9 +390,10 @@ def _next_change(
       2. Without a leader: recover from a loss of quorum if the user has accepted it, and replace
          outdated pods.
       3. Clean up after a recovery, finish a joint change, replace lost volumes and machines.
-      4. Finish adding learners, scale down, scale up.
+      4. Finish adding learners, scale down, scale up, replace a volume of the previous class.
       5. A rolling restart. Unready pods are also replaced while another operation waits.
-      6. Claim maintenance, which runs alongside any operation.
+      6. Spread the members over the machines.
+      7. Claim maintenance, which runs alongside any operation.
     """
     replacements = replace_broken_pods(cluster, observed, led, rollout)
     unready = None if replacements else replace_unready_voter(cluster, observed, led, rollout)
@@ -391,8 +402,8 @@ def _next_change(
         change = hibernate(cluster, observed, led)
         if led is not None and change.is_stuck:
             change = replace_lost_members(led) or unready or roll(led, rollout) or change
-        is_asleep = change.operation is None and not claim_actions
-        if is_asleep and (template := new_template(cluster, observed, led)) is not None:
+        is_asleep = change.operation is None and _are_resizes(claim_actions)
+        if is_asleep and (template := new_template(cluster, observed)) is not None:
             return Step(actions=(template,))
         return structs.replace(change, actions=(*change.actions, *claim_actions))
     if led is None:
@@ -408,7 +419,9 @@ def _next_change(
     if unready is not None and not change.actions:
         change = unready
     elif change.operation is None or change.is_stuck:
-        change = roll(led, rollout) or change
+        other = roll(led, rollout) or (None if change.operation else spread(led))
+        if other is not None:
+            change = structs.replace(other, problem=other.problem or change.problem)
     if replacements and not change.actions:
         operation = change.operation or Operation(
             Reason.ROLLING_RESTART, "ReplacePod", replacements[0].name
@@ -420,11 +433,18 @@ def _next_change(
         *change.actions,
         *claim_actions,
     )
-    template = new_template(cluster, observed, led)
+    template = new_template(cluster, observed)
     is_free = change.operation is None or change.is_stuck
-    if template is not None and is_free and not actions:
+    # A new member must not get its claim from the old template.
+    is_adding = change.operation is not None and change.operation.step == "StartPod"
+    if template is not None and (is_adding or (is_free and _are_resizes(actions))):
         actions = (template,)
     return structs.replace(change, actions=actions)
+
+
+def _are_resizes(actions: tuple[Action, ...]) -> bool:
+    """Return whether there are only resizes, which Kubernetes may keep rejecting."""
+    return all(isinstance(action, GrowClaim) for action in actions)
 
 
 def _membership(led: LedCluster, targets: Targets) -> Step | None:
@@ -434,6 +454,13 @@ def _membership(led: LedCluster, targets: Targets) -> Step | None:
     healing = discard_old_members(led) or replace_lost_members(led)
     if healing is not None:
         return healing
+    scaling = empty_former_member(led) or _scale(led, targets)
+    if scaling is not None and led.cluster.extra_member is not None:
+        return scaling.part_of(Reason.CHANGE_STORAGE_CLASS)
+    return scaling or change_class(led)
+
+
+def _scale(led: LedCluster, targets: Targets) -> Step | None:
     if newcomers(led):
         return scale_up(led, targets)
     return scale_down(led) or scale_up(led, targets)
@@ -445,12 +472,7 @@ def _undrain(led: LedCluster, change: Step) -> tuple[SetDrain, ...]:
     This includes a learner that was drained, removed and added again in the same pod.
     """
     operation = change.operation
-    is_leaving = (
-        operation is not None
-        and operation.type in (Reason.SCALE_DOWN, Reason.ROLLING_RESTART)
-        and operation.step != WAIT_FOR_POD
-        and not change.is_stuck
-    )
+    is_leaving = operation is not None and operation.step in _LEAVING and not change.is_stuck
     target = operation.target if operation is not None and is_leaving else None
     return tuple(
         led.drain(pod, is_draining=False)

@@ -117,10 +117,16 @@ def is_free_to_replace(
             return False
     elif led.view.voters_outgoing:
         return False
-    elif sum(led.is_healthy(m) for m in led.voters if m.name != pod.name) > len(voters) // 2:
+    elif _is_dispensable(led, pod):
         return True
     is_served = any(each.is_ready for each in observed.pods)
     return not is_served and not observed.is_claim_terminating(pod.name)
+
+
+def _is_dispensable(led: LedCluster, pod: PodView) -> bool:
+    healthy = sum(led.is_healthy(member) for member in led.voters if member.name != pod.name)
+    is_needed = any(led.lacking_space(member) for member in led.voters if member.name == pod.name)
+    return healthy > len(led.voters) // 2 and not is_needed
 
 
 def _is_awaited(cluster: Cluster, led: LedCluster | None, pod: PodView) -> bool:

@@ -144,18 +144,24 @@ def roll(led: LedCluster, rollout: Rollout) -> Step | None:
         if non_voter.is_deleting:
             return waiting(operation, f"waiting for {non_voter.name}: terminating")
         return acting(operation, StopPod(name=non_voter.name, uid=non_voter.uid))
-    target = _choose(led, candidates)
+    target = next_to_stop(led, candidates)
     ahead = tuple(f"restart {name}" for name in _order(led, candidates) if name != target.name)
     first = _announcement(led, target, ahead)
     if first is not None:
         return first
+    then = (f"restart {target.name}", *ahead)
+    return await_others(led, target, then) or restart(led, target, ahead)
+
+
+def await_others(led: LedCluster, target: NodeMember | None, ahead: tuple[str, ...]) -> Step | None:
+    """Wait until all voters but ``target`` serve."""
     for member in led.voters:
-        if member.id != target.id and not led.serves(member):
+        if member != target and not led.serves(member):
             operation = Operation(Reason.ROLLING_RESTART, WAIT_FOR_POD, member.name)
             why = why_not_serving(led.observed, member.name)
             reason = f"waiting for {member.name} to serve again: {why}"
-            return waiting(operation, reason, ahead=(f"restart {target.name}", *ahead))
-    return _restart(led, target, ahead)
+            return waiting(operation, reason, ahead=ahead)
+    return None
 
 
 def _wait_for_canary(led: LedCluster, rollout: Rollout) -> Step | None:
@@ -182,7 +188,7 @@ def _wait_for_canary(led: LedCluster, rollout: Rollout) -> Step | None:
     )
 
 
-def _restart(led: LedCluster, target: NodeMember, ahead: tuple[str, ...]) -> Step:
+def restart(led: LedCluster, target: NodeMember, ahead: tuple[str, ...]) -> Step:
     """Transfer leadership, drain, then stop the pod. All other voters are serving."""
     pod = led.pod_of(target)
     then = (f"restart {target.name}", *ahead)
@@ -197,6 +203,9 @@ def _restart(led: LedCluster, target: NodeMember, ahead: tuple[str, ...]) -> Ste
             "scale up to 3 first"
         )
         return waiting(operation, reason, ahead=ahead, is_stuck=True)
+    if (shortage := led.lacking_space(target)) is not None:
+        operation = Operation(Reason.ROLLING_RESTART, "WaitForSpace", target.name)
+        return waiting(operation, shortage, ahead=then, is_stuck=True)
     if target.id == led.view.leader and len(led.voters) > 1:
         operation = Operation(Reason.ROLLING_RESTART, "TransferLeader", target.name)
         transfer = led.transfer_leadership(target)
@@ -227,15 +236,10 @@ def _wait_for_the_last(led: LedCluster) -> Step | None:
     recorded = led.cluster.status.operation
     if recorded is None or recorded.type != Reason.ROLLING_RESTART:
         return None
-    for member in led.voters:
-        if not led.serves(member):
-            operation = Operation(Reason.ROLLING_RESTART, WAIT_FOR_POD, member.name)
-            why = why_not_serving(led.observed, member.name)
-            return waiting(operation, f"waiting for {member.name} to serve again: {why}")
-    return None
+    return await_others(led, None, ())
 
 
-def _choose(led: LedCluster, candidates: list[NodeMember]) -> NodeMember:
+def next_to_stop(led: LedCluster, candidates: list[NodeMember]) -> NodeMember:
     """Return the member whose restart is in progress, or else the next one."""
     for member in candidates:
         pod = led.observed.pod(member.name)
@@ -246,11 +250,17 @@ def _choose(led: LedCluster, candidates: list[NodeMember]) -> NodeMember:
 
 
 def _order(led: LedCluster, candidates: list[NodeMember]) -> list[str]:
-    """Order the restarts: non-serving members, followers by descending ordinal, the leader."""
-    followers = [member for member in reversed(candidates) if member.id != led.view.leader]
-    leaders = [member for member in candidates if member.id == led.view.leader]
-    idle = [member for member in followers if not led.serves(member)]
-    return _names([*idle, *(item for item in followers if item not in idle), *leaders])
+    """Order the restarts: members that do not serve, those without space, followers, the leader.
+
+    Equals go by descending ordinal.
+    """
+
+    def rank(member: NodeMember) -> tuple[bool, ...]:
+        is_leader = member.id == led.view.leader
+        return is_leader or led.serves(member), member.has_space, is_leader
+
+    descending = candidates[::-1]
+    return _names(sorted(descending, key=rank))
 
 
 def _names(members: list[NodeMember]) -> list[str]:

@@ -14,6 +14,7 @@ from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.observed import NodeMember, Observed, PodView
 from raftkv_operator.model.reasons import Reason
 from raftkv_operator.planner.actions import Apply, PromoteLearner
+from raftkv_operator.planner.claims import needs_extra_member
 from raftkv_operator.planner.led_cluster import (
     ENDPOINTS_SECONDS,
     Fault,
@@ -61,9 +62,24 @@ def newcomers(led: LedCluster) -> list[NodeMember]:
     return [member for member in led.learners if member.name not in taken]
 
 
+def _voters_wanted(led: LedCluster) -> int:
+    """Return `spec.replicas`, or more while the storage class changes.
+
+    That change adds a member, and leaves a gap for each member whose volume it replaces. Gaps are
+    filled before any member is removed.
+    """
+    cluster = led.cluster
+    size = cluster.spec.replicas + needs_extra_member(cluster, led.observed)
+    if cluster.status.storage_class_change is None or size == 0:
+        return size
+    wanted = {names.pod(cluster.name, ordinal) for ordinal in range(size)}
+    voters = {member.name for member in led.voters}
+    return size if wanted <= voters else len(wanted | voters)
+
+
 def next_newcomer(led: LedCluster) -> str | None:
     """Return the next pod to add, or None if none is needed or one is already joining."""
-    if len(led.voters) >= led.cluster.spec.replicas or newcomers(led):
+    if len(led.voters) >= _voters_wanted(led) or newcomers(led):
         return None
     members = {member.name for member in led.view.members}
     ordinal = 0
@@ -114,7 +130,7 @@ def join(led: LedCluster, pod: PodView, kind: Reason, *, ahead: tuple[str, ...])
 
 def _advance(led: LedCluster, learner: NodeMember) -> Step:
     """Promote a learner, wait for it, or remove it if it is no longer needed."""
-    if len(led.voters) >= led.cluster.spec.replicas:
+    if len(led.voters) >= _voters_wanted(led):
         operation = Operation(Reason.SCALE_UP, "RemoveLearner", learner.name)
         return acting(operation, led.remove(learner))
     pod = led.observed.pod(learner.name)
@@ -148,27 +164,32 @@ def await_learner(
 def _others_ahead(led: LedCluster, name: str) -> tuple[str, ...]:
     """Describe the additions that follow ``name``."""
     ordinal = names.ordinal_of(led.cluster.name, name) or 0
-    return tuple(
-        f"add {names.pod(led.cluster.name, later)}"
-        for later in range(ordinal + 1, led.cluster.spec.replicas)
-    )
+    later = (names.pod(led.cluster.name, i) for i in range(ordinal + 1, led.cluster.spec.replicas))
+    members = {member.name for member in led.voters}
+    return tuple(f"add {pod}" for pod in later if pod not in members)
 
 
 # ---- down -----------------------------------------------------------------------------------
 
 
 def scale_down(led: LedCluster) -> Step | None:
-    """Return the next step of a scale-down, which never gives up a healthy quorum."""
-    voters, desired = led.voters, led.cluster.spec.replicas
+    voters, desired = led.voters, _voters_wanted(led)
     if desired == 0 or len(voters) <= desired:
         return None
-    target = voters[-1]
     ahead = tuple(f"remove {member.name}" for member in reversed(voters[desired:-1]))
+    return remove_voter(led, voters[-1], ahead)
+
+
+def remove_voter(led: LedCluster, target: NodeMember, ahead: tuple[str, ...]) -> Step:
+    """Return the next step of a removal, which never gives up a healthy quorum."""
     removal = (f"remove {target.name}", *ahead)
     if not led.can_lose(target):
         operation = Operation(Reason.SCALE_DOWN, "Drain", target.name)
         reason = f"without {target.name} the healthy voters would not be a majority"
         return waiting(operation, reason, ahead=removal)
+    if (shortage := led.lacking_space(target, is_removed=True)) is not None:
+        operation = Operation(Reason.SCALE_DOWN, "WaitForSpace", target.name)
+        return waiting(operation, shortage, ahead=removal, is_stuck=True)
     if not led.observed.is_claim_terminating(target.name) and not led.keeps_data_without([target]):
         operation = Operation(Reason.SCALE_DOWN, "Drain", target.name)
         reason = f"{target.name} holds the data, and the other members' claims are being deleted"

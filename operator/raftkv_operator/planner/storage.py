@@ -30,6 +30,7 @@ from raftkv_operator.planner.actions import (
     StopPod,
 )
 from raftkv_operator.planner.bootstrap import is_quorum
+from raftkv_operator.planner.claims import capacity_of, created_for, request_of
 from raftkv_operator.planner.encryption import ca_annotations
 from raftkv_operator.planner.led_cluster import Fault, LedCluster
 from raftkv_operator.planner.scaling import desired_pods
@@ -58,7 +59,7 @@ def _next_size(claim: JsonObject, size: str) -> str | None:
     An unfinished expansion is reverted as far as Kubernetes allows: the request must stay above the
     current capacity.
     """
-    desired, requested, capacity = quantity(size), quantity(_request(claim)), _capacity(claim)
+    desired, requested, capacity = quantity(size), quantity(request_of(claim)), capacity_of(claim)
     if desired is None or requested is None or capacity is None or desired == requested:
         return None
     if desired > requested:
@@ -75,7 +76,7 @@ def unfinished(cluster: Cluster, observed: Observed, led: LedCluster | None) -> 
     assert desired is not None
     texts = []
     for name, claim in _used(cluster, observed, led):
-        capacity = _capacity(claim)
+        capacity = capacity_of(claim)
         # The last step of a resize needs a pod, so it follows when the cluster wakes up.
         is_deferred = cluster.spec.replicas == 0 and any(
             item["type"] == "FileSystemResizePending" for item in _resize_conditions(claim)
@@ -86,7 +87,7 @@ def unfinished(cluster: Cluster, observed: Observed, led: LedCluster | None) -> 
                 item["message"] for item in _resize_conditions(claim) if item.get("message")
             ]
             texts.append(f"{text} ({'; '.join(messages)})" if messages else text)
-    if not texts and _has_old_template(cluster, observed):
+    if not texts and has_old_template(cluster, observed):
         return "the StatefulSet's claim template is not updated yet"
     return ", ".join(texts) or None
 
@@ -110,29 +111,28 @@ def reached_size(observed: Observed) -> str:
     """Return the largest size that was both requested and provisioned, or "0"."""
     sizes = []
     for claim in observed.claims.values():
-        capacity, requested = _capacity(claim), quantity(_request(claim))
+        capacity, requested = capacity_of(claim), quantity(request_of(claim))
         if capacity is not None and requested is not None:
             text = (
-                _request(claim) if requested <= capacity else claim["status"]["capacity"]["storage"]
+                request_of(claim)
+                if requested <= capacity
+                else claim["status"]["capacity"]["storage"]
             )
             sizes.append((min(requested, capacity), str(text)))
     return max(sizes)[1] if sizes else "0"
 
 
-def new_template(
-    cluster: Cluster, observed: Observed, led: LedCluster | None
-) -> OrphanStatefulSet | None:
+def new_template(cluster: Cluster, observed: Observed) -> OrphanStatefulSet | None:
     """Recreate the StatefulSet to change its immutable claim template.
 
-    This waits for existing claims to be resized and for pending claims to be bound, unless a pod is
-    stuck, possibly because of the old template.
+    This waits for pending claims to be bound, unless a pod is stuck, possibly because of the old
+    template.
     """
-    is_outdated = _has_old_template(cluster, observed) or _has_old_metadata(cluster, observed)
-    if resizes(cluster, observed, led) or not is_outdated:
+    if not has_old_template(cluster, observed) and not _has_old_metadata(cluster, observed):
         return None
     for pod in observed.pods:
         claim = observed.claims.get(names.claim(pod.name))
-        if (claim is None or _capacity(claim) is None) and not pod.is_stuck:
+        if (claim is None or capacity_of(claim) is None) and not pod.is_stuck:
             return None
     live = observed.stateful_set(cluster.name)
     assert live is not None
@@ -144,14 +144,14 @@ def empty_claims(cluster: Cluster, observed: Observed) -> Iterator[Action]:
 
     The claim is deleted before the pod, because the new pod would otherwise reuse it.
     """
-    if _has_old_template(cluster, observed):
+    if has_old_template(cluster, observed):
         return
     for name, claim in sorted(observed.claims.items()):
         is_ours = names.ANNOTATION_STORAGE in annotations_of(claim)
         if (
             not is_ours
             or claim["spec"].get("volumeName")
-            or _created_for(claim) == _desired(cluster)
+            or created_for(claim) == _desired(cluster)
         ):
             continue
         if not is_deleting(claim):
@@ -162,11 +162,11 @@ def empty_claims(cluster: Cluster, observed: Observed) -> Iterator[Action]:
             yield StopPod(name=pod.name, uid=pod.uid)
 
 
-def _has_old_template(cluster: Cluster, observed: Observed) -> bool:
+def has_old_template(cluster: Cluster, observed: Observed) -> bool:
     live = observed.stateful_set(cluster.name)
     if live is None or is_deleting(live):
         return False
-    return _created_for(live["spec"]["volumeClaimTemplates"][0]) != _desired(cluster)
+    return created_for(live["spec"]["volumeClaimTemplates"][0]) != _desired(cluster)
 
 
 def _has_old_metadata(cluster: Cluster, observed: Observed) -> bool:
@@ -197,18 +197,7 @@ def _recorded_keys(item: JsonObject, section: str) -> set[str]:
 
 
 def _desired(cluster: Cluster) -> tuple[Decimal | None, str | None]:
-    return quantity(cluster.spec.storage.size), cluster.spec.storage.storage_class_name
-
-
-def _created_for(item: JsonObject) -> tuple[Decimal | None, str | None]:
-    """Return the size and class that a claim or claim template was created for.
-
-    They are read from an annotation, because a webhook or the default class may alter the spec.
-    """
-    size, _, storage_class = annotations_of(item).get(names.ANNOTATION_STORAGE, "").partition(" ")
-    if not size:  # created by an older operator
-        size, storage_class = _request(item), item["spec"].get("storageClassName")
-    return quantity(size), storage_class or None
+    return quantity(cluster.volume_size), cluster.spec.storage.storage_class_name or None
 
 
 def _used(
@@ -218,12 +207,7 @@ def _used(
     pods = [names.pod(cluster.name, i) for i in range(desired_pods(cluster, observed, led))]
     used = {names.claim(pod) for pod in (*pods, *(item.pod for item in cluster.status.hibernated))}
     claims = sorted(observed.claims.items())
-    return [(name, item) for name, item in claims if name in used and _capacity(item) is not None]
-
-
-def _capacity(claim: JsonObject) -> Decimal | None:
-    """Return the volume's capacity, or None if the claim is unbound."""
-    return quantity(str((claim.get("status", {}).get("capacity") or {}).get("storage", "")))
+    return [(name, item) for name, item in claims if name in used and capacity_of(item) is not None]
 
 
 def ownership(cluster: Cluster, observed: Observed) -> Iterator[OwnClaim]:
@@ -357,7 +341,3 @@ def _restore_steps(cluster: Cluster) -> str:
         f"to restore a backup into a new cluster, run `kubectl -n {namespace} delete rkv {name} "
         f"--cascade=foreground` and apply the manifest again{setting}"
     )
-
-
-def _request(claim: JsonObject) -> str:
-    return str(claim["spec"]["resources"]["requests"]["storage"])

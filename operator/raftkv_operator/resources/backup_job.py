@@ -330,7 +330,7 @@ def _scratch(cluster: Cluster, backup: BackupSpec) -> JsonObject:
     storage = cluster.spec.storage
     claim: JsonObject = {
         "accessModes": ["ReadWriteOnce"],
-        "resources": {"requests": {"storage": backup.scratch_size or storage.size}},
+        "resources": {"requests": {"storage": backup.scratch_size or cluster.volume_size}},
     }
     if storage.storage_class_name is not None:
         claim["storageClassName"] = storage.storage_class_name

@@ -24,7 +24,7 @@ def settings(cluster: Cluster) -> dict[str, str]:
     """Return the environment variables that are always set."""
     raft = cluster.spec.raft
     snapshot_bytes = int(quantity(raft.snapshot_min_bytes) or 0)
-    share = int(quantity(cluster.spec.storage.size) or 0) // _VOLUME_PER_SNAPSHOT_BYTE
+    share = int(quantity(cluster.volume_size) or 0) // _VOLUME_PER_SNAPSHOT_BYTE
     snapshot_bytes = min(snapshot_bytes, max(share, _SNAPSHOT_BYTES_DEFAULT))
     return {
         "RAFTKV_DRAIN_SECONDS": str(DRAIN_SECONDS),

@@ -25,6 +25,7 @@ TERMINATION_GRACE_SECONDS = 60  # covers the 8 s drain and requests in flight
 _ACCESS_FILE = f"{names.ACCESS_PATH}/{access_config_map.FILE}"
 # A node looks for this file next to its access file.
 _CLIENT_CA_FILE = "access.client-ca.crt"
+_LABEL_POD_NAME = "statefulset.kubernetes.io/pod-name"
 
 
 def build(
@@ -374,12 +375,29 @@ def _placement(cluster: Cluster, user: PodTemplateSpec) -> JsonObject:
             }
         ],
     }
+    if cluster.extra_member is not None:
+        placement = _ignoring(cluster.extra_member, placement)
     if user.node_selector:
         placement["nodeSelector"] = dict(user.node_selector)
     if user.tolerations:
         placement["tolerations"] = list(user.tolerations)
     if user.priority_class_name:
         placement["priorityClassName"] = user.priority_class_name
+    return placement
+
+
+def _ignoring(pod: str, placement: JsonObject) -> JsonObject:
+    """Spread the members as if ``pod`` did not exist, so that they are spread once it is gone."""
+    placement = copy.deepcopy(placement)
+    exemption = {"key": _LABEL_POD_NAME, "operator": "NotIn", "values": [pod]}
+    with suppress(KeyError, TypeError, AttributeError):  # as in `_sparing_jobs`
+        avoided = placement["affinity"].get("podAntiAffinity", {})
+        preferred = avoided.get("preferredDuringSchedulingIgnoredDuringExecution", ())
+        terms = [item["podAffinityTerm"] for item in preferred]
+        for term in (*terms, *placement["topologySpreadConstraints"]):
+            if (selector := term.get("labelSelector")) is not None:
+                expressions = [*selector.get("matchExpressions", ()), exemption]
+                term["labelSelector"] = {**selector, "matchExpressions": expressions}
     return placement
 
 
@@ -405,12 +423,12 @@ def _claim_template(cluster: Cluster) -> JsonObject:
     storage = cluster.spec.storage
     spec: JsonObject = {
         "accessModes": ["ReadWriteOnce"],
-        "resources": {"requests": {"storage": storage.size}},
+        "resources": {"requests": {"storage": cluster.volume_size}},
     }
-    created_for = storage.size
+    created_for = cluster.volume_size
     if storage.storage_class_name is not None:
         spec["storageClassName"] = storage.storage_class_name
-        created_for = f"{storage.size} {storage.storage_class_name}"
+        created_for = f"{cluster.volume_size} {storage.storage_class_name}"
     return {
         "apiVersion": "v1",
         "kind": "PersistentVolumeClaim",

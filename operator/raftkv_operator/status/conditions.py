@@ -3,8 +3,6 @@
 `health.py` has Available and Degraded, and `report.py` adds the transition times.
 """
 
-from collections import Counter
-
 from msgspec import structs
 
 from raftkv_operator.model import names
@@ -30,6 +28,8 @@ from raftkv_operator.planner.bootstrap import (
 from raftkv_operator.planner.encryption import CONNECT_BY_TLS, TLS_ONLY, plain_clients, too_old
 from raftkv_operator.planner.led_cluster import Fault
 from raftkv_operator.planner.plan import Plan
+from raftkv_operator.planner.spreading import fatal_machine, placement_status
+from raftkv_operator.planner.storage_class import classes_kept
 from raftkv_operator.planner.upgrades import upgrade_status
 from raftkv_operator.status.health import available, degraded
 from raftkv_operator.status.members import Membership
@@ -46,13 +46,13 @@ def evaluate_all(
     """Evaluate all conditions. ``problems`` come from both planning and execution."""
     is_available = available(cluster, observed, plan, problems, membership)
     is_progressing = progressing(cluster, plan)
-    warnings = [node_warning(observed), shared_machine(observed, membership)]
+    warnings = [node_warning(observed), shared_machine(cluster, observed, plan, membership)]
     is_degraded = degraded(cluster, observed, plan, problems, membership)
     raised = [item.type.value for item in warnings if item.status is ConditionStatus.TRUE]
     if raised and is_degraded.status is ConditionStatus.FALSE:
         text = f"clients are served, but see {' and '.join(raised)}"
         is_degraded = structs.replace(is_degraded, message=text)
-    is_grown = storage_resize(cluster.spec.storage.size, plan, problems)
+    is_grown = storage_resize(cluster, observed, plan, problems)
     return [
         ready(plan, is_available, is_progressing, is_degraded, is_grown),
         is_available,
@@ -126,23 +126,34 @@ def quorum_at_risk(cluster: Cluster, formation: Formation, membership: Membershi
     if membership.voters <= 2:
         return false(kind, Reason.NOT_REDUNDANT, "one or two voters tolerate no failure by design")
     if membership.fault_tolerance == 0:
-        return true(
-            kind, Reason.NO_SPARE_VOTER, "the loss of one more voter would stop the cluster"
-        )
+        text = "the loss of one more voter would stop the cluster"
+        if membership.short_of_space:
+            short = ", ".join(membership.short_of_space)
+            text = f"writes tolerate no further failure, because of a lack of space on {short}"
+        return true(kind, Reason.NO_SPARE_VOTER, text)
     spare = membership.fault_tolerance
     text = f"{spare} more {'voter' if spare == 1 else 'voters'} may fail"
     return false(kind, Reason.SPARE_VOTERS, text)
 
 
-def storage_resize(size: str, plan: Plan, problems: tuple[Fault, ...]) -> Verdict:
-    """StorageResize: the volumes have the size in the spec."""
-    kind = ConditionType.STORAGE_RESIZE
+def storage_resize(
+    cluster: Cluster, observed: Observed, plan: Plan, problems: tuple[Fault, ...]
+) -> Verdict:
+    """StorageResize: the volumes have at least the size in the spec."""
+    kind, size = ConditionType.STORAGE_RESIZE, cluster.spec.storage.size
     for item in problems:
         if item.reason == Reason.STORAGE_RESIZE:
             return false(kind, Reason.REFUSED, item.message)
     if plan.growing is not None:
         return false(kind, Reason.GROWING, f"the spec requests {size}: {plan.growing}")
-    return true(kind, Reason.AS_SPECIFIED, "the volume sizes match the spec")
+    reason, text = Reason.AS_SPECIFIED, "the volume sizes match the spec"
+    if cluster.volume_size != size:
+        reason = Reason.LARGER_THAN_SPECIFIED
+        text = (
+            f"the spec requests {size}, but volumes cannot shrink: they keep their size, and new "
+            f"ones get {cluster.volume_size}"
+        )
+    return true(kind, reason, "; ".join(filter(None, (text, classes_kept(cluster, observed)))))
 
 
 def even_voters(cluster: Cluster) -> Verdict:
@@ -242,21 +253,30 @@ def node_warning(observed: Observed) -> Verdict:
     return true(kind, next(iter(found)), "; ".join(found.values()))
 
 
-def shared_machine(observed: Observed, membership: Membership) -> Verdict:
+def shared_machine(
+    cluster: Cluster, observed: Observed, plan: Plan, membership: Membership
+) -> Verdict:
     """SharedMachine: losing one machine would stop the cluster. This does not affect Ready."""
     kind = ConditionType.SHARED_MACHINE
     pods = {member.name: observed.pod(member.name) for member in membership.members if member.voter}
     if len(pods) <= 2:
         return false(kind, Reason.NOT_REDUNDANT, "one or two voters tolerate no failure by design")
-    machines = Counter(pod.machine for pod in pods.values() if pod is not None and pod.machine)
-    for machine, count in machines.most_common(1):
-        if len(pods) - count <= len(pods) // 2:
-            text = (
-                f"{count} of {len(pods)} voters run on {machine}, so its loss would stop the "
-                "cluster, whatever status.faultTolerance says"
-            )
-            return true(kind, Reason.SINGLE_POINT_OF_FAILURE, text)
-    return false(kind, Reason.SPREAD, "a majority of the voters survives the loss of any machine")
+    machines = [pod.machine for pod in pods.values() if pod is not None and pod.machine]
+    if (fatal := fatal_machine(machines, len(pods))) is None:
+        text = "a majority of the voters survives the loss of any machine"
+        return false(kind, Reason.SPREAD, text)
+    text = (
+        f"{fatal[1]} of {len(pods)} voters run on {fatal[0]}, so its loss would stop the "
+        "cluster, whatever status.faultTolerance says"
+    )
+    placement = placement_status(cluster, observed, plan.led)
+    if placement is not None and (tried := placement.attempts) is not None:
+        text += (
+            f". {tried.count} restarts did not spread them: delete one of these pods to try again"
+            if tried.next_at is None
+            else f". To spread them, the operator restarts one at {tried.next_at}"
+        )
+    return true(kind, Reason.SINGLE_POINT_OF_FAILURE, text)
 
 
 def rollback_possible(cluster: Cluster, observed: Observed) -> Verdict:

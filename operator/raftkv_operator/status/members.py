@@ -40,6 +40,7 @@ class Membership(Struct, frozen=True, kw_only=True):
     fault_tolerance: int | None = None  # how many more voters can fail; None without a leader
     cut_off: CutOff | None = None
     impaired: Mapping[str, str] = {}  # why members that respond to the leader are unhealthy
+    short_of_space: tuple[str, ...] = ()  # voters that count for reads, but not for writes
     unreached: tuple[str, ...] = ()  # serving pods that only the operator cannot reach
 
 
@@ -63,14 +64,17 @@ def assess_membership(cluster: Cluster, observed: Observed) -> Membership:
         for member in _by_name(view)
     )
     leader = next((member.name for member in members if member.id == view.leader), None)
-    healthy = {member.id for member in members if member.healthy}
+    writing = {member.id for member in view.members if view.takes_writes(member)}
     return Membership(
         members=members,
         leader=leader,
         term=view.term,
         voters=len(view.voters),
-        fault_tolerance=_fault_tolerance(view, healthy),
+        fault_tolerance=_fault_tolerance(view, writing),
         cut_off=_cut_off(observed, f"{leader} has no contact with", _out_of_contact(view)),
+        short_of_space=tuple(
+            member.name for member in _by_name(view) if member.voter and not member.has_space
+        ),
         impaired={
             member.name: member.problem
             for member in view.members
@@ -148,12 +152,12 @@ def lag_bucket(lag_entries: int | None) -> int | None:
     return next((limit for limit in (0, 100, 10_000) if lag_entries <= limit), 1_000_000)
 
 
-def _fault_tolerance(view: NodeCluster, healthy: set[str]) -> int:
+def _fault_tolerance(view: NodeCluster, writing: set[str]) -> int:
     """Return how many more voters can fail. In a joint configuration, use the lower count."""
     spare = []
     for voters in (view.voters, view.voters_outgoing):
         if voters:
-            alive = sum(voter in healthy for voter in voters)
+            alive = sum(voter in writing for voter in voters)
             spare.append(max(0, alive - (len(voters) // 2 + 1)))
     return min(spare, default=0)
 

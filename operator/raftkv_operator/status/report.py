@@ -32,6 +32,7 @@ from raftkv_operator.planner.led_cluster import Fault
 from raftkv_operator.planner.plan import Plan
 from raftkv_operator.planner.recovery import recovery_status
 from raftkv_operator.planner.restore import restore_status
+from raftkv_operator.planner.spreading import placement_status
 from raftkv_operator.planner.storage import reached_size
 from raftkv_operator.planner.upgrades import upgrade_status
 from raftkv_operator.status.conditions import evaluate_all
@@ -59,6 +60,8 @@ def build_status(
         storage_size=reached_size(observed),
         hibernated=_hibernated(cluster, plan),
         replacements=recent_replacements(cluster.status.replacements, observed.now_seconds),
+        placement=placement_status(cluster, observed, plan.led),
+        storage_class_change=cluster.status.storage_class_change,
         backup=backup_status(cluster, observed),
         restore=restore_status(cluster, observed, is_formed=isinstance(plan.formation, Formed)),
         recovery=recovery_status(cluster, observed, is_led=plan.led is not None),
@@ -264,7 +267,9 @@ _EVENT_REASONS: dict[str, str] = {
     Reason.FINALIZED: "UpgradeFinalized",
     Reason.UNCLASSIFIED: "NodeWarning",
 }
-_PLANNED = frozenset({Reason.ROLLING_RESTART, Reason.SCALE_DOWN})
+_PLANNED = frozenset(
+    {Reason.ROLLING_RESTART, Reason.SCALE_DOWN, Reason.SPREAD_MEMBERS, Reason.CHANGE_STORAGE_CLASS}
+)
 # Conditions for which True is a warning.
 _WARNINGS = frozenset(
     {

@@ -33,8 +33,8 @@ _KEPT_KINDS = ("serviceaccount", "configmap", "service", "statefulset")
 # Bootstrap has its own scenarios, and replacing a machine needs one to be powered off.
 _FOUNDING = frozenset((*FOUNDING_ACTIONS, *RESTORE_ACTIONS, *RECOVERY_ACTIONS))
 _NEEDS_A_DEAD_MACHINE = frozenset({"record-replacement", "discard-pod"})
-# Needs a cluster of an earlier release; `make test-operator` crashes the operator there.
-_NEEDS_AN_UPGRADE = frozenset({"control-upgrade"})
+# These need an earlier release or other disks; `make test-operator` crashes the operator there.
+_SIMULATED = frozenset({"control-upgrade", "record-class-change", "record-spreading"})
 _NEVER = frozenset(f"delete-{kind}" for kind in _KEPT_KINDS)
 
 _IN_CI = ("promote-learner",)
@@ -175,9 +175,7 @@ _WITHOUT_LOAD = frozenset({"record-adoption", "record-hibernation"})
 def unprovoked(points: Iterable[str]) -> set[str]:
     """Return the actions that no scenario triggers."""
     actions = {point.partition(":")[2] for point in points}
-    return (
-        actions - _PROVOKED.keys() - _FOUNDING - _NEEDS_A_DEAD_MACHINE - _NEEDS_AN_UPGRADE - _NEVER
-    )
+    return actions - _PROVOKED.keys() - _FOUNDING - _NEEDS_A_DEAD_MACHINE - _SIMULATED - _NEVER
 
 
 def operator_killed(suite: Suite, *, action: str) -> None:

@@ -4,6 +4,7 @@ import json
 
 from tests.e2e.kubectl import CommandError, E2EError, JsonObject
 from tests.e2e.scenario import Scenario
+from tests.e2e.scenarios.steps import pod_uids, wait_changed
 from tests.e2e.suite import Suite
 
 _LONG_NAME = "a" * 41
@@ -35,23 +36,18 @@ def broken_resources(suite: Suite) -> None:
         raise E2EError(f"refused, but created all the same: {broken}")
 
 
-def broken_changes(suite: Suite) -> None:
-    """Changes that would lose data are refused; the running cluster is untouched."""
+def harmless_changes(suite: Suite) -> None:
+    """A smaller size and the name of the default class are accepted, and replace nothing."""
     demo = suite.need_demo()
-    before = demo.stateful_set()["spec"]
-    for spec, sentence in (
-        ({"storage": {"size": "1Mi"}}, "storage.size may only grow"),
-        ({"storage": {"storageClassName": "other"}}, "storage.storageClassName cannot be changed"),
-    ):
-        try:
-            demo.patch_spec(**spec)
-        except CommandError as error:
-            if sentence not in error.stderr:
-                raise E2EError(f"{spec}: refused with {error.stderr!r}") from None
-        else:
-            raise E2EError(f"{spec} was accepted")
-    if demo.stateful_set()["spec"] != before:
-        raise E2EError("a refused change reached the StatefulSet")
+    pods, storage = pod_uids(demo), demo.object()["spec"]["storage"]
+    claim = suite.kubectl.get("pvc", "data-demo-0", "-n", demo.namespace)
+    demo.patch_spec(storage={"size": "32Mi", "storageClassName": claim["spec"]["storageClassName"]})
+    demo.wait_condition("StorageResize", "True", "LargerThanSpecified", seconds=30)
+    wait_changed(demo)
+    demo.patch_spec(storage={"size": storage["size"], "storageClassName": None})
+    wait_changed(demo)
+    if pod_uids(demo) != pods:
+        raise E2EError("a change that needs no new volume restarted pods")
 
 
 def foreign_object(suite: Suite) -> None:
@@ -89,7 +85,9 @@ def _expect_refusal(suite: Suite, manifest: JsonObject, sentence: str) -> None:
     raise E2EError(f"{manifest['spec']} was accepted; wanted {sentence!r}")
 
 
-DEMO_SCENARIOS = (Scenario("broken-changes", "shrinking storage is refused", broken_changes),)
+DEMO_SCENARIOS = (
+    Scenario("harmless-changes", "earlier storage settings are accepted", harmless_changes),
+)
 LIGHT_SCENARIOS = (
     Scenario("broken-resources", "each refused with a sentence", broken_resources),
     Scenario("foreign-object", "a user's object of that name is left alone", foreign_object),

@@ -193,39 +193,17 @@ async def test_boundary_values_are_accepted(server: Server) -> None:
     await server.create("admin", tls={"mode": "Required"}, access=[nothing])
 
 
-async def test_storage_grows_and_never_shrinks(server: Server) -> None:
-    item = await server.create()
-    await server.change(item, storage={"size": "1024Mi"})
-    await server.change(item, storage={"size": "2Gi"})
-    with pytest.raises(RejectedError, match=r"storage\.size may only grow"):
-        await server.change(item, storage={"size": "1Gi"})
-
-
-async def test_size_and_class_can_be_corrected_before_provisioning(server: Server) -> None:
-    item = await server.create(storage={"size": "100Gi", "storageClassName": "stndard"})
-    await server.report(item, storageSize="0")
-    await server.change(item, storage={"size": "2Gi"})
-    await server.report(item, storageSize="1Gi")  # a growth to 2Gi was refused
-    await server.change(item, storage={"size": "1Gi"})
-    with pytest.raises(RejectedError, match=r"storage\.size may only grow"):
-        await server.change(item, storage={"size": "512Mi"})
-    with pytest.raises(RejectedError, match="storageClassName cannot be changed"):
-        await server.change(item, storage={"size": "1Gi", "storageClassName": "a"})
+async def test_earlier_storage_settings_are_accepted(server: Server) -> None:
+    item = await server.create(storage={"size": "2Gi", "storageClassName": "a"})
+    await server.report(item, storageSize="2Gi")
+    await server.change(item, storage={"size": "1Gi", "storageClassName": "b"})
+    await server.change(item, storage={})
 
 
 async def test_new_object_is_not_ready(server: Server) -> None:
     """Uses the rules of kstatus, which `helm install --wait` and Flux rely on."""
     item = await server.create()
     assert item["status"]["observedGeneration"] < item["metadata"]["generation"]
-
-
-@pytest.mark.parametrize(("before", "after"), [(None, "a"), ("a", None), ("a", "b")])
-async def test_storage_class_is_immutable(
-    server: Server, before: str | None, after: str | None
-) -> None:
-    item = await server.create(storage={"storageClassName": before} if before else {})
-    with pytest.raises(RejectedError, match="storageClassName cannot be changed"):
-        await server.change(item, storage={"storageClassName": after} if after else {})
 
 
 async def test_cluster_id_is_written_once(server: Server) -> None:

@@ -261,7 +261,7 @@ async def test_rejected_growth_blocks_nothing(world: World) -> None:
     assert images(world) == {"raftkv:2"}
     assert world.condition("StorageResize") == ("False", "Refused")
     assert "dynamically provisioned" in world.status()["blockedBy"]
-    assert template_size(world) == "1Gi"
+    assert template_size(world) == "2Gi"
     world.kubernetes.rejections.clear()
     await world.settle(operator)
     assert_settled(world, 3)

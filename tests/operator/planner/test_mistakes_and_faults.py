@@ -231,8 +231,10 @@ def _every_template_is_trusted(patch: pytest.MonkeyPatch) -> None:
 def _restarts_ignore_lost_voters(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(canary, "_can_spare_a_voter", lambda _led: True)
     patch.setattr(LedCluster, "serves", lambda led, member: True)
-    patch.setattr(rolling, "_choose", lambda led, members: next(filter(led.is_healthy, members)))
-    patch.setattr(rolling, "_restart", _stop_at_once)
+    patch.setattr(
+        rolling, "next_to_stop", lambda led, members: next(filter(led.is_healthy, members))
+    )
+    patch.setattr(rolling, "restart", _stop_at_once)
 
 
 def _stop_at_once(led, target, _ahead):

@@ -1,10 +1,20 @@
 """Volume sizes and storage classes: corrections, growth and failures."""
 
+import json
+
 import pytest
 
 from raftkv_operator.model.objects import JsonObject
 from tests.operator.fake_kubernetes import RefusedError
-from tests.operator.scenarios import assert_settled, claims, formed, message, template_size
+from tests.operator.scenarios import (
+    assert_settled,
+    claims,
+    delete_claims,
+    formed,
+    images,
+    message,
+    template_size,
+)
 from tests.operator.world import Operator, World
 
 pytestmark = pytest.mark.long
@@ -65,7 +75,7 @@ async def test_class_that_provisions_no_volume_is_corrected(
     await world.settle(operator)
     await age(world, operator)
     assert world.condition("Available") == ("False", "WaitingForPods")
-    assert world.status()["storageSize"] == "0", "the class may still be changed"
+    assert world.status()["storageSize"] == "0"
     world.apply_cluster(storage={"storageClassName": right} if right else {})
     for _ in range(4):
         await world.step(operator)
@@ -178,7 +188,44 @@ async def test_unfinished_growth_is_reverted_as_far_as_possible(
     world.kubernetes.stuck_volumes.clear()
     await world.settle(operator)
     assert_settled(world, 3)
-    assert template_size(world) == size
+    assert template_size(world) == lowered
+
+
+async def test_earlier_manifest_applies_after_growth(world: World) -> None:
+    operator = await formed(world, backup={"to": "s3://backups"})
+    world.apply_cluster(storage={"size": "2Gi"}, image="raftkv:2")
+    await world.settle(operator)
+    world.apply_cluster(storage={"size": "1Gi"}, image="raftkv:dev", replicas=4)
+    await world.settle(operator)
+    assert_settled(world, 4)
+    assert images(world) == {"raftkv:dev"}
+    assert asked(world) == {"2Gi"}
+    assert '"storage": "2Gi"' in json.dumps(world.kubernetes.of("cronjobs")), "the test restore"
+    assert world.condition("Ready") == ("True", "AsSpecified")
+    assert world.condition("StorageResize") == ("True", "LargerThanSpecified")
+    assert "they keep their size, and new ones get 2Gi" in message(world, "StorageResize")
+
+
+async def test_new_claims_get_the_new_size_although_the_class_cannot_expand(world: World) -> None:
+    operator = await formed(world)
+    refusal = RefusedError(403, "Forbidden", "only dynamically provisioned claims can be resized")
+    for ordinal in range(3):
+        world.kubernetes.rejections[f"PATCH persistentvolumeclaims/data-demo-{ordinal}"] = refusal
+    world.apply_cluster(storage={"size": "2Gi"}, replicas=4)
+    for _ in range(15):
+        await world.step(operator)
+    delete_claims(world, 1)
+    del world.kubernetes.rejections["PATCH persistentvolumeclaims/data-demo-1"]
+    world.kubernetes.remove("pods", "demo-1")
+    for _ in range(15):
+        await world.step(operator)
+    sizes = [claim(world, i)["status"]["capacity"]["storage"] for i in range(4)]
+    assert sizes == ["1Gi", "2Gi", "1Gi", "2Gi"]
+    assert world.nodes.is_well()
+    world.apply_cluster(storage={"size": "1Gi"})
+    await world.settle(operator)
+    assert_settled(world, 4)
+    assert template_size(world) == "2Gi"
 
 
 async def test_unbound_claim_of_a_new_member_is_recreated(world: World) -> None:

@@ -1,0 +1,65 @@
+"""Read volume claims: their size, their class, and which of them have the wrong class."""
+
+from decimal import Decimal
+
+from raftkv_operator.model import names
+from raftkv_operator.model.cluster import Cluster
+from raftkv_operator.model.objects import JsonObject, annotations_of, quantity
+from raftkv_operator.model.observed import Observed
+
+
+def request_of(claim: JsonObject) -> str:
+    return str(claim["spec"]["resources"]["requests"]["storage"])
+
+
+def capacity_of(claim: JsonObject) -> Decimal | None:
+    """Return the volume's capacity, or None if the claim is unbound."""
+    return quantity(str((claim.get("status", {}).get("capacity") or {}).get("storage", "")))
+
+
+def class_of(claim: JsonObject) -> str | None:
+    """Return the claim's class. Kubernetes fills in the default one."""
+    name: str | None = claim["spec"].get("storageClassName")
+    return name or None
+
+
+def created_for(item: JsonObject) -> tuple[Decimal | None, str | None]:
+    """Return the size and class that a claim or claim template was created for.
+
+    They are read from an annotation, because a webhook or the default class may alter the spec.
+    """
+    size, _, storage_class = annotations_of(item).get(names.ANNOTATION_STORAGE, "").partition(" ")
+    if not size:  # created by an older operator
+        return quantity(request_of(item)), class_of(item)
+    return quantity(size), storage_class or None
+
+
+def has_wrong_class(cluster: Cluster, observed: Observed, pod: str) -> bool:
+    """Return whether the pod's claim is bound, and a new claim would get another class.
+
+    The operator cannot read StorageClasses. It knows the default one only from a claim that has it.
+    """
+    claim, wanted = observed.claim_of(pod), cluster.spec.storage.storage_class_name or None
+    if claim is None or capacity_of(claim) is None:
+        return False
+    alike = [item for item in observed.claims.values() if created_for(item)[1] == wanted]
+    right = {class_of(item) for item in alike if capacity_of(item) is not None}
+    if wanted is not None:
+        right.add(wanted)
+    return bool(right) and class_of(claim) not in right
+
+
+def with_wrong_class(cluster: Cluster, observed: Observed) -> list[str]:
+    """Return the pods of `spec.replicas` whose claims have the wrong class."""
+    pods = (names.pod(cluster.name, ordinal) for ordinal in range(cluster.spec.replicas))
+    return [pod for pod in pods if has_wrong_class(cluster, observed, pod)]
+
+
+def needs_extra_member(cluster: Cluster, observed: Observed) -> bool:
+    """Return whether the recorded extra member is of use for a change of the storage class."""
+    extra = names.pod(cluster.name, cluster.spec.replicas)
+    return (
+        cluster.extra_member == extra
+        and not has_wrong_class(cluster, observed, extra)
+        and bool(with_wrong_class(cluster, observed))
+    )

@@ -1,0 +1,193 @@
+"""Random drains, class changes, mistakes, lost machines and crashes of the operator.
+
+The operator never deletes the volume of a copy that is needed, and its restarts end.
+"""
+
+from datetime import timedelta
+from random import Random
+
+import pytest
+
+from raftkv_operator.planner import attempts, healing, storage_class
+from raftkv_operator.planner.actions import action_points
+from tests.operator.machines import BUSY, CORDONED, OFF, Machines, on_machines
+from tests.operator.scenarios import assert_settled, classes, uids
+from tests.operator.world import CrashError, World, new_world
+
+MISTAKES = (
+    {"image": "missing"},
+    {"podTemplate": {"priorityClassName": "none"}},
+    {"podTemplate": {"nodeSelector": {"a": "b"}}},
+    {"storage": {"storageClassName": "misspelled"}},
+)
+CLASSES = ("cloud", "cloud-2", "local")
+POINTS = ("record-class-change", "record-spreading", "delete-claim", "stop-pod", "remove-member")
+
+
+class Walk:
+    def __init__(self, machines: Machines, random: Random, replicas: int) -> None:
+        self.machines, self.world, self.random = machines, machines.world, random
+        self.operator = self.world.operator()
+        self.replicas, self.storage_class = replicas, "cloud"
+
+    def copies(self) -> set[str]:
+        """Return the voters whose data is on a claim that is not being deleted."""
+        nodes, kubernetes = self.world.nodes, self.world.kubernetes
+        (cluster,) = nodes.formed.values()
+        return {
+            name
+            for member_id, name in cluster.voters.items()
+            if name in nodes.volumes
+            and nodes.volumes[name].member_id == member_id
+            and (claim := kubernetes.get("persistentvolumeclaims", f"data-{name}"))
+            and "deletionTimestamp" not in claim["metadata"]
+        }
+
+    def is_out_of_reach(self, name: str) -> bool:
+        """Return whether `replaceAfter` may give up the member, as the docs define it."""
+        machines = self.machines
+        claim = self.world.kubernetes.get("persistentvolumeclaims", f"data-{name}")
+        if (machine := machines.placement().get(name)) is not None:
+            return machines.states[machine] == OFF
+        return machines.states.get(machines.homes.get(claim["metadata"]["uid"])) in (OFF, CORDONED)
+
+    async def steps(self, count: int) -> None:
+        for _ in range(count):
+            before = self.copies()
+            lost = set(filter(self.is_out_of_reach, before))
+            try:
+                await self.machines.run(self.operator, 1)
+            except CrashError:
+                self.operator = self.world.operator()
+            after, voters = self.copies(), self.world.nodes.voters()
+            assert (before - after) & set(voters) <= lost, "harm: a voter's volume was deleted"
+            assert len(after) >= min(len(before - lost), self.replicas), "harm: too few copies"
+            assert len(after) > len(voters) // 2, "harm: no majority has the data"
+
+    def change_class(self) -> None:
+        self.storage_class = self.random.choice(CLASSES)
+        size = self.random.choice(("1Gi", "2Gi"))
+        self.apply(storage={"storageClassName": self.storage_class, "size": size})
+
+    def apply(self, **spec) -> None:
+        if "storage" in spec:
+            spec["storage"] = {**spec["storage"], "whenScaled": "Delete"}
+        self.world.apply_cluster(**spec)
+
+    def correct(self) -> None:
+        storage = {"storageClassName": self.storage_class}
+        self.apply(image="raftkv:dev", podTemplate={}, storage=storage, replicas=self.replicas)
+        self.machines.states = dict.fromkeys(self.machines.states)
+
+    def event(self) -> None:
+        random, machines = self.random, self.machines
+        machine = random.choice(list(machines.states))
+        match random.randrange(10):
+            case 0 | 1:
+                self.change_class()
+            case 2 | 3:
+                machines.states[machine] = random.choice((CORDONED, CORDONED, BUSY))
+                for name, place in machines.placement().items():
+                    if place == machine:
+                        self.world.kubernetes.remove("pods", name)
+            case 4:
+                machines.states[machine] = OFF
+            case 5:
+                self.apply(**random.choice(MISTAKES))
+            case 6:
+                self.replicas = random.choice((1, 3, 3, 5))
+                self.apply(replicas=self.replicas)
+            case _:
+                self.correct()
+        if random.random() < 0.6:
+            point = random.choice(random.choice((POINTS, action_points())))
+            self.operator.crash_at(f"{random.choice(('before', 'after'))}:{point}")
+
+    async def until_ready(self) -> None:
+        await self.steps(3)
+        for _ in range(250):
+            if self.world.condition("Ready")[0] == "True":
+                return
+            await self.steps(1)
+        raise AssertionError(f"stuck: {self.world.status()}")
+
+    async def assert_restarts_end(self) -> None:
+        for _ in range(attempts.ATTEMPTS_MAX + 2):
+            before = uids(self.world)
+            self.world.now += timedelta(days=7)
+            await self.steps(5)
+            await self.until_ready()
+            if uids(self.world) == before:
+                return
+        raise AssertionError("harm: the restarts do not end")
+
+
+async def start(world: World, seed: int, count: int) -> Walk:
+    world.kubernetes.broken_classes.add("misspelled")
+    _, machines = await on_machines(
+        world,
+        count,
+        seed=seed,
+        nodeFailure={"replaceAfter": "1m", "maxPerHour": 9},
+        storage={"storageClassName": "cloud", "whenScaled": "Delete"},
+    )
+    return Walk(machines, Random(seed), 3)
+
+
+def seeds():
+    for seed in range(200):
+        yield pytest.param(seed, marks=pytest.mark.long if seed < 12 else pytest.mark.slow)
+
+
+@pytest.mark.parametrize("seed", list(seeds()))
+async def test_no_needed_volume_is_deleted_and_restarts_end(seed: int) -> None:
+    async with new_world() as world:
+        walk = await start(world, seed, 3 + seed % 2)
+        for _ in range(9):
+            walk.event()
+            await walk.steps(walk.random.randrange(20))
+        walk.correct()
+        if seed % 3 == 0:  # a machine is never uncordoned
+            await walk.until_ready()
+            if walk.storage_class != "local":
+                await walk.machines.drain(world.operator(), "m0")
+        await walk.until_ready()
+        await walk.assert_restarts_end()
+        assert_settled(world, walk.replicas)
+        assert classes(world) == [walk.storage_class] * walk.replicas
+        assert "storageClassChange" not in world.status()
+
+
+async def _unproven_class(walk: Walk, patch: pytest.MonkeyPatch) -> None:
+    patch.setattr("raftkv_operator.planner.scaling.needs_extra_member", lambda *_: False)
+    patch.setattr("raftkv_operator.planner.plan.scale_up", lambda *_: None)
+    patch.setattr(storage_class, "_can_spare_a_volume", lambda _led: True)
+    walk.apply(storage={"storageClassName": "misspelled"})
+    await walk.steps(20)
+
+
+async def _any_pending_pod_is_lost(walk: Walk, patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(healing, "_is_lost", lambda _led, _voter, pod: pod.node is None)
+    walk.machines.states = dict.fromkeys(walk.machines.states, BUSY)
+    walk.world.kubernetes.remove("pods", "demo-1")
+    await walk.steps(20)
+
+
+async def _attempts_are_not_counted(walk: Walk, patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(attempts, "after", lambda _count, now, after=attempts.after: after(0, now))
+    await walk.machines.drain(walk.operator, "m0")
+    await walk.assert_restarts_end()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("mutant", "finding"),
+    [
+        (_unproven_class, "too few copies"),
+        (_any_pending_pod_is_lost, "a voter's volume was deleted"),
+        (_attempts_are_not_counted, "the restarts do not end"),
+    ],
+)
+async def test_each_check_finds_its_mutant(world: World, monkeypatch, mutant, finding) -> None:
+    with pytest.raises(AssertionError, match=finding):
+        await mutant(await start(world, 0, 3), monkeypatch)

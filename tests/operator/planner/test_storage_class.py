@@ -1,0 +1,130 @@
+"""Changing the storage class. `test_machine_walks.py` combines it with faults."""
+
+import pytest
+
+from tests.operator.machines import OFF, Machines, on_machines
+from tests.operator.scenarios import assert_settled, classes, message, sizes, uids
+from tests.operator.world import Operator, World
+
+pytestmark = pytest.mark.long
+
+
+def set_class(world: World, name: str | None, **storage: str) -> None:
+    world.apply_cluster(storage={"storageClassName": name, **storage} if name else storage)
+
+
+def volumes(world: World) -> set[str]:
+    return {item["metadata"]["uid"] for item in world.kubernetes.of("persistentvolumeclaims")}
+
+
+async def finish(machines: Machines, operator: Operator, replicas: int = 3) -> None:
+    """Run until the change ends. The cluster must never have fewer copies than it had."""
+    world = machines.world
+    for step in range(150):
+        await machines.run(operator, 1)
+        assert len(world.nodes.voters()) >= replicas
+        assert world.condition("Available")[0] == "True"
+        if step > 2 and world.condition("Ready")[0] == "True":
+            assert "storageClassChange" not in world.status()
+            assert_settled(world, replicas)
+            return
+    raise AssertionError(world.status())
+
+
+@pytest.mark.parametrize("replicas", [1, 2, 3, 5])
+async def test_volumes_are_replaced_and_the_leaders_is_last(world: World, replicas: int) -> None:
+    operator, machines = await on_machines(world, replicas, seed=replicas, replicas=replicas)
+    set_class(world, "local", size="2Gi")
+    await finish(machines, operator, replicas)
+    assert (classes(world), sizes(world)) == (["local"] * replicas, {"2Gi"})
+    changes = [call for call in world.nodes.calls if call.startswith(("promote", "remove"))]
+    replaced = [f"{verb} demo-{i}" for i in range(replicas)[::-1] for verb in ("remove", "promote")]
+    assert changes == [f"promote demo-{replicas}", *replaced, f"remove demo-{replicas}"]
+    assert machines.counts() == [1] * replicas
+    warnings = [item for item in world.kubernetes.of("events") if item["type"] == "Warning"]
+    assert {item["reason"] for item in warnings} <= {"SinglePointOfFailure", "EvenReplicas"}
+
+
+@pytest.mark.parametrize(("corrected", "result"), [("local", "local"), (None, "cloud")])
+async def test_misspelled_class_costs_no_volume(world: World, corrected, result) -> None:
+    operator, machines = await on_machines(world)
+    before = volumes(world)
+    world.kubernetes.broken_classes.add("lcoal")
+    set_class(world, "lcoal")
+    await machines.run(operator, 20)
+    assert before < volumes(world)
+    assert world.nodes.calls == []
+    assert "unbound immediate PersistentVolumeClaims" in message(world, "Ready")
+    set_class(world, corrected)
+    await finish(machines, operator)
+    assert classes(world) == [result] * 3
+    assert (volumes(world) == before) is (corrected is None)
+
+
+@pytest.mark.parametrize("steps", range(8, 36, 3))
+@pytest.mark.parametrize(("then", "result"), [("cloud", "cloud"), ("cloud-2", "cloud-2")])
+async def test_class_changes_again_on_the_way(world: World, steps, then, result) -> None:
+    operator, machines = await on_machines(world)
+    set_class(world, "local")
+    await machines.run(operator, steps)
+    set_class(world, then)
+    await finish(machines, operator)
+    assert classes(world) == [result] * 3
+
+
+async def test_naming_the_default_class_or_not_is_no_change(world: World) -> None:
+    operator, machines = await on_machines(world)
+    before = uids(world)
+    for name in ("cloud", None):
+        set_class(world, name)
+        await finish(machines, operator)
+    assert (uids(world), world.nodes.calls) == (before, [])
+    assert "before:start-pod" not in operator.failpoints.ever
+
+
+async def test_claims_that_always_had_another_class_stay(world: World) -> None:
+    operator, machines = await on_machines(world, storage={"storageClassName": "cloud-2"})
+    for claim in world.kubernetes.of("persistentvolumeclaims"):
+        claim["spec"]["storageClassName"] = "cloud"
+        claim["metadata"]["annotations"]["raftkv.io/storage"] = "1Gi"
+    before = uids(world)
+    await finish(machines, world.operator())
+    assert uids(world) == before
+    assert "existing volumes keep the class cloud" in message(world, "StorageResize")
+    for name in ("cloud", "cloud-2"):
+        set_class(world, name)
+        await finish(machines, operator)
+    assert classes(world) == ["cloud-2"] * 3
+
+
+@pytest.mark.parametrize("obstacle", ["9 are the limit", "delete pvc data-demo-3", "no contact"])
+async def test_unsafe_change_is_explained_and_does_not_start(world: World, obstacle: str) -> None:
+    replicas = {"9 are the limit": 9, "delete pvc data-demo-3": 4}.get(obstacle, 3)
+    operator, machines = await on_machines(world, replicas=replicas)
+    if replicas == 4:
+        world.apply_cluster(replicas=3)
+        await finish(machines, operator)
+    if replicas == 3:
+        machines.states["m0"] = OFF
+    before = uids(world), volumes(world)
+    set_class(world, "local")
+    await machines.run(operator, 10)
+    assert world.condition("Ready") == ("False", "StorageClassBlocked")
+    assert obstacle in world.status()["blockedBy"]
+    assert (uids(world), volumes(world)) == before
+
+
+async def test_no_volume_is_replaced_while_a_member_is_down(world: World) -> None:
+    operator, machines = await on_machines(world, 4)
+    before = volumes(world)
+    set_class(world, "local")
+    while "promote demo-3" not in world.nodes.calls:
+        await machines.run(operator, 1)
+    machine = machines.placement()["demo-1"]
+    machines.states[machine] = OFF
+    await machines.run(operator, 15)
+    assert before < volumes(world)
+    assert "demo-1" in world.status()["blockedBy"]
+    machines.states[machine] = None
+    await finish(machines, operator)
+    assert classes(world) == ["local"] * 3
