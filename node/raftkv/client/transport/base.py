@@ -76,6 +76,8 @@ class Transport(ABC):
             )
             response = await self._execute(request, call, now)
             turns.progress_at = self.now()
+            if context.fails_fast_until_reached:
+                context.fail_fast = False
             return response
         finally:
             turns.leave(ticket)

@@ -35,6 +35,8 @@ class Context:
         self.origins = origins
         self.timeout_seconds = timeout_seconds
         self.fail_fast = fail_fast
+        #: Whether `fail_fast` ends with the first response, which shows that an address is right.
+        self.fails_fast_until_reached = False
         self.endpoints = Endpoints(origins, Random())  # noqa: S311 - only for jitter
         self.slots = Slots(os.urandom)
         self.resolver = Resolver()
