@@ -15,6 +15,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
+from math import inf
 from pathlib import Path
 from typing import Final, TypeVar, cast
 
@@ -75,19 +76,25 @@ class Archiver:
         # Those sent to that cluster while no stream was running, each with its time of arrival.
         self._probes: deque[tuple[Probe, Instant]] = deque(maxlen=PROBES_MAX)
 
-    async def run(self, client: Client, stop: asyncio.Event) -> None:
-        """Archive until ``stop`` is set. Once it has started, it waits out any outage."""
+    async def run(self, client: Client, stop: asyncio.Event, start_seconds: float = 0.0) -> None:
+        """Archive until ``stop`` is set.
+
+        It tries to reach the cluster for ``start_seconds``. Once started, it waits out any outage.
+        """
         self._stop = stop
+        start_by = time.monotonic() + start_seconds
         while not stop.is_set():
             try:
                 await self._resume(client)
             except EpochChangedError:  # the address now belongs to another cluster
                 pass
             except ClientError as error:
-                if isinstance(error, AccessError) or not self._has_started:
+                may_start = error.is_transient and time.monotonic() < start_by
+                if isinstance(error, AccessError) or not (self._has_started or may_start):
                     raise
                 self._note(error)
-                await asyncio.sleep(_RETRY_SECONDS)
+                seconds_left = inf if self._has_started else start_by - time.monotonic()
+                await asyncio.sleep(min(_RETRY_SECONDS, seconds_left))
 
     def _note(self, error: Exception) -> None:
         if str(error) != self._last_error:

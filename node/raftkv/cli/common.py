@@ -4,12 +4,14 @@ import asyncio
 import os
 import ssl as ssl_module
 import sys
+import time
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from enum import StrEnum
 from functools import wraps
 from pathlib import Path
-from typing import BinaryIO, Final, TypeVar
+from typing import TYPE_CHECKING, BinaryIO, Final, TypeVar
 
 import click
 from click.core import ParameterSource
@@ -30,11 +32,16 @@ from raftkv.client import (
 )
 from raftkv.client.arguments import ArgumentError
 from raftkv.client.defaults import LOCAL_ENDPOINTS
+from raftkv.client.model import JsonObject
 from raftkv.client.protocol.origin import parse_endpoint
 from raftkv.client.transport.identity import find_identity
 from raftkv.text_files import BYTE_ORDER_MARK, decode_text
 
+if TYPE_CHECKING:
+    from yarl import URL
+
 _DEFAULT_PORT: Final = 7400
+_RETRY_SECONDS: Final = 0.2
 
 Result = TypeVar("Result")
 Command = Callable[..., None]
@@ -75,25 +82,75 @@ class Session:
     form: OutputFormat
     token: str | None = None
     ssl: ssl_module.SSLContext | None = None
+    #: How long to wait for the first node that accepts a connection: --timeout, if it was given.
+    connect_seconds: float = 0.0
 
-    def client(self, *, prefer_leader: bool = False) -> Client:
-        """Create an unopened client. Leader discovery is off by default: it costs a request."""
-        return Client(
+    def client(self, *, prefer_leader: bool = False, fail_fast: bool = False) -> Client:
+        """Create an unopened client. Leader discovery is off by default: it costs a request.
+
+        Without `connect_seconds`, calls fail fast until a node has responded, because the address
+        may be mistyped. With ``fail_fast`` they always do, for a caller that has its own retries.
+        """
+        client = Client(
             self.endpoints,
             token=self.token,
             ssl=self.ssl,
             timeout_seconds=self.timeout_seconds,
             prefer_leader=prefer_leader,
-            fail_fast=True,
+            fail_fast=fail_fast or not self.connect_seconds,
         )
+        client._transport.context.fails_fast_until_reached = not fail_fast  # noqa: SLF001
+        return client
+
+    async def retrying(self, call: Callable[[], Awaitable[Result]]) -> Result:
+        """Repeat a call to a single node for `connect_seconds`. The client tries those once."""
+        deadline = time.monotonic() + self.connect_seconds
+        while True:
+            try:
+                return await call()
+            except UnreachableError:
+                if (remaining := deadline - time.monotonic()) <= 0:
+                    raise
+            await asyncio.sleep(min(remaining, _RETRY_SECONDS))
+
+    async def ask_each(
+        self, client: Client, ask: Callable[["URL"], Awaitable[JsonObject]]
+    ) -> list[JsonObject]:
+        """Return the `endpoint` of each node with its response or its `error`, once any is up."""
+        outcomes: list[JsonObject | ClientError] = []
+
+        async def ask_node(endpoint: "URL") -> JsonObject | ClientError:
+            try:
+                return await ask(endpoint)
+            except ClientError as error:
+                return error
+
+        async def ask_all() -> None:
+            outcomes[:] = await asyncio.gather(*map(ask_node, client.endpoints))
+            if all(isinstance(each, UnreachableError) for each in outcomes):
+                raise UnreachableError("no node responded")
+
+        with suppress(UnreachableError):
+            await self.retrying(ask_all)
+        return [
+            {
+                "endpoint": str(endpoint.origin()),
+                **({"error": str(each)} if isinstance(each, ClientError) else each),
+            }
+            for endpoint, each in zip(client.endpoints, outcomes, strict=True)
+        ]
 
     def run(
-        self, call: Callable[[Client], Awaitable[Result]], *, prefer_leader: bool = False
+        self,
+        call: Callable[[Client], Awaitable[Result]],
+        *,
+        prefer_leader: bool = False,
+        fail_fast: bool = False,
     ) -> Result:
         """Run ``call`` with an open client, converting client errors to command errors."""
 
         async def with_client() -> Result:
-            async with self.client(prefer_leader=prefer_leader) as client:
+            async with self.client(prefer_leader=prefer_leader, fail_fast=fail_fast) as client:
                 return await call(client)
 
         try:
@@ -153,8 +210,14 @@ def client_options(command: Command) -> Command:
             note_unused("with --token-file", "token")
         if not any(endpoint.lower().startswith("https://") for endpoint in endpoints):
             note_unused("without an https:// endpoint", "cacert", "cert", "key_file")
+        source = click.get_current_context().get_parameter_source("timeout")
         session = Session(
-            endpoints, timeout, form, _token(token, token_file), _ssl(cacert, cert, key_file)
+            endpoints,
+            timeout,
+            form,
+            _token(token, token_file),
+            _ssl(cacert, cert, key_file),
+            connect_seconds=0.0 if source is ParameterSource.DEFAULT else timeout,
         )
         command(session, **others)
 
@@ -309,7 +372,8 @@ _CLIENT_OPTIONS: Final = (
         type=duration("10ms", "60s"),
         default="5s",
         show_default=True,
-        help="Time limit for each request, including retries.",
+        help="Time limit for each request, including retries. If you specify it, the command also"
+        " waits this long for a node to start.",
     ),
     click.option(
         "--endpoint",

@@ -1,8 +1,8 @@
-"""Aliases and hints for commands that users know from etcdctl, kubectl and redis-cli."""
+"""Aliases and hints for lines that users guess, or know from etcdctl, kubectl and redis-cli."""
 
 import re
 import shlex
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from difflib import get_close_matches
 from typing import Final
@@ -25,6 +25,13 @@ ALIASES: Final[Mapping[str, Mapping[str, str]]] = {
     },
     "lease": {"keep-alive": "keepalive", "timetolive": "show"},
 }
+
+# Options that say what a command acts on, so that repeating one reads as "both".
+_SUBJECTS: Final = frozenset({"--prefix", "--to", "--from", "--fence", "--if-match", "--lease"})
+_STRAY_HELP: Final = (
+    "-h asks for help, so the command was not run.\nUse --help for that, --endpoint for the address"
+    " of a node, and -- before an argument that starts with a dash."
+)
 
 # Keyed by an unknown command, an unknown option, "COMMAND OPTION", or a known command that was
 # given the wrong number of arguments.
@@ -50,6 +57,8 @@ _HINTS: Final = {
     "get --print-value-only": "-o raw prints only the value, and is the default in a pipe",
     "get --watch": "`raftkv watch KEY` prints each change",
     "del --from-key": "`raftkv del --prefix PREFIX` deletes keys; list them first with `raftkv ls`",
+    "backup --from": "`raftkv backups URL` lists backups, and `raftkv restore URL` restores one",
+    "backup --to": "`raftkv backup run --to URL` writes there, and `raftkv backups URL` lists",
     "show --keys": "the keys are always shown",
     "snapshot": "`raftkv backup FILE` writes a backup, and `raftkv restore` reads it",
     "txn --interactive": "on a terminal, `raftkv txn` prompts for the transaction",
@@ -66,16 +75,50 @@ class Forgiving(click.Group):
     """Command group that accepts aliases and suggests a replacement for unknown commands."""
 
     @override
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        if args[:1] == ["-h"] and len(args) > 2 and self.get_command(ctx, args[1]) is None:
+            ctx.fail(_STRAY_HELP)
+        return super().parse_args(ctx, args)
+
+    @override
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         given, *arguments = args
         name = ALIASES.get(self.name or "", {}).get(given, given)
-        if self.get_command(ctx, name) is None and not given.startswith("-"):
+        command = self.get_command(ctx, name)
+        if command is None and not given.startswith("-"):
             close = get_close_matches(given, self.list_commands(ctx), n=1)
-            hint = _HINTS.get(given) or (f"did you mean {close[0]!r}?" if close else None)
-            ctx.fail(f"No such command {given!r}.{_format_hint(hint)}")
+            known = _HINTS.get(given) if ctx.parent is None else None
+            hint = known or (f"did you mean {close[0]!r}?" if close else None)
+            ctx.fail(f"No such command {given!r}.{format_hint(hint)}")
+        if command is not None and not (isinstance(command, click.Group) or ctx.resilient_parsing):
+            _check_options(click.Context(command, ctx, name), arguments)
         return super().resolve_command(ctx, [name, *arguments])
+
+
+def _check_options(ctx: click.Context, args: list[str]) -> None:
+    """Catch the options that would make a command succeed without doing what its line says."""
+    ctx.ignore_unknown_options = True
+    try:
+        values, extra, order = ctx.command.make_parser(ctx).parse_args(list(args))
+    except click.UsageError:
+        return  # the command reports it
+    arguments = [values.get(each.name or "") for each in order if isinstance(each, click.Argument)]
+    has_arguments = extra or any(each and isinstance(each, str | tuple) for each in arguments)
+    if ctx.command.get_help_option(ctx) in order and "--help" not in args and has_arguments:
+        ctx.fail(_STRAY_HELP)
+    for option in dict.fromkeys(order):
+        if option.opts[0] in _SUBJECTS and order.count(option) > 1:
+            click.echo(f"Warning: only the last {option.opts[0]} has an effect.", err=True)
+
+
+def resembled(word: str, commands: Iterable[str]) -> str | None:
+    """Return the command that ``word`` is, or that it probably misspells."""
+    word = word.lower()
+    candidates = [each for each in commands if each[:1] == word[:1]]
+    shuffled = [each for each in candidates if sorted(each) == sorted(word)]
+    return next(iter(get_close_matches(word, candidates, n=1, cutoff=0.82) or shuffled), None)
 
 
 class ValueCommand(click.Command):
@@ -100,7 +143,7 @@ def hints() -> Iterator[None]:
         hint = _hint_for(error)
         if hint is None:
             raise
-        raise click.UsageError(f"{error.format_message()}{_format_hint(hint)}", error.ctx) from None
+        raise click.UsageError(f"{error.format_message()}{format_hint(hint)}", error.ctx) from None
 
 
 def wildcard_hint(text: str) -> str:
@@ -128,5 +171,5 @@ def _hint_for(error: click.UsageError) -> str | None:
     return hint
 
 
-def _format_hint(hint: str | None) -> str:
+def format_hint(hint: str | None) -> str:
     return "" if hint is None else f"\n{hint[0].upper()}{hint[1:]}{'' if hint[-1] == '?' else '.'}"

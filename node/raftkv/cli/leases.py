@@ -1,6 +1,8 @@
 """`raftkv lease`: grant, inspect, renew and revoke leases."""
 
 import asyncio
+import time
+from typing import Final, NoReturn
 
 import click
 
@@ -10,12 +12,17 @@ from raftkv.cli.printing import (
     one_line,
     print_json,
     print_listing,
+    print_note,
     print_outcome,
     print_raw,
     text_fields,
 )
 from raftkv.cli.quantity_types import duration
-from raftkv.client import Client, LeaseInfo
+from raftkv.client import Client, ClientError, LeaseInfo
+from raftkv.client.keepalive import RETRY_SECONDS, retry_seconds_for
+from raftkv.client.protocol.grants import Grant
+
+_RENEWALS_PER_TTL: Final = 3
 
 
 @click.group("lease", cls=Forgiving)
@@ -91,17 +98,17 @@ def show_command(session: Session, *, lease_id: str) -> None:
 
 @lease_group.command("keepalive")
 @click.argument("lease_id", metavar="ID")
-@click.option("--forever", is_flag=True, help="Keep renewing until Ctrl-C or expiry.")
+@click.option(
+    "--forever", is_flag=True, help="Keep renewing, also through outages, until Ctrl-C or expiry."
+)
 @client_options
 def keepalive_command(session: Session, *, lease_id: str, forever: bool) -> None:
     """Renew a lease for its full TTL; exit with 3 if it has expired."""
 
     async def call(client: Client) -> LeaseInfo:
-        while True:
-            lease = await client.keep_lease_alive(lease_id)
-            if not forever:
-                return lease
-            await asyncio.sleep(lease.ttl_seconds / 3)
+        if forever:
+            await _renew_forever(client, lease_id)
+        return await client.keep_lease_alive(lease_id)
 
     try:
         lease = session.run(call)
@@ -110,6 +117,29 @@ def keepalive_command(session: Session, *, lease_id: str, forever: bool) -> None
     seconds = f"{lease.ttl_seconds:g}"
     renewed = f"renewed lease {lease.id} for {seconds} s"
     print_outcome(session.form, _fields(lease), renewed, pipe=seconds)
+
+
+async def _renew_forever(client: Client, lease_id: str) -> NoReturn:
+    """Renew until a node refuses. A new leader extends all leases, so no outage is too long."""
+    grant = Grant(lease_id)  # a store that restarts empty can give the ID to another lease
+    retry_seconds, has_reached_node, is_failing = RETRY_SECONDS, False, False
+    while True:
+        sent_at = time.monotonic()
+        try:
+            lease = await client._renew_lease(lease_id, grant, retry_seconds)  # noqa: SLF001
+        except ClientError as error:
+            if not (error.is_transient and (has_reached_node or error.status)):
+                raise
+            if not is_failing:
+                print_note(f"Note: cannot renew lease {lease_id}, retrying: {error}")
+            is_failing, pause_seconds = True, retry_seconds
+        else:
+            if is_failing:
+                print_note(f"Note: lease {lease_id} is renewed again.")
+            is_failing, pause_seconds = False, lease.ttl_seconds / _RENEWALS_PER_TTL
+            retry_seconds = retry_seconds_for(lease.ttl_seconds)
+        has_reached_node = True
+        await asyncio.sleep(sent_at + pause_seconds - time.monotonic())
 
 
 @lease_group.command("revoke")

@@ -15,6 +15,7 @@ from raftkv.cli.common import (
     bytes_of,
     client_options,
 )
+from raftkv.cli.guesses import Forgiving, resembled
 from raftkv.cli.jobs import JobResult, run_job
 from raftkv.cli.printing import (
     print_fields,
@@ -26,20 +27,61 @@ from raftkv.cli.printing import (
     text_fields,
 )
 from raftkv.cli.quantity_types import duration
-from raftkv.client import Client, LockInfo
+from raftkv.client import Client, LockInfo, RequestFailedError
 from raftkv.client.locks import checked_label, unique_owner
 
 _HEADER: Final = ("lock", "token", "owner", "remaining (s)", "waiting")
 
+# Words that users try as subcommands, besides misspellings.
+_SYNONYMS: Final = {
+    "del": "release", "delete": "release", "exec": "run", "get": "show", "ls": "list",
+    "renew": "keepalive", "rm": "release", "status": "show", "unlock": "release",
+}  # fmt: skip
 
-class LockGroup(click.Group):
-    """`lock NAME -- command` is short for `lock run NAME -- command`."""
+
+class LockGroup(Forgiving):
+    """`lock NAME command` is short for `lock run NAME -- command`."""
 
     @override
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         if args and args[0] not in self.commands and args[0] not in ctx.help_option_names:
-            args = ["run", *args]
+            args = self._run_line(ctx, args, is_short=True)
+        elif args[:1] == ["run"]:
+            args = self._run_line(ctx, args[1:], is_short=False)
         return super().parse_args(ctx, args)
+
+    def _run_line(self, ctx: click.Context, args: list[str], *, is_short: bool) -> list[str]:
+        """Insert a missing `--` before the command, and report what may have been meant instead."""
+        with_value = {
+            flag
+            for option in run_command.params
+            if isinstance(option, click.Option) and not option.is_flag
+            for flag in option.opts
+        }
+        positions: list[int] = []  # of the name, and of the command's first word
+        words = iter(enumerate(args))
+        for position, word in words:
+            if word == "--" or len(positions) == 2:
+                break
+            if word in with_value:
+                next(words, None)
+            elif word == "-" or not word.startswith("-"):
+                positions.append(position)
+        if len(positions) < 2 or ctx.resilient_parsing:
+            return ["run", *args]
+        name, command = args[positions[0]], args[positions[1] :]
+        if is_short and (meant := _SYNONYMS.get(name) or resembled(name, self.commands)):
+            print_note(
+                f"Warning: running {command[0]!r} under the lock {name!r}. If you meant `raftkv"
+                f" lock {meant}`, start the line with that; if not, put -- before the command."
+            )
+        flags = (word.partition("=")[0] for word in command if word.startswith("--"))
+        if flag := next((each for each in flags if each in with_value), None):
+            print_note(
+                f"Note: {flag} is passed to {command[0]!r}. Options of `raftkv lock` go before the"
+                " command; put -- before the command to omit this note."
+            )
+        return ["run", *args[: positions[1]], "--", *command]
 
 
 _ttl = click.option(
@@ -70,7 +112,7 @@ def lock_group() -> None:
     """  # noqa: D301 click needs a literal \b
 
 
-@lock_group.command("run", context_settings={"ignore_unknown_options": True})
+@lock_group.command("run")
 @click.argument("name")
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
 @click.option(
@@ -94,6 +136,8 @@ def run_command(
 ) -> None:
     """Run COMMAND while holding the lock NAME, and exit with its exit code.
 
+    Options go before COMMAND: everything from its first word on is passed to it.
+
     RAFTKV_LOCK_NAME, RAFTKV_LOCK_TOKEN, RAFTKV_FENCE and RAFTKV_FENCE_EPOCH are set in its
     environment. The last two make `raftkv put`, `append`, `incr`, `del` and `txn` fail once the
     lock is lost.
@@ -108,6 +152,9 @@ def run_command(
     """
 
     async def call(client: Client) -> JobResult:
+        if session.connect_seconds:  # waiting for the lock would retry a wrong address forever
+            with suppress(RequestFailedError):
+                await client.get_lock(name)
         async with client.lock(
             name, ttl, wait_seconds=wait, label=label, owner=owner, cancel_on_loss=False
         ) as lock:

@@ -1,45 +1,33 @@
 """`raftkv snapshot` and `compact`."""
 
-import asyncio
-
 import click
 
 from raftkv.cli.common import CommandError, Session, client_options
-from raftkv.cli.printing import print_outcome, print_results
-from raftkv.client import Client, ClientError
+from raftkv.cli.printing import print_note, print_outcome, print_results
+from raftkv.client import Client
 from raftkv.client.model import JsonObject
 
 
 @click.command("snapshot")
 @client_options
 def snapshot_command(session: Session) -> None:
-    """Make each node write a snapshot, so that it can truncate its log.
+    """Make each node in --endpoint write a snapshot, so that it can truncate its log.
 
     Nodes also do this automatically; use it before maintenance. Exits with 1 if every node fails.
     """
-
-    async def call(client: Client) -> list[JsonObject]:
-        async def snapshot_node(index: int) -> JsonObject:
-            endpoint = client.endpoints[index]
-            named: JsonObject = {"endpoint": str(endpoint.origin())}
-            try:
-                return named | await client.snapshot(endpoint)
-            except ClientError as error:
-                return named | {"error": str(error)}
-
-        return await asyncio.gather(
-            *(snapshot_node(index) for index in range(len(client.endpoints)))
-        )
-
-    results = session.run(call)
+    results = session.run(lambda client: session.ask_each(client, client.snapshot))
     names = ("endpoint", "index", "revision", "size_bytes", "error")
     rows: list[tuple[object, ...]] = [
         tuple(result.get(name) for name in names) for result in results
     ]
     header = ("endpoint", "log index", "revision", "bytes", "error")
     print_results(session.form, results, header, rows)
-    if all("error" in result for result in results):
+    failed = [result for result in results if "error" in result]
+    if len(failed) == len(results):
         raise CommandError(f"{results[0]['error']}{session.hint()}")
+    if failed:
+        endpoints = ", ".join(str(result["endpoint"]) for result in failed)
+        print_note(f"Warning: {len(failed)} of {len(results)} nodes failed: {endpoints}")
 
 
 @click.command("compact")

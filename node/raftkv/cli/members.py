@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable
 import click
 
 from raftkv.cli.common import AbsentError, CommandError, OutputFormat, Session, client_options
+from raftkv.cli.guesses import Forgiving
 from raftkv.cli.printing import print_json, print_outcome, print_rows, print_table
 from raftkv.client import Client, Member
 from raftkv.client.model import JsonObject
@@ -22,7 +23,7 @@ _if_config = click.option(
 )
 
 
-@click.group("members")
+@click.group("members", cls=Forgiving)
 def members_group() -> None:
     """List and change the members of the cluster.
 
@@ -131,7 +132,7 @@ def promote_command(session: Session, *, member: str, config_index: int | None) 
 @_if_config
 @client_options
 def replace_command(session: Session, *, member: str, by: str, config_index: int | None) -> None:
-    """Atomically replace a voter with a learner. The old member is removed permanently."""
+    """Atomically replace a voter with a learner. The old member is removed."""
 
     async def call(client: Client) -> JsonObject:
         old, new = await _resolve_id(client, member), await _resolve_id(client, by)
@@ -145,9 +146,11 @@ def replace_command(session: Session, *, member: str, by: str, config_index: int
 @_if_config
 @client_options
 def remove_command(session: Session, *, member: str, config_index: int | None) -> None:
-    """Remove a member permanently.
+    """Remove a member from the cluster.
 
-    Its ID cannot rejoin the cluster, so do not remove a member that is only down for a while.
+    Do not remove one that is only down for a while: `raftkv members add` refuses a removed ID, so
+    the node would need an empty --data directory, which gives it a new ID. If it still has its
+    data, the HTTP API can add the old ID again, with `"rejoin": true`.
     """
 
     async def call(client: Client) -> JsonObject:

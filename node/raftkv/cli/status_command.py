@@ -1,6 +1,5 @@
 """`raftkv status`: the state that each node reports."""
 
-import asyncio
 from contextlib import suppress
 from typing import Final, cast
 
@@ -36,9 +35,7 @@ def status_command(session: Session) -> None:
     """
 
     async def call(client: Client) -> tuple[list[JsonObject], list[JsonObject]]:
-        statuses = await asyncio.gather(
-            *(_fetch_status(client, index) for index in range(len(client.endpoints)))
-        )
+        statuses = await session.ask_each(client, client.status)
         if session.form is not OutputFormat.JSON and any(each.get("leader") for each in statuses):
             with suppress(ClientError):  # the statuses are worth showing without it
                 return statuses, await _fetch_members(client, statuses)
@@ -96,15 +93,6 @@ def _problems(status: JsonObject) -> list[tuple[str, str]]:
         return [("warning", each) for each in cast("list[str]", status.get("warnings", []))]
     problems = cast("list[dict[str, str]]", status["problems"])
     return [(each["severity"], each["message"]) for each in problems]
-
-
-async def _fetch_status(client: Client, index: int) -> JsonObject:
-    endpoint = client.endpoints[index]
-    fields: JsonObject = {"endpoint": str(endpoint.origin())}
-    try:
-        return fields | await client.status(endpoint)
-    except ClientError as error:
-        return fields | {"error": str(error)}
 
 
 def _compact_row(row: tuple[object, ...], status: JsonObject) -> tuple[object, ...]:

@@ -121,24 +121,24 @@ def top_command(session: Session, *, once: bool, interval_seconds: float) -> Non
     asyncio.run(run())
 
 
-def _client(session: Session) -> Client:
+def _client(session: Session, timeout_seconds: float = _POLL_TIMEOUT_SECONDS) -> Client:
     return Client(
         session.endpoints,
         token=session.token,
         ssl=session.ssl,
-        timeout_seconds=min(session.timeout_seconds, _POLL_TIMEOUT_SECONDS),
+        timeout_seconds=min(session.timeout_seconds, timeout_seconds),
         fail_fast=True,
     )
 
 
 def _print_once(session: Session) -> None:
     async def poll_twice() -> Sample:
-        async with _client(session) as client:
+        async with _client(session, session.connect_seconds or _POLL_TIMEOUT_SECONDS) as client:
             poller = Poller(client)
-            await poller.poll()
+            await session.retrying(poller.poll)
             # The first poll makes the node request reports from the others.
             await asyncio.sleep(_REPORT_DELAY_SECONDS)
-            return await poller.poll()
+            return await session.retrying(poller.poll)
 
     try:
         sample = asyncio.run(poll_twice())

@@ -5,12 +5,13 @@ from typing import cast
 import click
 
 from raftkv.cli.common import CommandError, Session, client_options
+from raftkv.cli.guesses import Forgiving
 from raftkv.cli.printing import print_outcome
 from raftkv.client import Client
 from raftkv.client.model import JsonObject
 
 
-@click.group("upgrade")
+@click.group("upgrade", cls=Forgiving)
 def upgrade_group() -> None:
     """Show, hold or finalize an upgrade.
 

@@ -11,6 +11,7 @@ import click
 import msgspec
 
 from raftkv.cli.common import CommandError
+from raftkv.cli.guesses import Forgiving
 from raftkv.cli.printing import one_line, print_json_line
 from raftkv.kv.commands import decode_batch
 from raftkv.raft import ConfState, Entry, EntryId, EntryType, HardState, decode_conf_state
@@ -34,7 +35,7 @@ from raftkv.storage.wal import AppendRecord, SegmentStart, SnapshotRecord, Snaps
 Fields = dict[str, object]
 
 
-@click.group("wal")
+@click.group("wal", cls=Forgiving)
 def wal_group() -> None:
     """Inspect a node's data directory."""
 
