@@ -12,6 +12,7 @@ from typing import BinaryIO, Final
 
 from raftkv.backup.errors import BackupError, OutageError
 from raftkv.fsync import sync_directory, sync_file
+from raftkv.ownership import keeping_owner
 
 # The second pattern matches files left by earlier releases.
 _TEMPORARY: Final = re.compile(r"\d{8}T[\d.]+Z-r.*\.(backup|json|changes)(\.part|#\d+)")
@@ -48,7 +49,7 @@ class Folder:
         file = self._root / path
         with self._errors():
             if not file.parent.is_dir():
-                file.parent.mkdir(parents=True, exist_ok=True)
+                make_folder(file.parent)
                 sync_directory(file.parent.parent)
             with temporary_file(file) as (temporary, target):
                 copyfileobj(content, target, _COPY_BYTES)
@@ -89,9 +90,15 @@ class Folder:
             raise kind(f"{error.filename or self._root}: {error.strerror}") from None
 
 
+def make_folder(path: Path) -> None:
+    """Create a directory and its parents, unless it exists."""
+    with keeping_owner(path):
+        path.mkdir(parents=True, exist_ok=True)
+
+
 def private(path: str, flags: int) -> int:
-    """Open a file, creating it with mode 0600. An ``opener`` for `open`."""
-    return os.open(path, flags, 0o600)
+    """Open a file that is not a link, creating it with mode 0600. An ``opener`` for `open`."""
+    return os.open(path, flags | os.O_NOFOLLOW, 0o600)
 
 
 @contextmanager
@@ -130,5 +137,6 @@ def publish(content: BinaryIO, temporary: Path, file: Path) -> None:
     """Give a temporary file its final name, durably."""
     content.flush()
     sync_file(content.fileno())
-    temporary.replace(file)
+    with keeping_owner(file):
+        temporary.replace(file)
     sync_directory(file.parent)

@@ -20,7 +20,7 @@ from urllib.parse import quote, unquote, urlsplit
 import msgspec
 
 from raftkv.backup.errors import BackupError, NoBackupError
-from raftkv.backup.folder import Folder
+from raftkv.backup.folder import Folder, make_folder
 from raftkv.backup.times import format_time, now_ms, parse_time
 from raftkv.kv.archive import Segment, encode_segment
 
@@ -108,7 +108,7 @@ class Repository:
             return
         try:
             if create:
-                folder.mkdir(parents=True, exist_ok=True)
+                make_folder(folder)
             folder.stat()
         except FileNotFoundError:
             raise NoBackupError(f"there is no folder {folder}") from None

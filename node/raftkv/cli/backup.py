@@ -4,17 +4,16 @@ import asyncio
 import os
 import re
 import signal
-import sys
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import BinaryIO, Final, TypeVar
 
 import click
 
 from raftkv.backup.archiver import Archiver, read_timeline
-from raftkv.backup.folder import publish, temporary_file
+from raftkv.backup.folder import make_folder, publish, temporary_file
 from raftkv.backup.lineage import find_histories
 from raftkv.backup.repository import Repository, plain_backup_name
 from raftkv.backup.times import format_time, now_ms
@@ -27,24 +26,39 @@ from raftkv.cli.common import (
     note_unused,
     output_option,
 )
+from raftkv.cli.new_names import check_new_name
+from raftkv.cli.output_names import is_stdout, is_stream, open_stream, refuse_terminal
 from raftkv.cli.printing import print_listing, print_note, print_outcome
 from raftkv.cli.progress import bar
 from raftkv.cli.quantity_types import duration
 from raftkv.cli.report import report_option, report_result, reporting_errors, write_report
 from raftkv.client import AccessError, Client
+from raftkv.interchange.records import format_of_name
 from raftkv.storage.snapshots import decode_header
 from raftkv.storage.trailer import HEADER_BYTES
 
 Result = TypeVar("Result")
+# Downloads a backup, and returns its size and revision.
+_Save = Callable[[BinaryIO], tuple[int, int]]
 
 # `Path` collapses the two slashes of a URL.
 _URL: Final = re.compile(r"[a-z][a-z0-9]+:/")
 _ACCESS_RETRY_SECONDS: Final = 2.0
+_ARCHIVE_SUFFIXES: Final = (".bz2", ".gz", ".tar", ".tgz", ".xz", ".zip", ".zst")
+
+
+def _check_to(_context: click.Context, _option: object, url: str) -> str:
+    """Warn of a URL that was probably not meant as the local directory that it names."""
+    if url in ("", "-") or (_URL.match(url) and "://" not in url and not url.startswith("file:")):
+        print_note(f"Warning: --to {url!r} names the local directory {Path(url).absolute()}.")
+    return url
+
 
 _to_option: Final = click.option(
     "--to",
     required=True,
     metavar="URL",
+    callback=_check_to,
     help="s3://BUCKET/FOLDER, gs://BUCKET/FOLDER, az://CONTAINER/FOLDER, or a directory.",
 )
 _scratch_option: Final = click.option(
@@ -65,7 +79,11 @@ access_wait_option: Final = click.option(
 
 
 def run_with_access(
-    session: Session, wait_seconds: float, call: Callable[[Client], Awaitable[Result]]
+    session: Session,
+    wait_seconds: float,
+    call: Callable[[Client], Awaitable[Result]],
+    *,
+    fail_fast: bool = False,
 ) -> Result:
     """Run ``call`` like `Session.run`, but retry it while access is denied."""
 
@@ -79,11 +97,11 @@ def run_with_access(
                     raise
             await asyncio.sleep(min(remaining, _ACCESS_RETRY_SECONDS))
 
-    return session.run(retrying)
+    return session.run(retrying, fail_fast=fail_fast)
 
 
 @click.command("backup")
-@click.argument("file", type=click.Path(allow_dash=True, path_type=Path))
+@click.argument("name", metavar="FILE", type=click.Path(readable=False), callback=check_new_name)
 @click.option("--force", is_flag=True, help="Replace FILE once the new backup is complete.")
 @click.option(
     "--keep",
@@ -92,54 +110,82 @@ def run_with_access(
     help="In a directory, delete all but the newest N backups of this cluster.",
 )
 @client_options
-def backup_command(session: Session, *, file: Path, force: bool, keep: int | None) -> None:
+def backup_command(session: Session, *, name: str, force: bool, keep: int | None) -> None:
     """Save a backup of the whole store, at one revision, to FILE (- for standard output).
 
-    FILE appears only once it is on disk and its checksum is verified. If FILE is a directory, each
-    backup gets a new name there, so this schedule keeps two weeks:
+    FILE appears only once it is on disk and its checksum is verified. A named pipe or a device is
+    written through. If FILE is a directory or ends in a slash, each backup gets a new name there,
+    so this schedule keeps two weeks:
 
     \b
         17 3 * * *  raftkv backup /var/backups/raftkv --keep 14
 
     `raftkv backup run --to URL` also writes to buckets, and verifies the copy with a test restore.
-    `raftkv restore` creates a cluster from a backup.
+    `raftkv backups` lists backups, and `raftkv restore` creates a cluster from one.
     """  # noqa: D301 - click needs the control character
     progress = partial(bar, is_silent=session.form is not OutputFormat.TABLE)
-    if str(file) == "-":
-        note_unused("when no file is written", "force", "keep")
-        if sys.stdout.isatty():
-            raise click.UsageError("cannot write a backup to a terminal: specify a FILE")
-        session.run(lambda client: download(client, sys.stdout.buffer, progress))
-        return
-    if _URL.match(str(file)) and not file.parent.exists():
-        raise click.UsageError("to write to a bucket, use raftkv backup run --to URL")
-    is_directory = file.is_dir()
-    note_unused("in a directory", "force") if is_directory else note_unused("for a file", "keep")
-    taken_ms, removed = now_ms(), []
+
+    def save(target: BinaryIO) -> tuple[int, int]:
+        return session.run(lambda client: download(client, target, progress))
+
+    file, removed = Path(name), []
     with reporting_errors():
         try:
-            with temporary_file(file / "raftkv" if is_directory else file) as (path, content):
-                if not is_directory and file.exists() and not force:
-                    raise click.UsageError(
-                        f"{file} exists. Use --force to replace it, or specify a directory to get "
-                        "a new file each time"
-                    )
-                size_bytes, revision = session.run(lambda c: download(c, content, progress))
-                if is_directory:
-                    with path.open("rb") as written:
-                        meta, _ = decode_header(written.read(HEADER_BYTES))
-                    file /= plain_backup_name(meta.cluster_id, meta.revision, taken_ms)
-                publish(content, path, file)
+            if is_stream(name):
+                note_unused("when no file is written", "force", "keep")
+                with open_stream(name) as stream:
+                    refuse_terminal(stream, "a backup")
+                    size_bytes, revision = save(stream)
+            elif _URL.match(name) and not file.parent.exists():
+                raise click.UsageError("to write to a bucket, use raftkv backup run --to URL")
+            elif name.endswith("/") or file.is_dir():
+                note_unused("in a directory", "force")
+                file, size_bytes, revision = _save_in_folder(file, save)
+                if keep is not None:
+                    removed = Repository(str(file.parent)).prune(file.name, keep)
+            else:
+                note_unused("for a file", "keep")
+                size_bytes, revision = _save_as_file(file, save, force=force)
         except OSError as error:
             raise CommandError(f"cannot write {file}: {os.strerror(error.errno or 0)}") from None
-        if is_directory and keep is not None:
-            removed = Repository(str(file.parent)).prune(file.name, keep)
+    if is_stdout(name):
+        return
     fields: dict[str, object] = {"file": str(file), "size_bytes": size_bytes, "revision": revision}
     summary = f"{file}: {size_bytes} bytes, revision {revision}, checksum verified"
     if removed:
         fields["removed"] = [str(file.parent / each) for each in removed]
         summary += f"; removed {', '.join(removed)}"
     print_outcome(session.form, fields, summary)
+
+
+def _save_in_folder(folder: Path, save: _Save) -> tuple[Path, int, int]:
+    make_folder(folder)
+    taken_ms = now_ms()
+    with temporary_file(folder / "raftkv") as (path, content):
+        size_bytes, revision = save(content)
+        with path.open("rb") as written:
+            meta, _ = decode_header(written.read(HEADER_BYTES))
+        file = folder / plain_backup_name(meta.cluster_id, meta.revision, taken_ms)
+        publish(content, path, file)
+    return file, size_bytes, revision
+
+
+def _save_as_file(file: Path, save: _Save, *, force: bool) -> tuple[int, int]:
+    if format_of_name(file) or file.suffix.lower() in _ARCHIVE_SUFFIXES:
+        print_note(
+            f"Warning: despite its name, {file} gets RaftKV's uncompressed binary format."
+            " `raftkv export` writes text formats."
+        )
+    target = Path(os.path.realpath(file))
+    with temporary_file(target) as (path, content):
+        if target.exists() and not force:
+            raise click.UsageError(
+                f"{file} exists. Use --force to replace it, or specify a directory to get "
+                "a new file each time"
+            )
+        saved = save(content)
+        publish(content, path, target)
+    return saved
 
 
 @click.command("backup run")
@@ -256,11 +302,12 @@ def backup_follow_command(
 
         for number in (signal.SIGINT, signal.SIGTERM):
             loop.add_signal_handler(number, on_signal, number)
-        await archiver.run(client, stop)
+        await archiver.run(client, stop, session.connect_seconds)
 
     with reporting_errors(report, status):
         archiver = Archiver(Repository(to, create=True), scratch, print_note, update)
-        run_with_access(session, access_wait, follow)
+        # A call that waits for a node would delay the upload of the last changes.
+        run_with_access(session, access_wait, follow, fail_fast=True)
 
 
 @click.command("backups")

@@ -1,11 +1,15 @@
 """`raftkv certs`: create the built-in CA of a cluster."""
 
+import re
 import time
 from pathlib import Path
 from typing import Final
 
 import click
 
+from raftkv.cli.new_names import check_new_name
+from raftkv.cli.printing import print_note
+from raftkv.ownership import keeping_owner
 from raftkv.server.tls.certificates import (
     CA_DAYS,
     CERTIFICATE_FILE,
@@ -13,6 +17,8 @@ from raftkv.server.tls.certificates import (
     extend_ca,
     write_ca,
 )
+
+_HOST: Final = re.compile(r"[\w-]+(\.[\w-]+)+")
 
 _EPILOG: Final = """\b
 A cluster of three machines:
@@ -28,24 +34,28 @@ Copy DIR to every node. Give clients only ca.crt. An existing CA is never overwr
 
 
 @click.command("certs", epilog=_EPILOG)
-@click.argument("directory", metavar="DIR", type=click.Path(path_type=Path, file_okay=False))
+@click.argument("name", metavar="DIR", type=click.Path(file_okay=False), callback=check_new_name)
 @click.argument("hosts", metavar="[HOST]...", nargs=-1)
 @click.option(
     "--extend",
     is_flag=True,
     help="Make the existing CA in DIR valid for each HOST too. Its key stays the same.",
 )
-def certs_command(*, directory: Path, hosts: tuple[str, ...], extend: bool) -> None:
+def certs_command(*, name: str, hosts: tuple[str, ...], extend: bool) -> None:
     """Create a CA from which nodes issue their own certificates.
 
     Each HOST is the name or domain of a node. The CA is valid for no other names except localhost.
     It is valid for every IP address, so addresses need not be listed.
     """
+    directory = Path(name)
     if extend:
         _extend(directory, hosts)
         return
+    if _HOST.fullmatch(name) and name not in hosts and not directory.exists():
+        print_note(f"Warning: {name} is taken as the directory ./{name}, and not as a HOST.")
     try:
-        write_ca(directory, hosts, time.time())
+        with keeping_owner(directory):
+            write_ca(directory, hosts, time.time())
     except FileExistsError as error:
         raise click.ClickException(
             f"{error.filename or error} exists; choose another DIR, or add hosts with --extend"
@@ -66,7 +76,8 @@ def _extend(directory: Path, hosts: tuple[str, ...]) -> None:
     if not hosts:
         raise click.UsageError("--extend needs at least one HOST")
     try:
-        extend_ca(directory, hosts)
+        with keeping_owner(directory / CERTIFICATE_FILE):
+            extend_ca(directory, hosts)
     except OSError as error:
         raise click.ClickException(f"{error.filename}: {error.strerror}") from None
     except ValueError as error:

@@ -3,6 +3,7 @@
 import sys
 from contextlib import ExitStack
 from pathlib import Path
+from typing import Final
 
 import click
 
@@ -16,6 +17,7 @@ from raftkv.cli.interchange_input import (
     open_input,
 )
 from raftkv.cli.keys import fence_option
+from raftkv.cli.output_names import is_stdout, is_stream, open_stream
 from raftkv.cli.printing import print_note, print_outcome, printable
 from raftkv.cli.progress import key_counter
 from raftkv.client import AccessError, Client, Fence, UnreachableError
@@ -23,6 +25,9 @@ from raftkv.interchange import plans, transfer
 from raftkv.interchange.files import open_target, stream_target
 from raftkv.interchange.inputs import KeyForm, as_folder
 from raftkv.interchange.records import Format, format_of_name, quoted
+
+# Endings of file names that promise no particular format.
+_NEUTRAL_SUFFIXES: Final = (".bak", ".dump", ".export", ".out", ".raftkv", ".tmp")
 
 
 @click.command("export")
@@ -53,22 +58,23 @@ def export_command(
 ) -> None:
     """Write the keys that start with PREFIX (default: all) to a file or folder.
 
-    The name selects the format: .json, .yaml, .env, or a trailing / for a folder. These store
-    names relative to PREFIX. The default format, raftkv, stores full keys, binary data and TTLs.
+    The name selects the format: .json, .yaml, .toml, .env, .properties, or a trailing / for a
+    folder. These store names relative to PREFIX. The default format, raftkv, stores full keys,
+    binary data and TTLs.
+
+    Values are text, so YAML, JSON and TOML files have "false" and "80" in quotes.
 
     \b
         raftkv export --to store.jsonl
         raftkv export config/ --to config.yaml
     """  # noqa: D301 click needs a literal \b
-    target = "-" if target == "/dev/stdout" else target
-    path = Path(target)
-    is_folder = target.endswith("/") or (target != "-" and path.is_dir())
-    chosen = file_format or (Format.DIR if is_folder else format_of_name(path)) or Format.RAFTKV
+    path, chosen = Path(target), _choose_format(target, file_format)
+    target = "-" if is_stdout(target) else target
     if target == "-":
         note_unused("when exporting to standard output; see --format", "form")
         if chosen is Format.DIR:
             raise click.UsageError("--format dir requires --to FOLDER")
-    elif path.is_file() and not force:
+    elif not (force or is_stream(target)) and path.is_file():
         raise click.UsageError(f"{path} exists; use --force to replace it")
     strip_prefix = strip_prefix or not chosen.is_dump
     start = as_folder(bytes_of(prefix)) if strip_prefix else bytes_of(prefix)
@@ -76,14 +82,14 @@ def export_command(
         file_errors("cannot export" if target == "-" else f"cannot export to {target}"),
         ExitStack() as stack,
     ):
-        if target != "-":
+        if chosen is Format.DIR or not is_stream(target):
             create_writer = stack.enter_context(open_target(path, chosen))
-        elif is_terminal():
+        elif target == "-" and is_terminal():
             create_writer = stream_target(
                 lambda data: click.echo(printable(data), nl=False), chosen
             )
         else:
-            create_writer = stream_target(sys.stdout.buffer.write, chosen)
+            create_writer = stream_target(stack.enter_context(open_stream(target)).write, chosen)
         is_silent = target == "-" and is_terminal()
         progress = stack.enter_context(key_counter("export", None, is_silent=is_silent))
         result = session.run(
@@ -108,6 +114,22 @@ def export_command(
         fields = {"keys": result.keys, "revision": result.revision, "format": chosen.value}
         message = f"exported {keys_text(result.keys)} at revision {result.revision} to {target}"
         print_outcome(session.form, fields, message, pipe=result.keys)
+
+
+def _choose_format(target: str, given: Format | None) -> Format:
+    path = Path(target)
+    if target.endswith("/") or (target != "-" and path.is_dir()):
+        if given not in (None, Format.DIR):
+            raise click.UsageError(f"{target} names a folder, but --format {given} needs a file")
+        return Format.DIR
+    if chosen := given or format_of_name(path):
+        return chosen
+    if path.suffix[1:2].isalpha() and path.suffix.lower() not in _NEUTRAL_SUFFIXES:
+        print_note(
+            f"Warning: {path.suffix} is not a known format, so {target} gets the raftkv format:"
+            " uncompressed JSON lines. Choose one with --format."
+        )
+    return Format.RAFTKV
 
 
 @click.command("import")
@@ -137,6 +159,10 @@ def import_command(
 
     The whole input is validated first, then written in transactions of up to 128 keys. No key is
     deleted. An interrupted import can be run again.
+
+    Dumps of RaftKV, etcd and Consul are detected by their content. Otherwise the name selects the
+    format: .json, .yaml, .toml, .env or .properties. On standard input, TOML and .properties need
+    --format.
 
     \b
         raftkv import store.jsonl

@@ -25,6 +25,7 @@ from raftkv.cli.printing import one_line, print_table
 from raftkv.cli.quantity_types import duration
 from raftkv.client import Client, ClientError
 from raftkv.client.model import JsonObject
+from raftkv.ownership import note_foreign_data
 
 PORT_STEP: Final = 10
 POLL_SECONDS: Final = 0.2
@@ -172,6 +173,7 @@ def local_command(
             extra_arguments = ("--runtime-dir", str(directory))
         else:
             directory = data
+            note_foreign_data(data)
             try:
                 directory.mkdir(parents=True, exist_ok=True)
                 _check_layout(directory, nodes, port)

@@ -18,6 +18,7 @@ from click.core import ParameterSource
 from typing_extensions import override
 
 from raftkv.cli.quantity_types import Quantity
+from raftkv.ownership import note_foreign_data
 from raftkv.server.api.settings import TXN_OPS_DEFAULT
 from raftkv.server.auth.audit import AUDIT_LEVELS
 from raftkv.server.config.file import (
@@ -386,4 +387,5 @@ def node_command(
     if print_config:
         click.echo(write_config(_effective(ctx, flags, settings)), nl=False)
         return
+    note_foreign_data(settings.data)
     sys.exit(run(settings))

@@ -36,6 +36,10 @@ a change run `python -m raftkv.cli.reference > docs/cli.md`.
 - Commands use any node in `--endpoint` or `RAFTKV_ENDPOINTS`, and retry until `--timeout` when that
   is safe. Writes carry an idempotency key, so a retry is applied only once. If the outcome of a
   write is unknown, the error says so.
+- Without `--timeout`, a command fails at once if all endpoints refuse its first connection. Once
+  started, `watch`, `lease keepalive --forever` and `backup follow` outlast any outage.
+- Files that root creates in another user's directory get that directory's owner, except in a shared
+  one such as `/tmp`. A file that root replaces keeps its owner.
 - Keys and values are the bytes that the shell passes. Keys with empty or dot segments are sent as
   base64url, so that proxies cannot normalize them.
 - `RAFTKV_TOKEN`, `RAFTKV_TOKEN_FILE`, `RAFTKV_CACERT`, `RAFTKV_CERT`, `RAFTKV_KEY` and

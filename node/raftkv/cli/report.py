@@ -10,7 +10,9 @@ import click
 
 from raftkv.backup.errors import BackupError
 from raftkv.cli.common import CommandError, OutputFormat, Session
+from raftkv.cli.output_names import is_stream, open_stream
 from raftkv.cli.printing import print_json_line, print_note, print_outcome
+from raftkv.ownership import keeping_owner
 
 report_option: Final = click.option(
     "--report",
@@ -40,17 +42,29 @@ def report_result(
     session: Session, report: Path | None, result: Mapping[str, Any], summary: str
 ) -> None:
     """Write a result to the report and print it: ``summary`` on a terminal, otherwise JSON."""
-    write_report(report, result)
+    is_written = write_report(report, result)
     if session.form is OutputFormat.TABLE:
         print_outcome(session.form, result, summary)
     else:
         print_json_line(result)
+    if not is_written:
+        raise CommandError(f"the operation succeeded, but {report} was not written")
 
 
-def write_report(report: Path | None, result: Mapping[str, Any]) -> None:
-    """Replace the content of the report file, if there is one."""
-    if report is not None:
-        try:
-            report.write_text(json.dumps(result, ensure_ascii=False) + "\n")
-        except OSError as error:
-            print_note(f"Note: cannot write {report}: {error.strerror}")
+def write_report(report: Path | None, result: Mapping[str, Any]) -> bool:
+    """Replace the content of the report file, if there is one. Return False if that fails."""
+    if report is None:
+        return True
+    line = (json.dumps(result, ensure_ascii=False) + "\n").encode(errors="backslashreplace")
+    try:
+        if is_stream(str(report)):
+            with open_stream(str(report)) as stream:
+                stream.write(line)
+                stream.flush()
+        else:
+            with keeping_owner(report):
+                report.write_bytes(line)
+    except OSError as error:
+        print_note(f"Note: cannot write {report}: {error.strerror}")
+        return False
+    return True

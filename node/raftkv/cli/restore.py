@@ -1,13 +1,14 @@
 """`raftkv restore`, `restore run`, `new-cluster` and `to-etcd`."""
 
 import asyncio
+import os
 import secrets
 import shutil
 import sys
 from contextlib import ExitStack
 from pathlib import Path
 from tempfile import TemporaryDirectory, TemporaryFile
-from typing import Any, Final
+from typing import Any, BinaryIO, Final
 
 import click
 
@@ -26,11 +27,13 @@ from raftkv.backup.source import Source, find_latest, find_newer, open_file, ope
 from raftkv.backup.times import format_time, parse_time
 from raftkv.cli.backup import access_wait_option, run_with_access
 from raftkv.cli.common import CommandError, OutputFormat, Session, client_options, note_unused
+from raftkv.cli.output_names import is_stdout, is_stream, open_stream, refuse_terminal
 from raftkv.cli.printing import print_note, print_outcome
 from raftkv.cli.progress import bar
 from raftkv.cli.report import report_option, report_result, reporting_errors
 from raftkv.client import Client, ClientError
 from raftkv.node.settings import NodeSettings
+from raftkv.ownership import keeping_owner
 from raftkv.storage.errors import CorruptionError, SnapshotRefusedError, StorageError
 from raftkv.storage.identity import decode_identity
 from raftkv.storage.layout import IDENTITY
@@ -115,6 +118,8 @@ def restore_command(
     fencing token is valid. Leases and locks restart with their full TTL. History is restored only
     from an etcd snapshot, so that etcd's watchers can resume.
 
+    If root runs this, the files get the owner of --data, or of its parent if it is missing.
+
     Start the node with `raftkv node --id NAME --data DIR ...`, without --peers, and add members
     with `raftkv members add`. Never start nodes of the old cluster under the same names.
     """  # noqa: D301 - click needs the control character
@@ -129,7 +134,7 @@ def restore_command(
         note_unused("for a single backup", "before_ms")
         before_ms = None
     try:
-        with reporting_errors(), ExitStack() as stack:
+        with reporting_errors(), keeping_owner(data), ExitStack() as stack:
             if is_member:
                 restored = restore_member(path, data, settings, cluster_id)
             else:
@@ -240,7 +245,8 @@ def restore_run_command(
 
     async def call(client: Client) -> dict[str, Any]:
         result: dict[str, Any] = {"restored": True, "cluster_id": cluster_id, "url": url}
-        current = upload.cluster_id_of(await client.status(client.endpoints[0]))
+        status = await session.retrying(lambda: client.status(client.endpoints[0]))
+        current = upload.cluster_id_of(status)
         if current not in (None, cluster_id):
             raise BackupError(f"the node belongs to cluster {current}; its data is unchanged")
         if current is None:
@@ -273,30 +279,38 @@ def restore_run_command(
 
 @click.command("to-etcd")
 @click.argument("source")
-@click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
-def to_etcd_command(source: str, file: Path) -> None:
+@click.argument("file", type=click.Path(dir_okay=False, readable=False))
+def to_etcd_command(source: str, file: str) -> None:
     """Convert a backup into an etcd snapshot, for `etcdutl snapshot restore`.
 
     SOURCE is a backup, or a folder of backups whose newest state is used. The directory of FILE
-    needs space for three times the size of the store.
+    needs space for three times the size of the store. If FILE is a pipe or - for standard output,
+    the system's temporary directory does.
 
     Keys keep their revisions and leases, and leases keep their IDs. Users and roles are copied,
     but passwords cannot be, so authentication is disabled in the snapshot.
     """
-    if file.exists():
+    if file.endswith("/"):
+        raise click.UsageError(f"{file} names a folder; specify a FILE")
+    path = None if is_stream(file) else Path(os.path.realpath(file))
+    if path is not None and path.exists():
         raise CommandError(f"{file} exists; choose another FILE")
     # Restoring replays the archived changes, and moves the revision beyond any later write.
     settings = NodeSettings(name="export", peer_url="", client_url="", version="")
     try:
         with reporting_errors(), ExitStack() as stack:
-            data = Path(stack.enter_context(TemporaryDirectory(dir=file.parent, prefix=".raftkv-")))
+            scratch = TemporaryDirectory(dir=path and path.parent, prefix=".raftkv-")
+            data = Path(stack.enter_context(scratch))
             opened = open_source(source)
             with opened.content:
                 restored = _restore_source(opened, data, settings, secrets.token_hex(16))
             temporary = data / "snapshot.db"
             with opened_store(data) as store, open(temporary, "w+b", opener=private) as target:
                 etcd_export.write(store, target)
-                publish(target, temporary, file)
+                if path is None:
+                    _copy_to_stream(target, file)
+                else:
+                    publish(target, temporary, path)
                 has_authentication = store.users.auth_enabled
     except RESTORE_ERRORS as error:
         raise CommandError(f"cannot convert {source} into {file}: {error}") from None
@@ -305,8 +319,17 @@ def to_etcd_command(source: str, file: Path) -> None:
             "Warning: authentication is disabled in the snapshot. Before clients can reach etcd, "
             "run `etcdctl user passwd` for each user, and then `etcdctl auth enable`"
         )
-    summary = f"{file}: {restored.keys} keys at revision {restored.revision}"
-    print_outcome(OutputFormat.TABLE, None, summary)
+    if not is_stdout(file):
+        summary = f"{file}: {restored.keys} keys at revision {restored.revision}"
+        print_outcome(OutputFormat.TABLE, None, summary)
+
+
+def _copy_to_stream(snapshot: BinaryIO, name: str) -> None:
+    snapshot.seek(0)
+    with open_stream(name) as stream:
+        refuse_terminal(stream, "a snapshot")
+        shutil.copyfileobj(snapshot, stream)
+        stream.flush()
 
 
 def _select(
@@ -369,7 +392,8 @@ def new_cluster_command(session: Session, *, data: Path) -> None:
                 "with the same data, take a backup and restore it"
             )
         cluster_id = secrets.token_hex(16)
-        schedule(data, cluster_id)
+        with keeping_owner(data):
+            schedule(data, cluster_id)
     except StorageError as error:
         raise CommandError(str(error)) from None
     except OSError as error:

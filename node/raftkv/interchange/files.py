@@ -25,6 +25,7 @@ from raftkv.interchange.records import (
     format_of_name,
 )
 from raftkv.interchange.trees import TreeWriter, read_tree
+from raftkv.ownership import keeping_owner
 
 #: Creates the writer of an export, given the revision being exported.
 WriterFactory = Callable[[int], RecordWriter]
@@ -150,11 +151,8 @@ def stream_target(write: Callable[[bytes], object], file_format: Format) -> Writ
 def open_target(path: Path, file_format: Format) -> Iterator[WriterFactory]:
     """Export to a file or folder that only the owner can read. A failure leaves nothing behind."""
     if file_format is Format.DIR:
-        with _empty_folder(path):
+        with keeping_owner(path), _empty_folder(path):
             yield lambda _revision: FolderWriter(path)
-    elif path.exists() and not path.is_file():  # a device or a named pipe must not be replaced
-        with path.open("wb") as device:
-            yield stream_target(device.write, file_format)
     else:
         path = path.parent.resolve(strict=True).joinpath(path.name).resolve()
         descriptor, temporary = tempfile.mkstemp(dir=path.parent, prefix=".raftkv-export-")
@@ -163,7 +161,8 @@ def open_target(path: Path, file_format: Format) -> Iterator[WriterFactory]:
                 yield stream_target(file.write, file_format)
                 file.flush()
                 os.fsync(descriptor)
-            Path(temporary).replace(path)
+            with keeping_owner(path):
+                Path(temporary).replace(path)
         finally:
             Path(temporary).unlink(missing_ok=True)
 
