@@ -5,6 +5,7 @@ rejects is reported without blocking the others. Any other failure ends the pass
 """
 
 import logging
+import time
 from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
@@ -77,6 +78,9 @@ from raftkv_operator.resources import CLAIM, EVENT, JOB, OWNED_KINDS, POD, SECRE
 logger = logging.getLogger(__name__)
 
 _OWNED = {kind.name: kind for kind in OWNED_KINDS}
+# After slow writes, the members' health is observed again before a pod or a claim is deleted.
+_TRUSTED_SECONDS = 10.0
+_DISRUPTIVE = (ReplacePod, StopPod, DiscardPod, DeleteClaim)
 
 
 class Outcome(Struct, kw_only=True):
@@ -119,10 +123,11 @@ class Executor:
         outcome = Outcome()
         nodes = self._nodes.through(channel)
         is_object_missing = False
-        pending = deque(actions)
+        pending, started_at = deque(actions), time.monotonic()
         while pending:
             action = pending.popleft()
-            if not self._gate.is_open:
+            is_late = outcome.performed and time.monotonic() - started_at > _TRUSTED_SECONDS
+            if not self._gate.is_open or (is_late and isinstance(action, _DISRUPTIVE)):
                 outcome.is_stale = True
                 break
             if is_object_missing and _starts_pods(action):
@@ -346,7 +351,7 @@ class Executor:
     async def _post_event(self, body: JsonObject, action: PostEvent, now: datetime) -> None:
         """Post an Event. An existing Event with the same name counts as success."""
         metadata = body["metadata"]
-        time = now.strftime("%Y-%m-%dT%H:%M:%SZ")
+        at = now.strftime("%Y-%m-%dT%H:%M:%SZ")
         event = {
             "apiVersion": "v1",
             "kind": "Event",
@@ -366,8 +371,8 @@ class Executor:
             "message": action.message[:1024],  # the API server's limit
             "source": {"component": names.FIELD_MANAGER},
             "reportingComponent": names.FIELD_MANAGER,
-            "firstTimestamp": time,
-            "lastTimestamp": time,
+            "firstTimestamp": at,
+            "lastTimestamp": at,
             "count": 1,
         }
         try:

@@ -12,7 +12,7 @@ from datetime import datetime
 from raftkv_operator.controller.execute import Executor
 from raftkv_operator.controller.metrics import Metrics
 from raftkv_operator.controller.observe import observe
-from raftkv_operator.kube.clusters import ClusterKey, Clusters, cluster_key
+from raftkv_operator.kube.clusters import ClusterKey, Clusters, cluster_key, spec_version
 from raftkv_operator.kube.endpoints import Endpoints
 from raftkv_operator.kube.lease import Gate
 from raftkv_operator.kube.pod_failures import PodFailures
@@ -151,7 +151,7 @@ class Reconciler:
         is_refused = any(item.reason != Reason.STORAGE_RESIZE for item in outcome.problems)
         if not is_refused:
             self._metrics.report_good_pass(cluster_key(body))
-        patience = self._patience(cluster_key(body), status, observed, now)
+        patience = self._patience(body, status, observed, now)
         if is_refused:
             self._metrics.reconcile_errors_total.inc()
             self._metrics.count_failed_pass(cluster_key(body))
@@ -165,11 +165,12 @@ class Reconciler:
         return None if planned.wait is None else max(planned.wait.seconds, patience)
 
     def _patience(
-        self, key: ClusterKey, status: ClusterStatus, observed: Observed, now: datetime
+        self, body: JsonObject, status: ClusterStatus, observed: Observed, now: datetime
     ) -> float:
         """Return the shortest delay worth polling at. A changed object still starts a pass."""
+        key = cluster_key(body)
         state = (
-            status.observed_generation,
+            spec_version(body),
             status.operation,
             [(item.status, item.reason) for item in status.conditions],
             [(pod.uid, pod.is_routed) for pod in observed.pods],
@@ -197,7 +198,8 @@ class Reconciler:
             self._metrics.discard(key)
             self._endpoints.discard(key)
             return False
-        return not self._clusters.put(live)
+        self._clusters.put(live)
+        return spec_version(live) == spec_version(body)
 
     async def _report_invalid(self, body: JsonObject, message: str, now: datetime) -> None:
         """Report an invalid spec in the status, and change nothing else."""

@@ -6,12 +6,20 @@ from functools import partial
 
 import pytest
 
+from raftkv_operator.controller import execute
 from raftkv_operator.controller.failpoints import crash_points
 from raftkv_operator.controller.reconcile import STALE_SECONDS
 from raftkv_operator.model.errors import KubeError
 from raftkv_operator.resources import CRON_JOB, DEPLOYMENT, OWNED_KINDS, POD_MONITOR
 from tests.operator.fake_kubernetes import RefusedError
-from tests.operator.scenarios import DISABLED, message, reasons
+from tests.operator.scenarios import (
+    DISABLED,
+    assert_settled,
+    formed,
+    machine_lost,
+    message,
+    reasons,
+)
 from tests.operator.world import KEY, CrashError, Operator, World
 
 OPTIONAL = (POD_MONITOR, CRON_JOB, DEPLOYMENT)  # created only if the spec enables them
@@ -637,3 +645,29 @@ async def test_metrics_count_a_pass_that_raised(
     assert read("raftkv_operator_cluster_failed_passes", labels) == 1
     operator.metrics.discard(KEY)
     assert read("raftkv_operator_cluster_failed_passes", labels) is None
+
+
+async def test_plan_is_dropped_if_the_watch_brings_a_new_spec_during_the_pass(world: World) -> None:
+    world.apply_cluster()
+    operator = world.operator()
+    await operator.see()
+
+    def pause(_verb: str) -> None:
+        world.kube.on_request = world.api_requests.append
+        world.apply_cluster(paused=True)
+        operator.clusters.put(world.kubernetes.get("raftkvclusters", "demo"))
+
+    world.kube.on_request = pause
+    await operator.reconcile()
+    assert world.kubernetes.requests == []
+
+
+async def test_no_deletion_follows_slow_writes_in_the_same_pass(world: World, monkeypatch) -> None:
+    operator = await formed(world, nodeFailure={"replaceAfter": "10m"})
+    monkeypatch.setattr(execute, "_TRUSTED_SECONDS", -1)
+    machine_lost(world)
+    while "after:delete-claim" not in operator.failpoints.reached:
+        await world.step(operator)
+    assert "before:discard-pod" not in operator.failpoints.reached
+    await world.settle(operator)
+    assert_settled(world, 3)

@@ -72,6 +72,20 @@ async def test_class_changes_again_on_the_way(world: World, steps, then, result)
     assert classes(world) == [result] * 3
 
 
+@pytest.mark.parametrize("steps", [0, 5, 11, 13, 15])
+async def test_change_continues_after_a_hibernation(world: World, steps: int) -> None:
+    operator, machines = await on_machines(world)
+    set_class(world, "local")
+    await machines.run(operator, steps)
+    world.apply_cluster(replicas=0)
+    await machines.run(operator, 8)
+    assert uids(world) == {}
+    world.apply_cluster(replicas=3)
+    await machines.run(operator, 5)
+    await finish(machines, operator)
+    assert classes(world) == ["local"] * 3
+
+
 async def test_naming_the_default_class_or_not_is_no_change(world: World) -> None:
     operator, machines = await on_machines(world)
     before = uids(world)
