@@ -1,5 +1,5 @@
 # charts/raftkv-operator with its default values, rendered by `make manifests`.
-# Digest of the chart's sources: 253a3bc3c4cff6119479e608f8f74418ea47881a1f4da697886299e61c87b993
+# Digest of the chart's sources: 1777dcecdf94095454d0895d24cc77a6a5528f20abe1ea4a3206da93cbaabae7
 ---
 apiVersion: v1
 kind: Namespace
@@ -25,7 +25,7 @@ metadata:
   name: raftkvclusters.raftkv.io
   annotations:
     helm.sh/resource-policy: keep
-    raftkv.io/schema: 5a288373613ba4f0
+    raftkv.io/schema: c43f4f0ac0ea1e35
   labels:
     app.kubernetes.io/name: raftkv-operator
 spec:
@@ -845,10 +845,10 @@ spec:
 
               The planner reads `bootstrap`, `clusterID`, `hibernated`, `placement`, `replacements`,
 
-              `storageClassChange`, `storageSize`, `template` and `tls` back as its persistent state,
-              and
+              `template`, `tls` and the fields about storage back as its persistent state, and `members`
+              while
 
-              `members` while there is no leader.'
+              there is no leader.'
             properties:
               observedGeneration:
                 type: integer
@@ -946,6 +946,10 @@ spec:
                 maxLength: 64
                 nullable: true
                 description: Provisioned size of the largest claim, or 0 if none is bound.
+              storageClassName:
+                type: string
+                nullable: true
+                description: The class of new claims. Empty for the default class.
               members:
                 type: array
                 items:

@@ -5,7 +5,7 @@ metadata:
   name: raftkvclusters.raftkv.io
   annotations:
     helm.sh/resource-policy: keep
-    raftkv.io/schema: 5a288373613ba4f0
+    raftkv.io/schema: c43f4f0ac0ea1e35
   labels:
     app.kubernetes.io/name: raftkv-operator
 spec:
@@ -825,10 +825,10 @@ spec:
 
               The planner reads `bootstrap`, `clusterID`, `hibernated`, `placement`, `replacements`,
 
-              `storageClassChange`, `storageSize`, `template` and `tls` back as its persistent state,
-              and
+              `template`, `tls` and the fields about storage back as its persistent state, and `members`
+              while
 
-              `members` while there is no leader.'
+              there is no leader.'
             properties:
               observedGeneration:
                 type: integer
@@ -926,6 +926,10 @@ spec:
                 maxLength: 64
                 nullable: true
                 description: Provisioned size of the largest claim, or 0 if none is bound.
+              storageClassName:
+                type: string
+                nullable: true
+                description: The class of new claims. Empty for the default class.
               members:
                 type: array
                 items:

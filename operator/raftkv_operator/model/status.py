@@ -321,8 +321,8 @@ class ClusterStatus(_StatusValue, frozen=True, kw_only=True):
     """The observed state of the cluster.
 
     The planner reads `bootstrap`, `clusterID`, `hibernated`, `placement`, `replacements`,
-    `storageClassChange`, `storageSize`, `template` and `tls` back as its persistent state, and
-    `members` while there is no leader.
+    `template`, `tls` and the fields about storage back as its persistent state, and `members` while
+    there is no leader.
     """
 
     observed_generation: int | None = None
@@ -339,6 +339,9 @@ class ClusterStatus(_StatusValue, frozen=True, kw_only=True):
     storage_size: Annotated[
         Annotated[str, Meta(max_length=64)] | None,
         Meta(description="Provisioned size of the largest claim, or 0 if none is bound."),
+    ] = None
+    storage_class_name: Annotated[
+        str | None, Meta(description="The class of new claims. Empty for the default class.")
     ] = None
     members: tuple[MemberStatus, ...] = ()
     hibernated: Annotated[

@@ -434,8 +434,9 @@ def _next_change(
         *claim_actions,
     )
     template = new_template(cluster, observed)
-    is_free = change.operation is None or change.is_stuck
-    # A new member must not get its claim from the old template.
+    # A replacement may be waiting for a claim that the old template cannot provide, and a new
+    # member must not get its claim from that template.
+    is_free = change.operation is None or change.is_stuck or change.operation.type in _HEALING
     is_adding = change.operation is not None and change.operation.step == "StartPod"
     if template is not None and (is_adding or (is_free and _are_resizes(actions))):
         actions = (template,)

@@ -37,13 +37,21 @@ _KIND = Reason.CHANGE_STORAGE_CLASS
 
 def start_class_change(cluster: Cluster, observed: Observed) -> RecordClassChange | None:
     """Record a change of the class, before the new claim template hides it."""
-    live = observed.stateful_set(cluster.name)
-    if live is None or cluster.status.storage_class_change is not None:
-        return None
-    _, before = created_for(live["spec"]["volumeClaimTemplates"][0])
-    if before == (cluster.spec.storage.storage_class_name or None):
+    before, wanted = template_class(cluster, observed), cluster.spec.storage.storage_class_name
+    if before in (None, wanted or "") or cluster.status.storage_class_change is not None:
         return None
     return RecordClassChange(StorageClassChange(), "a change of the storage class")
+
+
+def template_class(cluster: Cluster, observed: Observed) -> str | None:
+    """Return the class of new claims, or "" for the default one.
+
+    The status remembers it, because the spec may change while the StatefulSet is being recreated.
+    """
+    live = observed.stateful_set(cluster.name)
+    if live is None:
+        return cluster.status.storage_class_name
+    return created_for(live["spec"]["volumeClaimTemplates"][0])[1] or ""
 
 
 def empty_former_member(led: LedCluster) -> Step | None:

@@ -34,6 +34,7 @@ from raftkv_operator.planner.recovery import recovery_status
 from raftkv_operator.planner.restore import restore_status
 from raftkv_operator.planner.spreading import placement_status
 from raftkv_operator.planner.storage import reached_size
+from raftkv_operator.planner.storage_class import template_class
 from raftkv_operator.planner.upgrades import upgrade_status
 from raftkv_operator.status.conditions import evaluate_all
 from raftkv_operator.status.members import Membership, assess_membership
@@ -58,6 +59,7 @@ def build_status(
         fault_tolerance=_reported_tolerance(cluster, membership),
         members=membership.members,
         storage_size=reached_size(observed),
+        storage_class_name=template_class(cluster, observed),
         hibernated=_hibernated(cluster, plan),
         replacements=recent_replacements(cluster.status.replacements, observed.now_seconds),
         placement=placement_status(cluster, observed, plan.led),

@@ -11,7 +11,7 @@ import pytest
 from raftkv_operator.planner import attempts, healing, storage_class
 from raftkv_operator.planner.actions import action_points
 from tests.operator.machines import BUSY, CORDONED, OFF, Machines, on_machines
-from tests.operator.scenarios import assert_settled, classes, uids
+from tests.operator.scenarios import assert_settled, classes, message, uids
 from tests.operator.world import CrashError, World, new_world
 
 MISTAKES = (
@@ -109,7 +109,7 @@ class Walk:
             if self.world.condition("Ready")[0] == "True":
                 return
             await self.steps(1)
-        raise AssertionError(f"stuck: {self.world.status()}")
+        raise AssertionError(f"stuck: {message(self.world, 'Ready')}")
 
     async def assert_restarts_end(self) -> None:
         for _ in range(attempts.ATTEMPTS_MAX + 2):

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.operator.machines import OFF, Machines, on_machines
-from tests.operator.scenarios import assert_settled, classes, message, sizes, uids
+from tests.operator.scenarios import assert_settled, classes, delete_claims, message, sizes, uids
 from tests.operator.world import Operator, World
 
 pytestmark = pytest.mark.long
@@ -84,6 +84,35 @@ async def test_change_continues_after_a_hibernation(world: World, steps: int) ->
     await machines.run(operator, 5)
     await finish(machines, operator)
     assert classes(world) == ["local"] * 3
+
+
+async def test_class_changes_while_the_stateful_set_is_being_recreated(world: World) -> None:
+    operator, machines = await on_machines(world)
+    set_class(world, None, size="2Gi")
+    while world.kubernetes.of("statefulsets"):
+        await machines.run(operator, 1)
+    set_class(world, "local", size="2Gi")
+    await finish(machines, operator)
+    assert classes(world) == ["local"] * 3
+
+
+@pytest.mark.parametrize("loss", ["volume", "machine"])
+async def test_member_lost_under_a_misspelled_class_is_replaced_after_the_correction(
+    world: World, loss: str
+) -> None:
+    operator, machines = await on_machines(world, 4, nodeFailure={"replaceAfter": "1m"})
+    world.kubernetes.broken_classes.add("lcoal")
+    set_class(world, "lcoal")
+    await machines.run(operator, 8)
+    if loss == "machine":
+        machines.states[machines.placement()["demo-1"]] = OFF
+    else:
+        delete_claims(world, 1)
+        world.kubernetes.remove("pods", "demo-1")
+    await machines.run(operator, 12)
+    set_class(world, None)
+    await finish(machines, operator)
+    assert classes(world) == ["cloud"] * 3
 
 
 async def test_naming_the_default_class_or_not_is_no_change(world: World) -> None:
