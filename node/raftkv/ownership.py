@@ -37,10 +37,10 @@ def keeping_owner(path: Path) -> Iterator[None]:
 
     That is ``path`` with its missing parents, or if it is a directory already, its new entries.
     """
+    path = Path(os.path.realpath(path))
     if (owner := _foreign_owner(path)) is None:
         yield
         return
-    path = path.resolve()
     directory = _nearest_existing(path if path.is_dir() else path.parent)
     # The owner can replace any name with a link meanwhile, so only descriptors are trusted.
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)

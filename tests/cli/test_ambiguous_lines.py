@@ -49,6 +49,8 @@ def test_lock_takes_the_options_before_the_command(node, jobs):
     assert any(b"nightly" in (each.body or b"") for each in node.relay.requests)
     for line in ("lock -n name job", "lock name --tll 1h job"):
         assert "No such option" in raftkv(line).stderr
+    assert "--wait 0" in raftkv("lock -n name job").stderr
+    assert "lists the subcommands" in raftkv("lock ls").stderr
     assert jobs == [("n", "job")]
 
 

@@ -49,7 +49,7 @@ def test_largest_values_round_trip_despite_json_escapes(driver):
     assert stored(driver) == items
 
 
-@pytest.mark.parametrize("name", ["a.json", "a.yaml", "a.env", "folder/"])
+@pytest.mark.parametrize("name", ["a.json", "a.yaml", "a.toml", "a.env", "a.properties", "folder/"])
 def test_trees_are_relative_to_the_prefix(driver, tmp_path, name):
     store(driver, {b"app/db/port": b"007", b"apple": b"no"})
     assert raftkv("export", "app", "--to", f"{tmp_path}/{name}").stdout == "1\n"
@@ -156,3 +156,9 @@ def test_prune_rejects_an_empty_prefix_or_input(driver):
     assert raftkv("apply", "-f", "-", "--prefix", "", "--prune", stdin="b: 1").exit_code == 2
     assert apply("# nothing", "--prune").exit_code == 1
     assert stored(driver) == {b"app/a": b"1"}
+
+
+def test_quotes_in_properties_are_stored_and_reported(driver):
+    result = raftkv("import", "-", "--format", "properties", stdin='a="x"\nb=say "y"\n')
+    assert "the quotes are part of the value of 1 key." in result.stderr
+    assert stored(driver) == {b"a": b'"x"', b"b": b'say "y"'}

@@ -137,6 +137,9 @@ def test_root_gives_away_nothing_else():
     os.chown("store.backup", *USER)
     assert raftkv("backup store.backup --force").exit_code == 0
     assert Path("store.backup").stat().st_uid == USER[0]
+    Path("home/report").symlink_to("../elsewhere")
+    assert raftkv("backup run --to folder --report home/report").exit_code == 0
+    assert Path("elsewhere").stat().st_uid == 0
     Path("home").chmod(0o1777)
     assert raftkv("backup home/secret").exit_code == 0
     assert Path("home/secret").stat().st_uid == 0

@@ -1,5 +1,6 @@
 """What `raftkv import` and `apply` share: the input's options, notes and progress."""
 
+import re
 import sys
 from collections import defaultdict
 from collections.abc import Iterator
@@ -22,6 +23,7 @@ from raftkv.interchange.records import Format, FormatError, quoted
 from raftkv.interchange.transfer import ProgressCallback
 
 _LISTED_FILES_MAX: Final = 20
+_IN_QUOTES: Final = re.compile(rb"\".*\"|'.*'")
 
 format_option: Final = click.option(
     "--format",
@@ -137,6 +139,10 @@ def _print_notes(records: Input) -> None:
         )
     if records.source.format is Format.ETCD and records.keys and not records.largest.value:
         print_note("Note: all values are empty, as in the output of `etcdctl get --keys-only`.")
+    if records.source.format is Format.PROPERTIES and (
+        count := sum(1 for record in records if _IN_QUOTES.fullmatch(record.value))
+    ):
+        print_note(f"Note: as in Java, the quotes are part of the value of {keys_text(count)}.")
     if records.flagged_keys:
         print_note(f"Note: dropping the Consul flags of {keys_text(records.flagged_keys)}.")
 
