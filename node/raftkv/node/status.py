@@ -134,7 +134,7 @@ class ClusterStatus(msgspec.Struct, frozen=True):
     state_hash: str  # hex chain hash of the state machine ...
     state_hash_index: int  # ... after applying this index
     auto_promote: tuple[NodeId, ...] = ()  # learners that will vote once they have caught up
-    removed: tuple[NodeId, ...] = ()  # recently removed ids, which are never reused
+    removed: tuple[NodeId, ...] = ()  # recently removed ids, which only `rejoin` can add again
     hash_mismatches: int = 0  # found between this node and a peer since startup
     role_changes: tuple[RoleChange, ...] = ()  # this node's changes, oldest first
     unstarted: tuple[Unstarted, ...] = ()  # in none of the other fields
