@@ -1,5 +1,5 @@
 # charts/raftkv-operator with its default values, rendered by `make manifests`.
-# Digest of the chart's sources: 1777dcecdf94095454d0895d24cc77a6a5528f20abe1ea4a3206da93cbaabae7
+# Digest of the chart's sources: b346ae6ff323074f957dba4dfc6920b6aeaf6db9ad686f5f37cbe4436e09ed41
 ---
 apiVersion: v1
 kind: Namespace
@@ -17,7 +17,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
 ---
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
@@ -1427,7 +1427,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
     rbac.authorization.k8s.io/aggregate-to-edit: 'true'
     rbac.authorization.k8s.io/aggregate-to-admin: 'true'
 rules:
@@ -1454,7 +1454,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
     rbac.authorization.k8s.io/aggregate-to-view: 'true'
 rules:
 - apiGroups:
@@ -1475,7 +1475,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
 rules:
 - apiGroups:
   - raftkv.io
@@ -1625,7 +1625,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
@@ -1644,7 +1644,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
 rules:
 - apiGroups:
   - coordination.k8s.io
@@ -1680,7 +1680,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
@@ -1699,7 +1699,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
 spec:
   selector:
     app.kubernetes.io/name: raftkv-operator
@@ -1718,7 +1718,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
 spec:
   replicas: 1
   strategy:
@@ -1733,7 +1733,7 @@ spec:
         app.kubernetes.io/instance: raftkv
         app.kubernetes.io/managed-by: kubectl
         app.kubernetes.io/name: raftkv-operator
-        app.kubernetes.io/version: 0.4.0
+        app.kubernetes.io/version: 0.5.0
     spec:
       serviceAccountName: raftkv-operator
       enableServiceLinks: false
