@@ -63,13 +63,15 @@ serviceAccount:
   annotations: {}
 
 serviceMonitor:
-  # Needs the Prometheus operator. Set the labels that its selector matches.
+  # Needs the Prometheus operator.
   enabled: false
+  # What its selector matches. For kube-prometheus-stack: {release: NAME_OF_ITS_RELEASE}
   labels: {}
 
 prometheusRule:
   # Alerting rules for the Prometheus operator, defined in files/alerts.yaml.
   enabled: false
+  # As for serviceMonitor.
   labels: {}
   # Override how long an alert is pending before it fires: {RaftKVNodeDown: 10m}
   for: {}
