@@ -9,7 +9,8 @@ spec:
   image: raftkv:dev
   storage:
     size: 1Gi
+  # See docs/operations.md#size-the-memory.
   resources:
     requests:
       cpu: 100m
-      memory: 128Mi
+      memory: 256Mi
