@@ -9,8 +9,9 @@ from pathlib import Path
 import yaml
 
 from raftkv_operator.kube.lease import LEASE_NAME
-from tests.e2e.kubectl import JsonObject, Kubectl, NotYetError, run_command, wait_until
+from tests.e2e.kubectl import E2EError, JsonObject, Kubectl, NotYetError, run_command, wait_until
 from tests.e2e.raft_cluster import is_ready, restart_count
+from tests.e2e.runbook import blocks_of
 
 _ROOT = Path(__file__).parents[2]
 _RELEASE = "raftkv"
@@ -49,6 +50,14 @@ class OperatorInstall:
         """Upgrade to the chart and image under test."""
         self._install(_RELEASE, NAMESPACE, "--reuse-values", command="upgrade")
         self.wait_running()
+
+    def upgrade_as_documented(self) -> None:
+        """Upgrade with the command in docs/upgrades.md. The repository must stay the same."""
+        (command,) = blocks_of("upgrades.md")["On Kubernetes"]
+        environment = {**self._kubectl.environment, "TAG": self._image.rpartition(":")[2]}
+        run_command("sh", "-c", command, environment=environment, seconds=180, cwd=_ROOT)
+        if (image := self.wait_running()["spec"]["containers"][0]["image"]) != self._image:
+            raise E2EError(f"the operator still runs {image}")
 
     def upgrade_to_later_chart(self, field: str) -> None:
         """Upgrade to a copy of the chart whose spec has one more field, an integer."""

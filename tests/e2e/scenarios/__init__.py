@@ -8,6 +8,7 @@ from tests.e2e.scenarios import (
     control_plane,
     copies,
     crashes,
+    disks,
     encryption,
     failures,
     habits,
@@ -20,6 +21,7 @@ from tests.e2e.scenarios import (
     platforms,
     recovery,
     refusals,
+    runbooks,
     upgrades,
 )
 
@@ -30,6 +32,7 @@ DEMO_SCENARIOS: tuple[Scenario, ...] = (
     *changes.DEMO_SCENARIOS,
     *network.DEMO_SCENARIOS,
     *refusals.DEMO_SCENARIOS,
+    *runbooks.DEMO_SCENARIOS,
 )
 
 # These need no load, so they run concurrently. The longest come first, so that none is left over.
@@ -61,9 +64,11 @@ SCENARIOS: tuple[Scenario, ...] = (
 )
 
 LONG_SCENARIOS: tuple[Scenario, ...] = (
+    *runbooks.LONG_SCENARIOS,  # first, while no bare pod of another scenario blocks a drain
     *failures.LONG_SCENARIOS,
     *changes.LONG_SCENARIOS,
     *losses.LONG_SCENARIOS,
+    *disks.LONG_SCENARIOS,
     *copies.LONG_SCENARIOS,
     *operators.LONG_SCENARIOS,
     *bootstrap.LONG_SCENARIOS,

@@ -4,6 +4,7 @@ from tests.e2e.environment import MachineCommands, machine_commands
 from tests.e2e.kubectl import CommandError, E2EError, NotYetError, hold, wait_until
 from tests.e2e.load import Load
 from tests.e2e.raft_cluster import RaftCluster, is_ready
+from tests.e2e.runbook import Runbook
 from tests.e2e.scenario import Scenario
 from tests.e2e.scenarios.steps import (
     CHANGE_SECONDS,
@@ -36,7 +37,7 @@ def volume_emptied(suite: Suite) -> None:
     lost = a_follower(demo)
     before = member_ids(demo)
     with no_failed_request(suite, demo):
-        demo.lose_volume(lost)
+        Runbook("A member's disk is lost or damaged", demo).run_last(POD=lost)
         wait_replaced(demo, lost, before[lost], seconds=CHANGE_SECONDS)
         suite.client.wait_for_writes(WRITES_BETWEEN)
     require_event(demo, "MemberReplaced")
@@ -84,6 +85,32 @@ def machine_lost(suite: Suite) -> None:
         demo.patch_spec(nodeFailure={"replaceAfter": None})
     _require_only_the_machine(suite, suite.stop_load())
     require_event(demo, "MemberReplaced")
+    _wait_machine(suite, machine)
+    suite.client.wait_back()
+    demo.wait_settled(seconds=CHANGE_SECONDS)
+    _spread_again(suite, demo)
+
+
+def machine_given_up(suite: Suite) -> None:
+    """Without `replaceAfter`, the runbook replaces the member of a machine that stays off."""
+    commands = _commands(suite)
+    if commands is None:
+        return
+    demo = suite.need_demo()
+    lost, machine = _spare_machine(suite, demo)
+    before = member_ids(demo)
+    try:
+        commands.stop(machine)
+        wait_value(
+            f"{machine} is NotReady",
+            lambda: is_machine_ready(suite.kubectl.get("node", machine)),
+            False,
+            _MACHINE_SECONDS,
+        )
+        Runbook("A machine is permanently lost", demo).run_last(POD=lost)
+        wait_replaced(demo, lost, before[lost], seconds=_MACHINE_SECONDS)
+    finally:
+        commands.start(machine)
     _wait_machine(suite, machine)
     suite.client.wait_back()
     demo.wait_settled(seconds=CHANGE_SECONDS)
@@ -244,4 +271,5 @@ LONG_SCENARIOS = (
     Scenario("machine-returns", "powered off, and on again", machine_returns),
     # One retry is not always enough while the dead machine is still in the Service.
     Scenario("machine-lost", "powered off, its member replaced", machine_lost),
+    Scenario("machine-given-up", "powered off, its member replaced by hand", machine_given_up),
 )

@@ -24,7 +24,15 @@ from tests.e2e.scenarios.steps import (
     wait_value,
 )
 from tests.e2e.suite import Suite
-from tests.releases import FIRST, LATEST_TO_FINALIZE, RELEASES, WITH_LEVEL_3, Release, extract
+from tests.releases import (
+    FIRST,
+    LATEST_TO_FINALIZE,
+    RELEASES,
+    WITH_LEVEL_3,
+    WITH_RECEIPTS,
+    Release,
+    extract,
+)
 
 _KEYS = 50
 
@@ -89,6 +97,36 @@ def same_level(suite: Suite, release: Release) -> None:
         _set_image(cluster, released[1])
     _roll_chart_back(suite, cluster)
     require_same_members(cluster, members)
+    cluster.discard()
+    suite.uninstall_operator()
+
+
+def level_kept(suite: Suite) -> None:
+    """From 0.3 to 0.4 there is nothing to finalize, and RollbackPossible says that 0.3 works."""
+    images = []
+    for release in (WITH_LEVEL_3, WITH_RECEIPTS):
+        with _installed(suite, release) as released:
+            if released is None:
+                return
+        images.append(released[1])
+    suite.operator.upgrade_as_documented()
+    cluster = suite.cluster("upgraded")
+    cluster.apply(image=images[0])
+    wait_changed(cluster)
+    cluster.wait_condition("RollbackPossible", "False", "Finalized", seconds=20)
+    cluster.put("before", "1")
+    members = member_ids(cluster)
+    cluster.patch_spec(image=images[1])
+    cluster.wait_condition("RollbackPossible", "True", seconds=90)
+    if all(pod["spec"]["containers"][0]["image"] == images[1] for pod in cluster.pods()):
+        raise E2EError("the rollback was not reported while the members were being upgraded")
+    _set_image(cluster, images[1])
+    cluster.wait_condition("RollbackPossible", "True", "Finalized", seconds=20)
+    _set_image(cluster, images[0])
+    cluster.wait_condition("RollbackPossible", "False", "Finalized", seconds=20)
+    require_same_members(cluster, members)
+    if cluster.get("before") != "1":
+        raise E2EError("the data is gone")
     cluster.discard()
     suite.uninstall_operator()
 
@@ -220,6 +258,7 @@ SCENARIOS = (
 )
 LONG_SCENARIOS = (
     Scenario("later-fields", "helm rollback loses no field", later_fields),
+    Scenario("level-kept", "a rollback within one command level is reported", level_kept),
     Scenario("too-old", "an image that cannot read the data stops at one pod", too_old),
     *(
         Scenario(f"upgrade-{item}", "from an earlier release", partial(upgrade, release=item))

@@ -1,0 +1,57 @@
+"""Run the commands that the manual gives for Kubernetes, from the manual's own text."""
+
+import re
+from pathlib import Path
+
+from tests.e2e.kubectl import E2EError, run_command
+from tests.e2e.raft_cluster import RaftCluster
+
+ROOT = Path(__file__).parents[2]
+_SECONDS_MAX = 180
+_SECTION = re.compile(r"^#+ (.+)\n((?:(?!#+ ).*\n)*)", re.MULTILINE)
+_BLOCK = re.compile(r"^ *```sh\n(.*?)^ *```", re.MULTILINE | re.DOTALL)
+_FOR_KUBERNETES = re.compile(r"\b(kubectl|helm|admin) ")
+_ADMIN_SECTION = "Call the admin port on Kubernetes"
+# A command's own -n comes later, and wins.
+_PRELUDE = 'set -euo pipefail\nkubectl() { command kubectl -n "$NAMESPACE" "$@"; }\n'
+
+
+def blocks_of(page: str) -> dict[str, list[str]]:
+    """Return a page's shell blocks for Kubernetes, by the heading of their section."""
+    sections = _SECTION.findall((ROOT / "docs" / page).read_text())
+    return {
+        heading: blocks
+        for heading, text in sections
+        if (blocks := [each for each in _BLOCK.findall(text) if _FOR_KUBERNETES.search(each)])
+    }
+
+
+class Runbook:
+    """The shell blocks of one section of docs/operations.md."""
+
+    def __init__(self, heading: str, cluster: RaftCluster) -> None:
+        sections = blocks_of("operations.md")
+        self._heading = heading
+        self._cluster = cluster
+        self._left = sections[heading].copy()
+        (self._admin,) = sections[_ADMIN_SECTION]
+
+    def run_next(self, *, cwd: Path | None = None, **variables: str) -> str:
+        """Run the next block with these shell variables, and return all that it prints."""
+        return self.run(self._left.pop(0), cwd=cwd, **variables)
+
+    def run_last(self, **variables: str) -> str:
+        """Run the next block. Raise E2EError if the section has one that no scenario runs."""
+        if len(self._left) != 1:
+            raise E2EError(f"{self._heading!r} has {len(self._left)} blocks left, not one")
+        return self.run_next(**variables)
+
+    def run(self, commands: str, *, cwd: Path | None = None, **variables: str) -> str:
+        """Run commands in the cluster's namespace, with its name in place of `demo`."""
+        cluster = self._cluster
+        script = re.sub(r"\bdemo\b", cluster.name, f"{self._admin}{commands}")
+        environment = {**cluster.kubectl.environment, "NAMESPACE": cluster.namespace, **variables}
+        return run_command(
+            "bash", "-c", f"exec 2>&1\n{_PRELUDE}{script}",
+            environment=environment, seconds=_SECONDS_MAX, cwd=cwd,
+        )  # fmt: skip
