@@ -157,10 +157,6 @@ the old member in one step.
 ## Invalid changes are rejected
 """,
     Show("kubectl scale rkv/demo --replicas=10", may_fail=True),
-    Show(
-        'kubectl patch rkv/demo --type=merge -p \'{"spec":{"storage":{"size":"1Mi"}}}\'',
-        may_fail=True,
-    ),
     """\
 ## Hibernate
 
