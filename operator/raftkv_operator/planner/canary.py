@@ -22,7 +22,7 @@ from raftkv_operator.model.observed import DISK_FULL, Observed, PodView
 from raftkv_operator.model.pod_status import LASTING_SECONDS
 from raftkv_operator.model.reasons import Reason
 from raftkv_operator.model.spec import Override, Spec
-from raftkv_operator.model.status import TemplateStatus
+from raftkv_operator.model.status import TemplateStatus, UpgradeState
 from raftkv_operator.planner import attempts
 from raftkv_operator.planner.led_cluster import Fault, LedCluster
 from raftkv_operator.planner.pods import (
@@ -320,7 +320,8 @@ def _is_finalizing(cluster: Cluster) -> bool:
     wanted, state = cluster.spec.upgrade, cluster.status.upgrade
     if wanted is None or state is None:
         return False
-    return state.rollback_possible and state.supported_level <= (wanted.finalize_level or 0)
+    is_open = state.state is not UpgradeState.FINALIZED
+    return is_open and state.supported_level <= (wanted.finalize_level or 0)
 
 
 def _refusal(cluster: Cluster, observed: Observed, led: LedCluster | None) -> str | None:

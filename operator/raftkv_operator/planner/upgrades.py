@@ -55,14 +55,13 @@ def upgrade_status(cluster: Cluster, observed: Observed) -> UpgradeStatus | None
     _, upgrade = found
     is_wanted = bool(cluster.spec.upgrade and cluster.spec.upgrade.hold)
     is_ours = is_wanted or (upgrade.held and known is not None and known.held_by_spec)
+    earlier = _earlier_release(cluster, observed, upgrade.level)
     status = UpgradeStatus(
         state=UpgradeState.__members__.get(upgrade.state.upper(), UpgradeState.UPGRADING),
         level=upgrade.level,
         supported_level=upgrade.supported_level,
-        rollback_possible=upgrade.rollback_possible,
-        rollback_to=upgrade.rollback_to
-        if upgrade.rollback_possible
-        else _earlier_release(cluster, observed, upgrade.level),
+        rollback_possible=upgrade.rollback_possible or earlier is not None,
+        rollback_to=upgrade.rollback_to if upgrade.rollback_possible else earlier,
         rollback_until=upgrade.finalizes_at,
         held_by_spec=is_ours and upgrade.rollback_possible,
     )

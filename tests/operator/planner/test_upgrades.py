@@ -77,6 +77,7 @@ async def test_earlier_release_of_the_same_level_can_return_at_any_time(
     await world.settle(operator)
     assert world.condition("RollbackPossible") == (str(rollback_to is not None), "Finalized")
     assert world.status()["upgrade"].get("rollbackTo") == rollback_to
+    assert world.status()["upgrade"]["rollbackPossible"] is (rollback_to is not None)
     if rollback_to is not None:
         assert f"{rollback_to} or later at any time" in message(world, "RollbackPossible")
     assert world.nodes.calls == []
