@@ -2,6 +2,7 @@
 
 import json
 
+from raftkv_operator.model.objects import quantity
 from tests.e2e.kubectl import CommandError, E2EError, JsonObject
 from tests.e2e.scenario import Scenario
 from tests.e2e.scenarios.steps import pod_uids, wait_changed
@@ -41,7 +42,10 @@ def harmless_changes(suite: Suite) -> None:
     demo = suite.need_demo()
     pods, storage = pod_uids(demo), demo.object()["spec"]["storage"]
     claim = suite.kubectl.get("pvc", "data-demo-0", "-n", demo.namespace)
-    demo.patch_spec(storage={"size": "32Mi", "storageClassName": claim["spec"]["storageClassName"]})
+    smaller = str(int(quantity(storage["size"]) or 0) - 1)  # an earlier scenario may set a quota
+    demo.patch_spec(
+        storage={"size": smaller, "storageClassName": claim["spec"]["storageClassName"]}
+    )
     demo.wait_condition("StorageResize", "True", "LargerThanSpecified", seconds=30)
     wait_changed(demo)
     demo.patch_spec(storage={"size": storage["size"], "storageClassName": None})
