@@ -176,10 +176,13 @@ def grow_refused(suite: Suite) -> None:
     output = cluster.wait_condition("StorageResize", "False", "Refused", seconds=60)["message"]
     if "resize" not in output:
         raise E2EError(f"the API server's sentence is missing: {output!r}")
-    # Scaling still works, with the old size.
     cluster.patch_spec(replicas=3)
     wait_value("three pods", lambda: len(cluster.pods()), 3, CHANGE_SECONDS)
     cluster.wait_settled(seconds=CHANGE_SECONDS)
+    claims = [("pvc", f"data-fixed-{number}", "-n", cluster.namespace) for number in range(3)]
+    sizes = [_request(suite, claim) for claim in claims]
+    if sizes != ["64Mi", "128Mi", "128Mi"]:
+        raise E2EError(f"the new members did not get the new size: {sizes}")
     cluster.discard()
 
 
