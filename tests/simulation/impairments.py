@@ -269,6 +269,11 @@ class _Run(Load):
             healthy = {member.id: bool(member.healthy) for member in cluster.members}
             listed = [machine for machine in self.asked_at if machine.member_id in healthy]
             reports += [("the leader", m, healthy[m.member_id]) for m in listed]
-            spare = sum(healthy[voter] for voter in cluster.voters) - len(cluster.voters) // 2 - 1
+            short = {member.id for member in cluster.members if not member.has_space}
+            filled = {self.victim.member_id} if self.impairment == "full disk" else set()
+            require(short <= filled, "health: a member with space is said to have none")
+            needed = len(cluster.voters) // 2 + 1
+            well = {voter for voter in cluster.voters if healthy[voter]}
+            spare = min(len(well) - needed, max(0, len(well - short) - needed))
             require(cluster.fault_tolerance == spare, "health: the fault tolerance is wrong")
         return reports
