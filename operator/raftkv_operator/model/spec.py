@@ -622,7 +622,7 @@ class Spec(Value, frozen=True, kw_only=True):
             description="Number of voters, 0 to 9. 0 stops the pods and keeps the data.",
             extra_json_schema=_validated_by(
                 Rule(
-                    "self >= 0 && self <= 9",
+                    f"self >= 0 && self <= {REPLICAS_MAX}",
                     "replicas must be between 0 (hibernate) and 9: more voters only make writes "
                     "slower",
                 )

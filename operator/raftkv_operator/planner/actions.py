@@ -294,6 +294,10 @@ class DeleteClaim(Struct, frozen=True, kw_only=True):
     uid: str
     why: str
 
+    @classmethod
+    def of(cls, claim: JsonObject, why: str) -> "DeleteClaim":
+        return cls(name=claim["metadata"]["name"], uid=claim["metadata"]["uid"], why=why)
+
 
 class GrowClaim(Struct, frozen=True, kw_only=True):
     """Request a larger volume."""

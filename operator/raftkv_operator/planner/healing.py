@@ -9,7 +9,6 @@ Both need a quorum, and a machine is replaced only while all other voters are he
 rely on the leader and the API server, never on the operator's own connectivity.
 """
 
-from raftkv_operator.model import names
 from raftkv_operator.model.objects import is_deleting, seconds_of, time_text
 from raftkv_operator.model.observed import UNINITIALISED, NodeMember, PodView
 from raftkv_operator.model.reasons import Reason
@@ -124,7 +123,7 @@ def _record(led: LedCluster, voter: NodeMember, pod: PodView) -> Step:
     if len(recent) >= limit:
         reason = f"{voter.name} is lost, but the limit nodeFailure.maxPerHour ({limit}) is reached"
         return waiting(operation, reason)
-    claim = led.observed.claims.get(names.claim(voter.name))
+    claim = led.observed.claim_of(voter.name)
     record = ReplacementRecord(
         pod=voter.name,
         member_id=voter.id,
@@ -139,7 +138,7 @@ def _record(led: LedCluster, voter: NodeMember, pod: PodView) -> Step:
 def _delete_recorded(led: LedCluster, voter: NodeMember, record: ReplacementRecord) -> Step | None:
     """Delete the claim, then the pod. In the other order, the new pod would reuse the claim."""
     pod = led.observed.pod(voter.name)
-    claim = led.observed.claims.get(names.claim(voter.name))
+    claim = led.observed.claim_of(voter.name)
     actions: list[Action] = []
     if claim is not None and claim["metadata"]["uid"] == record.claim_uid:
         if not is_deleting(claim):
@@ -147,9 +146,7 @@ def _delete_recorded(led: LedCluster, voter: NodeMember, record: ReplacementReco
                 # The pod came back in time. The record remains for an hour, but must not cause a
                 # deletion during a later restart.
                 return None
-            why = f"the machine of {voter.name} is down"
-            name = claim["metadata"]["name"]
-            actions.append(DeleteClaim(name=name, uid=claim["metadata"]["uid"], why=why))
+            actions.append(DeleteClaim.of(claim, f"the machine of {voter.name} is down"))
         if pod is not None and pod.uid == record.pod_uid:
             actions.append(DiscardPod(name=pod.name, uid=pod.uid))
     operation = Operation(Reason.REPLACE_MEMBER, "DiscardPod", voter.name)

@@ -14,7 +14,6 @@ The new cluster has a different ID. Old members that return therefore cannot joi
 
 from msgspec import Struct
 
-from raftkv_operator.model import names
 from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.objects import is_deleting, time_text
 from raftkv_operator.model.observed import NodeCluster, NodeMember, NodeStatus, Observed, PodView
@@ -172,7 +171,7 @@ def _record(observed: Observed, offer: Offer, new_cluster_id: str) -> BootstrapR
         pod = observed.pod(member.name)
         if pod is not None and pod.node is not None and pod.node.cluster_id is None:
             continue  # the member's volume is already empty
-        claim = observed.claims.get(names.claim(member.name))
+        claim = observed.claim_of(member.name)
         given_up.append(
             ReplacementRecord(
                 pod=member.name,
@@ -199,12 +198,11 @@ def discard_old_members(led: LedCluster) -> Step | None:
     assert record is not None
     actions: list[Action] = []
     for item in record.given_up:
-        claim = led.observed.claims.get(names.claim(item.pod))
+        claim = led.observed.claim_of(item.pod)
         is_old = claim is not None and claim["metadata"]["uid"] == item.claim_uid
         if claim is not None and is_old and not is_deleting(claim):
             why = f"its cluster {record.recovered_from} was replaced by a recovery"
-            name, uid = claim["metadata"]["name"], claim["metadata"]["uid"]
-            actions.append(DeleteClaim(name=name, uid=uid, why=why))
+            actions.append(DeleteClaim.of(claim, why))
         pod = led.observed.pod(item.pod)
         if pod is not None and (pod.uid == item.pod_uid or _is_old_member(record, pod)):
             actions.append(DiscardPod(name=pod.name, uid=pod.uid))

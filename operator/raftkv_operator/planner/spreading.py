@@ -61,8 +61,8 @@ def placement_status(
             continue
         # The member ID is stored on the volume, so the volume has come along.
         has_moved = last is not None and last.machine != pod.machine
-        is_movable = has_moved or (last is not None and last.movable)
-        members.append(MemberPlacement(member_id=voter.id, machine=pod.machine, movable=is_movable))
+        movable = has_moved or is_movable(cluster, voter.id)
+        members.append(MemberPlacement(member_id=voter.id, machine=pod.machine, movable=movable))
         in_use.add(pod.machine)
         if has_moved and not is_ours:
             tried = None  # another drain

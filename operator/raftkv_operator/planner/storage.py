@@ -131,7 +131,7 @@ def new_template(cluster: Cluster, observed: Observed) -> OrphanStatefulSet | No
     if not has_old_template(cluster, observed) and not _has_old_metadata(cluster, observed):
         return None
     for pod in observed.pods:
-        claim = observed.claims.get(names.claim(pod.name))
+        claim = observed.claim_of(pod.name)
         if (claim is None or capacity_of(claim) is None) and not pod.is_stuck:
             return None
     live = observed.stateful_set(cluster.name)
@@ -156,7 +156,7 @@ def empty_claims(cluster: Cluster, observed: Observed) -> Iterator[Action]:
             continue
         if not is_deleting(claim):
             why = "it has an outdated size or class and was never bound"
-            yield DeleteClaim(name=name, uid=claim["metadata"]["uid"], why=why)
+            yield DeleteClaim.of(claim, why)
         pod = observed.pod(names.claimant(cluster.name, name) or "")
         if pod is not None and not pod.is_deleting:
             yield StopPod(name=pod.name, uid=pod.uid)
@@ -279,7 +279,7 @@ def leftover(led: LedCluster) -> DeleteClaim | None:
             continue
         if not is_deleting(claim):
             why = "its member was removed by a scale-down"
-            return DeleteClaim(name=name, uid=claim["metadata"]["uid"], why=why)
+            return DeleteClaim.of(claim, why)
     return None
 
 

@@ -67,8 +67,7 @@ def empty_former_member(led: LedCluster) -> Step | None:
             continue
         actions: list[Action] = []
         if not is_deleting(claim):
-            metadata, why = claim["metadata"], "it has the previous storage class"
-            actions.append(DeleteClaim(name=metadata["name"], uid=metadata["uid"], why=why))
+            actions.append(DeleteClaim.of(claim, "it has the previous storage class"))
         if pod is not None and not pod.is_deleting:
             actions.append(StopPod(name=pod.name, uid=pod.uid))
         operation, ahead = Operation(_KIND, "DeleteClaim", name), (f"add {name} as a learner",)
@@ -173,8 +172,7 @@ def _discard_extra_member(led: LedCluster, extra: str) -> Step:
     if is_deleting(claim):
         reason = f"waiting for the deletion of {names.claim(extra)}"
         return waiting(operation, reason, is_stuck=True)
-    metadata, why = claim["metadata"], "the extra member has left"
-    return acting(operation, DeleteClaim(name=metadata["name"], uid=metadata["uid"], why=why))
+    return acting(operation, DeleteClaim.of(claim, "the extra member has left"))
 
 
 def classes_kept(cluster: Cluster, observed: Observed) -> str | None:
