@@ -26,9 +26,10 @@ WITH_ETCD = Release("5fe8548", "0.1.0", 0)  # adds etcd's API, TLS and archives 
 WITH_LEVEL_2 = Release("564bc76", "0.2.0", 2)
 WITH_LEVEL_3 = Release("7ecb0a0", "0.3.0", 3)
 WITH_RECEIPTS = Release("6d1f07d", "0.4.0", 3)  # adds trailing fields and receipts between peers
+WITH_LEVEL_4 = Release("1ecddc44", "0.5.0", 4)
 
 #: Oldest first. Add each new release here.
-RELEASES = (FIRST, WITH_ETCD, WITH_LEVEL_2, WITH_LEVEL_3, WITH_RECEIPTS)
+RELEASES = (FIRST, WITH_ETCD, WITH_LEVEL_2, WITH_LEVEL_3, WITH_RECEIPTS, WITH_LEVEL_4)
 LATEST = RELEASES[-1]
 #: The latest release whose upgrade has to be finalized. A later one can return at any time.
 LATEST_TO_FINALIZE = [each for each in RELEASES if each.level < COMMAND_LEVEL][-1]

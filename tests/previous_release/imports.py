@@ -18,18 +18,11 @@ import shutil
 PUBLIC_PACKAGES = ("raftkv.client", "raftkv.testing")
 NODE_PACKAGES = ("kv", "lmdb_store", "node", "raft", "server", "storage")
 #: Internal names that have moved since the release, wherever its tests spell them out.
-MOVED = {
-    "raftkv.client.loop_thread": "raftkv.client.runtime.loop_thread",
-    "raftkv.client.home": "raftkv.client.runtime.home",
-    "raftkv.client.sse": "raftkv.client.protocol.sse",
-    "raftkv.client.streams": "raftkv.client.transport.streams",
-    "raftkv.client.wire": "raftkv.client.protocol.wire",
-    "raftkv.client import identity": "raftkv.client.transport import identity",
-    "raftkv.client.transport import Transport": "raftkv.client.transport.base import Transport",
-    "transport._CONNECT_SECONDS_MAX": "protocol.retries._CONNECT_SECONDS_MAX",
-    "transport._HEDGE_SECONDS": "protocol.retries._HEDGE_SECONDS",
-    "streams._QUICK": "transport.streams._QUICK",
-}
+#: For example, {"raftkv.client.sse": "raftkv.client.protocol.sse"}.
+MOVED = {}
+
+# The start of a target such as that of `monkeypatch.setattr("raftkv.server.http.routes.x", 1)`.
+_PATCH_OF_THE_NODE = re.compile(rf'(?<=setattr\(")(?=raftkv\.({"|".join(NODE_PACKAGES)})\.)')
 
 
 def redirect_imports(release):
@@ -47,7 +40,8 @@ def redirect_imports(release):
         return f"{module}.{name}".split(".")[1] in NODE_PACKAGES or not _exists(module, name)
 
     for file in (release / "tests").rglob("*.py"):
-        file.write_text(follow_moves(redirect(file.read_text(), is_from_release)))
+        source = follow_moves(redirect(file.read_text(), is_from_release))
+        file.write_text(_PATCH_OF_THE_NODE.sub("previous_", source))
 
 
 def follow_moves(source):

@@ -52,6 +52,17 @@ print(SyncClient.__name__, OutcomeUnknownError.__name__, gone.Gone, Gone, Put)
     assert done.stdout == "SyncClient OutcomeUnknownError released released released\n", done.stderr
 
 
+def test_a_patch_of_the_node_reaches_the_release(tmp_path):
+    source = """
+from pytest import MonkeyPatch
+from raftkv.kv import commands
+MonkeyPatch().setattr("raftkv.kv.commands.Put", "patched")
+print(commands.Put)
+"""
+    done = run_program(tmp_path, source)
+    assert done.stdout == "patched\n", done.stderr
+
+
 def test_a_removed_export_is_not_replaced(tmp_path):
     done = run_program(tmp_path, "from raftkv.client import Gone")
     assert "cannot import name 'Gone' from 'raftkv.client'" in done.stderr
