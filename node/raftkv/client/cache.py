@@ -229,9 +229,10 @@ class Cache(LoopBound):
     async def _load(self) -> None:
         """Replace the contents. The revision goes back if the store was restored."""
         async with self._loading:
-            self._items, self._revision = await self._read_all()
+            self._items, loaded = await self._read_all()
             self._on_change()
-            self._confirm(self._revision)
+            self._revision = loaded
+            self._confirm(loaded)
 
     async def _catch_up(self, revision: int) -> None:
         """Reload while the watch is running. Discard the result if the watch has overtaken it."""
@@ -239,7 +240,7 @@ class Cache(LoopBound):
             if self._revision < revision:
                 items, loaded = await self._read_all()
                 if loaded > self._revision:
-                    self._items, self._revision = items, loaded
+                    self._items = items
                     self._on_change()
                     self._confirm(loaded)
 
@@ -252,11 +253,11 @@ class Cache(LoopBound):
         for key, item in changes.items():
             if item is None:
                 del self._items[key]
-        self._revision = group[-1].revision
         self._on_change()
+        self._revision = group[-1].revision
 
     def _on_change(self) -> None:
-        """Called when the contents have changed or were reloaded."""
+        """Called when the contents have changed or were reloaded, before `revision` shows that."""
         if self._callback is None:
             return
         if not (self._is_open or self._is_resumed):
