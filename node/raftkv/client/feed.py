@@ -16,8 +16,12 @@ Value = TypeVar("Value")
 class Feed(LoopBound, Generic[Value]):
     """Base class of streams that are opened with ``async with`` and then iterated.
 
-    Each group of values is fetched by a task of its own, and only on demand. A reader that times
-    out or is canceled leaves that task running, so it loses neither values nor the connection.
+    Reading has two steps: `_fill` the buffer with a group of values, and `_take` from it. Only
+    the second changes what the program has been given, and it cannot be suspended. A reader that
+    times out or is canceled therefore loses no value.
+
+    Each group is fetched by a task of its own, so such a reader keeps the connection too. That task
+    starts only when a reader finds the buffer empty: `_follow` never runs ahead by a second group.
     """
 
     def __init__(self, what: str, find_home: Callable[[], Home]) -> None:
@@ -27,11 +31,15 @@ class Feed(LoopBound, Generic[Value]):
         self._groups: AsyncGenerator[tuple[Value, ...], None] | None = None
         self._fetching: asyncio.Task[tuple[Value, ...]] | None = None
         self._closing: asyncio.Task[None] | None = None
-        self._buffered: deque[Value] = deque()  # the rest of a partly consumed group
+        self._buffered: deque[Value] = deque()  # one group, or the rest of it
+        self._is_partly_read = False
 
     def _follow(self) -> AsyncGenerator[tuple[Value, ...], None]:
         """Yield groups of values. The first one, which may be empty, confirms the start."""
         raise NotImplementedError
+
+    def _on_read(self) -> None:
+        """Called when the program is given the first value of the last group from `_follow`."""
 
     async def __aenter__(self) -> Self:
         """Wait until a node has confirmed the start."""
@@ -39,8 +47,10 @@ class Feed(LoopBound, Generic[Value]):
         if self._groups is not None:
             raise RuntimeError(f"{self._what} is already open")
         self._groups, self._closing = self._follow(), None
+        if not self._is_partly_read:  # a stream that is opened again repeats an unread group
+            self._buffered.clear()
         try:
-            self._buffered.extend(await self._fetch())
+            await self._fetch()
         except BaseException:
             self._start_closing()
             raise
@@ -69,11 +79,7 @@ class Feed(LoopBound, Generic[Value]):
         Raises:
             TimeoutError: nothing arrived within ``timeout_seconds``. The stream stays usable.
         """
-        self._check_loop()
-        if timeout_seconds is not None:
-            timeout_seconds = checked_wait("timeout_seconds", timeout_seconds)
-        async with asyncio.timeout(timeout_seconds):
-            return self._buffered.popleft() if await self._fill() else None
+        return self._take()[0] if await self._wait(timeout_seconds) else None
 
     def __aiter__(self) -> AsyncIterator[Value]:
         return self._values()
@@ -81,42 +87,58 @@ class Feed(LoopBound, Generic[Value]):
     @bound_to_loop
     async def _values(self) -> AsyncGenerator[Value, None]:
         while await self._fill():
-            yield self._buffered.popleft()
+            yield self._take()[0]
+
+    def _take(self, *, whole_group: bool = False) -> tuple[Value, ...]:
+        """Remove and return the next value or the rest of its group, if any is buffered."""
+        if not self._buffered:
+            return ()
+        # A blocking reader calls this while the event loop runs. The values are removed last,
+        # because an empty buffer lets `_follow` continue.
+        if not self._is_partly_read:
+            self._on_read()
+        self._is_partly_read = not whole_group and len(self._buffered) > 1
+        if not whole_group:
+            return (self._buffered.popleft(),)
+        group = tuple(self._buffered)
+        self._buffered.clear()
+        return group
+
+    async def _wait(self, timeout_seconds: float | None) -> bool:
+        """Like `_fill`, but raise TimeoutError after ``timeout_seconds``."""
+        self._check_loop()
+        if timeout_seconds is not None:
+            timeout_seconds = checked_wait("timeout_seconds", timeout_seconds)
+        async with asyncio.timeout(timeout_seconds):
+            return await self._fill()
 
     async def _fill(self) -> bool:
         """Wait until a value is buffered; return False if the stream has ended instead."""
-        if not self._buffered:
-            self._buffered.extend(await self._next_group())
-        return bool(self._buffered)
-
-    async def _next_group(self) -> tuple[Value, ...]:
-        """Return the next group, or an empty one if the stream has ended."""
         if self._groups is None and self._closing is None:
             raise RuntimeError(f"{self._what} is not open: use it as an async context manager")
         with suppress(StopAsyncIteration):  # the error that ended it has already been raised
             while self._groups is not None:
-                if group := await self._fetch():
-                    return group
-        return ()
+                if self._buffered:
+                    return True
+                await self._fetch()
+        return False
 
-    async def _fetch(self) -> tuple[Value, ...]:
-        """Return the next group; it is empty if another reader took it, or after `close`."""
+    async def _fetch(self) -> None:
+        """Buffer the next group, unless another reader does so first, or the stream is closed."""
         if self._fetching is None:
             assert self._groups is not None
             self._fetching = asyncio.create_task(_next(self._groups))
         fetching = self._fetching
         if not fetching.done():
             await asyncio.wait([fetching])
-        if fetching is not self._fetching:
-            return ()
-        self._fetching = None
-        return fetching.result()
+        if fetching is self._fetching:
+            self._fetching = None
+            self._buffered.extend(fetching.result())
 
     def _start_closing(self) -> None:
         groups, fetching = self._groups, self._fetching
         if groups is not None:
             self._groups = self._fetching = None
-            self._buffered.clear()
             if fetching is not None:
                 fetching.cancel()
             self._closing = self._check_loop().start(_close(groups, fetching))

@@ -9,7 +9,7 @@ import os
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager
 from contextvars import copy_context
@@ -44,7 +44,6 @@ from raftkv.client.sync_blocks import (
     Inner_co,
     OpenableBlock,
     blocking,
-    blocking_iterator,
     declare_result,
     direct,
     direct_iterator,
@@ -153,11 +152,22 @@ class SyncWriter(BlockWrapper[Writer]):
 class SyncWatch(FeedWrapper[Watch, Event]):
     """A blocking `Watch`: ``with client.watch(prefix="a/") as watch``, then iterate over it."""
 
-    groups = blocking_iterator(Watch.groups)
+    def groups(self) -> Iterator[tuple[Event, ...]]:
+        """Yield the events of each revision as one tuple.
+
+        Raises:
+            CompactedError: the changes since the last event have been compacted.
+            EpochChangedError: the store was restored from a backup, or has restarted empty.
+        """
+        while group := self._read(whole_group=True):
+            yield group
 
     @property
     def revision(self) -> int:
-        """The revision up to which all changes have been received, though maybe not yet read."""
+        """The revision of the last event that was read, or a later one if no event has followed.
+
+        Between two groups, it is safe to resume from.
+        """
         return self._inner.revision
 
 

@@ -23,9 +23,10 @@ from typing import (
 
 from raftkv.client.client import Client
 from raftkv.client.feed import Feed
+from raftkv.client.runtime.clock import monotonic
 from raftkv.client.runtime.home import refuse_running_loop
 from raftkv.client.runtime.loop_thread import HeldBlock, LoopThread
-from raftkv.client.runtime.threads import ClosedError
+from raftkv.client.runtime.threads import ClosedError, native_lock
 from raftkv.client.transport.blocking import run_here
 
 Result = TypeVar("Result")
@@ -48,11 +49,6 @@ def declare_result(wrapper: Callable[..., object], result: object) -> None:
     """Correct the return type that `functools.wraps` has copied, for `help` and `inspect`."""
     vars(wrapper)["__signature__"] = signature(wrapper).replace(return_annotation=result)
     wrapper.__annotations__ = wrapper.__annotations__ | {"return": result}
-
-
-def _declare_iterator(wrapper: Callable[..., object]) -> None:
-    yielded, _ = get_args(wrapper.__annotations__["return"])
-    declare_result(wrapper, GenericAlias(Iterator, yielded))
 
 
 def direct(
@@ -88,7 +84,8 @@ def direct_iterator(
         finally:
             run_here(values.aclose())
 
-    _declare_iterator(iterate)
+    yielded, _ = get_args(iterate.__annotations__["return"])
+    declare_result(iterate, GenericAlias(Iterator, yielded))
     return iterate
 
 
@@ -116,28 +113,6 @@ def blocking(
         return self._thread.run(method, self._inner, *args, **kwargs)
 
     return call
-
-
-def blocking_iterator(
-    method: Callable[Concatenate[Inner, Arguments], AsyncIterator[Result]],
-) -> Callable[Concatenate[_Wrapper[Inner], Arguments], Iterator[Result]]:
-    """Wrap an async generator method as a blocking generator."""
-
-    @wraps(method)
-    def iterate(
-        self: _Wrapper[Inner], /, *args: Arguments.args, **kwargs: Arguments.kwargs
-    ) -> Iterator[Result]:
-        thread, values = self._thread, method(self._inner, *args, **kwargs)
-        with suppress(StopAsyncIteration):
-            while True:
-                yield thread.run(_next_value, values)
-
-    _declare_iterator(iterate)
-    return iterate
-
-
-async def _next_value(values: AsyncIterator[Result]) -> Result:
-    return await anext(values)
 
 
 class BlockWrapper(Generic[Block]):
@@ -183,6 +158,10 @@ class OpenableBlock(BlockWrapper[Block]):
 class FeedWrapper(BlockWrapper[Fed], Generic[Fed, Value]):
     """A blocking `Feed`."""
 
+    def __init__(self, client: ThreadOwner, inner: Fed) -> None:
+        super().__init__(client, inner)
+        self._taking = native_lock()
+
     def __iter__(self) -> Iterator[Value]:
         while (value := self.get()) is not None:
             yield value
@@ -193,7 +172,24 @@ class FeedWrapper(BlockWrapper[Fed], Generic[Fed, Value]):
         Raises:
             TimeoutError: nothing arrived within ``timeout_seconds``. The stream stays usable.
         """
-        return self._thread.run(self._inner.get, timeout_seconds)
+        return next(iter(self._read(timeout_seconds)), None)
+
+    def _read(
+        self, timeout_seconds: float | None = None, *, whole_group: bool = False
+    ) -> tuple[Value, ...]:
+        """Wait in the background thread, but take the values in this one.
+
+        Otherwise Ctrl-C could discard values that are on their way between the threads, and a
+        signal handler could save a position that is ahead of them.
+        """
+        started_at, seconds_left = monotonic(), timeout_seconds
+        while self._thread.run(self._inner._wait, seconds_left):  # noqa: SLF001
+            with self._taking:
+                if values := self._inner._take(whole_group=whole_group):  # noqa: SLF001
+                    return values
+            if timeout_seconds is not None:  # another thread has taken them
+                seconds_left = float(timeout_seconds) - (monotonic() - started_at)
+        return ()
 
     def close(self) -> None:
         """End the stream, and with it the iteration in every thread.

@@ -63,10 +63,12 @@ class Watch(Feed[Event]):
         self._transport = transport
         self._query = query
         self._from_revision = from_revision
-        # The last complete revision received, as `EPOCH:REVISION`.
+        # `revision` together with the cluster's epoch, as `EPOCH:REVISION`.
         self.last_event_id: str | None = None
-        # The revision up to which all changes have been received, though maybe not yet read.
+        # The revision of the last event that was read, or a later one if no event has followed.
+        # Between two groups, it is safe to resume from.
         self.revision = from_revision or 0
+        self._received = ("", 0)  # the ID and revision that `_on_read` advances to
         # Called with `revision` whenever all events up to it have been consumed, including on an
         # idle stream, and with the error whenever reconnecting fails.
         self.on_status: Callable[[int | ClientError], None] = lambda _: None
@@ -79,12 +81,21 @@ class Watch(Feed[Event]):
             CompactedError: the changes since the last event have been compacted.
             EpochChangedError: the store was restored from a backup, or has restarted empty.
         """
-        while group := await self._next_group():
-            yield group
+        while await self._fill():
+            yield self._take(whole_group=True)
+
+    @override
+    def _on_read(self) -> None:
+        self.last_event_id, revision = self._received
+        self.revision = max(self.revision, revision)
 
     @override
     async def _follow(self) -> AsyncGenerator[tuple[Event, ...], None]:
-        """Yield groups indefinitely, starting with an empty one for the first progress event."""
+        """Yield groups indefinitely, starting with an empty one for the first progress event.
+
+        It continues only after a group has been read. So whenever it reconnects or reports its
+        progress, the position of the stream is that of the program.
+        """
         streams = Streams(
             self._transport,
             _EVENTS,
@@ -157,19 +168,21 @@ class Watch(Feed[Event]):
             return ()
         complete = tuple(group)
         group.clear()
-        return complete if self._advance(event.id) else ()
+        revision = self._revision_of(event.id)
+        if revision <= self.revision and self.last_event_id is not None:
+            return ()  # a duplicate
+        self._received = (event.id, revision)
+        if not complete:  # there is nothing to read
+            self._on_read()
+        return complete
 
-    def _advance(self, event_id: str) -> bool:
-        """Record ``event_id`` as received, and return False if it is a duplicate."""
+    def _revision_of(self, event_id: str) -> int:
         epoch, _, number = event_id.rpartition(":")
         if not number.isascii() or not number.isdigit():
             raise BrokenStreamError(f"invalid event ID: {event_id!r}")
         if self.last_event_id is not None and self.last_event_id.rpartition(":")[0] != epoch:
             raise EpochChangedError("the store was restored from a backup")
-        is_new = int(number) > self.revision or self.last_event_id is None
-        self.last_event_id = event_id if is_new else self.last_event_id
-        self.revision = max(self.revision, int(number))
-        return is_new
+        return int(number)
 
 
 class WatchCalls(Caller):
