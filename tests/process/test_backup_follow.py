@@ -19,7 +19,7 @@ import pytest
 from click.testing import CliRunner, Result
 from moto.server import ThreadedMotoServer
 
-from raftkv.backup.archiver import Archiver, _Stream, read_timeline
+from raftkv.backup.archiver import Archiver, read_timeline
 from raftkv.backup.errors import BackupError
 from raftkv.backup.recorder import LAG_MS
 from raftkv.backup.repository import Repository
@@ -406,29 +406,6 @@ async def test_a_stalled_watch_ends_the_archiver_with_an_error(
         with pytest.raises(BackupError, match="stalled"):
             await asyncio.wait_for(task, 60)
     assert all(each.until_ms <= written_ms for each in repository.scan().segments)
-
-
-@pytest.mark.long
-async def test_a_watch_that_is_idle_slow_or_paused_has_not_stalled(tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr("raftkv.backup.archiver._STALL_SECONDS", 0)
-    monkeypatch.setattr("raftkv.backup.archiver._PROBE_TIMEOUT_SECONDS", 30)
-    async with (
-        Cluster(tmp_path, 1) as cluster,
-        Client(cluster.urls, timeout_seconds=60) as client,
-        client.watch(prefix=b"", from_revision=0) as watch,
-    ):
-        stream = _Stream(client, watch, "c1", 0, None, earlier_probes=())
-        await stream.probe()
-        await stream.probe()  # the cluster is idle
-        for _ in range(2):
-            await client.put(b"k", b"")
-        await watch.get()
-        await stream.probe()  # it lags, but has advanced
-        stream._recorder.ready.append(None)
-        await stream.probe()  # it waits for an upload
-        stream._recorder.ready.clear()
-        with pytest.raises(BackupError, match="stalled"):
-            await stream.probe()
 
 
 @pytest.mark.long

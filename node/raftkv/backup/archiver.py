@@ -21,7 +21,7 @@ from typing import Final, TypeVar, cast
 
 from raftkv.backup.errors import BackupError, OutageError
 from raftkv.backup.lineage import find_histories
-from raftkv.backup.recorder import PROBES_MAX, Cut, Instant, Probe, Recorder
+from raftkv.backup.recorder import PROBES_MAX, Cut, Instant, OutOfOrderError, Probe, Recorder
 from raftkv.backup.repository import Manifest, Repository
 from raftkv.backup.timeline import Timeline
 from raftkv.backup.times import format_time, now_ms
@@ -197,7 +197,12 @@ class Archiver:
 
 
 class _Stream:
-    """A watch with three tasks that read changes, send probes and upload segments."""
+    """A watch with three tasks that read changes, send probes and upload segments.
+
+    Only the watch moves the recorder forward, in the order of its stream: it delivers the next
+    group of changes, or reports progress, only after `_read` has recorded the previous group.
+    A probe supplies a time, which counts once the stream has reached its revision.
+    """
 
     def __init__(
         self,
@@ -216,6 +221,7 @@ class _Stream:
         self._recorder = Recorder(after, _now())
         for probe, arrived in earlier_probes:
             self._recorder.add_probe(probe, arrived)
+        watch.on_status = self._on_status
         self._cluster_revision = after
         self._progress = (after, time.monotonic())
         self._wake_uploader = asyncio.Event()
@@ -237,7 +243,10 @@ class _Stream:
         finally:
             for task in producers:
                 task.cancel()
-            await asyncio.gather(*producers, return_exceptions=True)
+            outcome_of_read, *_ = await asyncio.gather(*producers, return_exceptions=True)
+            if isinstance(outcome_of_read, OutOfOrderError):
+                uploader.cancel()
+                raise outcome_of_read
             self._recorder.flush(_now(), is_final=True)
             self._is_finished = True
             self._wake_uploader.set()
@@ -252,7 +261,6 @@ class _Stream:
             raise UnreachableError("the revision went backwards: this is a different cluster")
         self._cluster_revision = probe.revision
         recorder = self._recorder
-        recorder.advance(self._watch.revision)
         recorder.add_probe(probe, _now())
         position, since = self._progress
         if recorder.position != position or position >= probe.revision or recorder.ready:
@@ -263,9 +271,12 @@ class _Stream:
                 f"change after revision {position} has arrived for {_STALL_SECONDS:.0f} s"
             )
 
+    def _on_status(self, status: int | ClientError) -> None:
+        if isinstance(status, int):  # the probes report an outage
+            self._recorder.advance(status)
+
     async def _read(self) -> None:
         async for group in self._watch.groups():
-            # Do not await before `add`: `probe` assumes that every delivered event is recorded.
             items = [each.item for each in group]
             changes = [(e.key, None if e.item is None else e.item.value) for e in group]
             leases = [0 if item is None else int(item.lease, 16) for item in items]
@@ -292,9 +303,8 @@ class _Stream:
         # Include every write that was acknowledged before the stop.
         await self.probe()
         deadline = time.monotonic() + _FINAL_WAIT_SECONDS
-        while self._watch.revision < self._cluster_revision and time.monotonic() < deadline:  # noqa: ASYNC110 - progress has no event
+        while self._recorder.position < self._cluster_revision and time.monotonic() < deadline:  # noqa: ASYNC110 - progress has no event
             await asyncio.sleep(0.01)
-        self._recorder.advance(self._watch.revision)
 
     async def _write(self) -> None:
         ready = self._recorder.ready

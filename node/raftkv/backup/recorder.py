@@ -21,6 +21,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from raftkv.backup.errors import BackupError
 from raftkv.kv.archive import Revision
 
 #: The longest possible delay between a write's acknowledgment and its recorded time.
@@ -32,6 +33,10 @@ PROBES_MAX: Final = 100_000
 _CLOCK_STEP_MS: Final = 500
 _SEGMENT_BYTES: Final = 8 << 20
 _CHANGE_OVERHEAD_BYTES: Final = 200  # approximate memory per change
+
+
+class OutOfOrderError(BackupError):
+    """The recorder has passed a change, so none of its segments can be trusted."""
 
 
 class Instant(NamedTuple):
@@ -69,7 +74,7 @@ class Recorder:
 
     def __init__(self, after: int, now: Instant) -> None:
         self.ready: deque[Cut] = deque()
-        self.position = after  # the watch has delivered every change up to here
+        self.position = after  # every change up to here has been added
         self._after = after  # where the next segment starts
         self._revisions: list[Revision] = []
         self._size_bytes = 0
@@ -89,6 +94,11 @@ class Recorder:
         now: Instant,
     ) -> None:
         """Record the changes of the next revision."""
+        if number <= self.position:
+            raise OutOfOrderError(
+                f"revision {number} arrived after the archive had passed it, at {self.position}. "
+                "This is a bug in raftkv: take a new backup"
+            )
         self._check_clock(now)
         self.advance(number - 1)
         seen = self._probes[0][1] if self._probes else now
@@ -118,7 +128,7 @@ class Recorder:
             self.advance(self.position)
 
     def advance(self, position: int) -> None:
-        """Note that the watch has delivered every change up to a revision."""
+        """Note that every change up to a revision has been added."""
         self.position = max(self.position, position)
         while self._probes and self._probes[0][0].revision <= self.position:
             self._proof, _ = self._probes.popleft()
