@@ -1,8 +1,6 @@
 """A seeded simulation of the archiver: every listed time restores the state of that time."""
 
 from bisect import bisect_right
-from functools import partial
-from io import BytesIO
 from pathlib import Path
 from random import Random
 
@@ -11,36 +9,20 @@ import pytest
 from raftkv.backup import recorder as recorder_module
 from raftkv.backup.archiver import read_timeline
 from raftkv.backup.recorder import Instant, Probe, Recorder
-from raftkv.backup.repository import Manifest, Repository
-from raftkv.backup.restore import load_backup, read_info
-from raftkv.backup.source import open_source
+from raftkv.backup.repository import Repository
 from raftkv.backup.times import parse_time
 from raftkv.kv.archive import Segment
 from raftkv.kv.commands import Delete, GrantLease, Put, Txn
-from raftkv.kv.restoring import restore
 from raftkv.kv.store import Store
-from raftkv.raft.messages import ConfState, EntryId
-from raftkv.storage.disk import Mkdir, run_task
-from raftkv.storage.layout import SNAPSHOTS
-from raftkv.storage.snapshots import SnapshotMeta, write_snapshot
+from tests.backup.support import back_up, restored_store
 from tests.kv.memory_engine import MemoryEngineFactory
-from tests.kv.support import run
-from tests.kv.test_restoring import archived
-from tests.simulation.disk import SimDisk
+from tests.kv.support import archived, run
 
 START_MS = parse_time("2025-01-01T00:00:00Z")
 TICK_MS = 250
 TICKS = 400
 KEYS = [b"a", b"b", b"c", b"d"]
 FAULTS = ("archiver paused", "node paused", "watch stuck", "crashed", "clock stepped")
-
-
-def snapshot(store: Store) -> bytes:
-    disk = SimDisk()
-    disk.perform((Mkdir(SNAPSHOTS),))
-    meta = SnapshotMeta("c", EntryId(1, 1), 1, ConfState(), store.chain_hash, store.revision, 1)
-    info = run_task(disk, write_snapshot(meta, store.engine.start_copy()))
-    return disk.read(f"{SNAPSHOTS}/{info.name}")
 
 
 class Simulation:
@@ -51,8 +33,7 @@ class Simulation:
         self.repository = Repository(str(folder))
         self.store = Store(MemoryEngineFactory().open())
         run(self.store, Put(b"a", b""))
-        path = self.repository.put_backup("c", 1, START_MS, BytesIO(snapshot(self.store)))
-        self.repository.put_manifest(path, Manifest(0, "", "c", 1, 1, "", ""))
+        back_up(self.store, self.repository, START_MS)
         self.states = [self.state(self.store)]  # after each tick
         self.clock = [START_MS]  # what the archiver's clock showed at each tick
         self.recorder: Recorder | None = None
@@ -116,14 +97,7 @@ class Simulation:
             self.repository.put_segment(segment, cut.until_ms, **flags)
 
     def restore(self, at_ms: int) -> list[object]:
-        source, disk = open_source(self.repository.url, at_ms), SimDisk()
-        disk.perform((Mkdir(SNAPSHOTS),))
-        with source.content as file:
-            loader = partial(load_backup, read_info(file))
-            file.seek(0)
-            engine, _ = loader([file.read()], disk, MemoryEngineFactory())
-        restore(engine, 1, source.segments, parent_id="c", now_ms=at_ms)
-        return self.state(Store(engine))
+        return self.state(restored_store(self.repository.url, at_ms))
 
     def states_at(self, at_ms: int) -> list[list[object]]:
         """Return the true state each time that the clock showed ``at_ms``, or jumped over it.

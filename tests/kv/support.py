@@ -2,13 +2,16 @@
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from itertools import groupby
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from hypothesis import settings
 from hypothesis import strategies as st
 
+from raftkv.kv.archive import Revision, Segment
 from raftkv.kv.budget import Budget
+from raftkv.kv.changes import ChangesAfter, read_changes
 from raftkv.kv.commands import (
     AcquireLock,
     Append,
@@ -91,6 +94,18 @@ def one(store: Store, requested: Command) -> Outcome:
 
 INDEX_TABLES = (Table.CUR, Table.REPLACED, Table.DELETED)
 COUNTED_TABLES = tuple(table for table in Table if table not in (Table.META, *INDEX_TABLES))
+
+
+def archived(store: Store, after: int) -> Segment:
+    """Return the segment that an archiver would write for the changes after a revision."""
+    found = read_changes(store.engine, store.revision, ChangesAfter(after, records_max=10**9))
+    revisions = []
+    for number, group in groupby(found.changes, lambda change: change.revision):
+        items = [(each.key, each.item) for each in group]
+        changes = tuple((key, item and item.value) for key, item in items)
+        leases = tuple(item.lease if item else 0 for _, item in items)
+        revisions.append(Revision(number, number * 1000, changes, leases))
+    return Segment("c", after, store.revision, tuple(revisions))
 
 
 def counted_bytes(engine: Engine, tables: Sequence[Table] = COUNTED_TABLES) -> int:

@@ -1,7 +1,6 @@
 """Converting one cluster's state into that of a new one, and replaying archived changes."""
 
 from io import BytesIO
-from itertools import groupby
 
 import pytest
 from hypothesis import given
@@ -9,7 +8,6 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from raftkv.kv.archive import Revision, Segment, encode_segment, read_segments
-from raftkv.kv.changes import ChangesAfter, read_changes
 from raftkv.kv.commands import (
     AcquireLock,
     ChangeUsers,
@@ -35,6 +33,7 @@ from tests.kv.support import (
     DETERMINISTIC,
     KEYS,
     all_commands,
+    archived,
     counted_bytes,
     one,
     open_engine,
@@ -166,18 +165,6 @@ def test_an_empty_engine_cannot_be_restored() -> None:
         convert(engine)
 
 
-def archived(store: Store, after: int) -> Segment:
-    """Return the segment that an archiver would write for the changes after a revision."""
-    found = read_changes(store.engine, store.revision, ChangesAfter(after, records_max=10**9))
-    revisions = []
-    for number, group in groupby(found.changes, lambda change: change.revision):
-        items = [(each.key, each.item) for each in group]
-        changes = tuple((key, item and item.value) for key, item in items)
-        leases = tuple(item.lease if item else 0 for _, item in items)
-        revisions.append(Revision(number, number * 1000, changes, leases))
-    return Segment("c", after, store.revision, tuple(revisions))
-
-
 @pytest.mark.long
 @given(data=st.data(), log=st.lists(st.lists(all_commands, max_size=6), max_size=10))
 @DETERMINISTIC
@@ -244,6 +231,34 @@ def test_changes_that_do_not_continue_the_backup_are_refused(segment: Segment, r
         run(Store(engine), Put(b"a", b"1"))
         with pytest.raises(StoreError, match=reason):
             convert(engine, segment)
+
+
+def appended(after: int, last: int, *held: int) -> Segment:
+    return Segment("c", after, last, tuple(Revision(n, 0, ((b"a", b"%d" % n),)) for n in held))
+
+
+@pytest.mark.parametrize(
+    "segments",
+    [
+        (appended(1, 3, 2), appended(3, 4, 3, 4)),
+        (appended(1, 3, 2), appended(3, 3), appended(3, 3, 3), appended(3, 4, 4)),
+        (appended(1, 3, 2), appended(2, 4, 3, 4), appended(3, 4, 3, 4)),
+        (appended(1, 3, 2, 3), appended(1, 3, 2), appended(3, 4, 3, 4)),
+        (appended(0, 1), appended(1, 4, 1, 2, 3, 4)),  # the backup has it
+    ],
+)
+def test_a_change_in_a_later_segment_than_its_own_is_applied_once(segments) -> None:
+    with open_engine("memory") as engine:
+        run(Store(engine), Put(b"a", b"1"))
+        item = convert(engine, *segments).get(b"a")
+        assert (item.value, item.version) == (b"4", 4)
+
+
+def test_a_misplaced_change_that_follows_later_ones_is_not_skipped_silently() -> None:
+    with open_engine("memory") as engine:
+        run(Store(engine), Put(b"a", b"1"))
+        with pytest.raises(StoreError, match="revision 3 is out of order"):
+            convert(engine, appended(1, 3, 2), appended(3, 4, 4), appended(3, 4, 3, 4))
 
 
 def test_a_damaged_segment_is_refused() -> None:

@@ -79,6 +79,7 @@ class SegmentInfo(msgspec.Struct, frozen=True):
     until_ms: int  # its changes are dated up to this time, and later ones after it
     is_late: bool = False  # the changes were not seen live, so their times are unknown
     is_partial: bool = False  # completeness is unproven: ``until_ms`` is its last change's time
+    size_bytes: int = 0
 
     @property
     def folder(self) -> str:
@@ -142,7 +143,7 @@ class Repository:
                 elif match := _SEGMENT.fullmatch(name):
                     numbers = (int(match[2]), int(match[3]), parse_time(match[1]))
                     flags = (bool(match[4]), bool(match[5]))
-                    listing.segments.append(SegmentInfo(path, *numbers, *flags))
+                    listing.segments.append(SegmentInfo(path, *numbers, *flags, size))
         listing.backups.sort(key=lambda each: (each.taken_ms, each.revision, each.path))
         return listing
 

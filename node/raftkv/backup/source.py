@@ -1,27 +1,17 @@
 """Resolves the URL given to a restore into one backup and the changes to replay on top of it."""
 
-import io
-from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass
-from itertools import takewhile
-from typing import BinaryIO, Final
+from dataclasses import dataclass, field
+from typing import BinaryIO
 from urllib.parse import unquote
-
-from msgspec.structs import replace
 
 from raftkv.backup.errors import BackupError, NoBackupError
 from raftkv.backup.lineage import History, find_histories, find_successor, read_ancestry, select
-from raftkv.backup.repository import Repository, SegmentInfo, local_path
+from raftkv.backup.replay import Replay
+from raftkv.backup.repository import Repository, local_path
 from raftkv.backup.restore import identify
-from raftkv.backup.timeline import Plan
-from raftkv.backup.times import format_time
-from raftkv.kv.archive import Segment, read_segments
-
-# Prefetching hides object store latency, at the cost of holding this many segments in memory.
-_PREFETCH: Final = 4
+from raftkv.kv.archive import Segment
 
 
 @dataclass(slots=True)
@@ -35,6 +25,7 @@ class Source:
     at_ms: int | None = None  # the time of the state, if it was selected from a folder
     previous_url: str | None = None  # the backup to try if this one is damaged
     segments: Iterable[Segment] = ()  # raises `BackupError` if a segment is damaged
+    notes: list[str] = field(default_factory=list)  # for the user, once `segments` has been read
 
     def unusable(self, reason: object) -> BackupError:
         """Return the error for a backup that turned out to be damaged."""
@@ -120,52 +111,15 @@ def _open_history(repository: Repository, history: History, before_ms: int | Non
     if source.revision != plan.backup.revision:
         source.content.close()
         raise source.unusable(f"its revision, {source.revision}, does not match its name")
-    source.at_ms, source.segments = plan.at_ms, _replay(repository, plan, source)
+    source.at_ms = plan.at_ms
+    source.segments = _advancing(source, Replay(repository, history, plan, source.notes.append))
     return source
 
 
-def _replay(repository: Repository, plan: Plan, source: Source) -> Iterator[Segment]:
-    position, good_ms = plan.backup.revision, plan.backup.taken_ms
-    trailing = set(plan.trailing)
-    for info, content in _prefetch(repository, [*plan.segments, *plan.trailing]):
-        try:
-            segment = _decode(content, info, source.cluster_id)
-        except ValueError as error:
-            raise BackupError(
-                f"{repository.url_of(info.path)}: {error}. The last restorable time before it is "
-                f"{format_time(good_ms)}"
-            ) from None
-        new = tuple(each for each in segment.revisions if each.number > position)
-        if info in trailing and any(each.at_ms > plan.at_ms for each in new):
-            kept = tuple(takewhile(lambda each: each.at_ms <= plan.at_ms, new))
-            source.revision = kept[-1].number if kept else position
-            yield replace(segment, last=source.revision, revisions=kept)
-            return
-        source.revision = position = max(position, segment.last)
-        good_ms = good_ms if info.is_partial else info.until_ms
+def _advancing(source: Source, segments: Iterable[Segment]) -> Iterator[Segment]:
+    for segment in segments:
+        source.revision = max(source.revision or 0, segment.last)
         yield segment
-
-
-def _decode(content: bytes, info: SegmentInfo, cluster_id: str) -> Segment:
-    segments = list(read_segments(io.BytesIO(content)))
-    found = [(each.cluster_id, each.after, each.last) for each in segments]
-    if found != [(cluster_id, info.after, info.last)]:
-        raise ValueError("the segment's content does not match its name")
-    return segments[0]
-
-
-def _prefetch(
-    repository: Repository, segments: Sequence[SegmentInfo]
-) -> Iterator[tuple[SegmentInfo, bytes]]:
-    pending: deque[tuple[SegmentInfo, Future[bytes]]] = deque()
-    with ThreadPoolExecutor(_PREFETCH) as pool:
-        for each in segments:
-            pending.append((each, pool.submit(repository.read, each.path)))
-            if len(pending) == _PREFETCH:
-                info, content = pending.popleft()
-                yield info, content.result()
-        for info, content in pending:
-            yield info, content.result()
 
 
 def _is_object(url: str) -> bool:

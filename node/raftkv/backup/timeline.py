@@ -54,12 +54,12 @@ class Timeline:
         self, backups: Iterable[BackupInfo], segments: Iterable[SegmentInfo], now_ms: int
     ) -> None:
         self.backups = sorted(backups, key=lambda each: (each.revision, each.taken_ms))
-        self._segments = sorted(segments, key=lambda each: (each.after, each.last, each.until_ms))
-        self._misdated = _find_misdated(self._segments, now_ms)
+        self.segments = sorted(segments, key=lambda each: (each.after, each.last, each.until_ms))
+        self._misdated = _find_misdated(self.segments, now_ms)
         # Either clock may be wrong, so times covered by conflicting segments are not restorable.
         self._disputed = sorted(
             _claimed_span(previous, each)
-            for previous, each in pairwise([None, *self._segments])
+            for previous, each in pairwise([None, *self.segments])
             if each is not None and each in self._misdated
         )
         self._chains: list[_Chain] = []
@@ -148,7 +148,7 @@ class Timeline:
 
     def _chain(self, base: BackupInfo) -> _Chain:
         """Link segments to ``base``. Where archivers overlapped, prefer live segments."""
-        ahead = deque(self._segments)
+        ahead = deque(self.segments)
         candidates: list[tuple[bool, int, int, str, SegmentInfo]] = []
         segments: list[SegmentInfo] = []
         revision = base.revision

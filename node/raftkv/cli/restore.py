@@ -161,9 +161,16 @@ def _restore_source(
         print_note(f"Note: this does not include the newer data in {newer.describe()}")
     segments = None if source.at_ms is None else source.segments
     try:
-        return restore_file(source.content, data, settings, cluster_id, bar, segments=segments)
+        restored = restore_file(source.content, data, settings, cluster_id, bar, segments=segments)
     except (ValueError, SnapshotRefusedError, CorruptionError) as error:
         raise source.unusable(error) from None
+    _print_notes(source)
+    return restored
+
+
+def _print_notes(source: Source) -> None:
+    for note in source.notes:
+        print_note(f"Note: {note}")
 
 
 def _with_checksum(source: Source, scratch: Path | None) -> Source:
@@ -260,6 +267,7 @@ def restore_run_command(
                 source = await asyncio.to_thread(_with_checksum, source, None)
             with source.content:
                 await upload.send(client, source, cluster_id, bar)
+            _print_notes(source)
             result |= {"url": source.url, "source_cluster_id": source.cluster_id}
             if source.revision is not None:
                 result["source_revision"] = source.revision

@@ -112,8 +112,7 @@ def restore(
         once_count=0,
         once_bytes=0,
     )
-    for segment in check_continuity(segments, parent_id, meta.revision):
-        meta = _replay(engine, meta, segment)
+    meta = _replay(engine, meta, check_continuity(segments, parent_id, meta.revision))
     first_skipped = meta.revision + 1
     meta = _restart_leases(engine, replace(meta, revision=first_revision(meta.revision, now_ms)))
     previous = read_origin(engine)
@@ -150,9 +149,28 @@ def check_continuity(
         yield segment
 
 
-def _replay(engine: Engine, meta: Meta, segment: Segment) -> Meta:
-    ttls = dict(segment.ttls)
-    pending = [each for each in reversed(segment.revisions) if each.number > meta.revision]
+def _replay(engine: Engine, meta: Meta, segments: Iterable[Segment]) -> Meta:
+    """Apply each change once, whichever segment holds it.
+
+    A segment of release 0.4 or 0.5 may claim a last revision that only a later one holds. So the
+    changes that were applied decide what is new, and not the ranges of their segments.
+    """
+    last = meta.revision
+    awaited: set[int] = set()  # claimed but not applied; an error if one arrives too late
+    for segment in segments:
+        new = [r for r in segment.revisions if r.number > meta.revision or r.number in awaited]
+        meta = _replay_revisions(engine, meta, new, dict(segment.ttls))
+        awaited.difference_update(each.number for each in new)
+        if segment.last > meta.revision:
+            awaited.add(segment.last)
+        last = max(last, meta.revision, segment.last)
+    return replace(meta, revision=last)
+
+
+def _replay_revisions(
+    engine: Engine, meta: Meta, revisions: list[Revision], ttls: dict[int, int]
+) -> Meta:
+    pending = revisions[::-1]
     while pending:
         with engine.write() as writer:
             slice_ = Slice(writer, meta)
@@ -160,7 +178,7 @@ def _replay(engine: Engine, meta: Meta, segment: Segment) -> Meta:
                 _replay_revision(slice_, pending.pop(), ttls)
             slice_.write()
             meta = slice_.meta(meta.applied_index, meta.chain_hash)
-    return replace(meta, revision=max(meta.revision, segment.last))
+    return meta
 
 
 def _replay_revision(slice_: Slice, revision: Revision, ttls: dict[int, int]) -> None:
