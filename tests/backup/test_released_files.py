@@ -9,15 +9,9 @@ from raftkv.backup.repository import Repository
 from raftkv.backup.times import format_time
 from raftkv.client import Client
 from tests.process.cluster import Cluster
+from tests.process.copies import restored_state, state_at
 from tests.process.released import check_out
-from tests.process.test_backup_follow import (
-    PATIENT,
-    archiver,
-    restore,
-    restored_state,
-    state_at,
-    wait_archived,
-)
+from tests.process.test_backup_follow import PATIENT, archiver, restore, wait_archived
 from tests.releases import Release, each_release, each_release_with_etcd
 
 pytestmark = [pytest.mark.long, pytest.mark.process]
@@ -36,7 +30,7 @@ async def test_a_backup_and_a_data_directory(tmp_path: Path, release: Release) -
     async with cluster, Client(cluster.urls) as client:
         await client.put(b"k", b"v", lease=(await client.grant_lease(600)).id)
         await run(*released, "backup", tmp_path / "backup", "--endpoint", node.url)
-        expected = await state_at(client, 0)
+        expected = await state_at(client)
     for source in (tmp_path / "backup", node.data):
         data = tmp_path / f"from-{source.name}"
         assert restore(source, data).exit_code == 0
@@ -56,7 +50,7 @@ async def test_an_archive_that_this_version_continues(tmp_path: Path, release: R
                 if command is released:  # it may miss an early SIGTERM, or the last changes
                     await wait_archived(folder, last.revision)
             listed = Repository(str(folder)).scan().segments
-            states[max(each.until_ms for each in listed)] = await state_at(client, 0)
+            states[max(each.until_ms for each in listed)] = await state_at(client)
     for at_ms, expected in states.items():
         done = restore(folder, tmp_path / str(at_ms), "--before", format_time(at_ms))
         assert done.exit_code == 0, done.stderr

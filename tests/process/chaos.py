@@ -5,8 +5,8 @@
 A seed selects a sequence of kills, pauses, partitions, degraded links, leadership transfers, member
 replacements and snapshots. Each fault lasts until its effect is observed, and the run fails if it
 never is. Clients use keys (`tests.process.load`), counters, locks, leases and watches
-(`tests.process.sessions`) throughout. At the end the cluster is healed and the histories are
-checked.
+(`tests.process.sessions`) throughout, and keep copies of the data (`tests.process.copies`). At the
+end the cluster is healed, and the histories and copies are checked.
 """
 
 import argparse
@@ -34,6 +34,7 @@ from raftkv.storage.os_disk import OsDisk
 from raftkv.storage.wal import SnapshotRecord
 from tests.linearizability.history import write_history
 from tests.process.cluster import NodeProcess, wait_until
+from tests.process.copies import Copying
 from tests.process.fault_proxy import Fault, Link, around, everywhere
 from tests.process.judge import check_history, summary
 from tests.process.load import Load
@@ -408,10 +409,11 @@ async def chaos(directory: Path, harms: Callable[[Random], Harm | None], seed: i
     cluster = ProxiedCluster(directory, 3, SETTINGS, seed=seed)
     async with cluster, Client(cluster.urls, timeout_seconds=10.0) as client:
         watching = Watching(cluster.urls)
-        sessions: list[Session] = [Counting(), Locking(), Leasing()]
         stopping = asyncio.Event()
         load = Load(cluster.urls, clients=4, pause_seconds=0.02, seed=seed)
         run = Run(cluster, client, load, Random(seed))
+        copying = Copying(directory, lambda: [node.url for node in run.members()], seed)
+        sessions: list[Session] = [Counting(), Locking(), Leasing(), copying]
         try:
             async with asyncio.TaskGroup() as watchers:
                 watchers.create_task(watching.run(client, stopping))

@@ -28,11 +28,11 @@ from raftkv.backup.times import format_time, now_ms, parse_time
 from raftkv.cli.main import main
 from raftkv.client import Client, Watch, op
 from raftkv.kv.archive import read_segments
-from raftkv.kv.engine import Table
 from raftkv.kv.store import Store
 from raftkv.lmdb_store.environment import LmdbEngineFactory
 from tests.client.test_locks import eventually
 from tests.process.cluster import COMMAND, Cluster, wait_until
+from tests.process.copies import restored_state, state_at
 from tests.process.ports import free_port
 
 pytestmark = pytest.mark.process
@@ -45,7 +45,6 @@ S3_ENVIRONMENT = {
     "AWS_SECRET_ACCESS_KEY": "testtest",
     "AWS_REGION": "us-east-1",
 }
-State = dict[bytes, tuple[bytes, int, int, int]]
 # On a loaded machine, an archiver with the normal bounds would rightly report gaps.
 PATIENT = (
     sys.executable,
@@ -101,14 +100,6 @@ async def change(client: Client, random: Random) -> None:
             await client.put(key, value)
 
 
-async def state_at(client: Client, revision: int) -> State:
-    """Read the keys at a revision from the node's history."""
-    return {
-        item.key: (item.value, item.create_revision, item.mod_revision, item.version)
-        async for item in client.range(revision=revision)
-    }
-
-
 def restore(archive: Path, data: Path, *arguments: str) -> Result:
     command = ["restore", str(archive), "--data", str(data), *NEW_NODE, *arguments]
     return CliRunner().invoke(main, command, catch_exceptions=False)
@@ -128,19 +119,6 @@ async def wait_archived(archive: Path, revision: int) -> None:
         return source_revision(archive) >= revision or None
 
     await wait_until(f"revision {revision} is archived", is_archived, 60)
-
-
-def restored_state(data: Path) -> State:
-    engines = LmdbEngineFactory(str(data / "store"))
-    engine = engines.open()
-    store, state = Store(engine), {}
-    with engine.read() as reader:
-        for key in [key for key, _ in reader.scan(Table.CUR, b"", None)]:
-            item = store.get(key)
-            assert item is not None
-            state[key] = (item.value, item.create_revision, item.mod_revision, item.version)
-    engines.close_clean(engine)
-    return state
 
 
 def seen_at(archive: Path) -> dict[int, list[int]]:
@@ -192,7 +170,7 @@ async def test_any_listed_time_can_be_restored(tmp_path: Path) -> None:
             assert state == await state_at(client, found)
         assert restore(archive, tmp_path / "newest").exit_code == 0
         found, state = source_revision(archive), restored_state(tmp_path / "newest")
-        assert state == await state_at(client, 0) == await state_at(client, found)
+        assert state == await state_at(client) == await state_at(client, found)
 
 
 @pytest.mark.long
@@ -210,7 +188,7 @@ async def test_a_cluster_that_fails_is_waited_for(tmp_path: Path) -> None:
             after = await client.put(b"k", b"after")
             await wait_archived(archive, after.revision)
         assert restore(archive, tmp_path / "newest").exit_code == 0
-        assert restored_state(tmp_path / "newest") == await state_at(client, 0)
+        assert restored_state(tmp_path / "newest") == await state_at(client)
 
 
 @pytest.mark.long
