@@ -77,11 +77,13 @@ class Locking:
     """Fenced appends, which must appear in token order with one holder per token."""
 
     name: str = "job"
-    key: bytes = b"fenced"
+    prefix: bytes = b"fenced/"
+    # The history keeps every version of a value, so a single one would make it grow quadratically.
+    words_per_key: int = 200
     clients: int = 3
     ttl_seconds: float = 2.0
     holders: dict[int, str] = field(default_factory=dict)
-    written: list[bytes] = field(default_factory=list)
+    written: dict[int, bytes] = field(default_factory=dict)  # by revision
     lost: int = 0
 
     async def run(self, client: Client, stopping: asyncio.Event) -> None:
@@ -99,20 +101,22 @@ class Locking:
                     assert holder == owner, f"token {lock.token} was given to {holder} and {owner}"
                     for _ in range(5):
                         word = b"%d.%s;" % (lock.token, secrets.token_hex(4).encode())
-                        await client.append(self.key, word, fence=lock.fence)
-                        self.written.append(word)
+                        key = self.prefix + b"%06d" % (len(self.written) // self.words_per_key)
+                        appended = await client.append(key, word, fence=lock.fence)
+                        self.written[appended.revision] = word
             except LeaseLostError:
                 self.lost += 1
             except ClientError:
                 await pause(stopping, 0.05)
 
     async def check(self, client: Client) -> str:
-        item = await client.get(self.key)
-        words = [] if item is None else [word + b";" for word in item.value.split(b";")[:-1]]
-        tokens = [int(word.split(b".")[0]) for word in words]
-        assert tokens == sorted(tokens), f"written under a token that was over: {tokens}"
+        text = b"".join([item.value async for item in client.range(prefix=self.prefix)])
+        words = [word + b";" for word in text.split(b";")[:-1]]
+        for in_order in ([word for _, word in sorted(self.written.items())], words):
+            tokens = [int(word.split(b".")[0]) for word in in_order]
+            assert tokens == sorted(tokens), f"written under a token that was over: {tokens}"
         assert len(set(words)) == len(words), "a word was appended twice"
-        missing = set(self.written) - set(words)
+        missing = set(self.written.values()) - set(words)
         assert not missing, f"acknowledged words are lost: {missing}"
         return f"{len(words)} words under {len(set(tokens))} holds, {self.lost} holds lost"
 
