@@ -107,9 +107,9 @@ class Feed(LoopBound, Generic[Value]):
     async def _wait(self, timeout_seconds: float | None) -> bool:
         """Like `_fill`, but raise TimeoutError after ``timeout_seconds``."""
         self._check_loop()
-        if timeout_seconds is not None:
-            timeout_seconds = checked_wait("timeout_seconds", timeout_seconds)
-        async with asyncio.timeout(timeout_seconds):
+        if timeout_seconds is None:
+            return await self._fill()
+        async with asyncio.timeout(checked_wait("timeout_seconds", timeout_seconds)):
             return await self._fill()
 
     async def _fill(self) -> bool:
