@@ -183,7 +183,10 @@ def _replay_revisions(
 
 def _replay_revision(slice_: Slice, revision: Revision, ttls: dict[int, int]) -> None:
     if revision.number <= slice_.revision:
-        raise StoreError(f"revision {revision.number} is out of order in the archive")
+        raise StoreError(
+            f"revision {revision.number} is out of order in the archive. If the segments are "
+            "appended to a backup file, restore their folder instead"
+        )
     slice_.revision = revision.number - 1  # revisions in between changed only leases and locks
     slice_.start_command()
     leases = revision.leases or (0,) * len(revision.changes)
