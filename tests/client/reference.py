@@ -123,7 +123,9 @@ def _definition(value, twin=None) -> Iterator[str]:
 
 
 def _is_like(member: Member, other: Member | None) -> bool:
-    return other is not None and (member.doc, member.parameters) == (other.doc, other.parameters)
+    if other is None:
+        return False
+    return (member.doc.split(), member.parameters) == (other.doc.split(), other.parameters)
 
 
 def _other(module, name: str) -> Iterator[str]:

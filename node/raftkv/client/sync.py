@@ -164,9 +164,9 @@ class SyncWatch(FeedWrapper[Watch, Event]):
 
     @property
     def revision(self) -> int:
-        """The revision of the last event that was read, or a later one if no event has followed.
+        """The revision of the last event that was read. While a reader waits, it follows the store.
 
-        Between two groups, it is safe to resume from.
+        Save it as a checkpoint only after you have handled all events of that revision.
         """
         return self._inner.revision
 

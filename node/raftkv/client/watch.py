@@ -65,8 +65,8 @@ class Watch(Feed[Event]):
         self._from_revision = from_revision
         # `revision` together with the cluster's epoch, as `EPOCH:REVISION`.
         self.last_event_id: str | None = None
-        # The revision of the last event that was read, or a later one if no event has followed.
-        # Between two groups, it is safe to resume from.
+        # The revision of the last event that was read. While a reader waits, it follows the store.
+        # Save it as a checkpoint only after you have handled all events of that revision.
         self.revision = from_revision or 0
         self._received = ("", 0)  # the ID and revision that `_on_read` advances to
         # Called with `revision` whenever all events up to it have been consumed, including on an
