@@ -6,12 +6,12 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 from contextlib import ExitStack, suppress
 
 import psutil
 import pytest
 
+from raftkv.client import ConditionFailedError, NotFoundError
 from tests.client.support import until
 from tests.examples.test_examples import EXAMPLES
 
@@ -76,16 +76,23 @@ class Deployment:
         until(lambda: len(found := self.candidates()) == count and not found & without)
         until(lambda: self.events()[-1:] and self.events()[-1][1] == "ticks")
 
-    def seconds_to_hand_over(self, pid, number):
-        """Send a signal, and return how long it takes until another scheduler starts."""
-        leader, signaled_at = self.leader(), time.monotonic()
-        os.kill(pid, number)
-        until(lambda: self.leader() != leader)
-        seconds = time.monotonic() - signaled_at
-        if master := next((each for each in self.replicas if each.pid == pid), None):
-            master.wait(60)
+    def terminate(self, pid):
+        """Send SIGTERM, and wait for a successor that does not need the lock to expire."""
+        leader = self.leader()
+        master = next((each for each in self.replicas if each.pid == pid), None)
+
+        def has_handed_over():
+            # While the test renews the lock, only a release can pass it on.
+            with suppress(ConditionFailedError, NotFoundError):
+                if lock := self._client.get_lock(LOCK):
+                    self._client.keep_lock_alive(LOCK, lock.token)
+            if master and master.poll() is None:
+                return False  # its workers may still pass the lock among themselves
+            return self.leader() != leader and psutil.pid_exists(self.leader())
+
+        os.kill(pid, signal.SIGTERM)
+        until(has_handed_over)
         self.settle(without={leader})
-        return seconds
 
 
 def kill_group(group):
@@ -94,8 +101,8 @@ def kill_group(group):
 
 
 @pytest.mark.parametrize("server", SERVERS)
-def test_only_one_scheduler_runs(raftkv_client, tmp_path, server, record_property):
-    is_preloaded, seconds = "--preload" in server, {}
+def test_only_one_scheduler_runs(raftkv_client, tmp_path, server):
+    is_preloaded = "--preload" in server
     with ExitStack() as stack:
         deployment = Deployment(stack, server, tmp_path, raftkv_client)
         first = deployment.add(4)
@@ -109,10 +116,10 @@ def test_only_one_scheduler_runs(raftkv_client, tmp_path, server, record_propert
             until(lambda: not any(map(psutil.pid_exists, workers)))
         deployment.settle(without=workers)
         if not is_preloaded:
-            seconds["worker"] = deployment.seconds_to_hand_over(deployment.leader(), signal.SIGTERM)
+            deployment.terminate(deployment.leader())
 
         deployment.add(1)
-        seconds["server"] = deployment.seconds_to_hand_over(first.pid, signal.SIGTERM)
+        deployment.terminate(first.pid)
 
         second = next(each for each in deployment.replicas if each is not first)
         deployment.add(1)
@@ -131,7 +138,4 @@ def test_only_one_scheduler_runs(raftkv_client, tmp_path, server, record_propert
         assert pid == running, events
         if event == "stops":
             running = None
-    record_property("seconds to hand over", seconds)
-    # A lock that was not released would expire after two thirds of its TTL at the earliest.
-    assert max(seconds.values()) < 10 / 3, seconds
-    print(server, seconds)  # noqa: T201 - shown with -s
+    assert "cannot hand over yet" not in deployment.log.read_text()
