@@ -6,6 +6,7 @@ import signal
 import socket
 import subprocess
 import sys
+import time
 from contextlib import ExitStack, suppress
 
 import psutil
@@ -79,20 +80,27 @@ class Deployment:
     def terminate(self, pid):
         """Send SIGTERM, and wait for a successor that does not need the lock to expire."""
         leader = self.leader()
-        master = next((each for each in self.replicas if each.pid == pid), None)
+        os.kill(pid, signal.SIGTERM)
+        # With --preload, gunicorn first stops its workers, which is slow on a busy machine.
+        self.renew_until(lambda: (leader, "stops") in self.events())
+        stopped_at = time.monotonic()
+        self.renew_until(lambda: self.leader() != leader)
+        assert time.monotonic() - stopped_at < 10 / 3, "the lock was released late"
+        if master := next((each for each in self.replicas if each.pid == pid), None):
+            # Its workers may still pass the lock among themselves.
+            self.renew_until(lambda: master.poll() is not None and psutil.pid_exists(self.leader()))
+        self.settle(without={leader})
 
-        def has_handed_over():
-            # While the test renews the lock, only a release can pass it on.
+    def renew_until(self, condition):
+        """Keep the lock from expiring while waiting, so that only a release can pass it on."""
+
+        def renew_and_check():
             with suppress(ConditionFailedError, NotFoundError):
                 if lock := self._client.get_lock(LOCK):
                     self._client.keep_lock_alive(LOCK, lock.token)
-            if master and master.poll() is None:
-                return False  # its workers may still pass the lock among themselves
-            return self.leader() != leader and psutil.pid_exists(self.leader())
+            return condition()
 
-        os.kill(pid, signal.SIGTERM)
-        until(has_handed_over)
-        self.settle(without={leader})
+        until(renew_and_check)
 
 
 def kill_group(group):
