@@ -7,6 +7,7 @@ from raftkv.client.protocol.origin import Origin
 
 _BACKOFF_SECONDS: Final = 0.05
 _BACKOFF_SECONDS_MAX: Final = 1.0
+_REFUSALS_MAX: Final = 32  # a watch may be refused for ever
 # How long a slow response is remembered. With the default TTL, this spans several renewals.
 _REMEMBER_SECONDS: Final = 10.0
 
@@ -37,6 +38,10 @@ class Endpoint:
             self._patient_until = now + self._patience_seconds + _REMEMBER_SECONDS
 
 
+#: The 429 responses to one request: who sent each, and when that request may ask it again.
+Refusals = list[tuple[Endpoint, float]]
+
+
 class Endpoints:
     """Sticks to an endpoint while it works, and moves to the next when it fails.
 
@@ -59,17 +64,26 @@ class Endpoints:
         """Return the endpoint for any address, whether or not it is configured."""
         return self._by_origin.setdefault(origin, Endpoint(origin))
 
-    def pick(self, now: float, *, for_write: bool = False) -> tuple[Endpoint, float]:
+    def pick(
+        self, now: float, *, for_write: bool = False, refusals: Refusals | None = None
+    ) -> tuple[Endpoint, float]:
         """Return the next endpoint and the seconds to wait before using it."""
-        leader = self.leader
-        if for_write and leader is not None and leader.not_before <= now:
-            return leader, 0.0
-        if self._preferred.not_before <= now:
-            return self._preferred, 0.0
+        if not refusals:
+            leader = self.leader
+            if for_write and leader is not None and leader.not_before <= now:
+                return leader, 0.0
+            if self._preferred.not_before <= now:
+                return self._preferred, 0.0
         start = self._endpoints.index(self._preferred)
         rotated = self._endpoints[start:] + self._endpoints[:start]
-        first = min(rotated, key=lambda endpoint: max(endpoint.not_before, now))
-        return first, max(0.0, first.not_before - now)
+        own = dict(refusals or ())
+        ready_at = {each: max(now, each.not_before, own.get(each, now)) for each in rotated}
+        first = min(rotated, key=ready_at.__getitem__)
+        return first, ready_at[first] - now
+
+    def _backoff_seconds(self, failures: int, retry_after_seconds: float) -> float:
+        ceiling = min(_BACKOFF_SECONDS_MAX, _BACKOFF_SECONDS * 2 ** min(failures, 10))
+        return max(retry_after_seconds, self._random.uniform(0, ceiling))
 
     def succeeded(self, endpoint: Endpoint) -> None:
         """Reset the endpoint's backoff and keep using it."""
@@ -81,9 +95,16 @@ class Endpoints:
     def failed(self, endpoint: Endpoint, now: float, retry_after_seconds: float = 0.0) -> None:
         """Back off from the endpoint and prefer the next one."""
         endpoint.failures += 1
-        ceiling = min(_BACKOFF_SECONDS_MAX, _BACKOFF_SECONDS * 2 ** min(endpoint.failures, 10))
-        endpoint.not_before = now + max(retry_after_seconds, self._random.uniform(0, ceiling))
+        endpoint.not_before = now + self._backoff_seconds(endpoint.failures, retry_after_seconds)
         self.avoid(endpoint)
+
+    def refused(
+        self, endpoint: Endpoint, now: float, retry_after_seconds: float, refusals: Refusals
+    ) -> None:
+        """Make one request back off. A node that is too busy for it may still serve the others."""
+        seconds = self._backoff_seconds(len(refusals) + 1, retry_after_seconds)
+        refusals.append((endpoint, now + seconds))
+        del refusals[:-_REFUSALS_MAX]
 
     def avoid(self, endpoint: Endpoint) -> None:
         """Prefer the next endpoint."""

@@ -27,7 +27,7 @@ from math import inf
 from typing import Final
 
 from raftkv.client.errors import ClientError, OutcomeUnknownError, UnreachableError
-from raftkv.client.protocol.endpoints import Endpoint, Endpoints
+from raftkv.client.protocol.endpoints import Endpoint, Endpoints, Refusals
 from raftkv.client.protocol.requests import SMALL_BODY_BYTES, Repeat, Request
 from raftkv.client.protocol.responses import Response
 from raftkv.client.protocol.slots import Slot, Slots
@@ -103,8 +103,8 @@ class Call:
 
     __slots__ = (
         "_attempts", "_deadline", "_endpoints", "_fail_fast", "_has_hedged", "_last_sent_at",
-        "_planned", "_rejection", "_request", "_slot", "_slots", "_total_seconds", "_unconnected",
-        "_unknown", "due_at",
+        "_planned", "_refusals", "_rejection", "_request", "_slot", "_slots", "_total_seconds",
+        "_unconnected", "_unknown", "due_at",
     )  # fmt: skip
 
     def __init__(
@@ -127,6 +127,7 @@ class Call:
         self._deadline = since + self._total_seconds
         self._last_sent_at = now
         self._unconnected = 0  # consecutive attempts that could not connect
+        self._refusals: Refusals = []
         self._start_over(now)
 
     def _start_over(self, now: float) -> None:
@@ -190,9 +191,7 @@ class Call:
             return self._retry(self._error_without_response(attempt.endpoint, outcome, now), now)
         self._unconnected = 0
         if outcome.status >= 429 and self._can_retry(outcome):
-            self._endpoints.failed(attempt.endpoint, now, outcome.retry_after_seconds)
-            if outcome.status != 429:  # new connections would add to an overload
-                attempt.endpoint.generation += 1
+            self._back_off(attempt.endpoint, outcome, now)
             return self._retry(failure(outcome, is_write=self._request.is_write), now)
         self._endpoints.succeeded(attempt.endpoint)
         if outcome.status in _APPLIED_STATUSES or not self._request.is_write:
@@ -214,7 +213,9 @@ class Call:
     def _plan(self, now: float, *, is_hedge: bool = False) -> bool:
         """Choose the endpoint and the time of the next attempt; return False if it is too late."""
         request = self._request
-        endpoint, wait_seconds = self._endpoints.pick(now, for_write=request.to_leader)
+        endpoint, wait_seconds = self._endpoints.pick(
+            now, for_write=request.to_leader, refusals=self._refusals
+        )
         at = now + wait_seconds
         if request.retry_seconds is not None:
             at = max(now, min(at, self._last_sent_at + request.retry_seconds))
@@ -291,6 +292,13 @@ class Call:
         if problem.outcome == "unknown" and self._request.is_write:
             return can_repeat
         return problem.retryable
+
+    def _back_off(self, endpoint: Endpoint, response: Response, now: float) -> None:
+        if response.status == 429:
+            self._endpoints.refused(endpoint, now, response.retry_after_seconds, self._refusals)
+        else:
+            self._endpoints.failed(endpoint, now, response.retry_after_seconds)
+            endpoint.generation += 1
 
     def _error_without_response(
         self, endpoint: Endpoint, error: AttemptError, now: float

@@ -7,7 +7,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from raftkv.client.errors import ClientError, UnreachableError
-from raftkv.client.protocol.endpoints import Endpoint
+from raftkv.client.protocol.endpoints import Endpoint, Refusals
 from raftkv.client.protocol.requests import Request
 from raftkv.client.protocol.responses import Response
 from raftkv.client.protocol.retries import InterruptedRequestError, NotSentError
@@ -88,6 +88,7 @@ class Streams:
         self._has_progressed = False  # since the last break
         self._on_error = on_error
         self._quick_attempts = 1
+        self._refusals: Refusals = []
         self._deadline: float | None = self._new_deadline()
 
     def _new_deadline(self) -> float:
@@ -115,7 +116,7 @@ class Streams:
         """
         transport = self._transport
         while True:
-            endpoint, wait_seconds = self._endpoints.pick(transport.now())
+            endpoint, wait_seconds = self._endpoints.pick(transport.now(), refusals=self._refusals)
             await transport.sleep(wait_seconds)
             self._endpoint = endpoint
             accepted: Connection | None = None
@@ -132,6 +133,7 @@ class Streams:
                     ):
                         accepted = opened
                         self._endpoints.succeeded(endpoint)
+                        self._refusals.clear()
                         yield stream
                         return
                     rejection = await stream.read()
@@ -172,7 +174,11 @@ class Streams:
         problem = rejection.problem()
         if rejection.status < 429 or (problem is not None and not problem.retryable):
             raise error
-        self._failed(endpoint, rejection.retry_after_seconds)
+        seconds = rejection.retry_after_seconds
+        if rejection.status == 429:
+            self._endpoints.refused(endpoint, self._transport.now(), seconds, self._refusals)
+        else:
+            self._failed(endpoint, seconds)
         self._on_error(error)
         self._raise_if_expired(error)
 
