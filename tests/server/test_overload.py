@@ -2,18 +2,21 @@
 
 import asyncio
 import gc
+import http.client
 import json
+import threading
 import weakref
 from base64 import b64encode
-from contextlib import AsyncExitStack, contextmanager
+from contextlib import AsyncExitStack, ExitStack, closing, contextmanager
 
 import aiohttp
 import pytest
 
 from raftkv.kv.commands import Put, encode_command
 from raftkv.server.api import admission
-from raftkv.server.api.admission import Client, Share
+from raftkv.server.api.fair_queue import Client
 from raftkv.server.api.settings import ApiSettings
+from raftkv.server.api.shares import Share
 from raftkv.server.etcd import gateway
 from raftkv.server.etcd import rpc_pb2 as rpc
 from tests.server.etcd.client import RpcError, connected, etcd
@@ -25,6 +28,8 @@ from tests.server.http.harness import until
 MIB = 1 << 20
 KEYS, VALUE, LARGE = 1200, bytes(2000), bytes(MIB)
 LIST = rpc.RangeRequest(key=b"k", range_end=b"l")
+SORTED = rpc.RangeRequest(key=b"k", range_end=b"l", sort_target=rpc.RangeRequest.CREATE)
+SMALL_BUDGET = ApiSettings("n1", admission_bytes=24 * MIB)
 
 
 def filled():
@@ -34,23 +39,53 @@ def filled():
     return driver
 
 
+def shares_of(client):
+    return client.served.server.api.service.shares
+
+
 def lanes(client):
-    return client.served.server.api.service.admission
+    return shares_of(client).admission
 
 
 @contextmanager
-def occupied(lane):
-    """Take all turns of a lane."""
-    share = Share(lane, Client("elsewhere", None), None)
-    assert share.try_turn(1 << 30)
-    try:
-        yield share
-    finally:
-        share.close()
+def occupied(client, *lanes):
+    """Take all turns of these lanes, as a node with a backlog does."""
+    shares = shares_of(client)
+    shares._has_backlog = lambda: True
+    with ExitStack() as stack:
+        for lane in lanes:
+            for number in range(2 if lane is shares.admission.reads else 1):
+                share = Share(shares, lane, Client("elsewhere", number), None)
+                stack.enter_context(closing(share))
+                if lane is shares.admission.writes:
+                    share.receive(6 * MIB)
+                assert share.try_turn()
+        yield
+
+
+@contextmanager
+def without_memory(client, lane):
+    """Take all the memory that this lane can be granted, for a client that makes progress."""
+    share = Share(shares_of(client), lane, Client("elsewhere", None), None)
+    with closing(share):
+        assert share.try_reserve(lanes(client).budget_bytes * 3 // 4)
+        lanes(client)._heard_at.pop(share, None)
+        yield
 
 
 async def is_idle(lane):
-    await until(lambda: not (lane.held_bytes or lane.waiting_count or lane._open or lane.sending))
+    await until(lambda: not (lane.held_bytes or lane.waiting_count or lane.running))
+
+
+def upload(path, size=MIB, method="PUT"):
+    return f"{method} {path} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {size}\r\n\r\n".encode()
+
+
+def open_stream(client):
+    stream = client.open("/etcdserverpb.KV/RangeStream", rpc.RangeStreamResponse)
+    stream.send(LIST)
+    stream.end()
+    return stream
 
 
 async def lines(client, query=""):
@@ -69,7 +104,7 @@ async def test_lists_take_turns_while_small_reads_and_writes_go_on():
     async with etcd(filled()) as client:
         served, reads = client.served, lanes(client).reads
         await client.get(b"k0000")
-        with occupied(reads):
+        with occupied(client, reads):
             lists = [
                 asyncio.create_task(client.call("KV/Range", LIST)),
                 asyncio.create_task(served.ask("GET", "/v1/kv?prefix=k&limit=10000")),
@@ -77,7 +112,7 @@ async def test_lists_take_turns_while_small_reads_and_writes_go_on():
                 asyncio.create_task(count_by_gateway(client)),
             ]
             await until(lambda: reads.waiting_count == 4)
-            assert reads.held_bytes < 100_000, "no page is held"
+            assert reads.held_bytes < 2 * MIB + 100_000, "no page is held"
             metrics = (await served.ask("GET", "/metrics")).body
             assert b'raftkv_admission_waiting{lane="reads"} 4' in metrics
             few = await client.call("KV/Range", rpc.RangeRequest(key=b"k000", range_end=b"k001"))
@@ -97,7 +132,7 @@ async def test_a_storm_of_lists_is_served_two_at_a_time():
 
         async def count_and_read(request):
             if getattr(request.query, "is_continued", False):
-                running.add(len(reads._running))
+                running.add(len(reads.running))
                 await asyncio.sleep(0)  # a real node responds in its next turn
             return await read(request)
 
@@ -115,7 +150,7 @@ async def test_a_request_that_cannot_start_in_time_is_refused_before_its_deadlin
         body = json.dumps({"key": "aw==", "value": b64encode(bytes(100_000)).decode()}).encode()
         await client.get(b"k0000")
         client.driver.commands.clear()
-        with occupied(both.reads), occupied(both.writes):
+        with occupied(client, both.reads, both.writes):
             for method, target, sent in (
                 ("GET", "/v1/kv?prefix=k&timeout=400ms", None),
                 ("PUT", "/v1/kv/k?timeout=400ms", bytes(100_000)),
@@ -123,9 +158,9 @@ async def test_a_request_that_cannot_start_in_time_is_refused_before_its_deadlin
             ):
                 answer = await served.ask(method, target, body=sent)
                 assert (answer.code(), answer.json()["outcome"]) == ("overloaded", "not_committed")
-                assert "might not have finished in time" in answer.json()["detail"]
+                assert "its timeout passed while it waited" in answer.json()["detail"]
             answer = await served.ask(
-                "POST", "/v3/kv/put", body=body, headers={"Grpc-Timeout": "2S"}
+                "POST", "/v3/kv/put", body=body, headers={"Grpc-Timeout": "1S"}
             )
             assert (answer.status, answer.json()["code"]) == (429, 8)
             for method, request in (
@@ -143,7 +178,7 @@ async def test_large_writes_wait_at_their_clients_while_small_ones_go_on():
     async with etcd() as client, AsyncExitStack() as stack:
         served, writes = client.served, lanes(client).writes
         await client.put(b"first")
-        with occupied(writes):
+        with occupied(client, writes):
             txn = {"success": [{"op": "put", "key": "c", "value": "v" * MIB}]}
             puts = [
                 asyncio.create_task(served.ask("PUT", "/v1/kv/a?timeout=60s", body=LARGE)),
@@ -158,7 +193,7 @@ async def test_large_writes_wait_at_their_clients_while_small_ones_go_on():
             await until(lambda: writes.waiting_count == 13)
             await other.put(b"small")
             assert (await served.ask("PUT", "/v1/kv/small", body=b"v")).status == 200
-            assert writes.held_bytes < 2.5 * MIB
+            assert writes.held_bytes < (6 + 2.5) * MIB
             assert sorted(client.driver.items) == [b"first", b"small"]
         await asyncio.gather(*puts)
         sizes = sorted(len(item.value) for item in client.driver.items.values())
@@ -170,7 +205,7 @@ async def test_a_client_that_leaves_frees_its_place():
     async with etcd(filled()) as client:
         both = lanes(client)
         await client.get(b"k0000")
-        with occupied(both.reads), occupied(both.writes):
+        with occupied(client, both.reads, both.writes):
             async with connected(client.served.port) as other, client.served.connect() as raw:
                 calls = [other.call("KV/Range", LIST), other.put(b"k", LARGE)]
                 calling = asyncio.gather(*calls, return_exceptions=True)
@@ -184,30 +219,139 @@ async def test_a_client_that_leaves_frees_its_place():
         assert b"k" not in client.driver.items
 
 
-async def test_stalled_uploads_do_not_stop_the_others():
+async def test_uploads_in_progress_hold_no_turn_and_only_the_memory_that_they_use():
     async with etcd() as client, AsyncExitStack() as stack:
-        for _ in range(12):
-            raw = await stack.enter_async_context(client.served.connect())
-            raw.send(
-                b"PUT /v1/kv/k HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n" % MIB
-            )
-            raw.send(bytes(40_000))
-        await until(lambda: lanes(client).writes.waiting_count)
+        writes = lanes(client).writes
+        raws = [await stack.enter_async_context(client.served.connect()) for _ in range(60)]
+        for number, raw in enumerate(raws):
+            raw.send(upload(f"/v1/kv/k{number}") + bytes(100_000))
+        await until(lambda: writes.held_bytes > 60 * 100_000)
         await client.put(b"other", LARGE)
-        assert list(client.driver.items) == [b"other"]
+        assert (writes.held_bytes < 60 * 110_000, writes.waited_seconds) == (True, 0)
+        for raw in raws:
+            raw.send(bytes(MIB - 100_000))
+        assert {(await raw.answer()).status for raw in raws} == {201}
 
 
-async def test_a_slow_reader_gives_its_share_back_and_still_gets_its_response(monkeypatch):
-    monkeypatch.setattr(admission, "_SENDING_SECONDS", 0.0)
-    settings = ApiSettings("n1", admission_bytes=12 * MIB)
+@pytest.mark.parametrize("path", ["/v1/kv/k", "/v1/txn", "gRPC"])
+async def test_stalled_uploads_lose_their_memory_when_others_wait_for_it(monkeypatch, path):
+    async with etcd(settings=SMALL_BUDGET) as client, AsyncExitStack() as stack:
+        writes, stalled = lanes(client).writes, []
+
+        def has_all_data():
+            return writes.waiting_count or writes.held_bytes > len(stalled) * (MIB - 100_000)
+
+        while not writes.waiting_count:
+            if path == "gRPC":
+                other = await stack.enter_async_context(connected(client.served.port))
+                stalled.append(other.open("/etcdserverpb.KV/Put", rpc.PutResponse))
+                stalled[-1].unsent = b"\0" + MIB.to_bytes(4) + bytes(MIB - 100_000)
+                stalled[-1].pump()
+            else:
+                stalled.append(await stack.enter_async_context(client.served.connect()))
+                method = "POST" if path == "/v1/txn" else "PUT"
+                stalled[-1].send(upload(path + "?timeout=60s", MIB, method) + bytes(MIB - 100_000))
+            await until(has_all_data)
+        assert len(stalled) > 16
+        monkeypatch.setattr(admission, "_STALLED_SECONDS", 0.3)
+        await client.put(b"other", LARGE)
+        await until(lambda: writes.refused_count)
+        answers = [asyncio.create_task(x.next() if path == "gRPC" else x.answer()) for x in stalled]
+        first = (await asyncio.wait(answers, return_when=asyncio.FIRST_COMPLETED))[0].pop()
+        for answer in answers:
+            answer.cancel()
+        if path == "gRPC":
+            assert first.exception().code == 8
+        else:
+            assert "its client has stalled" in first.result().json()["detail"]
+        await asyncio.gather(*answers, return_exceptions=True)
+
+
+@pytest.mark.parametrize("path", ["/v1/kv/k", "/v1/txn", "/v3/kv/put"])
+async def test_a_refusal_reaches_a_client_that_reads_only_after_its_upload(path):
+    def put(port):
+        with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=30)) as connection:
+            connection.putrequest("PUT" if path == "/v1/kv/k" else "POST", path + "?timeout=100ms")
+            connection.putheader("Grpc-Timeout", "100m")
+            connection.putheader("Content-Length", MIB)
+            connection.endheaders(bytes(100_000))
+            assert is_refused.wait(30)
+            connection.send(bytes(MIB - 100_000))
+            return connection.getresponse().status
+
+    is_refused = threading.Event()
+    async with etcd(settings=ApiSettings("n1", linger_seconds=0.01)) as client:
+        writes = lanes(client).writes
+        await client.put(b"first")
+        with without_memory(client, writes):
+            putting = asyncio.create_task(asyncio.to_thread(put, client.served.port))
+            await until(lambda: writes.refused_count)
+            await asyncio.sleep(0.1)  # a slow link: longer than the node lingers after an error
+            is_refused.set()
+            assert await putting == 429
+
+
+async def test_an_import_of_more_than_the_budget_waits_at_its_client():
+    async with etcd(settings=SMALL_BUDGET) as client:
+        writes, value = lanes(client).writes, bytes(68_000)
+        await client.put(b"first")
+        with occupied(client, writes):
+            puts = [asyncio.create_task(client.put(b"%d" % n, value)) for n in range(500)]
+            await until(lambda: writes.waiting_count == 500)
+            await client.put(b"small", bytes(20_000))
+        await asyncio.gather(*puts)
+        assert (len(client.driver.items), writes.refused_count) == (502, 0)
+        await until(lambda: client.h2.remote_settings.initial_window_size == 65535)
+
+
+async def test_a_late_request_does_not_get_others_refused():
+    async with etcd(filled()) as client:
+        reads = lanes(client).reads
+        await client.get(b"k0000")
+        with occupied(client, reads):
+            timeout = {"grpc-timeout": "60S"}
+            patient = asyncio.create_task(client.call("KV/Range", LIST, **timeout))
+            await until(lambda: reads.waiting_count)
+            next(iter(reads.for_turn.candidates())).waited_seconds = 30
+            with pytest.raises(RpcError):
+                await client.call("KV/Range", LIST, **{"grpc-timeout": "300m"})
+        assert len((await patient).kvs) == KEYS
+
+
+async def test_sorted_lists_that_exceed_the_budget_wait_for_each_other():
+    settings = ApiSettings("n1", admission_bytes=2 * MIB)
+    async with etcd(filled(), settings=settings) as client, AsyncExitStack() as stack:
+        await client.get(b"k0000")
+        others = [await stack.enter_async_context(connected(client.served.port)) for _ in range(3)]
+        responses = await asyncio.gather(*(each.call("KV/Range", SORTED) for each in others))
+        assert {len(each.kvs) for each in responses} == {KEYS}
+        assert lanes(client).reads.refused_count == 0
+
+
+async def test_an_unread_sorted_list_is_reset_when_another_waits_for_it(monkeypatch):
+    settings = ApiSettings("n1", admission_bytes=2 * MIB)
+    async with etcd(filled(), settings=settings) as client, connected(client.served.port) as slow:
+        await client.get(b"k0000")
+        slow.transport.pause_reading()
+        stream = slow.open("/etcdserverpb.KV/Range", rpc.RangeResponse)
+        stream.send(SORTED)
+        stream.end()
+        await until(lambda: lanes(client).overdrawn in lanes(client)._heard_at)
+        monkeypatch.setattr(admission, "_STALLED_SECONDS", 0.0)
+        assert len((await client.call("KV/Range", SORTED)).kvs) == KEYS
+        slow.transport.resume_reading()
+        with pytest.raises(RpcError, match="ENHANCE_YOUR_CALM"):
+            await stream.next()
+
+
+async def test_a_slow_reader_gives_its_pages_back_and_still_gets_its_response():
+    settings = ApiSettings("n1", admission_bytes=8 * MIB)
     async with etcd(filled(), settings=settings) as client, connected(client.served.port) as slow:
         reads = lanes(client).reads
         await client.get(b"k0000")
         slow.transport.pause_reading()
         listing = asyncio.create_task(slow.call("KV/Range", LIST))
-        await until(lambda: reads.sending)
-        assert reads.held_bytes > 2 * MIB
-        assert not reads._running
+        await until(lambda: reads.held_bytes > 2 * MIB and not reads.running)
         expected = await client.call("KV/Range", LIST)
         await until(lambda: reads.held_bytes < MIB)
         await client.put(b"k1199", b"too late")
@@ -218,30 +362,47 @@ async def test_a_slow_reader_gives_its_share_back_and_still_gets_its_response(mo
 
 async def test_without_memory_a_page_ends_early_and_a_large_value_waits():
     async with etcd(filled()) as client:
-        reads = lanes(client).reads
+        both = lanes(client)
         await client.get(b"k0000")
-        reads.held_bytes += reads.memory_bytes
-        page = (await client.served.ask("GET", "/v1/kv?prefix=k")).json()
-        assert 0 < len(page["items"]) < 500
-        assert page["next_cursor"]
-        assert len((await client.call("KV/Range", LIST)).kvs) == KEYS
-        with occupied(reads):
+        with without_memory(client, both.writes):
+            page = (await client.served.ask("GET", "/v1/kv?prefix=k")).json()
+            assert 0 < len(page["items"]) < 1000
+            assert page["next_cursor"]
+            assert len((await client.call("KV/Range", LIST)).kvs) == KEYS
+        with without_memory(client, both.reads):
             getting = asyncio.create_task(client.get(b"large"))
-            await until(lambda: reads.waiting_count)
+            await until(lambda: both.reads.waiting_count)
         assert (await getting).kvs[0].value == LARGE
 
 
-async def test_a_stream_that_is_not_read_gives_its_turn_back():
-    async with etcd(filled()) as client, connected(client.served.port) as slow:
-        reads = lanes(client).reads
+async def test_streams_that_are_not_read_delay_no_other_request():
+    async with etcd(filled()) as client, AsyncExitStack() as stack:
+        both = lanes(client)
         await client.get(b"k0000")
-        slow.transport.pause_reading()
-        for _ in range(2):
-            stream = slow.open("/etcdserverpb.KV/RangeStream", rpc.RangeStreamResponse)
-            stream.send(LIST)
-            stream.end()
-        await until(lambda: len(reads._running) == 2)
+        for _ in range(64):
+            slow = await stack.enter_async_context(connected(client.served.port))
+            slow.transport.pause_reading()
+            open_stream(slow)
+        await until(lambda: len(both._heard_at) == 64)
+        waited_seconds = both.reads.waited_seconds
+        assert len((await client.served.ask("GET", "/v1/kv?prefix=k")).json()["items"]) == 1000
+        await asyncio.gather(*(client.put(b"%d" % n, bytes(1_000_000)) for n in range(6)))
+        assert (both.reads.waited_seconds, both.writes.waited_seconds) == (waited_seconds, 0)
+
+
+async def test_streams_that_are_not_read_do_not_block_their_connection():
+    async with etcd(filled()) as client:
+        await client.get(b"k0000")
+        client.h2.increment_flow_control_window(1 << 30)
+        streams = [open_stream(client) for _ in range(8)]
+        unread, acknowledge = {each.number for each in streams}, client.h2.acknowledge_received_data
+        client.h2.acknowledge_received_data = lambda size, n: n in unread or acknowledge(size, n)
+        await until(lambda: len(lanes(client)._heard_at) == 8)
         assert len((await client.call("KV/Range", LIST)).kvs) == KEYS
+        for stream in streams:
+            client.h2.increment_flow_control_window(1 << 30, stream.number)
+        client.flush()
+        await asyncio.gather(*(stream.status for stream in streams))
 
 
 async def test_a_request_to_the_gateway_is_freed_without_the_garbage_collector(monkeypatch):

@@ -37,8 +37,8 @@ TWO DECISIONS, EACH IN ONE PLACE
 - *Can this node serve?* `api.serving` is a pure function of the node's status. The probes, the
   status, the metrics, the watches and gRPC all read its result, and its table says how they differ.
 - *May this request start?* `api.admission` lets large reads and large writes take turns within one
-  budget of memory, and drops those that could no longer finish in time. Small requests and
-  renewals never wait there. Whether a write fits on the volumes is the node's decision.
+  budget of memory. Small requests and renewals never wait there. Whether a write fits on the
+  volumes is the node's decision.
 
 THE LAYERS
 
@@ -57,7 +57,7 @@ Each imports only those below it, which `make lint` checks.
 WHAT THE SERVER DELIBERATELY DOES NOT DO
 
 - It does not use a second core for requests. Threads only wait for the disk or do bulk work.
-- It does not queue a request up to its deadline. One that cannot finish in time is refused before
-  it starts, so that its client knows the outcome.
+- It does not predict how long a request will take. One that is still queued just before its
+  deadline is refused, so that its client knows the outcome.
 - It does not give clients quotas or priorities. They take turns by host and by connection.
 """

@@ -103,6 +103,9 @@ class Client(asyncio.Protocol):
                     told = {bytes(n).decode(): bytes(v).decode() for n, v in event.headers}
                     if "grpc-status" in told:
                         self._over(stream, int(told["grpc-status"]), told.get("grpc-message", ""))
+                case h2.events.StreamReset() if not stream.status.done():
+                    stream.unsent = b""
+                    self._over(stream, 13, f"the stream was reset: {event.error_code!r}")
         for stream in self.streams.values():
             if stream.unsent:
                 stream.pump()

@@ -6,8 +6,8 @@ import h2.config
 import h2.connection
 import h2.events
 
-from raftkv.server.api.admission import Lane
 from raftkv.server.api.settings import ApiSettings
+from raftkv.server.api.shares import Shares
 from raftkv.server.grpc.call import Call, Method
 from raftkv.server.grpc.frames import PREFACE
 from raftkv.server.grpc.server import GrpcServer
@@ -89,7 +89,7 @@ class Server:
             settings,
             Turns(lambda: None),
             observe,
-            large_writes=Lane("writes", 1 << 40, 1 << 39),
+            shares=Shares(1 << 40, lambda: False),
         )
         self.transport = FakeTransport()
         self.server.take_over(self.transport, b"")

@@ -390,7 +390,7 @@ class FakeDriver:
         self.change(state=State.DRAINING if draining else State.RUNNING)
         return self.failure or Drained(draining)
 
-    def are_writes_blocked(self):
+    def has_write_backlog(self):
         return False
 
     @property

@@ -1,410 +1,457 @@
-"""Why a request waits before it reaches the node: expensive work takes turns within one budget.
+"""Why a large request waits before it reaches the node: it needs a turn, or memory.
 
 A node that starts all requests together runs out of memory, and finishes none of them in time. So
-the two kinds of expensive work each get a `Lane` with half of the budget:
+large reads and large writes each have a `Lane` of turns, and both draw on one memory budget.
+Everything else starts immediately, including renewals.
 
-    lane    what takes a turn                     at a time  what is held in memory
-    reads   a range or count of several pages     two        responses that have not been sent
-    writes  a request of more than `SMALL_BYTES`  6 MiB      the first part of each waiting request
+1. **A turn is CPU time.** Two reads run at a time, and 6 MiB of writes. A request that waits for
+   its client, for memory or for a quorum has no turn.
+2. **Clients are served in rotation** (`fair_queue`). A long read queues again after each slice of
+   pages, unless it is the oldest one that is running. A request that has waited for three quarters
+   of its timeout goes behind the others; otherwise each would start too late to finish.
+3. **Memory is granted in proportion to what is free**, so that neither a lane nor a connection can
+   take it all. What has been granted is enough to finish, except for a result that keeps growing,
+   such as a sort. One of those at a time may exceed the budget, and the others wait for it.
+4. **Half of the budget is for convenience.** Until it is used, uploads need no grant, and lists
+   keep their pages instead of reading them again. A slow reader's pages are taken back on demand.
+5. **A request is refused only for its own reasons.** Its timeout is about to pass before it has
+   started; or memory is used up, and its client has the most waiting requests; or its client has
+   stalled while it holds memory that others wait for.
 
-Everything else starts immediately, including renewals. The lanes are separate, so writes that wait
-for a quorum hold up no reads. While reads wait or are slow, writes get only 1 MiB at a time.
+    write:  upload, with a grant if memory is scarce --> turn --> result
+    read:   turn, with a grant for one page --> send <--> turn for each further page
 
-The metrics `raftkv_admission_*` show the queue and the refusals of each lane. For a request that
-has its turn, or needs none, `raftkv.node.waits` says why it waits.
-
-A request holds a `Share` of its lane, which passes through these states:
-
-    new --> waiting --> has the turn --> has given the turn back --> closed
-               `--> refused
-
-- **Clients take turns.** The next turn goes to the next host, and there to the next connection.
-- **What was started is finished.** The next page of a list comes before the first page of another,
-  unless no new list has started for a while.
-- **Waiting costs little.** A read has no result yet, and most of a write stays in its socket.
-- **Late work is dropped.** A request is refused once its remaining time is less than recent ones
-  have needed. Otherwise each would start just before its deadline, and none would finish.
-- **No client keeps its turn by being slow.** A read gives it back before it sends its response, and
-  the turn of a stream or an upload *lapses*, if there is memory for it to continue without one.
-- **Turns also lapse while writes wait for a leader or for space.** The next ones then reach the
-  node too, so their errors name that cause instead of an overload.
-- **Memory is optional for reads.** A range that cannot `Share.keep` a page reads it again when it
-  is sent, or ends its response early with a cursor. So it can also give that memory back.
+This class does no I/O and reads no clock. `raftkv.server.api.shares` connects it to both. The
+metrics `raftkv_admission_*` show each lane, and `raftkv.node.waits` explains the later waits.
 """
 
-import asyncio
-from collections import Counter, deque
-from collections.abc import Callable, Iterable, Iterator
-from itertools import chain, islice
+from abc import ABC, abstractmethod
+from collections import Counter, OrderedDict
+from enum import StrEnum
+from itertools import count
 from math import inf
-from statistics import median_low
-from time import monotonic
-from typing import Final, NamedTuple
+from typing import Final
 
-from raftkv.node.tuning import REQUEST_SECONDS
-from raftkv.server.problems import OVERLOADED, ApiProblem, Refused
+from raftkv.server.api.fair_queue import Client, FairQueue
 
 #: A request or a response of this size costs no more than the connection that carries it.
 SMALL_BYTES: Final = 64 << 10
+#: The grant of a read that has a turn: one page, as items and encoded.
+READ_BYTES: Final = 1 << 20
+#: How often `Admission.tick` must be called while requests wait.
+TICK_SECONDS: Final = 0.05
 
-# Reads only use the CPU, so a third would make the first two slower. Each has a page in flight.
-_READ_TURN_BYTES: Final = 1 << 20
-_READ_TURNS: Final = 2
-# Enough to fill the entries that are on their way to the followers.
-_WRITE_TURNS_BYTES: Final = 6 << 20
-# A read advances by one page per iteration of the event loop, and writes lengthen the iterations.
-_YIELDING_BYTES: Final = 1 << 20
-_SLOW_SECONDS: Final = 0.5  # for one turn
-# A connection with this many unsent responses gets no turn until its client has read one.
-_OPEN_READS_MAX: Final = 4
-_WAITER_BYTES: Final = 4 << 10  # the memory of a waiting request besides its data
-# A share that holds more than this leaves the last quarter of the memory to the others.
-_MODEST_BYTES: Final = 2 << 20
-
-_CHECK_SECONDS: Final = 0.1
-_DROPS_PER_CHECK: Final = 50  # each costs a response, and the event loop must not stall
-# A request starts only with this many times the usual duration left, and at least half a second.
-# But it may always wait for a quarter of its timeout, because it may be cheaper than the others.
-_DURATIONS_NEEDED: Final = 3
-_NEEDED_SECONDS_MIN: Final = 0.5
-_NEEDED_SHARE_MAX: Final = 0.75
-# For this long after a drop, none waits beyond that quarter: a longer queue would serve no more.
-_OVERLOAD_SECONDS: Final = 1.0
-#: A turn lapses after a client has taken this long to send its request.
-UPLOAD_SECONDS: Final = 0.5
-#: And after this long in the node, where a request for a lock may wait for its holder.
-WRITE_SECONDS: Final = 2 * REQUEST_SECONDS
-# A response that has been unsent for this long gives its memory to any share that needs some.
-_SENDING_SECONDS: Final = 1.0
-# For this long, or for several usual durations, the later pages of lists may take all turns.
-_CONTINUING_SECONDS: Final = 1.0
-_CONTINUING: Final = "(continuing)"  # their queue, in place of a host
+_READ_TURNS: Final = 2  # a third would only make the first two slower
+_SLICE_PAGES: Final = 64  # about 0.13 s of CPU time
+_WRITE_TURNS_BYTES: Final = 6 << 20  # enough to fill the entries on their way to the followers
+_SLICE_SECONDS: Final = 0.25  # after this, a write that the node has taken up waits for others
+_STALLED_SECONDS: Final = 2.0
+_TICKET_BYTES: Final = 4 << 10  # the memory of a waiting request besides its data
 
 
-class Client(NamedTuple):
-    host: str | None
-    connection: object
+class Refusal(StrEnum):
+    DEADLINE = "its timeout passed while it waited for others"
+    MEMORY = "the memory for waiting requests is used up, and this client has the most of them"
+    STALLED = "its client has stalled, and others need the memory"
 
 
-#: Called in a later iteration of the event loop: with None for a turn, or else with the refusal.
-Decided = Callable[[ApiProblem | None], None]
+class Ticket(ABC):
+    """What admission knows about one request. Its owner sets only `reports_progress`."""
 
+    #: Whether `Admission.hear` is called as its client reads. Only then can it count as stalled.
+    reports_progress = False
+    refusal: Refusal | None = None
+    is_over = False  # closed or refused
+    #: Its data. What is *kept* can be read again, and what is *reserved* may not have arrived yet.
+    used_bytes = kept_bytes = reserved_bytes = 0
+    is_granted = False
+    held_bytes = granted_bytes = 0  # as last added to the totals
+    wanted_bytes = 0  # while it waits for memory
+    wants_turn = False
+    queue: "FairQueue[Ticket] | OrderedDict[Ticket, None] | None" = None
+    waited_seconds = 0.0  # before its current wait
+    start_number: float = inf  # counts the requests in the order of their first turns
+    pages_left = 0  # of its slice
 
-class Admission:
-    def __init__(self, budget_bytes: int, are_writes_blocked: Callable[[], bool]) -> None:
-        half = budget_bytes // 2
-        self.reads = Lane("large reads", half, _READ_TURNS * _READ_TURN_BYTES, _OPEN_READS_MAX)
-        self.writes = Lane("large writes", half, _WRITE_TURNS_BYTES)
-        self.writes.yields_to, self.writes.is_blocked = self.reads, are_writes_blocked
-        #: Set whenever a request gets a turn.
-        self.has_worked = self.reads.has_worked = self.writes.has_worked
-
-
-class Share:
-    """One request's part of a lane. Its owner must `close` it."""
-
-    # Most requests need no turn, and leave these defaults unchanged.
-    has_turn = False
-    is_waiting = False
-    held_bytes = 0
-    queued_bytes = 0  # the part of that which it holds only while it waits
-    turn_bytes = 0
-    lapses_at = inf
-    started_at: float | None = None
-    asked_at = 0.0
-    decided: Decided | None = None
-
-    def __init__(self, lane: "Lane", client: Client, timeout_seconds: float | None) -> None:
+    def __init__(self, lane: "Lane", client: Client, timeout_seconds: float) -> None:
         self.lane = lane
         self.client = client
-        self.timeout_seconds = inf if timeout_seconds is None else timeout_seconds
-        self.deadline = monotonic() + self.timeout_seconds
+        self.timeout_seconds = timeout_seconds
 
-    def continue_list(self) -> None:
-        """Declare that the request asks for a later page. Call this before it waits."""
-        self.client = Client(_CONTINUING, self.client.connection)
+    @abstractmethod
+    def wake(self) -> None:
+        """Note that a wait has ended, or that there is a `refusal`. Must not call admission."""
 
-    def try_turn(self, size_bytes: int = _READ_TURN_BYTES) -> bool:
-        """Take a turn unless that would mean waiting. Return whether this share has one."""
-        return self.has_turn or self.lane.try_start(self, size_bytes)
-
-    def wait(self, size_bytes: int, decided: Decided) -> None:
-        """Join the queue, after `try_turn` has failed."""
-        self.turn_bytes, self.decided = size_bytes, decided
-        self.lane.enqueue(self)
-
-    async def turn(self, size_bytes: int = _READ_TURN_BYTES, held_bytes: int = 0) -> None:
-        """Wait for a turn while holding ``held_bytes``. Raises Refused."""
-        if self.try_turn(size_bytes):
-            return
-        decision: asyncio.Queue[ApiProblem | None] = asyncio.Queue()
-        self.wait(size_bytes, decision.put_nowait)
-        self.hold(held_bytes)
-        if (problem := await decision.get()) is not None:
-            raise Refused.because(problem)
-
-    def hold(self, size_bytes: int) -> None:
-        """Record data that has arrived while waiting. This may get a waiting request refused."""
-        if self.is_waiting:
-            self.lane.hold(self, size_bytes)
-
-    def keep(self, size_bytes: int) -> bool:
-        """Return whether ``size_bytes`` more may be kept in memory, and record them if so."""
-        lane, held_bytes = self.lane, self.held_bytes + size_bytes
-        limit_bytes = lane.memory_bytes if held_bytes <= _MODEST_BYTES else lane.immodest_bytes
-        if lane.held_bytes + size_bytes > limit_bytes and held_bytes > SMALL_BYTES:
-            lane.reclaim()
-            if lane.held_bytes + size_bytes > limit_bytes:
-                return False
-        self.held_bytes = held_bytes
-        lane.held_bytes += size_bytes
-        return True
-
-    def insist(self, size_bytes: int) -> None:
-        """Like `keep`, for data that cannot be read again. One share may exceed the budget."""
-        if not self.keep(size_bytes):
-            if self.lane.overdrawn not in (None, self):
-                raise Refused.because(self.lane.refusal("another one has taken the memory"))
-            self.lane.overdrawn = self
-
-    def free(self, size_bytes: int) -> None:
-        size_bytes = min(size_bytes, self.held_bytes)
-        self.held_bytes -= size_bytes
-        self.lane.held_bytes -= size_bytes
-
-    def lapse_after(self, seconds: float) -> None:
-        """Give the turn to a waiting request after ``seconds``. This replaces an earlier time."""
-        self.lapses_at = monotonic() + seconds
-
-    def start_sending(self, give_back: Callable[[], None] = lambda: None) -> None:
-        """End the turn. ``give_back`` frees memory if the client turns out to be slow."""
-        self.lane.sending[self] = monotonic(), give_back
-        self.lane.end_turn(self)
-
-    def close(self) -> None:
-        lane = self.lane
-        lane.held_bytes -= self.held_bytes
-        self.held_bytes, self.decided = 0, None
-        is_known = self.started_at is not None or self in lane.sending or self is lane.overdrawn
-        if self.is_waiting or is_known:
-            lane.remove(self)
+    @abstractmethod
+    def give_back(self, size_bytes: int) -> int:
+        """Drop about this much kept data, and return how much it was. Must not call admission."""
 
 
 class Lane:
-    """The turns and the memory for one kind of work."""
+    """The requests of one kind. The first four attributes are metrics."""
 
-    def __init__(
-        self, name: str, budget_bytes: int, turns_bytes: int, open_max: float = inf
-    ) -> None:
-        self.name = name
-        self.memory_bytes = budget_bytes - turns_bytes  # for what is held outside of turns
-        self.immodest_bytes = self.memory_bytes * 3 // 4
-        self.held_bytes = 0
-        #: A lane that gets more of the CPU while it `is_behind`.
-        self.yields_to: Lane | None = None
-        #: Whether the requests that have a turn cannot use it.
-        self.is_blocked: Callable[[], bool] = lambda: False
-        self.has_worked = asyncio.Event()
-        self.overdrawn: Share | None = None
-        #: The responses that are being sent: since when, and how to free their memory.
-        self.sending: dict[Share, tuple[float, Callable[[], None]]] = {}
-        self.waiting_count = 0
+    def __init__(self, name: str) -> None:
+        self.waiting_count = self.refused_count = self.held_bytes = 0
         self.waited_seconds = 0.0
-        self.refused_count = 0
-        self._turns_bytes = turns_bytes
-        self._open_max = open_max
-        self._running: set[Share] = set()
-        self._running_bytes = self._queued_bytes = 0
-        # By host and by connection. On both levels, the one whose turn is next comes first.
-        self._queues: dict[str | None, dict[object, deque[Share]]] = {}
-        self._open = Counter[object]()  # by connection: the shares that have had a turn
-        self._durations: deque[float] = deque([0.0], maxlen=9)
-        self._dropped_at = -inf  # when a request was last refused for being late
-        self._new_at = -inf  # when a request last started that continues no list
-        self._timer: asyncio.TimerHandle | None = None
+        self.name = name
+        self.running: dict[Ticket, float] = {}  # and when each has got its turn
+        self.started_bytes = 0  # of the writes that have had a turn
+        self.granted_bytes = 0
+        self.granted_by_connection = Counter[object]()
+        self.for_turn = FairQueue[Ticket]()
+        self.for_memory = FairQueue[Ticket]()
+        self.for_rest_of_slice = OrderedDict[Ticket, None]()  # served before `for_turn`
+
+
+class Admission:
+    def __init__(self, budget_bytes: int) -> None:
+        self.budget_bytes, self.half_bytes = budget_bytes, budget_bytes // 2
+        self.reads, self.writes = Lane("large reads"), Lane("large writes")
+        #: The request that may exceed the budget. Its memory does not count against the others.
+        self.overdrawn: Ticket | None = None
+        self._for_overdraft = OrderedDict[Ticket, None]()
+        self._waiting_since: dict[Ticket, float] = {}
+        self._held_bytes = 0
+        # The requests that hold memory without a grant. They can still be refused at no cost.
+        self._ungranted = FairQueue[Ticket]()
+        self._ungranted_bytes = 0
+        self._ungranted_by_connection = Counter[object]()
+        # The requests that wait for their clients, and when those last sent or read anything.
+        self._heard_at: dict[Ticket, float] = {}
+        self._lenders: dict[Ticket, None] = {}  # those of them that may have kept data
+        self._start_numbers = count()
+        self._has_backlog = False  # as of the last tick
+
+    @property
+    def needs_ticks(self) -> bool:
+        return bool(self._waiting_since)
 
     # ---- turns ------------------------------------------------------------------------------
 
+    def ask_for_turn(self, ticket: Ticket, now: float) -> bool:
+        """Return whether a write may start, or a read may read one page. If not, it waits."""
+        lane = ticket.lane
+        if ticket.wants_turn or ticket.is_over:
+            return False
+        if lane is self.reads and ticket.start_number < inf:
+            ticket.pages_left -= 1
+            is_oldest = all(ticket.start_number <= each.start_number for each in lane.running)
+            if ticket.pages_left <= 0 and is_oldest:
+                ticket.pages_left = _SLICE_PAGES
+        if ticket in lane.running and ticket.pages_left > 0 and not lane.for_rest_of_slice:
+            return True
+        self._wait(ticket, lane.for_rest_of_slice if ticket.pages_left > 0 else lane.for_turn, now)
+        ticket.wants_turn = True
+        self._advance(now)
+        return ticket in lane.running
+
+    def wait_for_client(self, ticket: Ticket, unsent_bytes: int, now: float) -> None:
+        """End the turn of a read, which holds ``unsent_bytes`` besides its kept data."""
+        ticket.lane.running.pop(ticket, None)
+        if ticket.is_granted and not ticket.is_over:
+            ticket.used_bytes, ticket.reserved_bytes = unsent_bytes, 0
+            self._account(ticket)
+            if ticket.reports_progress:
+                self._heard_at[ticket] = now
+            self._lenders[ticket] = None
+            self._advance(now)
+
+    def hear(self, ticket: Ticket, now: float) -> None:
+        """Note that the client has read a part of its response."""
+        if ticket in self._heard_at:
+            self._heard_at[ticket] = now
+
+    def _has_turn_for(self, ticket: Ticket) -> bool:
+        running = ticket.lane.running
+        if ticket.lane is self.reads:
+            return len(running) < _READ_TURNS
+        running_bytes = sum(each.used_bytes for each in running)
+        return not running or running_bytes + ticket.used_bytes <= _WRITE_TURNS_BYTES
+
+    def _give_turns(self, lane: Lane, now: float) -> None:
+        while lane.for_rest_of_slice or lane.for_turn:
+            ticket = next(iter(lane.for_rest_of_slice or lane.for_turn.candidates()))
+            if not self._has_turn_for(ticket):
+                return
+            if not ticket.is_granted:
+                ticket.wanted_bytes = READ_BYTES if lane is self.reads else ticket.used_bytes
+                if lane is self.reads and not self._may_have_memory_now(ticket):
+                    self._wait(ticket, lane.for_memory, now)
+                    ticket.wants_turn = True
+                    continue
+                self._grant(ticket)
+            self._end_wait(ticket, now, is_served=True)
+            lane.running[ticket] = now
+            if ticket.pages_left <= 0:
+                ticket.pages_left = _SLICE_PAGES
+            if ticket.start_number == inf:
+                ticket.start_number = next(self._start_numbers)
+                lane.started_bytes += ticket.used_bytes if lane is self.writes else 0
+            ticket.wake()
+
+    def _end_turns_of_waiting_writes(self, now: float) -> None:
+        """Let the next writes reach the node too, so that their errors name the real cause.
+
+        The node refuses pending writes beyond half of the budget, so they must stay well below it.
+        """
+        lane = self.writes
+        if lane.started_bytes <= self.budget_bytes // 4:
+            since = now - _SLICE_SECONDS
+            lane.running = {ticket: at for ticket, at in lane.running.items() if at > since}
+
+    # ---- memory -----------------------------------------------------------------------------
+
+    def receive(self, ticket: Ticket, received_bytes: int, now: float) -> bool:
+        """Record how much of an upload has arrived. Return whether more may without a grant."""
+        if ticket.is_over or ticket.start_number < inf:
+            return not ticket.is_over
+        ticket.used_bytes = received_bytes
+        self._account(ticket)
+        if ticket.queue is None:
+            self._heard_at[ticket] = now
+        if self._is_out_of_memory():
+            self._advance(now)
+        is_plentiful = self._held_bytes <= self.half_bytes and not ticket.lane.waiting_count
+        return ticket.is_granted or (is_plentiful and not self.is_greedy(ticket.client))
+
+    def is_greedy(self, client: Client) -> bool:
+        """Return whether a connection has sent more without a grant than it could be granted."""
+        return 3 * self._ungranted_by_connection[client.connection] > self._free_bytes
+
+    def ask_for_memory(self, ticket: Ticket, size_bytes: int, now: float) -> bool:
+        """Return whether the request may hold ``size_bytes`` in all. If not, it waits for that."""
+        is_more = size_bytes > max(ticket.reserved_bytes, SMALL_BYTES)
+        if is_more and ticket.queue is None and not ticket.is_over:
+            ticket.wanted_bytes = size_bytes
+            if not ticket.is_granted:
+                self._wait(ticket, ticket.lane.for_memory, now)
+                self._advance(now)
+            elif not self._try_to_grow(ticket):
+                self._wait(ticket, self._for_overdraft, now)
+                self._advance(now)
+        return ticket.queue is None and not ticket.is_over
+
+    def keep(self, ticket: Ticket, size_bytes: int) -> bool:
+        """Return whether a read may keep ``size_bytes`` more, which it could also read again."""
+        if ticket is self.overdrawn or not self._is_convenient(size_bytes):
+            return False
+        ticket.kept_bytes += size_bytes
+        self._account(ticket)
+        return True
+
+    def drop(self, ticket: Ticket, size_bytes: int) -> None:
+        """Record that a read no longer keeps ``size_bytes``."""
+        if size_bytes:
+            ticket.kept_bytes -= size_bytes
+            self._account(ticket)
+
     @property
-    def is_behind(self) -> bool:
-        """Whether a request waits for its turn, or has had it for long."""
-        slow_since = monotonic() - _SLOW_SECONDS
-        starts = (each.started_at for each in self._running)
-        return self.waiting_count > 0 or any(at is not None and at < slow_since for at in starts)
+    def _free_bytes(self) -> int:
+        return max(0, self.budget_bytes - self._held_bytes)
 
-    def try_start(self, share: Share, size_bytes: int) -> bool:
-        share.turn_bytes = size_bytes
-        is_next = not self._queues or self._next() is None
-        if is_next and self._is_eligible(share) and self._fits(share):
-            self._start(share)
-        return share.has_turn
+    def _is_convenient(self, size_bytes: int) -> bool:
+        self._reclaim(self._held_bytes + size_bytes - self.half_bytes)
+        return self._held_bytes + size_bytes <= self.half_bytes
 
-    def end_turn(self, share: Share) -> None:
-        if share.has_turn:
-            share.has_turn = False
-            self._running.remove(share)
-            self._running_bytes -= share.turn_bytes
-        if self._queues:
-            self._advance()
+    def _connection_may_have_more(self, ticket: Ticket) -> bool:
+        """A connection may hold a third of what is free, which is at most a quarter of all."""
+        return 3 * ticket.lane.granted_by_connection[ticket.client.connection] <= self._free_bytes
 
-    def remove(self, share: Share) -> None:
-        if share.is_waiting:
-            self._dequeue(share)
-        if share.started_at is not None:
-            self._durations.append(monotonic() - share.started_at)
-            share.started_at = None
-            self._open[share.client.connection] -= 1
-            if not self._open[share.client.connection]:
-                del self._open[share.client.connection]
-        if self.overdrawn is share:
-            self.overdrawn = None
-        self.sending.pop(share, None)
-        self.end_turn(share)
+    def _lane_may_have(self, ticket: Ticket) -> bool:
+        """A lane may hold three times what is free, which is at most three quarters of all."""
+        granted_bytes, size_bytes = ticket.lane.granted_bytes, ticket.wanted_bytes
+        needed_bytes = size_bytes - ticket.held_bytes + (granted_bytes + size_bytes) // 3
+        self._reclaim(needed_bytes - self._free_bytes)
+        return not granted_bytes or needed_bytes <= self._free_bytes
 
-    def _is_eligible(self, share: Share) -> bool:
-        return share.started_at is not None or self._open[share.client.connection] < self._open_max
+    def _next_for_memory(self, lane: Lane) -> Ticket | None:
+        return next(filter(self._connection_may_have_more, lane.for_memory.candidates()), None)
 
-    def _fits(self, share: Share) -> bool:
-        limit_bytes = self._turns_bytes
-        if self.yields_to is not None and self.yields_to.is_behind:
-            limit_bytes = _YIELDING_BYTES
-        return not self._running or self._running_bytes + share.turn_bytes <= limit_bytes
+    def _may_have_memory_now(self, ticket: Ticket) -> bool:
+        is_next = self._next_for_memory(ticket.lane) is None
+        return is_next and self._connection_may_have_more(ticket) and self._lane_may_have(ticket)
 
-    def _start(self, share: Share) -> None:
-        share.has_turn, share.lapses_at = True, inf
-        if share.started_at is None:
-            share.started_at = monotonic()
-            self._open[share.client.connection] += 1
-        if share.client.host != _CONTINUING:
-            self._new_at = monotonic()
-        self.has_worked.set()
-        self._running.add(share)
-        self._running_bytes += share.turn_bytes
-
-    def _next(self) -> Share | None:
-        hosts: Iterable[dict[object, deque[Share]]] = self._queues.values()
-        if _CONTINUING in self._queues:
-            seconds = max(_CONTINUING_SECONDS, _DURATIONS_NEEDED * median_low(self._durations))
-            if monotonic() - self._new_at < seconds:
-                hosts = chain([self._queues[_CONTINUING]], hosts)
-        firsts = (queue[0] for queues in hosts for queue in queues.values())
-        return next(filter(self._is_eligible, firsts), None)
-
-    def _advance(self) -> None:
-        """Give turns to the waiting requests, as long as they fit."""
-        drops_left = _DROPS_PER_CHECK
-        while drops_left and (share := self._next()) is not None and self._fits(share):
-            if self._is_late(share, median_low(self._durations)):
-                self._drop(share)
-                drops_left -= 1
-                continue
-            host, connection = share.client
-            queues = self._queues[host] = self._queues.pop(host)
-            queues[connection] = queues.pop(connection)
-            self._dequeue(share)
-            self._start(share)
-            _notify(share, None)
-
-    # ---- the queue --------------------------------------------------------------------------
-
-    def enqueue(self, share: Share) -> None:
-        host, connection = share.client
-        self._queues.setdefault(host, {}).setdefault(connection, deque()).append(share)
-        share.is_waiting, share.asked_at = True, monotonic()
-        self.waiting_count += 1
-        if self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(_CHECK_SECONDS, self._check)
-        self.hold(share, _WAITER_BYTES)
-
-    def hold(self, share: Share, size_bytes: int) -> None:
-        share.held_bytes += size_bytes
-        share.queued_bytes += size_bytes
-        self._queued_bytes += size_bytes
-        self.held_bytes += size_bytes
-        if self.held_bytes > self.memory_bytes:
-            self.reclaim()
-        # Under overload most of a long queue would be dropped anyway.
-        is_overloaded = monotonic() - self._dropped_at < _OVERLOAD_SECONDS
-        queue_bytes_max = self.memory_bytes // 4 if is_overloaded else self.memory_bytes
-        while self.waiting_count > 1 and (
-            self.held_bytes > self.memory_bytes or self._queued_bytes > queue_bytes_max
+    def _try_to_grow(self, ticket: Ticket) -> bool:
+        if ticket is not self.overdrawn and not (
+            self._connection_may_have_more(ticket)
+            and self._is_convenient(ticket.wanted_bytes - ticket.granted_bytes)
         ):
-            # The client with the most requests pays: by host, and then by connection.
-            queues = max(self._queues.values(), key=lambda each: sum(map(len, each.values())))
-            newest = max(reversed(queues.values()), key=len)[-1]
-            self._refuse(newest, "too many are waiting")
-            if is_overloaded:
-                self._dropped_at = monotonic()
+            if self.overdrawn is not None:
+                return False
+            self.overdrawn = ticket
+        self._grant(ticket)
+        return True
 
-    def reclaim(self) -> None:
-        """Take the memory back from the clients that read slowly."""
-        slow_since = monotonic() - _SENDING_SECONDS
-        for share, (since, give_back) in list(self.sending.items()):
-            if since > slow_since:
-                break
-            del self.sending[share]
-            give_back()
+    def _give_memory(self, lane: Lane, now: float) -> None:
+        # While the node is the bottleneck, more uploads would only hold memory and grow old.
+        is_busy = lane is self.writes and (lane.for_turn or (lane.running and self._has_backlog))
+        while (ticket := self._next_for_memory(lane)) and self._lane_may_have(ticket):
+            if is_busy and lane.granted_bytes + ticket.wanted_bytes > _WRITE_TURNS_BYTES:
+                return
+            self._grant(ticket)
+            if ticket.wants_turn:
+                self._wait(ticket, lane.for_turn, now)
+                ticket.wants_turn = True
+                continue
+            self._end_wait(ticket, now, is_served=True)
+            if lane is self.writes:
+                self._heard_at[ticket] = now
+            ticket.wake()
 
-    def refusal(self, why: str) -> ApiProblem:
-        self.refused_count += 1
-        detail = f"this node is busy with {self.name}, and has not started this one because {why}"
-        return ApiProblem(OVERLOADED, detail)
+    def _grant(self, ticket: Ticket) -> None:
+        if not ticket.is_granted:
+            self._account(ticket, is_gone=True)
+        ticket.is_granted, ticket.reserved_bytes = True, ticket.wanted_bytes
+        self._account(ticket)
 
-    def _refuse(self, share: Share, why: str) -> None:
-        self._dequeue(share)
-        _notify(share, self.refusal(why))
+    def _reclaim(self, size_bytes: int) -> None:
+        """Take kept data back from the reads that wait for their clients."""
+        while size_bytes > 0 and self._lenders:
+            lender = next(iter(self._lenders))
+            given_bytes = lender.give_back(size_bytes)
+            if given_bytes < size_bytes:
+                del self._lenders[lender]
+            size_bytes -= given_bytes
+            self.drop(lender, given_bytes)
 
-    def _dequeue(self, share: Share) -> None:
-        host, connection = share.client
-        queues = self._queues[host]
-        queues[connection].remove(share)
-        if not queues[connection]:
-            del queues[connection]
-        if not queues:
-            del self._queues[host]
-        share.is_waiting = False
-        share.free(share.queued_bytes)
-        self._queued_bytes -= share.queued_bytes
-        share.queued_bytes = 0
-        self.waiting_count -= 1
-        self.waited_seconds += monotonic() - share.asked_at
+    def _account(self, ticket: Ticket, *, is_gone: bool = False) -> None:
+        """Bring the totals up to date with the ticket's fields."""
+        lane, connection = ticket.lane, ticket.client.connection
+        needed_bytes = max(ticket.used_bytes, ticket.reserved_bytes)
+        held_bytes = needed_bytes + ticket.kept_bytes + _TICKET_BYTES
+        if is_gone or ticket.is_over or ticket is self.overdrawn:
+            needed_bytes = held_bytes = 0
+        change = held_bytes - ticket.held_bytes
+        self._held_bytes += change
+        lane.held_bytes += change
+        if ticket.is_granted:
+            lane.granted_bytes += needed_bytes - ticket.granted_bytes
+            _add(lane.granted_by_connection, connection, needed_bytes - ticket.granted_bytes)
+            ticket.granted_bytes = needed_bytes
+        elif change:
+            self._ungranted_bytes += change
+            _add(self._ungranted_by_connection, connection, change)
+            if not ticket.held_bytes:
+                self._ungranted.add(ticket)
+            elif not held_bytes:
+                self._ungranted.remove(ticket)
+        ticket.held_bytes = held_bytes
 
-    def _waiting(self) -> Iterator[Share]:
-        for queues in self._queues.values():
-            for queue in queues.values():
-                yield from queue
+    # ---- waiting and refusing ---------------------------------------------------------------
 
-    def _is_late(self, share: Share, usual_seconds: float) -> bool:
-        now, needed_seconds = monotonic(), _NEEDED_SHARE_MAX * share.timeout_seconds
-        if share.client.host == _CONTINUING:
-            needed_seconds = min(needed_seconds, usual_seconds)
-        elif now - self._dropped_at > _OVERLOAD_SECONDS or needed_seconds == inf:
-            usually_needed = max(_DURATIONS_NEEDED * usual_seconds, _NEEDED_SECONDS_MIN)
-            needed_seconds = min(needed_seconds, usually_needed)
-        return now + needed_seconds > share.deadline
+    def close(self, ticket: Ticket, now: float) -> None:
+        """Free all that a request holds or waits for."""
+        if ticket.held_bytes or ticket is self.overdrawn:
+            self._remove(ticket, now)
+            self._advance(now)
 
-    def _drop(self, share: Share) -> None:
-        self._dropped_at = monotonic()
-        self._refuse(share, "it might not have finished in time")
+    def tick(self, now: float, *, has_backlog: bool) -> None:
+        """Apply the rules that depend on time.
 
-    def _check(self) -> None:
-        """While requests wait, refuse those that are late, and end the turns that have lapsed."""
-        usual_seconds, now = median_low(self._durations), monotonic()
-        late = (each for each in self._waiting() if self._is_late(each, usual_seconds))
-        for share in list(islice(late, _DROPS_PER_CHECK)):
-            self._drop(share)
-        is_blocked = self.is_blocked()
-        for share in [each for each in self._running if is_blocked or each.lapses_at <= now]:
-            if share.keep(share.turn_bytes):
-                self.end_turn(share)
-        self._advance()
-        loop = asyncio.get_running_loop()
-        self._timer = loop.call_later(_CHECK_SECONDS, self._check) if self._queues else None
+        A node ``has_backlog`` if it is short of CPU time, or holds writes back because of its load.
+        Its writes then wait for each other rather than for a quorum, so they keep their turns.
+        """
+        for ticket, since in list(self._waiting_since.items()):
+            left_seconds = ticket.timeout_seconds - ticket.waited_seconds - (now - since)
+            if ticket.start_number == inf and left_seconds < ticket.timeout_seconds / 4:
+                if left_seconds < 2 * TICK_SECONDS:
+                    self._refuse(ticket, Refusal.DEADLINE, now)
+                elif isinstance(ticket.queue, FairQueue):
+                    ticket.queue.demote(ticket)
+        self._has_backlog = has_backlog
+        if not has_backlog:
+            self._end_turns_of_waiting_writes(now)
+        self._advance(now)
+        self._refuse_stalled(now)
+
+    def _refuse_stalled(self, now: float) -> None:
+        stalled = [each for each, at in self._heard_at.items() if now - at > _STALLED_SECONDS]
+        if self._for_overdraft and self.overdrawn is not None and self.overdrawn in stalled:
+            self._refuse(self.overdrawn, Refusal.STALLED, now)
+            self._advance(now)
+        for lane in (self.reads, self.writes):
+            holders = [each for each in stalled if each.lane is lane and each.held_bytes]
+            holders.sort(key=lambda each: each.held_bytes)
+            stalled_bytes = sum(each.held_bytes for each in holders)
+            # If they hold only a minor part, then the others keep the queue moving.
+            while holders and 2 * stalled_bytes > lane.granted_bytes and self._is_short(lane):
+                stalled_bytes -= holders[-1].held_bytes
+                self._refuse(holders.pop(), Refusal.STALLED, now)
+                self._advance(now)
+
+    def _is_short(self, lane: Lane) -> bool:
+        ticket = self._next_for_memory(lane)
+        return ticket is not None and not self._lane_may_have(ticket)
+
+    def _is_out_of_memory(self) -> bool:
+        """An eighth of the budget remains for grants, so that the queues keep moving."""
+        self._reclaim(self._held_bytes - self.budget_bytes)
+        is_full = self._held_bytes > self.budget_bytes
+        return is_full or self._ungranted_bytes > self.budget_bytes * 7 // 8
+
+    def _advance(self, now: float) -> None:
+        """End every wait that can end."""
+        for ticket in list(self._for_overdraft):
+            if self._try_to_grow(ticket):
+                self._end_wait(ticket, now)
+                ticket.wake()
+        for lane in (self.reads, self.writes):
+            if lane.waiting_count:
+                self._give_turns(lane, now)
+                self._give_memory(lane, now)
+                self._give_turns(lane, now)
+        while self._ungranted and self._is_out_of_memory():
+            self._refuse(self._ungranted.newest_of_busiest_client(), Refusal.MEMORY, now)
+
+    def _wait(
+        self, ticket: Ticket, queue: FairQueue[Ticket] | OrderedDict[Ticket, None], now: float
+    ) -> None:
+        self._end_wait(ticket, now, is_served=True)
+        ticket.lane.running.pop(ticket, None)
+        self._heard_at.pop(ticket, None)
+        if isinstance(queue, FairQueue):
+            queue.add(ticket)
+        else:
+            queue[ticket] = None
+        ticket.queue, self._waiting_since[ticket] = queue, now
+        ticket.lane.waiting_count += 1
+        self._account(ticket)
+
+    def _end_wait(self, ticket: Ticket, now: float, *, is_served: bool = False) -> None:
+        queue, ticket.queue, ticket.wants_turn = ticket.queue, None, False
+        if queue is None:
+            return
+        if not isinstance(queue, FairQueue):
+            del queue[ticket]
+        elif is_served:
+            queue.serve(ticket)
+        else:
+            queue.remove(ticket)
+        seconds = now - self._waiting_since.pop(ticket)
+        ticket.waited_seconds += seconds
+        ticket.lane.waited_seconds += seconds
+        ticket.lane.waiting_count -= 1
+
+    def _refuse(self, ticket: Ticket, refusal: Refusal, now: float) -> None:
+        self._remove(ticket, now)
+        ticket.refusal = refusal
+        ticket.lane.refused_count += 1
+        ticket.wake()
+
+    def _remove(self, ticket: Ticket, now: float) -> None:
+        self._end_wait(ticket, now)
+        ticket.is_over = True
+        self._account(ticket)
+        ticket.lane.running.pop(ticket, None)
+        self._heard_at.pop(ticket, None)
+        self._lenders.pop(ticket, None)
+        if ticket.lane is self.writes and ticket.start_number < inf:
+            ticket.lane.started_bytes -= ticket.used_bytes
+        if ticket is self.overdrawn:
+            self.overdrawn = None
 
 
-def _notify(share: Share, problem: ApiProblem | None) -> None:
-    def unless_closed() -> None:
-        if share.decided is not None:
-            share.decided(problem)
-
-    asyncio.get_running_loop().call_soon(unless_closed)
+def _add(counter: Counter[object], key: object, change: int) -> None:
+    counter[key] += change
+    if not counter[key]:
+        del counter[key]

@@ -13,8 +13,8 @@ from typing import Final
 from raftkv.kv.changes import ChangesAfter
 from raftkv.kv.ranges import COUNTED_KEYS, Page, Range
 from raftkv.kv.records import rev_key_last
-from raftkv.server.api.admission import Share
 from raftkv.server.api.change_pages import change_pages
+from raftkv.server.api.shares import Share
 from raftkv.server.driver.driver import Driver
 from raftkv.server.problems import Refused
 
@@ -44,7 +44,7 @@ class Counts:
     ) -> int:
         """Count the range ``scan``, whose pages up to ``last`` had ``seen`` keys.
 
-        If that takes more than a page, ``share`` waits for a turn.
+        Each page of the count after its first takes a turn of ``share``.
         """
         if last.resume is None:
             return seen

@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 from raftkv.kv.outcomes import Item
 from raftkv.kv.ranges import Page, Range
 from raftkv.server.api.service import Service
+from raftkv.server.api.shares import Share
 from raftkv.server.loop.pacing import Pacer
 from raftkv.server.problems import DEADLINE, Refused
 
@@ -48,6 +49,8 @@ class Search:
         is_simple = len(glob) <= _INLINE_CHARACTERS_MAX and (glob.isascii() or "[" not in glob)
         self._segments = self._compile() if is_simple else []
         self._pacer = Pacer(_SLICE_SECONDS)
+        #: If set, each iteration of the event loop that the search uses takes one of its turns.
+        self.share: Share | None = None
 
     def _compile(self) -> list[_Segment]:
         groups: list[list[str]] = [[]]
@@ -112,4 +115,6 @@ class Search:
     async def _yield(self, deadline: float) -> None:
         if time.monotonic() > deadline:
             raise Refused(DEADLINE, "the deadline passed during the search")
+        if self.share is not None:
+            await self.share.turn()
         await self._pacer.pace()

@@ -10,7 +10,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from functools import cached_property
-from math import inf
 from typing import Final, Generic, NamedTuple, TypeVar
 
 import msgspec
@@ -48,11 +47,11 @@ from raftkv.node.messages import Failure, FailureCode
 from raftkv.node.problems import NodeProblem, ProblemCode, Severity
 from raftkv.node.status import ClusterStatus, State
 from raftkv.node.tuning import ACKNOWLEDGED_SECONDS
-from raftkv.server.api.admission import Admission, Share
 from raftkv.server.api.counts import Counts
 from raftkv.server.api.recovery import Recovery
 from raftkv.server.api.serving import Facts, Serving, serving_of
 from raftkv.server.api.settings import ApiSettings
+from raftkv.server.api.shares import Share, Shares
 from raftkv.server.api.watches import WatchHub
 from raftkv.server.auth.access import (
     NODE,
@@ -91,8 +90,6 @@ _POLL_USERS_SECONDS: Final = 0.02
 # How often waiting requests are checked against the token files.
 _RECHECK_SECONDS: Final = 1.0
 _QUEUE_GRACE_MS: Final = 1000  # how long a lock waiter stays queued after its timeout
-_STREAM_SECONDS: Final = 1.0
-_STREAM_PAUSE_SECONDS: Final = 0.1
 _EXTRA_PAGE_KEYS: Final = 16
 _BACKUP_CHUNK_BYTES: Final = 256 << 10
 # An empty range, for reads that only need the store's revision.
@@ -137,8 +134,9 @@ class Service:
         self.driver = driver
         self.settings = settings
         self.metrics = metrics
-        self.admission = Admission(settings.admission_bytes, driver.view.are_writes_blocked)
-        metrics.health.lanes = {"reads": self.admission.reads, "writes": self.admission.writes}
+        self.shares = Shares(settings.admission_bytes, driver.view.has_write_backlog)
+        admission = self.shares.admission
+        metrics.health.lanes = {"reads": admission.reads, "writes": admission.writes}
         self.counts = Counts(driver, self.next_page)
         self.started_at = time.monotonic()
         self._written_revision = 0  # the newest that a writer has been told
@@ -325,7 +323,7 @@ class Service:
                 return first
         else:
             first = msgspec.structs.replace(first, found=Page(first.found.revision))
-            await share.turn()
+            await share.wait()
         if how.consistency is not Consistency.LINEARIZABLE:
             return await self._read_page_again(query, limit, how, caller, share)
         local = how._replace(consistency=Consistency.LOCAL)
@@ -368,7 +366,9 @@ class Service:
         local = HowToRead(Consistency.LOCAL, page.revision, seconds)
         return (await self.read(chunk, local, Page, NODE)).found
 
-    async def pages(self, first: Range, page: Page, limit: int = 0) -> AsyncIterator[Page]:
+    async def pages(
+        self, first: Range, page: Page, limit: int = 0, share: Share | None = None
+    ) -> AsyncIterator[Page]:
         """Yield ``page`` and those after it, with up to ``limit`` items in all unless that is 0."""
         count = 0
         while True:
@@ -376,21 +376,16 @@ class Service:
             count += page.count
             if page.resume is None or 0 < limit <= count:
                 return
-            # Large values end a page early, and the keys that were read beyond it are wasted.
-            page_keys = min(page.count * 9 // 8 + _EXTRA_PAGE_KEYS, first.scan_max)
-            page_keys = min(page_keys, limit - count) if limit else page_keys
-            page = await self.next_page(first, page, page_keys, TIMEOUT_SECONDS_DEFAULT)
+            page = await self.page_after(first, page, limit and limit - count, share)
 
-    async def streamed(self, pages: AsyncIterator[T], share: Share) -> AsyncIterator[T]:
-        """Yield ``pages``. A stream may last long, so its turn lapses if the client falls behind.
-
-        So does that of a stream without a deadline after a while, since no delay can make it fail.
-        """
-        lapses_at = time.monotonic() + _STREAM_SECONDS if share.deadline == inf else inf
-        async for page in pages:
-            share.lapses_at = min(lapses_at, time.monotonic() + _STREAM_PAUSE_SECONDS)
-            yield page
-            share.lapses_at = lapses_at
+    async def page_after(self, first: Range, page: Page, limit: int, share: Share | None) -> Page:
+        """Like `next_page`, in a turn of ``share``, for a reader that wants all further pages."""
+        if share is not None:
+            await share.turn()
+        # Large values end a page early, and the keys that were read beyond it are wasted.
+        page_keys = min(page.count * 9 // 8 + _EXTRA_PAGE_KEYS, first.scan_max)
+        page_keys = min(page_keys, limit or page_keys)
+        return await self.next_page(first, page, page_keys, TIMEOUT_SECONDS_DEFAULT)
 
     async def backup(self) -> BackupOpened:
         """Take a snapshot and open its file. The caller must consume `backup_chunks`."""

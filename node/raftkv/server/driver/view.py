@@ -66,9 +66,9 @@ class NodeView:
         """Return whether `users` is up to date, as far as local state can show."""
         return self.users is not None and self._node.knows_users()
 
-    def are_writes_blocked(self) -> bool:
-        """Return whether writes are waiting for a reason other than load."""
-        return self._node.writes.waits_for in (Wait.LEADER, Wait.SPACE, Wait.UPGRADE)
+    def has_write_backlog(self) -> bool:
+        """Return whether writes are held back because of the load of earlier writes."""
+        return self._node.writes.waits_for in (Wait.REPLICATION, Wait.WATCHERS)
 
     @property
     def is_caught_up(self) -> bool:

@@ -17,8 +17,8 @@ from typing import Final
 from aiohttp import WSMsgType, web
 from typing_extensions import override
 
-from raftkv.server.api.admission import Client
 from raftkv.server.api.availability import AvailabilityMonitor
+from raftkv.server.api.fair_queue import Client
 from raftkv.server.api.serving import EtcdClients
 from raftkv.server.api.settings import ApiSettings
 from raftkv.server.etcd import errors
@@ -119,8 +119,9 @@ class _JsonCall(Call):
             self.method.audit(self, code)
 
     @override
-    def reset(self) -> None:
-        self.end(Code.UNAVAILABLE, "the client reads too slowly")
+    def reset(self, *, is_refusal: bool = False) -> None:
+        code = Code.RESOURCE_EXHAUSTED if is_refusal else Code.UNAVAILABLE
+        self.end(code, "the client reads too slowly")
 
     @override
     def resume(self) -> None:

@@ -38,10 +38,12 @@ from raftkv.kv.outcomes import (
     Removed,
     Written,
 )
+from raftkv.kv.ranges import Page
 from raftkv.node.events import Consistency, Get, ReadResult, ReadTxn, Result, Stale, TxnFound
 from raftkv.node.messages import Failure
-from raftkv.server.api.admission import SMALL_BYTES, Share
+from raftkv.server.api.admission import SMALL_BYTES
 from raftkv.server.api.service import reading
+from raftkv.server.api.shares import Share
 from raftkv.server.auth.access import (
     NODE,
     Access,
@@ -172,15 +174,16 @@ class Keys:
             call.failed(error)
 
     def _share_of(self, call: Call) -> Share:
-        return Share(self._service.admission.reads, call.client, call.timeout_seconds)
+        return self._service.shares.for_read(call.client, call.timeout_seconds)
 
     async def _respond_with_value(
         self, call: Call, query: EtcdRange, caller: Caller, parts: Parts
     ) -> None:
-        """Send a large value, or read it again in its turn if there is no memory for it now."""
+        """Send a large value, or read it again later if there is no memory for it now."""
         with closing(self._share_of(call)) as share:
-            if not share.keep(size_of(parts)):
+            if not share.try_hold(size_of(parts)):
                 parts.clear()
+                await share.wait()
                 how = HowToRead(Consistency.LOCAL, 0, self._etcd.timeout_of(call))
                 parts = await self._read(query, how, caller, share)
             await send_parts(call, parts, share)
@@ -189,8 +192,6 @@ class Keys:
         self, call: Call, query: EtcdRange, how: HowToRead, caller: Caller
     ) -> None:
         with closing(self._share_of(call)) as share:
-            if query.revision and query.limit:  # as in the later pages of Kubernetes' lists
-                share.continue_list()
             await send_parts(call, await self._read(query, how, caller, share), share)
 
     async def _read(self, query: EtcdRange, how: HowToRead, caller: Caller, share: Share) -> Parts:
@@ -201,7 +202,7 @@ class Keys:
             if query.revision or refused.problem.kind is not COMPACTED:
                 raise
             # More changed during the read than its pin could save, or a snapshot was installed.
-            share.free(share.held_bytes)
+            share.drop_result()
             found = await self._ranges.select(query, how, caller, share)
         return [*found.items, self._range_end(query, found.revision, found.total, found.has_more)]
 
@@ -235,13 +236,18 @@ class Keys:
     async def _send_pages(
         self, call: Call, query: EtcdRange, how: HowToRead, caller: Caller, share: Share
     ) -> None:
-        service, scan, count = self._service, scan_of(query), 0
-        call.unsent_bytes_max = SMALL_BYTES
-        first = (await service.first_page(scan, query.limit, how, caller, share)).found
-        async for page in service.streamed(service.pages(scan, first, query.limit), share):
+        service, scan, limit = self._service, scan_of(query), query.limit
+        while True:
+            page = (await service.first_page(scan, limit, how, caller, share)).found
+            if share.has_turn or share.try_hold(sum(sum(map(len, each)) for each in page.packed)):
+                break
+            page = Page(0)  # it must hold nothing while it waits
+            await share.wait()
+        count, is_last = 0, False
+        while not is_last:
             chunk, count = encode_packed(KVS, page.packed), count + page.count
-            if page.resume is None or 0 < query.limit <= count:
-                total = await service.counts.total(scan, page, count)
+            if is_last := page.resume is None or 0 < limit <= count:
+                total = await service.counts.total(scan, page, count, share=share)
                 chunk += self._range_end(query, page.revision, total, total > count)
             try:
                 caller.recheck()
@@ -250,7 +256,11 @@ class Keys:
                 return
             if chunk:
                 call.send(field(1, chunk))
-                await call.drain()
+            # The client may take long, so only the call's own copy of the page stays in memory.
+            chunk, page = b"", Page(page.revision, count=page.count, resume=page.resume)
+            await call.drain_without_turn(share)
+            if not is_last:
+                page = await service.page_after(scan, page, limit and limit - count, share)
         call.end()
 
     # ---- writes -----------------------------------------------------------------------------
@@ -392,7 +402,7 @@ class Keys:
     ) -> None:
         """Respond with what ``read`` returns. A failure must not suggest that the write failed."""
         # The write has been applied, so its results wait for as long as the client does.
-        share = Share(self._service.admission.reads, call.client, None)
+        share = self._service.shares.for_read(call.client, None)
         try:
             with closing(share):
                 header = self._etcd.header_field(revision)

@@ -237,13 +237,7 @@ def create_grpc_server(
 
     handled, traffic = metrics.etcd.handled, metrics.etcd.client_traffic
     methods = all_methods(listener, service, callers, audit)
-    server = GrpcServer(
-        methods,
-        settings,
-        service.driver.turns,
-        observe,
-        traffic,
-        large_writes=service.admission.writes,
-    )
+    turns = service.driver.turns
+    server = GrpcServer(methods, settings, turns, observe, traffic, shares=service.shares)
     metrics.etcd.add_server({path: rpc.grpc_type for path, rpc in RPCS.items()}, open_calls)
     return server

@@ -21,8 +21,9 @@ from raftkv.kv.etcd import SORT_KEYS, filtered, has_filter, items_needed, select
 from raftkv.kv.outcomes import Deferred, Item
 from raftkv.kv.ranges import COUNTED_KEYS, GetEach, Packed, Page, Range
 from raftkv.node.events import Consistency
-from raftkv.server.api.admission import SMALL_BYTES, Share
+from raftkv.server.api.admission import SMALL_BYTES
 from raftkv.server.api.service import Service, resumed
+from raftkv.server.api.shares import Share
 from raftkv.server.auth.access import NODE, Caller
 from raftkv.server.driver.driver import HowToRead
 from raftkv.server.etcd import errors
@@ -49,7 +50,7 @@ class _Measured:
     position: bytes | None  # where the page starts; None for the first
     count: int
     size: int
-    chunk: bytes | None  # None if it is not kept in memory
+    chunk: bytes | None = None  # None if it is not kept in memory
 
 
 class _Items:
@@ -61,24 +62,33 @@ class _Items:
         self._scan = scan  # at a fixed revision
         self._number = number
         self._share = share
-        self.pages: deque[_Measured] = deque()
+        self._pages: deque[_Measured] = deque()
+        self._kept: deque[_Measured] = deque()
 
-    def give_back(self) -> None:
-        for page in self.pages:
-            if page.chunk is not None:
-                page.chunk = None
-                self._share.free(page.size)
+    def give_back(self, size_bytes: int) -> int:
+        """Drop kept pages of about this size, starting with the last. Return their size."""
+        given_bytes = 0
+        while self._kept and given_bytes < size_bytes:
+            page = self._kept.pop()
+            page.chunk, given_bytes = None, given_bytes + page.size
+        return given_bytes
 
-    async def send(self, call: Call) -> None:
-        sent_bytes = 0  # of kept pages
-        while self.pages:
-            page = self.pages.popleft()
-            sent_bytes += 0 if page.chunk is None else page.size
-            call.send_part(await self._read_again(page) if page.chunk is None else page.chunk)
-            if call.unsent_bytes > call.unsent_bytes_max:
-                await call.drain()
-                self._share.free(sent_bytes)
-                sent_bytes = 0
+    def add(self, position: bytes | None, count: int, chunk: bytes) -> None:
+        self._pages.append(page := _Measured(position, count, len(chunk)))
+        self.size += page.size
+        if self._share.keep(page.size):
+            page.chunk = chunk
+            self._kept.append(page)
+
+    async def next_part(self) -> bytes | None:
+        """Remove the first page that has not been sent, and return it."""
+        if not self._pages:
+            return None
+        page = self._pages.popleft()
+        if page.chunk is None:
+            return await self._read_again(page)
+        self._share.drop(self._kept.popleft().size)
+        return page.chunk
 
     async def _read_again(self, measured: _Measured) -> bytes:
         """Encode the same items as before, together, because that determines their size.
@@ -91,8 +101,9 @@ class _Items:
         columns: tuple[list[bytes], ...] = ([], [], [])
         if measured.count:
             local = HowToRead(Consistency.LOCAL, query.revision)
+            await self._share.turn()
             first = (await service.read(query, local, Page, NODE)).found
-            async for page in service.pages(query, first, measured.count):
+            async for page in service.pages(query, first, measured.count, self._share):
                 for column, more in zip(columns, page.packed, strict=True):
                     column.extend(more)
         chunk = encode_packed(self._number, Packed(*columns))
@@ -143,27 +154,27 @@ class Ranges:
                 return Selection(first.revision, [], total, has_more=False)
             if is_sorted and first.resume is not None:
                 return await self._sort(query, scan, first, number, share)
+            if first.resume is not None and not 0 < limit <= first.count:
+                return await self._measure(scan, first, limit, number, share)
             if is_sorted:
                 found, has_more = select(first.items, query)
                 chunk = encode_items(number, found)
             else:
                 chunk, has_more = encode_packed(number, first.packed), False
-            if share.keep(len(chunk)) or share.try_turn():
-                break
+            if share.try_hold(len(chunk)):
+                total = await service.counts.total(scan, first, first.count, share=share)
+                return Selection(first.revision, [chunk], total, has_more or total > first.count)
             chunk, found, first = b"", (), Page(0)  # it must hold nothing while it waits
-            await share.turn()
-        if first.resume is None:
-            return Selection(first.revision, [chunk], first.count, has_more)
-        fixed = replace(scan, revision=first.revision, is_continued=True)
+            await share.wait()
+
+    async def _measure(
+        self, scan: Range, first: Page, limit: int, number: int, share: Share
+    ) -> Selection:
+        """Read and encode all pages, and keep those for which there is memory."""
+        service, fixed = self._service, replace(scan, revision=first.revision, is_continued=True)
         items, count, position = _Items(service, fixed, number, share), 0, None
-        async for page in service.pages(scan, first, limit):
-            if page is not first:
-                chunk = encode_packed(number, page.packed)
-            is_kept = page is first or share.keep(len(chunk))
-            items.pages.append(
-                _Measured(position, page.count, len(chunk), chunk if is_kept else None)
-            )
-            items.size += len(chunk)
+        async for page in service.pages(scan, first, limit, share):
+            items.add(position, page.count, encode_packed(number, page.packed))
             count, position = count + page.count, page.resume
             if items.size > MESSAGE_BYTES_MAX:
                 raise EtcdError(errors.RESPONSE_TOO_LARGE)
@@ -184,14 +195,14 @@ class Ranges:
         bytes_max = _SORTED_BUDGETS * self._service.settings.admission_bytes
         runs: list[list[Item]] = []
         runs_bytes = count = matches = 0
-        async for page in self._service.pages(scan, first, items_needed(query) or 0):
+        async for page in self._service.pages(scan, first, items_needed(query) or 0, share):
             run = sorted(filtered(page.items, query), key=order, reverse=is_reverse)[:kept]
             runs.append(run)
             count, matches = count + len(page.items), matches + len(run)
             run_bytes = sum(len(item.key) + len(item.value) + _SORTED_ITEM_BYTES for item in run)
             if (runs_bytes := runs_bytes + run_bytes) > bytes_max:
                 raise EtcdError(errors.SORT_TOO_LARGE)
-            share.insist(run_bytes)
+            await share.hold(run_bytes)
         # Each item is freed as soon as it has been encoded.
         merged = heapq.merge(*map(_drained, runs), key=order, reverse=is_reverse)
         chosen: Iterator[Item] = islice(merged, query.limit or None)
@@ -204,14 +215,15 @@ class Ranges:
             if (size := size + len(chunk)) > bytes_max:
                 raise EtcdError(errors.SORT_TOO_LARGE)
             if size > runs_bytes:
-                share.insist(min(len(chunk), size - runs_bytes))
+                await share.hold(min(len(chunk), size - runs_bytes))
+            await share.turn()
         total = await self._service.counts.total(scan, page, count, share=share)
         return Selection(first.revision, items, total, 0 < query.limit < matches)
 
     async def _batches(
         self, items: Iterator[Item], scan: Range, query: EtcdRange
     ) -> AsyncIterator[Sequence[Item]]:
-        """Yield ``items`` in one batch per turn, adding the values that ``scan`` has omitted."""
+        """Yield ``items`` in batches, adding the values that ``scan`` has omitted."""
         local = HowToRead(Consistency.LOCAL, scan.revision)
         while batch := _next_batch(items):
             if scan.with_values or not query.with_values:
@@ -302,18 +314,23 @@ async def send_parts(call: Call, parts: Parts, share: Share) -> None:
         call.respond(b"".join(cast("list[bytes]", parts)))
         return
 
-    def give_back() -> None:
-        for items in ranges:
-            items.give_back()
+    def give_back(size_bytes: int) -> int:
+        given_bytes = 0
+        for items in reversed(ranges):
+            given_bytes += items.give_back(size_bytes - given_bytes)
+        return given_bytes
 
-    share.start_sending(give_back)
-    call.unsent_bytes_max = SMALL_BYTES
+    share.on_give_back = give_back
+    held_bytes = size - sum(items.size for items in ranges)
     call.start_message(size)
     parts.reverse()
     while parts:
         if isinstance(part := parts.pop(), bytes):
             call.send_part(part)
-            await call.drain()
-        else:
-            await part.send(call)
+            held_bytes -= len(part)
+            await call.drain_without_turn(share, held_bytes)
+            continue
+        while (chunk := await part.next_part()) is not None:
+            call.send_part(chunk)
+            await call.drain_without_turn(share, held_bytes)
     call.end()

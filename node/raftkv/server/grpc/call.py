@@ -12,7 +12,9 @@ from collections.abc import Callable, Coroutine
 from enum import IntEnum
 from typing import Any, Final, NamedTuple
 
-from raftkv.server.api.admission import Client
+from raftkv.server.api.admission import SMALL_BYTES
+from raftkv.server.api.fair_queue import Client
+from raftkv.server.api.shares import Share
 from raftkv.server.grpc.headers import RequestHeaders
 
 _LOG: Final = logging.getLogger(__name__)
@@ -64,8 +66,8 @@ class Call(ABC):
     """One call, from its headers to its status."""
 
     __slots__ = (
-        "_drained", "_tasks", "caller", "failure", "headers", "is_half_closed", "is_over",
-        "is_paused", "on_cancel", "on_failure", "on_half_close", "on_stop", "state",
+        "_drained", "_reader", "_tasks", "caller", "failure", "headers", "is_half_closed",
+        "is_over", "is_paused", "on_cancel", "on_failure", "on_half_close", "on_stop", "state",
         "unsent_bytes", "unsent_bytes_max", "why_give_up",
     )  # fmt: skip
 
@@ -93,6 +95,7 @@ class Call(ABC):
         self.unsent_bytes_max = 1 << 20  # how far a producer that calls `drain` may be ahead
         self._tasks: set[asyncio.Task[None]] = set()
         self._drained: asyncio.Event | None = None
+        self._reader: Share | None = None  # of a large response
 
     @property
     def timeout_seconds(self) -> float | None:
@@ -136,7 +139,7 @@ class Call(ABC):
         """Send the status. Later messages are dropped."""
 
     @abstractmethod
-    def reset(self) -> None:
+    def reset(self, *, is_refusal: bool = False) -> None:
         """Abort the call and discard the responses that the client has not read."""
 
     def stop(self, code: int, text: str) -> None:
@@ -168,9 +171,24 @@ class Call(ABC):
             self._drained = self._drained or asyncio.Event()
             await self._drained.wait()
 
+    async def drain_without_turn(self, share: Share, held_bytes: int = 0) -> None:
+        """Like `drain`, for a large response. ``held_bytes`` more of it are still to be sent."""
+        if self._reader is not share:
+            self._reader, self.unsent_bytes_max = share, SMALL_BYTES
+            share.reports_progress, share.on_wake = True, self._reset_if_refused
+        share.wait_for_client(held_bytes + self.unsent_bytes)
+        await self.drain()
+
+    def _reset_if_refused(self) -> None:
+        if self._reader is not None and self._reader.refusal:
+            self.reset(is_refusal=True)
+            self.cancel_tasks()
+
     def sent(self, size: int) -> None:
         """Record that ``size`` of the `unsent_bytes` have gone to the client."""
         self.unsent_bytes -= size
+        if self._reader is not None:
+            self._reader.hear()
         if self._drained is not None and self.unsent_bytes <= self.unsent_bytes_max:
             self._drained.set()
             self._drained = None

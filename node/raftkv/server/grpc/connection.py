@@ -20,8 +20,8 @@ from typing import Final, cast
 
 from typing_extensions import override
 
-from raftkv.server.api.admission import Lane
 from raftkv.server.api.settings import ApiSettings
+from raftkv.server.api.shares import Shares
 from raftkv.server.grpc.call import Code, Method
 from raftkv.server.grpc.deadlines import Deadlines, NewCalls
 from raftkv.server.grpc.frames import (
@@ -78,15 +78,15 @@ class GrpcConnection(asyncio.Protocol):
 
     __slots__ = (
         "__dict__",  # for the cached properties
-        "_abandoned", "_buffer", "_calls", "_calls_max", "_connections", "_ended",
-        "_frame_bytes_max", "_handlers", "_has_progress", "_has_settings",
+        "_abandoned", "_announced_window", "_buffer", "_calls", "_calls_max", "_connections",
+        "_ended", "_frame_bytes_max", "_handlers", "_has_progress", "_has_settings",
         "_header_cache", "_idle_since", "_input", "_is_blocked", "_is_closing", "_is_flush_due",
         "_is_held", "_is_input_due", "_is_reading", "_last_stream", "_loop",
         "_new_calls", "_open_block", "_opened_at", "_out", "_out_bytes", "_pongs", "_progress_at",
         "_receive_window", "_send_window", "_sending_pongs", "_settings", "_traffic", "_transport",
         "_turn_ends_at", "_turns", "_unacknowledged_windows", "_undelivered", "_waiting",
-        "incoming", "initial_receive_window", "initial_send_window", "large_writes",
-        "message_bytes_max", "observe",
+        "incoming", "initial_receive_window", "initial_send_window", "message_bytes_max",
+        "observe", "shares",
     )  # fmt: skip
 
     def __init__(
@@ -97,7 +97,7 @@ class GrpcConnection(asyncio.Protocol):
         observe: Callable[[GrpcCall, int], None],
         connections: "set[GrpcConnection]",
         *,
-        large_writes: Lane,
+        shares: Shares,
         traffic: Traffic | None = None,
         deadlines: Deadlines | None = None,
         is_held: bool = False,
@@ -116,11 +116,13 @@ class GrpcConnection(asyncio.Protocol):
         self.message_bytes_max = settings.etcd_request_bytes_max
         self.incoming = IncomingMessages()
         # Any request fits, so that none waits a round trip for its window. But such a window also
-        # admits requests that have no turn, so it is only for as many connections as memory allows.
+        # admits data without a grant, so it is only for as many connections as memory allows.
         self.initial_receive_window = min(WINDOW_MAX, self.message_bytes_max + INITIAL_WINDOW)
-        if large_writes.waiting_count or len(connections) * _WINDOW >= large_writes.memory_bytes:
+        admission = shares.admission
+        if admission.writes.waiting_count or len(connections) * _WINDOW >= admission.half_bytes:
             self.initial_receive_window = INITIAL_WINDOW
-        self.large_writes = large_writes
+        self.shares = shares
+        self._announced_window = self.initial_receive_window
         self._unacknowledged_windows: deque[int] = deque()  # one for each SETTINGS frame
         self._calls_max = settings.watchers_max + CALLS_MAX
         self._transport: asyncio.Transport | None = None
@@ -271,27 +273,42 @@ class GrpcConnection(asyncio.Protocol):
         self.write(frame(FrameType.SETTINGS, 0, 0, payload))
         self.write(frame(FrameType.WINDOW_UPDATE, 0, 0, NUMBER.pack(_WINDOW - INITIAL_WINDOW)))
 
-    def narrow_windows(self) -> None:
-        """Make every stream ask for more than 64 KiB, because this client makes us hold too much.
+    def narrow_windows(self, window: int = INITIAL_WINDOW) -> None:
+        """Make every stream ask for more than ``window``, because this client sends too much.
 
         The connection's window stays closed until the client has acknowledged that.
         """
-        if INITIAL_WINDOW not in (self.initial_receive_window, *self._unacknowledged_windows):
-            self._unacknowledged_windows.append(INITIAL_WINDOW)
-            payload = _SETTING.pack(Setting.INITIAL_WINDOW_SIZE, INITIAL_WINDOW)
-            self.write(frame(FrameType.SETTINGS, 0, 0, payload))
+        if window < self._announced_window:
+            self._announce_window(window)
+
+    def restore_windows(self) -> None:
+        """Let small requests arrive in one round trip again, now that the large ones have ended."""
+        if self._announced_window < INITIAL_WINDOW and self._transport is not None:
+            self._announce_window(INITIAL_WINDOW)
+
+    def _announce_window(self, window: int) -> None:
+        self._announced_window = window
+        self._unacknowledged_windows.append(window)
+        payload = _SETTING.pack(Setting.INITIAL_WINDOW_SIZE, window)
+        self.write(frame(FrameType.SETTINGS, 0, 0, payload))
+        self._apply_window(max(window, self.initial_receive_window))
 
     def _on_settings_acknowledged(self) -> None:
-        windows = self._unacknowledged_windows
-        if windows and (change := windows.popleft() - self.initial_receive_window):
-            self.initial_receive_window += change
+        if windows := self._unacknowledged_windows:
+            self._apply_window(max(windows))  # the client may already use a later one
+            windows.popleft()
+            self._open_window()
+
+    def _apply_window(self, window: int) -> None:
+        if change := window - self.initial_receive_window:
+            self.initial_receive_window = window
             for call in list(self._calls.values()):
                 call.receive_window += change
                 call.open_window()
-            self._open_window()
 
     def _open_window(self) -> None:
-        if self._receive_window < _WINDOW and INITIAL_WINDOW not in self._unacknowledged_windows:
+        is_narrowing = self._announced_window < self.initial_receive_window
+        if self._receive_window < _WINDOW and not is_narrowing:
             more = NUMBER.pack(_WINDOW - self._receive_window)
             self._receive_window = _WINDOW
             self.write(frame(FrameType.WINDOW_UPDATE, 0, 0, more))

@@ -5,8 +5,8 @@ from collections.abc import Callable, Mapping
 from time import perf_counter
 from typing import Final
 
-from raftkv.server.api.admission import Lane
 from raftkv.server.api.settings import ApiSettings
+from raftkv.server.api.shares import Shares
 from raftkv.server.grpc.call import Method
 from raftkv.server.grpc.connection import GrpcConnection
 from raftkv.server.grpc.deadlines import Deadlines
@@ -28,7 +28,7 @@ class GrpcServer:
         observe: Callable[[GrpcCall, int], None] = lambda _call, _code: None,
         traffic: Traffic | None = None,
         *,
-        large_writes: Lane,
+        shares: Shares,
     ) -> None:
         """``observe`` is called with each finished call and its status code."""
         self.methods = methods
@@ -36,7 +36,7 @@ class GrpcServer:
         self.turns = turns
         self.observe = observe
         self._traffic = traffic
-        self._large_writes = large_writes
+        self._shares = shares
         self._deadlines = Deadlines()
         self.connections: set[GrpcConnection] = set()
         self.loop = asyncio.get_running_loop()
@@ -52,7 +52,7 @@ class GrpcServer:
             self.turns,
             self.observe,
             self.connections,
-            large_writes=self._large_writes,
+            shares=self._shares,
             traffic=self._traffic,
             deadlines=self._deadlines,
             is_held=is_held,

@@ -11,14 +11,9 @@ from urllib.parse import quote
 
 from typing_extensions import override
 
-from raftkv.server.api.admission import (
-    SMALL_BYTES,
-    UPLOAD_SECONDS,
-    WRITE_SECONDS,
-    Client,
-    Lane,
-    Share,
-)
+from raftkv.server.api.admission import SMALL_BYTES
+from raftkv.server.api.fair_queue import Client
+from raftkv.server.api.shares import Share, Shares
 from raftkv.server.grpc.call import Call, Code, Method
 from raftkv.server.grpc.frames import (
     END,
@@ -32,11 +27,14 @@ from raftkv.server.grpc.frames import (
     frame,
 )
 from raftkv.server.grpc.headers import RequestHeaders, literal, timeout_in
-from raftkv.server.problems import ApiProblem, Refused
+from raftkv.server.problems import Refused
 
 _PREFIX: Final = struct.Struct(">BL")  # compression flag and length of a message
 _PREFIX_BYTES: Final = 5
 _COPIED_BYTES_MAX: Final = 64 << 10  # a larger message is not copied to prepend its prefix
+
+# The initial window of a connection whose waiting requests would otherwise use up the memory.
+_NARROWEST_WINDOW: Final = 4 << 10
 
 _STATUS_200: Final = b"\x88"  # from HPACK's static table
 _HEADERS: Final = _STATUS_200 + literal(b"content-type", b"application/grpc")
@@ -63,6 +61,8 @@ class IncomingMessages:
     A message may fill its stream's initial window. For more it needs a reservation, and its sender
     is blocked by flow control until there is space. That window is wide at first, and is narrowed
     once the incomplete messages exceed the limit on reservations.
+
+    A large unary request is only counted here, because admission reserves its memory.
     """
 
     COUNT_MAX = 1000
@@ -73,11 +73,19 @@ class IncomingMessages:
         self.size_bytes = 0  # of all those messages, once they are complete
         self.blocked: dict[GrpcCall, int] = {}  # the sizes they need, in order of arrival
         self._reserved: dict[GrpcCall, int] = {}
+        self.large: dict[GrpcCall, int] = {}  # the calls that have a share, and their sizes
 
     def expect(self, call: "GrpcCall", size: int) -> None:
         """Record that ``call`` has begun a message of ``size`` bytes."""
         self.size_bytes += size - self.calls.get(call, 0)
         self.calls[call] = size
+
+    def add_large(self, call: "GrpcCall", size: int) -> None:
+        self.large[call] = size
+        self.size_bytes += size
+
+    def remove_large(self, call: "GrpcCall") -> None:
+        self.size_bytes -= self.large.pop(call)
 
     def reserve(self, call: "GrpcCall", size: int) -> None:
         """Call ``call.grant(size)`` as soon as there is space."""
@@ -107,7 +115,7 @@ class Connection(Protocol):
     initial_receive_window: int
     message_bytes_max: int
     incoming: "IncomingMessages"
-    large_writes: Lane
+    shares: Shares
     observe: "Callable[[GrpcCall, int], None]"
 
     @property
@@ -117,7 +125,8 @@ class Connection(Protocol):
     @property
     def scheme(self) -> str | None: ...
     def write(self, raw: bytes) -> None: ...
-    def narrow_windows(self) -> None: ...
+    def narrow_windows(self, window: int = INITIAL_WINDOW) -> None: ...
+    def restore_windows(self) -> None: ...
     def try_reserve_window(self, call: "GrpcCall", size: int) -> bool: ...
     def send_later(self, call: "GrpcCall") -> None: ...
     def remove(self, call: "GrpcCall") -> None: ...
@@ -226,6 +235,7 @@ class GrpcCall(Call):
             return
         connection = self.connection
         if not self._headers_sent:
+            self._close_share()  # the client may take long to read the result
             self._headers_sent = True
             connection.write(frame(FrameType.HEADERS, END_HEADERS, self.stream, _HEADERS))
         if not self.unsent and connection.try_reserve_window(self, len(part)):
@@ -251,8 +261,10 @@ class GrpcCall(Call):
         self.connection.observe(self, code)
 
     @override
-    def reset(self) -> None:
-        self.connection.reset(self.stream, ErrorCode.INTERNAL_ERROR)
+    def reset(self, *, is_refusal: bool = False) -> None:
+        # gRPC's libraries report the first as RESOURCE_EXHAUSTED.
+        code = ErrorCode.ENHANCE_YOUR_CALM if is_refusal else ErrorCode.INTERNAL_ERROR
+        self.connection.reset(self.stream, code)
 
     @override
     def pause(self) -> None:
@@ -269,8 +281,7 @@ class GrpcCall(Call):
     def cancelled(self) -> None:
         was_over = self.is_over
         self.unsent.clear()
-        if self._share is not None:
-            self._share.close()
+        self._close_share()
         super().cancelled()
         if not was_over:
             self.connection.observe(self, Code.CANCELLED)
@@ -299,11 +310,9 @@ class GrpcCall(Call):
         if not self.buffer:
             self._message_started_at = perf_counter()
         self.buffer += data
-        if self._share is not None:
-            self._share.hold(len(data))
-        elif not method.is_stream and len(self.buffer) >= _PREFIX_BYTES:
-            self._ask_for_turn()
-        if self._share is None or not self.is_paused:
+        if self._share is None and not method.is_stream and len(self.buffer) >= _PREFIX_BYTES:
+            self._open_share_if_large()
+        if self._share is None or self._is_admitted(self._share):
             self._consume(method)
 
     def _consume(self, method: Method) -> None:
@@ -313,32 +322,48 @@ class GrpcCall(Call):
         else:
             self.open_window()
 
-    def _ask_for_turn(self) -> None:
-        """If the request is large and has to wait, use flow control to pause its upload."""
-        size = _PREFIX.unpack_from(self.buffer)[1]
-        if not SMALL_BYTES < size <= self.connection.message_bytes_max:
-            return
-        share = self._share = Share(self.connection.large_writes, self.client, self.timeout_seconds)
-        share.deadline -= perf_counter() - self.started_at
-        if share.try_turn(size):
-            share.lapse_after(UPLOAD_SECONDS)
-        else:
-            self.pause()
-            share.wait(size, self._on_decided)
-            share.hold(len(self.buffer))
+    def _open_share_if_large(self) -> None:
+        connection, seconds = self.connection, self.timeout_seconds
+        size, incoming = _PREFIX.unpack_from(self.buffer)[1], connection.incoming
+        if SMALL_BYTES < size <= connection.message_bytes_max:
+            self._release()
+            if seconds is not None:
+                seconds -= perf_counter() - self.started_at
+            self._share = connection.shares.for_write(self.client, seconds)
+            self._share.on_wake = self._on_wake
+            incoming.add_large(self, size)
+            if incoming.size_bytes > incoming.RESERVED_BYTES_MAX:
+                connection.narrow_windows()
 
-    def _on_decided(self, refusal: ApiProblem | None) -> None:
-        assert self._share is not None
-        assert self.headers.method is not None
-        if refusal is not None:
-            self.failed(Refused.because(refusal))
-            return
-        self._share.lapse_after(UPLOAD_SECONDS)
-        self.is_paused, self._message_started_at = False, perf_counter()
+    def _is_admitted(self, share: Share) -> bool:
+        """Account for a large request. Return False if it is complete, but has no turn yet."""
+        if not share.receive(len(self.buffer)):
+            is_greedy = self.connection.shares.admission.is_greedy(share.client)
+            self.connection.narrow_windows(_NARROWEST_WINDOW if is_greedy else INITIAL_WINDOW)
+        return not self.is_half_closed or self._missing_bytes() != 0 or share.try_turn()
+
+    def _on_wake(self) -> None:
+        share, method = self._share, self.headers.method
+        assert share is not None
+        assert method is not None
         try:
-            self._consume(self.headers.method)
+            if share.refusal:
+                self.failed(Refused.because(share.problem))
+            elif self.buffer and not (self.is_over or share.is_waiting):
+                self._message_started_at = perf_counter()
+                if self._is_admitted(share):
+                    self._consume(method)
         except Exception as error:  # noqa: BLE001 - reported to the client
             self.failed(error)
+
+    def _close_share(self) -> None:
+        share, self._share = self._share, None
+        if share is not None:
+            share.close()
+            self.buffer = bytearray()
+            self.connection.incoming.remove_large(self)
+            if not self.connection.incoming.large:
+                self.connection.restore_windows()
 
     def _is_message(self, data: bytes) -> bool:
         """Return whether ``data`` is exactly one uncompressed message."""
@@ -364,8 +389,6 @@ class GrpcCall(Call):
             message: bytes | None = bytes(buffer[_PREFIX_BYTES:end])
             del buffer[:end]
             self._release()
-            if self._share is not None:
-                self._share.lapse_after(WRITE_SECONDS)
             if is_compressed:
                 message = self._decompress(message or b"", size_max)
             if message is not None:
@@ -406,10 +429,10 @@ class GrpcCall(Call):
         """Let the client finish the current message, and send more after it."""
         if self.is_half_closed or self.is_over or self.is_paused:
             return
-        buffer, incoming = self.buffer, self.connection.incoming
-        missing = 0
-        if len(buffer) >= _PREFIX_BYTES:
-            missing = _PREFIX_BYTES + _PREFIX.unpack_from(buffer)[1] - len(buffer)
+        buffer, incoming, missing = self.buffer, self.connection.incoming, self._missing_bytes()
+        if self._share is not None:
+            self._open_window_of_large(self._share, missing)
+            return
         if buffer:
             if not self._is_buffering and len(incoming.calls) >= incoming.COUNT_MAX:
                 self._refuse_stream()
@@ -418,10 +441,24 @@ class GrpcCall(Call):
             incoming.expect(self, len(buffer) + missing)
             if incoming.size_bytes > incoming.RESERVED_BYTES_MAX:
                 self.connection.narrow_windows()
+        initial_window = self.connection.initial_receive_window
         if missing > max(self.receive_window, INITIAL_WINDOW):
             incoming.reserve(self, missing)
-        elif self.receive_window < max(missing, INITIAL_WINDOW // 2):
+        elif self.receive_window < max(missing, min(initial_window, INITIAL_WINDOW) // 2):
             self.grant(INITIAL_WINDOW)
+
+    def _missing_bytes(self) -> int:
+        if len(self.buffer) < _PREFIX_BYTES:
+            return 0
+        size: int = _PREFIX.unpack_from(self.buffer)[1]
+        return _PREFIX_BYTES + size - len(self.buffer)
+
+    def _open_window_of_large(self, share: Share, missing: int) -> None:
+        """A window cannot be taken back, so it needs a grant. A stalled client asks for none."""
+        is_half_used = 2 * self.receive_window < self.connection.initial_receive_window
+        is_needed = missing > max(self.receive_window, 0) and (is_half_used or share.is_granted)
+        if is_needed and share.try_reserve(len(self.buffer) + missing):
+            self.grant(missing)
 
     def _refuse_stream(self) -> None:
         """End the call in a way that makes clients retry it."""
@@ -466,8 +503,7 @@ class GrpcCall(Call):
             self._release()
             self.buffer = bytearray()
         if self._share is not None:
-            self._share.close()
-            self.buffer = bytearray()
+            self._close_share()
         if self._tasks:
             self.cancel_tasks()
 
@@ -475,7 +511,7 @@ class GrpcCall(Call):
         """Return whether a message has been incomplete since before ``since``."""
         if self.is_half_closed or self.is_over or self.is_paused:
             return False
-        if self in self.connection.incoming.blocked:
+        if self in self.connection.incoming.blocked or (self._share and self._share.is_waiting):
             return False
         method = self.headers.method
         if method is not None and method.is_stream and not self.buffer:

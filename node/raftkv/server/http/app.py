@@ -63,7 +63,7 @@ class HttpServer(LimitedServer):
 
     async def _serve(self, raw: web.BaseRequest) -> web.StreamResponse:
         started_at = perf_counter()
-        body = BodyReader(raw, self.settings, self.api.service.admission.writes)
+        body = BodyReader(raw, self.settings, self.api.service.shares)
         chunks = partial(read_chunks, raw, self.settings)
         request = body.request = Request(raw.method, raw.raw_path, raw.headers, body.read, chunks)
         request.certified, request.address = common_name(raw.transport), raw.remote
@@ -97,6 +97,11 @@ class HttpServer(LimitedServer):
             return await self._send_live(raw, headers, response.live)
         sent = web.Response(status=response.status, headers=headers, body=response.body)
         self._close_if_due(raw, sent)
+        if body.is_refused_early:
+            with suppress(ConnectionError):
+                await sent.prepare(raw)
+                await sent.write_eof()
+                await body.discard()
         return sent
 
     def _close_if_due(self, request: web.BaseRequest, sent: web.StreamResponse) -> None:

@@ -11,7 +11,6 @@ import zlib
 from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import dataclass
 from itertools import chain
-from math import inf
 from typing import Final
 
 import msgspec
@@ -22,10 +21,11 @@ from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.kv.outcomes import Item
 from raftkv.node.events import Consistency
 from raftkv.server import problems as p
-from raftkv.server.api.admission import Share
+from raftkv.server.api.admission import READ_BYTES
 from raftkv.server.api.search import Search
 from raftkv.server.api.service import KEYS_REMOVED_MAX, Reading, Service, resumed
 from raftkv.server.api.settings import CLIENT
+from raftkv.server.api.shares import Share
 from raftkv.server.auth.access import ReadRange, WriteRange
 from raftkv.server.driver.driver import HowToRead
 from raftkv.server.http import parameters as take
@@ -134,19 +134,17 @@ async def read_range(service: Service, request: Request) -> Response:
     first, how = parsed.first, parsed.how
     request.must_be_allowed(ReadRange(first.start, first.end))
     deadline = time.monotonic() + how.timeout_seconds
-    share = request.open_share(service.admission.reads, how.timeout_seconds)
-    if first.is_continued:
-        share.continue_list()
+    share = request.open_share(service.shares.for_read, how.timeout_seconds)
     await service.confirm_revision(first.revision, how)
     reading = await service.first_page(first, first.limit, how, request, share)
     page = reading.found
     if parsed.as_lines:
-        share.deadline = inf  # the timeout applies to each chunk
-        lines = service.streamed(_lines(service, parsed, page, request.recheck), share)
+        lines = _lines(service, parsed, page, request.recheck, share)
         return Response(
             200, read_headers(reading, LINES), stream=None if request.method == "HEAD" else lines
         )
     if parsed.search is not None:
+        parsed.search.share = share
         page = await parsed.search.find(service, first, page, parsed.match_limit, deadline)
         request.recheck()
         response = await _page_response(parsed, reading, [page])
@@ -157,7 +155,8 @@ async def read_range(service: Service, request: Request) -> Response:
     else:
         pages = await _fill_page(service, first, page, share, deadline)
         response = await _page_response(parsed, reading, pages)
-    share.start_sending()
+    share.drop_result()
+    share.wait_for_client(len(response.body))
     return response
 
 
@@ -167,10 +166,11 @@ async def _fill_page(
     """Return ``page`` and the chunks after it, up to the limits or while there is memory."""
     pages, count, size = [page], page.count, 0
     while page.resume is not None and count < first.limit:
-        chunk_bytes = _size_of(page)
-        size += chunk_bytes
-        if size >= PAGE_BYTES_MAX or not share.keep(chunk_bytes + _ITEM_BYTES * page.count):
+        size += _size_of(page)
+        extra_bytes = size + _ITEM_BYTES * count - READ_BYTES - share.kept_bytes
+        if size >= PAGE_BYTES_MAX or (extra_bytes > 0 and not share.keep(extra_bytes)):
             break
+        await share.turn()
         left = first.limit - count
         page = await service.next_page(first, page, left, deadline - time.monotonic())
         pages.append(page)
@@ -179,20 +179,24 @@ async def _fill_page(
 
 
 async def _lines(
-    service: Service, parsed: RangeRead, page: kv.Page, check: Callable[[], None]
+    service: Service, parsed: RangeRead, page: kv.Page, check: Callable[[], None], share: Share
 ) -> AsyncIterator[bytes]:
     """Stream the range from ``page`` on. The timeout applies to each chunk.
 
     ``check`` raises Refused once the client has lost permission.
     """
     first, seconds = parsed.first, parsed.how.timeout_seconds
-    count = page.count
-    yield _page_lines(parsed, page)
-    while page.resume is not None and count < first.limit:
+    count = 0
+    while True:
+        chunk, count = _page_lines(parsed, page), count + page.count
+        page = kv.Page(page.revision, resume=page.resume)  # the client may take long
+        share.wait_for_client(len(chunk))
+        yield chunk
+        if page.resume is None or count >= first.limit:
+            return
+        await share.turn()
         page = await service.next_page(first, page, first.limit - count, seconds)
         check()
-        count += page.count
-        yield _page_lines(parsed, page)
 
 
 def parse_range(query: str, accept: list[str]) -> RangeRead:

@@ -93,24 +93,24 @@ class HealthMetrics:
         yield family(
             gauge,
             "waiting",
-            "Large requests that wait for their turn",
+            "Large requests that wait for their turn or for memory",
             lambda lane: lane.waiting_count,
         )
         yield family(
             gauge,
             "held_bytes",
-            "Memory of waiting requests and unsent responses",
+            "Memory that large requests hold or have been granted",
             lambda lane: lane.held_bytes,
         )
         yield family(
             counter,
             "wait_seconds",
-            "Time that large requests have waited for their turn",
+            "Time that large requests have waited for their turn or for memory",
             lambda lane: lane.waited_seconds,
         )
         yield family(
             counter,
             "refused",
-            "Large requests that were refused instead of being started",
+            "Large requests that admission has refused",
             lambda lane: lane.refused_count,
         )

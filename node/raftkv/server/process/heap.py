@@ -8,16 +8,16 @@ import asyncio
 import ctypes
 from typing import Final
 
-from raftkv.server.api.admission import Admission
+from raftkv.server.api.shares import Shares
 
 _TRIM_SECONDS: Final = 1.0
 
 
-async def trim_after_large_requests(admission: Admission) -> None:
+async def trim_after_large_requests(shares: Shares) -> None:
     """Run until canceled. An idle node, or one with only small requests, is never woken."""
     trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
     while trim is not None:
-        await admission.has_worked.wait()
+        await shares.has_worked.wait()
         await asyncio.sleep(_TRIM_SECONDS)
-        admission.has_worked.clear()
+        shares.has_worked.clear()
         await asyncio.to_thread(trim, 0)

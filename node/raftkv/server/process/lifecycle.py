@@ -227,7 +227,7 @@ class NodeProcess:
                     group.create_task(admit_reserved(self._driver)),
                     group.create_task(publish_client_url(self._driver, client_url)),
                     group.create_task(self._removal_check.run()),
-                    group.create_task(trim_after_large_requests(self._service.admission)),
+                    group.create_task(trim_after_large_requests(self._service.shares)),
                 ]
                 await asyncio.wait((self._shutdown, stopped), return_when=asyncio.FIRST_COMPLETED)
                 if not stopped.done():

@@ -8,9 +8,10 @@ from typing import Any, Final, NamedTuple, Protocol
 from multidict import MultiMapping
 
 from raftkv.node.tuning import REQUEST_SECONDS
-from raftkv.server.api.admission import Client, Lane, Share
+from raftkv.server.api.fair_queue import Client
 from raftkv.server.api.service import Service
 from raftkv.server.api.settings import Listener
+from raftkv.server.api.shares import Share
 from raftkv.server.auth.access import Caller
 from raftkv.server.problems import (
     BAD_BODY,
@@ -59,10 +60,10 @@ class Request(Caller):
     #: The time that its client allows, which limits how long a large body waits for its turn.
     timeout_seconds: float = REQUEST_SECONDS
 
-    def open_share(self, lane: Lane, timeout_seconds: float) -> Share:
+    def open_share(self, opener: Callable[[Client, float], Share], timeout_seconds: float) -> Share:
         """Return a share that is closed with the current task, after the response is sent."""
         # A connection has one request at a time, so taking turns among requests is the same.
-        share = Share(lane, Client(self.address, id(self)), timeout_seconds)
+        share = opener(Client(self.address, id(self)), timeout_seconds)
         task = asyncio.current_task()
         assert task is not None
         task.add_done_callback(lambda _: share.close())

@@ -30,7 +30,7 @@ READ_BUFFER_BYTES: Final = 64 << 10
 # The time for a body starts again after each such part, so only a trickle times out.
 _BODY_STEP_BYTES: Final = 64 << 10
 
-#: A large body asks for a turn once this much has arrived, so a stalled client mostly takes none.
+#: A large body asks for memory once this much has arrived, so a stalled client mostly takes none.
 ASKING_BYTES: Final = 32 << 10
 
 # Limits on the request line and headers. The first two must differ, because aiohttp's error

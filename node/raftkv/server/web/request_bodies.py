@@ -2,12 +2,14 @@
 
 import asyncio
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from typing import Final
 
 from aiohttp import HttpVersion10, web
 
-from raftkv.server.api.admission import SMALL_BYTES, UPLOAD_SECONDS, WRITE_SECONDS, Lane, Share
+from raftkv.server.api.admission import SMALL_BYTES
 from raftkv.server.api.settings import ApiSettings
+from raftkv.server.api.shares import Share, Shares
 from raftkv.server.problems import (
     BAD_BODY,
     EXPECTATION_FAILED,
@@ -26,34 +28,38 @@ _READ_AHEAD_BYTES: Final = 256 << 10
 
 
 class BodyReader:
-    """The body of one request. A large one waits for its turn before most of it is read."""
+    """The body of one request. A large one may wait for memory, and then for its turn."""
 
-    def __init__(self, raw: web.BaseRequest, settings: ApiSettings, lane: Lane) -> None:
+    def __init__(self, raw: web.BaseRequest, settings: ApiSettings, shares: Shares) -> None:
         self.request: Request | None = None
         self._raw = raw
         self._settings = settings
-        self._lane = lane
+        self._shares = shares
         self._share: Share | None = None
+        self._received_bytes = self._bytes_max = 0
 
     async def read(self, bytes_max: int) -> bytes:
         """Read the whole body. Raise Refused (413) before buffering more than ``bytes_max``."""
-        declared = self._raw.content_length
+        declared, self._bytes_max = self._raw.content_length, bytes_max
         if declared is not None and declared > bytes_max:
             raise _too_large(bytes_max)
         await _handle_expect(self._raw)
         content = self._raw.content
         try:
             # Usually the body arrives with the headers.
-            body = content.read_nowait() if content.is_eof() else await self._receive(bytes_max)
+            body = content.read_nowait() if content.is_eof() else await self._receive()
         except TimeoutError:
-            raise Refused.because(body_timeout(self._settings)) from None
+            share = self._share
+            problem = share.problem if share and share.refusal else body_timeout(self._settings)
+            raise Refused.because(problem) from None
         except web.RequestPayloadError:
             raise Refused(BAD_BODY, "the body does not match its framing headers") from None
         if len(body) > bytes_max:
             raise _too_large(bytes_max)
         if len(body) > SMALL_BYTES:
-            share = self._share or await self._wait_for_turn(len(body), len(body))
-            share.lapse_after(WRITE_SECONDS)
+            share = self._open_share()
+            share.receive(len(body))
+            await share.turn()
         return body
 
     def close(self) -> None:
@@ -62,30 +68,66 @@ class BodyReader:
         if self._share is not None:
             self._share.close()
 
-    async def _receive(self, bytes_max: int) -> bytes:
-        parts, seconds = bytearray(), self._settings.body_seconds_max
-        declared, clock = self._raw.content_length, asyncio.get_running_loop().time
-        async with asyncio.timeout(seconds) as timeout:
-            while part := await self._raw.content.readany():
-                if len(parts) + len(part) > bytes_max:
-                    raise _too_large(bytes_max)
-                if restarts_body_timeout(len(parts), len(part)):
-                    timeout.reschedule(clock() + seconds)
-                parts += part
-                is_large = (declared or len(parts)) > SMALL_BYTES
-                if self._share is None and is_large and len(parts) >= ASKING_BYTES:
-                    timeout.reschedule(None)
-                    held_bytes = len(parts) + _READ_AHEAD_BYTES
-                    share = await self._wait_for_turn(declared or bytes_max, held_bytes)
-                    share.lapse_after(UPLOAD_SECONDS)
-                    timeout.reschedule(clock() + seconds)
+    @property
+    def is_refused_early(self) -> bool:
+        """Whether admission has refused the request while its client is still sending it."""
+        return bool(self._share and self._share.refusal) and not self._raw.content.is_eof()
+
+    async def discard(self) -> None:
+        """Read the rest of a refused body, because many clients read no response before that."""
+        with suppress(TimeoutError, Refused, web.RequestPayloadError):
+            async with asyncio.timeout(self._settings.body_seconds_max) as timeout:
+                while await self._next_part(timeout):
+                    pass
+
+    async def _receive(self) -> bytes:
+        parts, declared = bytearray(), self._raw.content_length
+        async with asyncio.timeout(self._settings.body_seconds_max) as timeout:
+
+            def interrupt() -> None:
+                if self._share is not None and self._share.refusal and not timeout.expired():
+                    timeout.reschedule(0)
+
+            try:
+                while part := await self._next_part(timeout):
+                    parts += part
+                    is_large = (declared or len(parts)) > SMALL_BYTES
+                    if is_large and len(parts) >= ASKING_BYTES and not self._raw.content.at_eof():
+                        self._open_share().on_wake = interrupt
+                        await self._wait_for_memory(declared or self._bytes_max, timeout)
+            finally:
+                if self._share is not None:
+                    self._share.on_wake = None
         return bytes(parts)
 
-    async def _wait_for_turn(self, size_bytes: int, held_bytes: int) -> Share:
+    async def _next_part(self, timeout: asyncio.Timeout) -> bytes:
+        part = await self._raw.content.readany()
+        if restarts_body_timeout(self._received_bytes, len(part)):
+            self._restart(timeout)
+        self._received_bytes += len(part)
+        if self._received_bytes > self._bytes_max:
+            raise _too_large(self._bytes_max)
+        return part
+
+    async def _wait_for_memory(self, size_bytes: int, timeout: asyncio.Timeout) -> None:
+        share = self._open_share()
+        if share.receive(self._received_bytes) or share.try_reserve(size_bytes):
+            return
+        share.receive(min(size_bytes, self._received_bytes + _READ_AHEAD_BYTES))
+        timeout.reschedule(None)
+        await share.wait()
+        self._restart(timeout)
+
+    def _restart(self, timeout: asyncio.Timeout) -> None:
+        if not timeout.expired():
+            timeout.reschedule(asyncio.get_running_loop().time() + self._settings.body_seconds_max)
+
+    def _open_share(self) -> Share:
         assert self.request is not None
-        share = self._share = self.request.open_share(self._lane, self.request.timeout_seconds)
-        await share.turn(size_bytes, min(size_bytes, held_bytes))
-        return share
+        if self._share is None:
+            seconds = self.request.timeout_seconds
+            self._share = self.request.open_share(self._shares.for_write, seconds)
+        return self._share
 
 
 async def read_chunks(request: web.BaseRequest, settings: ApiSettings) -> AsyncIterator[bytes]:

@@ -15,7 +15,9 @@ from typing import Final, cast
 from typing_extensions import override
 
 from raftkv.node.events import ReadResult, Result, Stale
-from raftkv.server.api.admission import SMALL_BYTES, UPLOAD_SECONDS, WRITE_SECONDS, Client, Share
+from raftkv.server.api.admission import SMALL_BYTES
+from raftkv.server.api.fair_queue import Client
+from raftkv.server.api.shares import Share
 from raftkv.server.http.fast.exchange import Exchange, Exchanges, log_bug
 from raftkv.server.http.fast.headers import (
     END,
@@ -262,8 +264,8 @@ class FastConnection(asyncio.Protocol):
         self._pace()
 
     def _pace(self) -> None:
-        """Pause reading while the buffer is full, or the rest of a body waits for its turn."""
-        is_queued = self._missing > 0 and self._share is not None and bool(self._share.decided)
+        """Pause reading while the buffer is full, or the rest of a body waits for memory."""
+        is_queued = self._missing > 0 and self._share is not None and self._share.is_waiting
         must_pause = is_queued or len(self._buffer) > READ_BUFFER_BYTES
         transport = self._transport
         if must_pause == self._is_paused or transport is None or transport.is_closing():
@@ -293,54 +295,49 @@ class FastConnection(asyncio.Protocol):
         self._body += data[:missing]
         self._buffer += data[missing:]
         self._missing = max(0, missing - len(data))
-        if self._share is not None:
-            self._share.hold(len(data))
-        elif exchange.body_bytes > SMALL_BYTES and len(self._body) >= ASKING_BYTES:
-            self._ask_for_turn(exchange)
-        self._submit_if_complete(exchange)
+        if self._share is None and exchange.body_bytes > SMALL_BYTES:
+            self._open_share(exchange)
+        self._continue_body()
 
-    def _ask_for_turn(self, exchange: Exchange) -> None:
-        host = str(self._peer[0]) if isinstance(self._peer, tuple) else None
-        lane = self._server.large_writes
-        share = self._share = Share(lane, Client(host, self), exchange.timeout_seconds)
-        if share.try_turn(exchange.body_bytes):
-            share.lapse_after(UPLOAD_SECONDS)
-        else:
-            self._expect_nothing()
-            share.wait(exchange.body_bytes, self._on_decided)
-            share.hold(len(self._body))
+    def _open_share(self, exchange: Exchange) -> None:
+        if len(self._body) >= ASKING_BYTES:
+            client = Client(str(self._peer[0]) if isinstance(self._peer, tuple) else None, self)
+            self._share = self._server.shares.for_write(client, exchange.timeout_seconds)
+            self._share.on_wake = self._continue_body
 
-    def _on_decided(self, refusal: ApiProblem | None) -> None:
+    def _continue_body(self) -> None:
+        """Submit the awaited request if it is complete and may start. Otherwise read or wait."""
         exchange, share = self._awaiting, self._share
-        assert exchange is not None
-        assert share is not None
-        if refusal is not None:
-            self._refuse_body(refusal)
+        if exchange is None:
             return
-        share.decided = None
-        share.lapse_after(UPLOAD_SECONDS)
-        self._expect_within(self._server.settings.body_seconds_max)
-        self._submit_if_complete(exchange)
+        seconds = self._server.settings.body_seconds_max
+        if share is not None and not self._is_admitted(exchange, share):
+            if share.refusal:
+                self._refuse_body(share.problem, seconds)
+            else:
+                self._expect_nothing()
+        elif not self._missing:
+            body = bytes(self._body)
+            self._body = bytearray()
+            self._awaiting = None
+            self._expect_nothing()
+            self._queue.append(exchange)
+            exchange.submit(self._server.driver, body)
+            self._keep(self._buffer)
+        elif self._deadline is None:
+            self._expect_within(seconds)
+        self._pace()
 
-    def _submit_if_complete(self, exchange: Exchange) -> None:
-        share = self._share
-        if self._missing or (share is not None and share.decided is not None):
-            self._pace()
-            return
-        if share is not None:
-            share.lapse_after(WRITE_SECONDS)
-        body = bytes(self._body)
-        self._body = bytearray()
-        self._awaiting = None
-        self._expect_nothing()
-        self._queue.append(exchange)
-        exchange.submit(self._server.driver, body)
-        self._keep(self._buffer)
+    def _is_admitted(self, exchange: Exchange, share: Share) -> bool:
+        needs_no_grant = share.receive(len(self._body))
+        if not self._missing:
+            return share.try_turn()
+        return needs_no_grant or share.try_reserve(exchange.body_bytes)
 
-    def _refuse_body(self, problem: ApiProblem) -> None:
-        """Respond, and stay connected for a while, so that the client gets to read that.
+    def _refuse_body(self, problem: ApiProblem, seconds: float) -> None:
+        """Respond, and discard the rest of the body, because many clients read only after that.
 
-        The rest of the body is discarded, or stays unread if it was waiting for its turn.
+        The connection closes early if no more of the body arrives within ``seconds``.
         """
         exchange = self._awaiting
         assert exchange is not None
@@ -349,7 +346,7 @@ class FastConnection(asyncio.Protocol):
         self._is_ended = True
         self._close_share()
         self._send(self._server.exchanges.refuse(exchange, problem))
-        self._expect_within(self._server.settings.linger_seconds)
+        self._expect_within(seconds)
         self._discard(0)
 
     def _close_share(self) -> None:
@@ -460,7 +457,8 @@ class FastConnection(asyncio.Protocol):
         if self._awaiting is None or self._transport is None:
             self.force_close()
         else:
-            self._refuse_body(body_timeout(self._server.settings))
+            settings = self._server.settings
+            self._refuse_body(body_timeout(settings), settings.linger_seconds)
 
     def expire_idle(self, since: float) -> None:
         """Close the connection if it has been idle since ``since``."""
@@ -472,6 +470,8 @@ class FastConnection(asyncio.Protocol):
         if self._missing <= 0 and self._deadline is not None:
             self._expect_nothing()
             self.force_close()
+        elif self._missing > 0 and restarts_body_timeout(self._missing, size):
+            self._expect_within(self._server.settings.body_seconds_max)
 
     # ---- handing over -----------------------------------------------------------------------
 
@@ -527,7 +527,7 @@ class FastServer:
         self.unread_limit = server.unread_limit
         self.driver = api.service.driver
         self.turns = self.driver.turns
-        self.large_writes = api.service.admission.writes
+        self.shares = api.service.shares
         self.exchanges = Exchanges(api, server.metrics)
         self.connections: set[FastConnection] = set()
         #: Connections that have a deadline.

@@ -1,0 +1,183 @@
+"""Connects `raftkv.server.api.admission` to the clock and the event loop.
+
+A large request opens a `Share`, asks it for turns and memory, and closes it. Each `try_` method
+either succeeds or puts the share into a queue. A task then calls `Share.wait`, and a protocol
+continues in `Share.on_wake`.
+"""
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+from math import inf
+from time import monotonic
+from typing import Final
+
+from typing_extensions import override
+
+from raftkv.server.api.admission import TICK_SECONDS, Admission, Lane, Ticket
+from raftkv.server.api.fair_queue import Client
+from raftkv.server.problems import OVERLOADED, ApiProblem, Refused
+
+# Thousands of timeouts can pass together, and each refusal costs a response.
+_WAKES_PER_ITERATION: Final = 50
+
+
+class Shares:
+    """Opens the shares of one node, and runs the timer while any of them waits."""
+
+    def __init__(self, budget_bytes: int, has_backlog: Callable[[], bool]) -> None:
+        self.admission = Admission(budget_bytes)
+        #: Set whenever a share that has held memory is closed.
+        self.has_worked = asyncio.Event()
+        self._has_backlog = has_backlog
+        self._is_ticking = False
+        self._due: deque[Callable[[], None]] = deque()
+
+    def for_read(self, client: Client, timeout_seconds: float | None) -> "Share":
+        return Share(self, self.admission.reads, client, timeout_seconds)
+
+    def for_write(self, client: Client, timeout_seconds: float | None) -> "Share":
+        return Share(self, self.admission.writes, client, timeout_seconds)
+
+    def start_ticks(self) -> None:
+        if self.admission.needs_ticks and not self._is_ticking:
+            self._is_ticking = True
+            asyncio.get_running_loop().call_later(TICK_SECONDS, self._tick, monotonic())
+
+    def _tick(self, started_at: float) -> None:
+        self._is_ticking, now = False, monotonic()
+        is_short_of_cpu = now - started_at > 1.5 * TICK_SECONDS
+        self.admission.tick(now, has_backlog=is_short_of_cpu or self._has_backlog())
+        self.start_ticks()
+
+    def call_soon(self, callback: Callable[[], None]) -> None:
+        if not self._due:
+            asyncio.get_running_loop().call_soon(self._call_some)
+        self._due.append(callback)
+
+    def _call_some(self) -> None:
+        loop = asyncio.get_running_loop()
+        for _ in range(min(len(self._due), _WAKES_PER_ITERATION)):
+            loop.call_soon(self._due.popleft())
+        if self._due:
+            loop.call_soon(self._call_some)
+
+
+class Share(Ticket):
+    """One request's turns and memory. Its owner must `close` it."""
+
+    #: Called in a later iteration of the event loop, after a wait or with a `refusal`.
+    on_wake: Callable[[], None] | None = None
+    #: See `Ticket.give_back`.
+    on_give_back: Callable[[int], int] | None = None
+    _has_queued = False
+    _woken: asyncio.Future[None] | None = None
+    _result_bytes = 0
+
+    def __init__(
+        self, shares: Shares, lane: Lane, client: Client, timeout_seconds: float | None
+    ) -> None:
+        super().__init__(lane, client, inf if timeout_seconds is None else timeout_seconds)
+        self._shares = shares
+        self._admission = shares.admission
+
+    @property
+    def has_turn(self) -> bool:
+        return self in self.lane.running
+
+    @property
+    def is_waiting(self) -> bool:
+        return self.queue is not None
+
+    @property
+    def problem(self) -> ApiProblem:
+        """The error for its `refusal`."""
+        detail = f"this node is busy with {self.lane.name}, and refuses this one: {self.refusal}"
+        return ApiProblem(OVERLOADED, detail)
+
+    def try_turn(self) -> bool:
+        return self._note(self._admission.ask_for_turn(self, monotonic()))
+
+    async def turn(self) -> None:
+        """Wait until a write may start, or a read may read one page. Raises Refused."""
+        if not self.try_turn():
+            await self.wait()
+
+    async def wait(self) -> None:
+        """Wait for what a `try_` method has just failed to get. Raises Refused."""
+        while self.is_waiting:
+            self._woken = asyncio.get_running_loop().create_future()
+            await self._woken
+        if self.refusal:
+            raise Refused.because(self.problem)
+
+    def close(self) -> None:
+        self.on_wake = self.on_give_back = None
+        if self.is_granted:
+            self._shares.has_worked.set()
+        self._admission.close(self, monotonic())
+
+    # ---- uploads ----------------------------------------------------------------------------
+
+    def receive(self, received_bytes: int) -> bool:
+        """Record how much has arrived. Return whether more may without `try_reserve`."""
+        return self._admission.receive(self, received_bytes, monotonic())
+
+    def try_reserve(self, size_bytes: int) -> bool:
+        """Ask for the memory of the whole request."""
+        return self._note(self._admission.ask_for_memory(self, size_bytes, monotonic()))
+
+    # ---- results ----------------------------------------------------------------------------
+
+    def try_hold(self, size_bytes: int) -> bool:
+        """Ask for the memory of one more part of the result, which cannot be read again."""
+        is_granted = self.try_reserve(self._result_bytes + size_bytes)
+        self._result_bytes += size_bytes if is_granted else 0
+        return is_granted
+
+    async def hold(self, size_bytes: int) -> None:
+        while not self.try_hold(size_bytes):
+            await self.wait()
+
+    def keep(self, size_bytes: int) -> bool:
+        """Return whether there is memory for a part of the result that could be read again."""
+        return self._admission.keep(self, size_bytes)
+
+    def drop(self, size_bytes: int) -> None:
+        self._admission.drop(self, size_bytes)
+
+    def drop_result(self) -> None:
+        self._result_bytes = 0
+        self.drop(self.kept_bytes)
+
+    def wait_for_client(self, unsent_bytes: int) -> None:
+        """End the turn, and hold only ``unsent_bytes`` and what is kept."""
+        self._admission.wait_for_client(self, unsent_bytes, monotonic())
+
+    def hear(self) -> None:
+        """Note that the client has read a part of the response."""
+        self._admission.hear(self, monotonic())
+
+    # ---- `Ticket` ---------------------------------------------------------------------------
+
+    @override
+    def give_back(self, size_bytes: int) -> int:
+        return 0 if self.on_give_back is None else self.on_give_back(size_bytes)
+
+    @override
+    def wake(self) -> None:
+        if self._has_queued or self.refusal:
+            self._has_queued = False
+            self._shares.call_soon(self._continue)
+
+    def _continue(self) -> None:
+        if self._woken is not None and not self._woken.done():
+            self._woken.set_result(None)
+        if self.on_wake is not None:
+            self.on_wake()
+
+    def _note(self, is_granted: bool) -> bool:
+        if not is_granted:
+            self._has_queued = True
+            self._shares.start_ticks()
+        return is_granted

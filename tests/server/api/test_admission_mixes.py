@@ -1,0 +1,236 @@
+"""Generated mixes of clients, and mutants which show that these checks find real faults."""
+
+from math import inf
+from random import Random
+
+import pytest
+
+from raftkv.server.api.admission import Admission, Refusal
+from tests.server.api.admission_model import (
+    MIB,
+    PAGE_BYTES,
+    Node,
+    Request,
+    grpc_upload,
+    http_upload,
+    one_page,
+    sorted_list,
+    stream,
+    whole_list,
+)
+
+SEEDS = range(26)
+BUDGETS = 48 * MIB, 128 * MIB  # with a memory limit of 256 MiB, and with none
+
+
+def ordinary_group(random, name, budget, *, has_all_memory):
+    """Return the requests of one program. They need at most 1 s of CPU time."""
+    at, uploads = random.uniform(0, 1), random.choice([http_upload, grpc_upload])
+
+    def many(count, kind, *, is_one_connection, **options):
+        connections = [f"{name}:{0 if is_one_connection else n}" for n in range(count)]
+        return [Request(kind, each, at=at, **options) for each in connections]
+
+    is_one = random.random() < 0.5
+    match random.randrange(8):
+        case 0:  # slow links
+            return many(budget // 3 // MIB, uploads, is_one_connection=False, rate=1e6)
+        case 1:  # an import, which sends more than half of the budget at once
+            count = budget * 6 // 10 // 68_000
+            is_one |= not has_all_memory
+            return many(count, grpc_upload, is_one_connection=is_one, size=68_000, timeout=100)
+        case 2:
+            return many(40, whole_list, is_one_connection=is_one, size=12 * PAGE_BYTES)
+        case 3:
+            return many(3, sorted_list, is_one_connection=is_one, size=budget // 2, timeout=60)
+        case 4:  # exports to a slow disk, and lists on the same connection
+            exports = many(8, stream, is_one_connection=True, size=10 * MIB, rate=5e5, timeout=inf)
+            return exports + many(3, whole_list, is_one_connection=True)
+        case 5:
+            return many(100, one_page, is_one_connection=is_one)
+        case 6:  # a distant quorum
+            return many(40, uploads, is_one_connection=False, quorum_seconds=1.0)
+        case _:
+            return many(3, whole_list, is_one_connection=is_one, size=80 * PAGE_BYTES)
+
+
+def ordinary_mix(random, budget, *, is_alone):
+    """Return one or two programs at a time, which need at most half of the node's CPU time."""
+    requests = []
+    for start, count in ((0, 2), (25, 2), (50, 1)):
+        for number in range(count):
+            name = f"host{random.randrange(2)}/{number}"
+            has_all_memory = is_alone and count == 1
+            group = ordinary_group(random, name, budget, has_all_memory=has_all_memory)
+            for request in group:
+                request.at += start
+            requests += group
+    return requests
+
+
+def nuisance(random, budget):
+    """Return the requests of one client that is slow, stalled or impatient."""
+    rate = random.choice([0, 2e5])
+    match random.randrange(6):
+        case 0:
+            times = [number / 2 for number in range(70)]
+            return [Request(whole_list, "x/1", at=at, size=8 * MIB, timeout=0.3) for at in times]
+        case 1:
+            return [Request(stream, "x/1", size=4 * MIB, rate=rate) for _ in range(200)]
+        case 2:
+            return [Request(stream, f"x/{n}", size=8 * MIB, rate=rate) for n in range(64)]
+        case 3:
+            return [Request(grpc_upload, "x/1", rate=rate, timeout=inf) for _ in range(100)]
+        case 4:
+            return [Request(http_upload, f"x/{n}", rate=0) for n in range(60)]
+        case _:
+            return [Request(sorted_list, "x/1", size=budget, rate=0, timeout=inf)]
+
+
+def any_mix(random, budget):
+    kinds = [http_upload, grpc_upload, one_page, whole_list, stream, sorted_list]
+    requests = []
+    for number in range(random.randint(2, 6)):
+        kind, connections = random.choice(kinds), random.choice([1, 5, 1000])
+        size = random.choice([70_000, MIB, 2 * MIB])
+        if kind in (whole_list, stream, sorted_list):
+            size = random.choice([MIB, 8 * MIB, budget])
+        for _ in range(random.choice([3, 6]) if size == budget else random.choice([10, 150])):
+            request = Request(
+                kind,
+                f"{number % 3}/{number}:{random.randrange(connections)}",
+                at=random.uniform(0, random.choice([0, 5])),
+                timeout=random.choice([0.3, 5, 60, inf]),
+                size=size,
+                rate=random.choice([inf, inf, inf, 1e7, 1e6 if size <= 2 * MIB else 1e7, 0]),
+                quorum_seconds=random.choice([0.005, 0.005, 2]),
+                leaves_after=random.choice([inf, inf, random.uniform(0, 3)]),
+            )
+            requests.append(request)
+    return requests
+
+
+def assert_all_served(requests):
+    failed = [
+        (each, each.outcome)
+        for each in requests
+        if each.outcome != "done" or each.waited_seconds > each.timeout_seconds
+    ]
+    assert not failed
+
+
+def check_ordinary_mix(seed, kind=Admission):
+    random = Random(seed)
+    budget = random.choice(BUDGETS)
+    assert_all_served(Node(budget, kind).run(ordinary_mix(random, budget, is_alone=True)))
+
+
+def check_mix_with_nuisance(seed, kind=Admission):
+    random = Random(seed)
+    budget = random.choice(BUDGETS)
+    requests = ordinary_mix(random, budget, is_alone=False)
+    Node(budget, kind).run(requests + nuisance(random, budget))
+    assert_all_served(requests)
+
+
+def check_any_mix(seed, kind=Admission):
+    random = Random(seed)
+    budget = random.choice([24 * MIB, *BUDGETS])
+    for request in Node(budget, kind).run(any_mix(random, budget)):
+        if request.outcome is Refusal.DEADLINE:
+            assert request.waited_seconds > max(0.75, 1 - 0.1 / request.timeout_seconds) * (
+                request.timeout_seconds
+            )
+        elif request.outcome is Refusal.STALLED:
+            assert not request.rate
+
+
+CHECKS = check_ordinary_mix, check_mix_with_nuisance, check_any_mix
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("check", CHECKS)
+def test_mixes(check, seed):
+    check(seed)
+
+
+class UploadsTakeTurns(Admission):
+    def receive(self, ticket, received_bytes, now):
+        return super().receive(ticket, received_bytes, now) and ticket.is_granted
+
+    def _lane_may_have(self, ticket):
+        is_full = ticket.lane is self.writes and ticket.lane.granted_bytes >= 6 * MIB
+        return not is_full and super()._lane_may_have(ticket)
+
+
+class OneLateRequestMeansOverload(Admission):
+    def _refuse(self, ticket, refusal, now):
+        super()._refuse(ticket, refusal, now)
+        for other in self._waiting_since:
+            if other.lane is ticket.lane and other.start_number == inf:
+                other.timeout_seconds /= 4
+
+
+class SortsAreRefused(Admission):
+    def _wait(self, ticket, queue, now):
+        super()._wait(ticket, queue, now)
+        if queue is self._for_overdraft:
+            self._refuse(ticket, Refusal.MEMORY, now)
+
+
+class WaitingRequestsGetHalf(Admission):
+    def _is_out_of_memory(self):
+        return self._ungranted_bytes > self.half_bytes
+
+
+class StreamsKeepTheirTurns(Admission):
+    def wait_for_client(self, ticket, unsent_bytes, now):
+        if ticket.kind is not stream:
+            super().wait_for_client(ticket, unsent_bytes, now)
+
+
+class FourResponsesPerConnection(Admission):
+    def _connection_may_have_more(self, ticket):
+        return ticket.lane.granted_by_connection[ticket.client.connection] < 4 * PAGE_BYTES
+
+
+class WritesKeepTheirTurns(Admission):
+    def _end_turns_of_waiting_writes(self, now):
+        pass
+
+
+class OneConnectionTakesAll(Admission):
+    def _connection_may_have_more(self, ticket):
+        return True
+
+
+class EverySortExceedsTheBudget(Admission):
+    def _try_to_grow(self, ticket):
+        self._grant(ticket)
+        return True
+
+
+class EveryPageIsKept(Admission):
+    def _is_convenient(self, size_bytes):
+        return True
+
+
+@pytest.mark.parametrize(
+    ("mutant", "check", "seed"),
+    [
+        (UploadsTakeTurns, check_ordinary_mix, 1),
+        (OneLateRequestMeansOverload, check_mix_with_nuisance, 25),
+        (SortsAreRefused, check_ordinary_mix, 0),
+        (WaitingRequestsGetHalf, check_ordinary_mix, 1),
+        (StreamsKeepTheirTurns, check_ordinary_mix, 0),
+        (FourResponsesPerConnection, check_ordinary_mix, 0),
+        (WritesKeepTheirTurns, check_ordinary_mix, 1),
+        (OneConnectionTakesAll, check_mix_with_nuisance, 1),
+        (EverySortExceedsTheBudget, check_ordinary_mix, 8),
+        (EveryPageIsKept, check_ordinary_mix, 1),
+    ],
+)
+def test_the_checks_find_a_mutant(mutant, check, seed):
+    assert seed in SEEDS
+    with pytest.raises(AssertionError):
+        check(seed, mutant)
