@@ -137,8 +137,8 @@ async def test_retry_after_is_honoured_while_another_endpoint_serves(node):
     assert (len(busy.requests), node.revision) == (1, start + 5)
 
 
-@pytest.mark.parametrize("refused", ["put", "watch"])
-async def test_a_429_delays_only_the_call_that_got_it(node, refused):
+@pytest.mark.parametrize(("refused", "count"), [("put", 1), ("watch", 1), ("put", 150)])
+async def test_a_429_delays_only_the_call_that_got_it(node, refused, count):
     async def first_event():
         async with client.watch(key=b"large") as watch:
             return await anext(watch)
@@ -146,18 +146,23 @@ async def test_a_429_delays_only_the_call_that_got_it(node, refused):
     too_many = refusal(429, "overloaded", headers={"Retry-After": "20"})
     async with client_of(node) as client:
         await client.put(b"small", b"v")
-        node.relay.faults, sent = in_turn(too_many), len(node.relay.requests)
-        waiting = asyncio.create_task(
-            client.put(b"large", bytes(100_000)) if refused == "put" else first_event()
-        )
-        await until("the refusal", lambda: len(node.relay.requests) > sent)
+        node.relay.faults = lambda request: Fault() if "small" in request.target else too_many
+        sent = len(node.relay.requests)
+        calls = [
+            asyncio.create_task(
+                client.put(b"large", bytes(70_000)) if refused == "put" else first_event()
+            )
+            for _ in range(count)
+        ]
+        await until("the refusals", lambda: len(node.relay.requests) >= sent + min(count, 90))
         async with asyncio.timeout(15):
-            for _ in range(20):  # most of them start after the refusal has arrived
+            for _ in range(20):  # most of them start after the refusals have arrived
                 assert (await client.get(b"small")).value == b"v"
-        assert not waiting.done()
-        assert len(node.relay.requests) == sent + 21
-        waiting.cancel()
-        await asyncio.wait([waiting])
+        assert not any(call.done() for call in calls)
+        assert len(node.relay.requests) == sent + min(count, 90) + 20
+        for call in calls:
+            call.cancel()
+        await asyncio.wait(calls)
 
 
 async def test_retry_after_does_not_extend_the_deadline(node):

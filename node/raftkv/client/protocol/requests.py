@@ -16,6 +16,7 @@ _TIMEOUT_SECONDS_MAX: Final = 60.0
 # What a node serves on its fast path (`raftkv.server.http.fast`): one key, without these options.
 _KEY_PATHS: Final = ("/v1/kv/", "/v1/k/")
 _SLOW_PARAMETERS: Final = frozenset({"after", "lease", "revision"})
+_RANGE_PATH: Final = "/v1/kv"
 
 
 class Repeat(Enum):
@@ -54,6 +55,11 @@ class Request(msgspec.Struct, frozen=True):
     @property
     def is_write(self) -> bool:
         return self.method != "GET"
+
+    @property
+    def is_bulk(self) -> bool:
+        """Whether a busy node may keep it waiting: it has a large body, or reads a range."""
+        return self.path == _RANGE_PATH or len(self.body or b"") > SMALL_BODY_BYTES
 
     @property
     def takes_fast_path(self) -> bool:

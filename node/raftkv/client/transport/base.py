@@ -29,7 +29,7 @@ from raftkv.client.protocol.retries import (
 from raftkv.client.runtime.home import Home
 from raftkv.client.transport.connection import Connection
 from raftkv.client.transport.context import Context, unverified_tls
-from raftkv.client.transport.pool import CONNECTIONS_MAX, Pool, Turns
+from raftkv.client.transport.pool import BULK_CONNECTIONS_MAX, CONNECTIONS_MAX, Pool, Turns
 
 Result = TypeVar("Result")
 
@@ -47,6 +47,7 @@ class Transport(ABC):
         self.context = context
         self._pool = Pool()
         self._turns = [Turns(inf if lane is Lane.WAIT else CONNECTIONS_MAX) for lane in Lane]
+        self._bulk_turns = Turns(BULK_CONNECTIONS_MAX)
 
     async def call(self, request: Request) -> Response:
         """Send a request, retrying until there is a final response; see `Call.finish`."""
@@ -54,9 +55,13 @@ class Transport(ABC):
         context = self.context
         context.guard.check(is_write=request.is_write)
         since = now = self.now()
-        turns, ticket = self._turns[request.lane], object()
+        of_lane, ticket = self._turns[request.lane], object()
+        is_bulk = request.lane is Lane.DATA and request.is_bulk
+        needed = (self._bulk_turns, of_lane) if is_bulk else (of_lane,)
         try:
-            if not turns.enter(ticket):
+            for turns in needed:
+                if turns.enter(ticket):
+                    continue
                 await self._wait_for_turn(turns, ticket)
                 self.at_home()
                 since, now = max(since, turns.progress_at), self.now()
@@ -75,12 +80,16 @@ class Transport(ABC):
                 fail_fast=context.fail_fast,
             )
             response = await self._execute(request, call, now)
-            turns.progress_at = self.now()
+            needed[0].progress_at = of_lane.progress_at = self.now()
             if context.fails_fast_until_reached:
                 context.fail_fast = False
             return response
         finally:
-            turns.leave(ticket)
+            try:
+                of_lane.leave(ticket)
+            finally:
+                if is_bulk:
+                    self._bulk_turns.leave(ticket)
 
     async def _execute(self, request: Request, call: Call, now: float) -> Response:
         running: dict[Connection, Attempt] = {}
