@@ -12,12 +12,12 @@ from contextlib import AsyncExitStack, ExitStack, closing, contextmanager
 import aiohttp
 import pytest
 
-from raftkv.kv.commands import Put, encode_command
+from raftkv.kv.commands import Put, RaiseLevel, encode_command
 from raftkv.server.api import admission
 from raftkv.server.api.fair_queue import Client
 from raftkv.server.api.settings import ApiSettings
 from raftkv.server.api.shares import Share
-from raftkv.server.etcd import gateway
+from raftkv.server.etcd import gateway, keys
 from raftkv.server.etcd import rpc_pb2 as rpc
 from tests.server.etcd.client import RpcError, connected, etcd
 from tests.server.etcd.test_gateway import post
@@ -34,6 +34,7 @@ SMALL_BUDGET = ApiSettings("n1", admission_bytes=24 * MIB)
 
 def filled():
     driver = FakeDriver()
+    driver.apply(encode_command(RaiseLevel(2)))
     driver.apply(*(encode_command(Put(b"k%04d" % number, VALUE)) for number in range(KEYS)))
     driver.apply(encode_command(Put(b"large", LARGE)))
     return driver
@@ -68,7 +69,7 @@ def without_memory(client, lane):
     """Take all the memory that this lane can be granted, for a client that makes progress."""
     share = Share(shares_of(client), lane, Client("elsewhere", None), None)
     with closing(share):
-        assert share.try_reserve(lanes(client).budget_bytes * 3 // 4)
+        assert share.try_reserve(lanes(client).budget.size_bytes * 3 // 4)
         lanes(client)._heard_at.pop(share, None)
         yield
 
@@ -328,19 +329,24 @@ async def test_sorted_lists_that_exceed_the_budget_wait_for_each_other():
         assert lanes(client).reads.refused_count == 0
 
 
-async def test_an_unread_sorted_list_is_reset_when_another_waits_for_it(monkeypatch):
+@pytest.mark.parametrize(
+    ("is_write", "reason"), [(False, "ENHANCE_YOUR_CALM"), (True, "INTERNAL_ERROR")]
+)
+async def test_an_unread_sorted_list_is_reset_when_another_waits(monkeypatch, is_write, reason):
+    monkeypatch.setattr(keys, "_GATHERED_KEYS_MAX", 3)
     settings = ApiSettings("n1", admission_bytes=2 * MIB)
     async with etcd(filled(), settings=settings) as client, connected(client.served.port) as slow:
         await client.get(b"k0000")
         slow.transport.pause_reading()
-        stream = slow.open("/etcdserverpb.KV/Range", rpc.RangeResponse)
-        stream.send(SORTED)
+        ops = [{"request_put": {"key": b"a"}}] * is_write + [{"request_range": SORTED}]
+        stream = slow.open("/etcdserverpb.KV/Txn", rpc.TxnResponse)
+        stream.send(rpc.TxnRequest(success=ops))
         stream.end()
-        await until(lambda: lanes(client).overdrawn in lanes(client)._heard_at)
+        await until(lambda: lanes(client).budget.overdrawn in lanes(client)._heard_at)
         monkeypatch.setattr(admission, "_STALLED_SECONDS", 0.0)
         assert len((await client.call("KV/Range", SORTED)).kvs) == KEYS
         slow.transport.resume_reading()
-        with pytest.raises(RpcError, match="ENHANCE_YOUR_CALM"):
+        with pytest.raises(RpcError, match=reason):
             await stream.next()
 
 

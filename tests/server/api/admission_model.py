@@ -11,6 +11,7 @@ from math import inf
 
 from raftkv.server.api.admission import SMALL_BYTES, TICK_SECONDS, Admission, Ticket
 from raftkv.server.api.fair_queue import Client
+from raftkv.server.api.memory_budget import MemoryBudget
 
 MIB = 1 << 20
 PAGE_BYTES, PAGE_SECONDS, WRITE_SECONDS_PER_BYTE = 400_000, 0.002, 0.01 / MIB
@@ -87,7 +88,7 @@ class Request(Ticket):
 
 def _upload(request, *, needs_window):
     admission, node = request.node.admission, request.node
-    is_narrowed = needs_window and admission.is_greedy(request.client)
+    is_narrowed = needs_window and admission.budget.is_greedy(request.client)
     request.real_bytes = 4096 if is_narrowed else SMALL_BYTES
     while request.real_bytes < request.size:
         if not admission.receive(request, request.real_bytes, node.now) or needs_window:
@@ -118,11 +119,11 @@ def whole_list(request):
     admission = request.node.admission
     for _ in range(request.pages):
         yield from request.turn(PAGE_SECONDS)
-        request.real_kept_bytes += PAGE_BYTES * admission.keep(request, PAGE_BYTES)
+        request.real_kept_bytes += PAGE_BYTES * admission.budget.keep(request, PAGE_BYTES)
     for _ in range(request.pages):
         if request.real_kept_bytes:
             request.real_kept_bytes -= PAGE_BYTES
-            admission.drop(request, PAGE_BYTES)
+            admission.budget.drop(request, PAGE_BYTES)
         else:
             yield from request.turn(PAGE_SECONDS)
         request.real_bytes = PAGE_BYTES
@@ -148,8 +149,11 @@ def sorted_list(request):
 class Node:
     """Runs requests until all have ended, and checks what must hold under any load."""
 
-    def __init__(self, budget_bytes=48 * MIB, kind=Admission):
-        self.admission = kind(budget_bytes)
+    def __init__(self, budget_bytes=48 * MIB, mutant=Admission):
+        if issubclass(mutant, MemoryBudget):
+            self.admission = Admission(mutant(budget_bytes))
+        else:
+            self.admission = mutant(MemoryBudget(budget_bytes))
         self.now = self._busy_until = 0.0
         self._events, self._numbers, self._open = [], count(), set()
 
@@ -169,13 +173,15 @@ class Node:
             self.now, _, function, arguments = heapq.heappop(self._events)
             function(*arguments)
         for lane in (self.admission.reads, self.admission.writes):
-            left = lane.held_bytes, lane.granted_bytes, lane.started_bytes, lane.waiting_count
-            assert (left, lane.running, lane.granted_by_connection) == ((0, 0, 0, 0), {}, {})
-        assert self.admission.overdrawn is None
+            left = lane.held_bytes, lane.granted_bytes, lane.waiting_count
+            assert (left, lane.running, lane.granted_by_connection) == ((0, 0, 0), {}, {})
+        assert self.admission.budget.overdrawn is None
+        assert (self.admission._started_writes, self.admission._heard_at) == (set(), {})
         return requests
 
     def _start(self, request):
-        request.lane = self.admission.writes if request.is_write else self.admission.reads
+        lane = self.admission.writes if request.is_write else self.admission.reads
+        request.lane = request.account = lane
         request.node, request.steps = self, request.kind(request)
         self._open.add(request)
         self.call_at(self.now + request.leaves_after, self.end, request, "left")
@@ -209,7 +215,7 @@ class Node:
 
     def _check_memory(self):
         sizes = [each.real_bytes + each.real_kept_bytes for each in self._open]
-        assert sum(sizes) - max(sizes, default=0) <= self.admission.budget_bytes, "too much memory"
+        assert sum(sizes) - max(sizes, default=0) <= self.admission.budget.size_bytes
 
     def _check_that_nothing_waits_in_vain(self):
         admission = self.admission
@@ -217,7 +223,7 @@ class Node:
         assert len(reads.running) == 2 or not (reads.for_turn or reads.for_rest_of_slice)
         assert writes.running or not writes.for_turn
         for lane in (reads, writes):
-            is_free = reads.held_bytes + writes.held_bytes < admission.budget_bytes // 8
+            is_free = reads.held_bytes + writes.held_bytes < admission.budget.size_bytes // 8
             is_busy = lane is writes and lane.running and admission._has_backlog
             if lane.for_memory and not (lane.for_turn or is_busy):
                 assert lane.granted_bytes
@@ -226,4 +232,4 @@ class Node:
         for request in self._open:
             assert request.is_asleep <= (request.queue is not None or bool(request.refusal))
             if request.lane is reads and not any(request.queue is each for each in queues):
-                assert admission.overdrawn is not None
+                assert admission.budget.overdrawn is not None

@@ -6,6 +6,7 @@ from random import Random
 import pytest
 
 from raftkv.server.api.admission import Admission, Refusal
+from raftkv.server.api.memory_budget import MemoryBudget
 from tests.server.api.admission_model import (
     MIB,
     PAGE_BYTES,
@@ -119,24 +120,24 @@ def assert_all_served(requests):
     assert not failed
 
 
-def check_ordinary_mix(seed, kind=Admission):
+def check_ordinary_mix(seed, mutant=Admission):
     random = Random(seed)
     budget = random.choice(BUDGETS)
-    assert_all_served(Node(budget, kind).run(ordinary_mix(random, budget, is_alone=True)))
+    assert_all_served(Node(budget, mutant).run(ordinary_mix(random, budget, is_alone=True)))
 
 
-def check_mix_with_nuisance(seed, kind=Admission):
+def check_mix_with_nuisance(seed, mutant=Admission):
     random = Random(seed)
     budget = random.choice(BUDGETS)
     requests = ordinary_mix(random, budget, is_alone=False)
-    Node(budget, kind).run(requests + nuisance(random, budget))
+    Node(budget, mutant).run(requests + nuisance(random, budget))
     assert_all_served(requests)
 
 
-def check_any_mix(seed, kind=Admission):
+def check_any_mix(seed, mutant=Admission):
     random = Random(seed)
     budget = random.choice([24 * MIB, *BUDGETS])
-    for request in Node(budget, kind).run(any_mix(random, budget)):
+    for request in Node(budget, mutant).run(any_mix(random, budget)):
         if request.outcome is Refusal.DEADLINE:
             assert request.waited_seconds > max(0.75, 1 - 0.1 / request.timeout_seconds) * (
                 request.timeout_seconds
@@ -154,32 +155,32 @@ def test_mixes(check, seed):
     check(seed)
 
 
-class UploadsTakeTurns(Admission):
-    def receive(self, ticket, received_bytes, now):
-        return super().receive(ticket, received_bytes, now) and ticket.is_granted
+class UploadsTakeTurns(MemoryBudget):
+    def has_spare(self, size_bytes):
+        return size_bytes > 0 and super().has_spare(size_bytes)
 
-    def _lane_may_have(self, ticket):
-        is_full = ticket.lane is self.writes and ticket.lane.granted_bytes >= 6 * MIB
-        return not is_full and super()._lane_may_have(ticket)
+    def account_may_have(self, holder, size_bytes):
+        is_full = holder.is_write and holder.account.granted_bytes >= 6 * MIB
+        return not is_full and super().account_may_have(holder, size_bytes)
 
 
 class OneLateRequestMeansOverload(Admission):
     def _refuse(self, ticket, refusal, now):
         super()._refuse(ticket, refusal, now)
         for other in self._waiting_since:
-            if other.lane is ticket.lane and other.start_number == inf:
+            if other.lane is ticket.lane and not other.has_started:
                 other.timeout_seconds /= 4
 
 
 class SortsAreRefused(Admission):
-    def _wait(self, ticket, queue, now):
-        super()._wait(ticket, queue, now)
-        if queue is self._for_overdraft:
+    def _wait(self, ticket, queue, now, *, wants_turn):
+        super()._wait(ticket, queue, now, wants_turn=wants_turn)
+        if queue is self._for_growth:
             self._refuse(ticket, Refusal.MEMORY, now)
 
 
-class WaitingRequestsGetHalf(Admission):
-    def _is_out_of_memory(self):
+class WaitingRequestsGetHalf(MemoryBudget):
+    def is_used_up(self):
         return self._ungranted_bytes > self.half_bytes
 
 
@@ -189,9 +190,9 @@ class StreamsKeepTheirTurns(Admission):
             super().wait_for_client(ticket, unsent_bytes, now)
 
 
-class FourResponsesPerConnection(Admission):
-    def _connection_may_have_more(self, ticket):
-        return ticket.lane.granted_by_connection[ticket.client.connection] < 4 * PAGE_BYTES
+class FourResponsesPerConnection(MemoryBudget):
+    def connection_may_have_more(self, holder):
+        return holder.account.granted_by_connection[holder.client.connection] < 4 * PAGE_BYTES
 
 
 class WritesKeepTheirTurns(Admission):
@@ -199,19 +200,19 @@ class WritesKeepTheirTurns(Admission):
         pass
 
 
-class OneConnectionTakesAll(Admission):
-    def _connection_may_have_more(self, ticket):
+class OneConnectionTakesAll(MemoryBudget):
+    def connection_may_have_more(self, holder):
         return True
 
 
-class EverySortExceedsTheBudget(Admission):
-    def _try_to_grow(self, ticket):
-        self._grant(ticket)
+class EverySortExceedsTheBudget(MemoryBudget):
+    def try_to_grow(self, holder, size_bytes):
+        self.grant(holder, size_bytes)
         return True
 
 
-class EveryPageIsKept(Admission):
-    def _is_convenient(self, size_bytes):
+class EveryPageIsKept(MemoryBudget):
+    def has_spare(self, size_bytes):
         return True
 
 

@@ -16,6 +16,7 @@ from typing_extensions import override
 
 from raftkv.server.api.admission import TICK_SECONDS, Admission, Lane, Ticket
 from raftkv.server.api.fair_queue import Client
+from raftkv.server.api.memory_budget import MemoryBudget
 from raftkv.server.problems import OVERLOADED, ApiProblem, Refused
 
 # Thousands of timeouts can pass together, and each refusal costs a response.
@@ -26,7 +27,7 @@ class Shares:
     """Opens the shares of one node, and runs the timer while any of them waits."""
 
     def __init__(self, budget_bytes: int, has_backlog: Callable[[], bool]) -> None:
-        self.admission = Admission(budget_bytes)
+        self.admission = Admission(MemoryBudget(budget_bytes))
         #: Set whenever a share that has held memory is closed.
         self.has_worked = asyncio.Event()
         self._has_backlog = has_backlog
@@ -56,20 +57,22 @@ class Shares:
         self._due.append(callback)
 
     def _call_some(self) -> None:
-        loop = asyncio.get_running_loop()
-        for _ in range(min(len(self._due), _WAKES_PER_ITERATION)):
-            loop.call_soon(self._due.popleft())
+        batch = [self._due.popleft() for _ in range(min(len(self._due), _WAKES_PER_ITERATION))]
         if self._due:
-            loop.call_soon(self._call_some)
+            asyncio.get_running_loop().call_soon(self._call_some)
+        for callback in batch:
+            callback()
 
 
 class Share(Ticket):
     """One request's turns and memory. Its owner must `close` it."""
 
-    #: Called in a later iteration of the event loop, after a wait or with a `refusal`.
+    #: Called from the event loop after a wait, or with a `refusal`. It must not raise.
     on_wake: Callable[[], None] | None = None
-    #: See `Ticket.give_back`.
+    #: See `Holder.give_back`.
     on_give_back: Callable[[int], int] | None = None
+    #: The response belongs to a write that has been applied, so it must not look like a refusal.
+    follows_write = False
     _has_queued = False
     _woken: asyncio.Future[None] | None = None
     _result_bytes = 0
@@ -141,10 +144,10 @@ class Share(Ticket):
 
     def keep(self, size_bytes: int) -> bool:
         """Return whether there is memory for a part of the result that could be read again."""
-        return self._admission.keep(self, size_bytes)
+        return self._admission.budget.keep(self, size_bytes)
 
     def drop(self, size_bytes: int) -> None:
-        self._admission.drop(self, size_bytes)
+        self._admission.budget.drop(self, size_bytes)
 
     def drop_result(self) -> None:
         self._result_bytes = 0

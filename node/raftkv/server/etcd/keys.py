@@ -403,6 +403,7 @@ class Keys:
         """Respond with what ``read`` returns. A failure must not suggest that the write failed."""
         # The write has been applied, so its results wait for as long as the client does.
         share = self._service.shares.for_read(call.client, None)
+        share.follows_write = True
         try:
             with closing(share):
                 header = self._etcd.header_field(revision)

@@ -181,7 +181,7 @@ class Call(ABC):
 
     def _reset_if_refused(self) -> None:
         if self._reader is not None and self._reader.refusal:
-            self.reset(is_refusal=True)
+            self.reset(is_refusal=not self._reader.follows_write)
             self.cancel_tasks()
 
     def sent(self, size: int) -> None:

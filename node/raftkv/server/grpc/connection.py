@@ -118,8 +118,8 @@ class GrpcConnection(asyncio.Protocol):
         # Any request fits, so that none waits a round trip for its window. But such a window also
         # admits data without a grant, so it is only for as many connections as memory allows.
         self.initial_receive_window = min(WINDOW_MAX, self.message_bytes_max + INITIAL_WINDOW)
-        admission = shares.admission
-        if admission.writes.waiting_count or len(connections) * _WINDOW >= admission.half_bytes:
+        has_many = len(connections) * _WINDOW >= shares.admission.budget.half_bytes
+        if has_many or shares.admission.writes.waiting_count:
             self.initial_receive_window = INITIAL_WINDOW
         self.shares = shares
         self._announced_window = self.initial_receive_window

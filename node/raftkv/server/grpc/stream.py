@@ -338,7 +338,7 @@ class GrpcCall(Call):
     def _is_admitted(self, share: Share) -> bool:
         """Account for a large request. Return False if it is complete, but has no turn yet."""
         if not share.receive(len(self.buffer)):
-            is_greedy = self.connection.shares.admission.is_greedy(share.client)
+            is_greedy = self.connection.shares.admission.budget.is_greedy(share.client)
             self.connection.narrow_windows(_NARROWEST_WINDOW if is_greedy else INITIAL_WINDOW)
         return not self.is_half_closed or self._missing_bytes() != 0 or share.try_turn()
 

@@ -303,7 +303,14 @@ class FastConnection(asyncio.Protocol):
         if len(self._body) >= ASKING_BYTES:
             client = Client(str(self._peer[0]) if isinstance(self._peer, tuple) else None, self)
             self._share = self._server.shares.for_write(client, exchange.timeout_seconds)
-            self._share.on_wake = self._continue_body
+            self._share.on_wake = self._on_wake
+
+    def _on_wake(self) -> None:
+        try:
+            self._continue_body()
+        except Exception as error:  # noqa: BLE001 - a bug ends this connection, not the node
+            log_bug(error)
+            self.abort()
 
     def _continue_body(self) -> None:
         """Submit the awaited request if it is complete and may start. Otherwise read or wait."""
