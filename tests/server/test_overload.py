@@ -13,7 +13,7 @@ import aiohttp
 import pytest
 
 from raftkv.kv.commands import Put, RaiseLevel, encode_command
-from raftkv.server.api import admission
+from raftkv.server.api import service
 from raftkv.server.api.fair_queue import Client
 from raftkv.server.api.settings import ApiSettings
 from raftkv.server.api.shares import Share
@@ -32,10 +32,11 @@ SORTED = rpc.RangeRequest(key=b"k", range_end=b"l", sort_target=rpc.RangeRequest
 SMALL_BUDGET = ApiSettings("n1", admission_bytes=24 * MIB)
 
 
-def filled():
+def filled(key_bytes=5):
     driver = FakeDriver()
     driver.apply(encode_command(RaiseLevel(2)))
-    driver.apply(*(encode_command(Put(b"k%04d" % number, VALUE)) for number in range(KEYS)))
+    names = ((b"k%04d" % number).ljust(key_bytes) for number in range(KEYS))
+    driver.apply(*(encode_command(Put(name, VALUE)) for name in names))
     driver.apply(encode_command(Put(b"large", LARGE)))
     return driver
 
@@ -55,11 +56,13 @@ def occupied(client, *lanes):
     shares._has_backlog = lambda: True
     with ExitStack() as stack:
         for lane in lanes:
-            for number in range(2 if lane is shares.admission.reads else 1):
+            for number in range(4 if lane is shares.admission.reads else 1):
                 share = Share(shares, lane, Client("elsewhere", number), None)
                 stack.enter_context(closing(share))
                 if lane is shares.admission.writes:
                     share.receive(6 * MIB)
+                elif number >= 2:
+                    share.mark_long()
                 assert share.try_turn()
         yield
 
@@ -75,7 +78,12 @@ def without_memory(client, lane):
 
 
 async def is_idle(lane):
-    await until(lambda: not (lane.held_bytes or lane.waiting_count or lane.running))
+    await until(lambda: not (lane.held_bytes or lane.is_busy))
+
+
+def lose_patience(lane, seconds):
+    for pool in lane.pools:
+        pool.stalled_seconds = seconds
 
 
 def upload(path, size=MIB, method="PUT"):
@@ -113,7 +121,7 @@ async def test_lists_take_turns_while_small_reads_and_writes_go_on():
                 asyncio.create_task(count_by_gateway(client)),
             ]
             await until(lambda: reads.waiting_count == 4)
-            assert reads.held_bytes < 2 * MIB + 100_000, "no page is held"
+            assert reads.held_bytes < 4 * MIB + 100_000, "no page is held"
             metrics = (await served.ask("GET", "/metrics")).body
             assert b'raftkv_admission_waiting{lane="reads"} 4' in metrics
             few = await client.call("KV/Range", rpc.RangeRequest(key=b"k000", range_end=b"k001"))
@@ -133,7 +141,7 @@ async def test_a_storm_of_lists_is_served_two_at_a_time():
 
         async def count_and_read(request):
             if getattr(request.query, "is_continued", False):
-                running.add(len(reads.running))
+                running.add(sum(len(turns.running) for turns in reads.turns))
                 await asyncio.sleep(0)  # a real node responds in its next turn
             return await read(request)
 
@@ -235,7 +243,7 @@ async def test_uploads_in_progress_hold_no_turn_and_only_the_memory_that_they_us
 
 
 @pytest.mark.parametrize("path", ["/v1/kv/k", "/v1/txn", "gRPC"])
-async def test_stalled_uploads_lose_their_memory_when_others_wait_for_it(monkeypatch, path):
+async def test_stalled_uploads_lose_their_memory_when_others_wait_for_it(path):
     async with etcd(settings=SMALL_BUDGET) as client, AsyncExitStack() as stack:
         writes, stalled = lanes(client).writes, []
 
@@ -254,7 +262,7 @@ async def test_stalled_uploads_lose_their_memory_when_others_wait_for_it(monkeyp
                 stalled[-1].send(upload(path + "?timeout=60s", MIB, method) + bytes(MIB - 100_000))
             await until(has_all_data)
         assert len(stalled) > 16
-        monkeypatch.setattr(admission, "_STALLED_SECONDS", 0.3)
+        lose_patience(writes, 0.3)
         await client.put(b"other", LARGE)
         await until(lambda: writes.refused_count)
         answers = [asyncio.create_task(x.next() if path == "gRPC" else x.answer()) for x in stalled]
@@ -305,6 +313,45 @@ async def test_an_import_of_more_than_the_budget_waits_at_its_client():
         await until(lambda: client.h2.remote_settings.initial_window_size == 65535)
 
 
+async def test_short_lists_do_not_wait_for_long_ones(monkeypatch):
+    monkeypatch.setattr(service, "SHORT_PAGES", 4)
+    async with etcd(filled()) as client:
+        shares = shares_of(client)
+        reads = shares.admission.reads
+        await client.get(b"k0000")
+        with ExitStack() as stack:
+            for number in range(2):
+                share = stack.enter_context(closing(shares.for_read(Client("a", number), None)))
+                share.mark_long()
+                assert share.try_turn()
+            long = asyncio.create_task(client.call("KV/Range", LIST))
+            await until(lambda: reads.waiting_count)
+            assert len((await client.get(b"k", b"k0700")).kvs) == 700
+            assert len((await client.get(b"k", b"k0100")).kvs) == 100
+            page = await client.get(b"k", b"l", limit=500)
+            assert (len(page.kvs), page.count, page.more) == (500, KEYS, True)
+            for query, count in (("limit=400&prefix=k", 400), ("prefix=k00", 100)):
+                answer = await client.served.ask("GET", f"/v1/kv?{query}")
+                assert len(answer.json()["items"]) == count
+                assert answer.headers["X-RaftKV-Consistency"] == "linearizable"
+            assert not long.done()
+        assert len((await long).kvs) == KEYS
+
+
+async def test_a_slow_reader_of_a_sorted_list_holds_only_its_keys():
+    settings = ApiSettings("n1", admission_bytes=3 * MIB)
+    async with etcd(filled(), settings=settings) as client, connected(client.served.port) as slow:
+        await client.get(b"k0000")
+        slow.transport.pause_reading()
+        listing = asyncio.create_task(slow.call("KV/Range", SORTED))
+        await until(lambda: lanes(client)._heard_at)
+        expected = await client.call("KV/Range", SORTED)
+        assert lanes(client).budget.overdrawn is None
+        await client.put(b"k1199", b"too late")
+        slow.transport.resume_reading()
+        assert (await listing, len(expected.kvs)) == (expected, KEYS)
+
+
 async def test_a_late_request_does_not_get_others_refused():
     async with etcd(filled()) as client:
         reads = lanes(client).reads
@@ -313,15 +360,15 @@ async def test_a_late_request_does_not_get_others_refused():
             timeout = {"grpc-timeout": "60S"}
             patient = asyncio.create_task(client.call("KV/Range", LIST, **timeout))
             await until(lambda: reads.waiting_count)
-            next(iter(reads.for_turn.candidates())).waited_seconds = 30
+            next(iter(reads.turns[0].queue.candidates())).waited_seconds = 30
             with pytest.raises(RpcError):
                 await client.call("KV/Range", LIST, **{"grpc-timeout": "300m"})
         assert len((await patient).kvs) == KEYS
 
 
 async def test_sorted_lists_that_exceed_the_budget_wait_for_each_other():
-    settings = ApiSettings("n1", admission_bytes=2 * MIB)
-    async with etcd(filled(), settings=settings) as client, AsyncExitStack() as stack:
+    settings, driver = ApiSettings("n1", admission_bytes=4 * MIB), filled(key_bytes=2000)
+    async with etcd(driver, settings=settings) as client, AsyncExitStack() as stack:
         await client.get(b"k0000")
         others = [await stack.enter_async_context(connected(client.served.port)) for _ in range(3)]
         responses = await asyncio.gather(*(each.call("KV/Range", SORTED) for each in others))
@@ -334,8 +381,8 @@ async def test_sorted_lists_that_exceed_the_budget_wait_for_each_other():
 )
 async def test_an_unread_sorted_list_is_reset_when_another_waits(monkeypatch, is_write, reason):
     monkeypatch.setattr(keys, "_GATHERED_KEYS_MAX", 3)
-    settings = ApiSettings("n1", admission_bytes=2 * MIB)
-    async with etcd(filled(), settings=settings) as client, connected(client.served.port) as slow:
+    settings, driver = ApiSettings("n1", admission_bytes=4 * MIB), filled(key_bytes=2000)
+    async with etcd(driver, settings=settings) as client, connected(client.served.port) as slow:
         await client.get(b"k0000")
         slow.transport.pause_reading()
         ops = [{"request_put": {"key": b"a"}}] * is_write + [{"request_range": SORTED}]
@@ -343,7 +390,7 @@ async def test_an_unread_sorted_list_is_reset_when_another_waits(monkeypatch, is
         stream.send(rpc.TxnRequest(success=ops))
         stream.end()
         await until(lambda: lanes(client).budget.overdrawn in lanes(client)._heard_at)
-        monkeypatch.setattr(admission, "_STALLED_SECONDS", 0.0)
+        lose_patience(lanes(client).reads, 0.2)
         assert len((await client.call("KV/Range", SORTED)).kvs) == KEYS
         slow.transport.resume_reading()
         with pytest.raises(RpcError, match=reason):
@@ -357,7 +404,7 @@ async def test_a_slow_reader_gives_its_pages_back_and_still_gets_its_response():
         await client.get(b"k0000")
         slow.transport.pause_reading()
         listing = asyncio.create_task(slow.call("KV/Range", LIST))
-        await until(lambda: reads.held_bytes > 2 * MIB and not reads.running)
+        await until(lambda: reads.held_bytes > 2 * MIB and not reads.is_busy)
         expected = await client.call("KV/Range", LIST)
         await until(lambda: reads.held_bytes < MIB)
         await client.put(b"k1199", b"too late")

@@ -81,6 +81,13 @@ class Page(msgspec.Struct, frozen=True):
     resume: bytes | None = None
     packed: Packed = Packed()
 
+    @property
+    def size_bytes(self) -> int:
+        """The size of its keys, values and prefixes."""
+        parts = self.packed.keys, self.packed.values, self.prefixes
+        sizes = [len(item.key) + len(item.value) for item in self.items]
+        return sum(sizes) + sum(sum(map(len, each)) for each in parts)
+
 
 def read_range(engine: Engine, store_revision: int, query: Range, pins: Pins | None = None) -> Page:
     """Return the first page of ``query``. Raise `RevisionCompacted` if its revision is too old."""

@@ -9,13 +9,14 @@ import heapq
 from itertools import count
 from math import inf
 
-from raftkv.server.api.admission import SMALL_BYTES, TICK_SECONDS, Admission, Ticket
+from raftkv.server.api.admission import SHORT_PAGES, SMALL_BYTES, TICK_SECONDS, Admission
 from raftkv.server.api.fair_queue import Client
 from raftkv.server.api.memory_budget import MemoryBudget
+from raftkv.server.api.tickets import Ticket
 
 MIB = 1 << 20
 PAGE_BYTES, PAGE_SECONDS, WRITE_SECONDS_PER_BYTE = 400_000, 0.002, 0.01 / MIB
-#: The node disconnects a client that makes no progress for this long.
+#: The limit for an HTTP body that makes no progress. A stalled client leaves after twice that.
 STALL_SECONDS_MAX = 30.0
 
 
@@ -23,7 +24,7 @@ class Request(Ticket):
     """``client`` is "host/connection". ``rate`` is that of its link, and 0 if it has stalled."""
 
     def __init__(self, kind, client, *, at=0.0, timeout=5.0, size=MIB, rate=inf, **options):
-        super().__init__(None, Client(client.partition("/")[0], client), timeout)
+        self.client, self.timeout_seconds = Client(client.partition("/")[0], client), timeout
         self.kind, self.at, self.size, self.rate = kind, at, size, rate
         self.quorum_seconds = options.pop("quorum_seconds", 0.005)
         self.leaves_after = options.pop("leaves_after", inf)
@@ -71,7 +72,7 @@ class Request(Ticket):
 
     def transfer(self, size_bytes):
         if not self.rate:
-            self.node.call_at(self.node.now + STALL_SECONDS_MAX, self.node.end, self, "stalled")
+            self.node.call_at(self.node.now + 2 * STALL_SECONDS_MAX, self.node.end, self, "stalled")
             yield inf
         yield self.node.now + size_bytes / min(self.rate, 1e9)
 
@@ -89,11 +90,19 @@ class Request(Ticket):
 def _upload(request, *, needs_window):
     admission, node = request.node.admission, request.node
     is_narrowed = needs_window and admission.budget.is_greedy(request.client)
-    request.real_bytes = 4096 if is_narrowed else SMALL_BYTES
+    first_bytes, request.real_bytes = 4096 if is_narrowed else SMALL_BYTES, 1460
+    admission.receive(request, request.real_bytes, node.now)
+    if 0 < request.rate < inf:
+        yield from request.transfer(first_bytes)
+    request.real_bytes = first_bytes
     while request.real_bytes < request.size:
         if not admission.receive(request, request.real_bytes, node.now) or needs_window:
-            yield from request.reserve(request.size)
-        part_bytes = min(request.size - request.real_bytes, 4 * SMALL_BYTES)
+            is_granted = admission.ask_for_memory(request, request.size, node.now)
+            if admission.is_slow(request) and not needs_window:
+                request.timeout_seconds = max(request.timeout_seconds, STALL_SECONDS_MAX)
+            if not is_granted:
+                yield None
+        part_bytes = min(request.size - request.real_bytes, 4 * SMALL_BYTES, request.rate or inf)
         yield from request.transfer(part_bytes)
         request.real_bytes += part_bytes
     admission.receive(request, request.size, node.now)
@@ -173,15 +182,20 @@ class Node:
             self.now, _, function, arguments = heapq.heappop(self._events)
             function(*arguments)
         for lane in (self.admission.reads, self.admission.writes):
-            left = lane.held_bytes, lane.granted_bytes, lane.waiting_count
-            assert (left, lane.running, lane.granted_by_connection) == ((0, 0, 0), {}, {})
+            assert (lane.held_bytes, lane.is_busy) == (0, False)
+            assert not any(pool.granted_bytes or pool.granted_by_connection for pool in lane.pools)
         assert self.admission.budget.overdrawn is None
         assert (self.admission._started_writes, self.admission._heard_at) == (set(), {})
         return requests
 
     def _start(self, request):
         lane = self.admission.writes if request.is_write else self.admission.reads
-        request.lane = request.account = lane
+        Ticket.__init__(request, lane, request.client, request.timeout_seconds)
+        if request.kind is stream:
+            self.admission.mark_stream(request)
+        is_list = request.kind in (whole_list, stream, sorted_list)
+        if is_list and lane.is_busy and request.pages > SHORT_PAGES:
+            self.admission.mark_long(request)
         request.node, request.steps = self, request.kind(request)
         self._open.add(request)
         self.call_at(self.now + request.leaves_after, self.end, request, "left")
@@ -220,16 +234,16 @@ class Node:
     def _check_that_nothing_waits_in_vain(self):
         admission = self.admission
         reads, writes = admission.reads, admission.writes
-        assert len(reads.running) == 2 or not (reads.for_turn or reads.for_rest_of_slice)
-        assert writes.running or not writes.for_turn
-        for lane in (reads, writes):
-            is_free = reads.held_bytes + writes.held_bytes < admission.budget.size_bytes // 8
-            is_busy = lane is writes and lane.running and admission._has_backlog
-            if lane.for_memory and not (lane.for_turn or is_busy):
-                assert lane.granted_bytes
+        for turns in reads.turns:
+            assert len(turns.running) == 2 or not (turns.queue or turns.resuming)
+        (turns,) = writes.turns
+        assert turns.running or not turns.queue
+        is_busy = turns.queue or (turns.running and admission._has_backlog)
+        is_free = admission.budget.held_bytes < admission.budget.size_bytes // 8
+        for pool in (*reads.pools, *writes.pools):
+            if pool.queue and not (is_busy and pool in writes.pools):
+                assert pool.granted_bytes
                 assert not is_free
-        queues = reads.for_turn, reads.for_rest_of_slice, reads.for_memory, None
+        assert admission.budget.overdrawn is not None or not admission._for_growth
         for request in self._open:
             assert request.is_asleep <= (request.queue is not None or bool(request.refusal))
-            if request.lane is reads and not any(request.queue is each for each in queues):
-                assert admission.budget.overdrawn is not None

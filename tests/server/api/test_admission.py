@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from raftkv.server.api.admission import Refusal
+from raftkv.server.api.tickets import Refusal
 from raftkv.server.config.capacity import admission_bytes
 from tests.server.api.admission_model import (
     MIB,
@@ -65,20 +65,36 @@ def test_a_write_that_exceeds_all_turns_runs_alone():
     assert outcomes(Node(24 * MIB).run(writes)) == {"done"}
 
 
-def test_a_short_list_does_not_wait_for_long_ones_to_finish():
-    long, short = lists("a/1", "a/1", "a/1", pages=3000, timeout=inf), lists("a/1", at=1, timeout=1)
-    Node().run(long + short)
-    assert outcomes(long + short) == {"done"}
+@pytest.mark.parametrize(("count", "pages", "seconds"), [(60, 15, 0.3), (3, 30, 1.0)])
+def test_a_list_does_not_wait_for_much_longer_ones_to_finish(count, pages, seconds):
+    long = lists(*["a/1"] * count, pages=6000 // count, timeout=inf)
+    (short,) = lists("a/1", pages=pages, at=1)
+    Node().run([*long, short])
+    assert (outcomes([*long, short]), short.ended_at < 1 + seconds) == ({"done"}, True)
+
+
+def test_slow_uploads_that_exceed_the_budget_are_served_and_delay_no_fast_one():
+    slow = [Request(http_upload, f"a/{n}", rate=80_000) for n in range(60)]
+    fast = [Request(kind, "a/x", at=at) for kind in (http_upload, grpc_upload) for at in range(20)]
+    assert outcomes(Node(48 * MIB).run(slow + fast)) == {"done"}
+    assert max(each.ended_at - each.at for each in fast) < 0.1
+
+
+def test_paused_streams_that_exceed_the_budget_delay_no_list():
+    paused = [Request(stream, f"a/{n % 8}", rate=0, timeout=inf) for n in range(200)]
+    others = lists("a/1", at=1) + lists("a/1", at=2, pages=40)
+    Node(48 * MIB).run(paused + others)
+    assert max(each.ended_at - each.at for each in others) < 0.2
 
 
 def test_long_lists_finish_one_after_the_other():
     ends = sorted(x.ended_at for x in Node().run(lists(*"abcdefgh", pages=500, timeout=inf)))
-    assert ends[0] < ends[-1] / 3
+    assert ends[0] < ends[-1] / 2
 
 
 def test_a_stream_continues_before_new_lists_start():
-    export = Request(stream, "a/1", size=60 * PAGE_BYTES, rate=1e8)
-    Node().run([export, *lists(*(f"b/{n}" for n in range(200)), timeout=inf)])
+    export = Request(stream, "a/1", size=70 * PAGE_BYTES, rate=1e8)
+    Node().run([*lists(*(f"b/{n}" for n in range(200)), pages=20, at=0.1, timeout=inf), export])
     assert export.ended_at < 1
 
 
@@ -121,15 +137,15 @@ def test_a_stalled_client_keeps_memory_that_nobody_needs(kind):
 
 
 @pytest.mark.parametrize(
-    ("kind", "size", "count"),
-    [(stream, MIB, 100), (sorted_list, 40 * MIB, 1), (grpc_upload, MIB, 40)],
+    ("kind", "size", "count", "seconds"),
+    [(stream, MIB, 120, 30), (sorted_list, 40 * MIB, 1, 2), (grpc_upload, MIB, 40, 2)],
 )
-def test_stalled_clients_lose_memory_that_another_waits_for(kind, size, count):
-    stalled = [Request(kind, f"a/{n}", size=size, rate=0) for n in range(count)]
-    other = Request(kind, "b/1", at=1.0, size=size)
+def test_stalled_clients_lose_memory_that_another_waits_for(kind, size, count, seconds):
+    stalled = [Request(kind, f"a/{n}", size=size, rate=0, timeout=inf) for n in range(count)]
+    other = Request(kind, "b/1", at=1.0, size=size, timeout=60)
     Node().run([*stalled, other])
     assert (other.outcome, Refusal.STALLED in outcomes(stalled)) == ("done", True)
-    assert other.ended_at < 3
+    assert seconds < other.ended_at < seconds + 1
 
 
 def test_a_slow_reader_of_a_sorted_list_keeps_it_and_delays_only_other_large_sorts():

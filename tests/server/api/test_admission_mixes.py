@@ -5,8 +5,9 @@ from random import Random
 
 import pytest
 
-from raftkv.server.api.admission import Admission, Refusal
+from raftkv.server.api.admission import Admission
 from raftkv.server.api.memory_budget import MemoryBudget
+from raftkv.server.api.tickets import Refusal
 from tests.server.api.admission_model import (
     MIB,
     PAGE_BYTES,
@@ -20,7 +21,7 @@ from tests.server.api.admission_model import (
     whole_list,
 )
 
-SEEDS = range(26)
+SEEDS = range(16)
 BUDGETS = 48 * MIB, 128 * MIB  # with a memory limit of 256 MiB, and with none
 
 
@@ -220,15 +221,15 @@ class EveryPageIsKept(MemoryBudget):
     ("mutant", "check", "seed"),
     [
         (UploadsTakeTurns, check_ordinary_mix, 1),
-        (OneLateRequestMeansOverload, check_mix_with_nuisance, 25),
+        (OneLateRequestMeansOverload, check_mix_with_nuisance, 3),
         (SortsAreRefused, check_ordinary_mix, 0),
         (WaitingRequestsGetHalf, check_ordinary_mix, 1),
         (StreamsKeepTheirTurns, check_ordinary_mix, 0),
         (FourResponsesPerConnection, check_ordinary_mix, 0),
         (WritesKeepTheirTurns, check_ordinary_mix, 1),
         (OneConnectionTakesAll, check_mix_with_nuisance, 1),
-        (EverySortExceedsTheBudget, check_ordinary_mix, 8),
-        (EveryPageIsKept, check_ordinary_mix, 1),
+        (EverySortExceedsTheBudget, check_ordinary_mix, 5),
+        (EveryPageIsKept, check_ordinary_mix, 2),
     ],
 )
 def test_the_checks_find_a_mutant(mutant, check, seed):

@@ -1,39 +1,50 @@
 """Why a large request waits before it reaches the node: it needs a turn, or memory.
 
 A node that starts all requests together runs out of memory, and finishes none of them in time. So
-large reads and large writes each have a `Lane` of turns, and both draw on one memory budget.
-Everything else starts immediately, including renewals.
+large reads and large writes take turns, and draw on one memory budget. Everything else starts
+immediately, including renewals.
 
     write:  upload, with a grant of memory if that is scarce --> turn --> result
     read:   turn, with a grant for one page --> send <--> turn for each further page
 
-1. **A turn is CPU time.** Two reads run at a time, and 6 MiB of writes. A request that waits for
-   its client, for memory or for a quorum gives up its turn.
-2. **Clients are served in rotation** (`fair_queue`). A long read queues again after each slice of
+1. **A turn is CPU time.** A request that waits for its client, for memory or for a quorum gives up
+   its turn.
+2. **Quick requests do not wait behind lengthy ones.** Each kind has its own queues:
+
+       kind                                   turns            pool of memory
+       a list of up to `SHORT_PAGES`          two at a time    its own
+       a longer list                          two at a time    its own
+       a stream                               those of a list  its own
+       a write                                6 MiB at a time  its own
+       a write that arrives slowly            the same         its own
+
+3. **Clients are served in rotation** (`fair_queue`). A long read queues again after each slice of
    pages, unless it is the oldest one that is running. A request that has waited for three quarters
    of its timeout goes behind the others; otherwise each would start too late to finish.
-3. **A grant is enough to finish** (`memory_budget`), except for a result that keeps growing, such
+4. **A grant is enough to finish** (`memory_budget`), except for a result that keeps growing, such
    as a sort. One of those at a time may exceed the budget, and the others wait for it.
-4. **A request is refused only for its own reasons**, which `Refusal` lists.
+5. **A request is refused only for its own reasons.** Its timeout is about to pass before it has
+   started; or memory is used up, and its client has the most waiting requests; or its client has
+   stalled while it holds memory that others wait for.
 
 This class does no I/O and reads no clock. `raftkv.server.api.shares` connects it to both. The
 metrics `raftkv_admission_*` show each lane, and `raftkv.node.waits` explains the later waits.
 """
 
-from abc import abstractmethod
 from collections import OrderedDict
-from enum import StrEnum
 from itertools import count
-from math import inf
 from typing import Final, cast
 
-from raftkv.server.api.fair_queue import Client, FairQueue
-from raftkv.server.api.memory_budget import Account, Holder, MemoryBudget
+from raftkv.server.api.fair_queue import FairQueue
+from raftkv.server.api.memory_budget import MemoryBudget
+from raftkv.server.api.tickets import Lane, Pool, Queue, Refusal, Ticket, Turns
 
 #: A request or a response of this size costs no more than the connection that carries it.
 SMALL_BYTES: Final = 64 << 10
 #: The grant of a read that has a turn: one page, as items and encoded.
 READ_BYTES: Final = 1 << 20
+#: A list of up to this many pages is short.
+SHORT_PAGES: Final = 16
 #: How often `Admission.tick` must be called while requests wait.
 TICK_SECONDS: Final = 0.05
 
@@ -41,63 +52,23 @@ _READ_TURNS: Final = 2  # a third would only make the first two slower
 _SLICE_PAGES: Final = 64  # about 0.13 s of CPU time
 _WRITE_TURNS_BYTES: Final = 6 << 20  # enough to fill the entries on their way to the followers
 _QUORUM_SECONDS: Final = 0.25  # a write that takes longer without a backlog is not using the CPU
-_STALLED_SECONDS: Final = 2.0
-
-
-class Refusal(StrEnum):
-    DEADLINE = "its timeout passed while it waited for others"
-    MEMORY = "the memory for waiting requests is used up, and its client has the most of them"
-    STALLED = "its client has stalled, and others need the memory"
-
-
-class Ticket(Holder):
-    """What admission knows about one request. Its owner sets only `reports_progress`."""
-
-    #: Whether `Admission.hear` is called as its client reads. Only then can it count as stalled.
-    reports_progress = False
-    refusal: Refusal | None = None
-    queue: "_Queue | None" = None
-    wants_turn = False
-    wanted_bytes = 0  # while it waits for memory
-    waited_seconds = 0.0  # before its current wait
-    start_number: float = inf  # counts the requests in the order of their first turns
-    pages_left = 0  # of its slice
-
-    def __init__(self, lane: "Lane", client: Client, timeout_seconds: float) -> None:
-        super().__init__(lane, client)
-        self.lane = lane
-        self.timeout_seconds = timeout_seconds
-
-    @property
-    def has_started(self) -> bool:
-        return self.start_number < inf
-
-    @abstractmethod
-    def wake(self) -> None:
-        """Note that a wait has ended, or that there is a `refusal`. Must not call admission."""
-
-
-_Queue = FairQueue[Ticket] | OrderedDict[Ticket, None]
-
-
-class Lane(Account):
-    """The requests of one kind."""
-
-    def __init__(self, name: str) -> None:
-        super().__init__()
-        self.name = name
-        self.running: dict[Ticket, float] = {}  # and when each has got its turn
-        self.for_memory = FairQueue[Ticket]()
-        self.for_turn = FairQueue[Ticket]()
-        self.for_rest_of_slice = OrderedDict[Ticket, None]()  # served before `for_turn`
-        self.waiting_count = self.refused_count = 0
-        self.waited_seconds = 0.0
+# A client that needs longer than this for its upload is slow, and one that is silent has stalled.
+_SLOW_SECONDS: Final = 2.0
+_STREAM_PAUSE_SECONDS: Final = 30.0  # but a program may pause between the pages of a stream
 
 
 class Admission:
     def __init__(self, budget: MemoryBudget) -> None:
         self.budget = budget
-        self.reads, self.writes = Lane("large reads"), Lane("large writes")
+        # A short list may have to read its pages twice. Beyond that, it continues as a long one.
+        self._short_turns, self._long_turns = Turns(2 * SHORT_PAGES), Turns(_SLICE_PAGES)
+        self._write_turns = Turns(1)
+        self._short_lists, self._long_lists = Pool(_SLOW_SECONDS), Pool(_SLOW_SECONDS)
+        self._uploads, self._slow_uploads = Pool(_SLOW_SECONDS), Pool(_SLOW_SECONDS)
+        self._streams = Pool(_STREAM_PAUSE_SECONDS)
+        read_pools = [self._short_lists, self._long_lists, self._streams]
+        self.reads = Lane("large reads", [self._short_turns, self._long_turns], read_pools)
+        self.writes = Lane("large writes", [self._write_turns], [self._uploads, self._slow_uploads])
         self._for_growth = OrderedDict[Ticket, None]()
         self._waiting_since: dict[Ticket, float] = {}
         # The requests that wait for their clients, and when those last sent or read anything.
@@ -112,9 +83,23 @@ class Admission:
 
     # ---- what a request calls ---------------------------------------------------------------
 
+    def mark_stream(self, ticket: Ticket) -> None:
+        """Declare that a new read sends its pages as the client takes them."""
+        self.budget.transfer(ticket, self._streams)
+
+    def mark_long(self, ticket: Ticket) -> None:
+        """Declare that a read, which neither has a turn nor waits, has more than `SHORT_PAGES`."""
+        ticket.turns = self._long_turns
+        if ticket.pool is self._short_lists and not ticket.is_granted:
+            self.budget.transfer(ticket, self._long_lists)
+
+    def is_slow(self, ticket: Ticket) -> bool:
+        return ticket.pool is self._slow_uploads
+
     def receive(self, ticket: Ticket, received_bytes: int, now: float) -> bool:
         """Record how much of an upload has arrived. Return whether more may without a grant."""
         if not (ticket.is_over or ticket.has_started):
+            ticket.first_heard_at = min(ticket.first_heard_at, now)
             self.budget.use(ticket, received_bytes)
             if ticket.queue is None:
                 self._heard_at[ticket] = now
@@ -130,32 +115,43 @@ class Admission:
         is_more = size_bytes > max(ticket.reserved_bytes, SMALL_BYTES)
         if is_more and ticket.queue is None and not ticket.is_over:
             ticket.wanted_bytes = size_bytes
-            if not (ticket.is_granted and self.budget.try_to_grow(ticket, size_bytes)):
-                queue = self._for_growth if ticket.is_granted else ticket.lane.for_memory
-                self._wait(ticket, queue, now, wants_turn=False)
-                self._advance(now)
+            if not ticket.is_granted:
+                # At the rate of its upload so far, would all of it take long?
+                if (now - ticket.first_heard_at) * size_bytes > _SLOW_SECONDS * ticket.used_bytes:
+                    self.budget.transfer(ticket, self._slow_uploads)
+                self._wait(ticket, ticket.pool.queue, now, wants_turn=False)
+            elif not self.budget.try_to_grow(ticket, size_bytes):
+                self._wait(ticket, self._for_growth, now, wants_turn=False)
+            self._advance(now)
         return ticket.queue is None and not ticket.is_over
 
     def ask_for_turn(self, ticket: Ticket, now: float) -> bool:
         """Return whether a write may start, or a read may read one page. If not, it waits."""
-        lane = ticket.lane
         if ticket.wants_turn or ticket.is_over:
             return False
-        if lane is self.reads and ticket.has_started:
-            ticket.pages_left -= 1
-            is_oldest = all(ticket.start_number <= each.start_number for each in lane.running)
-            if ticket.pages_left <= 0 and is_oldest:
-                ticket.pages_left = _SLICE_PAGES
-        if ticket not in lane.running or ticket.pages_left <= 0 or lane.for_rest_of_slice:
-            queue = lane.for_rest_of_slice if ticket.pages_left > 0 else lane.for_turn
+        if ticket.lane is self.reads and ticket.has_started:
+            self._count_page(ticket)
+        turns = ticket.turns
+        if not ticket.has_turn or ticket.pages_left <= 0 or turns.resuming:
+            queue = turns.resuming if ticket.pages_left > 0 else turns.queue
             self._wait(ticket, queue, now, wants_turn=True)
             self._advance(now)
-        return ticket in lane.running
+        return ticket.has_turn
+
+    def _count_page(self, ticket: Ticket) -> None:
+        ticket.pages_left -= 1
+        if ticket.pages_left > 0:
+            return
+        if ticket.turns is self._short_turns:
+            ticket.turns.running.pop(ticket, None)
+            self.mark_long(ticket)
+        elif all(ticket.start_number <= each.start_number for each in ticket.turns.running):
+            ticket.pages_left = _SLICE_PAGES
 
     def wait_for_client(self, ticket: Ticket, unsent_bytes: int, now: float) -> None:
         """End the turn of a read, which now holds only ``unsent_bytes`` and its kept data."""
         if ticket.is_granted and not ticket.is_over:
-            ticket.lane.running.pop(ticket, None)
+            ticket.turns.running.pop(ticket, None)
             self.budget.shrink(ticket, unsent_bytes)
             if ticket.reports_progress:
                 self._heard_at[ticket] = now
@@ -183,8 +179,8 @@ class Admission:
         self._has_backlog = has_backlog
         for ticket, since in list(self._waiting_since.items()):
             left_seconds = ticket.timeout_seconds - ticket.waited_seconds - (now - since)
-            if not ticket.has_started and left_seconds < ticket.timeout_seconds / 4:
-                if left_seconds < 2 * TICK_SECONDS:
+            if left_seconds < ticket.timeout_seconds / 4:
+                if left_seconds < 2 * TICK_SECONDS and not ticket.has_started:
                     self._refuse(ticket, Refusal.DEADLINE, now)
                 elif isinstance(ticket.queue, FairQueue):
                     ticket.queue.demote(ticket)
@@ -196,29 +192,30 @@ class Admission:
     def _end_turns_of_waiting_writes(self, now: float) -> None:
         """The node refuses pending writes beyond half of the budget, so stay well below that."""
         if sum(each.used_bytes for each in self._started_writes) <= self.budget.size_bytes // 4:
-            running, since = self.writes.running, now - _QUORUM_SECONDS
-            self.writes.running = {ticket: at for ticket, at in running.items() if at > since}
+            turns, since = self._write_turns, now - _QUORUM_SECONDS
+            turns.running = {ticket: at for ticket, at in turns.running.items() if at > since}
 
     def _refuse_stalled(self, now: float) -> None:
-        stalled = [each for each, at in self._heard_at.items() if now - at > _STALLED_SECONDS]
+        heard = self._heard_at.items()
+        stalled = [ticket for ticket, at in heard if now - at > ticket.pool.stalled_seconds]
         for ticket in stalled:
             if ticket is self.budget.overdrawn and self._for_growth:
                 self._refuse(ticket, Refusal.STALLED, now)
                 self._advance(now)
-        for lane in (self.reads, self.writes):
-            holders = [each for each in stalled if each.lane is lane and each.held_bytes]
+        for pool in (*self.reads.pools, *self.writes.pools):
+            holders = [each for each in stalled if each.pool is pool]
             holders.sort(key=lambda each: each.held_bytes)
             stalled_bytes = sum(each.held_bytes for each in holders)
             # If they hold only a minor part, then the others keep the queue moving.
-            while holders and 2 * stalled_bytes > lane.granted_bytes and self._is_short(lane):
+            while holders and 2 * stalled_bytes > pool.granted_bytes and self._is_short(pool):
                 ticket = holders.pop()
                 stalled_bytes -= ticket.held_bytes
                 if not ticket.is_over:
                     self._refuse(ticket, Refusal.STALLED, now)
                     self._advance(now)
 
-    def _is_short(self, lane: Lane) -> bool:
-        ticket = self._next_for_memory(lane)
+    def _is_short(self, pool: Pool) -> bool:
+        ticket = self._next_for_memory(pool)
         return ticket is not None and not self.budget.account_may_have(ticket, ticket.wanted_bytes)
 
     # ---- serving the queues -----------------------------------------------------------------
@@ -231,35 +228,37 @@ class Admission:
                 ticket.wake()
         for lane in (self.reads, self.writes):
             if lane.waiting_count:
-                self._give_turns(lane, now)
-                self._give_memory(lane, now)
-                self._give_turns(lane, now)
+                for turns in lane.turns:
+                    self._give_turns(turns, now)
+                for pool in lane.pools:
+                    self._give_memory(pool, now)
         while self.budget.ungranted and self.budget.is_used_up():
             newest = cast("Ticket", self.budget.ungranted.newest_of_busiest_client())
             self._refuse(newest, Refusal.MEMORY, now)
 
-    def _give_turns(self, lane: Lane, now: float) -> None:
-        while lane.for_rest_of_slice or lane.for_turn:
-            ticket = next(iter(lane.for_rest_of_slice or lane.for_turn.candidates()))
+    def _give_turns(self, turns: Turns, now: float) -> None:
+        while turns.resuming or turns.queue:
+            ticket = next(iter(turns.resuming or turns.queue.candidates()))
             if not self._has_turn_for(ticket):
                 return
+            is_read = ticket.lane is self.reads
             if not ticket.is_granted:
-                ticket.wanted_bytes = READ_BYTES if lane is self.reads else ticket.used_bytes
-                if lane is self.reads and not self._may_have_memory_now(ticket):
-                    self._wait(ticket, lane.for_memory, now, wants_turn=True)
+                ticket.wanted_bytes = READ_BYTES if is_read else ticket.used_bytes
+                if is_read and not self._may_have_memory_now(ticket):
+                    self._wait(ticket, ticket.pool.queue, now, wants_turn=True)
                     continue
                 self.budget.grant(ticket, ticket.wanted_bytes)
             self._end_wait(ticket, now, is_served=True)
-            lane.running[ticket] = now
+            turns.running[ticket] = now
             ticket.start_number = min(ticket.start_number, next(self._start_numbers))
             if ticket.pages_left <= 0:
-                ticket.pages_left = _SLICE_PAGES
-            if lane is self.writes:
+                ticket.pages_left = turns.slice_pages
+            if not is_read:
                 self._started_writes.add(ticket)
             ticket.wake()
 
     def _has_turn_for(self, ticket: Ticket) -> bool:
-        running = ticket.lane.running
+        running = ticket.turns.running
         if ticket.lane is self.reads:
             return len(running) < _READ_TURNS
         running_bytes = sum(each.used_bytes for each in running)
@@ -267,37 +266,38 @@ class Admission:
 
     def _may_have_memory_now(self, ticket: Ticket) -> bool:
         return (
-            self._next_for_memory(ticket.lane) is None
+            self._next_for_memory(ticket.pool) is None
             and self.budget.connection_may_have_more(ticket)
             and self.budget.account_may_have(ticket, ticket.wanted_bytes)
         )
 
-    def _next_for_memory(self, lane: Lane) -> Ticket | None:
-        candidates = lane.for_memory.candidates()
-        return next(filter(self.budget.connection_may_have_more, candidates), None)
+    def _next_for_memory(self, pool: Pool) -> Ticket | None:
+        return next(filter(self.budget.connection_may_have_more, pool.queue.candidates()), None)
 
-    def _give_memory(self, lane: Lane, now: float) -> None:
+    def _give_memory(self, pool: Pool, now: float) -> None:
         # While the node is the bottleneck, more uploads would only hold memory and grow old.
-        is_busy = lane is self.writes and (lane.for_turn or (lane.running and self._has_backlog))
-        while ticket := self._next_for_memory(lane):
-            if is_busy and lane.granted_bytes + ticket.wanted_bytes > _WRITE_TURNS_BYTES:
+        turns = self._write_turns
+        is_busy = pool is self._uploads and (turns.queue or (turns.running and self._has_backlog))
+        while pool.queue and (ticket := self._next_for_memory(pool)):
+            if is_busy and pool.granted_bytes + ticket.wanted_bytes > _WRITE_TURNS_BYTES:
                 return
             if not self.budget.account_may_have(ticket, ticket.wanted_bytes):
                 return
             self.budget.grant(ticket, ticket.wanted_bytes)
             if ticket.wants_turn:
-                self._wait(ticket, lane.for_turn, now, wants_turn=True)
+                self._wait(ticket, ticket.turns.queue, now, wants_turn=True)
+                self._give_turns(ticket.turns, now)
                 continue
             self._end_wait(ticket, now, is_served=True)
-            if lane is self.writes:
+            if ticket.lane is self.writes:
                 self._heard_at[ticket] = now
             ticket.wake()
 
     # ---- entering and leaving the queues ----------------------------------------------------
 
-    def _wait(self, ticket: Ticket, queue: _Queue, now: float, *, wants_turn: bool) -> None:
+    def _wait(self, ticket: Ticket, queue: Queue, now: float, *, wants_turn: bool) -> None:
         self._end_wait(ticket, now, is_served=True)
-        ticket.lane.running.pop(ticket, None)
+        ticket.turns.running.pop(ticket, None)
         self._heard_at.pop(ticket, None)
         if isinstance(queue, FairQueue):
             queue.add(ticket)
@@ -331,6 +331,6 @@ class Admission:
     def _remove(self, ticket: Ticket, now: float) -> None:
         self._end_wait(ticket, now)
         self.budget.release(ticket)
-        ticket.lane.running.pop(ticket, None)
+        ticket.turns.running.pop(ticket, None)
         self._heard_at.pop(ticket, None)
         self._started_writes.discard(ticket)

@@ -5,7 +5,7 @@ Admission decides who waits (`raftkv.server.api.admission`). This module only co
     for what                                     the limit                   at most, of the budget
     uploads without a grant, kept pages, growth  half of the budget in all   1/2
     the grants of one connection                 a third of what is free     1/4
-    the grants of one account: reads or writes   three times what is free    3/4
+    the grants of one account, such as streams   three times what is free    3/4
     waiting requests                             an eighth stays for grants  7/8
 
 A limit that depends on what is free shrinks as the others take more, and always leaves them some.
@@ -51,7 +51,7 @@ class MemoryBudget:
     def __init__(self, size_bytes: int) -> None:
         self.size_bytes, self.half_bytes = size_bytes, size_bytes // 2
         self.held_bytes = 0
-        #: The request that may exceed the budget. Its memory does not count against the others.
+        #: The request that may exceed the budget. Its grant does not count against the others.
         self.overdrawn: Holder | None = None
         #: The requests that hold memory without a grant. Refusing one of them wastes no work.
         self.ungranted = FairQueue[Holder]()
@@ -115,7 +115,7 @@ class MemoryBudget:
 
     def keep(self, holder: Holder, size_bytes: int) -> bool:
         """Return whether a read may keep ``size_bytes`` more, which it could also read again."""
-        if holder is self.overdrawn or not self.has_spare(size_bytes):
+        if not self.has_spare(size_bytes):
             return False
         holder.kept_bytes += size_bytes
         self._count(holder)
@@ -131,7 +131,15 @@ class MemoryBudget:
         """Cut a grant down to ``used_bytes``, and let others take the kept data from now on."""
         holder.reserved_bytes = 0
         self._lenders[holder] = None
+        if holder is self.overdrawn and 4 * used_bytes <= self._free_bytes:
+            self.overdrawn = None
         self.use(holder, used_bytes)
+
+    def transfer(self, holder: Holder, account: Account) -> None:
+        """Move a request that has no grant to another account."""
+        holder.account.held_bytes -= holder.held_bytes
+        holder.account = account
+        account.held_bytes += holder.held_bytes
 
     def release(self, holder: Holder) -> None:
         holder.is_over = True
@@ -153,8 +161,10 @@ class MemoryBudget:
         """Bring the totals up to date with the holder's fields."""
         account, connection = holder.account, holder.client.connection
         needed_bytes = max(holder.used_bytes, holder.reserved_bytes)
+        if holder is self.overdrawn:
+            needed_bytes = 0
         held_bytes = needed_bytes + holder.kept_bytes + _HOLDER_BYTES
-        if is_leaving or holder.is_over or holder is self.overdrawn:
+        if is_leaving or holder.is_over:
             needed_bytes = held_bytes = 0
         change = held_bytes - holder.held_bytes
         self.held_bytes += change

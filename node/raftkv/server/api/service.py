@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from functools import cached_property
+from math import inf
 from typing import Final, Generic, NamedTuple, TypeVar
 
 import msgspec
@@ -29,7 +30,7 @@ from raftkv.kv.outcomes import (
     StaleWrite,
     Written,
 )
-from raftkv.kv.ranges import Page, Range
+from raftkv.kv.ranges import COUNTED_KEYS, Page, Range
 from raftkv.kv.users import NO_USERS, Users
 from raftkv.node.events import (
     BackupEndRequest,
@@ -47,6 +48,7 @@ from raftkv.node.messages import Failure, FailureCode
 from raftkv.node.problems import NodeProblem, ProblemCode, Severity
 from raftkv.node.status import ClusterStatus, State
 from raftkv.node.tuning import ACKNOWLEDGED_SECONDS
+from raftkv.server.api.admission import SHORT_PAGES
 from raftkv.server.api.counts import Counts
 from raftkv.server.api.recovery import Recovery
 from raftkv.server.api.serving import Facts, Serving, serving_of
@@ -91,6 +93,7 @@ _POLL_USERS_SECONDS: Final = 0.02
 _RECHECK_SECONDS: Final = 1.0
 _QUEUE_GRACE_MS: Final = 1000  # how long a lock waiter stays queued after its timeout
 _EXTRA_PAGE_KEYS: Final = 16
+_SAMPLE_KEYS: Final = 16
 _BACKUP_CHUNK_BYTES: Final = 256 << 10
 # An empty range, for reads that only need the store's revision.
 _EMPTY_RANGE: Final = Range(b"", b"")
@@ -309,35 +312,54 @@ class Service:
         """Read the first of up to ``limit`` items, with a turn for ``share`` if more pages follow.
 
         A request that has to wait holds no page, and its turn does not wait for a quorum: after one
-        linearizable read, a local read includes all that it must.
+        linearizable read, a local read includes all that it must. If other lists are running, it
+        first finds out whether it is short or long, because those have separate queues.
         """
         is_one_page = query.count_only or 0 < limit <= query.scan_max
         probe = query
         if share.lane.waiting_count and not (is_one_page or share.has_turn):
-            # This request will probably wait too, and counting is cheaper than a wasted page.
-            probe = msgspec.structs.replace(query, count_only=True, is_descending=False)
+            # This request will probably wait too, and a sample is cheaper than a wasted page.
+            probe = msgspec.structs.replace(query, limit=_SAMPLE_KEYS)
         first = await self.read(probe, how, Page, caller)
-        is_last = first.found.resume is None or query.count_only or 0 < limit <= first.found.count
-        if is_last or share.try_turn():
-            if probe is query:
-                return first
+        page = first.found
+        if page.resume is None or query.count_only or 0 < limit <= page.count or share.has_turn:
+            return first
+        if how.consistency is Consistency.LINEARIZABLE:
+            how = how._replace(consistency=Consistency.LOCAL)
+        keys, page_keys, is_kept = inf, 0, probe is query
+        if share.lane.is_busy:
+            fitting = query.bytes_max * max(page.count, 1) // max(page.size_bytes, 1)
+            page_keys = max(1, min(query.scan_max, fitting))
+            # A crowd of lists arrives here together, so each may keep its page only if it fits.
+            if not (is_kept := is_kept and share.keep(page.size_bytes)):
+                first = msgspec.structs.replace(first, found=(page := Page(0)))
+            short_keys = min(SHORT_PAGES * page_keys, COUNTED_KEYS)
+            keys = await self._count_up_to(short_keys, query, limit, how, caller)
+            share.drop(page.size_bytes)
+            if keys == inf:
+                share.mark_long()
+        if probe is not query and keys <= page_keys:  # so it needs no turn after all
+            limit = min(limit or query.scan_max, query.scan_max)
+            again = await self.first_page(query, limit, how, caller, share)
+        elif share.try_turn() and is_kept:
+            return first
         else:
-            first = msgspec.structs.replace(first, found=Page(first.found.revision))
+            first = msgspec.structs.replace(first, found=(page := Page(0)))
             await share.wait()
-        if how.consistency is not Consistency.LINEARIZABLE:
-            return await self._read_page_again(query, limit, how, caller, share)
-        local = how._replace(consistency=Consistency.LOCAL)
-        again = await self._read_page_again(query, limit, local, caller, share)
-        return Reading(again.found, Consistency.LINEARIZABLE)
+            again = await self.read(query, how, Page, caller)
+        is_linearizable = first.consistency is Consistency.LINEARIZABLE
+        return Reading(again.found, Consistency.LINEARIZABLE) if is_linearizable else again
 
-    async def _read_page_again(
-        self, query: Range, limit: int, how: HowToRead, caller: Caller, share: Share
-    ) -> Reading[Page]:
-        if not share.has_turn:  # it has few keys, but their values may be large
-            return await self.first_page(
-                query, min(limit or query.scan_max, query.scan_max), how, caller, share
-            )
-        return await self.read(query, how, Page, caller)
+    async def _count_up_to(
+        self, keys_max: int, query: Range, limit: int, how: HowToRead, caller: Caller
+    ) -> float:
+        """Return how many keys a list has, or infinity if that is more than ``keys_max``."""
+        is_limited = 0 < limit <= keys_max
+        query = msgspec.structs.replace(
+            query, count_only=True, is_descending=False, scan_max=limit if is_limited else keys_max
+        )
+        counted = (await self.read(query, how, Page, caller)).found
+        return counted.count if is_limited or counted.resume is None else inf
 
     def how_to_read_acknowledged(self, seconds: float = TIMEOUT_SECONDS_DEFAULT) -> HowToRead:
         """Return the options of a local read that includes the writes acknowledged here."""

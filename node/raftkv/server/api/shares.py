@@ -14,11 +14,14 @@ from typing import Final
 
 from typing_extensions import override
 
-from raftkv.server.api.admission import TICK_SECONDS, Admission, Lane, Ticket
+from raftkv.server.api.admission import TICK_SECONDS, Admission
 from raftkv.server.api.fair_queue import Client
 from raftkv.server.api.memory_budget import MemoryBudget
+from raftkv.server.api.tickets import Lane, Ticket
 from raftkv.server.problems import OVERLOADED, ApiProblem, Refused
 
+#: An HTTP body asks for memory once this much has arrived, so a stalled client mostly takes none.
+ASKING_BYTES: Final = 32 << 10
 # Thousands of timeouts can pass together, and each refusal costs a response.
 _WAKES_PER_ITERATION: Final = 50
 
@@ -85,10 +88,6 @@ class Share(Ticket):
         self._admission = shares.admission
 
     @property
-    def has_turn(self) -> bool:
-        return self in self.lane.running
-
-    @property
     def is_waiting(self) -> bool:
         return self.queue is not None
 
@@ -130,7 +129,25 @@ class Share(Ticket):
         """Ask for the memory of the whole request."""
         return self._note(self._admission.ask_for_memory(self, size_bytes, monotonic()))
 
+    def try_read_on(self, received_bytes: int, size_bytes: int, body_seconds: float) -> bool:
+        """Like `receive` and `try_reserve`, for an HTTP body, which can be paused at any point.
+
+        Its timeout begins after the upload, so a slow one may wait for ``body_seconds`` instead.
+        """
+        if self.receive(received_bytes) or (received_bytes < ASKING_BYTES and not self.refusal):
+            return True
+        is_granted = self.try_reserve(size_bytes)
+        if self._admission.is_slow(self):
+            self.timeout_seconds = max(self.timeout_seconds, body_seconds)
+        return is_granted
+
     # ---- results ----------------------------------------------------------------------------
+
+    def mark_stream(self) -> None:
+        self._admission.mark_stream(self)
+
+    def mark_long(self) -> None:
+        self._admission.mark_long(self)
 
     def try_hold(self, size_bytes: int) -> bool:
         """Ask for the memory of one more part of the result, which cannot be read again."""

@@ -237,9 +237,10 @@ class Keys:
         self, call: Call, query: EtcdRange, how: HowToRead, caller: Caller, share: Share
     ) -> None:
         service, scan, limit = self._service, scan_of(query), query.limit
+        share.mark_stream()
         while True:
             page = (await service.first_page(scan, limit, how, caller, share)).found
-            if share.has_turn or share.try_hold(sum(sum(map(len, each)) for each in page.packed)):
+            if share.has_turn or share.try_hold(page.size_bytes):
                 break
             page = Page(0)  # it must hold nothing while it waits
             await share.wait()

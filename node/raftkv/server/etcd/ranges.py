@@ -37,9 +37,10 @@ _PAGE_KEYS_WITHOUT_VALUES: Final = 3000
 _PAGE_KEYS_SORTED: Final = 1500
 _PAGE_BYTES: Final = 400 << 10  # about 15 ms if none of it is in the page cache
 
-# A sorted result cannot be read again, so one at a time may take this many times the budget.
+# A sort holds all its keys, so one at a time may take this many times the budget.
 _SORTED_BUDGETS: Final = 2
 _SORTED_ITEM_BYTES: Final = 200  # the memory of an item besides its key and value
+_KEY_BYTES: Final = 48  # the memory of a key in a list besides its length
 
 #: The field number of a RangeResponse's items.
 KVS: Final = 2
@@ -47,10 +48,16 @@ KVS: Final = 2
 
 @dataclass(slots=True)
 class _Measured:
-    position: bytes | None  # where the page starts; None for the first
+    # Where the page starts, or None for the first. For a page of a sorted list, its keys.
+    position: bytes | list[bytes] | None
     count: int
     size: int
     chunk: bytes | None = None  # None if it is not kept in memory
+
+    @property
+    def held_bytes(self) -> int:
+        keys = self.position if isinstance(self.position, list) else []
+        return sum(map(len, keys)) + _KEY_BYTES * len(keys)
 
 
 class _Items:
@@ -58,6 +65,7 @@ class _Items:
 
     def __init__(self, service: Service, scan: Range, number: int, share: Share) -> None:
         self.size = 0
+        self.held_bytes = 0  # what it cannot drop
         self._service = service
         self._scan = scan  # at a fixed revision
         self._number = number
@@ -73,9 +81,10 @@ class _Items:
             page.chunk, given_bytes = None, given_bytes + page.size
         return given_bytes
 
-    def add(self, position: bytes | None, count: int, chunk: bytes) -> None:
+    def add(self, position: bytes | list[bytes] | None, count: int, chunk: bytes) -> None:
         self._pages.append(page := _Measured(position, count, len(chunk)))
         self.size += page.size
+        self.held_bytes += page.held_bytes
         if self._share.keep(page.size):
             page.chunk = chunk
             self._kept.append(page)
@@ -85,6 +94,7 @@ class _Items:
         if not self._pages:
             return None
         page = self._pages.popleft()
+        self.held_bytes -= page.held_bytes
         if page.chunk is None:
             return await self._read_again(page)
         self._share.drop(self._kept.popleft().size)
@@ -95,6 +105,9 @@ class _Items:
 
         They may take several reads now, if keys were created in the range.
         """
+        if isinstance(measured.position, list):
+            batches = _read_each(self._service, measured.position, self._scan, self._share)
+            return b"".join([encode_items(self._number, batch) async for batch in batches])
         service, query = self._service, replace(self._scan, limit=measured.count)
         if measured.position is not None:
             query = resumed(query, query.revision, measured.position, measured.count)
@@ -208,34 +221,41 @@ class Ranges:
         chosen: Iterator[Item] = islice(merged, query.limit or None)
         if scan.with_values and not query.with_values:
             chosen = (replace(item, value=b"") for item in chosen)
-        items: Parts = []
-        size = 0
-        async for batch in self._batches(chosen, replace(scan, revision=first.revision), query):
-            items.append(chunk := encode_items(number, batch))
-            if (size := size + len(chunk)) > bytes_max:
+        fixed = replace(scan, revision=first.revision, with_values=query.with_values)
+        items = _Items(self._service, fixed, number, share)
+        needs_values = query.with_values and not scan.with_values
+        async for batch in self._batches(chosen, fixed, share, needs_values=needs_values):
+            items.add([item.key for item in batch], len(batch), encode_items(number, batch))
+            if items.size > bytes_max:
                 raise EtcdError(errors.SORT_TOO_LARGE)
-            if size > runs_bytes:
-                await share.hold(min(len(chunk), size - runs_bytes))
-            await share.turn()
         total = await self._service.counts.total(scan, page, count, share=share)
-        return Selection(first.revision, items, total, 0 < query.limit < matches)
+        return Selection(first.revision, [items], total, 0 < query.limit < matches)
 
     async def _batches(
-        self, items: Iterator[Item], scan: Range, query: EtcdRange
+        self, items: Iterator[Item], scan: Range, share: Share, *, needs_values: bool
     ) -> AsyncIterator[Sequence[Item]]:
-        """Yield ``items`` in batches, adding the values that ``scan`` has omitted."""
-        local = HowToRead(Consistency.LOCAL, scan.revision)
+        """Yield ``items`` in one batch per turn, adding their values if it ``needs_values``."""
         while batch := _next_batch(items):
-            if scan.with_values or not query.with_values:
+            if needs_values:
+                async for read in _read_each(self._service, [x.key for x in batch], scan, share):
+                    yield read
+            else:
                 yield batch
+                await share.turn()
                 await asyncio.sleep(0)
-                continue
-            keys = [item.key for item in batch]
-            while keys:
-                each = GetEach(keys, scan.revision, scan.sub_revision, _PAGE_BYTES)
-                page = (await self._service.read(each, local, Page, NODE)).found
-                keys = keys[page.count :]
-                yield page.items
+
+
+async def _read_each(
+    service: Service, keys: list[bytes], scan: Range, share: Share
+) -> AsyncIterator[Sequence[Item]]:
+    """Yield the items of ``keys`` at the revision of ``scan``, in one batch per turn."""
+    local = HowToRead(Consistency.LOCAL, scan.revision)
+    while keys:
+        await share.turn()
+        each = GetEach(keys, scan.revision, scan.sub_revision, _PAGE_BYTES)
+        page = (await service.read(each, local, Page, NODE)).found
+        keys = keys[page.count :]
+        yield page.items if scan.with_values else [replace(x, value=b"") for x in page.items]
 
 
 def scan_of(query: EtcdRange) -> Range:
@@ -321,7 +341,7 @@ async def send_parts(call: Call, parts: Parts, share: Share) -> None:
         return given_bytes
 
     share.on_give_back = give_back
-    held_bytes = size - sum(items.size for items in ranges)
+    held_bytes = size - sum(items.size - items.held_bytes for items in ranges)
     call.start_message(size)
     parts.reverse()
     while parts:
@@ -330,7 +350,8 @@ async def send_parts(call: Call, parts: Parts, share: Share) -> None:
             held_bytes -= len(part)
             await call.drain_without_turn(share, held_bytes)
             continue
+        held_bytes -= part.held_bytes
         while (chunk := await part.next_part()) is not None:
             call.send_part(chunk)
-            await call.drain_without_turn(share, held_bytes)
+            await call.drain_without_turn(share, held_bytes + part.held_bytes)
     call.end()

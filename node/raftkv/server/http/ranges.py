@@ -11,6 +11,7 @@ import zlib
 from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import dataclass
 from itertools import chain
+from math import inf
 from typing import Final
 
 import msgspec
@@ -135,10 +136,13 @@ async def read_range(service: Service, request: Request) -> Response:
     request.must_be_allowed(ReadRange(first.start, first.end))
     deadline = time.monotonic() + how.timeout_seconds
     share = request.open_share(service.shares.for_read, how.timeout_seconds)
+    if parsed.as_lines:
+        share.mark_stream()
     await service.confirm_revision(first.revision, how)
     reading = await service.first_page(first, first.limit, how, request, share)
     page = reading.found
     if parsed.as_lines:
+        share.timeout_seconds = inf  # the timeout applies to each chunk
         lines = _lines(service, parsed, page, request.recheck, share)
         return Response(
             200, read_headers(reading, LINES), stream=None if request.method == "HEAD" else lines
@@ -166,7 +170,7 @@ async def _fill_page(
     """Return ``page`` and the chunks after it, up to the limits or while there is memory."""
     pages, count, size = [page], page.count, 0
     while page.resume is not None and count < first.limit:
-        size += _size_of(page)
+        size += page.size_bytes
         extra_bytes = size + _ITEM_BYTES * count - READ_BYTES - share.kept_bytes
         if size >= PAGE_BYTES_MAX or (extra_bytes > 0 and not share.keep(extra_bytes)):
             break
@@ -315,12 +319,6 @@ async def _page_response(
 def _page_lines(parsed: RangeRead, page: kv.Page) -> bytes:
     """Encode a chunk as NDJSON."""
     return _encode_lines([*map(parsed.item_body, page.items), *map(_prefix_body, page.prefixes)])
-
-
-def _size_of(page: kv.Page) -> int:
-    """Return the size that counts toward `PAGE_BYTES_MAX`."""
-    sizes = [len(item.key) + len(item.value) for item in page.items]
-    return sum(sizes) + sum(map(len, page.prefixes))
 
 
 def _prefix_body(prefix: bytes) -> Prefix:

@@ -12,12 +12,14 @@ from raftkv.node.status import Vitals
 
 
 class LaneFigures(Protocol):
-    """See `raftkv.server.api.admission.Lane`."""
+    """See `raftkv.server.api.tickets.Lane`."""
 
     waiting_count: int
     waited_seconds: float
     refused_count: int
-    held_bytes: int
+
+    @property
+    def held_bytes(self) -> int: ...
 
 
 class HealthMetrics:

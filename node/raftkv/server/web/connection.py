@@ -30,9 +30,6 @@ READ_BUFFER_BYTES: Final = 64 << 10
 # The time for a body starts again after each such part, so only a trickle times out.
 _BODY_STEP_BYTES: Final = 64 << 10
 
-#: A large body asks for memory once this much has arrived, so a stalled client mostly takes none.
-ASKING_BYTES: Final = 32 << 10
-
 # Limits on the request line and headers. The first two must differ, because aiohttp's error
 # identifies the exceeded limit only by its value. Percent-encoding makes a key up to 24 KiB long. A
 # target can hold four keys and a cursor, and a header holds at most one key.

@@ -18,7 +18,6 @@ from raftkv.server.problems import (
 )
 from raftkv.server.web.calls import Request
 from raftkv.server.web.connection import (
-    ASKING_BYTES,
     body_timeout,
     restarts_body_timeout,
 )
@@ -92,7 +91,7 @@ class BodyReader:
                 while part := await self._next_part(timeout):
                     parts += part
                     is_large = (declared or len(parts)) > SMALL_BYTES
-                    if is_large and len(parts) >= ASKING_BYTES and not self._raw.content.at_eof():
+                    if is_large and not self._raw.content.at_eof():
                         self._open_share().on_wake = interrupt
                         await self._wait_for_memory(declared or self._bytes_max, timeout)
             finally:
@@ -111,7 +110,7 @@ class BodyReader:
 
     async def _wait_for_memory(self, size_bytes: int, timeout: asyncio.Timeout) -> None:
         share = self._open_share()
-        if share.receive(self._received_bytes) or share.try_reserve(size_bytes):
+        if share.try_read_on(self._received_bytes, size_bytes, self._settings.body_seconds_max):
             return
         share.receive(min(size_bytes, self._received_bytes + _READ_AHEAD_BYTES))
         timeout.reschedule(None)

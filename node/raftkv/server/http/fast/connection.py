@@ -17,7 +17,7 @@ from typing_extensions import override
 from raftkv.node.events import ReadResult, Result, Stale
 from raftkv.server.api.admission import SMALL_BYTES
 from raftkv.server.api.fair_queue import Client
-from raftkv.server.api.shares import Share
+from raftkv.server.api.shares import ASKING_BYTES, Share
 from raftkv.server.http.fast.exchange import Exchange, Exchanges, log_bug
 from raftkv.server.http.fast.headers import (
     END,
@@ -32,7 +32,6 @@ from raftkv.server.net.plain_clients import PlainClient
 from raftkv.server.net.sockets import common_name, is_plain
 from raftkv.server.problems import ApiProblem
 from raftkv.server.web.connection import (
-    ASKING_BYTES,
     READ_BUFFER_BYTES,
     LimitedServer,
     body_timeout,
@@ -295,15 +294,14 @@ class FastConnection(asyncio.Protocol):
         self._body += data[:missing]
         self._buffer += data[missing:]
         self._missing = max(0, missing - len(data))
-        if self._share is None and exchange.body_bytes > SMALL_BYTES:
+        if self._share is None and self._body and exchange.body_bytes > SMALL_BYTES:
             self._open_share(exchange)
         self._continue_body()
 
     def _open_share(self, exchange: Exchange) -> None:
-        if len(self._body) >= ASKING_BYTES:
-            client = Client(str(self._peer[0]) if isinstance(self._peer, tuple) else None, self)
-            self._share = self._server.shares.for_write(client, exchange.timeout_seconds)
-            self._share.on_wake = self._on_wake
+        client = Client(str(self._peer[0]) if isinstance(self._peer, tuple) else None, self)
+        self._share = self._server.shares.for_write(client, exchange.timeout_seconds)
+        self._share.on_wake = self._on_wake
 
     def _on_wake(self) -> None:
         try:
@@ -336,10 +334,11 @@ class FastConnection(asyncio.Protocol):
         self._pace()
 
     def _is_admitted(self, exchange: Exchange, share: Share) -> bool:
-        needs_no_grant = share.receive(len(self._body))
-        if not self._missing:
-            return share.try_turn()
-        return needs_no_grant or share.try_reserve(exchange.body_bytes)
+        if self._missing:
+            seconds = self._server.settings.body_seconds_max
+            return share.try_read_on(len(self._body), exchange.body_bytes, seconds)
+        share.receive(len(self._body))
+        return share.try_turn()
 
     def _refuse_body(self, problem: ApiProblem, seconds: float) -> None:
         """Respond, and discard the rest of the body, because many clients read only after that.

@@ -1,0 +1,91 @@
+"""The records that admission keeps: a ticket for each request, and the queues that it waits in."""
+
+from abc import abstractmethod
+from collections import OrderedDict
+from enum import StrEnum
+from math import inf
+from typing import cast
+
+from raftkv.server.api.fair_queue import Client, FairQueue
+from raftkv.server.api.memory_budget import Account, Holder
+
+
+class Refusal(StrEnum):
+    DEADLINE = "its timeout passed while it waited for others"
+    MEMORY = "the memory for waiting requests is used up, and its client has the most of them"
+    STALLED = "its client has stalled, and others need the memory"
+
+
+class Ticket(Holder):
+    """One request. Its owner may set `reports_progress` and `timeout_seconds`, and nothing else."""
+
+    #: Whether `Admission.hear` is called as its client reads. Only then can it count as stalled.
+    reports_progress = False
+    refusal: Refusal | None = None
+    queue: "Queue | None" = None
+    first_heard_at = inf
+    wants_turn = False
+    wanted_bytes = 0  # while it waits for memory
+    waited_seconds = 0.0  # before its current wait
+    start_number: float = inf  # counts the requests in the order of their first turns
+    pages_left = 0  # of its slice
+
+    def __init__(self, lane: "Lane", client: Client, timeout_seconds: float) -> None:
+        super().__init__(lane.pools[0], client)
+        self.lane, self.turns = lane, lane.turns[0]
+        self.timeout_seconds = timeout_seconds
+
+    @property
+    def pool(self) -> "Pool":
+        return cast("Pool", self.account)
+
+    @property
+    def has_turn(self) -> bool:
+        return self in self.turns.running
+
+    @property
+    def has_started(self) -> bool:
+        return self.start_number < inf
+
+    @abstractmethod
+    def wake(self) -> None:
+        """Note that a wait has ended, or that there is a `refusal`. Must not call admission."""
+
+
+Queue = FairQueue[Ticket] | OrderedDict[Ticket, None]
+
+
+class Pool(Account):
+    """The memory of one kind of request."""
+
+    def __init__(self, stalled_seconds: float) -> None:
+        super().__init__()
+        self.stalled_seconds = stalled_seconds
+        self.queue = FairQueue[Ticket]()
+
+
+class Turns:
+    """The turns of one kind of request."""
+
+    def __init__(self, slice_pages: int) -> None:
+        self.slice_pages = slice_pages
+        self.running: dict[Ticket, float] = {}  # and when each has got its turn
+        self.queue = FairQueue[Ticket]()
+        self.resuming = OrderedDict[Ticket, None]()  # have pages left, and come before `queue`
+
+
+class Lane:
+    """All reads or all writes. A request begins with the first of these turns and pools."""
+
+    def __init__(self, name: str, turns: list[Turns], pools: list[Pool]) -> None:
+        self.name, self.turns, self.pools = name, turns, pools
+        self.waiting_count = self.refused_count = 0
+        self.waited_seconds = 0.0
+
+    @property
+    def held_bytes(self) -> int:
+        return sum(pool.held_bytes for pool in self.pools)
+
+    @property
+    def is_busy(self) -> bool:
+        return self.waiting_count > 0 or any(turns.running for turns in self.turns)
