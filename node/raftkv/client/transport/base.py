@@ -47,7 +47,7 @@ class Transport(ABC):
         self.context = context
         self._pool = Pool()
         self._turns = [Turns(inf if lane is Lane.WAIT else CONNECTIONS_MAX) for lane in Lane]
-        self._bulk_turns = Turns(BULK_CONNECTIONS_MAX)
+        self._bulk_writes, self._lists = Turns(BULK_CONNECTIONS_MAX), Turns(BULK_CONNECTIONS_MAX)
 
     async def call(self, request: Request) -> Response:
         """Send a request, retrying until there is a final response; see `Call.finish`."""
@@ -57,7 +57,8 @@ class Transport(ABC):
         since = now = self.now()
         of_lane, ticket = self._turns[request.lane], object()
         is_bulk = request.lane is Lane.DATA and request.is_bulk
-        needed = (self._bulk_turns, of_lane) if is_bulk else (of_lane,)
+        of_kind = self._bulk_writes if request.body else self._lists
+        needed = (of_kind, of_lane) if is_bulk else (of_lane,)
         try:
             for turns in needed:
                 if turns.enter(ticket):
@@ -89,7 +90,7 @@ class Transport(ABC):
                 of_lane.leave(ticket)
             finally:
                 if is_bulk:
-                    self._bulk_turns.leave(ticket)
+                    of_kind.leave(ticket)
 
     async def _execute(self, request: Request, call: Call, now: float) -> Response:
         running: dict[Connection, Attempt] = {}

@@ -12,7 +12,7 @@ from raftkv.client.transport.connection import Connection
 
 #: The calls of one lane that run concurrently, and the connections that are kept for later ones.
 CONNECTIONS_MAX: Final = 100
-#: How many of those may be large writes or lists. The others remain for small calls.
+#: How many of those may be large writes, and how many lists. The others remain for small calls.
 BULK_CONNECTIONS_MAX: Final = 90
 _IDLE_SECONDS_MAX: Final = 15.0
 
