@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import gzip
 import http.client
 import json
 import threading
@@ -13,7 +14,7 @@ import aiohttp
 import pytest
 
 from raftkv.kv.commands import Put, RaiseLevel, encode_command
-from raftkv.server.api import service
+from raftkv.server.api import admission, service
 from raftkv.server.api.fair_queue import Client
 from raftkv.server.api.settings import ApiSettings
 from raftkv.server.api.shares import Share
@@ -56,13 +57,11 @@ def occupied(client, *lanes):
     shares._has_backlog = lambda: True
     with ExitStack() as stack:
         for lane in lanes:
-            for number in range(4 if lane is shares.admission.reads else 1):
+            for number in range(2 if lane is shares.admission.reads else 1):
                 share = Share(shares, lane, Client("elsewhere", number), None)
                 stack.enter_context(closing(share))
                 if lane is shares.admission.writes:
                     share.receive(6 * MIB)
-                elif number >= 2:
-                    share.mark_long()
                 assert share.try_turn()
         yield
 
@@ -121,7 +120,7 @@ async def test_lists_take_turns_while_small_reads_and_writes_go_on():
                 asyncio.create_task(count_by_gateway(client)),
             ]
             await until(lambda: reads.waiting_count == 4)
-            assert reads.held_bytes < 4 * MIB + 100_000, "no page is held"
+            assert reads.held_bytes < 2 * MIB + 100_000, "no page is held"
             metrics = (await served.ask("GET", "/metrics")).body
             assert b'raftkv_admission_waiting{lane="reads"} 4' in metrics
             few = await client.call("KV/Range", rpc.RangeRequest(key=b"k000", range_end=b"k001"))
@@ -313,8 +312,27 @@ async def test_an_import_of_more_than_the_budget_waits_at_its_client():
         await until(lambda: client.h2.remote_settings.initial_window_size == 65535)
 
 
+async def test_a_compressed_write_takes_a_turn_for_its_full_size():
+    async with etcd() as client:
+        writes, streams = lanes(client).writes, []
+        await client.put(b"first")
+        data = gzip.compress(rpc.PutRequest(key=b"k", value=LARGE).SerializeToString())
+        with occupied(client, writes):
+            for _ in range(20):
+                options = {"grpc-encoding": "gzip"}
+                streams.append(client.open("/etcdserverpb.KV/Put", rpc.PutResponse, **options))
+                streams[-1].unsent = b"\1" + len(data).to_bytes(4) + data
+                streams[-1].end()
+            await until(lambda: writes.waiting_count == 20)
+            assert writes.held_bytes < 7 * MIB
+        assert writes.waiting_count == 15
+        await asyncio.gather(*(each.status for each in streams))
+        assert client.driver.items[b"k"].value == LARGE
+
+
 async def test_short_lists_do_not_wait_for_long_ones(monkeypatch):
-    monkeypatch.setattr(service, "SHORT_PAGES", 4)
+    monkeypatch.setattr(admission, "SHORT_PAGES", 4)
+    monkeypatch.setattr(service, "COUNTED_KEYS", 1000)
     async with etcd(filled()) as client:
         shares = shares_of(client)
         reads = shares.admission.reads
@@ -322,7 +340,7 @@ async def test_short_lists_do_not_wait_for_long_ones(monkeypatch):
         with ExitStack() as stack:
             for number in range(2):
                 share = stack.enter_context(closing(shares.for_read(Client("a", number), None)))
-                share.mark_long()
+                share.expect_pages(6)
                 assert share.try_turn()
             long = asyncio.create_task(client.call("KV/Range", LIST))
             await until(lambda: reads.waiting_count)

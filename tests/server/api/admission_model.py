@@ -9,7 +9,7 @@ import heapq
 from itertools import count
 from math import inf
 
-from raftkv.server.api.admission import SHORT_PAGES, SMALL_BYTES, TICK_SECONDS, Admission
+from raftkv.server.api.admission import SMALL_BYTES, TICK_SECONDS, Admission
 from raftkv.server.api.fair_queue import Client
 from raftkv.server.api.memory_budget import MemoryBudget
 from raftkv.server.api.tickets import Ticket
@@ -194,8 +194,8 @@ class Node:
         if request.kind is stream:
             self.admission.mark_stream(request)
         is_list = request.kind in (whole_list, stream, sorted_list)
-        if is_list and lane.is_busy and request.pages > SHORT_PAGES:
-            self.admission.mark_long(request)
+        if is_list and lane.is_busy:
+            self.admission.expect_pages(request, request.pages)
         request.node, request.steps = self, request.kind(request)
         self._open.add(request)
         self.call_at(self.now + request.leaves_after, self.end, request, "left")

@@ -47,6 +47,12 @@ def test_a_write_does_not_wait_for_the_import_of_another_client():
     assert outcomes([*flood, other]) == {"done"}
 
 
+def test_an_upload_is_not_overtaken_for_ever_by_writes_that_need_no_grant():
+    flood = [Request(http_upload, f"a/{n % 9}", at=n / 1700, size=65_536) for n in range(10_000)]
+    other = Request(http_upload, "b/1", at=4.0, timeout=1)
+    assert outcomes(Node(128 * MIB).run([*flood, other])) == {"done"}
+
+
 def test_writes_that_do_not_finish_hold_up_no_reads():
     writes = [Request(http_upload, f"a/{n}", quorum_seconds=60) for n in range(300)]
     reads = lists("a/x", "a/y", at=4.0)
@@ -65,7 +71,9 @@ def test_a_write_that_exceeds_all_turns_runs_alone():
     assert outcomes(Node(24 * MIB).run(writes)) == {"done"}
 
 
-@pytest.mark.parametrize(("count", "pages", "seconds"), [(60, 15, 0.3), (3, 30, 1.0)])
+@pytest.mark.parametrize(
+    ("count", "pages", "seconds"), [(60, 15, 0.3), (24, 20, 0.4), (3, 200, 4.0)]
+)
 def test_a_list_does_not_wait_for_much_longer_ones_to_finish(count, pages, seconds):
     long = lists(*["a/1"] * count, pages=6000 // count, timeout=inf)
     (short,) = lists("a/1", pages=pages, at=1)
@@ -94,7 +102,7 @@ def test_long_lists_finish_one_after_the_other():
 
 def test_a_stream_continues_before_new_lists_start():
     export = Request(stream, "a/1", size=70 * PAGE_BYTES, rate=1e8)
-    Node().run([*lists(*(f"b/{n}" for n in range(200)), pages=20, at=0.1, timeout=inf), export])
+    Node().run([*lists(*(f"b/{n}" for n in range(40)), pages=70, at=0.2, timeout=inf), export])
     assert export.ended_at < 1
 
 

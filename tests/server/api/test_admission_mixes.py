@@ -75,8 +75,8 @@ def nuisance(random, budget):
     rate = random.choice([0, 2e5])
     match random.randrange(6):
         case 0:
-            times = [number / 2 for number in range(70)]
-            return [Request(whole_list, "x/1", at=at, size=8 * MIB, timeout=0.3) for at in times]
+            times, size = [number / 10 for number in range(510)], 3 * PAGE_BYTES
+            return [Request(whole_list, "x/1", at=at, size=size, timeout=0.01) for at in times]
         case 1:
             return [Request(stream, "x/1", size=4 * MIB, rate=rate) for _ in range(200)]
         case 2:
@@ -224,7 +224,7 @@ class EveryPageIsKept(MemoryBudget):
         (OneLateRequestMeansOverload, check_mix_with_nuisance, 3),
         (SortsAreRefused, check_ordinary_mix, 0),
         (WaitingRequestsGetHalf, check_ordinary_mix, 1),
-        (StreamsKeepTheirTurns, check_ordinary_mix, 0),
+        (StreamsKeepTheirTurns, check_mix_with_nuisance, 13),
         (FourResponsesPerConnection, check_ordinary_mix, 0),
         (WritesKeepTheirTurns, check_ordinary_mix, 1),
         (OneConnectionTakesAll, check_mix_with_nuisance, 1),

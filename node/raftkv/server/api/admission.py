@@ -9,17 +9,10 @@ immediately, including renewals.
 
 1. **A turn is CPU time.** A request that waits for its client, for memory or for a quorum gives up
    its turn.
-2. **Quick requests do not wait behind lengthy ones.** Each kind has its own queues:
-
-       kind                                   turns            pool of memory
-       a list of up to `SHORT_PAGES`          two at a time    its own
-       a longer list                          two at a time    its own
-       a stream                               those of a list  its own
-       a write                                6 MiB at a time  its own
-       a write that arrives slowly            the same         its own
-
-3. **Clients are served in rotation** (`fair_queue`). A long read queues again after each slice of
-   pages, unless it is the oldest one that is running. A request that has waited for three quarters
+2. **Quick requests do not wait behind lengthy ones.** A list queues with those of a similar size:
+   up to 16 pages, up to 32, and so on. Two of each size run at a time, and 6 MiB of writes. Short
+   lists, longer lists, streams, writes and slow uploads each have their own pool of memory.
+3. **Clients are served in rotation** (`fair_queue`). A request that has waited for three quarters
    of its timeout goes behind the others; otherwise each would start too late to finish.
 4. **A grant is enough to finish** (`memory_budget`), except for a result that keeps growing, such
    as a sort. One of those at a time may exceed the budget, and the others wait for it.
@@ -33,6 +26,7 @@ metrics `raftkv_admission_*` show each lane, and `raftkv.node.waits` explains th
 
 from collections import OrderedDict
 from itertools import count
+from math import inf
 from typing import Final, cast
 
 from raftkv.server.api.fair_queue import FairQueue
@@ -49,7 +43,7 @@ SHORT_PAGES: Final = 16
 TICK_SECONDS: Final = 0.05
 
 _READ_TURNS: Final = 2  # a third would only make the first two slower
-_SLICE_PAGES: Final = 64  # about 0.13 s of CPU time
+_LIST_SIZES: Final = 8  # the last is for all lists of more than 1,024 pages
 _WRITE_TURNS_BYTES: Final = 6 << 20  # enough to fill the entries on their way to the followers
 _QUORUM_SECONDS: Final = 0.25  # a write that takes longer without a backlog is not using the CPU
 # A client that needs longer than this for its upload is slow, and one that is silent has stalled.
@@ -60,14 +54,13 @@ _STREAM_PAUSE_SECONDS: Final = 30.0  # but a program may pause between the pages
 class Admission:
     def __init__(self, budget: MemoryBudget) -> None:
         self.budget = budget
-        # A short list may have to read its pages twice. Beyond that, it continues as a long one.
-        self._short_turns, self._long_turns = Turns(2 * SHORT_PAGES), Turns(_SLICE_PAGES)
-        self._write_turns = Turns(1)
+        self._write_turns = Turns(inf)
         self._short_lists, self._long_lists = Pool(_SLOW_SECONDS), Pool(_SLOW_SECONDS)
         self._uploads, self._slow_uploads = Pool(_SLOW_SECONDS), Pool(_SLOW_SECONDS)
         self._streams = Pool(_STREAM_PAUSE_SECONDS)
+        by_size = [Turns(SHORT_PAGES << size) for size in range(_LIST_SIZES)]
         read_pools = [self._short_lists, self._long_lists, self._streams]
-        self.reads = Lane("large reads", [self._short_turns, self._long_turns], read_pools)
+        self.reads = Lane("large reads", by_size, read_pools)
         self.writes = Lane("large writes", [self._write_turns], [self._uploads, self._slow_uploads])
         self._for_growth = OrderedDict[Ticket, None]()
         self._waiting_since: dict[Ticket, float] = {}
@@ -87,10 +80,11 @@ class Admission:
         """Declare that a new read sends its pages as the client takes them."""
         self.budget.transfer(ticket, self._streams)
 
-    def mark_long(self, ticket: Ticket) -> None:
-        """Declare that a read, which neither has a turn nor waits, has more than `SHORT_PAGES`."""
-        ticket.turns = self._long_turns
-        if ticket.pool is self._short_lists and not ticket.is_granted:
+    def expect_pages(self, ticket: Ticket, pages: float) -> None:
+        """Declare the size of a read that neither has a turn nor waits."""
+        by_size = self.reads.turns
+        ticket.turns = next((each for each in by_size if pages <= each.pages_max), by_size[-1])
+        if pages > SHORT_PAGES and ticket.pool is self._short_lists and not ticket.is_granted:
             self.budget.transfer(ticket, self._long_lists)
 
     def is_slow(self, ticket: Ticket) -> bool:
@@ -130,23 +124,16 @@ class Admission:
         if ticket.wants_turn or ticket.is_over:
             return False
         if ticket.lane is self.reads and ticket.has_started:
-            self._count_page(ticket)
+            ticket.pages_left -= 1
+            if ticket.pages_left <= 0:  # its size was unknown, or its values grow larger
+                ticket.turns.running.pop(ticket, None)
+                self.expect_pages(ticket, 2 * ticket.turns.pages_max)
         turns = ticket.turns
         if not ticket.has_turn or ticket.pages_left <= 0 or turns.resuming:
             queue = turns.resuming if ticket.pages_left > 0 else turns.queue
             self._wait(ticket, queue, now, wants_turn=True)
             self._advance(now)
         return ticket.has_turn
-
-    def _count_page(self, ticket: Ticket) -> None:
-        ticket.pages_left -= 1
-        if ticket.pages_left > 0:
-            return
-        if ticket.turns is self._short_turns:
-            ticket.turns.running.pop(ticket, None)
-            self.mark_long(ticket)
-        elif all(ticket.start_number <= each.start_number for each in ticket.turns.running):
-            ticket.pages_left = _SLICE_PAGES
 
     def wait_for_client(self, ticket: Ticket, unsent_bytes: int, now: float) -> None:
         """End the turn of a read, which now holds only ``unsent_bytes`` and its kept data."""
@@ -243,7 +230,7 @@ class Admission:
                 return
             is_read = ticket.lane is self.reads
             if not ticket.is_granted:
-                ticket.wanted_bytes = READ_BYTES if is_read else ticket.used_bytes
+                ticket.wanted_bytes = READ_BYTES if is_read else ticket.started_bytes
                 if is_read and not self._may_have_memory_now(ticket):
                     self._wait(ticket, ticket.pool.queue, now, wants_turn=True)
                     continue
@@ -252,8 +239,9 @@ class Admission:
             turns.running[ticket] = now
             ticket.start_number = min(ticket.start_number, next(self._start_numbers))
             if ticket.pages_left <= 0:
-                ticket.pages_left = turns.slice_pages
+                ticket.pages_left = 2 * turns.pages_max  # it may have to read each page twice
             if not is_read:
+                self.budget.use(ticket, ticket.started_bytes)
                 self._started_writes.add(ticket)
             ticket.wake()
 
@@ -262,7 +250,7 @@ class Admission:
         if ticket.lane is self.reads:
             return len(running) < _READ_TURNS
         running_bytes = sum(each.used_bytes for each in running)
-        return not running or running_bytes + ticket.used_bytes <= _WRITE_TURNS_BYTES
+        return not running or running_bytes + ticket.started_bytes <= _WRITE_TURNS_BYTES
 
     def _may_have_memory_now(self, ticket: Ticket) -> bool:
         return (
@@ -275,11 +263,8 @@ class Admission:
         return next(filter(self.budget.connection_may_have_more, pool.queue.candidates()), None)
 
     def _give_memory(self, pool: Pool, now: float) -> None:
-        # While the node is the bottleneck, more uploads would only hold memory and grow old.
-        turns = self._write_turns
-        is_busy = pool is self._uploads and (turns.queue or (turns.running and self._has_backlog))
         while pool.queue and (ticket := self._next_for_memory(pool)):
-            if is_busy and pool.granted_bytes + ticket.wanted_bytes > _WRITE_TURNS_BYTES:
+            if pool is self._uploads and self._has_enough_uploads(ticket):
                 return
             if not self.budget.account_may_have(ticket, ticket.wanted_bytes):
                 return
@@ -292,6 +277,17 @@ class Admission:
             if ticket.lane is self.writes:
                 self._heard_at[ticket] = now
             ticket.wake()
+
+    def _has_enough_uploads(self, ticket: Ticket) -> bool:
+        """While the node is the bottleneck, more uploads would only hold memory and grow old.
+
+        But this one must not be overtaken for ever by those that arrived later, without a grant.
+        """
+        turns = self._write_turns
+        is_busy = bool(turns.running) and self._has_backlog
+        if following := next(turns.queue.candidates(), None):
+            is_busy = following.is_granted or following.first_heard_at < ticket.first_heard_at
+        return is_busy and ticket.pool.granted_bytes + ticket.wanted_bytes > _WRITE_TURNS_BYTES
 
     # ---- entering and leaving the queues ----------------------------------------------------
 

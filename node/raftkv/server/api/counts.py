@@ -5,9 +5,12 @@ that for the previous page. The count at a later revision follows from the chang
 reading those is faster if there are few.
 """
 
+import asyncio
 import time
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from math import inf
 from typing import Final
 
 from raftkv.kv.changes import ChangesAfter
@@ -22,9 +25,19 @@ _CACHED_MAX: Final = 1000
 _SECONDS_MAX: Final = 60.0
 # Reading one change takes as long as counting this many keys.
 _KEYS_PER_CHANGE: Final = 16
+# An estimate only chooses the queue of a list, and all that are larger than this share one.
+_ESTIMATED_KEYS_MAX: Final = 520_000
+_ESTIMATE_SECONDS: Final = 10.0
 
 #: See `Service.next_page`.
 NextPage = Callable[[Range, Page, int, float], Awaitable[Page]]
+
+
+@dataclass(slots=True)
+class _Estimate:
+    count: int = 0
+    valid_until: float = -inf
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
 
 class Counts:
@@ -33,6 +46,24 @@ class Counts:
         self._next_page = next_page
         # The revision and the count, by range. The least recently used comes first.
         self._known: OrderedDict[tuple[bytes, bytes | None], tuple[int, int]] = OrderedDict()
+        self._estimates: OrderedDict[tuple[bytes, bytes | None], _Estimate] = OrderedDict()
+
+    async def estimate(self, scan: Range, first: Page) -> int:
+        """Return a recent count of the range ``scan``, whose count begins with ``first``.
+
+        If many ask together, only one of them counts.
+        """
+        estimate = self._estimates.setdefault((scan.start, scan.end), _Estimate())
+        if len(self._estimates) > _CACHED_MAX:
+            self._estimates.popitem(last=False)
+        async with estimate.lock:
+            if time.monotonic() > estimate.valid_until:
+                count, page = first.count, first
+                while page.resume is not None and count < _ESTIMATED_KEYS_MAX:
+                    page = await self._next_page(scan, page, 0, _SECONDS_MAX)
+                    count += page.count
+                estimate.count, estimate.valid_until = count, time.monotonic() + _ESTIMATE_SECONDS
+        return estimate.count
 
     async def total(
         self,

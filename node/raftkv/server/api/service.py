@@ -48,7 +48,6 @@ from raftkv.node.messages import Failure, FailureCode
 from raftkv.node.problems import NodeProblem, ProblemCode, Severity
 from raftkv.node.status import ClusterStatus, State
 from raftkv.node.tuning import ACKNOWLEDGED_SECONDS
-from raftkv.server.api.admission import SHORT_PAGES
 from raftkv.server.api.counts import Counts
 from raftkv.server.api.recovery import Recovery
 from raftkv.server.api.serving import Facts, Serving, serving_of
@@ -313,7 +312,7 @@ class Service:
 
         A request that has to wait holds no page, and its turn does not wait for a quorum: after one
         linearizable read, a local read includes all that it must. If other lists are running, it
-        first finds out whether it is short or long, because those have separate queues.
+        first finds out its size, because each size has its own queue.
         """
         is_one_page = query.count_only or 0 < limit <= query.scan_max
         probe = query
@@ -333,11 +332,9 @@ class Service:
             # A crowd of lists arrives here together, so each may keep its page only if it fits.
             if not (is_kept := is_kept and share.keep(page.size_bytes)):
                 first = msgspec.structs.replace(first, found=(page := Page(0)))
-            short_keys = min(SHORT_PAGES * page_keys, COUNTED_KEYS)
-            keys = await self._count_up_to(short_keys, query, limit, how, caller)
+            keys = await self._keys_in(query, limit, how, caller)
             share.drop(page.size_bytes)
-            if keys == inf:
-                share.mark_long()
+            share.expect_pages(keys / page_keys)
         if probe is not query and keys <= page_keys:  # so it needs no turn after all
             limit = min(limit or query.scan_max, query.scan_max)
             again = await self.first_page(query, limit, how, caller, share)
@@ -350,16 +347,19 @@ class Service:
         is_linearizable = first.consistency is Consistency.LINEARIZABLE
         return Reading(again.found, Consistency.LINEARIZABLE) if is_linearizable else again
 
-    async def _count_up_to(
-        self, keys_max: int, query: Range, limit: int, how: HowToRead, caller: Caller
-    ) -> float:
-        """Return how many keys a list has, or infinity if that is more than ``keys_max``."""
-        is_limited = 0 < limit <= keys_max
+    async def _keys_in(self, query: Range, limit: int, how: HowToRead, caller: Caller) -> int:
+        """Return about how many keys a list has. Counting takes a sixteenth of reading them."""
+        keys_max = min(limit or COUNTED_KEYS, COUNTED_KEYS)
         query = msgspec.structs.replace(
-            query, count_only=True, is_descending=False, scan_max=limit if is_limited else keys_max
+            query, count_only=True, is_descending=False, scan_max=keys_max
         )
-        counted = (await self.read(query, how, Page, caller)).found
-        return counted.count if is_limited or counted.resume is None else inf
+        first = (await self.read(query, how, Page, caller)).found
+        if first.resume is None:
+            return first.count
+        if 0 < limit <= 2 * COUNTED_KEYS:  # one part of a range that may be huge
+            return limit
+        total = await self.counts.estimate(query, first)
+        return min(total, limit or total)
 
     def how_to_read_acknowledged(self, seconds: float = TIMEOUT_SECONDS_DEFAULT) -> HowToRead:
         """Return the options of a local read that includes the writes acknowledged here."""

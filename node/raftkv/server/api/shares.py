@@ -14,7 +14,7 @@ from typing import Final
 
 from typing_extensions import override
 
-from raftkv.server.api.admission import TICK_SECONDS, Admission
+from raftkv.server.api.admission import READ_BYTES, TICK_SECONDS, Admission
 from raftkv.server.api.fair_queue import Client
 from raftkv.server.api.memory_budget import MemoryBudget
 from raftkv.server.api.tickets import Lane, Ticket
@@ -146,8 +146,8 @@ class Share(Ticket):
     def mark_stream(self) -> None:
         self._admission.mark_stream(self)
 
-    def mark_long(self) -> None:
-        self._admission.mark_long(self)
+    def expect_pages(self, pages: float) -> None:
+        self._admission.expect_pages(self, pages)
 
     def try_hold(self, size_bytes: int) -> bool:
         """Ask for the memory of one more part of the result, which cannot be read again."""
@@ -158,6 +158,12 @@ class Share(Ticket):
     async def hold(self, size_bytes: int) -> None:
         while not self.try_hold(size_bytes):
             await self.wait()
+
+    def let_go(self, size_bytes: int) -> None:
+        """Undo a part of `hold`, so that the memory can be used to `keep` something."""
+        self._result_bytes -= size_bytes
+        if self.is_granted:
+            self._admission.budget.grant(self, max(self._result_bytes, READ_BYTES))
 
     def keep(self, size_bytes: int) -> bool:
         """Return whether there is memory for a part of the result that could be read again."""

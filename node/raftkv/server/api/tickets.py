@@ -17,10 +17,12 @@ class Refusal(StrEnum):
 
 
 class Ticket(Holder):
-    """One request. Its owner may set `reports_progress` and `timeout_seconds`, and nothing else."""
+    """One request. Its owner may set the first two fields and the timeout, and nothing else."""
 
     #: Whether `Admission.hear` is called as its client reads. Only then can it count as stalled.
     reports_progress = False
+    #: The size of a compressed write once it has started.
+    inflated_bytes = 0
     refusal: Refusal | None = None
     queue: "Queue | None" = None
     first_heard_at = inf
@@ -28,7 +30,7 @@ class Ticket(Holder):
     wanted_bytes = 0  # while it waits for memory
     waited_seconds = 0.0  # before its current wait
     start_number: float = inf  # counts the requests in the order of their first turns
-    pages_left = 0  # of its slice
+    pages_left = 0.0  # until it counts as a larger list
 
     def __init__(self, lane: "Lane", client: Client, timeout_seconds: float) -> None:
         super().__init__(lane.pools[0], client)
@@ -38,6 +40,10 @@ class Ticket(Holder):
     @property
     def pool(self) -> "Pool":
         return cast("Pool", self.account)
+
+    @property
+    def started_bytes(self) -> int:
+        return max(self.used_bytes, self.inflated_bytes)
 
     @property
     def has_turn(self) -> bool:
@@ -67,11 +73,11 @@ class Pool(Account):
 class Turns:
     """The turns of one kind of request."""
 
-    def __init__(self, slice_pages: int) -> None:
-        self.slice_pages = slice_pages
+    def __init__(self, pages_max: float) -> None:
+        self.pages_max = pages_max
         self.running: dict[Ticket, float] = {}  # and when each has got its turn
         self.queue = FairQueue[Ticket]()
-        self.resuming = OrderedDict[Ticket, None]()  # have pages left, and come before `queue`
+        self.resuming = OrderedDict[Ticket, None]()  # have started, and come before `queue`
 
 
 class Lane:

@@ -225,6 +225,8 @@ class Ranges:
         items = _Items(self._service, fixed, number, share)
         needs_values = query.with_values and not scan.with_values
         async for batch in self._batches(chosen, fixed, share, needs_values=needs_values):
+            values_bytes = 0 if needs_values else sum(len(item.value) for item in batch)
+            share.let_go(values_bytes + len(batch) * (_SORTED_ITEM_BYTES - _KEY_BYTES))
             items.add([item.key for item in batch], len(batch), encode_items(number, batch))
             if items.size > bytes_max:
                 raise EtcdError(errors.SORT_TOO_LARGE)

@@ -325,7 +325,7 @@ class GrpcCall(Call):
     def _open_share_if_large(self) -> None:
         connection, seconds = self.connection, self.timeout_seconds
         size, incoming = _PREFIX.unpack_from(self.buffer)[1], connection.incoming
-        if SMALL_BYTES < size <= connection.message_bytes_max:
+        if max(size, self._inflated_bytes()) > SMALL_BYTES and size <= connection.message_bytes_max:
             self._release()
             if seconds is not None:
                 seconds -= perf_counter() - self.started_at
@@ -340,7 +340,16 @@ class GrpcCall(Call):
         if not share.receive(len(self.buffer)):
             is_greedy = self.connection.shares.admission.budget.is_greedy(share.client)
             self.connection.narrow_windows(_NARROWEST_WINDOW if is_greedy else INITIAL_WINDOW)
-        return not self.is_half_closed or self._missing_bytes() != 0 or share.try_turn()
+        if not self.is_half_closed or self._missing_bytes() != 0:
+            return True
+        share.inflated_bytes = self._inflated_bytes()
+        return share.try_turn()
+
+    def _inflated_bytes(self) -> int:
+        """Return the size that a complete gzip message states in its last four bytes, or else 0."""
+        if not self.buffer[0] or self._missing_bytes() != 0:
+            return 0
+        return min(int.from_bytes(self.buffer[-4:], "little"), self.connection.message_bytes_max)
 
     def _on_wake(self) -> None:
         share, method = self._share, self.headers.method

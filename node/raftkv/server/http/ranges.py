@@ -139,7 +139,8 @@ async def read_range(service: Service, request: Request) -> Response:
     if parsed.as_lines:
         share.mark_stream()
     await service.confirm_revision(first.revision, how)
-    reading = await service.first_page(first, first.limit, how, request, share)
+    limit = first.limit if parsed.search is None else LIMIT_MAX  # a search scans about that many
+    reading = await service.first_page(first, limit, how, request, share)
     page = reading.found
     if parsed.as_lines:
         share.timeout_seconds = inf  # the timeout applies to each chunk
