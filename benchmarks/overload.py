@@ -131,6 +131,10 @@ class Clients:
         compaction = rpc.CompactionRequest(revision=revision, physical=True)
         await self.grpc("KV/Compact", compaction.SerializeToString(), 30)
 
+    async def reach_the_leader(self) -> bool:
+        status = await self.call("maintenance/status")
+        return bool(status) and status.get("leader") == status["header"]["member_id"]
+
     async def call(self, path: str, **fields: object) -> dict[str, Any]:
         """Make a small call to the gateway. The result is empty if it has failed."""
         with suppress(*_FAILURES):
@@ -276,15 +280,18 @@ async def _run(
         click.echo(
             f"{kind.name} over {protocol}: {lists:.1f} lists or {writes:.1f} writes a second"
         )
+        has_failed = False
         for workload in workloads:
             outcomes: list[Outcome] = []
             for factor in _FACTORS:
                 offered = [factor * share for share in _WORKLOADS[workload]]
-                works = trial.clients.work(kind, protocol)
-                outcomes.append(await _measure(trial, works, capacities, offered, seconds))
-                if outcomes[-1].faults:  # the next load gets a new cluster
+                # Members with so little CPU also have elections between the loads.
+                if has_failed or not await trial.clients.reach_the_leader():
                     await stack.aclose()
                     trial = await stack.enter_async_context(start(kind))
+                works = trial.clients.work(kind, protocol)
+                outcomes.append(await _measure(trial, works, capacities, offered, seconds))
+                has_failed = bool(outcomes[-1].faults)
             peak = max(each.completed for each in outcomes) or 1.0
             for factor, each in zip(_FACTORS, outcomes, strict=True):
                 click.echo(
