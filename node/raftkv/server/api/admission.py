@@ -68,7 +68,7 @@ class Admission:
         self._heard_at: dict[Ticket, float] = {}
         self._start_numbers = count()
         self._started_writes: set[Ticket] = set()
-        self._has_backlog = False  # as of the last tick
+        self._has_backlog, self._backlog_at = False, -inf  # as of the last tick
 
     @property
     def needs_ticks(self) -> bool:
@@ -110,8 +110,9 @@ class Admission:
         if is_more and ticket.queue is None and not ticket.is_over:
             ticket.wanted_bytes = size_bytes
             if not ticket.is_granted:
-                # At the rate of its upload so far, would all of it take long?
-                if (now - ticket.first_heard_at) * size_bytes > _SLOW_SECONDS * ticket.used_bytes:
+                # On a node with a backlog, every upload arrives slowly.
+                seconds = (now - ticket.first_heard_at) * size_bytes / max(ticket.used_bytes, 1)
+                if seconds > _SLOW_SECONDS and not self._has_backlog:
                     self.budget.transfer(ticket, self._slow_uploads)
                 self._wait(ticket, ticket.pool.queue, now, wants_turn=False)
             elif not self.budget.try_to_grow(ticket, size_bytes):
@@ -163,7 +164,9 @@ class Admission:
         A node ``has_backlog`` if it is short of CPU time, or holds writes back because of its load.
         Its writes then wait for each other rather than for a quorum, so they keep their turns.
         """
-        self._has_backlog = has_backlog
+        self._backlog_at = now if has_backlog else self._backlog_at
+        # A backlog has short gaps. And it must not be remembered beyond the last tick.
+        self._has_backlog = now - self._backlog_at < _QUORUM_SECONDS and self.needs_ticks
         for ticket, since in list(self._waiting_since.items()):
             left_seconds = ticket.timeout_seconds - ticket.waited_seconds - (now - since)
             if left_seconds < ticket.timeout_seconds / 4:
@@ -171,7 +174,7 @@ class Admission:
                     self._refuse(ticket, Refusal.DEADLINE, now)
                 elif isinstance(ticket.queue, FairQueue):
                     ticket.queue.demote(ticket)
-        if not has_backlog:
+        if not self._has_backlog:
             self._end_turns_of_waiting_writes(now)
         self._advance(now)
         self._refuse_stalled(now)
