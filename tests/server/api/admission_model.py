@@ -64,6 +64,7 @@ class Request(Ticket):
     def turn(self, cpu_seconds):
         if not self.node.admission.ask_for_turn(self, self.node.now):
             yield None
+        self.node.started.setdefault(self)
         yield self.node.compute(cpu_seconds)
 
     def reserve(self, size_bytes):
@@ -164,6 +165,7 @@ class Node:
         else:
             self.admission = mutant(MemoryBudget(budget_bytes))
         self.now = self._busy_until = 0.0
+        self.started = {}  # the requests, in the order of their first turns
         self._events, self._numbers, self._open = [], count(), set()
 
     def call_at(self, at, function, *arguments):

@@ -34,8 +34,9 @@ def test_the_budget_follows_the_memory_up_to_a_ceiling(memory, budget):
 
 
 def test_hosts_take_turns_and_so_do_the_connections_of_each():
-    requests = Node().run(lists("x/1", "x/1", "a/1", "a/1", "a/1", "a/2", "b/1", "b/1"))
-    order = [each.client.connection for each in sorted(requests, key=lambda x: x.start_number)]
+    node = Node()
+    node.run(lists("x/1", "x/1", "a/1", "a/1", "a/1", "a/2", "b/1", "b/1"))
+    order = [each.client.connection for each in node.started]
     assert order[2:] == ["a/1", "b/1", "a/2", "b/1", "a/1", "a/1"]
 
 

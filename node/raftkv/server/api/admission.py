@@ -25,7 +25,6 @@ metrics `raftkv_admission_*` show each lane, and `raftkv.node.waits` explains th
 """
 
 from collections import OrderedDict
-from itertools import count
 from math import inf
 from typing import Final, cast
 
@@ -66,7 +65,6 @@ class Admission:
         self._waiting_since: dict[Ticket, float] = {}
         # The requests that wait for their clients, and when those last sent or read anything.
         self._heard_at: dict[Ticket, float] = {}
-        self._start_numbers = count()
         self._started_writes: set[Ticket] = set()
         self._has_backlog, self._backlog_at = False, -inf  # as of the last tick
 
@@ -197,14 +195,14 @@ class Admission:
             holders.sort(key=lambda each: each.held_bytes)
             stalled_bytes = sum(each.held_bytes for each in holders)
             # If they hold only a minor part, then the others keep the queue moving.
-            while holders and 2 * stalled_bytes > pool.granted_bytes and self._is_short(pool):
+            while holders and 2 * stalled_bytes > pool.granted_bytes and self._is_full(pool):
                 ticket = holders.pop()
                 stalled_bytes -= ticket.held_bytes
                 if not ticket.is_over:
                     self._refuse(ticket, Refusal.STALLED, now)
                     self._advance(now)
 
-    def _is_short(self, pool: Pool) -> bool:
+    def _is_full(self, pool: Pool) -> bool:
         ticket = self._next_for_memory(pool)
         return ticket is not None and not self.budget.account_may_have(ticket, ticket.wanted_bytes)
 
@@ -240,7 +238,7 @@ class Admission:
                 self.budget.grant(ticket, ticket.wanted_bytes)
             self._end_wait(ticket, now, is_served=True)
             turns.running[ticket] = now
-            ticket.start_number = min(ticket.start_number, next(self._start_numbers))
+            ticket.has_started = True
             if ticket.pages_left <= 0:
                 ticket.pages_left = 2 * turns.pages_max  # it may have to read each page twice
             if not is_read:

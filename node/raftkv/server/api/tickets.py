@@ -29,7 +29,7 @@ class Ticket(Holder):
     wants_turn = False
     wanted_bytes = 0  # while it waits for memory
     waited_seconds = 0.0  # before its current wait
-    start_number: float = inf  # counts the requests in the order of their first turns
+    has_started = False  # it has had a turn
     pages_left = 0.0  # until it counts as a larger list
 
     def __init__(self, lane: "Lane", client: Client, timeout_seconds: float) -> None:
@@ -48,10 +48,6 @@ class Ticket(Holder):
     @property
     def has_turn(self) -> bool:
         return self in self.turns.running
-
-    @property
-    def has_started(self) -> bool:
-        return self.start_number < inf
 
     @abstractmethod
     def wake(self) -> None:
