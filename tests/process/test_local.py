@@ -9,6 +9,7 @@ import socket
 import subprocess
 from asyncio.subprocess import DEVNULL
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from time import monotonic
 
@@ -184,6 +185,24 @@ async def test_printed_command_restarts_a_node(local: Local) -> None:
     finally:
         by_hand.kill()
         await by_hand.wait()
+
+
+@pytest.mark.long
+async def test_exits_cleanly_while_another_process_writes_to_its_directory(local: Local) -> None:
+    local.start("--nodes", "1", "--port", str(ports_of(1)))
+    await local.wait_for("Ctrl-C stops everything")
+    [directory] = local.directory.glob("raftkv-*")
+    # Many files make the deletion slow enough that new ones arrive during it.
+    for number in range(2000):
+        (directory / f"earlier-{number}").touch()
+    local.process.send_signal(signal.SIGINT)
+    deadline = monotonic() + 15
+    with suppress(FileNotFoundError):
+        while local.process.poll() is None and monotonic() < deadline:
+            (directory / f"later-{monotonic()}").touch()
+            await asyncio.sleep(0.001)
+    assert local.process.wait(15) == 0, local.text()
+    assert not (directory / "n1").exists()
 
 
 @pytest.mark.long

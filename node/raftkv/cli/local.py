@@ -168,7 +168,9 @@ def local_command(
     with ExitStack() as stack:
         extra_arguments: tuple[str, ...] = ()
         if data is None:
-            directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="raftkv-")))
+            # A node that was started manually may still be creating files during the deletion.
+            temporary = tempfile.TemporaryDirectory(prefix="raftkv-", ignore_cleanup_errors=True)
+            directory = Path(stack.enter_context(temporary))
             # A temporary cluster must not leave files elsewhere.
             extra_arguments = ("--runtime-dir", str(directory))
         else:
