@@ -134,6 +134,31 @@ async def test_lists_take_turns_while_small_reads_and_writes_go_on():
         await is_idle(reads)
 
 
+async def test_a_list_wastes_no_page_while_an_earlier_one_is_being_counted():
+    async with etcd(filled()) as client:
+        reads, read, may_count = lanes(client).reads, client.driver.read, asyncio.Event()
+        await client.get(b"k0000")
+        page_counts, counting = [], []
+
+        async def read_and_note(request):
+            if request.query.count_only:
+                counting.append(request)
+                await may_count.wait()
+            result = await read(request)
+            page_counts.append(getattr(result, "found", result).count)
+            return result
+
+        client.driver.read, lists = read_and_note, []
+        with occupied(client, reads):
+            for _ in range(3):
+                lists.append(asyncio.create_task(client.call("KV/Range", LIST)))
+                await until(lambda: len(counting) == len(lists))
+            assert page_counts[1:] == [16, 16]
+            may_count.set()
+        assert {len(each.kvs) for each in await asyncio.gather(*lists)} == {KEYS}
+        await is_idle(reads)
+
+
 async def test_a_storm_of_lists_is_served_two_at_a_time():
     async with etcd(filled()) as client, AsyncExitStack() as stack:
         reads, running, read = lanes(client).reads, set(), client.driver.read

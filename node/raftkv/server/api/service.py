@@ -140,6 +140,7 @@ class Service:
         admission = self.shares.admission
         metrics.health.lanes = {"reads": admission.reads, "writes": admission.writes}
         self.counts = Counts(driver, self.next_page)
+        self._lists_being_counted = 0  # those of several pages, which will soon ask for a turn
         self.started_at = time.monotonic()
         self._written_revision = 0  # the newest that a writer has been told
         self._is_stopping = False
@@ -316,7 +317,8 @@ class Service:
         """
         is_one_page = query.count_only or 0 < limit <= query.scan_max
         probe = query
-        if share.lane.waiting_count and not (is_one_page or share.has_turn):
+        is_crowded = share.lane.waiting_count or self._lists_being_counted
+        if is_crowded and not (is_one_page or share.has_turn):
             # This request will probably wait too, and a sample is cheaper than a wasted page.
             probe = msgspec.structs.replace(query, limit=_SAMPLE_KEYS)
         first = await self.read(probe, how, Page, caller)
@@ -327,13 +329,19 @@ class Service:
             how = how._replace(consistency=Consistency.LOCAL)
         keys, page_keys, is_kept = inf, 0, probe is query
         if share.lane.is_busy:
-            fitting = query.bytes_max * max(page.count, 1) // max(page.size_bytes, 1)
+            page_bytes = page.size_bytes
+            fitting = query.bytes_max * max(page.count, 1) // max(page_bytes, 1)
             page_keys = max(1, min(query.scan_max, fitting))
             # A crowd of lists arrives here together, so each may keep its page only if it fits.
-            if not (is_kept := is_kept and share.keep(page.size_bytes)):
+            if not (is_kept := is_kept and share.keep(page_bytes)):
                 first = msgspec.structs.replace(first, found=(page := Page(0)))
-            keys = await self._keys_in(query, limit, how, caller)
-            share.drop(page.size_bytes)
+            is_large = probe is query  # after a sample, the list may still turn out to be small
+            self._lists_being_counted += is_large
+            try:
+                keys = await self._keys_in(query, limit, how, caller)
+            finally:
+                self._lists_being_counted -= is_large
+            share.drop(page_bytes if is_kept else 0)
             share.expect_pages(keys / page_keys)
         if probe is not query and keys <= page_keys:  # so it needs no turn after all
             limit = min(limit or query.scan_max, query.scan_max)
