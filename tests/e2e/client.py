@@ -123,6 +123,7 @@ class Client:
         is_silence_a_break: bool = False,
         without: Collection[str] = (),
         rate: float = RATE_OFFERED,
+        groups: int = 1,
     ) -> None:
         """Start a load on all machines but ``without``; wait until writes are acknowledged."""
         pods = [pod for machine, pod in self._pods.items() if machine not in without]
@@ -132,7 +133,7 @@ class Client:
             wait_until(what, partial(self._require_reachable, pod, endpoint), seconds=10)
         clocks = self._in_parallel(pods, "clock")
         is_one_clock = len(set(clocks)) == 1
-        connections = max(_CONNECTIONS_PER_POD_MIN, -(-CONNECTIONS_MIN // len(pods)))
+        connections = groups * max(_CONNECTIONS_PER_POD_MIN, -(-CONNECTIONS_MIN // len(pods)))
         self._loading, self._connections = pods, connections * len(pods)
 
         def begin(number: int) -> None:
@@ -140,6 +141,7 @@ class Client:
                 endpoint,
                 prefix if is_one_clock else f"{prefix}/{number}",
                 connections=connections,
+                groups=groups,
                 operations_per_second=rate / len(pods),
                 first_client=number * _CLIENTS_PER_POD,
                 is_patient=is_patient,

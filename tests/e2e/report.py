@@ -41,9 +41,9 @@ def render_page(rows: list[Row], about: str) -> str:
     lines = [
         "# End-to-end scenarios: one run",
         "",
-        f"Written by `make e2e` on {about}. Loads come from every machine: 24 connections, 224 "
-        "requests a second of GET, PUT, append and DELETE. Failed: any status of 500 and above, "
-        "any second broken connection. Each history was judged linearizable.",
+        f"Written by `make e2e` on {about}. Loads come from every machine: 24 or 72 connections, "
+        "224 requests a second of GET, PUT, append and DELETE. Failed: any status of 500 and "
+        "above, any second broken connection. Each history was judged linearizable.",
         "",
         "| scenario | behaviour | seconds | requests | failed | retried | longest write pause | |",
         "|---|---|--:|--:|--:|--:|--:|---|",

@@ -177,6 +177,7 @@ class Suite:
         is_silence_a_break: bool = False,
         without: Collection[str] = (),
         rate: float = RATE_OFFERED,
+        groups: int = 1,
     ) -> None:
         """Start a load on keys private to this scenario. See `Settings` for the options."""
         self.client.start_load(
@@ -186,6 +187,7 @@ class Suite:
             is_silence_a_break=is_silence_a_break,
             without=without,
             rate=rate,
+            groups=groups,
         )
 
     def stop_load(self) -> Load:

@@ -68,10 +68,12 @@ async def serve(handler: Handler) -> AsyncIterator[str]:
         await runner.cleanup()
 
 
-async def run_load(store: FakeStore, *, writes: int) -> Workload:
+async def run_load(store: FakeStore, *, writes: int, groups: int = 1) -> Workload:
     """Run until ``writes`` writes were acknowledged, then read everything back."""
     async with serve(store.handle) as endpoint:
-        load = Workload(Settings(endpoint, "t", connections=2, operations_per_second=2000))
+        load = Workload(
+            Settings(endpoint, "t", connections=2, groups=groups, operations_per_second=2000)
+        )
         load.start()
         while len(load.acknowledged_ns) < writes:
             await load.progress.wait()
@@ -105,6 +107,16 @@ async def test_a_correct_store_passes() -> None:
     load = await run_load(store, writes=200)
     assert load.sent_count == len(load.history) == len(store.requests)
     assert (load.failed_count, load.retried_count) == (0, 0)
+    verify(result_of(load))
+
+
+async def test_each_group_of_connections_has_its_own_keys() -> None:
+    load = await run_load(FakeStore(), writes=200, groups=2)
+    contested = [item for item in load.history if "/ledger/" not in item.key]
+    keys = [{item.key for item in contested if item.client == n and item.argument} for n in (0, 1)]
+    assert keys[0]
+    assert keys[1]
+    assert keys[0].isdisjoint(keys[1])
     verify(result_of(load))
 
 

@@ -34,6 +34,9 @@ class Settings:
     endpoint: str  # "http://demo.namespace.svc:7400"
     prefix: str  # separates the keys of different loads
     connections: int = 8
+    # The connections form groups, which take turns in the schedule. Each has its own keys, because
+    # the time to check a history grows exponentially with the concurrent requests for a key.
+    groups: int = 1
     keys: int = 6
     operations_per_second: float = 200
     first_client: int = 0  # keeps client IDs unique across pods
@@ -92,6 +95,8 @@ class Workload:
         random = Random(number)
         kinds, weights = list(_CONTESTED), list(_CONTESTED.values())
         period_seconds = self.settings.connections / self.settings.operations_per_second
+        group = number % self.settings.groups
+        await self._pause(period_seconds * group / self.settings.groups)
         number += self.settings.first_client
         async with _session(self.settings.request_timeout_seconds) as session:
             count = 0
@@ -102,7 +107,7 @@ class Workload:
                     kind, key = OpKind.PUT, f"{self.settings.prefix}/ledger/{number}/{count}"
                 else:
                     kind = random.choices(kinds, weights)[0]
-                    key = f"{self.settings.prefix}/k{random.randrange(self.settings.keys)}"
+                    key = f"{self.settings.prefix}/{group}/k{random.randrange(self.settings.keys)}"
                 argument = f"{number}.{count};" if kind in (OpKind.PUT, OpKind.APPEND) else ""
                 await self._until_certain(session, number, kind, key, argument)
                 due = max(due + period_seconds, time.monotonic() - _BEHIND_MAX_SECONDS)

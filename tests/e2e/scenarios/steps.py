@@ -23,6 +23,9 @@ CHANGE_SECONDS = 180.0
 WRITES_BETWEEN = 200
 _LOOK_SECONDS = 0.5
 _BASELINE_SECONDS = 5.0
+# A connection sends one request at a time. Starting pods on a small machine can make a response
+# take longer than the schedule of one group allows, and the load would then miss its rate.
+_CONNECTION_GROUPS = 3
 _TRANSFERRED = "transfer leadership to "
 
 
@@ -42,7 +45,7 @@ def no_failed_request(
     called after the load, and makes the bound on the rate relative to its result.
     """
     term, reported = highest_term(demo), suite.operator.log_lines()
-    suite.start_load(demo, is_patient=True)
+    suite.start_load(demo, is_patient=True, groups=_CONNECTION_GROUPS)
     try:
         yield
     except E2EError:
@@ -62,7 +65,7 @@ def no_failed_request(
 
 def baseline_rate(suite: Suite, demo: RaftCluster) -> float:
     """Return the requests per second that the cluster serves at rest on this machine."""
-    suite.start_load(demo, is_patient=True, rate=BASELINE_RATE_OFFERED)
+    suite.start_load(demo, is_patient=True, rate=BASELINE_RATE_OFFERED, groups=_CONNECTION_GROUPS)
     hold(_BASELINE_SECONDS)
     load = suite.stop_load()
     require_no_failures(load)
