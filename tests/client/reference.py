@@ -15,8 +15,9 @@ from typing import NamedTuple, get_args
 
 import raftkv.client
 import raftkv.testing
-from raftkv.client import backup, errors, model, sync_coordination, txn
+from raftkv.client import backup, errors, model, txn
 from raftkv.client import cache as caching
+from raftkv.client.blocking import coordination
 
 INTRO = """\
 # Python client reference
@@ -50,7 +51,7 @@ OTHER_NAMES = {
     txn: ("Sign", "OpResult", "Compare", "Op"),
     caching: ("CacheState", "Contents"),
     errors: ("Outcome",),
-    sync_coordination: ("Lost",),
+    coordination: ("Lost",),
     backup: ("Readable",),
 }
 WIDTH = 96

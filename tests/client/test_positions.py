@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import pytest
 
 from raftkv.client import SyncClient
-from raftkv.client import settings_model as parser
+from raftkv.client.binding import model as parser
 from raftkv.client.runtime import loop_thread
 from tests.client.support import until
 

@@ -22,7 +22,7 @@ from raftkv.client import (
     UnreachableError,
     op,
 )
-from raftkv.client.settings_model import parse_settings
+from raftkv.client.binding.model import parse_settings
 from tests.client.fault_relay import Fault
 from tests.client.support import node_with_tokens
 from tests.server.waiting import until

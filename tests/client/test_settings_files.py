@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from pydantic import AliasChoices, BaseModel, Field, SecretStr
 from typing_extensions import TypeAliasType, TypedDict
 
-from raftkv.client.settings_model import parse_settings
+from raftkv.client.binding.model import parse_settings
 from raftkv.interchange.records import Format
 from raftkv.interchange.trees import read_tree
 

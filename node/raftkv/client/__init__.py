@@ -13,6 +13,8 @@ See docs/client.md for a guide, and docs/client-reference.md for every class and
 THE PARTS
 
     keys.py, locks.py, ...   the operations, each written once, and the objects that users hold
+    blocking/                those objects as a `SyncClient` returns them
+    binding/                 how keys and files become the fields of live settings
     protocol/                the core, without I/O: requests, responses, and when to retry where
     transport/               executes a call on sockets, for blocking programs and for asyncio
     runtime/                 the background thread, forks, gevent and signals
@@ -47,6 +49,8 @@ they know about the cluster (`transport.context`).
 
 from raftkv.client.backup import Backup
 from raftkv.client.batch import Batch, Writer
+from raftkv.client.blocking.coordination import SyncLease, SyncLock, SyncRegistration
+from raftkv.client.blocking.elections import SyncCampaign, SyncElection, SyncObserver, SyncTerm
 from raftkv.client.cache import Cache, CacheState
 from raftkv.client.client import Client
 from raftkv.client.elections import Campaign, Election, Observer, Term
@@ -97,8 +101,6 @@ from raftkv.client.sync import (
     SyncWatch,
     SyncWriter,
 )
-from raftkv.client.sync_coordination import SyncLease, SyncLock, SyncRegistration
-from raftkv.client.sync_elections import SyncCampaign, SyncElection, SyncObserver, SyncTerm
 from raftkv.client.tls import ssl_context
 from raftkv.client.txn import (
     CounterResult,

@@ -56,7 +56,7 @@ class LiveSettings(Cache, Generic[Model]):
 
     @override
     def _on_change(self) -> None:
-        from raftkv.client.settings_model import parse_settings  # noqa: PLC0415 - as `settings`
+        from raftkv.client.binding.model import parse_settings  # noqa: PLC0415 - as `settings`
 
         stored = {
             item.key.removeprefix(self._prefix).decode(errors="replace"): item.value
@@ -109,7 +109,7 @@ class SettingsCalls(CacheCalls):
                 time. It may be a coroutine function.
         """
         # A script that uses no settings starts faster without their parser.
-        from raftkv.client.settings_model import check_model  # noqa: PLC0415
+        from raftkv.client.binding.model import check_model  # noqa: PLC0415
 
         prefix = checked_bytes("prefix", prefix)
         if prefix[-1:].isalnum():

@@ -1,7 +1,7 @@
 """The blocking client, for programs without asyncio.
 
 This module contains no protocol logic. Each method wraps the `Client` method of the same name, and
-inherits its signature and docstring (`raftkv.client.sync_blocks`).
+inherits its signature and docstring (`raftkv.client.blocking.blocks`).
 """
 
 import inspect
@@ -21,6 +21,26 @@ from typing_extensions import override
 
 from raftkv.client.backup import Backup
 from raftkv.client.batch import Batch, Writer
+from raftkv.client.blocking.blocks import (
+    Block,
+    BlockWrapper,
+    FeedWrapper,
+    Inner,
+    Inner_co,
+    OpenableBlock,
+    blocking,
+    declare_result,
+    direct,
+    direct_iterator,
+)
+from raftkv.client.blocking.coordination import (
+    Kept,
+    Lost,
+    SyncLease,
+    SyncLock,
+    SyncRegistration,
+)
+from raftkv.client.blocking.elections import SyncElection
 from raftkv.client.cache import Cache, CacheState, Contents, check_callback
 from raftkv.client.client import Client
 from raftkv.client.errors import ClientError, InvalidSettingsError
@@ -36,26 +56,6 @@ from raftkv.client.runtime.threads import (
     wait_for,
 )
 from raftkv.client.settings import LiveSettings
-from raftkv.client.sync_blocks import (
-    Block,
-    BlockWrapper,
-    FeedWrapper,
-    Inner,
-    Inner_co,
-    OpenableBlock,
-    blocking,
-    declare_result,
-    direct,
-    direct_iterator,
-)
-from raftkv.client.sync_coordination import (
-    Kept,
-    Lost,
-    SyncLease,
-    SyncLock,
-    SyncRegistration,
-)
-from raftkv.client.sync_elections import SyncElection
 from raftkv.client.transport.blocking import BlockingTransport, run_here
 from raftkv.client.txn import TxnParts, TxnResult
 from raftkv.client.watch import Watch

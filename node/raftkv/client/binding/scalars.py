@@ -8,7 +8,7 @@ from enum import Enum
 from types import NoneType
 from typing import Any, Final, Literal, get_args
 
-from raftkv.client.settings_types import Annotation, class_of, origin_of
+from raftkv.client.binding.types import Annotation, class_of, origin_of
 
 NULLS: Final = frozenset({"null", "Null", "NULL", "~"})
 _BOOLEAN_WORDS: Final = {"true": True, "false": False}

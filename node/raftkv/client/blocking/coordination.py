@@ -8,6 +8,7 @@ from typing import Any, Self, TypeVar
 
 from typing_extensions import override
 
+from raftkv.client.blocking.blocks import BlockWrapper, OpenableBlock, ThreadOwner
 from raftkv.client.deadlocks import find_call_site
 from raftkv.client.errors import LockHeldError
 from raftkv.client.keepalive import KeptAlive
@@ -16,7 +17,6 @@ from raftkv.client.locks import Lock
 from raftkv.client.model import Fence, always_true
 from raftkv.client.registrations import Registration
 from raftkv.client.runtime.loop_thread import HeldBlock, LoopThread
-from raftkv.client.sync_blocks import BlockWrapper, OpenableBlock, ThreadOwner
 
 Kept = TypeVar("Kept", bound=KeptAlive)
 

@@ -13,8 +13,8 @@ from typing import Any, Literal, TypeVar
 
 import msgspec
 
-from raftkv.client.settings_scalars import read_scalar
-from raftkv.client.settings_types import (
+from raftkv.client.binding.scalars import read_scalar
+from raftkv.client.binding.types import (
     Annotation,
     Field,
     class_of,

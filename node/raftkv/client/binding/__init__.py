@@ -1,0 +1,1 @@
+"""How stored keys and files become the fields of a settings model."""

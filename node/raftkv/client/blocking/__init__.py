@@ -1,0 +1,1 @@
+"""The parts of `SyncClient` that wrap blocks and streams of the asyncio client."""
