@@ -1,6 +1,8 @@
 """Certificate verification and TLS error messages."""
 
 import gc
+import subprocess
+import sys
 import warnings
 from contextlib import closing
 from http.client import HTTPSConnection
@@ -55,6 +57,30 @@ async def test_trusted_node_is_accepted(ours: Authority, mine: Issued, mutual_no
     async with Client([mutual_node.url], ssl=context, timeout_seconds=60) as client:
         await client.put(b"k", b"v")
     assert (mutual_node.get("k"), mutual_node.revision) == (b"v", before + 1)
+
+
+PATCHED_LATER = """
+import os, sys
+from gevent import monkey
+from raftkv.client import SyncClient, ssl_context
+
+url, cacert, forks = sys.argv[1:]
+client = SyncClient(url, ssl=ssl_context(cacert=cacert), timeout_seconds=30)
+if forks == "True" and os.fork():
+    os._exit(os.waitstatus_to_exitcode(os.wait()[1]))
+monkey.patch_all()
+with client.lock("jobs"):
+    client.put("k", "v")
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("forks", [False, True])
+def test_given_context_is_used_after_its_class_was_replaced(ours: Authority, forks: bool) -> None:
+    with real_node(**tls_flags(ours)) as node:
+        program = [sys.executable, "-Wignore", "-c", PATCHED_LATER]
+        subprocess.run([*program, node.url, ours.cert, str(forks)], check=True, timeout=100)
+        assert node.get("k") == b"v"
 
 
 async def test_ca_without_key_identifiers_is_trusted(

@@ -6,7 +6,7 @@ import ssl as ssl_module
 import sys
 from collections.abc import Callable, Iterable
 from datetime import timedelta
-from typing import Final, TypeVar
+from typing import Final, TypeVar, cast
 
 from raftkv.client.model import Fence, IfMatch
 from raftkv.client.protocol.origin import Origin, parse_endpoint
@@ -147,13 +147,12 @@ def _is_url(value: object) -> bool:
 
 def checked_ssl(value: object) -> ssl_module.SSLContext | bool | None:
     """Validate the ``ssl`` argument. False accepts any certificate, and True the system's CAs."""
-    match value:
-        case None | ssl_module.SSLContext() | bool():
-            return value
-        case _:
-            raise TypeError(
-                f"ssl must be an SSLContext from ssl_context(), not {_type_name(value)}"
-            )
+    if value is None or isinstance(value, bool):
+        return value
+    # Since the context was created, gevent or truststore may have replaced its class.
+    if isinstance(value, type) or not hasattr(value, "wrap_bio"):
+        raise TypeError(f"ssl must be an SSLContext from ssl_context(), not {_type_name(value)}")
+    return cast("ssl_module.SSLContext", value)
 
 
 def accepts_arguments(function: Callable[..., object], count: int) -> bool:

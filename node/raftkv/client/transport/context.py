@@ -63,7 +63,8 @@ class Context:
 
     def tls(self) -> ssl.SSLContext:
         """Return the TLS context. It is created on first use, because loading the CAs is slow."""
-        if isinstance(self._tls, ssl.SSLContext):
+        # gevent and truststore replace the class `ssl.SSLContext`, so it cannot be used for this.
+        if not (self._tls is None or isinstance(self._tls, bool)):
             return self._tls
         context = unverified_tls() if self._tls is False else ssl_context()
         if self._tls is None and self._identity is not None:
