@@ -189,6 +189,19 @@ async def test_poller_fails_over_to_advertised_members() -> None:
     assert (await poller.poll()).status["name"] == "n2"
 
 
+async def test_poller_ignores_another_cluster_at_an_advertised_address() -> None:
+    class Tunneled(Nodes):
+        async def cluster(self, endpoint):
+            return await super().cluster(endpoint) | {"cluster_id": str(endpoint.port)}
+
+    nodes = Tunneled(7400, 7401)
+    poller = Poller(nodes)
+    await poller.poll()
+    nodes.alive.discard(7400)
+    with pytest.raises(UnreachableError):
+        await poller.poll()
+
+
 def names_in(app: Top) -> list[str]:
     table = app.query_one("#members", DataTable)
     return [str(table.get_row_at(number)[0]) for number in range(table.row_count)]

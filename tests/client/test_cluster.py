@@ -165,6 +165,16 @@ async def test_health_of_an_unreachable_leader_is_unknown():
         assert healthy[configuration(leader)["leader"]] is None
 
 
+async def test_another_cluster_at_the_advertised_address_is_ignored():
+    with real_node() as other, real_node(advertise_client=other.direct_url) as node:
+        for _ in range(5):
+            other.put("k", "")
+        async with Client(node.url, timeout_seconds=60) as client:
+            assert (await client.cluster())["cluster_id"] == configuration(node)["cluster_id"]
+            assert [each.id for each in await client.members()] == [configuration(node)["leader"]]
+            assert client.revision < other.revision
+
+
 # ---- backups --------------------------------------------------------------------------------
 
 

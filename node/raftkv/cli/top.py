@@ -28,7 +28,7 @@ from raftkv.cli.common import (
 )
 from raftkv.cli.printing import one_line, print_json, print_rows, print_table
 from raftkv.cli.quantity_types import duration
-from raftkv.client import Client, ClientError
+from raftkv.client import Client, ClientError, UnreachableError
 from raftkv.client.protocol.origin import parse_endpoint
 
 _POLL_TIMEOUT_SECONDS: Final = 1.5
@@ -43,6 +43,7 @@ class Poller:
         self._client = client
         self._last: URL | None = None
         self._others: list[URL] = []  # advertised by the members
+        self._cluster_id: str | None = None
 
     async def poll(self) -> Sample:
         """Poll the node that responded last, or else all nodes, and return the first response."""
@@ -73,6 +74,10 @@ class Poller:
         cluster, status = await asyncio.gather(
             self._client.cluster(endpoint), self._client.status(endpoint)
         )
+        if endpoint in self._client.endpoints:
+            self._cluster_id = cluster.get("cluster_id")
+        elif cluster.get("cluster_id") != self._cluster_id:
+            raise UnreachableError(f"{endpoint} belongs to another cluster")
         self._last = endpoint
         self._others = []
         for member in cluster["members"]:

@@ -47,12 +47,14 @@ class _MemberBody(msgspec.Struct, frozen=True):
 
 
 class _ClusterBody(msgspec.Struct, frozen=True):
+    cluster_id: str | None
     leader: str | None
     members: tuple[_MemberBody, ...]
 
 
 class _StatusBody(msgspec.Struct, frozen=True):
-    member_id: str
+    cluster_id: str | None
+    member_id: str | None
 
 
 class Caller:
@@ -227,9 +229,8 @@ class Caller:
             response = await transport.call(Request("GET", "/v1/cluster", lane=Lane.CONTROL))
             cluster = decode(response, _ClusterBody)
             if (url := self._leader_url(cluster)) is not None:
-                status = Request("GET", "/v1/status")
-                response = await transport.once(url, status, _LEADER_TIMEOUT_SECONDS)
-                if decode(response, _StatusBody).member_id == cluster.leader:
+                response = await self._ask_advertised(url, Request("GET", "/v1/status"))
+                if decode(response, _StatusBody) == _StatusBody(cluster.cluster_id, cluster.leader):
                     endpoints.leader = endpoints.at(url)
                     endpoints.leader.not_before = 0.0
         except (ClientError, NotSentError, InterruptedRequestError, ValueError, Warning):
@@ -250,9 +251,13 @@ class Caller:
         request = Request("GET", "/v1/cluster")
         response = await self._transport.call(request)
         with suppress(ClientError, NotSentError, InterruptedRequestError, ValueError):
-            url = self._leader_url(decode(response, _ClusterBody))
-            if url is not None:
-                from_leader = await self._transport.once(url, request, _LEADER_TIMEOUT_SECONDS)
-                decode(from_leader, _ClusterBody)
-                return from_leader
+            cluster = decode(response, _ClusterBody)
+            if (url := self._leader_url(cluster)) is not None:
+                from_leader = await self._ask_advertised(url, request)
+                if decode(from_leader, _ClusterBody).cluster_id == cluster.cluster_id:
+                    return from_leader
         return response
+
+    async def _ask_advertised(self, url: Origin, request: Request) -> Response:
+        """Send a request to an address at which another cluster may respond, as behind a tunnel."""
+        return await self._transport.once(url, request, _LEADER_TIMEOUT_SECONDS, is_ours=False)

@@ -115,6 +115,7 @@ class Transport(ABC):
                     if connection.parser.is_complete:
                         del running[connection]
                         outcome = self._take_response(request, connection, now)
+                        self.context.saw(outcome)
                     elif connection.error is not None:
                         del running[connection]
                         outcome = await self._take_error(connection)
@@ -129,8 +130,13 @@ class Transport(ABC):
             for connection in running:
                 connection.close()
 
-    async def once(self, origin: Origin, request: Request, seconds: float) -> Response:
-        """Make a single attempt at one node; raise an `AttemptError` if it fails."""
+    async def once(
+        self, origin: Origin, request: Request, seconds: float, *, is_ours: bool = True
+    ) -> Response:
+        """Make a single attempt at one node; raise an `AttemptError` if it fails.
+
+        Only the response of a node that ``is_ours`` counts for read-your-writes.
+        """
         now, endpoint = self.now(), self.context.endpoints.at(origin)
         ends_at = now + seconds + RESPONSE_GRACE_SECONDS
         connection = self._send_one(request, Attempt(endpoint, seconds, now, ends_at))
@@ -139,7 +145,10 @@ class Transport(ABC):
         except BaseException:
             connection.close()
             raise
-        return self._take_response(request, connection, self.now())
+        response = self._take_response(request, connection, self.now())
+        if is_ours:
+            self.context.saw(response)
+        return response
 
     @asynccontextmanager
     async def stream(
@@ -225,7 +234,6 @@ class Transport(ABC):
         """Return the complete response, and its connection to the pool."""
         response = connection.parser.take()
         connection.endpoint.has_responded = True
-        self.context.saw(response)
         if connection.parser.reset(response) and not (connection.error or connection.is_sending):
             is_fast = response.status in _FAST_STATUSES and request.takes_fast_path
             if connection.is_patient:
