@@ -71,6 +71,15 @@ class Request(msgspec.Struct, frozen=True):
         headers = self.headers | {"X-RaftKV-Epoch": known} if known else self.headers
         return msgspec.structs.replace(self, headers=headers)
 
+    def waiting(self, seconds: float) -> "Request":
+        """Return a copy that asks for another wait: in its JSON body, or else in its query."""
+        query, body, wait = self.query, self.body, {"wait": duration(seconds)}
+        if body is None:
+            query = query | wait
+        else:
+            body = msgspec.json.encode(msgspec.json.decode(body) | wait)
+        return msgspec.structs.replace(self, query=query, body=body, wait_seconds=seconds)
+
     def target(self, seconds: float) -> str:
         """Return the path and query. ``seconds`` is the node's time budget, including the wait.
 

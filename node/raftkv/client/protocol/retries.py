@@ -71,7 +71,7 @@ class Attempt:
 
     __slots__ = (
         "connect_seconds", "endpoint", "ends_at", "heard_at", "key", "needs_new_connection",
-        "seconds", "sent_at",
+        "seconds", "sent_at", "wait_seconds",
     )  # fmt: skip
 
     def __init__(
@@ -79,6 +79,7 @@ class Attempt:
     ) -> None:
         self.endpoint = endpoint
         self.seconds = seconds  # the timeout that the node is given
+        self.wait_seconds = 0.0  # the part of it for which the node is asked to wait
         self.sent_at = self.heard_at = now  # the latter is when data last arrived
         self.ends_at = ends_at  # when the client stops waiting for the response
         self.key = key  # that of the write's slot, if it has one
@@ -103,8 +104,8 @@ class Call:
 
     __slots__ = (
         "_attempts", "_deadline", "_endpoints", "_fail_fast", "_has_hedged", "_last_sent_at",
-        "_planned", "_refusals", "_rejection", "_request", "_slot", "_slots", "_total_seconds",
-        "_unconnected", "_unknown", "due_at",
+        "_planned", "_refusals", "_rejection", "_request", "_since", "_slot", "_slots",
+        "_total_seconds", "_unconnected", "_unknown", "due_at",
     )  # fmt: skip
 
     def __init__(
@@ -124,6 +125,7 @@ class Call:
         self._slots = slots
         self._fail_fast = fail_fast
         self._total_seconds = timeout_seconds + request.wait_seconds
+        self._since = since
         self._deadline = since + self._total_seconds
         self._last_sent_at = now
         self._unconnected = 0  # consecutive attempts that could not connect
@@ -155,10 +157,12 @@ class Call:
         if endpoint is None or now < self.due_at:
             return None
         left = max(0.001, self._deadline - now)
-        seconds = self._attempt_seconds(left)
+        wait_seconds = self._wait_left(now)
+        seconds = self._attempt_seconds(left, wait_seconds)
         # Two waits of one call would compete for its place in a lock's queue, so those do end.
         ends_at = now + (seconds if self._request.wait_seconds else left) + RESPONSE_GRACE_SECONDS
         attempt = Attempt(endpoint, seconds, now, ends_at, self._slot.key if self._slot else "")
+        attempt.wait_seconds = wait_seconds
         if self._attempts:  # the idle connections may be as dead as the silent one
             attempt.needs_new_connection = True
         if self._unconnected:  # if no endpoint was reached in time, the link may be slow
@@ -228,15 +232,20 @@ class Call:
         self._planned, self.due_at = endpoint, at
         return True
 
-    def _attempt_seconds(self, left: float) -> float:
+    def _wait_left(self, now: float) -> float:
+        """Return the rest of the request's wait. It never reaches zero, which would not wait."""
+        seconds = self._request.wait_seconds
+        return max(seconds - (now - self._since), min(seconds, 0.001))
+
+    def _attempt_seconds(self, left: float, wait_seconds: float = 0.0) -> float:
         """Return the timeout for one attempt, leaving time to retry on another endpoint."""
         request = self._request
         if request.repeat is Repeat.KEYED:  # constant, because the key covers it
             return max(self._total_seconds / 2, min(self._total_seconds, 1.0))
         if self._endpoints.count == 1 or request.repeat is Repeat.NEVER:
             return left
-        half = (left - request.wait_seconds) / 2
-        return min(left, request.wait_seconds + max(half, _ATTEMPT_SECONDS_MIN))
+        half = (left - wait_seconds) / 2
+        return min(left, wait_seconds + max(half, _ATTEMPT_SECONDS_MIN))
 
     def _hedge_seconds(self) -> float:
         """Return how long the attempts in flight may stay silent before another one starts."""

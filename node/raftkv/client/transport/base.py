@@ -219,6 +219,8 @@ class Transport(ABC):
     def _prepare(self, request: Request, attempt: Attempt, now: float) -> tuple[Connection, bytes]:
         """Return a pooled or new connection for an attempt, and the bytes to send on it."""
         context, endpoint = self.context, attempt.endpoint
+        if attempt.wait_seconds != request.wait_seconds:
+            request = request.waiting(attempt.wait_seconds)
         data = request.encode(endpoint.host_header, context.headers(), attempt.seconds, attempt.key)
         connection = None
         if not attempt.needs_new_connection:
