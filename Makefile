@@ -117,7 +117,7 @@ simulate: $(DEV) ## simulate clusters under faults: SEEDS=200
 	$(BIN)/python -m tests.simulation --seeds $(SEEDS) $(SIMULATE_ARGS)
 
 chaos: $(DEV) ## inject faults into real nodes and check all histories: CHAOS_SECONDS=300
-	$(BIN)/python -m pytest -m slow tests/process/test_leader_kills.py tests/process/test_crash_loops.py tests/process/test_old_copy.py tests/process/test_overload.py tests/process/test_memory.py tests/client/test_contention.py
+	$(BIN)/python -m pytest -m slow tests/process/test_leader_kills.py tests/process/test_crash_loops.py tests/process/test_old_copy.py tests/process/test_overload.py tests/process/test_memory.py tests/client/test_contention.py tests/client/test_waits.py
 	$(BIN)/python -m tests.process.chaos --seconds $(CHAOS_SECONDS) --seed $(CHAOS_SEED)
 
 test-disk: $(DEV) ## test full, hanging and failing disks (needs root): three minutes

@@ -102,8 +102,8 @@ def test_command_retries_once_it_has_reached_a_node(node, refusals):
 @pytest.fixture
 def keepalive(node, monkeypatch):
     """A `lease keepalive --forever` that has renewed its lease, and the ID of that lease."""
-    monkeypatch.setattr(leases, "_RENEWALS_PER_TTL", 360_000)
-    monkeypatch.setattr(leases, "retry_seconds_for", lambda _: 0.05)
+    monkeypatch.setattr("raftkv.client.keepalive._RENEWALS_PER_TTL", 360_000)
+    monkeypatch.setattr("raftkv.client.keepalive.retry_seconds_for", lambda _: 0.05)
     lease = node.json("POST", "/v1/leases", {"ttl": "1h"})["id"]
     running = in_background(f"lease keepalive {lease} --forever")
     until(lambda: any("X-RaftKV-Epoch" in each.headers for each in node.relay.requests))

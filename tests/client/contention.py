@@ -5,10 +5,12 @@ the faults, pauses and cancellations; the operating system still chooses the int
 """
 
 import asyncio
+import gc
 import os
 import signal
 import threading
 import time
+import weakref
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
@@ -89,9 +91,10 @@ class Program:
     # ---- threads ----------------------------------------------------------------------------
 
     def run_threads(self):
-        with SyncClient(self.urls, **self.options) as client, ThreadPoolExecutor(3) as pool:
+        with SyncClient(self.urls, **self.options) as client, ThreadPoolExecutor(4) as pool:
             lock = client.lock(LOCK, TTL_SECONDS, wait_seconds=3)
             jobs = [pool.submit(self.lock_in_thread, client, lock) for _ in range(3)]
+            jobs.append(pool.submit(self.drop_references))
             while not self.stopping.is_set():
                 lead = partial(self.lead_in_thread, client)
                 with client.election(ELECTION).campaign(lead, ttl_seconds=TTL_SECONDS):
@@ -115,6 +118,22 @@ class Program:
                         self.work_in_thread(client, LOCK, token, lock)
                         was_former = self.ledger.is_former(LOCK, token)
                 self.ledger.left_normally(token, was_former)
+
+    def drop_references(self):
+        """Hold a lock through a client that only the garbage collector can still find."""
+        while not self.stopping.wait(self.random.uniform(0.5, 2)):
+            lock = SyncClient(self.urls, **self.options).lock(LOCK, TTL_SECONDS)
+            with suppress(ClientError):
+                if lock.acquire(timeout=3):
+                    reference, token, lost = weakref.ref(lock), lock.token, lock.lost
+                    del lock
+                    with self.ledger.holding(LOCK, token, lost.is_set):
+                        gc.collect()
+                    self.ledger.counts["dropped references"] += 1
+                    if (lock := reference()) is None:
+                        self.ledger.violations["lock collected"] = f"{token} was not released"
+                    else:
+                        lock.release()
 
     def lead_in_thread(self, client, term):
         with self.ledger.holding(ELECTION, term.token, lambda: term.is_over):
@@ -262,7 +281,12 @@ def contend(cluster, seed, *, url_count, faults, cleanup_seconds=30):
                 for fault in faults:
                     inject(random, cluster, fronts, fault)
                     threading.Event().wait(random.uniform(0.5, 2))
-                needed = (f"{LOCK} late writes", f"{ELECTION} late writes", "cancellations")
+                needed = (
+                    f"{LOCK} late writes",
+                    f"{ELECTION} late writes",
+                    "cancellations",
+                    "dropped references",
+                )
                 assert wait_until(lambda: all(map(ledger.counts.get, needed))), ledger.counts
                 healed.set()
                 before = ledger.counts.copy()
@@ -273,6 +297,7 @@ def contend(cluster, seed, *, url_count, faults, cleanup_seconds=30):
                 stopping.set()
             for job in jobs:
                 job.result()
+        gc.collect()  # closes the clients that are no longer used
         if not wait_until(lambda: set(threading.enumerate()) <= threads_before, cleanup_seconds):
             ledger.violations["threads left"] = repr(set(threading.enumerate()) - threads_before)
 

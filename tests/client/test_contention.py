@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 
-from raftkv.client import Lease, Lock, Term
+from raftkv.client import Lease, Lock, SyncLock, Term
 from raftkv.client.calls import Caller
 from raftkv.client.keepalive import KeptAlive, _LostEvent
 from raftkv.client.lock_queue import Waiter
@@ -65,6 +65,7 @@ MUTANTS = {
     "locks left": (Waiter, "withdraw", withdraw_nothing),
     "leases left": (Lease, "_undo", do_nothing),
     "tasks left": (Home, "cancel", leak_task),
+    "lock collected": (SyncLock, "_works_unattended", False),
     "threads left": (LoopThread, "close", None),
 }
 
@@ -74,8 +75,12 @@ MUTANTS = {
 def test_mutant_is_caught(raftkv_server, monkeypatch, check):
     owner, name, replacement = MUTANTS[check]
     unclosed = []
+
+    def keep_open(thread):
+        unclosed.append(thread)
+
     with monkeypatch.context() as patch:
-        patch.setattr(owner, name, replacement or (lambda thread: unclosed.append(thread)))  # noqa: PLW0108
+        patch.setattr(owner, name, keep_open if replacement is None else replacement)
         # Whether a paused holder reaches a given check is a matter of chance.
         run = partial(contend, raftkv_server, url_count=1, faults=[], cleanup_seconds=2)
         is_caught = any(check in run(SEED + attempt).violations for attempt in range(5))

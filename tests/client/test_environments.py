@@ -87,6 +87,24 @@ client.put("late", "v")
 assert client.status()["name"]
 """
 
+EVENTLET = f"""
+import warnings; warnings.simplefilter("ignore")  # eventlet warns that it is deprecated
+import eventlet; eventlet.monkey_patch()
+{SETTINGS}
+counts = eventlet.GreenPool().imap(client.increment, ["n"] * 5)
+assert sorted(counts) == [1, 2, 3, 4, 5]
+
+def add_one(_):
+    with client.lock("jobs") as lock:
+        client.put("n", str(int(client.get("n").text) + 1), fence=lock.fence)
+
+revision = client.revision
+list(eventlet.GreenPool().imap(add_one, range(5)))
+with client.watch(key="n", from_revision=revision) as watch:
+    assert [watch.get(60).item.text for _ in range(5)] == ["6", "7", "8", "9", "10"]
+assert client.lock("held at exit", 600).acquire()
+"""
+
 # Python 3.12.1 starts no thread once the main thread has ended. This does the same to any version.
 EXIT = f"""{SETTINGS}
 import atexit
@@ -106,14 +124,15 @@ atexit.register(setattr, threading.Thread, "start", refuse)
 @pytest.mark.process
 @pytest.mark.parametrize(
     "program",
-    [FORK, GEVENT, FIRST_LOCK, MANY_GREENLETS, EXIT],
-    ids=["fork", "gevent", "first lock", "many greenlets", "exit"],
+    [FORK, GEVENT, FIRST_LOCK, MANY_GREENLETS, EVENTLET, EXIT],
+    ids=["fork", "gevent", "first lock", "many greenlets", "eventlet", "exit"],
 )
 def test_program_runs_without_errors(raftkv_server, program):
     url = raftkv_server.url.replace("127.0.0.1", "localhost")
     command = [sys.executable, "-Wignore::DeprecationWarning", "-c", program, url]
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=100)
     assert (done.returncode, done.stderr) == (0, "")
+    assert raftkv_server.client().list_locks() == []
 
 
 # freezegun reads every attribute of every loaded module, which imports the lazy ones that other

@@ -384,7 +384,7 @@ async def test_waiters_keep_their_places_across_requests(aclient, monkeypatch):
     monkeypatch.setattr("raftkv.client.lock_queue._OVERLAP", 0.9)
     held = await aclient.acquire_lock("jobs", 600, owner="other")
     served, tasks, ended = [], [], []
-    acquire = aclient.acquire_lock
+    acquire = aclient._request_lock
 
     async def counting(*arguments, **options):
         try:
@@ -396,7 +396,7 @@ async def test_waiters_keep_their_places_across_requests(aclient, monkeypatch):
         async with aclient.lock("jobs"):
             served.append(number)
 
-    monkeypatch.setattr(aclient, "acquire_lock", counting)
+    monkeypatch.setattr(aclient, "_request_lock", counting)
     for number in range(4):
         tasks.append(asyncio.create_task(wait(number)))
         await queued(aclient, "jobs", number + 1)

@@ -21,6 +21,11 @@ NODE_PACKAGES = ("kv", "lmdb_store", "node", "raft", "server", "storage")
 #: For example, {"raftkv.client.sse": "raftkv.client.protocol.sse"}.
 MOVED = {
     "raftkv.client.settings_model": "raftkv.client.binding.model",
+    'leases, "_RENEWALS_PER_TTL"': '"raftkv.client.keepalive._RENEWALS_PER_TTL"',
+    'leases, "retry_seconds_for"': '"raftkv.client.keepalive.retry_seconds_for"',
+    # A lock object no longer sends its requests through the public method.
+    "acquire = aclient.acquire_lock": "acquire = aclient._request_lock",
+    'aclient, "acquire_lock"': 'aclient, "_request_lock"',
 }
 
 # The start of a target such as that of `monkeypatch.setattr("raftkv.server.http.routes.x", 1)`.

@@ -1,8 +1,6 @@
 """`raftkv lease`: grant, inspect, renew and revoke leases."""
 
-import asyncio
-import time
-from typing import Final, NoReturn
+from typing import NoReturn
 
 import click
 
@@ -19,10 +17,7 @@ from raftkv.cli.printing import (
 )
 from raftkv.cli.quantity_types import duration
 from raftkv.client import Client, ClientError, LeaseInfo
-from raftkv.client.keepalive import RETRY_SECONDS, retry_seconds_for
-from raftkv.client.protocol.grants import Grant
-
-_RENEWALS_PER_TTL: Final = 3
+from raftkv.client.leases import keep_lease_alive_forever
 
 
 @click.group("lease", cls=Forgiving)
@@ -120,26 +115,20 @@ def keepalive_command(session: Session, *, lease_id: str, forever: bool) -> None
 
 
 async def _renew_forever(client: Client, lease_id: str) -> NoReturn:
-    """Renew until a node refuses. A new leader extends all leases, so no outage is too long."""
-    grant = Grant(lease_id)  # a store that restarts empty can give the ID to another lease
-    retry_seconds, has_reached_node, is_failing = RETRY_SECONDS, False, False
-    while True:
-        sent_at = time.monotonic()
-        try:
-            lease = await client._renew_lease(lease_id, grant, retry_seconds)  # noqa: SLF001
-        except ClientError as error:
-            if not (error.is_transient and (has_reached_node or error.status)):
-                raise
-            if not is_failing:
-                print_note(f"Note: cannot renew lease {lease_id}, retrying: {error}")
-            is_failing, pause_seconds = True, retry_seconds
-        else:
-            if is_failing:
-                print_note(f"Note: lease {lease_id} is renewed again.")
-            is_failing, pause_seconds = False, lease.ttl_seconds / _RENEWALS_PER_TTL
-            retry_seconds = retry_seconds_for(lease.ttl_seconds)
-        has_reached_node = True
-        await asyncio.sleep(sent_at + pause_seconds - time.monotonic())
+    """Renew until a node refuses. Only the first attempt shows whether the address is right."""
+    is_first, is_failing = True, False
+
+    def on_attempt(error: ClientError | None) -> None:
+        nonlocal is_first, is_failing
+        if error is not None and (not error.is_transient or (is_first and not error.status)):
+            raise error
+        if error is not None and not is_failing:
+            print_note(f"Note: cannot renew lease {lease_id}, retrying: {error}")
+        if error is None and is_failing:
+            print_note(f"Note: lease {lease_id} is renewed again.")
+        is_first, is_failing = False, error is not None
+
+    await keep_lease_alive_forever(client, lease_id, on_attempt)
 
 
 @lease_group.command("revoke")

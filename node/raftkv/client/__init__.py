@@ -45,6 +45,13 @@ never suspends, so one ``send(None)`` runs it to its end, without an event loop.
 Locks, leases, watches and caches keep working between calls, so they need tasks. For those, a
 `SyncClient` starts a thread that runs an async `Client` (`runtime.loop_thread`). Both share what
 they know about the cluster (`transport.context`).
+
+ONE LOCK
+
+`locks.Lock` is the object that users hold. Its `lock_queue.Waiter` waits for the lock, on a node if
+`transport.lock_waits` has a place for it. `keepalive.KeptAlive` then renews it until it is released
+or lost, or the client closes (`runtime.home.Home.finish`). `SyncLock` and elections use all that
+through `managed_lock.ManagedLock`.
 """
 
 from raftkv.client.backup import Backup

@@ -42,6 +42,12 @@ def find_call_site() -> CallSite:
     return CallSite(frame and frame.f_back and frame.f_back.f_back, _current_task())
 
 
+def reentry_error(name: str) -> RuntimeError:
+    return RuntimeError(
+        f"the lock {name!r} is not reentrant, and this task or thread already holds it"
+    )
+
+
 def _current_task() -> object:
     try:
         return asyncio.current_task()

@@ -23,9 +23,10 @@ from raftkv.client.arguments import (
     checked_text,
     checked_wait,
 )
-from raftkv.client.errors import ClientError, HistoryLostError, LeaseLostError, LockLostError
+from raftkv.client.errors import ClientError, HistoryLostError, LeaseLostError
 from raftkv.client.feed import Feed
 from raftkv.client.locks import Lock, LockCalls, unique_owner
+from raftkv.client.managed_lock import ManagedLock
 from raftkv.client.model import NO_LEASE, Data, Fence, Item, Leader
 from raftkv.client.registrations import (
     RESTART_SECONDS,
@@ -34,6 +35,7 @@ from raftkv.client.registrations import (
     is_temporary,
     keep_key,
 )
+from raftkv.client.runtime.closing import Kind
 from raftkv.client.runtime.termination import exit_on_sigterm, is_terminating
 
 Result = TypeVar("Result")
@@ -66,6 +68,11 @@ class Term:
         return self.is_over
 
 
+def end_term(term: Term) -> None:
+    """Tell the leader to stop. Its lock is still renewed."""
+    term._ended.set()  # noqa: SLF001
+
+
 class Candidate:
     """One process's part in an election."""
 
@@ -73,6 +80,7 @@ class Candidate:
         self, calls: "ElectionCalls", name: str, value: Data | None, ttl_seconds: float
     ) -> None:
         self._calls = calls
+        self._find_home = calls._check_loop  # noqa: SLF001
         self._name = name
         self._value = None if value is None else checked_bytes("value", value)
         self.ttl_seconds = checked_seconds("ttl_seconds", ttl_seconds)
@@ -81,31 +89,31 @@ class Candidate:
     @asynccontextmanager
     async def elected(self) -> AsyncIterator[Term]:
         """Wait for a term. Like a lock's block, it is canceled and raises after a loss."""
-        home = self._calls._check_loop()  # noqa: SLF001
+        home = self._find_home()
         key = checked_bytes("name", self._name)
         value = self._value
         if value is None:
             value = unique_owner().rpartition("/")[0].encode()
-        lock = self._calls.lock(self._name, self.ttl_seconds)
-        lock._key = (lock, self._name)  # noqa: SLF001 - candidates of one process are no deadlock
-        async with lock:
-            # The key's lease is the lock's, and is just as foreign to another cluster.
-            grants = self._calls._grants  # noqa: SLF001
-            grant = grants.add(lock._lease, lock.fence.epoch)  # noqa: SLF001
-            published: asyncio.Future[None] = home.loop.create_future()
-            publishing = asyncio.create_task(self._publish(lock, key, value, published))
-            term = Term(lock)
-            try:
-                await published
-                self.term = term
-                yield term
-            finally:
-                term._ended.set()  # noqa: SLF001
-                home.cancel(publishing)
-                grants.discard(grant)
+        async with ManagedLock.for_term(self._calls, self._name, self.ttl_seconds) as lock:
+            with lock.lending_lease() as lease:
+                published: asyncio.Future[None] = home.loop.create_future()
+                publishing = asyncio.create_task(self._publish(lock, lease, key, value, published))
+                term = Term(lock)
+                try:
+                    await published
+                    self.term = term
+                    yield term
+                finally:
+                    end_term(term)
+                    home.cancel(publishing)
 
     async def _publish(
-        self, lock: Lock, key: bytes, value: bytes, published: asyncio.Future[None]
+        self,
+        lock: ManagedLock,
+        lease: str,
+        key: bytes,
+        value: bytes,
+        published: asyncio.Future[None],
     ) -> None:
         def on_status(status: bool | ClientError) -> None:
             if published.done():
@@ -116,9 +124,9 @@ class Candidate:
                 published.set_exception(status)
 
         try:
-            await keep_key(self._calls, key, value, lock._lease, on_status)  # noqa: SLF001
+            await keep_key(self._calls, key, value, lease, on_status)
         except LeaseLostError:
-            lock._lose(LockLostError(f"the lock {lock.name!r} has expired or was revoked"))  # noqa: SLF001
+            lock.note_expiry()
 
     async def run(self, lead: Callable[[Term], Awaitable[Result]]) -> Result:
         task = asyncio.current_task()
@@ -127,7 +135,7 @@ class Candidate:
         while True:
             try:
                 async with self.elected() as term:
-                    with self._calls._check_loop().leading():  # noqa: SLF001
+                    with self._find_home().holders.block(Kind.LEAD, partial(end_term, term)):
                         return await lead(term)
             except ClientError as error:
                 if task.cancelling() > cancellations:
@@ -179,7 +187,7 @@ class Campaign(Background):
     @override
     def _stop(self, task: asyncio.Task[None]) -> None:
         if self._candidate.term is not None:
-            self._candidate.term._ended.set()  # noqa: SLF001
+            end_term(self._candidate.term)
         # After SIGTERM, all tasks are canceled. Doing it again would interrupt the cleanup.
         if not (is_terminating() and task.cancelling()):
             task.cancel()

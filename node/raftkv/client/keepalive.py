@@ -6,13 +6,15 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from math import inf
 from types import TracebackType
-from typing import Any, Final, Self
+from typing import Any, Final, NamedTuple, NoReturn, Self
 
 from typing_extensions import override
 
 from raftkv.client.errors import ClientError, LeaseLostError, RequestFailedError
+from raftkv.client.model import LeaseInfo, LockInfo
 from raftkv.client.protocol.grants import Grant
 from raftkv.client.runtime.clock import lease_time
+from raftkv.client.runtime.closing import Block, Kind
 from raftkv.client.runtime.home import Home, LoopBound
 
 #: The longest interval between the attempts to acquire or renew.
@@ -29,6 +31,14 @@ _CLEANUP_SECONDS: Final = 1.0
 _GONE_STATUSES: Final = (404, 412)
 
 _log: Final = logging.getLogger("raftkv.client")
+
+
+class Upkeep(NamedTuple):
+    """The calls for one lease or lock that has been granted."""
+
+    grant: Grant
+    renew: Callable[[float], Awaitable[LeaseInfo | LockInfo]]  # takes the interval between attempts
+    release: Callable[[], Awaitable[object]]
 
 
 def retry_seconds_for(ttl_seconds: float) -> float:
@@ -73,11 +83,13 @@ class _Renewer:
     ) -> None:
         self._home = home
         self._renew = renew
-        self._ttl_seconds = ttl_seconds
+        self.ttl_seconds = ttl_seconds
         self._lost = lost
         self._on_end = on_end
         self._error: Exception | None = None  # of the last renewal
-        self._due_at = lost.expires_at - ttl_seconds + ttl_seconds / _RENEWALS_PER_TTL
+        self._expires = lost.expires_at < inf  # otherwise the TTL's start is unknown
+        renewed_at = lost.expires_at - ttl_seconds if self._expires else -inf
+        self._due_at = renewed_at + ttl_seconds / _RENEWALS_PER_TTL
         self._task: asyncio.Task[None] | None = None
         self._is_stopped = False
         self._set_timer()
@@ -93,7 +105,8 @@ class _Renewer:
             return
         self._task = None
         seconds = min(self._due_at, self._lost.expires_at) - self._lost.clock()
-        self._timer = self._home.loop.call_later(min(seconds, _CHECK_SECONDS), self._on_timer)
+        seconds = max(0.0, min(seconds, _CHECK_SECONDS))
+        self._timer = self._home.loop.call_later(seconds, self._on_timer)
 
     def _on_timer(self) -> None:
         if self._lost.is_set() or _is_gone(self._error):
@@ -105,10 +118,10 @@ class _Renewer:
             self._task.add_done_callback(self._set_timer)
 
     async def _renew_once(self) -> None:
-        lost, retry_seconds = self._lost, retry_seconds_for(self._ttl_seconds)
+        lost, retry_seconds = self._lost, retry_seconds_for(self.ttl_seconds)
         started_at = lost.clock()
         try:
-            async with asyncio.timeout(lost.expires_at - started_at):
+            async with asyncio.timeout(lost.expires_at - started_at if self._expires else None):
                 await self._renew(retry_seconds)
         except TimeoutError:
             self._error = self._error or TimeoutError("no node responded in time")
@@ -116,9 +129,48 @@ class _Renewer:
             self._error = error
             self._due_at = lost.clock() + (0.0 if _is_gone(error) else retry_seconds)
         else:
-            if not lost.is_set():
-                lost.expires_at = started_at + self._ttl_seconds
-            self._error, self._due_at = None, started_at + self._ttl_seconds / _RENEWALS_PER_TTL
+            if self._expires and not lost.is_set():
+                lost.expires_at = started_at + self.ttl_seconds
+            self._error, self._due_at = None, started_at + self.ttl_seconds / _RENEWALS_PER_TTL
+
+
+async def renew_forever(
+    home: Home,
+    renew: Callable[[float], Awaitable[LeaseInfo | LockInfo]],
+    on_attempt: Callable[[ClientError | None], None],
+) -> NoReturn:
+    """Renew a lease that this process does not rely on, until ``on_attempt`` raises.
+
+    A new leader extends all leases, so no outage is too long.
+    """
+    failure: asyncio.Future[Exception] = home.loop.create_future()
+
+    async def reported(retry_seconds: float) -> ClientError | None:
+        error = None
+        try:
+            renewer.ttl_seconds = (await renew(retry_seconds)).ttl_seconds
+        except ClientError as caught:
+            error = caught
+        on_attempt(error)
+        return error
+
+    async def attempt(retry_seconds: float) -> None:
+        try:
+            error = await reported(retry_seconds)
+        except Exception as raised:
+            renewer.stop()
+            failure.set_result(raised)
+            raise
+        if error is not None:
+            raise error
+
+    never_lost = _LostEvent()
+    never_lost.clock = partial(lease_time, home.loop)
+    renewer = _Renewer(home, attempt, RETRY_SECONDS * _ATTEMPTS_PER_TTL, never_lost, lambda _: None)
+    try:
+        raise await failure
+    finally:
+        renewer.stop()
 
 
 class KeptAlive(LoopBound):
@@ -136,6 +188,9 @@ class KeptAlive(LoopBound):
         self._renewer: _Renewer | None = None
         self._grant = Grant("")
         self._release: Callable[[], Awaitable[object]] | None = None  # set while it is held
+        self._releasing: asyncio.Task[LeaseLostError | None] | None = None
+        self._is_in_block = False  # whether `__aexit__` is certain to be called
+        self._block: Block | None = None
         self._holder: asyncio.Task[object] | None = None  # the task to cancel, if any
         self._raises = False
         # A thread cannot be canceled, so the block that stands in for it must not be either.
@@ -159,22 +214,22 @@ class KeptAlive(LoopBound):
 
     def _start_renewing(
         self,
-        grant: Grant,
-        renew: Callable[[float], Awaitable[object]],
-        release: Callable[[], Awaitable[object]],
+        upkeep: Upkeep,
         *,
         ttl_seconds: float,
         granted_at: float,
         raises: bool,
         error: type[LeaseLostError],
     ) -> None:
-        """``renew`` takes the interval between its attempts. ``granted_at`` is a `lease_time`."""
+        """``granted_at`` is a `lease_time`."""
         home = self._check_loop()
+        grant, renew, release = upkeep
         self._grant, self._release, self._error_type, self._loss = grant, release, error, None
         self._lost.clock = partial(lease_time, home.loop)
         self._lost.expires_at = granted_at + ttl_seconds
         self._lost.clear()
-        self._raises = raises
+        self._raises, self._releasing = raises, None
+        home.holds.add(self._on_client_closed)
         self._renewer = _Renewer(home, renew, ttl_seconds, self._lost, self._on_renewals_ended)
 
     def _on_renewals_ended(self, error: Exception | None) -> None:
@@ -197,6 +252,28 @@ class KeptAlive(LoopBound):
                 _log.warning("%s", loss)
                 self._holder.cancel()
 
+    def _on_client_closed(self) -> None:
+        block = self._block
+        if self._loss is None:
+            self._holder = None  # it has been canceled already, or is closing the client itself
+        self._lose(self._error_type(f"{self._what} was given up, because the client was closed"))
+        if block is not None and block.runs_elsewhere and block.cancellations:
+            return  # its cleanup has outlasted the wait, and is protected until the TTL ends
+        _ = self._start_releasing()
+        if not self._is_in_block:
+            self._end_hold()
+
+    def _find_open_home(self) -> Home:
+        """Return where to acquire. The client may have been closed, and opened again."""
+        if (former := self._home) is not None and former.is_finished and not self._is_held:
+            self._home = self._find_home()
+            if self._home.loop is not former.loop:
+                self._on_new_loop()
+        return self._check_loop()
+
+    def _on_new_loop(self) -> None:
+        self.lost = self._lost = _LostEvent()
+
     async def _acquire(self) -> None:
         """Acquire the lease or lock and start renewing it."""
         raise NotImplementedError
@@ -214,15 +291,36 @@ class KeptAlive(LoopBound):
             return self._loss_of(error) if is_loss else None
         return None
 
-    @staticmethod
-    async def _wait_briefly(cleanup: asyncio.Task[Any]) -> None:
+    def _start_releasing(self) -> asyncio.Task[LeaseLostError | None]:
+        if self._releasing is None:
+            assert self._renewer is not None
+            assert self._release is not None
+            home = self._check_loop()
+            home.holds.discard(self._on_client_closed)
+            self._renewer.stop()
+            self._lost.expires_at = inf
+            self._releasing = home.start(self._try_release(self._release))
+        return self._releasing
+
+    def _end_hold(self) -> None:
+        self._start_releasing().add_done_callback(lambda _: self._on_released())
+        if self._block is not None:
+            self._check_loop().holders.exit(self._block)
+        self._release = self._renewer = self._holder = self._block = None
+        self._is_in_block = False
+
+    async def _wait_briefly(self, cleanup: asyncio.Task[Any]) -> None:
         """Wait for a task of `Home.start`, but do not delay a cancellation during an outage."""
         await asyncio.wait([cleanup], timeout=_CLEANUP_SECONDS)
 
     async def __aenter__(self) -> Self:
-        self._check_loop()
-        await self._acquire()
-        if self._raises and not self._is_for_thread:
+        home = self._find_open_home()
+        with home.acquisitions.block():
+            await self._acquire()
+        self._is_in_block = True
+        is_guarded = self._raises and not self._is_for_thread
+        self._block = home.holders.enter(Block(Kind.GUARDED if is_guarded else Kind.UNGUARDED))
+        if is_guarded:
             self._holder = asyncio.current_task()
         return self
 
@@ -232,22 +330,18 @@ class KeptAlive(LoopBound):
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        if not self._should_close() or self._release is None or self._renewer is None:
+        if not self._should_close() or self._release is None:
             return
         # Nothing is awaited until the release has started, so no cancellation can prevent it.
-        home = self._check_loop()
         is_canceled = error_type is asyncio.CancelledError
         if self._loss is not None and self._holder is not None:
             # Replace our own cancellation with the loss error, but let any other one propagate.
             is_canceled = bool(self._holder.uncancel()) and is_canceled
         has_expired = self._lost.is_set() and not self._grant.is_given_up
         loss = self._loss or (self._loss_of(None) if has_expired else None)
-        self._renewer.stop()
-        self._lost.expires_at = inf
         # Release even after a loss: a new leader extends all TTLs, so others may still be waiting.
-        releasing = home.start(self._try_release(self._release))
-        releasing.add_done_callback(lambda _: self._on_released())
-        self._release = self._renewer = self._holder = None
+        releasing = self._start_releasing()
+        self._end_hold()
         if loss is not None:
             self._lost.set()
         if loss is not None or is_canceled:

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from typing import NoReturn
 
 import msgspec
 from typing_extensions import override
@@ -11,7 +12,7 @@ from typing_extensions import override
 from raftkv.client.arguments import checked_seconds, checked_text
 from raftkv.client.calls import Caller
 from raftkv.client.errors import ClientError, LeaseLostError, NotFoundError
-from raftkv.client.keepalive import RETRY_SECONDS, KeptAlive
+from raftkv.client.keepalive import RETRY_SECONDS, KeptAlive, Upkeep, renew_forever
 from raftkv.client.model import LeaseInfo
 from raftkv.client.protocol.grants import Grant
 from raftkv.client.protocol.requests import Lane, Request
@@ -82,11 +83,8 @@ class Lease(KeptAlive):
         finally:
             self._is_granting = False
         self.id = granted.id
-        grant = self._calls._grants.find(granted.id)  # noqa: SLF001
         self._start_renewing(
-            grant,
-            partial(self._calls._renew_lease, granted.id, grant),  # noqa: SLF001
-            partial(self._calls._revoke_lease, granted.id, grant),  # noqa: SLF001
+            self._calls._upkeep_of_lease(granted.id),  # noqa: SLF001
             ttl_seconds=granted.ttl_seconds,
             granted_at=granted_at,
             raises=self._cancel_on_loss,
@@ -122,6 +120,11 @@ class LeaseCalls(Caller):
         """Renew a lease for another TTL; raise `NotFoundError` if it has expired."""
         grant = self._grants.find(checked_text("lease", lease))
         return await self._renew_lease(lease, grant, RETRY_SECONDS)
+
+    def _upkeep_of_lease(self, lease: str) -> Upkeep:
+        grant = self._grants.find(lease)
+        renew = partial(self._renew_lease, lease, grant)
+        return Upkeep(grant, renew, partial(self._revoke_lease, lease, grant))
 
     async def _renew_lease(self, lease: str, grant: Grant, retry_seconds: float) -> LeaseInfo:
         path = f"{_path(lease)}/keepalive"
@@ -173,6 +176,14 @@ class LeaseCalls(Caller):
             if page.next_cursor is None:
                 return found
             query = {"cursor": segment(page.next_cursor)}
+
+
+async def keep_lease_alive_forever(
+    calls: LeaseCalls, lease: str, on_attempt: Callable[[ClientError | None], None]
+) -> NoReturn:
+    """Renew a lease that another process has granted; see `renew_forever`."""
+    renew = calls._upkeep_of_lease(checked_text("lease", lease)).renew  # noqa: SLF001
+    await renew_forever(Home(), renew, on_attempt)
 
 
 def _path(lease: str) -> str:

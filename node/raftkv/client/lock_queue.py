@@ -10,6 +10,8 @@ a long wait overlap:
 A waiting request is silent, and so is a dead node. The waiter therefore also reads the lock
 regularly, and sends a new request if it is missing from the queue. That returns the lock if it was
 granted in the meantime.
+
+`raftkv.client.transport.lock_waits` decides which waiters of a client may be in the queue at all.
 """
 
 import asyncio
@@ -17,7 +19,7 @@ import logging
 from contextlib import suppress
 from functools import partial
 from math import inf
-from typing import Final, Protocol
+from typing import Final
 
 from raftkv.client.errors import (
     ClientError,
@@ -27,8 +29,8 @@ from raftkv.client.errors import (
     NotFoundError,
 )
 from raftkv.client.keepalive import retry_seconds_for
+from raftkv.client.lock_calls import LockRequests
 from raftkv.client.model import LockInfo
-from raftkv.client.protocol.grants import Grant
 from raftkv.client.runtime.clock import lease_time
 from raftkv.client.runtime.home import Home
 
@@ -37,6 +39,8 @@ _OVERLAP: Final = 1 / 3
 _CHECK_SECONDS: Final = 1.0
 # A response lists the whole queue, so waiters far from its head check less often.
 _CHECK_SECONDS_PER_PLACE: Final = 0.1
+# After its deadline, a waiter gives the node this long before it also asks without waiting.
+_RESPONSE_SECONDS: Final = 0.25
 _RETRY_SECONDS: Final = 0.2
 _WARN_EVERY_SECONDS: Final = 60.0
 
@@ -45,49 +49,37 @@ _log: Final = logging.getLogger("raftkv.client")
 Held = tuple[LockInfo, float]  # a held lock, and a time before its TTL started
 
 
-class _Calls(Protocol):
-    """The part of the client that a waiter uses."""
-
-    async def acquire_lock(
-        self, name: str, ttl_seconds: float, *, owner: str, wait_seconds: float
-    ) -> LockInfo: ...
-
-    async def release_lock(self, name: str, token: int) -> None: ...
-
-    async def _renew_lock(
-        self, name: str, token: int, retry_seconds: float, grant: Grant | None = None
-    ) -> LockInfo: ...
-
-    async def _get_lock(self, name: str, retry_seconds: float | None) -> LockInfo | None: ...
-
-
 class Waiter:
     """One acquisition of a lock."""
 
     def __init__(
-        self, calls: _Calls, home: Home, name: str, ttl_seconds: float, owner: str
+        self, requests: LockRequests, home: Home, name: str, owner: str, *, is_unique: bool
     ) -> None:
-        self._calls = calls
+        self._calls = requests
         self._home = home
         self._now = partial(lease_time, home.loop)
         self._name = name
-        self._ttl_seconds = ttl_seconds
         self._owner = owner
-        self._retry_seconds = retry_seconds_for(ttl_seconds)
+        self._place = requests.place_for(owner, is_owner_unique=is_unique)
         self._requests: set[asyncio.Task[Held]] = set()
+        self._tokens: set[int] = set()  # of the holders that were seen during the latest request
         self._warned_at = -inf
+        self.has_asked = False
         # Whether a failed `acquire` may have left this owner in the queue, or holding the lock.
         self.may_be_queued = False
 
-    async def acquire(self, deadline: float, *, fail_fast: bool) -> Held:
+    async def acquire(self, deadline: float, *, is_blocking: bool, fail_fast: bool) -> Held:
         """Wait for the lock, also through an outage, or raise the last error at ``deadline``."""
         # With fail_fast, the first attempt does not queue, so that a wrong address fails promptly.
         is_probe = fail_fast
         try:
             while True:
+                may_wait = not is_probe and await self._place.take(deadline - self._now())
                 try:
-                    if is_probe or self._now() >= deadline:
-                        return await self._confirm(await self._request(0.0))
+                    if not may_wait:  # a single attempt gets the time of any other call
+                        return await self._confirm(
+                            await self._try(deadline if is_blocking else inf)
+                        )
                     if held := await self._wait(deadline):
                         return await self._confirm(held)
                     continue
@@ -95,18 +87,20 @@ class Waiter:
                     self.may_be_queued = bool(self._requests)
                     if self._now() >= deadline - 0.001:
                         raise
+                    needs_pause = may_wait
                 except ClientError as error:
                     self.may_be_queued |= error.outcome == "unknown"
                     is_unconnected = is_probe and not error.status
                     if is_unconnected or not error.is_transient or self._now() >= deadline:
                         raise
                     self._warn(error)
-                if not is_probe:
+                    needs_pause = not is_probe
+                if needs_pause:
                     await asyncio.sleep(min(_RETRY_SECONDS, deadline - self._now()))
                 is_probe = False
         finally:
-            for request in self._requests:
-                self._home.cancel(request)
+            self._cancel_requests()
+            self._place.leave()
 
     async def withdraw(self) -> None:
         """Leave the queue, or release the lock if it has been granted.
@@ -117,34 +111,61 @@ class Waiter:
         """
         with suppress(ClientError):
             held, _ = await self._request(0.0)
-            await self._calls.release_lock(self._name, held.token)
+            await self._calls.upkeep_of(held.token).release()
 
     async def _wait(self, deadline: float) -> Held | None:
         """Send a waiting request. Return None when it is time for the next one."""
-        wait_seconds = min(_WAIT_SECONDS_MAX, deadline - self._now())
+        wait_seconds = max(min(_WAIT_SECONDS_MAX, deadline - self._now()), 0.001)
         latest = asyncio.create_task(self._request(wait_seconds))
         self._requests.add(latest)
         if wait_seconds < _WAIT_SECONDS_MAX:
-            ends_at = deadline + _CHECK_SECONDS  # the node should respond first
+            ends_at = deadline + _RESPONSE_SECONDS
         else:
             ends_at = self._now() + wait_seconds * (1 - _OVERLAP)
+        self._tokens.clear()
         checking = asyncio.create_task(self._until_missing())
         try:
             while not checking.done() and (left := ends_at - self._now()) > 0:
                 await asyncio.wait(
                     [checking, *self._requests], timeout=left, return_when=asyncio.FIRST_COMPLETED
                 )
-                for request in [each for each in self._requests if each.done()]:
-                    self._requests.remove(request)
-                    # An earlier request fails once the latest has taken over its place.
-                    if request is latest or (error := request.exception()) is None:
-                        return request.result()
-                    if isinstance(error, ClientError) and error.is_transient:
-                        self._warn(error)
+                if held := self._take_result(latest, deadline):
+                    return held
+            if not checking.done() and len(self._tokens) == 1 and self._place.is_wanted:
+                self._cancel_requests()
+                self._place.give_up_connection()
         finally:
             self._home.cancel(checking)
         self.may_be_queued = True
         return None
+
+    async def _try(self, deadline: float) -> Held:
+        """Ask without waiting. On a slow link, an earlier request may still respond first."""
+        request = self._request(0.0, deadline - self._now())
+        if not self._requests:
+            return await request
+        latest = asyncio.create_task(request)
+        self._requests.add(latest)
+        while not (held := self._take_result(latest, deadline)):
+            await asyncio.wait(self._requests, return_when=asyncio.FIRST_COMPLETED)
+        return held
+
+    def _take_result(self, latest: asyncio.Task[Held], deadline: float) -> Held | None:
+        """Return the lock if any request has got it. Raise an error that decides the attempt."""
+        for request in [each for each in self._requests if each.done()]:
+            self._requests.remove(request)
+            error = request.exception()
+            # An earlier request fails once the latest has taken over its place.
+            is_final = isinstance(error, LockHeldError) and self._now() >= deadline
+            if request is latest or error is None or is_final:
+                return request.result()
+            if isinstance(error, ClientError) and error.is_transient:
+                self._warn(error)
+        return None
+
+    def _cancel_requests(self) -> None:
+        while self._requests:
+            self._home.cancel(self._requests.pop())
 
     async def _until_missing(self) -> None:
         """Return once this owner is seen not to be in the queue."""
@@ -152,7 +173,7 @@ class Waiter:
         while True:
             await asyncio.sleep(_CHECK_SECONDS + place * _CHECK_SECONDS_PER_PLACE)
             try:
-                lock = await self._calls._get_lock(self._name, _CHECK_SECONDS / 2)  # noqa: SLF001
+                lock = await self._calls.read()
             except ClientError as error:
                 if error.is_transient:
                     self._warn(error)
@@ -160,11 +181,12 @@ class Waiter:
             if lock is None or self._owner not in lock.waiters:
                 return
             place = lock.waiters.index(self._owner)
+            self._tokens.add(lock.token)
 
-    async def _request(self, wait_seconds: float) -> Held:
-        sent_at = self._now()
-        held = await self._calls.acquire_lock(
-            self._name, self._ttl_seconds, owner=self._owner, wait_seconds=wait_seconds
+    async def _request(self, wait_seconds: float, seconds_left: float = inf) -> Held:
+        sent_at, self.has_asked = self._now(), True
+        held = await self._calls.acquire(
+            owner=self._owner, wait_seconds=wait_seconds, seconds_left=seconds_left
         )
         return held, sent_at
 
@@ -175,7 +197,7 @@ class Waiter:
         if self._now() - sent_at > held.ttl_seconds / 4:
             sent_at = self._now()
             try:
-                await self._calls._renew_lock(self._name, held.token, self._retry_seconds)  # noqa: SLF001
+                await self._calls.upkeep_of(held.token).renew(retry_seconds_for(held.ttl_seconds))
             except (ConditionFailedError, NotFoundError) as error:
                 raise LockLostError(
                     f"the lock {self._name!r} expired right after it was granted: {error}"

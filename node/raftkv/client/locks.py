@@ -7,74 +7,43 @@ writes that pass ``fence=lock.fence`` are rejected once the lock is lost.
 import asyncio
 import os
 import socket
-from collections.abc import Callable
-from functools import partial
+from collections.abc import Callable, Hashable
 from math import inf
-from typing import Final, Self
+from typing import Any, Final, NamedTuple, Self, TypeVar
 
-import msgspec
 from typing_extensions import override
 
 from raftkv.client.arguments import (
     ArgumentError,
     checked_bytes,
-    checked_number,
     checked_seconds,
     checked_text,
     checked_wait,
 )
-from raftkv.client.calls import Caller
-from raftkv.client.deadlocks import CallSite, find_call_site, warning_of_deadlock
-from raftkv.client.errors import ClientError, LockHeldError, LockLostError, NotFoundError
-from raftkv.client.keepalive import RETRY_SECONDS, KeptAlive
+from raftkv.client.deadlocks import CallSite, find_call_site, reentry_error, warning_of_deadlock
+from raftkv.client.errors import ClientError, LockHeldError, LockLostError, UnreachableError
+from raftkv.client.keepalive import KeptAlive
+from raftkv.client.lock_calls import ManualLockCalls
 from raftkv.client.lock_queue import Waiter
-from raftkv.client.model import Fence, LockInfo
-from raftkv.client.protocol.grants import Grant
-from raftkv.client.protocol.requests import Lane, Request
-from raftkv.client.protocol.wire import bytes_fields, decode, duration, segment, to_name
+from raftkv.client.model import Fence
 from raftkv.client.runtime.clock import lease_time
 from raftkv.client.runtime.home import Home
-from raftkv.quantities import parse_seconds
+
+AnyLock = TypeVar("AnyLock", bound="Lock")
 
 # An owner has up to 255 bytes, which must also hold the host, the process and a random part.
 _LABEL_BYTES_MAX: Final = 128
 
-# The locks that this process holds, by their client's endpoints and their name.
-_held: Final[dict[tuple[object, str], "Lock"]] = {}
+# The locks that this process holds, by `LockRequests.identity`.
+_held: Final[dict[Hashable, "Lock"]] = {}
 
 
-class _OwnerBody(msgspec.Struct, frozen=True):
-    owner: str = ""
-    owner_encoding: str = "utf-8"
-
-    def text(self) -> str:
-        return to_name(self.owner, self.owner_encoding)
-
-
-class _LockBody(_OwnerBody, frozen=True, kw_only=True):
-    name: str
-    name_encoding: str = "utf-8"
-    token: int
-    lease: str
-    ttl: str
-    remaining: str | None = None
-    waiters: tuple[_OwnerBody, ...] = ()
-
-    def info(self) -> LockInfo:
-        return LockInfo(
-            to_name(self.name, self.name_encoding),
-            self.token,
-            self.lease,
-            parse_seconds(self.ttl),
-            self.text(),
-            None if self.remaining is None else parse_seconds(self.remaining),
-            tuple(waiter.text() for waiter in self.waiters),
-        )
-
-
-class _LocksBody(msgspec.Struct, frozen=True):
-    locks: tuple[_LockBody, ...]
-    next_cursor: str | None = None
+class LockOptions(NamedTuple):
+    ttl_seconds: float
+    wait_seconds: float | None = None
+    owner: str | None = None
+    label: str | None = None
+    cancel_on_loss: bool = True
 
 
 class Lock(KeptAlive):
@@ -100,22 +69,19 @@ class Lock(KeptAlive):
         label: str | None = None,
     ) -> None:
         super().__init__(f"the lock {name!r}", find_home)
-        self._calls = calls
-        self._requested_ttl = ttl_seconds
-        self._wait_seconds = wait_seconds
-        self._cancel_on_loss = cancel_on_loss
+        self._requests = calls._requests_for_lock(name, ttl_seconds)  # noqa: SLF001
+        self._options = LockOptions(ttl_seconds, wait_seconds, owner, label, cancel_on_loss)
         self._fail_fast = fail_fast
-        self._fixed_owner = owner
-        self._label = label
         # Held from before the request until after the release. Even a block that has lost the lock
         # keeps it, so `token` never shows a former holder the token of its successor.
         self._turn = asyncio.Lock()
+        self._has_unanswered_cleanup = False  # a release or withdrawal is holding `_turn`
         self._lease = ""
         self._unused_in: int | None = os.getpid()  # the process in which `owner` is still fresh
         self.name = name
         self.owner = owner or unique_owner(label)
         self.token = 0
-        self._key: tuple[object, str] = (calls._transport.context.origins, name)  # noqa: SLF001
+        self._key = self._requests.identity
         self._entered_by: CallSite | None = None  # the `with` statement that holds it
         # A `with` statement bypasses this attribute. A caller that does not may exit anywhere.
         vars(self)["__aenter__"] = self._enter_without_block
@@ -134,7 +100,8 @@ class Lock(KeptAlive):
         wait_seconds = self._checked_wait(blocking=blocking, timeout=timeout)
         self._refuse_reentry(wait_seconds)
         try:
-            await self._acquire_within(wait_seconds)
+            with self._find_open_home().acquisitions.block():
+                await self._acquire_within(wait_seconds)
         except LockHeldError:
             return False
         return True
@@ -146,7 +113,7 @@ class Lock(KeptAlive):
             RuntimeError: this object does not hold the lock.
             LockLostError: the lock was lost while it was held, and ``cancel_on_loss`` is set.
         """
-        self._check_releasable()
+        check_releasable(self)
         await self.__aexit__(None, None, None)
 
     def locked(self) -> bool:
@@ -156,90 +123,106 @@ class Lock(KeptAlive):
     @override
     async def __aenter__(self) -> Self:
         site = find_call_site()
-        self._refuse_reentry(self._wait_seconds, is_block=True)
+        self._refuse_reentry(self._options.wait_seconds, is_block=True)
         await super().__aenter__()
         self._entered_by = site
         return self
 
     async def _enter_without_block(self) -> Self:
-        return await type(self).__aenter__(self)
+        await type(self).__aenter__(self)
+        self._is_in_block = False
+        return self
 
     @override
     async def _acquire(self) -> None:
-        await self._acquire_within(self._wait_seconds)
+        await self._acquire_within(self._options.wait_seconds)
 
     async def _acquire_within(self, wait_seconds: float | None) -> None:
         home = self._check_loop()
+        deadline = lease_time(home.loop) + (inf if wait_seconds is None else wait_seconds)
         with warning_of_deadlock(self.name, self._find_hold):
-            await self._acquire_by(
-                lease_time(home.loop) + (inf if wait_seconds is None else wait_seconds), home
-            )
+            await self._take_turn(wait_seconds)
+            await self._acquire_by(deadline, home, is_blocking=wait_seconds != 0)
 
-    async def _acquire_by(self, deadline: float, home: Home) -> None:
-        await self._take_turn(deadline - lease_time(home.loop))
-        if not self._fixed_owner and self._unused_in != os.getpid():
-            self.owner = unique_owner(self._label)
+    async def _acquire_by(self, deadline: float, home: Home, *, is_blocking: bool) -> None:
+        options = self._options
+        if not options.owner and self._unused_in != os.getpid():
+            self.owner = unique_owner(options.label)
         self._unused_in = None
-        waiter = Waiter(self._calls, home, self.name, self._requested_ttl, self.owner)
+        waiter = Waiter(self._requests, home, self.name, self.owner, is_unique=not options.owner)
         try:
-            held, granted_at = await waiter.acquire(deadline, fail_fast=self._fail_fast)
+            held, granted_at = await waiter.acquire(
+                deadline, is_blocking=is_blocking, fail_fast=self._fail_fast
+            )
         except BaseException as error:
             if isinstance(error, GeneratorExit) or not _may_have_left_a_request(error, waiter):
                 self._turn.release()
                 raise
             withdrawal = home.start(waiter.withdraw())
-            withdrawal.add_done_callback(lambda _: self._turn.release())
-            await self._wait_briefly(withdrawal)
+            withdrawal.add_done_callback(lambda _: self._end_turn())
+            if isinstance(error, ClientError) and error.is_transient:
+                self._has_unanswered_cleanup = True
+            else:
+                await self._wait_briefly(withdrawal)
             raise
         self.token, self._lease = held.token, held.lease
-        calls = self._calls
-        grant = calls._grants.find((self.name, held.token))  # noqa: SLF001
         self._start_renewing(
-            grant,
-            partial(calls._renew_lock, self.name, held.token, grant=grant),  # noqa: SLF001
-            partial(calls._release_lock, self.name, held.token, grant),  # noqa: SLF001
+            self._requests.upkeep_of(held.token),
             ttl_seconds=held.ttl_seconds,
             granted_at=granted_at,
-            raises=self._cancel_on_loss,
+            raises=options.cancel_on_loss,
             error=LockLostError,
         )
         _held[self._key] = self
+
+    @override
+    async def _wait_briefly(self, cleanup: asyncio.Task[Any]) -> None:
+        await super()._wait_briefly(cleanup)
+        if not cleanup.done():
+            self._has_unanswered_cleanup = True
 
     @override
     def _on_released(self) -> None:
         self._entered_by = None
         if _held.get(self._key) is self:
             _held.pop(self._key, None)
-        self._turn.release()
+        self._end_turn()
 
-    async def _take_turn(self, seconds: float) -> None:
+    @override
+    def _on_new_loop(self) -> None:
+        super()._on_new_loop()
+        self._turn, self._has_unanswered_cleanup = asyncio.Lock(), False
+
+    async def _take_turn(self, seconds: float | None) -> None:
         try:
             async with asyncio.timeout(None if seconds == inf else seconds):
                 await self._turn.acquire()
         except TimeoutError:
-            detail = f"the lock {self.name!r} is held by another task or thread of this process"
-            raise LockHeldError(detail, status=409, code="lock_held") from None
+            if self._has_unanswered_cleanup:
+                detail = f"no node has responded since the last use of the lock {self.name!r}"
+                raise UnreachableError(detail) from None
+            raise held_locally_error(self.name) from None
+
+    def _end_turn(self) -> None:
+        self._has_unanswered_cleanup = False
+        self._turn.release()
 
     def _checked_wait(self, *, blocking: bool, timeout: float | None) -> float | None:
         """Convert the arguments of `acquire` into a wait."""
         if timeout is None or timeout == -1:
-            return self._wait_seconds if blocking else 0.0
+            return self._options.wait_seconds if blocking else 0.0
         if not blocking:
             raise ArgumentError("cannot specify a timeout for a non-blocking call")
         return None if timeout == inf else checked_seconds("timeout", timeout, may_be_zero=True)
-
-    def _check_releasable(self) -> None:
-        if not self.locked():
-            raise RuntimeError(f"cannot release the lock {self.name!r}, which is not acquired")
 
     def _blocker(self) -> "Lock | None":
         """Return the lock object of this process that an acquisition would wait for, if any."""
         if self._is_held:
             return self
         other = _held.get(self._key)
-        if other is None or not other._is_held or other.is_lost:  # noqa: SLF001
+        if other is None or not other.locked() or other.is_lost:
             return None
-        return None if other.owner == self._fixed_owner else other
+        return None if other.owner == self._options.owner else other
 
     def _find_hold(self) -> tuple[str, int] | None:
         blocker = self._blocker()
@@ -251,26 +234,23 @@ class Lock(KeptAlive):
         is_hopeless = wait_seconds in (None, inf) or (is_block and blocker is self)
         site = None if blocker is None else blocker._entered_by  # noqa: SLF001
         if is_hopeless and site is not None and site.is_waiting_for_us:
-            raise RuntimeError(
-                f"the lock {self.name!r} is not reentrant, and this task or thread already holds it"
-            )
+            raise reentry_error(self.name)
 
-    def _copy_for(self, calls: "LockCalls") -> "Lock":
-        """Return an unused lock with the same arguments, for the client of a forked process."""
-        return calls.lock(
-            self.name,
-            self._requested_ttl,
-            wait_seconds=self._wait_seconds,
-            owner=self._fixed_owner,
-            label=self._label,
-            cancel_on_loss=self._cancel_on_loss,
-        )
+
+def check_releasable(lock: Lock) -> None:
+    if not lock.locked():
+        raise RuntimeError(f"cannot release the lock {lock.name!r}, which is not acquired")
+
+
+def held_locally_error(name: str) -> LockHeldError:
+    detail = f"the lock {name!r} is held by another task or thread of this process"
+    return LockHeldError(detail, status=409, code="lock_held")
 
 
 def _may_have_left_a_request(error: BaseException, waiter: Waiter) -> bool:
     if isinstance(error, ClientError):
         return waiter.may_be_queued or error.outcome == "unknown"
-    return isinstance(error, asyncio.CancelledError)
+    return isinstance(error, asyncio.CancelledError) and waiter.has_asked
 
 
 def unique_owner(label: str | None = None) -> str:
@@ -289,7 +269,7 @@ def checked_label(label: str | None, owner: str | None) -> str | None:
     return label
 
 
-class LockCalls(Caller):
+class LockCalls(ManualLockCalls):
     """Acquire, renew and release locks."""
 
     def lock(
@@ -318,106 +298,18 @@ class LockCalls(Caller):
         """
         if wait_seconds is not None and wait_seconds != inf:
             wait_seconds = checked_wait("wait_seconds", wait_seconds)
-        return Lock(
-            self,
-            checked_text("name", name),
+        name = checked_text("name", name)
+        options = LockOptions(
             checked_seconds("ttl_seconds", ttl_seconds),
-            self._check_loop,
-            wait_seconds=wait_seconds,
-            owner=None if owner is None else checked_text("owner", owner),
-            cancel_on_loss=cancel_on_loss,
-            fail_fast=self._transport.context.fail_fast,
-            label=checked_label(label, owner),
+            wait_seconds,
+            None if owner is None else checked_text("owner", owner),
+            checked_label(label, owner),
+            cancel_on_loss,
         )
+        return self._create_lock(Lock, name, options)
 
-    async def acquire_lock(
-        self, name: str, ttl_seconds: float, *, owner: str, wait_seconds: float = 0.0
-    ) -> LockInfo:
-        """Acquire a lock without renewing it. The current owner gets its existing token.
-
-        Raises:
-            LockHeldError: another owner still holds the lock after ``wait_seconds``.
-        """
-        fields = {"ttl": duration(checked_seconds("ttl_seconds", ttl_seconds))}
-        fields |= bytes_fields("owner", checked_bytes("owner", checked_text("owner", owner)))
-        wait_seconds = checked_wait("wait_seconds", wait_seconds)
-        if wait_seconds > 0:
-            fields["wait"] = duration(wait_seconds)
-        request = Request(
-            "POST",
-            _path(name),
-            body=msgspec.json.encode(fields),
-            # The owner makes this idempotent, so it needs no Idempotency-Key.
-            wait_seconds=wait_seconds,
-            has_deadline=True,
-            # A wait gains nothing from the leader's address, and is not hedged if that is dead.
-            to_leader=not wait_seconds,
-            retry_seconds=None if wait_seconds else RETRY_SECONDS,
-            lane=Lane.WAIT if wait_seconds else Lane.CONTROL,
+    def _create_lock(self, kind: type[AnyLock], name: str, options: LockOptions) -> AnyLock:
+        fail_fast = self._transport.context.fail_fast
+        return kind(
+            self, name, find_home=self._check_loop, fail_fast=fail_fast, **options._asdict()
         )
-        response = await self._transport.call(request)
-        held = decode(response, _LockBody, is_write=True).info()
-        self._grants.add((name, held.token), response.epoch)
-        return held
-
-    async def keep_lock_alive(self, name: str, token: int) -> LockInfo:
-        """Renew a lock; raise `ConditionFailedError` or `NotFoundError` if it is lost."""
-        return await self._renew_lock(name, token, RETRY_SECONDS)
-
-    async def _renew_lock(
-        self, name: str, token: int, retry_seconds: float, grant: Grant | None = None
-    ) -> LockInfo:
-        path = f"{_path(name)}/keepalive"
-        query = {"token": str(checked_number("token", token))}
-        request = Request(
-            "POST",
-            path,
-            query,
-            has_deadline=True,
-            to_leader=True,
-            retry_seconds=retry_seconds,
-            lane=Lane.RENEWAL,
-        )
-        response = await self._call_with([grant or self._grants.find((name, token))], request)
-        return decode(response, _LockBody, is_write=True).info()
-
-    async def release_lock(self, name: str, token: int) -> None:
-        """Release a lock; raise `ConditionFailedError` if it is not held under ``token``."""
-        key = (checked_text("name", name), checked_number("token", token))
-        await self._release_lock(name, token, self._grants.find(key))
-
-    async def _release_lock(self, name: str, token: int, grant: Grant) -> None:
-        query = {"token": str(token)}
-        request = Request("DELETE", _path(name), query, has_deadline=True, lane=Lane.CONTROL)
-        with self._grants.giving_back(grant):
-            decode(await self._write(request, grants=[grant]), dict[str, object], is_write=True)
-
-    async def get_lock(self, name: str) -> LockInfo | None:
-        """Return the lock's holder and waiters, or None if it is free."""
-        return await self._get_lock(name, None)
-
-    async def _get_lock(self, name: str, retry_seconds: float | None) -> LockInfo | None:
-        request = Request(
-            "GET", _path(name), has_deadline=True, retry_seconds=retry_seconds, lane=Lane.CONTROL
-        )
-        response = await self._read(request)
-        try:
-            return decode(response, _LockBody).info()
-        except NotFoundError:
-            return None
-
-    async def list_locks(self) -> list[LockInfo]:
-        """Return all held locks, sorted by name."""
-        found: list[LockInfo] = []
-        query: dict[str, str] = {}
-        while True:
-            response = await self._read(Request("GET", "/v1/locks", query, has_deadline=True))
-            page = decode(response, _LocksBody)
-            found += (each.info() for each in page.locks)
-            if page.next_cursor is None:
-                return found
-            query = {"cursor": segment(page.next_cursor)}
-
-
-def _path(name: str) -> str:
-    return f"/v1/locks/{segment(checked_text('name', name))}"

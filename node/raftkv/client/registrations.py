@@ -14,7 +14,8 @@ from raftkv.client.errors import ClientError, LeaseLostError, NotFoundError
 from raftkv.client.keys import KeyCalls
 from raftkv.client.leases import Lease, LeaseCalls
 from raftkv.client.model import NO_LEASE, Data
-from raftkv.client.runtime.home import LoopBound
+from raftkv.client.runtime.closing import Kind
+from raftkv.client.runtime.home import Home, LoopBound
 from raftkv.client.watch import WatchCalls
 
 #: The pause before a registration or a campaign starts over.
@@ -43,8 +44,12 @@ class Background(LoopBound):
         home = self._check_loop()
         if self._task is not None and not self._task.done():
             raise RuntimeError(f"{self._what} is already open")
-        self._task = home.start(self._run())
+        self._task = home.start(self._run_until_closed(home))
         return self
+
+    async def _run_until_closed(self, home: Home) -> None:
+        with home.holders.block(Kind.BACKGROUND):
+            await self._run()
 
     async def __aexit__(
         self,

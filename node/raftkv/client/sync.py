@@ -46,7 +46,7 @@ from raftkv.client.client import Client
 from raftkv.client.errors import ClientError, InvalidSettingsError
 from raftkv.client.model import Data, Event, Fence, Item
 from raftkv.client.runtime.home import refuse_running_loop
-from raftkv.client.runtime.loop_thread import HeldBlock, LoopThread, call_in_thread
+from raftkv.client.runtime.loop_thread import LoopThread, call_in_thread
 from raftkv.client.runtime.threads import (
     Outcome,
     remember_hub,
@@ -181,6 +181,7 @@ class _CachingBlock(OpenableBlock[Cached]):
 
     def __init__(self, client: "SyncClient", inner: Cached) -> None:
         super().__init__(client, inner)
+        self._works_unattended = inner._callback is not None  # noqa: SLF001
         # By PID, the reopening in progress. Unlike a lock, this suits threads and greenlets.
         self._reopenings: dict[int, Future[None]] = {}
 
@@ -221,11 +222,11 @@ class _CachingBlock(OpenableBlock[Cached]):
     def __enter__(self) -> Self:
         if self._current()._is_open:  # noqa: SLF001
             raise RuntimeError("the cache is already open")
-        if self._thread is not self._client._thread:  # noqa: SLF001 - forked, or closed since
+        if self._thread is not self._current_thread:
             self._rebind()
         else:
             super().__enter__()
-        if self._inner._callback is not None:  # noqa: SLF001
+        if self._works_unattended:
             remember_hub()
             self._client._notifying.add(self)  # noqa: SLF001
             _clients_with_callbacks.add(self._client)
@@ -259,11 +260,10 @@ class _CachingBlock(OpenableBlock[Cached]):
 
     def _rebind(self) -> None:
         """Open a copy of the cache in the client's current thread."""
-        thread = self._client._thread  # noqa: SLF001
+        thread = self._current_thread
         inner = self._inner._copy_for(thread.client)  # noqa: SLF001
-        held = HeldBlock(thread, inner, may_block_loop=True)
-        held.enter()
-        self._inner, self._held = inner, held
+        self._enter(thread, inner)
+        self._inner = inner
         self._thread = thread  # last, because other threads check it first
 
 
@@ -457,7 +457,7 @@ class SyncClient:
         return self._inner.revision
 
     def close(self) -> None:
-        """Close all connections. A later call reopens them."""
+        """Release all locks and leases, and close all connections. A later call reopens them."""
         process = self._process()
         self._notifying.clear()
         process.close()

@@ -120,18 +120,34 @@ class BlockWrapper(Generic[Block]):
 
     # Whether the block may be entered and left inside an event loop of the application.
     _may_block_loop: ClassVar[bool] = False
+    # Whether the open block has an effect even if the program no longer refers to it. It then
+    # keeps the client from being garbage-collected, which would end it.
+    _works_unattended = False
 
     def __init__(self, client: ThreadOwner, inner: Block) -> None:
         self._client = client  # prevents the client from being garbage-collected
-        self._thread = client._thread  # noqa: SLF001
+        self._thread = self._current_thread
         self._inner = inner
         self._held: HeldBlock[Any] = HeldBlock(self._thread, inner)
 
     def __enter__(self) -> Self:
-        held = HeldBlock(self._thread, self._inner, may_block_loop=self._may_block_loop)
-        held.enter()
-        self._held = held  # only now, because another thread may have been inside the block
+        self._enter(self._thread, self._inner)
         return self
+
+    def _enter(self, thread: LoopThread, block: AbstractAsyncContextManager[Any]) -> None:
+        kept = self if self._works_unattended else None
+        held = HeldBlock(thread, block, may_block_loop=self._may_block_loop, keeps_alive=kept)
+        try:
+            held.enter()
+            self._held = held  # only now, because another thread may have been inside the block
+        except BaseException:
+            held.abandon()
+            raise
+
+    @property
+    def _current_thread(self) -> LoopThread:
+        """The client's thread. It differs from `_thread` after a fork, or after closing."""
+        return self._client._thread  # noqa: SLF001
 
     def __exit__(
         self,

@@ -1,22 +1,26 @@
 """Blocking leases, locks and registrations."""
 
 import asyncio
-import os
-from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
-from typing import Any, Self, TypeVar
+from concurrent.futures import Future
+from contextlib import suppress
+from math import inf
+from types import TracebackType
+from typing import Any, NamedTuple, Self, TypeVar
 
 from typing_extensions import override
 
 from raftkv.client.blocking.blocks import BlockWrapper, OpenableBlock, ThreadOwner
-from raftkv.client.deadlocks import find_call_site
+from raftkv.client.deadlocks import CallSite, find_call_site, reentry_error
 from raftkv.client.errors import LockHeldError
 from raftkv.client.keepalive import KeptAlive
 from raftkv.client.leases import Lease
-from raftkv.client.locks import Lock
+from raftkv.client.locks import Lock, check_releasable, held_locally_error
+from raftkv.client.managed_lock import ManagedLock
 from raftkv.client.model import Fence, always_true
 from raftkv.client.registrations import Registration
+from raftkv.client.runtime.clock import monotonic
 from raftkv.client.runtime.loop_thread import HeldBlock, LoopThread
+from raftkv.client.runtime.threads import ClosedError, Outcome, wait_until
 
 Kept = TypeVar("Kept", bound=KeptAlive)
 
@@ -38,7 +42,12 @@ class Lost:
 
     def wait(self, timeout: float | None = None) -> bool:
         """Wait up to ``timeout`` seconds for the loss, and return whether it happened."""
-        return self._thread.run(self._wait, timeout)
+        try:
+            return self._thread.run(self._wait, timeout)
+        except ClosedError:
+            if self._held is not None and self._held.is_open:
+                return True
+            raise
 
     def __bool__(self) -> bool:
         return always_true(self, "is_set()")
@@ -57,9 +66,7 @@ class _RenewedBlock(BlockWrapper[Kept]):
     Check ``lost`` between steps, and protect writes with the lock's fence.
     """
 
-    def __init__(self, client: ThreadOwner, inner: Kept) -> None:
-        super().__init__(client, inner)
-        inner._is_for_thread = True  # noqa: SLF001
+    _works_unattended = True
 
     @property
     def lost(self) -> Lost:
@@ -75,23 +82,36 @@ class _RenewedBlock(BlockWrapper[Kept]):
 class SyncLease(_RenewedBlock[Lease]):
     """A blocking `Lease`: ``with client.lease(10) as lease``."""
 
+    def __init__(self, client: ThreadOwner, inner: Lease) -> None:
+        super().__init__(client, inner)
+        inner._is_for_thread = True  # noqa: SLF001
+
     @property
     def id(self) -> str:
         """The ID to pass as ``lease=`` to writes."""
         return self._inner.id
 
 
-class SyncLock(_RenewedBlock[Lock]):
+class _Statement(NamedTuple):
+    """The ``with`` statement that holds a lock."""
+
+    site: CallSite
+    ended: Future[None]
+
+
+class SyncLock(_RenewedBlock[ManagedLock]):
     """A blocking `Lock`: ``with client.lock("jobs") as lock``.
 
     Threads can share one object, like a `threading.Lock`, also after a fork. It is not reentrant.
     """
 
     def __init__(self, client: ThreadOwner, inner: Lock) -> None:
-        super().__init__(client, inner)
-        self._copies: dict[int, Lock] = {}  # by PID
+        self._client = client
+        super().__init__(client, ManagedLock.for_threads(self._current_thread.client, inner))
+        self._copies: dict[LoopThread, ManagedLock] = {}
+        self._statement: _Statement | None = None
         # See `Lock.__init__`.
-        vars(self)["__enter__"] = lambda: type(self).__enter__(self)
+        vars(self)["__enter__"] = self._enter_without_statement
 
     def acquire(self, blocking: bool = True, timeout: float | None = -1) -> bool:
         """Acquire the lock without a block, and return whether that succeeded in time.
@@ -99,15 +119,10 @@ class SyncLock(_RenewedBlock[Lock]):
         The arguments are those of `threading.Lock.acquire`. Without a ``timeout``, the lock's
         ``wait_seconds`` apply.
         """
-        inner = self._own_inner()
-        wait_seconds = inner._checked_wait(blocking=blocking, timeout=timeout)  # noqa: SLF001
-        inner._refuse_reentry(wait_seconds)  # noqa: SLF001
-        held = HeldBlock(self._thread, _acquired(inner, wait_seconds))
         try:
-            held.enter()
+            self._acquire(self._inner.wait_of_call(blocking=blocking, timeout=timeout))
         except LockHeldError:
             return False
-        self._held = held
         return True
 
     def release(self) -> None:
@@ -117,7 +132,8 @@ class SyncLock(_RenewedBlock[Lock]):
             RuntimeError: this object does not hold the lock.
             LockLostError: the lock was lost while it was held, and ``cancel_on_loss`` is set.
         """
-        self._inner._check_releasable()  # noqa: SLF001
+        if self._statement is None or self._thread.is_inherited:
+            check_releasable(self._inner)
         self.__exit__(None, None, None)
 
     def locked(self) -> bool:
@@ -126,21 +142,57 @@ class SyncLock(_RenewedBlock[Lock]):
 
     @override
     def __enter__(self) -> Self:
-        inner = self._own_inner()
-        inner._refuse_reentry(inner._wait_seconds, is_block=True)  # noqa: SLF001
-        super().__enter__()
-        inner._entered_by = find_call_site()  # noqa: SLF001
+        statement = _Statement(find_call_site(), Outcome())
+        self._acquire(self._inner.wait_of_block())
+        self._statement = statement
+        self._inner.note_block(statement.site)
         return self
 
-    def _own_inner(self) -> Lock:
-        """Return the async lock, replacing that of a parent process first."""
-        if self._thread.is_inherited:
-            thread = self._client._thread  # noqa: SLF001
-            copy = self._inner._copy_for(thread.client)  # noqa: SLF001
-            copy._is_for_thread = True  # noqa: SLF001
-            self._inner = self._copies.setdefault(os.getpid(), copy)
+    def _enter_without_statement(self) -> Self:
+        self._acquire(self._inner.wait_of_block())
+        return self
+
+    @override
+    def __exit__(
+        self,
+        error_type: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        held, statement, self._statement = self._held, self._statement, None
+        try:
+            held.leave(has_failed=error_type is not None)
+        finally:
+            if statement is not None:
+                statement.ended.set_result(None)
+
+    def _acquire(self, wait_seconds: float | None) -> None:
+        thread = self._current_thread
+        if self._thread is not thread:
+            wait_seconds = self._await_statement(wait_seconds)
+            # Several threads may get here together, and must agree on one copy.
+            copy = self._copies.setdefault(
+                thread, ManagedLock.for_threads(thread.client, self._inner)
+            )
+            self._copies, self._inner = {thread: copy}, copy
             self._thread = thread  # last, because other threads check it first
-        return self._inner
+        self._enter(thread, self._inner.held(wait_seconds))
+
+    def _await_statement(self, wait_seconds: float | None) -> float | None:
+        """Wait for a block that the closing of the client has interrupted. Return the time left.
+
+        Its thread must not see the next token, or release the next hold.
+        """
+        statement = self._statement
+        if statement is None or self._thread.is_inherited:
+            self._statement = None
+            return wait_seconds
+        deadline = monotonic() + (inf if wait_seconds is None else wait_seconds)
+        if deadline == inf and statement.site.is_waiting_for_us:
+            raise reentry_error(self.name)
+        if not wait_until(statement.ended, deadline):
+            raise held_locally_error(self.name)
+        return None if wait_seconds is None else max(deadline - monotonic(), 0.0)
 
     @property
     def name(self) -> str:
@@ -161,16 +213,10 @@ class SyncLock(_RenewedBlock[Lock]):
         return self._inner.fence
 
 
-@asynccontextmanager
-async def _acquired(lock: Lock, wait_seconds: float | None) -> AsyncIterator[None]:
-    await lock._acquire_within(wait_seconds)  # noqa: SLF001
-    async with AsyncExitStack() as stack:
-        stack.push_async_exit(lock)
-        yield
-
-
 class SyncRegistration(OpenableBlock[Registration]):
     """A blocking `Registration`: ``with client.register("services/web/a", address)``."""
+
+    _works_unattended = True
 
     @property
     def is_registered(self) -> bool:

@@ -14,7 +14,15 @@ from typing import Any, Final, Self, TypeVar
 from typing_extensions import override
 
 from raftkv.client.blocking.blocks import FeedWrapper, OpenableBlock, ThreadOwner
-from raftkv.client.elections import Campaign, Candidate, Election, Observer, Term, check_lead
+from raftkv.client.elections import (
+    Campaign,
+    Candidate,
+    Election,
+    Observer,
+    Term,
+    check_lead,
+    end_term,
+)
 from raftkv.client.errors import ClientError
 from raftkv.client.model import Data, Leader
 from raftkv.client.registrations import RESTART_SECONDS
@@ -24,7 +32,7 @@ from raftkv.client.runtime.threads import ClosedError, Outcome, remember_hub, st
 
 Result = TypeVar("Result")
 
-# Of the open campaigns, which continue even if the application keeps no reference to them.
+# Of the open campaigns.
 _sigterm_handlers: Final[dict["SyncCampaign", ExitStack]] = {}
 
 _log: Final = logging.getLogger("raftkv.client")
@@ -61,6 +69,7 @@ class SyncCampaign(OpenableBlock[Campaign]):
 
     # Servers start and stop an application inside their event loop, when it has nothing else to do.
     _may_block_loop = True
+    _works_unattended = True
 
     def __init__(self, client: ThreadOwner, create: Callable[[], Campaign]) -> None:
         super().__init__(client, create())
@@ -68,8 +77,8 @@ class SyncCampaign(OpenableBlock[Campaign]):
 
     @override
     def __enter__(self) -> Self:
-        if self._thread is not self._client._thread:  # noqa: SLF001 - forked, or closed since
-            self._thread, self._inner = self._client._thread, self._create()  # noqa: SLF001
+        if self._thread is not self._current_thread:
+            self._thread, self._inner = self._current_thread, self._create()
         remember_hub()
         with ExitStack() as signals:
             # First, because it may be elected immediately.
@@ -87,9 +96,8 @@ class SyncCampaign(OpenableBlock[Campaign]):
     ) -> None:
         seconds, what = self._inner._candidate.ttl_seconds, self._inner._what  # noqa: SLF001
         try:
-            self._held.leave(has_failed=error_type is not None, seconds=seconds)
-        except TimeoutError:
-            _log.warning("%s cannot hand over yet, because lead has not returned", what)
+            if not self._held.leave(has_failed=error_type is not None, seconds=seconds):
+                _log.warning("%s cannot hand over yet, because lead has not returned", what)
         finally:
             _sigterm_handlers.pop(self, ExitStack()).close()
 
@@ -196,7 +204,7 @@ async def _elected_until(candidate: Candidate, returned: Future[None]) -> AsyncI
         try:
             yield term
         except asyncio.CancelledError:
-            if not term._lock.is_lost:  # noqa: SLF001
+            if not term.is_over:  # otherwise the lock is lost
                 await _end_term(term, asyncio.wrap_future(returned))
             raise
 
@@ -221,7 +229,7 @@ async def _lead_in_thread(
 
 async def _end_term(term: Term, running: asyncio.Future[Any]) -> None:
     """Ask a blocking ``lead`` to return, and wait for that, because it cannot be canceled."""
-    term._ended.set()  # noqa: SLF001
+    end_term(term)
     while not running.done():
         with suppress(asyncio.CancelledError):
             await asyncio.wait([running])

@@ -64,6 +64,9 @@ class Endpoints:
         """Return the endpoint for any address, whether or not it is configured."""
         return self._by_origin.setdefault(origin, Endpoint(origin))
 
+    def patience_seconds(self, now: float) -> float:
+        return max(each.patience_seconds(now) for each in tuple(self._by_origin.values()))
+
     def pick(
         self, now: float, *, for_write: bool = False, refusals: Refusals | None = None
     ) -> tuple[Endpoint, float]:

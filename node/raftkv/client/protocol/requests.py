@@ -33,7 +33,7 @@ class Lane(IntEnum):
     DATA = 0
     CONTROL = 1  # taking and releasing locks and leases, and finding the leader
     RENEWAL = 2
-    WAIT = 3  # long polls and lock waits, which cannot take turns
+    WAIT = 3  # long polls, which cannot take turns, and lock waits, which have their own limit
 
 
 class Request(msgspec.Struct, frozen=True):
@@ -51,6 +51,7 @@ class Request(msgspec.Struct, frozen=True):
     # Makes the request urgent: attempts start at least this often, regardless of any backoff.
     retry_seconds: float | None = None
     lane: Lane = Lane.DATA
+    timeout_seconds: float | None = None  # instead of the client's
 
     @property
     def is_write(self) -> bool:

@@ -3,13 +3,15 @@
 import asyncio
 import inspect
 import os
-from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator
-from contextlib import contextmanager
+import threading
+from collections.abc import AsyncGenerator, Callable, Coroutine
 from functools import wraps
 from types import TracebackType
 from typing import Any, Concatenate, Final, ParamSpec, Protocol, TypeVar
 
 from typing_extensions import override
+
+from raftkv.client.runtime.closing import Acquisitions, Holders
 
 Yielded = TypeVar("Yielded")
 Result = TypeVar("Result")
@@ -40,7 +42,11 @@ class Home:
         self.loop = asyncio.get_running_loop()
         self._process = os.getpid()
         self._background: set[asyncio.Task[Any]] = set()
-        self._leaders: dict[asyncio.Future[None], asyncio.Task[Any]] = {}  # by the end of the term
+        # `finish` ends these three in turn, so that it passes no lock to a waiter of its own.
+        self.holders = Holders()
+        self.acquisitions = Acquisitions()
+        self.holds: set[Callable[[], None]] = set()  # each gives up a lease or lock
+        self.is_finished = False
 
     @property
     def is_inherited(self) -> bool:
@@ -75,34 +81,23 @@ class Home:
         task.cancel()
         self._track(task)
 
-    @contextmanager
-    def leading(self) -> Iterator[None]:
-        """Make `finish` wait for this block, if its task has been canceled and is cleaning up."""
-        ended, task = self.loop.create_future(), asyncio.current_task()
-        assert task is not None
-        self._leaders[ended] = task
-        try:
-            yield
-        finally:
-            del self._leaders[ended]
-            ended.set_result(None)
-
-    async def _wait_for_canceled_leaders(self) -> None:
-        for ended, task in list(self._leaders.items()):
-            if task.cancelling() and task is not asyncio.current_task():
-                await asyncio.wait([ended])
-
     async def finish(self, seconds: float) -> None:
-        """Give the tasks of `start` some time to release what they hold, then cancel them."""
-        await self._wait_for_canceled_leaders()
-        deadline = self.loop.time() + seconds
+        """Release all that is held. The tasks of `start` get some time, and are then canceled."""
         try:
+            await asyncio.sleep(0)  # a block that was just opened starts its task
+            await self.holders.close()
+            await self.acquisitions.close()
+            while self.holds:
+                self.holds.pop()()
+            deadline = self.loop.time() + seconds
             while self._background and (left := deadline - self.loop.time()) > 0:
                 await asyncio.wait(self._background, timeout=left)
         finally:
+            self.is_finished = True
+            while self.holds:  # if this was canceled, they are at least marked as lost
+                self.holds.pop()()
             for task in self._background:
                 task.cancel()
-        await self._wait_for_canceled_leaders()
         if self._background:
             await asyncio.wait(self._background, timeout=seconds)
 
@@ -130,7 +125,12 @@ class ThreadHome(Home):
 
 def refuse_running_loop() -> None:
     """Raise RuntimeError if a blocking call would stall an event loop of the application."""
-    if asyncio._get_running_loop() is not None and not _is_importing():  # noqa: SLF001
+    loop = asyncio._get_running_loop()  # noqa: SLF001
+    if loop is None:
+        return
+    # Under eventlet, all green threads see the loop that one of them runs.
+    is_ours = getattr(loop, "_thread_id", None) in (None, threading.get_ident())
+    if is_ours and not _is_importing():
         raise RuntimeError(_IN_A_LOOP)
 
 

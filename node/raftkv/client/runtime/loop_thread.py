@@ -23,6 +23,7 @@ from raftkv.client.runtime.threads import (
     POLL_SECONDS,
     ClosedError,
     Outcome,
+    is_from_signal_handler,
     native_lock,
     start_thread,
     wait_for,
@@ -53,6 +54,20 @@ class _Loop(_BaseLoop):
     def time(self) -> float:
         return monotonic()
 
+    def _write_to_self(self) -> None:
+        """Wake the loop. asyncio's version would swallow the TimeoutError of a signal handler."""
+        try:
+            if (sender := vars(self).get("_csock")) is not None:
+                sender.send(b"\0")
+        except OSError as error:  # the loop has many wakeups pending, or is closed
+            if is_from_signal_handler(error):
+                raise
+
+
+def _thread_id() -> tuple[int, int]:
+    """Identify the calling thread, which under eventlet is one of many green ones."""
+    return threading.get_native_id(), threading.get_ident()
+
 
 class LoopThread:
     """Runs coroutines on behalf of blocking threads. Each process needs its own."""
@@ -63,7 +78,7 @@ class LoopThread:
         self._lock = native_lock()  # guards startup and shutdown
         self._is_closed = False
         self._thread: threading.Thread | None = None
-        self._thread_id = 0
+        self._thread_id = (0, 0)
         self._loop: Future[asyncio.AbstractEventLoop] | None = None  # done once the client is open
         self._stopped: Future[None] = Outcome()
         self._closing = asyncio.Event()
@@ -86,7 +101,8 @@ class LoopThread:
     ) -> Result:
         """Run ``function`` in the loop and return its result or raise its exception."""
         task = self.submit(lambda: function(*args, **kwargs))
-        return self.wait(task, task.outcome)
+        self.wait(task, task.outcome)
+        return task.outcome.result()
 
     def submit(
         self, start: Callable[[], Coroutine[Any, Any, Result]], *, may_block_loop: bool = False
@@ -94,33 +110,37 @@ class LoopThread:
         """Start a coroutine in the loop without waiting for it."""
         self.check_caller(may_block_loop=may_block_loop)
         task = LoopTask(start, self._opened(), self._tasks)
-        task.start()
+        try:
+            task.start()
+        except BaseException:  # from a signal handler, perhaps after the task was scheduled
+            task.cancel()
+            raise
         return task
 
     def check_caller(self, *, may_block_loop: bool) -> None:
         """Raise RuntimeError if the calling thread cannot wait for this one."""
         self.check_process()
-        if not may_block_loop or self._thread_id == threading.get_native_id():
+        if not may_block_loop or self._thread_id == _thread_id():
             refuse_running_loop()
         if self._is_closed:
             raise ClosedError
 
-    def wait(self, task: "LoopTask[Any]", outcome: Future[Result], seconds: float = inf) -> Result:
+    def wait(self, task: "LoopTask[Any]", outcome: Future[Any], seconds: float = inf) -> bool:
         """Wait for ``outcome``, which ``task`` produces. Cancel the task if interrupted.
 
-        After ``seconds``, raise TimeoutError and let the task continue.
+        After ``seconds``, return False and let the task continue.
         """
-        wait, deadline = waiter(outcome), monotonic() + seconds
         try:
+            wait, deadline = waiter(outcome), monotonic() + seconds
             while not (wait(POLL_SECONDS) or self._stopped.done() or monotonic() >= deadline):
                 pass
         except BaseException:  # KeyboardInterrupt, or an exception from a signal handler
             task.cancel()
             waiter(task.outcome)(_CLEANUP_SECONDS)
             raise
-        if not outcome.done():
-            raise ClosedError if self._stopped.done() else TimeoutError
-        return outcome.result()
+        if not outcome.done() and self._stopped.done():
+            raise ClosedError
+        return outcome.done()
 
     def close(self) -> None:
         """Cancel all tasks, which releases locks and leases, then stop the thread."""
@@ -132,7 +152,7 @@ class LoopThread:
             return
         with suppress(Exception):  # the loop has failed to open, or is already closed
             wait_for(self._loop).call_soon_threadsafe(self._closing.set)
-        if self._thread_id == threading.get_native_id():  # a finalizer can run in any thread
+        if self._thread_id == _thread_id():  # a finalizer can run in any thread
             return
         if waiter(self._stopped)(_CLEANUP_SECONDS) and self._thread is not None:
             self._thread.join(_CLEANUP_SECONDS)
@@ -143,13 +163,18 @@ class LoopThread:
                 raise ClosedError
             loop = self._loop
             if loop is None or (loop.done() and loop.exception()):
-                loop, stopped = Outcome(), Outcome[None]()
-                self._thread = start_thread(partial(self._main, loop, stopped), "raftkv")
-                self._loop, self._stopped = loop, stopped
+                # Set first, because starting a green thread lets others in, despite the lock.
+                loop = self._loop = Outcome()
+                stopped = self._stopped = Outcome()
+                try:
+                    self._thread = start_thread(partial(self._main, loop, stopped), "raftkv")
+                except RuntimeError as error:
+                    stopped.set_result(None)
+                    loop.set_exception(error)
         return wait_for(loop)
 
     def _main(self, loop: Future[asyncio.AbstractEventLoop], stopped: Future[None]) -> None:
-        self._thread_id = threading.get_native_id()
+        self._thread_id = _thread_id()
         try:
             with asyncio.Runner(loop_factory=_Loop) as runner:
                 runner.run(self._serve(loop))
@@ -221,7 +246,8 @@ class LoopTask(Generic[Result]):
 class HeldBlock(Generic[Entered]):
     """An ``async with`` block in the loop that another thread enters and exits.
 
-    One task runs both entry and exit, so cleanup is correct wherever the task is canceled.
+    One task runs both entry and exit, so cleanup is correct wherever the task is canceled. That
+    task keeps ``keeps_alive`` from being garbage-collected.
     """
 
     def __init__(
@@ -230,7 +256,9 @@ class HeldBlock(Generic[Entered]):
         block: AbstractAsyncContextManager[Entered],
         *,
         may_block_loop: bool = False,
+        keeps_alive: object = None,
     ) -> None:
+        self._kept_alive = keeps_alive
         self._thread = thread
         self._block = block
         self._entered: Future[Entered] = Outcome()
@@ -240,28 +268,44 @@ class HeldBlock(Generic[Entered]):
         self._may_block_loop = may_block_loop
 
     @property
+    def is_open(self) -> bool:
+        """Whether its thread has entered the block, and has not left it."""
+        has_entered = self._entered.done() and self._entered.exception() is None
+        return has_entered and not self._exited.is_set()
+
+    @property
     def was_interrupted(self) -> bool:
         """Whether the block ended, for example by closing the client, before its thread left it."""
-        if self._task is None or not self._task.outcome.done() or self._exited.is_set():
-            return False
-        return self._entered.done() and self._entered.exception() is None
+        return self._task is not None and self._task.outcome.done() and self.is_open
 
     def enter(self) -> Entered:
         self._task = self._thread.submit(self._hold, may_block_loop=self._may_block_loop)
-        return self._thread.wait(self._task, self._entered)
+        self._thread.wait(self._task, self._entered)
+        return self._entered.result()
 
-    def leave(self, *, has_failed: bool, seconds: float = inf) -> None:
-        """Exit the block. If ``has_failed``, do not mask the caller's exception with a loss."""
+    def abandon(self) -> None:
+        """End the block without waiting, because an exception has kept its thread from using it."""
+        if self._task is not None:
+            self._task.cancel()
+
+    def leave(self, *, has_failed: bool, seconds: float = inf) -> bool:
+        """Exit the block, and return False if that has not finished within ``seconds``.
+
+        If ``has_failed``, do not mask the caller's exception with a loss.
+        """
         if self._task is None or self._thread.is_inherited:
-            return
+            return True
         self._has_failed = has_failed
         try:
             self._thread.check_caller(may_block_loop=self._may_block_loop)
             self._task.call_soon(self._exited.set)
-            self._thread.wait(self._task, self._task.outcome, seconds)
+            if not self._thread.wait(self._task, self._task.outcome, seconds):
+                return False
+            self._task.outcome.result()
         except (LeaseLostError, ClosedError):
             if not has_failed:
                 raise
+        return True
 
     async def _hold(self) -> None:
         try:

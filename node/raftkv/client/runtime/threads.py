@@ -9,13 +9,17 @@ gunicorn applies gevent's patches after it forks, when a preloaded client alread
 function here looks for gevent when it is called.
 """
 
+import socket
 import sys
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager
 from importlib import import_module
+from math import inf
 from typing import Any, Final, TypeVar
+
+from raftkv.client.runtime.clock import monotonic
 
 Result = TypeVar("Result")
 
@@ -94,25 +98,38 @@ class Outcome(Future[Result]):
 
 
 def waiter(outcome: Future[Any]) -> Callable[[float], bool]:
-    """Return a function that waits for some seconds, and returns whether ``outcome`` is done."""
+    """Return a function that waits for some seconds, and returns True once ``outcome`` is done."""
     if is_gevent_patched():
         loop = sys.modules["gevent"].get_hub().loop
         done = import_module("gevent.event").Event()
         outcome.add_done_callback(lambda _: loop.run_callback_threadsafe(done.set))
         return lambda seconds: bool(done.wait(seconds))
 
-    def wait(seconds: float) -> bool:
-        with suppress(TimeoutError):
-            outcome.exception(seconds)
-        return outcome.done()
+    # A future's own timeout raises TimeoutError, which a signal handler may raise too.
+    pending = threading.Lock()
+    pending.acquire()
+    outcome.add_done_callback(lambda _: pending.release())
+    return lambda seconds: pending.acquire(timeout=seconds)
 
-    return wait
+
+def wait_until(outcome: Future[Any], deadline: float) -> bool:
+    """Wait until ``outcome`` is done, or the `monotonic` clock reaches ``deadline``."""
+    if outcome.done():
+        return True
+    wait = waiter(outcome)
+    # Thousands of greenlets may be waiting, so they wake up only where Ctrl-C needs it.
+    seconds_max = POLL_SECONDS if sys.platform == "win32" else _LONG_WAIT_SECONDS
+    while (left := deadline - monotonic()) > 0:
+        if wait(min(left, seconds_max)):
+            return True
+    return False
 
 
 def wait_for(outcome: Future[Result]) -> Result:
-    if not outcome.done():
-        wait = waiter(outcome)
-        # Thousands of greenlets may be waiting, so they wake up only where Ctrl-C needs it.
-        while not wait(POLL_SECONDS if sys.platform == "win32" else _LONG_WAIT_SECONDS):
-            pass
+    wait_until(outcome, inf)
     return outcome.result()
+
+
+def is_from_signal_handler(error: OSError) -> bool:
+    """A time limit with `signal.alarm` raises TimeoutError: an OSError without a number."""
+    return error.errno is None and not isinstance(error, socket.gaierror)

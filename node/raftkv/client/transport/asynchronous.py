@@ -103,10 +103,16 @@ class AsyncTransport(Transport):
         await woken
 
     @override
-    async def _wait_for_turn(self, turns: Turns, ticket: object) -> None:
+    async def wait_for_turn(self, turns: Turns, ticket: object, until: float) -> None:
         woken: asyncio.Future[None] = self.loop.create_future()
-        if not turns.enter(ticket, partial(_wake, woken)):
+        if turns.enter(ticket, partial(_wake, woken)):
+            return
+        timer = None if until == inf else self.loop.call_at(until, _wake, woken)
+        try:
             await woken
+        finally:
+            if timer is not None:
+                timer.cancel()
 
 
 def _wake(woken: asyncio.Future[None] | None) -> None:

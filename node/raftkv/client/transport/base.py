@@ -1,6 +1,6 @@
 """The loop that executes a call, written once for blocking and for asyncio programs.
 
-Its methods are coroutines, but only `Transport._wait` and `Transport._wait_for_turn` ever wait. In
+Its methods are coroutines, but only `Transport._wait` and `Transport.wait_for_turn` ever wait. In
 `asynchronous` they suspend the caller's task. In `blocking` they block the caller's thread instead,
 so there a coroutine never suspends, and needs no event loop (`blocking.run_here`).
 """
@@ -29,7 +29,14 @@ from raftkv.client.protocol.retries import (
 from raftkv.client.runtime.home import Home
 from raftkv.client.transport.connection import Connection
 from raftkv.client.transport.context import Context, unverified_tls
-from raftkv.client.transport.pool import BULK_CONNECTIONS_MAX, CONNECTIONS_MAX, Pool, Turns
+from raftkv.client.transport.lock_waits import LockWaits
+from raftkv.client.transport.pool import (
+    BULK_CONNECTIONS_MAX,
+    CONNECTIONS_MAX,
+    Pool,
+    Turns,
+    open_files_max,
+)
 
 Result = TypeVar("Result")
 
@@ -46,7 +53,12 @@ class Transport(ABC):
     def __init__(self, context: Context) -> None:
         self.context = context
         self._pool = Pool()
-        self._turns = [Turns(inf if lane is Lane.WAIT else CONNECTIONS_MAX) for lane in Lane]
+        self._files_max = open_files_max()
+        # With 256 files, that is 25, which leaves enough for data and for the program.
+        share = self._share = int(max(1, min(CONNECTIONS_MAX, self._files_max / 10)))
+        sizes = {Lane.DATA: CONNECTIONS_MAX, Lane.CONTROL: share, Lane.RENEWAL: share}
+        self._turns = [Turns(sizes.get(lane, inf)) for lane in Lane]
+        self.lock_waits = LockWaits(share)
         self._bulk_writes, self._lists = Turns(BULK_CONNECTIONS_MAX), Turns(BULK_CONNECTIONS_MAX)
 
     async def call(self, request: Request) -> Response:
@@ -55,7 +67,10 @@ class Transport(ABC):
         context = self.context
         context.guard.check(is_write=request.is_write)
         since = now = self.now()
+        timeout_seconds = request.timeout_seconds or context.timeout_seconds
         of_lane, ticket = self._turns[request.lane], object()
+        if request.lane is Lane.RENEWAL:
+            self._widen_renewals()
         is_bulk = request.lane is Lane.DATA and request.is_bulk
         of_kind = self._bulk_writes if request.body else self._lists
         needed = (of_kind, of_lane) if is_bulk else (of_lane,)
@@ -63,19 +78,19 @@ class Transport(ABC):
             for turns in needed:
                 if turns.enter(ticket):
                     continue
-                await self._wait_for_turn(turns, ticket)
+                await self.wait_for_turn(turns, ticket, inf)
                 self.at_home()
                 since, now = max(since, turns.progress_at), self.now()
-                if now - since >= context.timeout_seconds:
+                if now - since >= timeout_seconds:
                     raise UnreachableError(
-                        f"no call succeeded for {context.timeout_seconds:g} s, while this one was"
-                        f" waiting for one of the client's {CONNECTIONS_MAX} connections"
+                        f"no call succeeded for {timeout_seconds:g} s, while this one was"
+                        f" waiting for one of the client's {of_lane.size} connections"
                     )
             call = Call(
                 request,
                 context.endpoints,
                 context.slots,
-                context.timeout_seconds,
+                timeout_seconds,
                 since=since,
                 now=now,
                 fail_fast=context.fail_fast,
@@ -209,6 +224,16 @@ class Transport(ABC):
 
     # ---- connections ------------------------------------------------------------------------
 
+    @property
+    def _running_count(self) -> int:
+        return sum(turns.running_count for turns in self._turns)
+
+    def _widen_renewals(self) -> None:
+        """Give renewals the files that other calls leave, because a late one loses its lock."""
+        renewals = self._turns[Lane.RENEWAL]
+        unused = self._files_max * 3 / 4 - (self._running_count - renewals.running_count)
+        renewals.size = int(max(self._share, min(CONNECTIONS_MAX, unused)))
+
     def _send_one(self, request: Request, attempt: Attempt) -> Connection:
         self.at_home()
         self.context.guard.check(is_write=request.is_write)
@@ -226,6 +251,8 @@ class Transport(ABC):
         if not attempt.needs_new_connection:
             connection = self._pool.take(endpoint, now, is_fast=request.takes_fast_path)
         if connection is None:
+            # The idle connections lead to other nodes, and must not use up the files.
+            self._pool.shrink_towards(self._files_max / 2 - self._running_count)
             tls = context.tls() if endpoint.origin.scheme == "https" else None
             seconds = connect_seconds(request, attempt, context.endpoints.count)
             connection = self._connect(endpoint, tls, seconds)
@@ -292,4 +319,5 @@ class Transport(ABC):
         """Wait until something happens on one of ``connections``, but no longer than ``until``."""
 
     @abstractmethod
-    async def _wait_for_turn(self, turns: Turns, ticket: object) -> None: ...
+    async def wait_for_turn(self, turns: Turns, ticket: object, until: float) -> None:
+        """Queue for a turn, and wait for it or ``until``. The place is kept in either case."""

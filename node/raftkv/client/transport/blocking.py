@@ -8,7 +8,6 @@ import os
 import select
 import socket
 import ssl
-import sys
 import threading
 from collections.abc import Callable, Collection, Coroutine, Iterator
 from concurrent.futures import Future
@@ -27,8 +26,9 @@ from raftkv.client.runtime.threads import (
     POLL_SECONDS,
     ClosedError,
     Outcome,
+    is_from_signal_handler,
     is_gevent_patched,
-    wait_for,
+    wait_until,
 )
 from raftkv.client.transport.base import Result, Transport
 from raftkv.client.transport.connection import Connection
@@ -118,28 +118,27 @@ class BlockingTransport(Transport):
             connection.advance(ready)
 
     @override
-    async def _wait_for_turn(self, turns: Turns, ticket: object) -> None:
+    async def wait_for_turn(self, turns: Turns, ticket: object, until: float) -> None:
         woken: Future[None] = Outcome()
         if not turns.enter(ticket, partial(woken.set_result, None)):
-            wait_for(woken)
+            wait_until(woken, until)
 
 
 def _poll(interests: dict[int, int], seconds: float) -> dict[int, int]:
     """Wait for the given events on each descriptor, and return those that have occurred."""
-    module = import_module("gevent.select") if is_gevent_patched() else select
-    if sys.platform != "win32":
+    module: Any = import_module("gevent.select") if is_gevent_patched() else select
+    if hasattr(module, "poll"):  # Windows has none, and eventlet removes it
         poller = module.poll()
         for descriptor, events in interests.items():
             poller.register(descriptor, events)
         return dict(poller.poll(seconds * 1000))
-    else:  # noqa: RET505 - type checkers skip only the branch of the other platform
-        if not interests:  # Windows refuses to select nothing
-            threading.Event().wait(seconds)
-            return {}
-        reading = [each for each, events in interests.items() if events & _READ]
-        writing = [each for each, events in interests.items() if events & _WRITE]
-        readable, writable, failed = module.select(reading, writing, writing, seconds)
-        return dict.fromkeys(writable + failed, _WRITE) | dict.fromkeys(readable, _READ)
+    if not interests:  # Windows refuses to select nothing
+        threading.Event().wait(seconds)
+        return {}
+    reading = [each for each, events in interests.items() if events & _READ]
+    writing = [each for each, events in interests.items() if events & _WRITE]
+    readable, writable, failed = module.select(reading, writing, writing, seconds)
+    return dict.fromkeys(writable + failed, _WRITE) | dict.fromkeys(readable, _READ)
 
 
 class _BlockingConnection(Connection):
@@ -188,8 +187,7 @@ class _BlockingConnection(Connection):
             self._on_socket_error(error)
 
     def _on_socket_error(self, error: OSError) -> None:
-        # A signal handler may raise TimeoutError, which is an OSError too, but has no number.
-        if error.errno is None and not isinstance(error, socket.gaierror):
+        if is_from_signal_handler(error):
             raise error
         self._on_error(error)
 
@@ -207,8 +205,8 @@ class _BlockingConnection(Connection):
                     self._try_address(untried.pop(0))
                 yield next_at - monotonic() if untried else inf
                 self._take_connected()
-            except OSError:
-                if not (untried or self._candidates):
+            except OSError as error:
+                if is_from_signal_handler(error) or not (untried or self._candidates):
                     raise
                 next_at = monotonic()
         self._connecting = None

@@ -1,5 +1,6 @@
 """Idle connections, and the turns that limit how many are in use."""
 
+import os
 from collections import OrderedDict, deque
 from collections.abc import Callable
 from contextlib import suppress
@@ -17,21 +18,38 @@ BULK_CONNECTIONS_MAX: Final = 90
 _IDLE_SECONDS_MAX: Final = 15.0
 
 
+def open_files_max() -> float:
+    """Return the limit of this process. It is only 256 on macOS, unless the user raises it."""
+    limit = os.sysconf("SC_OPEN_MAX") if hasattr(os, "sysconf") else -1
+    return limit if limit > 0 else inf
+
+
 class Turns:
     """Lets a limited number of calls run, and queues the others in their order of arrival."""
 
     def __init__(self, size: float) -> None:
         #: When a call last ended with a response. Waiting counts against a timeout only from then.
         self.progress_at = -inf
-        self._size = size
+        self.size = size
         self._running: set[object] = set()
         self._waiting: OrderedDict[object, Callable[[], object]] = OrderedDict()
         self._lock = native_lock()
 
+    @property
+    def running_count(self) -> int:
+        return len(self._running)
+
+    @property
+    def has_waiting(self) -> bool:
+        return bool(self._waiting)
+
+    def is_running(self, call: object) -> bool:
+        return call in self._running
+
     def enter(self, call: object, wake: Callable[[], object] | None = None) -> bool:
         """Return whether ``call`` may run now. If not, ``wake`` is called once it may."""
         with self._lock:
-            if len(self._running) < self._size:
+            if len(self._running) < self.size or call in self._running:
                 self._running.add(call)
                 return True
             if wake is not None:
@@ -44,7 +62,7 @@ class Turns:
             self._running.discard(call)
             if self._waiting:
                 self._waiting.pop(call, None)
-            while self._waiting and len(self._running) < self._size:
+            while self._waiting and len(self._running) < self.size:
                 following, wake = self._waiting.popitem(last=False)
                 self._running.add(following)
                 wake()
@@ -84,10 +102,16 @@ class Pool:
         try:
             if now - idle[0].idle_since > _IDLE_SECONDS_MAX:
                 idle.popleft().close()
-            elif sum(map(len, self._idle.values())) > CONNECTIONS_MAX:
-                max(self._idle.values(), key=len).popleft().close()
         except IndexError:  # another thread has taken it
             pass
+        self.shrink_towards(CONNECTIONS_MAX)
+
+    def shrink_towards(self, count: float) -> None:
+        """Close one connection if more than ``count`` are idle."""
+        kinds = tuple(self._idle.values())
+        if sum(map(len, kinds)) > max(count, 0):
+            with suppress(IndexError):
+                max(kinds, key=len).popleft().close()
 
     def close(self) -> None:
         for idle in list(self._idle.values()):

@@ -1,0 +1,245 @@
+"""The requests for locks. `raftkv.client.locks` adds the object that waits and renews."""
+
+from collections.abc import Awaitable, Callable, Hashable
+from functools import partial
+from math import inf
+from typing import Final, NamedTuple
+
+import msgspec
+
+from raftkv.client.arguments import (
+    checked_bytes,
+    checked_number,
+    checked_seconds,
+    checked_text,
+    checked_wait,
+)
+from raftkv.client.calls import Caller
+from raftkv.client.errors import ClientError, LockHeldError, NotFoundError
+from raftkv.client.keepalive import RETRY_SECONDS, Upkeep
+from raftkv.client.model import LockInfo
+from raftkv.client.protocol.grants import Grant, Grants
+from raftkv.client.protocol.requests import Lane, Request
+from raftkv.client.protocol.wire import bytes_fields, decode, duration, segment, to_name
+from raftkv.client.transport.lock_waits import Place
+from raftkv.quantities import parse_seconds
+
+# How long a call may outlast the wait that it belongs to. That covers a change of leader.
+_LAST_SECONDS: Final = 1.25
+_CHECK_RETRY_SECONDS: Final = 0.5
+
+
+class LockRequests(NamedTuple):
+    """What a `Lock` needs from its client, for one name and TTL."""
+
+    acquire: Callable[..., Awaitable[LockInfo]]
+    read: Callable[[], Awaitable[LockInfo | None]]
+    place_for: Callable[..., Place]
+    upkeep_of: Callable[[int], Upkeep]  # takes the token
+    grants: Grants
+    identity: Hashable  # equal for the clients of one process that have the same endpoints
+
+
+class _OwnerBody(msgspec.Struct, frozen=True):
+    owner: str = ""
+    owner_encoding: str = "utf-8"
+
+    def text(self) -> str:
+        return to_name(self.owner, self.owner_encoding)
+
+
+class _LockBody(_OwnerBody, frozen=True, kw_only=True):
+    name: str
+    name_encoding: str = "utf-8"
+    token: int
+    lease: str
+    ttl: str
+    remaining: str | None = None
+    waiters: tuple[_OwnerBody, ...] = ()
+
+    def info(self) -> LockInfo:
+        return LockInfo(
+            to_name(self.name, self.name_encoding),
+            self.token,
+            self.lease,
+            parse_seconds(self.ttl),
+            self.text(),
+            None if self.remaining is None else parse_seconds(self.remaining),
+            tuple(waiter.text() for waiter in self.waiters),
+        )
+
+
+class _LocksBody(msgspec.Struct, frozen=True):
+    locks: tuple[_LockBody, ...]
+    next_cursor: str | None = None
+
+
+class ManualLockCalls(Caller):
+    """Acquire, renew and release locks, one request at a time."""
+
+    async def acquire_lock(
+        self, name: str, ttl_seconds: float, *, owner: str, wait_seconds: float = 0.0
+    ) -> LockInfo:
+        """Acquire a lock without renewing it. The current owner gets its existing token.
+
+        Raises:
+            LockHeldError: another owner still holds the lock after ``wait_seconds``.
+        """
+        checked_text("name", name)
+        ttl_seconds = checked_seconds("ttl_seconds", ttl_seconds)
+        checked_bytes("owner", checked_text("owner", owner))
+        wait_seconds = checked_wait("wait_seconds", wait_seconds)
+        request = partial(self._request_lock, name, ttl_seconds, owner=owner)
+        if not wait_seconds:
+            return await request(wait_seconds=0.0)
+        transport, left = self._transport, wait_seconds
+        transport.at_home()
+        deadline = transport.now() + wait_seconds
+        place = self._place_for_lock(name, owner, is_owner_unique=False)
+        try:
+            if place.take_if_free():
+                return await request(wait_seconds=wait_seconds)
+            while not await place.take(left):
+                try:
+                    return await request(wait_seconds=0.0)
+                except ClientError as error:
+                    left = deadline - transport.now()
+                    if left <= 0 or not (isinstance(error, LockHeldError) or error.is_transient):
+                        raise
+            return await request(wait_seconds=max(deadline - transport.now(), 0.001))
+        finally:
+            place.leave()
+
+    async def _request_lock(
+        self,
+        name: str,
+        ttl_seconds: float,
+        *,
+        owner: str,
+        wait_seconds: float,
+        seconds_left: float = inf,
+    ) -> LockInfo:
+        """Send one request. One that does not wait fails soon after ``seconds_left``."""
+        fields = {"ttl": duration(ttl_seconds)}
+        fields |= bytes_fields("owner", checked_bytes("owner", owner))
+        timeout_seconds = retry_seconds = None
+        if wait_seconds > 0:
+            fields["wait"] = duration(wait_seconds)
+        else:
+            timeout_seconds = self._timeout_with(seconds_left)
+            retry_seconds = RETRY_SECONDS if seconds_left > RETRY_SECONDS else _LAST_SECONDS / 3
+        request = Request(
+            "POST",
+            _path(name),
+            body=msgspec.json.encode(fields),
+            # The owner makes this idempotent, so it needs no Idempotency-Key.
+            wait_seconds=wait_seconds,
+            has_deadline=True,
+            # A wait gains nothing from the leader's address, and is not hedged if that is dead.
+            to_leader=not wait_seconds,
+            retry_seconds=retry_seconds,
+            lane=Lane.WAIT if wait_seconds else Lane.CONTROL,
+            timeout_seconds=timeout_seconds,
+        )
+        response = await self._transport.call(request)
+        held = decode(response, _LockBody, is_write=True).info()
+        self._grants.add((name, held.token), response.epoch)
+        return held
+
+    def _timeout_with(self, seconds_left: float) -> float:
+        """Return the timeout of a call on behalf of a wait, which ends after ``seconds_left``."""
+        context = self._transport.context
+        if seconds_left >= context.timeout_seconds:
+            return context.timeout_seconds
+        self._transport.at_home()
+        link_seconds = context.endpoints.patience_seconds(self._transport.now())
+        return min(context.timeout_seconds, max(seconds_left, 0.0) + _LAST_SECONDS + link_seconds)
+
+    def _place_for_lock(self, name: str, owner: str, *, is_owner_unique: bool) -> Place:
+        read = partial(self._get_lock, name, _CHECK_RETRY_SECONDS)
+        return Place(self._transport, name, owner, read, is_owner_unique=is_owner_unique)
+
+    def _upkeep_of_lock(self, name: str, token: int) -> Upkeep:
+        grant = self._grants.find((name, token))
+        renew = partial(self._renew_lock, name, token, grant=grant)
+        return Upkeep(grant, renew, partial(self._release_lock, name, token, grant))
+
+    def _requests_for_lock(self, name: str, ttl_seconds: float) -> LockRequests:
+        context = self._transport.context
+        return LockRequests(
+            partial(self._request_lock, name, ttl_seconds),
+            partial(self._get_lock, name, _CHECK_RETRY_SECONDS),
+            partial(self._place_for_lock, name),
+            partial(self._upkeep_of_lock, name),
+            context.grants,
+            (context.origins, name),
+        )
+
+    async def keep_lock_alive(self, name: str, token: int) -> LockInfo:
+        """Renew a lock; raise `ConditionFailedError` or `NotFoundError` if it is lost."""
+        return await self._renew_lock(name, token, RETRY_SECONDS)
+
+    async def _renew_lock(
+        self, name: str, token: int, retry_seconds: float, grant: Grant | None = None
+    ) -> LockInfo:
+        path = f"{_path(name)}/keepalive"
+        query = {"token": str(checked_number("token", token))}
+        request = Request(
+            "POST",
+            path,
+            query,
+            has_deadline=True,
+            to_leader=True,
+            retry_seconds=retry_seconds,
+            lane=Lane.RENEWAL,
+        )
+        response = await self._call_with([grant or self._grants.find((name, token))], request)
+        return decode(response, _LockBody, is_write=True).info()
+
+    async def release_lock(self, name: str, token: int) -> None:
+        """Release a lock; raise `ConditionFailedError` if it is not held under ``token``."""
+        key = (checked_text("name", name), checked_number("token", token))
+        await self._release_lock(name, token, self._grants.find(key))
+
+    async def _release_lock(self, name: str, token: int, grant: Grant) -> None:
+        query = {"token": str(token)}
+        request = Request("DELETE", _path(name), query, has_deadline=True, lane=Lane.CONTROL)
+        with self._grants.giving_back(grant):
+            decode(await self._write(request, grants=[grant]), dict[str, object], is_write=True)
+
+    async def get_lock(self, name: str) -> LockInfo | None:
+        """Return the lock's holder and waiters, or None if it is free."""
+        return await self._get_lock(name, None)
+
+    async def _get_lock(
+        self, name: str, retry_seconds: float | None, seconds_left: float = inf
+    ) -> LockInfo | None:
+        request = Request(
+            "GET",
+            _path(name),
+            has_deadline=True,
+            retry_seconds=retry_seconds,
+            lane=Lane.CONTROL,
+            timeout_seconds=self._timeout_with(seconds_left),
+        )
+        response = await self._read(request)
+        try:
+            return decode(response, _LockBody).info()
+        except NotFoundError:
+            return None
+
+    async def list_locks(self) -> list[LockInfo]:
+        """Return all held locks, sorted by name."""
+        found: list[LockInfo] = []
+        query: dict[str, str] = {}
+        while True:
+            response = await self._read(Request("GET", "/v1/locks", query, has_deadline=True))
+            page = decode(response, _LocksBody)
+            found += (each.info() for each in page.locks)
+            if page.next_cursor is None:
+                return found
+            query = {"cursor": segment(page.next_cursor)}
+
+
+def _path(name: str) -> str:
+    return f"/v1/locks/{segment(checked_text('name', name))}"

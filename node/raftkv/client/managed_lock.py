@@ -1,0 +1,63 @@
+"""The interface through which the rest of the client uses a lock. Users never get one of these."""
+
+from collections.abc import AsyncIterator, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from typing import Self
+
+from raftkv.client.deadlocks import CallSite
+from raftkv.client.errors import LockLostError
+from raftkv.client.locks import Lock, LockCalls, LockOptions
+
+
+class ManagedLock(Lock):
+    """The lock behind a `SyncLock`, or behind a term of an election."""
+
+    @classmethod
+    def for_threads(cls, calls: LockCalls, model: Lock) -> Self:
+        """Return an unused lock with the arguments of ``model``, for `held`."""
+        return calls._create_lock(cls, model.name, model._options)  # noqa: SLF001
+
+    @classmethod
+    def for_term(cls, calls: LockCalls, name: str, ttl_seconds: float) -> Self:
+        """Return a lock whose waits are never deadlocks: one process may have two candidates."""
+        lock = calls._create_lock(cls, name, LockOptions(ttl_seconds))  # noqa: SLF001
+        lock._key = object()  # noqa: SLF001
+        return lock
+
+    # ---- for threads, which may call all but `held` -------------------------------------------
+
+    def wait_of_call(self, *, blocking: bool, timeout: float | None) -> float | None:
+        """Return the wait for these arguments of `acquire`. Raise if it could never end."""
+        wait_seconds = self._checked_wait(blocking=blocking, timeout=timeout)
+        self._refuse_reentry(wait_seconds)
+        return wait_seconds
+
+    def wait_of_block(self) -> float | None:
+        """Return the wait of a ``with`` statement. Raise if it could never end."""
+        self._refuse_reentry(self._options.wait_seconds, is_block=True)
+        return self._options.wait_seconds
+
+    @asynccontextmanager
+    async def held(self, wait_seconds: float | None) -> AsyncIterator[None]:
+        await self._acquire_within(wait_seconds)
+        async with AsyncExitStack() as stack:
+            stack.push_async_exit(self)
+            yield
+
+    def note_block(self, site: CallSite) -> None:
+        """Record the ``with`` statement that holds the lock, to detect a reentry."""
+        self._entered_by = site
+
+    # ---- for elections --------------------------------------------------------------------------
+
+    @contextmanager
+    def lending_lease(self) -> Iterator[str]:
+        """Yield the ID of the lock's lease, which is just as foreign to another cluster."""
+        grant = self._requests.grants.add(self._lease, self.fence.epoch)
+        try:
+            yield self._lease
+        finally:
+            self._requests.grants.discard(grant)
+
+    def note_expiry(self) -> None:
+        self._lose(LockLostError(f"the lock {self.name!r} has expired or was revoked"))

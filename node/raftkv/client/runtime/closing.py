@@ -1,0 +1,148 @@
+"""The work of other tasks that an asyncio client ends before it closes its connections.
+
+A lock must not be released under a block that is still cleaning up, so `Holders` cancels the block
+and waits for it. Only then does `Acquisitions` end the waits for locks, because that cleanup may
+need another lock.
+"""
+
+import asyncio
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from enum import Enum, auto
+from typing import Any, Final
+
+from raftkv.client.runtime.threads import ClosedError
+
+# A block may be waiting for something that the program does only after it has closed the client.
+_BLOCK_SECONDS_MAX: Final = 10.0
+
+
+class Kind(Enum):
+    """What closing does with a block. It waits for a limited time, unless noted."""
+
+    GUARDED = auto()  # cancels it
+    UNGUARDED = auto()  # waits only if the program has canceled it
+    LEAD = auto()  # cancels it; waits without a limit if the program has done so
+    BACKGROUND = auto()  # cancels it, and waits without a limit
+
+
+class Block:
+    """A part of the current task's work."""
+
+    __slots__ = ("_cancellations", "_ended", "is_interrupted", "kind", "on_close", "task")
+
+    def __init__(self, kind: Kind, on_close: Callable[[], object] = bool) -> None:
+        task = asyncio.current_task()
+        assert task is not None
+        self.task: asyncio.Task[Any] = task
+        self.kind = kind
+        self.on_close = on_close
+        self.is_interrupted = False  # by closing
+        self._cancellations = task.cancelling()
+        self._ended: asyncio.Future[None] | None = None
+
+    @property
+    def cancellations(self) -> int:
+        """How often its task has been canceled since it began."""
+        return self.task.cancelling() - self._cancellations
+
+    @property
+    def runs_elsewhere(self) -> bool:
+        return not (self.task.done() or self.task is asyncio.current_task())
+
+    def ended(self) -> asyncio.Future[None]:
+        self._ended = self._ended or self.task.get_loop().create_future()
+        return self._ended
+
+    def end(self) -> None:
+        if self._ended is not None:
+            self._ended.set_result(None)
+
+
+class Holders:
+    """The blocks that rely on a lock or lease. They end with the cancellation of their task."""
+
+    def __init__(self) -> None:
+        self._blocks: dict[Block, None] = {}
+
+    def enter(self, block: Block) -> Block:
+        self._blocks[block] = None
+        return block
+
+    def exit(self, block: Block) -> None:
+        del self._blocks[block]
+        block.end()
+
+    @contextmanager
+    def block(self, kind: Kind, on_close: Callable[[], object] = bool) -> Iterator[None]:
+        block = self.enter(Block(kind, on_close))
+        try:
+            yield
+        finally:
+            self.exit(block)
+
+    async def close(self) -> None:
+        """End the blocks, including those that start meanwhile."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + _BLOCK_SECONDS_MAX
+        # A second cancellation would interrupt the cleanup that the first one has started.
+        canceled = {block.task for block in self._blocks if block.cancellations > 0}
+        patient = [
+            block.ended()
+            for block in self._blocks
+            if block.runs_elsewhere
+            and (block.kind is Kind.BACKGROUND or (block.kind is Kind.LEAD and block.cancellations))
+        ]
+        while ends := self._interrupt(canceled):
+            if loop.time() >= deadline:
+                break
+            await asyncio.wait(ends, timeout=deadline - loop.time())
+        if patient:
+            await asyncio.wait(patient)
+
+    def _interrupt(self, canceled: set[asyncio.Task[Any]]) -> list[asyncio.Future[None]]:
+        """Cancel each task that is not in ``canceled`` yet, and return what to wait for."""
+        for block in self._blocks:
+            block.on_close()
+            if block.runs_elsewhere and block.task not in canceled:
+                if block.kind is not Kind.UNGUARDED and not block.cancellations:
+                    block.task.cancel()
+                if block.cancellations:
+                    canceled.add(block.task)
+        return [
+            each.ended() for each in self._blocks if each.runs_elsewhere and each.task in canceled
+        ]
+
+
+class Acquisitions:
+    """The waits for locks and leases. Like any other call, they raise if the client closes."""
+
+    def __init__(self) -> None:
+        self._blocks: set[Block] = set()
+        self._is_closed = False
+
+    @contextmanager
+    def block(self) -> Iterator[None]:
+        if self._is_closed:
+            raise ClosedError
+        block = Block(Kind.GUARDED)
+        self._blocks.add(block)
+        try:
+            yield
+        except asyncio.CancelledError:
+            if block.is_interrupted and block.cancellations == 1:
+                raise ClosedError from None
+            raise
+        finally:
+            self._blocks.remove(block)
+            if block.is_interrupted:
+                block.task.uncancel()
+            block.end()
+
+    async def close(self) -> None:
+        self._is_closed = True
+        for block in self._blocks:
+            if not block.cancellations:
+                block.is_interrupted = block.task.cancel()
+        if self._blocks:
+            await asyncio.wait([block.ended() for block in self._blocks])

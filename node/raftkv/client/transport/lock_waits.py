@@ -1,0 +1,136 @@
+"""Which of a client's waiters for locks may wait on a node, and what the others do meanwhile.
+
+A waiter keeps its place in a lock's queue only while its request is open, so each place costs a
+connection. Two limits keep their number small:
+
+- Only a few waiters for one name have a place. The others queue here, and send nothing. They join
+  the end of the node's queue, so they overtake no other client.
+- Only so many waiters have a connection. The others read their lock regularly, and take it if it
+  is free. One that sees it change hands is *passed over*, because that lock may never be free. It
+  gets a connection from a reserve, and gives that up if its lock stops moving and another needs it.
+
+An explicit owner can come to hold the lock through another caller, and must then join that caller
+at once. Such a waiter therefore reads the lock in both cases.
+"""
+
+from collections.abc import Awaitable, Callable
+from math import inf
+from typing import TYPE_CHECKING, Final
+from weakref import WeakValueDictionary
+
+from raftkv.client.errors import ClientError
+from raftkv.client.model import LockInfo
+from raftkv.client.transport.pool import Turns
+
+if TYPE_CHECKING:
+    from raftkv.client.transport.base import Transport
+
+# More than one, so that a lock passes on without waiting for the next request to arrive.
+_PLACES_PER_NAME: Final = 4
+_READ_SECONDS_MIN: Final = 0.2
+_READS_PER_SECOND_MAX: Final = 250  # of all waiters together
+
+
+class LockWaits:
+    """What the waiters of one transport share."""
+
+    def __init__(self, connections_max: int) -> None:
+        self.connections = Turns(connections_max)
+        self.reserve = Turns(max(1, connections_max // 2))
+        self.by_name: WeakValueDictionary[str, Turns] = WeakValueDictionary()
+        self.reading: set[Place] = set()
+
+
+class Place:
+    """The right of one acquisition to wait on a node. It must `leave` at the end."""
+
+    def __init__(
+        self,
+        transport: "Transport",
+        name: str,
+        owner: str,
+        read_lock: Callable[[float], Awaitable[LockInfo | None]],
+        *,
+        is_owner_unique: bool,
+    ) -> None:
+        """``read_lock`` takes the seconds that are left."""
+        self._transport = transport
+        self._waits = transport.lock_waits
+        self._of_name = self._waits.by_name.setdefault(name, Turns(_PLACES_PER_NAME))
+        self._owner = owner
+        self._is_owner_unique = is_owner_unique
+        self._read_lock = read_lock
+        self._connections = self._waits.connections  # or the reserve, once it is passed over
+        self._read_at = -inf
+        self._token: int | None = None  # of the holder at the last read
+
+    @property
+    def is_wanted(self) -> bool:
+        """Whether it has a connection of the reserve, and another waiter needs that."""
+        return self._waits.reserve.has_waiting and self._waits.reserve.is_running(self)
+
+    def take_if_free(self) -> bool:
+        if not self._of_name.enter(self):
+            return False
+        for connections in (self._connections, self._waits.connections):
+            if connections.enter(self):
+                self._move_to(connections)
+                return True
+        return False
+
+    async def take(self, seconds: float) -> bool:
+        """Return True once a request may wait, or False if one that does not wait is due.
+
+        That is when the lock seems to be available, or after ``seconds``.
+        """
+        transport = self._transport
+        deadline = transport.now() + seconds
+        while (now := transport.now()) < deadline:
+            transport.at_home()
+            if self.take_if_free():
+                self._waits.reading.discard(self)
+                return True
+            turns = self._connections if self._of_name.is_running(self) else self._of_name
+            if turns is self._of_name and self._is_owner_unique:
+                await transport.wait_for_turn(turns, self, deadline)
+            elif now < self._read_at:
+                await transport.wait_for_turn(turns, self, min(self._read_at, deadline))
+            elif await self._seems_available(deadline - now):
+                return False
+        return False
+
+    def give_up_connection(self) -> None:
+        self._move_to(self._waits.connections)
+        self._read_at, self._token = -inf, None
+
+    def leave(self) -> None:
+        try:
+            self._waits.reading.discard(self)
+            self._connections.leave(self)
+        finally:
+            self._of_name.leave(self)
+
+    def _move_to(self, connections: Turns) -> None:
+        if connections is not self._connections:
+            self._connections.leave(self)
+            self._connections = connections
+
+    async def _seems_available(self, seconds: float) -> bool:
+        is_first, reading = self._read_at == -inf, self._waits.reading
+        reading.add(self)
+        try:
+            # An attempt without a wait takes the place of any other waiter with the same owner.
+            if is_first and self._is_owner_unique:
+                return True
+            lock = await self._read_lock(seconds)
+        except ClientError as error:
+            return not error.is_transient  # the attempt reports it
+        finally:
+            pause_seconds = max(_READ_SECONDS_MIN, len(reading) / _READS_PER_SECOND_MAX)
+            self._read_at = self._transport.now() + pause_seconds
+        if lock is None or lock.owner == self._owner:
+            return True
+        if self._token not in (None, lock.token) and not self._connections.is_running(self):
+            self._move_to(self._waits.reserve)
+        self._token = lock.token
+        return False

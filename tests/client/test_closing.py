@@ -1,0 +1,239 @@
+"""Only its holder, its TTL or the closing of its client ends a lock."""
+
+import asyncio
+import gc
+import threading
+import weakref
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+
+import pytest
+
+from raftkv.client import Client, SyncClient
+from tests.client.support import until
+from tests.client.test_locks import aclient, client, queued
+
+__all__ = ["aclient", "client"]
+
+pytestmark = pytest.mark.process
+
+
+@dataclass
+class Config:
+    level: int = 0
+
+
+# ---- the garbage collector ------------------------------------------------------------------
+
+UNATTENDED = {
+    "lock": lambda client: client.lock("jobs", 600),
+    "lease": lambda client: client.lease(600),
+    "registration": lambda client: client.register("key", ttl_seconds=600),
+    "campaign": lambda client: client.election("leader").campaign(lambda term: term.wait()),
+    "callback": lambda client: client.settings("app/", Config, on_change=lambda _old, _new: None),
+}
+
+
+@pytest.mark.parametrize("kind", UNATTENDED)
+def test_an_open_block_keeps_its_client_until_it_ends(raftkv_server, client, kind):
+    unreferenced = SyncClient(raftkv_server.url, timeout_seconds=60)
+    block = weakref.ref(UNATTENDED[kind](unreferenced).__enter__())
+    unreferenced = weakref.ref(unreferenced)
+    gc.collect()
+    assert unreferenced() is not None
+    until(lambda: kind == "callback" or client.list_leases())
+    block().__exit__(None, None, None)
+    until(lambda: (gc.collect(), unreferenced())[1] is None)
+
+
+def test_an_acquired_lock_outlives_every_reference(raftkv_server, client):
+    def is_only_instance():
+        return SyncClient(raftkv_server.url).lock("jobs", 600).acquire(blocking=False)
+
+    assert is_only_instance()
+    gc.collect()
+    assert not is_only_instance()
+    for each in gc.get_objects():
+        if type(each) is SyncClient and each is not client:
+            each.close()
+
+
+# ---- closing an asyncio client --------------------------------------------------------------
+
+
+async def test_closing_releases_an_acquired_lock_which_stays_usable(raftkv_server, aclient):
+    closing = Client(raftkv_server.url, timeout_seconds=60)
+    lock = closing.lock("jobs", 600)
+    for _ in range(2):
+        async with closing:
+            assert await lock.acquire(timeout=30)
+            assert not lock.is_lost
+            await closing.lease(600).__aenter__()
+        assert (lock.is_lost, lock.locked(), await aclient.list_leases()) == (True, False, [])
+
+
+def test_a_lock_follows_its_client_to_another_loop(raftkv_server):
+    closing = Client(raftkv_server.url, timeout_seconds=60)
+    lock = closing.lock("jobs", 600)
+
+    async def hold():
+        async with lock:
+            await asyncio.sleep(0)
+
+    async def main():
+        async with closing:
+            await asyncio.gather(hold(), hold())
+            await lock.acquire()
+            lost = asyncio.create_task(lock.lost.wait())
+        return await lost
+
+    assert [asyncio.run(main()), asyncio.run(main())] == [True, True]
+
+
+async def test_closing_ends_the_blocks_and_waits_of_other_tasks(raftkv_server, aclient):
+    async def hold(block):
+        async with block:
+            await asyncio.Event().wait()
+
+    async with Client(raftkv_server.url, timeout_seconds=60) as closing:
+        lease = asyncio.create_task(hold(closing.lease(600)))
+        holder = asyncio.create_task(hold(closing.lock("jobs", 600)))
+        await queued(aclient, "jobs", 0)
+        waiters = [asyncio.create_task(hold(closing.lock("jobs", 600))) for _ in range(10)]
+        await queued(aclient, "jobs", 4)
+    assert await aclient.list_leases() == []
+    assert (lease.cancelled(), holder.cancelled()) == (True, True)
+    for waiter in waiters:
+        with pytest.raises(RuntimeError, match="the client was closed"):
+            await waiter
+    assert not any(waiter.cancelling() for waiter in waiters)
+
+
+@pytest.mark.parametrize("how", ["run", "campaign"])
+async def test_closing_hands_over_after_lead_has_finished(raftkv_server, aclient, how, caplog):
+    is_leading = asyncio.Event()
+
+    async def lead(term):
+        try:
+            is_leading.set()
+            await asyncio.Event().wait()
+        finally:
+            async with closing.lock("another lock"):
+                await closing.put("last", str(term.is_over), fence=term.fence)
+
+    async with Client(raftkv_server.url, timeout_seconds=60) as closing:
+        election = closing.election("leader")
+        await closing.register("key", ttl_seconds=600).__aenter__()
+        if how == "run":
+            running = asyncio.create_task(election.run(lead, ttl_seconds=600))
+        else:
+            await election.campaign(lead, ttl_seconds=600).__aenter__()
+        await is_leading.wait()
+    assert ((await aclient.get("last")).text, await aclient.list_leases()) == ("True", [])
+    assert how != "run" or running.cancelled()
+    assert not caplog.records
+
+
+@pytest.mark.parametrize("cancel_on_loss", [True, False])
+async def test_a_lock_is_released_only_after_the_cleanup_of_its_canceled_holder(
+    raftkv_server, aclient, cancel_on_loss
+):
+    async def hold():
+        async with closing.lock("jobs", 600, cancel_on_loss=cancel_on_loss) as lock:
+            try:
+                is_held.set()
+                await asyncio.Event().wait()
+            finally:
+                for _ in range(5):
+                    await closing.increment("steps", fence=lock.fence)
+
+    is_held = asyncio.Event()
+    async with Client(raftkv_server.url, timeout_seconds=60) as closing:
+        holder = asyncio.create_task(hold())
+        await is_held.wait()
+        holder.cancel()
+    assert ((await aclient.get("steps")).text, await aclient.list_leases()) == ("5", [])
+    assert holder.cancelled()
+
+
+@pytest.mark.parametrize("kind", ["lock", "election"])
+async def test_a_cleanup_that_waits_for_the_close_keeps_its_lock(
+    raftkv_server, aclient, monkeypatch, kind
+):
+    monkeypatch.setattr("raftkv.client.runtime.closing._BLOCK_SECONDS_MAX", 0.05)
+    is_held, is_closed, cleaned = asyncio.Event(), asyncio.Event(), []
+
+    async def work(_term=None):
+        try:
+            is_held.set()
+            await asyncio.Event().wait()
+        finally:
+            cleaned.append(await is_closed.wait())
+
+    async def hold():
+        async with closing.lock("jobs", 600):
+            await work()
+
+    async with Client(raftkv_server.url, timeout_seconds=60) as closing:
+        election = closing.election("jobs")
+        holder = asyncio.create_task(
+            hold() if kind == "lock" else election.run(work, ttl_seconds=600)
+        )
+        await is_held.wait()
+    assert await aclient.get_lock("jobs")
+    is_closed.set()
+    await asyncio.wait([holder])
+    assert (holder.cancelled(), cleaned) == (True, [True])
+
+
+async def test_a_block_that_is_never_canceled_learns_of_the_close(raftkv_server, aclient):
+    async def hold():
+        async with closing.lock("jobs", 600, cancel_on_loss=False) as lock:
+            is_held.set()
+            return await lock.lost.wait()
+
+    is_held = asyncio.Event()
+    async with Client(raftkv_server.url, timeout_seconds=60) as closing:
+        holder = asyncio.create_task(hold())
+        await is_held.wait()
+    assert (await holder, await aclient.list_leases()) == (True, [])
+
+
+# ---- closing a blocking client --------------------------------------------------------------
+
+
+@pytest.mark.parametrize("is_held", [False, True])
+def test_a_blocking_lock_stays_usable(client, is_held):
+    lock = client.lock("jobs", 600)
+    for _ in range(3):
+        assert lock.acquire(timeout=30)
+        assert (lock.is_lost, client.get_lock("jobs").token) == (False, lock.token)
+        if not is_held:
+            lock.release()
+        client.close()
+        until(lambda: not client.list_locks())
+        assert not is_held or lock.lost.wait(30)
+
+
+def test_no_thread_gets_a_lock_object_while_an_interrupted_block_runs(client):
+    lock, is_entered = client.lock("jobs", 600), threading.Event()
+
+    def enter():
+        with lock:
+            is_entered.set()
+            return lock.token
+
+    def interrupt_block():
+        with lock:
+            token = lock.token
+            client.close()
+            with pytest.raises(RuntimeError, match="not reentrant"):
+                lock.acquire()
+            entering.append(pool.submit(enter))
+            assert not pool.submit(lock.acquire, timeout=0.1).result()
+            assert (lock.token, lock.is_lost, is_entered.is_set()) == (token, True, False)
+
+    entering = []
+    with ThreadPoolExecutor(2) as pool, pytest.raises(RuntimeError, match="client was closed"):
+        interrupt_block()
+    assert entering[0].result() > 0

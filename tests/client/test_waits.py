@@ -1,0 +1,331 @@
+"""Waits use few connections, end on time, and can be interrupted."""
+
+import asyncio
+import json
+import os
+import signal
+import subprocess
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+
+import pytest
+
+from raftkv.client import Client, ClientError, LockHeldError
+from raftkv.client.protocol.requests import Lane, Request
+from raftkv.client.protocol.retries import InterruptedRequestError
+from raftkv.client.runtime.loop_thread import _Loop
+from tests.client.support import hold_lock, requests_to, skippable_clock, until
+from tests.client.test_locks import aclient, client, eventually, queued
+from tests.client.test_outages import endpoints, start
+
+__all__ = ["aclient", "client"]
+
+pytestmark = pytest.mark.process
+
+
+# ---- connections ----------------------------------------------------------------------------
+
+TASKS = """
+import asyncio, json, logging, resource, sys
+from raftkv.client import Client
+
+url, program, tasks, names = sys.argv[1:]
+resource.setrlimit(resource.RLIMIT_NOFILE, (256, 256))
+logging.disable(logging.WARNING)
+
+async def hold(client, name):
+    async with client.lock(name, 600) as lock:
+        # A second holder would make the first of these fail.
+        await client.put(f"inside/{name}", program, create_only=True)
+        await client.append("order", program, fence=lock.fence)
+        await client.delete(f"inside/{name}")
+
+async def main():
+    async with Client(url, timeout_seconds=60) as client:
+        await asyncio.gather(*(hold(client, f"{n % int(names)}") for n in range(int(tasks))))
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize("has_one_name", [True, False], ids=["one lock", "a lock each"])
+@pytest.mark.parametrize(
+    "count", [pytest.param(300, marks=pytest.mark.long), pytest.param(3000, marks=pytest.mark.slow)]
+)
+def test_two_programs_share_locks_with_256_files(raftkv_server, client, count, has_one_name):
+    name_count = 1 if has_one_name else count
+    first = client.acquire_lock("0", 600, owner="until both have started")
+    commands = [
+        [sys.executable, "-c", TASKS, raftkv_server.url, program, str(count), str(name_count)]
+        for program in "ab"
+    ]
+    with subprocess.Popen(commands[0]) as a, subprocess.Popen(commands[1]) as b:
+        try:
+            until(lambda: len(client.get_lock("0").waiters) == (8 if has_one_name else 2))
+            client.release_lock("0", first.token)
+            assert (a.wait(380), b.wait(380)) == (0, 0)
+        finally:
+            a.kill()
+            b.kill()
+    order = client.get("order").text
+    assert (order.count("a"), order.count("b")) == (count, count)
+    if has_one_name:
+        assert 0.4 < order[:count].count("a") / count < 0.6
+
+
+async def test_waiters_for_one_name_are_served_in_order_and_overtake_nobody(raftkv_server, aclient):
+    held, served = await aclient.acquire_lock("jobs", 600, owner="first"), []
+
+    async def hold(client, name):
+        async with client.lock("jobs", 600):
+            served.append(name)
+
+    async with raftkv_server.async_client(timeout_seconds=30) as other:
+        tasks = []
+        for number in range(20):
+            tasks.append(asyncio.create_task(hold(aclient, number)))
+            await queued(other, "jobs", min(number + 1, 4))
+        tasks.append(asyncio.create_task(hold(other, "other")))
+        await queued(other, "jobs", 5)
+        assert not await aclient.lock("jobs").acquire(timeout=0.05)
+        await aclient.release_lock("jobs", held.token)
+        await asyncio.gather(*tasks)
+    assert served[:5] == [0, 1, 2, 3, "other"]
+    # The requests of the four that have a place may arrive in any order.
+    assert all(abs(served.index(number) - number - 1) < 4 for number in range(4, 20))
+
+
+async def test_a_shared_owner_passes_the_local_queue(aclient):
+    async def hold():
+        async with aclient.lock("jobs", 600):
+            pass
+
+    async with aclient.lock("jobs", 600, owner="me") as first:
+        waiters = asyncio.gather(*(hold() for _ in range(10)))
+        await queued(aclient, "jobs", 4)
+        again = await aclient.acquire_lock("jobs", 600, owner="me", wait_seconds=600)
+        assert again.token == first.token
+    await waiters
+
+
+@pytest.fixture
+def one_connection(monkeypatch):
+    monkeypatch.setattr("raftkv.client.transport.base.open_files_max", lambda: 10)
+
+
+async def test_waits_for_held_locks_keep_nobody_from_a_free_one(one_connection, aclient):
+    held = [await aclient.acquire_lock(name, 600, owner="other") for name in "ab"]
+    for_ever = asyncio.create_task(aclient.lock("a").acquire())
+    await queued(aclient, "a", 1)
+    async with aclient.lock("free"):
+        await aclient.acquire_lock("also free", 600, owner="me", wait_seconds=600)
+    with pytest.raises(LockHeldError):
+        await aclient.acquire_lock("b", 600, owner="me", wait_seconds=0.3)
+    waiting = asyncio.create_task(aclient.lock("b").acquire())
+    assert not await aclient.lock("b").acquire(timeout=0.3)
+    assert (await aclient.get_lock("b")).waiters == ()
+    await aclient.release_lock("b", held[1].token)
+    assert await waiting
+    for_ever.cancel()
+
+
+async def pass_over(other, name):
+    """Give a held lock a new holder, without ever leaving it free."""
+    held = await other.get_lock(name)
+    owner = f"after {held.token}"
+    following = asyncio.create_task(other.acquire_lock(name, 600, owner=owner, wait_seconds=60))
+    await eventually(lambda: has_waiter(other, name, owner))
+    if (await other.get_lock(name)).waiters[0] == owner:
+        await other.release_lock(name, held.token)
+        await following
+    following.cancel()
+
+
+async def has_waiter(other, name, start):
+    return any(each.startswith(start) for each in (await other.get_lock(name)).waiters)
+
+
+@pytest.mark.long
+async def test_a_waiter_that_is_passed_over_gets_a_connection(
+    one_connection, raftkv_server, aclient, monkeypatch
+):
+    """The first takes the reserve. Its lock then stops moving, so it yields that to the second."""
+    monkeypatch.setattr("raftkv.client.lock_queue._WAIT_SECONDS_MAX", 3.0)
+    names, waiters = ["idle", "first", "second"], []
+    async with raftkv_server.async_client(timeout_seconds=30) as other, asyncio.timeout(90):
+        for name in names:
+            await other.acquire_lock(name, 600, owner="other")
+            waiters.append(asyncio.create_task(aclient.lock(name, label="ours").acquire()))
+            while not await has_waiter(other, name, "ours"):
+                if name != "idle":
+                    await pass_over(other, name)
+        await eventually(lambda: has_waiter(other, "idle", "ours"))
+        for name, waiter in zip(names, waiters, strict=True):
+            await other.release_lock(name, (await other.get_lock(name)).token)
+            assert await waiter
+
+
+async def test_renewals_use_the_files_that_other_calls_leave(monkeypatch, raftkv_server):
+    monkeypatch.setattr("raftkv.client.transport.base.open_files_max", lambda: 256)
+    async with Client(raftkv_server.url, timeout_seconds=30, prefer_leader=False) as client:
+        lease, lanes = await client.grant_lease(600), client._transport._turns
+        for gets, expected in ((0, 100), (100, 92)):
+            calls = [client.get("k") for _ in range(gets)]
+            calls += [client.keep_lease_alive(lease.id) for _ in range(150)]
+            running = asyncio.gather(*calls)
+            await asyncio.sleep(0)
+            assert lanes[Lane.RENEWAL].running_count == expected
+            await running
+
+
+def test_threads_that_call_acquire_lock_take_few_places(client):
+    held = client.acquire_lock("jobs", 600, owner="first")
+
+    def hold(number):
+        lock = client.acquire_lock("jobs", 600, owner=f"thread {number}", wait_seconds=60)
+        waiters = client.get_lock("jobs").waiters
+        client.release_lock("jobs", lock.token)
+        return len(waiters)
+
+    with ThreadPoolExecutor(20) as pool:
+        counts = pool.map(hold, range(20))
+        until(lambda: len(client.get_lock("jobs").waiters) == 4)
+        client.release_lock("jobs", held.token)
+        assert max(counts) <= 4
+
+
+# ---- time -----------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("endpoint_count", [1, 3])
+@pytest.mark.parametrize(("failed_at", "left"), [(20, 10), (32, 0.001)])
+def test_a_retry_asks_for_the_rest_of_the_wait(endpoint_count, failed_at, left):
+    request = Request("GET", "/v1/kv/a", {"wait": "30000ms"}, wait_seconds=30)
+    call, first = start(request, endpoints(endpoint_count), timeout_seconds=5)
+    assert first.wait_seconds == 30
+    call.finish(first, InterruptedRequestError(), failed_at)
+    second = call.start_attempt(call.due_at)
+    assert second.wait_seconds == pytest.approx(left, abs=0.1)
+    assert second.wait_seconds + 1 < second.seconds
+
+
+@pytest.mark.parametrize("call", ["wait_for_change", "acquire_lock"])
+async def test_a_wait_ends_as_usual_after_its_node_has_failed(node, call):
+    skip = skippable_clock()
+    hold_lock(node, "a")
+    async with Client(node.url, timeout_seconds=60) as client:
+        if call == "wait_for_change":
+            path, waiting = "/v1/kv/a", client.wait_for_change("a", after=1, wait_seconds=500)
+        else:
+            path, waiting = "/v1/locks/a", client.acquire_lock("a", 9, owner="me", wait_seconds=500)
+        node.relay.requests.clear()
+        waiting = asyncio.create_task(waiting)
+        await asyncio.to_thread(until, lambda: requests_to(node, path))
+        skip(500)
+        node.relay.disconnect()
+        (outcome,) = await asyncio.gather(waiting, return_exceptions=True)
+    assert outcome is None if call == "wait_for_change" else isinstance(outcome, LockHeldError)
+    waits = [
+        (each.query | json.loads(each.body or "{}"))["wait"] for each in requests_to(node, path)
+    ]
+    assert waits == ["500000ms", "1ms"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("outage", ["down", "frozen"])
+async def test_an_outage_prolongs_a_timeout_only_briefly(raftkv_server, outage):
+    """Without a limit of its own, the last attempt would outlast the test."""
+    node = raftkv_server.nodes[0]
+    async with Client(raftkv_server.url, timeout_seconds=3600) as client:
+        lock = client.lock("jobs")
+        with frozen(node) if outage == "frozen" else stopped(node):
+            for _ in range(2):  # False would claim that someone holds the lock
+                with pytest.raises(ClientError) as caught:
+                    await asyncio.wait_for(lock.acquire(timeout=0.2), 30)
+                assert caught.value.is_transient
+        assert await lock.acquire(timeout=60)
+
+
+@contextmanager
+def frozen(node):
+    os.kill(node._pid, signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        os.kill(node._pid, signal.SIGCONT)
+
+
+@contextmanager
+def stopped(node):
+    node.stop()
+    yield
+    node.start()
+
+
+async def test_a_single_attempt_has_the_time_of_any_call(node):
+    skip, loop = skippable_clock(), asyncio.get_running_loop()
+
+    def slow_link(_request):
+        loop.call_soon_threadsafe(skip, 20)
+
+    async with Client(node.url, timeout_seconds=600) as client:
+        node.relay.faults = slow_link
+        assert await client.lock("jobs", 600).acquire(blocking=False)
+
+
+# ---- signals --------------------------------------------------------------------------------
+
+
+@contextmanager
+def time_limit(is_waiting):
+    """Raise TimeoutError from a signal handler, as soon as the block is waiting."""
+
+    def handle(*_):
+        raise TimeoutError("the time limit")
+
+    def send():
+        until(is_waiting)
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
+
+    previous = signal.signal(signal.SIGUSR1, handle)
+    try:
+        with ThreadPoolExecutor(1) as pool, pytest.raises(TimeoutError, match="the time limit"):  # noqa: PT012
+            pool.submit(send)
+            yield
+    finally:
+        signal.signal(signal.SIGUSR1, previous)
+
+
+def test_a_time_limit_interrupts_the_wait_for_a_lock(client):
+    held = client.acquire_lock("jobs", 600, owner="other")
+    with client.lock("another") as another:
+        lock = client.lock("jobs", 600)
+        with time_limit(lambda: client.get_lock("jobs").waiters):
+            lock.acquire()
+        until(lambda: not client.get_lock("jobs").waiters)
+        client.release_lock("jobs", held.token)
+        assert (lock.locked(), another.is_lost) == (False, False)
+        assert [each.name for each in client.list_locks()] == ["another"]
+
+
+def test_a_time_limit_interrupts_a_watch(client):
+    with client.watch(key="k") as watch:
+        with time_limit(lambda: watch._inner._fetching):
+            next(iter(watch))
+        client.put("k", "")
+        assert watch.get(60).key == b"k"
+
+
+def test_a_time_limit_interrupts_the_waking_of_the_loop():
+    class Interrupted:
+        def send(self, _data):
+            raise TimeoutError
+
+    loop = _Loop()
+    with closing(loop), pytest.MonkeyPatch.context() as patch:
+        patch.setattr(loop, "_csock", Interrupted())
+        with pytest.raises(TimeoutError):
+            loop.call_soon_threadsafe(print)
