@@ -186,6 +186,50 @@ async def test_a_cleanup_that_waits_for_the_close_keeps_its_lock(
     assert (holder.cancelled(), cleaned) == (True, [True])
 
 
+async def test_the_cleanup_of_a_leader_may_wait_for_another_holder(raftkv_server, aclient):
+    is_helping, should_flush = asyncio.Event(), asyncio.Event()
+
+    async def flush():
+        async with closing.lock("flush", 600) as lock:
+            is_helping.set()
+            await should_flush.wait()
+            await closing.put("flushed", "", fence=lock.fence)
+
+    async def lead(_term):
+        helper = asyncio.create_task(flush())
+        try:
+            await asyncio.Event().wait()
+        finally:
+            should_flush.set()
+            await helper
+
+    async with Client(raftkv_server.url, timeout_seconds=60) as closing:
+        running = asyncio.create_task(closing.election("leader").run(lead, ttl_seconds=600))
+        await is_helping.wait()
+        running.cancel()
+    assert (await aclient.count("flushed"), await aclient.list_leases()) == (1, [])
+
+
+async def test_closing_does_not_wait_for_a_suspended_generator(raftkv_server, aclient, monkeypatch):
+    monkeypatch.setattr("raftkv.client.runtime.closing._BLOCK_SECONDS_MAX", 3600)
+
+    async def leases():
+        async with closing.lease(600) as lease:
+            yield lease
+
+    async def consume():
+        await anext(generator)
+        is_held.set()
+        await asyncio.Event().wait()
+
+    is_held, generator = asyncio.Event(), leases()
+    async with asyncio.timeout(60), Client(raftkv_server.url, timeout_seconds=60) as closing:
+        consumer = asyncio.create_task(consume())
+        await is_held.wait()
+    assert (consumer.cancelled(), await aclient.list_leases()) == (True, [])
+    await generator.aclose()
+
+
 async def test_a_block_that_is_never_canceled_learns_of_the_close(raftkv_server, aclient):
     async def hold():
         async with closing.lock("jobs", 600, cancel_on_loss=False) as lock:

@@ -149,16 +149,22 @@ async def has_waiter(other, name, start):
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("how", ["object", "call"])
 async def test_a_waiter_that_is_passed_over_gets_a_connection(
-    one_connection, raftkv_server, aclient, monkeypatch
+    one_connection, raftkv_server, aclient, how
 ):
-    """The first takes the reserve. Its lock then stops moving, so it yields that to the second."""
-    monkeypatch.setattr("raftkv.client.lock_queue._WAIT_SECONDS_MAX", 3.0)
+    """The first takes the reserve. Its lock then stops moving, so the second must get that."""
+
+    def wait_for(name):
+        if how == "object":
+            return aclient.lock(name, label="ours").acquire()
+        return aclient.acquire_lock(name, 600, owner="ours", wait_seconds=600)
+
     names, waiters = ["idle", "first", "second"], []
     async with raftkv_server.async_client(timeout_seconds=30) as other, asyncio.timeout(90):
         for name in names:
             await other.acquire_lock(name, 600, owner="other")
-            waiters.append(asyncio.create_task(aclient.lock(name, label="ours").acquire()))
+            waiters.append(asyncio.create_task(wait_for(name)))
             while not await has_waiter(other, name, "ours"):
                 if name != "idle":
                     await pass_over(other, name)

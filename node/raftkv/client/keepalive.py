@@ -254,11 +254,11 @@ class KeptAlive(LoopBound):
 
     def _on_client_closed(self) -> None:
         block = self._block
-        if self._loss is None:
-            self._holder = None  # it has been canceled already, or is closing the client itself
-        self._lose(self._error_type(f"{self._what} was given up, because the client was closed"))
         if block is not None and block.runs_elsewhere and block.cancellations:
             return  # its cleanup has outlasted the wait, and is protected until the TTL ends
+        if self._loss is None and not (block is not None and block.runs_elsewhere):
+            self._holder = None  # it has ended, or is closing the client itself
+        self._lose(self._error_type(f"{self._what} was given up, because the client was closed"))
         _ = self._start_releasing()
         if not self._is_in_block:
             self._end_hold()

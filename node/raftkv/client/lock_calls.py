@@ -92,21 +92,23 @@ class ManualLockCalls(Caller):
         request = partial(self._request_lock, name, ttl_seconds, owner=owner)
         if not wait_seconds:
             return await request(wait_seconds=0.0)
-        transport, left = self._transport, wait_seconds
+        transport = self._transport
         transport.at_home()
         deadline = transport.now() + wait_seconds
         place = self._place_for_lock(name, owner, is_owner_unique=False)
         try:
             if place.take_if_free():
                 return await request(wait_seconds=wait_seconds)
-            while not await place.take(left):
+            while True:
+                has_place = await place.take(deadline - transport.now())
+                left = deadline - transport.now()
+                seconds = max(min(left, place.seconds_left), 0.001) if has_place else 0.0
                 try:
-                    return await request(wait_seconds=0.0)
+                    return await request(wait_seconds=seconds)
                 except ClientError as error:
-                    left = deadline - transport.now()
-                    if left <= 0 or not (isinstance(error, LockHeldError) or error.is_transient):
+                    is_last = seconds >= left or transport.now() >= deadline
+                    if is_last or not (isinstance(error, LockHeldError) or error.is_transient):
                         raise
-            return await request(wait_seconds=max(deadline - transport.now(), 0.001))
         finally:
             place.leave()
 

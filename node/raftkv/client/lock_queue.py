@@ -62,7 +62,6 @@ class Waiter:
         self._owner = owner
         self._place = requests.place_for(owner, is_owner_unique=is_unique)
         self._requests: set[asyncio.Task[Held]] = set()
-        self._tokens: set[int] = set()  # of the holders that were seen during the latest request
         self._warned_at = -inf
         self.has_asked = False
         # Whether a failed `acquire` may have left this owner in the queue, or holding the lock.
@@ -80,7 +79,8 @@ class Waiter:
                         return await self._confirm(
                             await self._try(deadline if is_blocking else inf)
                         )
-                    if held := await self._wait(deadline):
+                    until = min(deadline, self._now() + self._place.seconds_left)
+                    if held := await self._wait(until):
                         return await self._confirm(held)
                     continue
                 except LockHeldError:
@@ -99,7 +99,8 @@ class Waiter:
                     await asyncio.sleep(min(_RETRY_SECONDS, deadline - self._now()))
                 is_probe = False
         finally:
-            self._cancel_requests()
+            for request in self._requests:
+                self._home.cancel(request)
             self._place.leave()
 
     async def withdraw(self) -> None:
@@ -122,7 +123,6 @@ class Waiter:
             ends_at = deadline + _RESPONSE_SECONDS
         else:
             ends_at = self._now() + wait_seconds * (1 - _OVERLAP)
-        self._tokens.clear()
         checking = asyncio.create_task(self._until_missing())
         try:
             while not checking.done() and (left := ends_at - self._now()) > 0:
@@ -131,9 +131,6 @@ class Waiter:
                 )
                 if held := self._take_result(latest, deadline):
                     return held
-            if not checking.done() and len(self._tokens) == 1 and self._place.is_wanted:
-                self._cancel_requests()
-                self._place.give_up_connection()
         finally:
             self._home.cancel(checking)
         self.may_be_queued = True
@@ -163,10 +160,6 @@ class Waiter:
                 self._warn(error)
         return None
 
-    def _cancel_requests(self) -> None:
-        while self._requests:
-            self._home.cancel(self._requests.pop())
-
     async def _until_missing(self) -> None:
         """Return once this owner is seen not to be in the queue."""
         place = 0
@@ -181,7 +174,6 @@ class Waiter:
             if lock is None or self._owner not in lock.waiters:
                 return
             place = lock.waiters.index(self._owner)
-            self._tokens.add(lock.token)
 
     async def _request(self, wait_seconds: float, seconds_left: float = inf) -> Held:
         sent_at, self.has_asked = self._now(), True

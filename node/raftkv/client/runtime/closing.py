@@ -51,11 +51,13 @@ class Block:
         return not (self.task.done() or self.task is asyncio.current_task())
 
     def ended(self) -> asyncio.Future[None]:
-        self._ended = self._ended or self.task.get_loop().create_future()
+        if self._ended is None:
+            self._ended = self.task.get_loop().create_future()
+            self.task.add_done_callback(lambda _: self.end())  # a generator may keep it open
         return self._ended
 
     def end(self) -> None:
-        if self._ended is not None:
+        if self._ended is not None and not self._ended.done():
             self._ended.set_result(None)
 
 
@@ -93,25 +95,27 @@ class Holders:
             if block.runs_elsewhere
             and (block.kind is Kind.BACKGROUND or (block.kind is Kind.LEAD and block.cancellations))
         ]
-        while ends := self._interrupt(canceled):
-            if loop.time() >= deadline:
-                break
-            await asyncio.wait(ends, timeout=deadline - loop.time())
-        if patient:
-            await asyncio.wait(patient)
+        # The other blocks go last, because a cleanup may be waiting for one of them.
+        for kinds in ((Kind.LEAD, Kind.BACKGROUND), (Kind.GUARDED,)):
+            while (ends := self._interrupt(kinds, canceled)) and loop.time() < deadline:
+                await asyncio.wait(ends, timeout=deadline - loop.time())
+            if patient:
+                await asyncio.wait(patient)
 
-    def _interrupt(self, canceled: set[asyncio.Task[Any]]) -> list[asyncio.Future[None]]:
-        """Cancel each task that is not in ``canceled`` yet, and return what to wait for."""
+    def _interrupt(
+        self, kinds: tuple[Kind, ...], canceled: set[asyncio.Task[Any]]
+    ) -> list[asyncio.Future[None]]:
+        """Cancel the tasks of some blocks, unless in ``canceled``. Return what to wait for."""
+        blocks = [block for block in self._blocks if block.runs_elsewhere]
         for block in self._blocks:
             block.on_close()
-            if block.runs_elsewhere and block.task not in canceled:
-                if block.kind is not Kind.UNGUARDED and not block.cancellations:
+        for block in blocks:
+            if block.task not in canceled:
+                if block.kind in kinds and not block.cancellations:
                     block.task.cancel()
                 if block.cancellations:
                     canceled.add(block.task)
-        return [
-            each.ended() for each in self._blocks if each.runs_elsewhere and each.task in canceled
-        ]
+        return [block.ended() for block in blocks if block.task in canceled]
 
 
 class Acquisitions:

@@ -7,7 +7,7 @@ connection. Two limits keep their number small:
   the end of the node's queue, so they overtake no other client.
 - Only so many waiters have a connection. The others read their lock regularly, and take it if it
   is free. One that sees it change hands is *passed over*, because that lock may never be free. It
-  gets a connection from a reserve, and gives that up if its lock stops moving and another needs it.
+  borrows a connection from a reserve: briefly, and for twice as long each time that was too short.
 
 An explicit owner can come to hold the lock through another caller, and must then join that caller
 at once. Such a waiter therefore reads the lock in both cases.
@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 
 # More than one, so that a lock passes on without waiting for the next request to arrive.
 _PLACES_PER_NAME: Final = 4
+_FIRST_LOAN_SECONDS: Final = 2.0
 _READ_SECONDS_MIN: Final = 0.2
 _READS_PER_SECOND_MAX: Final = 250  # of all waiters together
 
@@ -61,13 +62,14 @@ class Place:
         self._is_owner_unique = is_owner_unique
         self._read_lock = read_lock
         self._connections = self._waits.connections  # or the reserve, once it is passed over
+        self._loan_seconds, self._loan_ends_at = _FIRST_LOAN_SECONDS, inf
         self._read_at = -inf
         self._token: int | None = None  # of the holder at the last read
 
     @property
-    def is_wanted(self) -> bool:
-        """Whether it has a connection of the reserve, and another waiter needs that."""
-        return self._waits.reserve.has_waiting and self._waits.reserve.is_running(self)
+    def seconds_left(self) -> float:
+        """For how long a request may wait, once the place is taken."""
+        return self._loan_ends_at - self._transport.now()
 
     def take_if_free(self) -> bool:
         if not self._of_name.enter(self):
@@ -75,6 +77,8 @@ class Place:
         for connections in (self._connections, self._waits.connections):
             if connections.enter(self):
                 self._move_to(connections)
+                if connections is self._waits.reserve and self._loan_ends_at == inf:
+                    self._loan_ends_at = self._transport.now() + self._loan_seconds
                 return True
         return False
 
@@ -85,6 +89,9 @@ class Place:
         """
         transport = self._transport
         deadline = transport.now() + seconds
+        if self.seconds_left <= 0:
+            self._move_to(self._waits.connections)
+            self._loan_seconds, self._loan_ends_at, self._token = 2 * self._loan_seconds, inf, None
         while (now := transport.now()) < deadline:
             transport.at_home()
             if self.take_if_free():
@@ -98,10 +105,6 @@ class Place:
             elif await self._seems_available(deadline - now):
                 return False
         return False
-
-    def give_up_connection(self) -> None:
-        self._move_to(self._waits.connections)
-        self._read_at, self._token = -inf, None
 
     def leave(self) -> None:
         try:

@@ -39,10 +39,6 @@ class Turns:
     def running_count(self) -> int:
         return len(self._running)
 
-    @property
-    def has_waiting(self) -> bool:
-        return bool(self._waiting)
-
     def is_running(self, call: object) -> bool:
         return call in self._running
 
