@@ -123,6 +123,13 @@ class Waiter:
             ends_at = deadline + _RESPONSE_SECONDS
         else:
             ends_at = self._now() + wait_seconds * (1 - _OVERLAP)
+        # Most locks are granted at once, and need no check.
+        first_seconds = min(ends_at - self._now(), _CHECK_SECONDS)
+        await asyncio.wait(
+            self._requests, timeout=first_seconds, return_when=asyncio.FIRST_COMPLETED
+        )
+        if held := self._take_result(latest, deadline):
+            return held
         checking = asyncio.create_task(self._until_missing())
         try:
             while not checking.done() and (left := ends_at - self._now()) > 0:
@@ -164,16 +171,16 @@ class Waiter:
         """Return once this owner is seen not to be in the queue."""
         place = 0
         while True:
-            await asyncio.sleep(_CHECK_SECONDS + place * _CHECK_SECONDS_PER_PLACE)
             try:
                 lock = await self._calls.read()
             except ClientError as error:
                 if error.is_transient:
                     self._warn(error)
-                continue
-            if lock is None or self._owner not in lock.waiters:
-                return
-            place = lock.waiters.index(self._owner)
+            else:
+                if lock is None or self._owner not in lock.waiters:
+                    return
+                place = lock.waiters.index(self._owner)
+            await asyncio.sleep(_CHECK_SECONDS + place * _CHECK_SECONDS_PER_PLACE)
 
     async def _request(self, wait_seconds: float, seconds_left: float = inf) -> Held:
         sent_at, self.has_asked = self._now(), True

@@ -1,12 +1,30 @@
 """The interface through which the rest of the client uses a lock. Users never get one of these."""
 
-from collections.abc import AsyncIterator, Iterator
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
-from typing import Self
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import AbstractAsyncContextManager, contextmanager
+from functools import partial
+from types import TracebackType
+from typing import NamedTuple, Self
 
 from raftkv.client.deadlocks import CallSite
 from raftkv.client.errors import LockLostError
 from raftkv.client.locks import Lock, LockCalls, LockOptions
+
+
+class _Held(NamedTuple):
+    lock: Lock
+    acquire: Callable[[], Awaitable[None]]
+
+    async def __aenter__(self) -> None:
+        await self.acquire()
+
+    async def __aexit__(
+        self,
+        error_type: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        await self.lock.__aexit__(error_type, error, traceback)
 
 
 class ManagedLock(Lock):
@@ -24,7 +42,7 @@ class ManagedLock(Lock):
         lock._key = object()  # noqa: SLF001
         return lock
 
-    # ---- for threads, which may call all but `held` -------------------------------------------
+    # ---- for threads -------------------------------------------
 
     def wait_of_call(self, *, blocking: bool, timeout: float | None) -> float | None:
         """Return the wait for these arguments of `acquire`. Raise if it could never end."""
@@ -37,12 +55,9 @@ class ManagedLock(Lock):
         self._refuse_reentry(self._options.wait_seconds, is_block=True)
         return self._options.wait_seconds
 
-    @asynccontextmanager
-    async def held(self, wait_seconds: float | None) -> AsyncIterator[None]:
-        await self._acquire_within(wait_seconds)
-        async with AsyncExitStack() as stack:
-            stack.push_async_exit(self)
-            yield
+    def held(self, wait_seconds: float | None) -> AbstractAsyncContextManager[None]:
+        """Return a block that holds the lock, and is not canceled if that is lost."""
+        return _Held(self, partial(self._acquire_within, wait_seconds))
 
     def note_block(self, site: CallSite) -> None:
         """Record the ``with`` statement that holds the lock, to detect a reentry."""

@@ -157,7 +157,7 @@ class Call:
         if endpoint is None or now < self.due_at:
             return None
         left = max(0.001, self._deadline - now)
-        wait_seconds = self._wait_left(now)
+        wait_seconds = self._request.wait_seconds and self._wait_left(now)
         seconds = self._attempt_seconds(left, wait_seconds)
         # Two waits of one call would compete for its place in a lock's queue, so those do end.
         ends_at = now + (seconds if self._request.wait_seconds else left) + RESPONSE_GRACE_SECONDS

@@ -98,9 +98,10 @@ class Pool:
         try:
             if now - idle[0].idle_since > _IDLE_SECONDS_MAX:
                 idle.popleft().close()
+            elif sum(map(len, self._idle.values())) > CONNECTIONS_MAX:
+                self.shrink_towards(CONNECTIONS_MAX)
         except IndexError:  # another thread has taken it
             pass
-        self.shrink_towards(CONNECTIONS_MAX)
 
     def shrink_towards(self, count: float) -> None:
         """Close one connection if more than ``count`` are idle."""
