@@ -272,6 +272,8 @@ def checked_label(label: str | None, owner: str | None) -> str | None:
 class LockCalls(ManualLockCalls):
     """Acquire, renew and release locks."""
 
+    _lock_class: type[Lock] = Lock
+
     def lock(
         self,
         name: str,
@@ -306,7 +308,7 @@ class LockCalls(ManualLockCalls):
             checked_label(label, owner),
             cancel_on_loss,
         )
-        return self._create_lock(Lock, name, options)
+        return self._create_lock(self._lock_class, name, options)
 
     def _create_lock(self, kind: type[AnyLock], name: str, options: LockOptions) -> AnyLock:
         fail_fast = self._transport.context.fail_fast

@@ -31,11 +31,6 @@ class ManagedLock(Lock):
     """The lock behind a `SyncLock`, or behind a term of an election."""
 
     @classmethod
-    def for_threads(cls, calls: LockCalls, model: Lock) -> Self:
-        """Return an unused lock with the arguments of ``model``, for `held`."""
-        return calls._create_lock(cls, model.name, model._options)  # noqa: SLF001
-
-    @classmethod
     def for_term(cls, calls: LockCalls, name: str, ttl_seconds: float) -> Self:
         """Return a lock whose waits are never deadlocks: one process may have two candidates."""
         lock = calls._create_lock(cls, name, LockOptions(ttl_seconds))  # noqa: SLF001
@@ -43,6 +38,10 @@ class ManagedLock(Lock):
         return lock
 
     # ---- for threads -------------------------------------------
+
+    def copy_for(self, calls: LockCalls) -> Self:
+        """Return an unused lock with the same arguments, after a fork or after closing."""
+        return calls._create_lock(type(self), self.name, self._options)  # noqa: SLF001
 
     def wait_of_call(self, *, blocking: bool, timeout: float | None) -> float | None:
         """Return the wait for these arguments of `acquire`. Raise if it could never end."""

@@ -44,6 +44,8 @@ from raftkv.client.blocking.elections import SyncElection
 from raftkv.client.cache import Cache, CacheState, Contents, check_callback
 from raftkv.client.client import Client
 from raftkv.client.errors import ClientError, InvalidSettingsError
+from raftkv.client.locks import Lock
+from raftkv.client.managed_lock import ManagedLock
 from raftkv.client.model import Data, Event, Fence, Item
 from raftkv.client.runtime.home import refuse_running_loop
 from raftkv.client.runtime.loop_thread import LoopThread, call_in_thread
@@ -331,6 +333,10 @@ class SyncTxn(TxnParts):
         return self._client.commit_txn(self.body(), fence, idempotency_key)
 
 
+class _ClientOfThreads(Client):
+    _lock_class: type[Lock] = ManagedLock
+
+
 class _Process:
     """One process's part of a `SyncClient`. Neither threads nor connections survive a fork."""
 
@@ -354,7 +360,7 @@ class SyncClient:
     @_signature_of(Client)
     @wraps(Client.__init__)
     def __init__(self, *args: Any, **kwargs: Any) -> None:  # noqa: ANN401 - see `_signature_of`
-        self._make_client = partial(Client, *args, **kwargs)
+        self._make_client = partial(_ClientOfThreads, *args, **kwargs)
         self._processes = {os.getpid(): _Process(self._make_client())}
         self._notifying: set[_CachingBlock[Any]] = set()  # open, and with an `on_change`
         weakref.finalize(self, _close_process, self._processes)  # also runs at exit

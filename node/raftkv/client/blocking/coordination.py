@@ -106,8 +106,8 @@ class SyncLock(_RenewedBlock[ManagedLock]):
     """
 
     def __init__(self, client: ThreadOwner, inner: Lock) -> None:
-        self._client = client
-        super().__init__(client, ManagedLock.for_threads(self._current_thread.client, inner))
+        assert isinstance(inner, ManagedLock), "the client of a thread creates no others"
+        super().__init__(client, inner)
         self._copies: dict[LoopThread, ManagedLock] = {}
         self._statement: _Statement | None = None
         # See `Lock.__init__`.
@@ -171,9 +171,7 @@ class SyncLock(_RenewedBlock[ManagedLock]):
         if self._thread is not thread:
             wait_seconds = self._await_statement(wait_seconds)
             # Several threads may get here together, and must agree on one copy.
-            copy = self._copies.setdefault(
-                thread, ManagedLock.for_threads(thread.client, self._inner)
-            )
+            copy = self._copies.setdefault(thread, self._inner.copy_for(thread.client))
             self._copies, self._inner = {thread: copy}, copy
             self._thread = thread  # last, because other threads check it first
         self._enter(thread, self._inner.held(wait_seconds))

@@ -41,7 +41,7 @@ def unpatched(module: str, name: str) -> Any:  # noqa: ANN401 - any function or 
     """Return an attribute of a standard module as it was before gevent replaced it."""
     monkey = sys.modules.get("gevent.monkey")
     if monkey is None or not hasattr(monkey, "get_original"):  # absent, or still being imported
-        return getattr(import_module(module), name)
+        return getattr(sys.modules.get(module) or import_module(module), name)
     return monkey.get_original(module, name)
 
 

@@ -29,10 +29,10 @@ from raftkv.client.protocol.retries import (
 from raftkv.client.runtime.home import Home
 from raftkv.client.transport.connection import Connection
 from raftkv.client.transport.context import Context, unverified_tls
-from raftkv.client.transport.lock_waits import LockWaits
 from raftkv.client.transport.pool import (
     BULK_CONNECTIONS_MAX,
     CONNECTIONS_MAX,
+    LockWaits,
     Pool,
     Turns,
     open_files_max,

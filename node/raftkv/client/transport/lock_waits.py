@@ -15,15 +15,12 @@ at once. Such a waiter therefore reads the lock in both cases.
 
 from collections.abc import Awaitable, Callable
 from math import inf
-from typing import TYPE_CHECKING, Final
-from weakref import WeakValueDictionary
+from typing import Final
 
 from raftkv.client.errors import ClientError
 from raftkv.client.model import LockInfo
+from raftkv.client.transport.base import Transport
 from raftkv.client.transport.pool import Turns
-
-if TYPE_CHECKING:
-    from raftkv.client.transport.base import Transport
 
 # More than one, so that a lock passes on without waiting for the next request to arrive.
 _PLACES_PER_NAME: Final = 4
@@ -32,22 +29,12 @@ _READ_SECONDS_MIN: Final = 0.2
 _READS_PER_SECOND_MAX: Final = 250  # of all waiters together
 
 
-class LockWaits:
-    """What the waiters of one transport share."""
-
-    def __init__(self, connections_max: int) -> None:
-        self.connections = Turns(connections_max)
-        self.reserve = Turns(max(1, connections_max // 2))
-        self.by_name: WeakValueDictionary[str, Turns] = WeakValueDictionary()
-        self.reading: set[Place] = set()
-
-
 class Place:
     """The right of one acquisition to wait on a node. It must `leave` at the end."""
 
     def __init__(
         self,
-        transport: "Transport",
+        transport: Transport,
         name: str,
         owner: str,
         read_lock: Callable[[float], Awaitable[LockInfo | None]],

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from math import inf
 from typing import Final
+from weakref import WeakValueDictionary
 
 from raftkv.client.protocol.endpoints import Endpoint
 from raftkv.client.runtime.threads import native_lock
@@ -62,6 +63,16 @@ class Turns:
                 following, wake = self._waiting.popitem(last=False)
                 self._running.add(following)
                 wake()
+
+
+class LockWaits:
+    """The turns of the waiters for locks; see `raftkv.client.transport.lock_waits`."""
+
+    def __init__(self, connections_max: int) -> None:
+        self.connections = Turns(connections_max)
+        self.reserve = Turns(max(1, connections_max // 2))
+        self.by_name: WeakValueDictionary[str, Turns] = WeakValueDictionary()
+        self.reading: set[object] = set()
 
 
 class Pool:
