@@ -9,13 +9,15 @@ import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
+from math import inf
 
 import pytest
 
-from raftkv.client import Client, ClientError, LockHeldError
+from raftkv.client import Client, ClientError, LockHeldError, LockInfo
 from raftkv.client.protocol.requests import Lane, Request
 from raftkv.client.protocol.retries import InterruptedRequestError
 from raftkv.client.runtime.loop_thread import _Loop
+from raftkv.client.transport.lock_waits import Place
 from tests.client.support import hold_lock, requests_to, skippable_clock, until
 from tests.client.test_locks import aclient, client, eventually, queued
 from tests.client.test_outages import endpoints, start
@@ -172,6 +174,25 @@ async def test_a_waiter_that_is_passed_over_gets_a_connection(
         for name, waiter in zip(names, waiters, strict=True):
             await other.release_lock(name, (await other.get_lock(name)).token)
             assert await waiter
+
+
+async def test_a_waiter_in_the_local_queue_borrows_no_connection(aclient):
+    """A borrowed one would end its request early, and with it its place on the node."""
+    tokens = []
+
+    async def read_lock(_seconds):
+        tokens.append(len(tokens))
+        if len(tokens) == 2:
+            asyncio.get_running_loop().call_soon(ahead[0].leave)
+        return LockInfo("jobs", tokens[-1], "", 600, "other", None, ())
+
+    *ahead, last = (
+        Place(aclient._transport, "jobs", str(number), read_lock, is_owner_unique=False)
+        for number in range(5)
+    )
+    assert all(place.take_if_free() for place in ahead)
+    assert await last.take(60)
+    assert last.seconds_left == inf
 
 
 async def test_renewals_use_the_files_that_other_calls_leave(monkeypatch, raftkv_server):

@@ -120,7 +120,8 @@ class Place:
             self._read_at = self._transport.now() + pause_seconds
         if lock is None or lock.owner == self._owner:
             return True
-        if self._token not in (None, lock.token) and not self._connections.is_running(self):
+        lacks_connection = self._of_name.is_running(self) and not self._connections.is_running(self)
+        if lacks_connection and self._token not in (None, lock.token):
             self._move_to(self._waits.reserve)
         self._token = lock.token
         return False
