@@ -271,6 +271,8 @@ def test_blocking_lead_keeps_the_leadership_until_it_returns(raftkv_server, monk
         assert client.get("leader")
         may_return.set()
     until(lambda: other.get_lock("leader") is None)
+    if how == "client.close":
+        campaign.close()  # removes its handler for SIGTERM, which later tests would find
 
 
 @pytest.mark.long
