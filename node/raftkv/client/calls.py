@@ -229,7 +229,8 @@ class Caller:
             response = await transport.call(Request("GET", "/v1/cluster", lane=Lane.CONTROL))
             cluster = decode(response, _ClusterBody)
             if (url := self._leader_url(cluster)) is not None:
-                response = await self._ask_advertised(url, Request("GET", "/v1/status"))
+                status = Request("GET", "/v1/status")
+                response = await transport.once(url, status, _LEADER_TIMEOUT_SECONDS, is_ours=False)
                 if decode(response, _StatusBody) == _StatusBody(cluster.cluster_id, cluster.leader):
                     endpoints.leader = endpoints.at(url)
                     endpoints.leader.not_before = 0.0
@@ -253,11 +254,10 @@ class Caller:
         with suppress(ClientError, NotSentError, InterruptedRequestError, ValueError):
             cluster = decode(response, _ClusterBody)
             if (url := self._leader_url(cluster)) is not None:
-                from_leader = await self._ask_advertised(url, request)
+                # Another cluster may respond at that address, as behind a tunnel.
+                from_leader = await self._transport.once(
+                    url, request, _LEADER_TIMEOUT_SECONDS, is_ours=False
+                )
                 if decode(from_leader, _ClusterBody).cluster_id == cluster.cluster_id:
                     return from_leader
         return response
-
-    async def _ask_advertised(self, url: Origin, request: Request) -> Response:
-        """Send a request to an address at which another cluster may respond, as behind a tunnel."""
-        return await self._transport.once(url, request, _LEADER_TIMEOUT_SECONDS, is_ours=False)

@@ -37,7 +37,7 @@ class ManagedLock(Lock):
         lock._key = object()  # noqa: SLF001
         return lock
 
-    # ---- for threads -------------------------------------------
+    # ---- for threads ---------------------------------------------------------------------------
 
     def copy_for(self, calls: LockCalls) -> Self:
         """Return an unused lock with the same arguments, after a fork or after closing."""
@@ -62,7 +62,7 @@ class ManagedLock(Lock):
         """Record the ``with`` statement that holds the lock, to detect a reentry."""
         self._entered_by = site
 
-    # ---- for elections --------------------------------------------------------------------------
+    # ---- for elections -------------------------------------------------------------------------
 
     @contextmanager
     def lending_lease(self) -> Iterator[str]:

@@ -32,9 +32,6 @@ from raftkv.client.runtime.threads import ClosedError, Outcome, remember_hub, st
 
 Result = TypeVar("Result")
 
-# Of the open campaigns.
-_sigterm_handlers: Final[dict["SyncCampaign", ExitStack]] = {}
-
 _log: Final = logging.getLogger("raftkv.client")
 
 
@@ -74,6 +71,7 @@ class SyncCampaign(OpenableBlock[Campaign]):
     def __init__(self, client: ThreadOwner, create: Callable[[], Campaign]) -> None:
         super().__init__(client, create())
         self._create = create
+        self._signals = ExitStack()
 
     @override
     def __enter__(self) -> Self:
@@ -84,7 +82,7 @@ class SyncCampaign(OpenableBlock[Campaign]):
             # First, because it may be elected immediately.
             signals.enter_context(exit_on_sigterm(close=self.close))
             super().__enter__()
-            _sigterm_handlers[self] = signals.pop_all()
+            self._signals = signals.pop_all()
         return self
 
     @override
@@ -99,7 +97,7 @@ class SyncCampaign(OpenableBlock[Campaign]):
             if not self._held.leave(has_failed=error_type is not None, seconds=seconds):
                 _log.warning("%s cannot hand over yet, because lead has not returned", what)
         finally:
-            _sigterm_handlers.pop(self, ExitStack()).close()
+            self._signals.close()
 
     @property
     def is_leader(self) -> bool:
