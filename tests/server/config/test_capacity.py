@@ -53,6 +53,10 @@ def test_open_file_limit_is_raised_to_the_hard_limit() -> None:
         # A systemd service, and the limit of its slice.
         ("0::/a/b\n", {"a/b/memory.max": "1000", "a/memory.max": "max"}, 1000),
         ("0::/a/b\n", {"a/b/memory.max": "max", "a/memory.max": "900"}, 900),
+        # Above `MemoryHigh=`, the kernel throttles the process.
+        ("0::/a\n", {"a/memory.max": "max", "a/memory.high": "800"}, 800),
+        ("0::/a/b\n", {"a/b/memory.max": "1000", "a/memory.high": "800"}, 800),
+        ("0::/a\n", {"a/memory.max": "700", "a/memory.high": "800"}, 700),
         # cgroup v1, where the path is the one outside the container.
         (
             "8:cpu:/docker/1\n5:hugetlb,memory:/docker/1\n0::/\n",

@@ -12,6 +12,7 @@ import sys
 import threading
 import time
 from contextlib import suppress
+from itertools import product
 from pathlib import Path
 from typing import Final
 
@@ -70,20 +71,20 @@ def raise_open_files() -> int:
 
 
 def memory_bytes(root: Path = Path("/")) -> int:
-    """Return the machine's memory or the cgroup's limit, whichever is smaller."""
+    """Return the machine's memory or the cgroup's lowest limit, whichever is smaller."""
     limits = [os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")]
     with suppress(OSError):  # not Linux
         for line in (root / "proc/self/cgroup").read_text().splitlines():
             _, controllers, path = line.split(":", 2)
             if not controllers:
-                top, name = root / "sys/fs/cgroup", "memory.max"
+                top, names = root / "sys/fs/cgroup", ["memory.max", "memory.high"]
             elif "memory" in controllers.split(","):
-                top, name = root / "sys/fs/cgroup/memory", "memory.limit_in_bytes"
+                top, names = root / "sys/fs/cgroup/memory", ["memory.limit_in_bytes"]
             else:
                 continue
             # A parent's limit applies to its children. A container may not see its own path.
             group = top / path.lstrip("/")
-            for each in (group, *group.parents):
+            for each, name in product((group, *group.parents), names):
                 if each.is_relative_to(top):
                     with suppress(OSError, ValueError):  # no such file, or "max"
                         limits.append(int((each / name).read_text()))
