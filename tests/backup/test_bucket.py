@@ -30,7 +30,8 @@ class Store(ThreadingHTTPServer):
         self.step_seconds = 0.0
         self.stall_at: int | None = None
         self.received_bytes = 0
-        self.refusals: list[int] = []  # the statuses of the next uploads
+        self.refusals: list[int] = []  # the statuses of the next transfers
+        self.error = b""  # their body
         self.closing = Event()
 
     def steps(self) -> Iterator[None]:
@@ -47,7 +48,8 @@ class Handler(BaseHTTPRequestHandler):
     def do_PUT(self) -> None:
         if self.server.refusals:
             self.rfile.read(int(self.headers.get("Content-Length", 0)))
-            self.respond(self.server.refusals.pop(), 0)
+            self.respond(self.server.refusals.pop(), len(self.server.error))
+            self.wfile.write(self.server.error)
             return
         with suppress(ConnectionError):
             for _ in self.server.steps():
@@ -58,6 +60,9 @@ class Handler(BaseHTTPRequestHandler):
         self.respond(200, SIZE_BYTES)
 
     def do_GET(self) -> None:
+        if self.server.refusals:
+            self.do_PUT()
+            return
         with suppress(ConnectionError):
             self.respond(206, SIZE_BYTES)
             for _ in self.server.steps():
@@ -125,6 +130,42 @@ def test_an_outage_is_told_from_a_refusal(store: Store, status: int, *, is_outag
     with pytest.raises(BackupError) as failed:
         Bucket("s3://backups").put("file", BytesIO())
     assert isinstance(failed.value, OutageError) == is_outage
+
+
+def error_body(code):
+    return f"<Error><Code>{code}</Code><Message>Try again.</Message></Error>".encode()
+
+
+@pytest.mark.parametrize(
+    ("status", "code", "is_outage"),
+    [
+        (400, "RequestTimeout", True),
+        (400, "BadDigest", True),
+        (400, "ThrottlingException", True),
+        (403, "RequestThrottled", True),
+        (400, "InvalidBucketName", False),
+        (403, "AccessDenied", False),
+    ],
+)
+def test_the_error_code_can_mark_an_outage(store, status, code, is_outage):
+    store.refusals, store.error = [status], error_body(code)
+    with pytest.raises(BackupError, match=f"{code}: Try again") as failed:
+        Bucket("s3://backups").put("file", BytesIO())
+    assert isinstance(failed.value, OutageError) == is_outage
+
+
+def test_transfers_are_repeated_after_a_request_timeout(store, monkeypatch):
+    monkeypatch.setattr("raftkv.backup.bucket._RETRY_TIME_MAX", timedelta(seconds=60))
+    bucket = Bucket("s3://backups")
+    store.refusals, store.error = [400, 400], error_body("RequestTimeout")
+    bucket.put("file", BytesIO(bytes(SIZE_BYTES)))
+    assert (store.refusals, store.received_bytes) == ([], SIZE_BYTES)
+    store.refusals = [400]
+    assert bucket.open("file").read() == bytes(SIZE_BYTES)
+    store.refusals, store.error = [400, 400], error_body("InvalidBucketName")
+    with pytest.raises(BackupError):
+        bucket.put("file", BytesIO())
+    assert store.refusals == [400]
 
 
 def test_retries_are_limited_by_time_and_not_by_number(store: Store, monkeypatch) -> None:

@@ -8,13 +8,14 @@ import io
 import math
 import os
 import re
-from collections.abc import Iterator, Sequence
+import time
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from typing import Any, BinaryIO, Final
+from typing import Any, BinaryIO, Final, TypeVar
 
 from obstore.exceptions import BaseError, GenericError, PermissionDeniedError
 from obstore.store import ObjectStore, S3Store, from_url
@@ -23,20 +24,20 @@ from typing_extensions import Buffer, override
 from raftkv.backup.errors import BackupError, OutageError
 from raftkv.backup.stalls import run_upload
 
+Result = TypeVar("Result")
+
 # With two such parts in flight, an upload uses at most 50 MB of memory.
 _PART_BYTES: Final = 8 << 20
 _PARTS_MAX: Final = 10_000  # the limit of S3 and Google Cloud Storage; reached at 78 GiB
 _CONCURRENT_PARTS: Final = 2
 _CONCURRENT_DELETES: Final = 8
 _RETRY_TIME_MAX: Final = timedelta(seconds=60)
+_BACKOFF_MIN: Final = timedelta(seconds=0.1)
+_BACKOFF_MAX: Final = timedelta(seconds=3)
 # The library also counts retries. Its default of ten is used up in seconds by refused connections.
 _PATIENT_RETRIES: Final = {
     "max_retries": 10_000,
-    "backoff": {
-        "init_backoff": timedelta(seconds=0.1),
-        "max_backoff": timedelta(seconds=3),
-        "base": 2,
-    },
+    "backoff": {"init_backoff": _BACKOFF_MIN, "max_backoff": _BACKOFF_MAX, "base": 2},
 }
 _SILENCE_MAX: Final = timedelta(seconds=30)
 # Only silence should end a transfer, but the library always limits its total time too.
@@ -50,6 +51,12 @@ _SERVER_MESSAGE: Final = re.compile(r"<Code>(.*?)</Code>.*?<Message>(.*?)</Messa
 _RETRY_DETAILS: Final = re.compile(r" in [\d.]+\w*s, after \d+ retries.*?retry_timeout: \S+ +-")
 # A store that is starting may also respond with 408 or 429.
 _REFUSAL: Final = re.compile(r"status code:? (3\d\d|4(?!08|29)\d\d)")
+# The library retries by status alone. AWS's SDKs also retry these codes, with any status.
+_TRANSIENT_CODE: Final = re.compile(
+    r"<Code>(RequestTimeout|RequestTimeTooSkewed|RequestExpired|PriorRequestNotComplete|BadDigest"
+    r"|SlowDown|\w*Throttl(ed|ing)|TooManyRequests|(Request|Bandwidth)?LimitExceeded"
+    r"|ProvisionedThroughputExceeded|TransactionInProgress|IDPCommunicationError)(Exception)?<"
+)
 _SYSTEM_MESSAGE: Final = re.compile(r'message: "(.*?)",')
 
 
@@ -65,14 +72,12 @@ class Bucket:
         self._is_patient = is_patient
         self._config: dict[str, Any] = {}
         self._uploader: ObjectStore | None = None
-        with _errors(url):
-            self._store = self._connect(read_timeout=_SILENCE_MAX)
+        self._store = _call(url, partial(self._connect, read_timeout=_SILENCE_MAX))
 
     def list(self) -> dict[str, int]:
         """Return the size of every object that may be ours."""
-        with _errors(self._url):
-            sizes = self._list_folder("")
-            self._on_response()
+        sizes = _call(self._url, partial(self._list_folder, ""))
+        self._on_response()
         return sizes
 
     def _list_folder(self, folder: str) -> dict[str, int]:
@@ -104,23 +109,27 @@ class Bucket:
 
     def exists(self, path: str) -> bool:
         """Return whether an object exists. S3 may report a missing object as access denied."""
-        with _errors(self._url), suppress(FileNotFoundError, PermissionDeniedError):
-            self._store.head(path)
-            return True
-        return False
+
+        def exists() -> bool:
+            with suppress(FileNotFoundError, PermissionDeniedError):
+                self._store.head(path)
+                return True
+            return False
+
+        return _call(self._url, exists)
 
     def open(self, path: str) -> BinaryIO:
         """Open an object for reading."""
         url = f"{self._url}/{path}"
-        with _errors(url):
-            size_bytes = self._store.head(path)["size"]
-            self._on_response()
+        size_bytes = _call(url, partial(self._store.head, path))["size"]
+        self._on_response()
         reader = _Reader(self._store, url, path, size_bytes)
         return io.BufferedReader(reader, max(1, min(size_bytes, _PART_BYTES)))
 
     def put(self, path: str, content: BinaryIO) -> None:
         """Create an object."""
-        with _errors(self._url):
+
+        def put() -> None:
             try:
                 self._upload(path, content)
             except (BaseError, OSError) as error:
@@ -130,6 +139,8 @@ class Bucket:
                 self._config["checksum_algorithm"] = "SHA256"
                 self._uploader = None
                 self._upload(path, content)
+
+        _call(self._url, put)
 
     def _upload(self, path: str, content: BinaryIO) -> None:
         # Without a read timeout, which would also run while the request is being sent.
@@ -146,8 +157,8 @@ class Bucket:
             with suppress(FileNotFoundError):
                 self._store.delete(path)
 
-        with _errors(self._url), ThreadPoolExecutor(_CONCURRENT_DELETES) as pool:
-            for _ in pool.map(delete, paths):
+        with ThreadPoolExecutor(_CONCURRENT_DELETES) as pool:
+            for _ in pool.map(lambda path: _call(self._url, partial(delete, path)), paths):
                 pass
 
     def remove_leftovers(self) -> None:
@@ -156,7 +167,8 @@ class Bucket:
     def _on_response(self) -> None:
         if not self._is_patient:
             self._is_patient = True
-            self._store, self._uploader = self._connect(read_timeout=_SILENCE_MAX), None
+            self._store = _call(self._url, partial(self._connect, read_timeout=_SILENCE_MAX))
+            self._uploader = None
 
     def _connect(self, **timeouts: timedelta) -> ObjectStore:
         options: Any = {"timeout": _REQUEST_TIME_MAX, **timeouts}
@@ -208,22 +220,32 @@ class _Reader(io.RawIOBase):
         size = min(len(target), self._size_bytes - self._position)
         if size <= 0:
             return 0
-        with _errors(self._url):
-            data = self._store.get_range(self._path, start=self._position, length=size)
+        get = partial(self._store.get_range, self._path, start=self._position, length=size)
+        data = _call(self._url, get)
         target[: len(data)] = data
         self._position += len(data)
         return len(data)
 
 
-@contextmanager
-def _errors(url: str) -> Iterator[None]:
-    try:
-        yield
-    except (BaseError, OSError, ValueError) as error:
-        is_outage = isinstance(error, GenericError | TimeoutError) and not _REFUSAL.search(
-            str(error)
-        )
-        raise (OutageError if is_outage else BackupError)(f"{url}: {_reason(str(error))}") from None
+def _call(url: str, request: Callable[[], Result]) -> Result:
+    """Call the library, add the retries that it lacks, and convert its errors."""
+    deadline, backoff = math.inf, _BACKOFF_MIN
+    while True:
+        try:
+            return request()
+        except (BaseError, OSError, ValueError) as error:
+            text = str(error)
+            is_retried = isinstance(error, GenericError | TimeoutError) and not _REFUSAL.search(
+                text
+            )
+        if not (is_retried or _TRANSIENT_CODE.search(text)):
+            raise BackupError(f"{url}: {_reason(text)}")
+        # Count from the first failure, because a large upload may already have taken long.
+        deadline = min(deadline, time.monotonic() + _RETRY_TIME_MAX.total_seconds())
+        if is_retried or time.monotonic() >= deadline:
+            raise OutageError(f"{url}: {_reason(text)}")
+        time.sleep(backoff.total_seconds())  # noqa: TID251 - never on an event loop
+        backoff = min(2 * backoff, _BACKOFF_MAX)
 
 
 def _reason(text: str) -> str:
