@@ -29,7 +29,7 @@ from raftkv.node.requests.upkeep import (
     Upkeep,
 )
 from raftkv.node.settings import NodeSettings
-from raftkv.node.space.retention import Retention
+from raftkv.node.space.quota import Quota
 from raftkv.raft import Entry, EntryType
 from tests.kv.memory_engine import MemoryEngine
 
@@ -44,7 +44,8 @@ class Leader:
         settings = NodeSettings(
             "n1", "n1:1", "http://n1", "test", history_keep_ms=history_keep_ms, **changes
         )
-        self.upkeep = Upkeep(settings, Retention(settings))
+        self.quota = Quota(settings)
+        self.upkeep = Upkeep(settings, self.quota.retention, self.quota.has_headroom_for)
         self.store = Store(MemoryEngine())
         self.now = 0.0
         self.term = 1
@@ -68,7 +69,7 @@ class Leader:
         index = self.store.applied_index + 1
         while not self.store.apply([Entry(self.term, index, EntryType.NORMAL, data)]):
             pass
-        self.upkeep.applied(self.store)
+        self.upkeep.applied(self.store, self.now)
 
     def pass_time(self, seconds: float) -> None:
         """Propose and apply the due commands, tick by tick."""
@@ -188,6 +189,55 @@ def test_history_is_compacted_after_its_retention_period() -> None:
                 # A second a revision: those of the last 32 s stay.
                 assert 0 <= number + 1 - command.revision - 32 <= 1
     assert 60 < leader.store.compacted_revision <= 68
+
+
+@pytest.mark.parametrize("seconds_between", [0.1, 3])
+def test_history_ends_without_further_writes(seconds_between):
+    leader = Leader(history_keep_ms=60_000)
+    leader.apply(Put(b"password", b"leaked"))
+    leader.pass_time(seconds_between)
+    leader.apply(Put(b"password", b"rotated"))
+    leader.pass_time(59.9)
+    assert leader.store.get_at(b"password", 1).value == b"leaked"
+    leader.pass_time(0.3)
+    assert (leader.store.compacted_revision, leader.store.has_old_values) == (2, False)
+    index = leader.store.applied_index
+    leader.pass_time(130)
+    assert leader.store.applied_index == index
+
+
+def test_one_write_a_day_keeps_a_day_of_history_and_ends_no_session():
+    leader = Leader(history_keep_ms=DAY_MS)
+    for day in range(1, 5):
+        leader.apply(Put(b"k", b"v"))
+        leader.now += DAY_MS / 1000 - 10  # as a follower
+        leader.term += 1
+        leader.pass_time(1)
+        assert leader.store.compacted_revision == day - 1
+        leader.now += 10
+    assert leader.store.log_time_ms < 30_000
+
+
+@pytest.mark.parametrize(("second_key", "budget_bytes"), [(b"other", 0), (b"k", 100_000)])
+def test_an_idle_leader_without_history_to_remove_proposes_nothing(second_key, budget_bytes):
+    leader = Leader(history_keep_ms=1000, history_budget_bytes=budget_bytes)
+    leader.apply(Put(b"k", b"v"), Put(second_key, b"v"))
+    leader.pass_time(40)
+    assert leader.store.applied_index == 1
+
+
+@pytest.mark.parametrize("large_count", [1, 5])
+def test_leases_expire_behind_those_that_lack_headroom(large_count):
+    leader = Leader()
+    leader.apply(*[GrantLease(1, 2000)] * large_count, *[GrantLease(50, 1)] * 600)
+    for lease in range(1, large_count + 1):
+        leader.apply(*[Put(b"%d/%d" % (lease, n), b"", None, lease) for n in range(1000)])
+    leader.quota.headroom_bytes = 10_000
+    leader.pass_time(1)
+    assert leader.store.lease_count == large_count
+    leader.quota.headroom_bytes = 10 << 20
+    leader.pass_time(0.3)
+    assert leader.store.lease_count == 0
 
 
 def test_compacted_history_is_swept_incrementally() -> None:

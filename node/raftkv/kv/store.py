@@ -178,12 +178,12 @@ class Store:
         now_ms: int,
         limit: int,
         spares: Callable[[int, int], bool] = lambda *_: False,
-        in_flight: Container[Command] = (),
+        skipped: Container[Command] = (),
     ) -> list[LeaderCommand]:
         """Return up to ``limit`` expiry and sweep commands that are due at log time ``now_ms``.
 
-        They are returned again until they are applied, except for the expiries ``in_flight``. A
-        lease is skipped if ``spares`` holds for its milliseconds overdue and its TTL.
+        They are returned again until they are applied, except for the ``skipped`` expiries. A
+        lease is left out if ``spares`` holds for its milliseconds overdue and its TTL.
         """
         needs_sweep = not self.is_swept
         if limit <= 0 or not (needs_sweep or self.is_time_needed):
@@ -198,9 +198,7 @@ class Store:
                 for deadline, _ in reader.scan(Table.DEADLINE, b"", end)
             )
             key_count = 0
-            for expire in islice(
-                (each for each in ended if each not in in_flight), limit - len(due)
-            ):
+            for expire in islice((each for each in ended if each not in skipped), limit - len(due)):
                 if key_count >= KEYS_EXPIRED_TOGETHER:
                     break
                 record = reader.get(Table.LEASE, records.encode_number(expire.lease))

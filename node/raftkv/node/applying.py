@@ -108,7 +108,7 @@ class Applying:
             self._writes.settle_entry(applied)
         del self.waiting[: len(applied_entries)]
         core.raft.applied(core.store.applied_index)
-        self._writes.upkeep.applied(core.store)
+        self._writes.upkeep.applied(core.store, now)
         return has_compacted
 
     def _prefetched(self, core: Core, entries: list[Entry]) -> list[Entry]:

@@ -80,6 +80,8 @@ class Upkeep:
         self._paused: tuple[Index, float] | None = None  # the last paused entry, and since when
         self._in_flight: dict[Index, frozenset[Command]] = {}  # by the index of their entry
         self._proposed: set[Command] = set()  # the same commands
+        # The expiries that do not fit full volumes. They are skipped until the others had a chance.
+        self._postponed: set[Command] = set()
         #: The size of the writes that have been proposed since the last sweep.
         self.written_bytes = 0
         self.is_check_due = False
@@ -93,7 +95,7 @@ class Upkeep:
         self._now = now
         self.is_check_due = True
 
-    def applied(self, store: Store) -> None:
+    def applied(self, store: Store, now: float) -> None:
         """Clear the in-flight commands that have been applied. Call this after every slice."""
         if self._in_flight:
             index = store.applied_index
@@ -107,7 +109,7 @@ class Upkeep:
             if self._paused is None or self._paused[0] != store.applied_index:
                 self._paused = store.applied_index, self._now
             self._delays.note(self._now - self._paused[1], self._now)
-        self.retention.applied(store)
+        self.retention.applied(store, now)
 
     def collect(self, raft: RawNode, store: Store, now: float, *, has_batch: bool) -> Housekeeping:
         """Return the commands to propose now. They count as in flight only after `proposed`.
@@ -175,16 +177,18 @@ class Upkeep:
         if len(self._in_flight) < ENTRIES_IN_FLIGHT_MAX:
             now_ms = max(0, store.log_time_ms - self._margin_ms)
             spares = partial(self._delays.spares, self._now)
-            due += store.due(now_ms, EXPIRIES_PER_ENTRY_MAX, spares, self._proposed)
+            skipped = self._proposed | self._postponed
+            due += store.due(now_ms, EXPIRIES_PER_ENTRY_MAX, spares, skipped)
         if not due:
             self.written_bytes = 0
-            return ()
         new = [each for each in due if each not in self._proposed]
         if sweeps := [each for each in new if isinstance(each, Sweep | EtcdSweep)]:
             # Unless history goes as fast as it comes, the store grows while the load lasts.
             new += sweeps * min(self.written_bytes // _WRITTEN_BYTES_PER_SWEEP, _EXTRA_SWEEPS_MAX)
             self.written_bytes = 0
-        return tuple([each for each in new if self._has_headroom_for(store, each)])
+        too_large = {each for each in new if not self._has_headroom_for(store, each)}
+        self._postponed = self._postponed | too_large if too_large else set()
+        return tuple([each for each in new if each not in too_large])
 
     def _measure_delay(self, store: Store) -> None:
         """Note how long the oldest stamp has waited. A renewal next to it has waited as long."""

@@ -7,12 +7,14 @@
              happens only if the history is large enough to free space for it. On full volumes,
              all history goes once a client deletes keys to free them.
 
-Every node samples the revision over log time, so that a new leader knows the age of the history.
-History from before this process started has no samples, and is kept a little longer.
+Every node samples the revision, so that a new leader knows the age of the history. A sample has two
+times, and either can show that it is old enough: log time stands still in an idle cluster, and the
+node's clock does not know the age of replayed entries. History from before this process started has
+no samples, so its age counts from the start.
 """
 
 from collections import deque
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftkv.kv.commands import Compact, Sweep
 from raftkv.kv.compaction import CHANGE_BYTES_MIN, HistoryMeasurement, OldValues
@@ -29,6 +31,15 @@ NEARLY_FULL_SHARE: Final = 0.8
 SPARED_SECONDS: Final = 1.0
 
 
+class _Sample(NamedTuple):
+    revision: int
+    log_time_ms: int
+    applied_at: float  # on this node's clock
+
+    def age_ms(self, log_time_ms: int, now: float) -> float:
+        return max(log_time_ms - self.log_time_ms, 1000 * (now - self.applied_at))
+
+
 class Retention:
     """Decides which compaction is due."""
 
@@ -40,10 +51,11 @@ class Retention:
         self.is_headroom_needed = False
         self._quota_bytes = settings.quota_bytes
         self._keep_ms = settings.history_keep_ms
+        self._sample_ms = self._keep_ms / _SAMPLES
         self._budget_bytes = settings.history_budget_bytes
         self._compacts_for_space = settings.compacts_for_space
-        # (log time, revision), ascending.
-        self._samples: deque[tuple[int, int]] = deque(maxlen=2 * _SAMPLES)
+        # Ascending. The last one is always that of the current revision.
+        self._samples: deque[_Sample] = deque(maxlen=3 * _SAMPLES)
         # (the leader's clock, revision), ascending, for `SPARED_SECONDS`.
         self._recent: deque[tuple[float, int]] = deque()
 
@@ -56,11 +68,13 @@ class Retention:
         #: How often history has ended before its retention time, to free space.
         self.early_compaction_count = 0
 
-    def applied(self, store: Store) -> None:
-        if self._keep_ms > 0:
-            last_ms = self._samples[-1][0] if self._samples else -1
-            if last_ms < 0 or store.log_time_ms - last_ms >= self._keep_ms // _SAMPLES:
-                self._samples.append((store.log_time_ms, store.revision))
+    def applied(self, store: Store, now: float) -> None:
+        samples = self._samples
+        if self._keep_ms <= 0 or (samples and samples[-1].revision == store.revision):
+            return
+        if len(samples) > 1 and samples[-2].age_ms(store.log_time_ms, now) < self._sample_ms:
+            samples.pop()
+        samples.append(_Sample(store.revision, store.log_time_ms, now))
 
     def may_free(self, store: Store, size_bytes: int) -> bool:
         """Return whether this node's own compactions and sweeps may free ``size_bytes``."""
@@ -73,11 +87,12 @@ class Retention:
 
     def due(self, store: Store, now: float) -> Compact | Sweep | None:
         """Return the command to propose. The leader calls this on every tick."""
-        expired = self._expired_revision(store)
+        expired = self._expired_revision(store, now)
         for_space = self._due_for_space(store, self._settled_revision(store, now), expired)
         if self._budget_bytes and expired > store.compacted_revision:
             expired = min(expired, self._revision_over_budget(store, expired))
-        return for_space or (Compact(expired) if expired > store.compacted_revision else None)
+        is_due = expired > store.compacted_revision and store.has_old_values
+        return for_space or (Compact(expired) if is_due else None)
 
     def is_last_sweep_due(self, store: Store) -> bool:
         """Return whether a nearly full store has no history left but that of its last revision."""
@@ -89,12 +104,13 @@ class Retention:
 
     # ---- age ----------------------------------------------------------------------------------
 
-    def _expired_revision(self, store: Store) -> int:
+    def _expired_revision(self, store: Store, now: float) -> int:
         """Return the newest revision that is older than the retention time, or 0."""
-        samples, until_ms = self._samples, store.log_time_ms - self._keep_ms
-        while len(samples) > 1 and samples[1][0] <= until_ms:
+        samples, log_time_ms = self._samples, store.log_time_ms
+        while len(samples) > 1 and samples[1].age_ms(log_time_ms, now) >= self._keep_ms:
             samples.popleft()
-        return samples[0][1] if samples and samples[0][0] <= until_ms else 0
+        is_expired = samples and samples[0].age_ms(log_time_ms, now) >= self._keep_ms
+        return samples[0].revision if is_expired else 0
 
     # ---- size ---------------------------------------------------------------------------------
 
