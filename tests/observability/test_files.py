@@ -71,6 +71,7 @@ def test_every_metric_is_on_a_dashboard_or_in_an_alert() -> None:
         "raftkv_reloads_total",
         "raftkv_certificate_expiry_timestamp_seconds",
         "raftkv_audit_lines_lost_total",
+        "raftkv_log_lines_lost_total",
     }
 
 

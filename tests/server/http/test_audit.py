@@ -5,11 +5,11 @@ import hashlib
 import io
 import json
 import os
-import threading
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -17,6 +17,8 @@ from raftkv.server.auth import audit as module
 from raftkv.server.auth.audit import Audit
 from raftkv.server.auth.tokens import Tokens
 from raftkv.server.etcd import rpc_pb2 as rpc
+from raftkv.server.loop import line_queue
+from raftkv.server.loop.line_queue import LineQueue
 from tests.server.auth.test_every_call import ENABLE, KEY, reset, token_of
 from tests.server.etcd.client import RpcError, etcd
 from tests.server.http.fake_driver import FakeDriver, store_at
@@ -30,16 +32,9 @@ class MemoryLog:
 
     def __init__(self, *, has_writes: bool = False) -> None:
         self.file = io.StringIO()
-        self.lost: list[int] = []
-        self.audit = Audit(
-            "n1",
-            has_writes=has_writes,
-            count_lost=lambda: self.lost.append(1),
-            file=self.file,
-        )
+        self.audit = Audit("n1", self.file.write, has_writes=has_writes)
 
     def lines(self) -> list[dict[str, Any]]:
-        self.audit.close()
         return [json.loads(line) for line in self.file.getvalue().splitlines()]
 
 
@@ -106,8 +101,8 @@ async def test_writes_are_logged_when_enabled(both_ways: str) -> None:
 
 
 @pytest.fixture
-def blocked() -> Iterator[Any]:
-    """A full pipe without a reader."""
+def blocked() -> Iterator[LineQueue]:
+    """A queue for a full pipe that nobody reads."""
     reader, writer = os.pipe()
     os.set_blocking(writer, False)
     try:
@@ -117,11 +112,11 @@ def blocked() -> Iterator[Any]:
         os.set_blocking(writer, True)
     # Closing the file fails to flush its buffer.
     with suppress(BrokenPipeError), os.fdopen(writer, "w") as file:
-        yield file
+        queue = LineQueue(file, "audit")
+        queue.count_lost = Mock()
+        yield queue
         os.close(reader)
-        for thread in threading.enumerate():
-            if thread.name == "audit":
-                thread.join(10)
+        assert queue.drain(10)
 
 
 @pytest.mark.parametrize(
@@ -138,32 +133,21 @@ async def test_gateway_writes_are_logged_under_every_path(path: str, is_logged: 
 async def test_blocked_log_does_not_block_requests(
     blocked: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(module, "LINES_WAITING_MAX", 100)
-    monkeypatch.setattr(module, "CLOSE_SECONDS_MAX", 0.05)
-    lost: list[int] = []
-    audit = Audit(
-        "n1",
-        has_writes=True,
-        count_lost=lambda: lost.append(1),
-        file=blocked,
-    )
+    monkeypatch.setattr(line_queue, "LINES_WAITING_MAX", 100)
+    audit = Audit("n1", blocked.write, has_writes=True)
     async with serving(audit=audit) as served:
         for _ in range(150):
             await served.ask("PUT", "/v1/kv/a", body=b"1")
-    assert len(lost) in (49, 50)
-    audit.close()
-    assert len(lost) in (50, 51)
+    assert blocked.count_lost.call_count == 50
+    assert not blocked.drain(0.05)
 
 
 def test_waiting_lines_are_bounded_by_size(blocked: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "CHARACTERS_WAITING_MAX", 50_000)
-    monkeypatch.setattr(module, "CLOSE_SECONDS_MAX", 0.05)
-    lost: list[int] = []
-    audit = Audit("n1", has_writes=True, count_lost=lambda: lost.append(1), file=blocked)
+    monkeypatch.setattr(line_queue, "CHARACTERS_WAITING_MAX", 50_000)
+    audit = Audit("n1", blocked.write, has_writes=True)
     for _ in range(20):
         audit.record(None, None, module.AuditEvent("PUT", "/v1/kv/{key}", b"k" * 8192, 403, None))
-    assert len(lost) in (13, 14)
-    audit.close()
+    assert blocked.count_lost.call_count == 14
 
 
 async def test_etcd_users_streams_and_locks_are_logged() -> None:

@@ -40,8 +40,9 @@ class Metrics:
         "_reload_failing", "_reloads", "_roles", "_states", "_tls_handshakes_failed", "_watchers",
         "apply_seconds", "audit_lines_lost", "commit_seconds", "connections_evicted",
         "connections_refused", "etcd", "event_loop_lag_seconds", "gc_pause_seconds",
-        "health", "leader_changes", "observe_request", "proposals_committed", "proposals_failed",
-        "registry", "wal_fsync_seconds", "wal_queue_seconds", "watch_lag_seconds", "watches_cut",
+        "health", "leader_changes", "log_lines_lost", "observe_request", "proposals_committed",
+        "proposals_failed", "registry", "wal_fsync_seconds", "wal_queue_seconds",
+        "watch_lag_seconds", "watches_cut",
     )  # fmt: skip
 
     def __init__(self, version: str = "") -> None:
@@ -115,6 +116,9 @@ class Metrics:
         )
         self.audit_lines_lost = counter(
             "raftkv_audit_lines_lost_total", "Audit lines dropped because the output was blocked"
+        )
+        self.log_lines_lost = counter(
+            "raftkv_log_lines_lost_total", "Log lines dropped because the output was blocked"
         )
         self._reloads = counter(
             "raftkv_reloads_total", "Successful reloads of changed files", "files"

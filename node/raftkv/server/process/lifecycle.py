@@ -55,7 +55,7 @@ from raftkv.server.process.drain import ForcedExit, drain
 from raftkv.server.process.exit_reason import ExitReason, report_exit
 from raftkv.server.process.formation import admit_reserved, form_cluster, publish_client_url
 from raftkv.server.process.heap import trim_after_large_requests
-from raftkv.server.process.logs import LogContext, configure_logging
+from raftkv.server.process.logs import LogContext, Output, configure_logging
 from raftkv.server.process.removal import RemovalCheck
 from raftkv.server.process.security import Security, SecurityError
 from raftkv.server.process.watchdog import BEAT_SECONDS, Watchdog
@@ -98,7 +98,7 @@ def run(settings: ServerSettings) -> int:
     """Run a node until it shuts down, and return the exit code. Raises StartError."""
     gc.freeze()  # the modules, which `raftkv.__main__` imported without garbage collection
     gc.enable()
-    context = LogContext(settings.name)
+    context, output = LogContext(settings.name), Output()
     configure_logging(context, settings.log_format, settings.log_level)
     sys.setswitchinterval(SWITCH_INTERVAL_SECONDS)
     try:
@@ -109,14 +109,14 @@ def run(settings: ServerSettings) -> int:
     except restore.RESTORE_ERRORS as error:
         raise StartError(f"cannot create a new cluster from {settings.data}: {error}") from None
     with asyncio.Runner(loop_factory=_new_event_loop) as runner:
-        code = runner.run(_run(settings, context))
+        code = runner.run(_run(settings, context, output))
     if code == _REPAIR:
-        _restart()
+        _restart(output)
         return 1
     return code
 
 
-def _restart() -> None:
+def _restart(output: Output) -> None:
     """Replace this process with a new one, unless the last repair was only a moment ago."""
     now = time.monotonic()
     if now - float(os.environ.get(_REPAIRED_AT, "-inf")) < _REPAIR_PAUSE_SECONDS:
@@ -125,18 +125,21 @@ def _restart() -> None:
         report_exit(ExitReason.NODE_FAILED, message)
         return
     _LOG.warning("restarting, to rebuild the store from the snapshot and the log")
-    logging.shutdown()
+    output.flush()
     os.execve(sys.executable, sys.orig_argv, os.environ | {_REPAIRED_AT: str(now)})  # noqa: S606
 
 
-async def _run(settings: ServerSettings, context: LogContext) -> int:
-    return await NodeProcess(settings, context).run()
+async def _run(settings: ServerSettings, context: LogContext, output: Output) -> int:
+    return await NodeProcess(settings, context, output).run()
 
 
 class NodeProcess:
     """The components of a node process. Create it inside the event loop, and run it once."""
 
-    def __init__(self, settings: ServerSettings, context: LogContext) -> None:
+    def __init__(
+        self, settings: ServerSettings, context: LogContext, output: Output | None = None
+    ) -> None:
+        """Only a node inside another program, such as a test, has no ``output``."""
         self._settings = settings
         self._context = context
         self._rng = random.SystemRandom()
@@ -185,11 +188,12 @@ class NodeProcess:
             }
         )
         self._security = Security(settings, self._metrics, driver.transport.handshake_failed)
-        self._audit = Audit(
-            settings.name,
-            has_writes=settings.audits_writes,
-            count_lost=self._metrics.audit_lines_lost.inc,
-        )
+        audit_file = sys.stderr if output is None else output.audit
+        self._audit = Audit(settings.name, audit_file.write, has_writes=settings.audits_writes)
+        self._flush_log = sys.stderr.flush if output is None else output.flush
+        if output is not None:
+            output.log.count_lost = self._metrics.log_lines_lost.inc
+            output.audit.count_lost = self._metrics.audit_lines_lost.inc
         self._stall_exit_seconds = node_settings.disk_stall_exit_seconds
         self._watchdog: Watchdog | None = None
         self._listeners = _Listeners()
@@ -458,7 +462,7 @@ class NodeProcess:
     def _watch_loop(self) -> None:
         """Feed the watchdog, which exits the process if the event loop hangs."""
         if self._watchdog is None:
-            self._watchdog = Watchdog(self._stall_exit_seconds)
+            self._watchdog = Watchdog(self._stall_exit_seconds, flush=self._flush_log)
         self._watchdog.beat()
         asyncio.get_running_loop().call_later(BEAT_SECONDS, self._watch_loop)
 
@@ -497,7 +501,6 @@ class NodeProcess:
         if await self._driver.close():
             # If a write is still pending, the directory stays locked until the process exits.
             self._disk.close()
-        self._audit.close()
 
 
 class _Listeners:

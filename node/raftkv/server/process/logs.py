@@ -1,4 +1,4 @@
-"""Log formatting: text or JSON, always on standard error.
+"""The log: text or JSON, always on standard error.
 
     2026-01-31T10:00:00.384494Z [info     ] leader in term 2, led by n1 node=n1 role=leader term=2
 
@@ -6,15 +6,21 @@ Modules use the standard `logging` package. The node's name, term and role are a
 here, so that the logs of several nodes can be merged.
 """
 
+import atexit
 import json
 import logging
 import sys
 from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
+from time import monotonic
 from typing import Final
 
 from typing_extensions import override
 
+from raftkv.server.loop.line_queue import LineQueue
+
+#: How long an exit waits for the last lines.
+FLUSH_SECONDS_MAX: Final = 1.0
 LEVELS: Final = ("debug", "info", "warning", "error")
 FORMATS: Final = ("text", "json")
 
@@ -28,6 +34,24 @@ class LogContext:
     node: str
     term: int = 0
     role: str = "starting"
+
+
+class Output:
+    """Puts queues in front of standard error, for the rest of this process's life.
+
+    Its reader may hang. Replacing `sys.stderr` also covers warnings, the message of a failed start
+    and the interpreter's last flush. Audit lines have their own queue, and so displace no others.
+    """
+
+    def __init__(self) -> None:
+        self.audit = LineQueue(sys.stderr, "audit")
+        self.log = sys.stderr = LineQueue(sys.stderr, "log")
+        atexit.register(self.flush)
+
+    def flush(self) -> None:
+        deadline = monotonic() + FLUSH_SECONDS_MAX
+        for queue in (self.log, self.audit):
+            queue.drain(deadline - monotonic())
 
 
 class _Formatter(logging.Formatter):
