@@ -46,6 +46,17 @@ def test_an_open_block_keeps_its_client_until_it_ends(raftkv_server, client, kin
     until(lambda: (gc.collect(), unreferenced())[1] is None)
 
 
+def test_a_client_needs_no_collection_after_its_lease(raftkv_server):
+    unreferenced = SyncClient(raftkv_server.url, timeout_seconds=60)
+    gc.disable()
+    try:
+        with unreferenced.lease(600):
+            unreferenced = weakref.ref(unreferenced)
+        until(lambda: unreferenced() is None)
+    finally:
+        gc.enable()
+
+
 def test_an_acquired_lock_outlives_every_reference(raftkv_server, client):
     def is_only_instance():
         return SyncClient(raftkv_server.url).lock("jobs", 600).acquire(blocking=False)
@@ -102,11 +113,27 @@ async def test_closing_ends_the_blocks_and_waits_of_other_tasks(raftkv_server, a
         waiters = [asyncio.create_task(hold(closing.lock("jobs", 600))) for _ in range(10)]
         await queued(aclient, "jobs", 4)
     assert await aclient.list_leases() == []
-    assert (lease.cancelled(), holder.cancelled()) == (True, True)
-    for waiter in waiters:
-        with pytest.raises(RuntimeError, match="the client was closed"):
-            await waiter
-    assert not any(waiter.cancelling() for waiter in waiters)
+    assert all(task.cancelled() for task in (lease, holder, *waiters))
+
+
+async def test_closing_waits_for_a_canceled_task_to_release_its_lock(raftkv_server, aclient):
+    async def hold():
+        await lock.acquire()
+        try:
+            is_held.set()
+            await asyncio.Event().wait()
+        finally:
+            for _ in range(5):
+                await closing.increment("steps", fence=lock.fence)
+            await lock.release()
+
+    is_held = asyncio.Event()
+    async with Client(raftkv_server.url, timeout_seconds=60) as closing:
+        lock, holder = closing.lock("jobs", 600), asyncio.create_task(hold())
+        await is_held.wait()
+        holder.cancel()
+    assert ((await aclient.get("steps")).text, await aclient.list_leases()) == ("5", [])
+    assert holder.cancelled()
 
 
 @pytest.mark.parametrize("how", ["run", "campaign"])

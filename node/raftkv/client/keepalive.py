@@ -16,6 +16,7 @@ from raftkv.client.protocol.grants import Grant
 from raftkv.client.runtime.clock import lease_time
 from raftkv.client.runtime.closing import Block, Kind
 from raftkv.client.runtime.home import Home, LoopBound
+from raftkv.client.runtime.threads import ClosedError
 
 #: The longest interval between the attempts to acquire or renew.
 RETRY_SECONDS: Final = 2.0
@@ -269,7 +270,9 @@ class KeptAlive(LoopBound):
             self._home = self._find_home()
             if self._home.loop is not former.loop:
                 self._on_new_loop()
-        return self._check_loop()
+        if (home := self._check_loop()).is_finished:
+            raise ClosedError
+        return home
 
     def _on_new_loop(self) -> None:
         self.lost = self._lost = _LostEvent()

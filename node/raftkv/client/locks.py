@@ -27,6 +27,7 @@ from raftkv.client.lock_calls import ManualLockCalls
 from raftkv.client.lock_queue import Waiter
 from raftkv.client.model import Fence
 from raftkv.client.runtime.clock import lease_time
+from raftkv.client.runtime.closing import Block, Kind
 from raftkv.client.runtime.home import Home
 
 AnyLock = TypeVar("AnyLock", bound="Lock")
@@ -99,18 +100,20 @@ class Lock(KeptAlive):
         """
         wait_seconds = self._checked_wait(blocking=blocking, timeout=timeout)
         self._refuse_reentry(wait_seconds)
+        home = self._find_open_home()
         try:
-            with self._find_open_home().acquisitions.block():
+            with home.acquisitions.block():
                 await self._acquire_within(wait_seconds)
         except LockHeldError:
             return False
+        self._block = home.holders.enter(Block(Kind.UNGUARDED))
         return True
 
     async def release(self) -> None:
         """Release the lock. Any task may do that.
 
         Raises:
-            RuntimeError: this object does not hold the lock.
+            RuntimeError: this object does not hold the lock, or closing the client has released it.
             LockLostError: the lock was lost while it was held, and ``cancel_on_loss`` is set.
         """
         check_releasable(self)

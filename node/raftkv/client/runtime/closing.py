@@ -11,8 +11,6 @@ from contextlib import contextmanager
 from enum import Enum, auto
 from typing import Any, Final
 
-from raftkv.client.runtime.threads import ClosedError
-
 # A block may be waiting for something that the program does only after it has closed the client.
 _BLOCK_SECONDS_MAX: Final = 10.0
 
@@ -29,7 +27,7 @@ class Kind(Enum):
 class Block:
     """A part of the current task's work."""
 
-    __slots__ = ("_cancellations", "_ended", "is_interrupted", "kind", "on_close", "task")
+    __slots__ = ("_cancellations", "_ended", "kind", "on_close", "task")
 
     def __init__(self, kind: Kind, on_close: Callable[[], object] = bool) -> None:
         task = asyncio.current_task()
@@ -37,7 +35,6 @@ class Block:
         self.task: asyncio.Task[Any] = task
         self.kind = kind
         self.on_close = on_close
-        self.is_interrupted = False  # by closing
         self._cancellations = task.cancelling()
         self._ended: asyncio.Future[None] | None = None
 
@@ -119,7 +116,10 @@ class Holders:
 
 
 class Acquisitions:
-    """The waits for locks and leases. Like any other call, they raise if the client closes."""
+    """The waits for locks and leases. Closing cancels their tasks, like those of the holders.
+
+    Most programs cancel their background tasks only afterward, and would not expect an error.
+    """
 
     def __init__(self) -> None:
         self._blocks: set[Block] = set()
@@ -128,25 +128,19 @@ class Acquisitions:
     @contextmanager
     def block(self) -> Iterator[None]:
         if self._is_closed:
-            raise ClosedError
+            raise asyncio.CancelledError
         block = Block(Kind.GUARDED)
         self._blocks.add(block)
         try:
             yield
-        except asyncio.CancelledError:
-            if block.is_interrupted and block.cancellations == 1:
-                raise ClosedError from None
-            raise
         finally:
             self._blocks.remove(block)
-            if block.is_interrupted:
-                block.task.uncancel()
             block.end()
 
     async def close(self) -> None:
         self._is_closed = True
         for block in self._blocks:
             if not block.cancellations:
-                block.is_interrupted = block.task.cancel()
+                block.task.cancel()
         if self._blocks:
             await asyncio.wait([block.ended() for block in self._blocks])

@@ -162,18 +162,21 @@ class LoopThread:
             if self._is_closed:
                 raise ClosedError
             loop = self._loop
-            if loop is None or (loop.done() and loop.exception()):
-                # Set first, because starting a green thread lets others in, despite the lock.
-                loop = self._loop = Outcome()
-                stopped = self._stopped = Outcome()
+            if loop is None or loop.cancelled() or (loop.done() and loop.exception()):
+                loop, stopped = Outcome[asyncio.AbstractEventLoop](), Outcome[None]()
                 try:
+                    # Set first, because starting a green thread lets others in, despite the lock.
+                    self._loop, self._stopped = loop, stopped
                     self._thread = start_thread(partial(self._main, loop, stopped), "raftkv")
-                except RuntimeError as error:
-                    stopped.set_result(None)
-                    loop.set_exception(error)
+                except BaseException:  # after a signal, the thread may or may not have started
+                    if loop.cancel():
+                        stopped.set_result(None)
+                    raise
         return wait_for(loop)
 
     def _main(self, loop: Future[asyncio.AbstractEventLoop], stopped: Future[None]) -> None:
+        if not loop.set_running_or_notify_cancel():
+            return
         self._thread_id = _thread_id()
         try:
             with asyncio.Runner(loop_factory=_Loop) as runner:
@@ -320,6 +323,8 @@ class HeldBlock(Generic[Entered]):
                 raise
             is_canceled = isinstance(error, asyncio.CancelledError)
             self._entered.set_exception(ClosedError() if is_canceled else error)
+        finally:
+            self._kept_alive = None
 
     def _propagate_failure(self) -> None:
         if self._has_failed:
