@@ -9,6 +9,7 @@ import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
+from functools import partial
 from math import inf
 
 import pytest
@@ -17,6 +18,7 @@ from raftkv.client import Client, ClientError, LockHeldError, LockInfo
 from raftkv.client.protocol.requests import Lane, Request
 from raftkv.client.protocol.retries import InterruptedRequestError
 from raftkv.client.runtime.loop_thread import _Loop
+from raftkv.client.runtime.threads import start_thread
 from raftkv.client.transport.lock_waits import Place
 from tests.client.support import hold_lock, requests_to, skippable_clock, until
 from tests.client.test_locks import aclient, client, eventually, queued
@@ -127,6 +129,8 @@ async def test_waits_for_held_locks_keep_nobody_from_a_free_one(one_connection, 
     with pytest.raises(LockHeldError):
         await aclient.acquire_lock("b", 600, owner="me", wait_seconds=0.3)
     waiting = asyncio.create_task(aclient.lock("b").acquire())
+    await queued(aclient, "b", 1)  # a short wait would end on this borrowed connection
+    await queued(aclient, "b", 0)
     assert not await aclient.lock("b").acquire(timeout=0.3)
     assert (await aclient.get_lock("b")).waiters == ()
     await aclient.release_lock("b", held[1].token)
@@ -167,6 +171,9 @@ async def test_a_waiter_that_is_passed_over_gets_a_connection(
         for name in names:
             await other.acquire_lock(name, 600, owner="other")
             waiters.append(asyncio.create_task(wait_for(name)))
+            if name == "first":
+                await queued(other, name, 1)
+                await queued(other, name, 0)  # the loan for a new waiter has ended
             while not await has_waiter(other, name, "ours"):
                 if name != "idle":
                     await pass_over(other, name)
@@ -208,7 +215,46 @@ async def test_renewals_use_the_files_that_other_calls_leave(monkeypatch, raftkv
             await running
 
 
-def test_threads_that_call_acquire_lock_take_few_places(client):
+async def test_waits_with_a_timeout_keep_their_order_among_other_clients(aclient):
+    """In a local queue, they would time out while later waiters of other clients are served."""
+    await aclient.acquire_lock("jobs", 600, owner="first")
+    count = aclient._transport.lock_waits.connections.size // 2
+    waiters = [asyncio.create_task(aclient.lock("jobs").acquire(timeout=600)) for _ in range(60)]
+    await queued(aclient, "jobs", count)
+    assert count > 4
+    assert not any(waiter.done() for waiter in waiters)
+
+
+async def test_reading_waiters_leave_connections_for_releases(aclient):
+    transport, reading, counts = aclient._transport, [], []
+
+    async def read_lock(_seconds):
+        reading.append(None)
+        counts.append(len(reading))
+        await asyncio.sleep(0)
+        reading.pop()
+
+    places = [Place(transport, "a", str(n), read_lock, is_owner_unique=False) for n in range(300)]
+    for _ in range(2):  # the first read of each is not held back
+        counts.clear()
+        await asyncio.gather(*(place._seems_available(60) for place in places))
+    assert (len(counts), max(counts)) == (300, transport._turns[Lane.CONTROL].size // 2)
+
+
+@pytest.fixture
+def eight_connections(monkeypatch):
+    monkeypatch.setattr("raftkv.client.transport.base.open_files_max", lambda: 80)
+
+
+async def test_a_burst_of_long_waits_leaves_a_connection_for_a_short_one(
+    eight_connections, aclient
+):
+    place_for = partial(aclient._place_for_lock, owner="me", is_owner_unique=True)
+    assert sum(place_for(str(n), has_timeout=False).take_if_free() for n in range(50)) == 10
+    assert place_for("busy", has_timeout=True).take_if_free()
+
+
+def test_threads_that_call_acquire_lock_take_few_places(eight_connections, client):
     held = client.acquire_lock("jobs", 600, owner="first")
 
     def hold(number):
@@ -336,6 +382,20 @@ def test_a_time_limit_interrupts_the_wait_for_a_lock(client):
         client.release_lock("jobs", held.token)
         assert (lock.locked(), another.is_lost) == (False, False)
         assert [each.name for each in client.list_locks()] == ["another"]
+
+
+@pytest.mark.parametrize("has_started", [False, True])
+def test_a_time_limit_interrupts_the_start_of_the_thread(client, has_started):
+    def interrupted(*arguments):
+        if has_started:
+            start_thread(*arguments)
+        raise TimeoutError
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("raftkv.client.runtime.loop_thread.start_thread", interrupted)
+        with pytest.raises(TimeoutError):
+            client.lock("jobs").acquire()
+    assert client.lock("jobs").acquire()
 
 
 def test_a_time_limit_interrupts_a_watch(client):

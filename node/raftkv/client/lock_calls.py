@@ -95,9 +95,9 @@ class ManualLockCalls(Caller):
         transport = self._transport
         transport.at_home()
         deadline = transport.now() + wait_seconds
-        place = self._place_for_lock(name, owner, is_owner_unique=False)
+        place = self._place_for_lock(name, owner, is_owner_unique=False, has_timeout=True)
         try:
-            if place.take_if_free():
+            if place.take_if_free() and place.seconds_left >= wait_seconds:
                 return await request(wait_seconds=wait_seconds)
             while True:
                 has_place = await place.take(deadline - transport.now())
@@ -157,9 +157,18 @@ class ManualLockCalls(Caller):
         link_seconds = context.endpoints.patience_seconds(self._transport.now())
         return min(context.timeout_seconds, max(seconds_left, 0.0) + _LAST_SECONDS + link_seconds)
 
-    def _place_for_lock(self, name: str, owner: str, *, is_owner_unique: bool) -> Place:
+    def _place_for_lock(
+        self, name: str, owner: str, *, is_owner_unique: bool, has_timeout: bool
+    ) -> Place:
         read = partial(self._get_lock, name, _CHECK_RETRY_SECONDS)
-        return Place(self._transport, name, owner, read, is_owner_unique=is_owner_unique)
+        return Place(
+            self._transport,
+            name,
+            owner,
+            read,
+            is_owner_unique=is_owner_unique,
+            has_timeout=has_timeout,
+        )
 
     def _upkeep_of_lock(self, name: str, token: int) -> Upkeep:
         grant = self._grants.find((name, token))

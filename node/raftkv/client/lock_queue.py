@@ -60,7 +60,7 @@ class Waiter:
         self._now = partial(lease_time, home.loop)
         self._name = name
         self._owner = owner
-        self._place = requests.place_for(owner, is_owner_unique=is_unique)
+        self._is_unique = is_unique
         self._requests: set[asyncio.Task[Held]] = set()
         self._warned_at = -inf
         self.has_asked = False
@@ -71,15 +71,18 @@ class Waiter:
         """Wait for the lock, also through an outage, or raise the last error at ``deadline``."""
         # With fail_fast, the first attempt does not queue, so that a wrong address fails promptly.
         is_probe = fail_fast
+        place = self._calls.place_for(
+            self._owner, is_owner_unique=self._is_unique, has_timeout=deadline < inf
+        )
         try:
             while True:
-                may_wait = not is_probe and await self._place.take(deadline - self._now())
+                may_wait = not is_probe and await place.take(deadline - self._now())
                 try:
                     if not may_wait:  # a single attempt gets the time of any other call
                         return await self._confirm(
                             await self._try(deadline if is_blocking else inf)
                         )
-                    until = min(deadline, self._now() + self._place.seconds_left)
+                    until = min(deadline, self._now() + place.seconds_left)
                     if held := await self._wait(until):
                         return await self._confirm(held)
                     continue
@@ -101,7 +104,7 @@ class Waiter:
         finally:
             for request in self._requests:
                 self._home.cancel(request)
-            self._place.leave()
+            place.leave()
 
     async def withdraw(self) -> None:
         """Leave the queue, or release the lock if it has been granted.

@@ -4,10 +4,12 @@ A waiter keeps its place in a lock's queue only while its request is open, so ea
 connection. Two limits keep their number small:
 
 - Only a few waiters for one name have a place. The others queue here, and send nothing. They join
-  the end of the node's queue, so they overtake no other client.
+  the end of the node's queue, so they overtake no other client. Waits with a timeout get more
+  places, because they would fail here while other clients overtake them.
 - Only so many waiters have a connection. The others read their lock regularly, and take it if it
   is free. One that sees it change hands is *passed over*, because that lock may never be free. It
   borrows a connection from a reserve: briefly, and for twice as long each time that was too short.
+  Most waits are short, so a new waiter also borrows one if that is possible at once.
 
 An explicit owner can come to hold the lock through another caller, and must then join that caller
 at once. Such a waiter therefore reads the lock in both cases.
@@ -40,11 +42,15 @@ class Place:
         read_lock: Callable[[float], Awaitable[LockInfo | None]],
         *,
         is_owner_unique: bool,
+        has_timeout: bool = False,
     ) -> None:
         """``read_lock`` takes the seconds that are left."""
         self._transport = transport
         self._waits = transport.lock_waits
-        self._of_name = self._waits.by_name.setdefault(name, Turns(_PLACES_PER_NAME))
+        places = max(_PLACES_PER_NAME, self._waits.connections.size // 2 if has_timeout else 0)
+        self._of_name = self._waits.by_name.setdefault((name, has_timeout), Turns(places))
+        self._has_timeout = has_timeout
+        self._is_new = True  # until it first asks for a connection
         self._owner = owner
         self._is_owner_unique = is_owner_unique
         self._read_lock = read_lock
@@ -61,10 +67,16 @@ class Place:
     def take_if_free(self) -> bool:
         if not self._of_name.enter(self):
             return False
-        for connections in (self._connections, self._waits.connections):
+        # A burst of waits without a timeout must leave some of the reserve to those with one.
+        reserve = self._waits.reserve
+        may_borrow = self._is_new and (
+            self._has_timeout or reserve.running_count < reserve.size / 2
+        )
+        self._is_new = False
+        for connections in (self._connections, reserve if may_borrow else self._waits.connections):
             if connections.enter(self):
                 self._move_to(connections)
-                if connections is self._waits.reserve and self._loan_ends_at == inf:
+                if connections is reserve and self._loan_ends_at == inf:
                     self._loan_ends_at = self._transport.now() + self._loan_seconds
                 return True
         return False
@@ -107,15 +119,19 @@ class Place:
 
     async def _seems_available(self, seconds: float) -> bool:
         is_first, reading = self._read_at == -inf, self._waits.reading
+        deadline = self._transport.now() + seconds
         reading.add(self)
         try:
             # An attempt without a wait takes the place of any other waiter with the same owner.
             if is_first and self._is_owner_unique:
                 return True
-            lock = await self._read_lock(seconds)
+            if not is_first:
+                await self._transport.wait_for_turn(self._waits.reads, self, deadline)
+            lock = await self._read_lock(deadline - self._transport.now())
         except ClientError as error:
             return not error.is_transient  # the attempt reports it
         finally:
+            self._waits.reads.leave(self)
             pause_seconds = max(_READ_SECONDS_MIN, len(reading) / _READS_PER_SECOND_MAX)
             self._read_at = self._transport.now() + pause_seconds
         if lock is None or lock.owner == self._owner:

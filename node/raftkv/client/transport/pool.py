@@ -71,7 +71,10 @@ class LockWaits:
     def __init__(self, connections_max: int) -> None:
         self.connections = Turns(connections_max)
         self.reserve = Turns(max(1, connections_max // 2))
-        self.by_name: WeakValueDictionary[str, Turns] = WeakValueDictionary()
+        # Reads share their lane with acquisitions and releases, and may fill half of it.
+        self.reads = Turns(max(1, connections_max // 2))
+        # By name, and by whether the waits have a timeout.
+        self.by_name: WeakValueDictionary[tuple[str, bool], Turns] = WeakValueDictionary()
         self.reading: set[object] = set()
 
 
