@@ -112,8 +112,14 @@ async def test_closing_ends_the_blocks_and_waits_of_other_tasks(raftkv_server, a
         await queued(aclient, "jobs", 0)
         waiters = [asyncio.create_task(hold(closing.lock("jobs", 600))) for _ in range(10)]
         await queued(aclient, "jobs", 4)
+    canceled = waiters.pop(0)
+    canceled.cancel()  # as programs do with their background tasks
     assert await aclient.list_leases() == []
-    assert all(task.cancelled() for task in (lease, holder, *waiters))
+    assert all(task.cancelled() for task in (lease, holder, canceled))
+    for waiter in waiters:
+        with pytest.raises(RuntimeError, match="the client was closed"):
+            await waiter
+    assert not any(waiter.cancelling() for waiter in waiters)
 
 
 async def test_closing_waits_for_a_canceled_task_to_release_its_lock(raftkv_server, aclient):

@@ -16,7 +16,6 @@ from raftkv.client.protocol.grants import Grant
 from raftkv.client.runtime.clock import lease_time
 from raftkv.client.runtime.closing import Block, Kind
 from raftkv.client.runtime.home import Home, LoopBound
-from raftkv.client.runtime.threads import ClosedError
 
 #: The longest interval between the attempts to acquire or renew.
 RETRY_SECONDS: Final = 2.0
@@ -266,13 +265,11 @@ class KeptAlive(LoopBound):
 
     def _find_open_home(self) -> Home:
         """Return where to acquire. The client may have been closed, and opened again."""
-        if (former := self._home) is not None and former.is_finished and not self._is_held:
+        if (former := self._home) is not None and former.finished.is_set() and not self._is_held:
             self._home = self._find_home()
             if self._home.loop is not former.loop:
                 self._on_new_loop()
-        if (home := self._check_loop()).is_finished:
-            raise ClosedError
-        return home
+        return self._check_loop()
 
     def _on_new_loop(self) -> None:
         self.lost = self._lost = _LostEvent()
@@ -318,8 +315,7 @@ class KeptAlive(LoopBound):
 
     async def __aenter__(self) -> Self:
         home = self._find_open_home()
-        with home.acquisitions.block():
-            await self._acquire()
+        await home.acquisitions.run(self._acquire)
         self._is_in_block = True
         is_guarded = self._raises and not self._is_for_thread
         self._block = home.holders.enter(Block(Kind.GUARDED if is_guarded else Kind.UNGUARDED))

@@ -8,6 +8,7 @@ import asyncio
 import os
 import socket
 from collections.abc import Callable, Hashable
+from functools import partial
 from math import inf
 from typing import Any, Final, NamedTuple, Self, TypeVar
 
@@ -102,8 +103,7 @@ class Lock(KeptAlive):
         self._refuse_reentry(wait_seconds)
         home = self._find_open_home()
         try:
-            with home.acquisitions.block():
-                await self._acquire_within(wait_seconds)
+            await home.acquisitions.run(partial(self._acquire_within, wait_seconds))
         except LockHeldError:
             return False
         self._block = home.holders.enter(Block(Kind.UNGUARDED))

@@ -6,13 +6,16 @@ need another lock.
 """
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from enum import Enum, auto
 from typing import Any, Final
 
+from raftkv.client.runtime.threads import ClosedError
+
 # A block may be waiting for something that the program does only after it has closed the client.
 _BLOCK_SECONDS_MAX: Final = 10.0
+_CANCEL_SECONDS: Final = 0.2
 
 
 class Kind(Enum):
@@ -116,31 +119,38 @@ class Holders:
 
 
 class Acquisitions:
-    """The waits for locks and leases. Closing cancels their tasks, like those of the holders.
+    """The waits for locks and leases. Like any other call, they raise if the client closes.
 
-    Most programs cancel their background tasks only afterward, and would not expect an error.
+    They do so only a moment after ``finished`` is set. Most programs cancel their background tasks
+    right after closing, and expect no error from them.
     """
 
-    def __init__(self) -> None:
-        self._blocks: set[Block] = set()
+    def __init__(self, finished: asyncio.Event) -> None:
+        self._finished = finished
+        self._blocks: dict[Block, bool] = {}  # whether closing has interrupted it
         self._is_closed = False
 
-    @contextmanager
-    def block(self) -> Iterator[None]:
-        if self._is_closed:
-            raise asyncio.CancelledError
-        block = Block(Kind.GUARDED)
-        self._blocks.add(block)
-        try:
-            yield
-        finally:
-            self._blocks.remove(block)
-            block.end()
+    async def run(self, acquire: Callable[[], Awaitable[None]]) -> None:
+        if not self._is_closed:
+            block = Block(Kind.GUARDED)
+            self._blocks[block] = False
+            try:
+                return await acquire()
+            except asyncio.CancelledError:
+                if not (self._blocks[block] and block.cancellations == 1):
+                    raise
+            finally:
+                if self._blocks.pop(block):
+                    block.task.uncancel()
+                block.end()
+        await self._finished.wait()
+        await asyncio.sleep(_CANCEL_SECONDS)
+        raise ClosedError
 
     async def close(self) -> None:
         self._is_closed = True
         for block in self._blocks:
             if not block.cancellations:
-                block.task.cancel()
+                self._blocks[block] = block.task.cancel()
         if self._blocks:
             await asyncio.wait([block.ended() for block in self._blocks])

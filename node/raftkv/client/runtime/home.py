@@ -42,11 +42,11 @@ class Home:
         self.loop = asyncio.get_running_loop()
         self._process = os.getpid()
         self._background: set[asyncio.Task[Any]] = set()
+        self.finished = asyncio.Event()
         # `finish` ends these three in turn, so that it passes no lock to a waiter of its own.
         self.holders = Holders()
-        self.acquisitions = Acquisitions()
+        self.acquisitions = Acquisitions(self.finished)
         self.holds: set[Callable[[], None]] = set()  # each gives up a lease or lock
-        self.is_finished = False
 
     @property
     def is_inherited(self) -> bool:
@@ -93,7 +93,7 @@ class Home:
             while self._background and (left := deadline - self.loop.time()) > 0:
                 await asyncio.wait(self._background, timeout=left)
         finally:
-            self.is_finished = True
+            self.finished.set()
             while self.holds:  # if this was canceled, they are at least marked as lost
                 self.holds.pop()()
             for task in self._background:
