@@ -94,7 +94,7 @@ async def test_waiters_for_one_name_are_served_in_order_and_overtake_nobody(raft
             await queued(other, "jobs", min(number + 1, 4))
         tasks.append(asyncio.create_task(hold(other, "other")))
         await queued(other, "jobs", 5)
-        assert not await aclient.lock("jobs").acquire(timeout=0.05)
+        assert not await aclient.lock("jobs").acquire(blocking=False)
         await aclient.release_lock("jobs", held.token)
         await asyncio.gather(*tasks)
     assert served[:5] == [0, 1, 2, 3, "other"]
@@ -215,14 +215,18 @@ async def test_renewals_use_the_files_that_other_calls_leave(monkeypatch, raftkv
             await running
 
 
-async def test_waits_with_a_timeout_keep_their_order_among_other_clients(aclient):
-    """In a local queue, they would time out while later waiters of other clients are served."""
+async def test_a_wait_with_a_timeout_gets_a_place_after_earlier_ones(eight_connections, aclient):
+    """In the local queue, it could time out while later waiters of other clients are served."""
     await aclient.acquire_lock("jobs", 600, owner="first")
-    count = aclient._transport.lock_waits.connections.size // 2
-    waiters = [asyncio.create_task(aclient.lock("jobs").acquire(timeout=600)) for _ in range(60)]
-    await queued(aclient, "jobs", count)
-    assert count > 4
-    assert not any(waiter.done() for waiter in waiters)
+    waiters = []
+    for label, timeout, count in (("early", None, 4), ("late", 600, 8)):
+        locks = [aclient.lock("jobs", label=label) for _ in range(6)]
+        waiters += [asyncio.create_task(lock.acquire(timeout=timeout)) for lock in locks]
+        await queued(aclient, "jobs", count)
+    assert sum(each.startswith("early") for each in (await aclient.get_lock("jobs")).waiters) == 6
+    assert not await aclient.lock("jobs").acquire(timeout=0.05)
+    for waiter in waiters:
+        waiter.cancel()
 
 
 async def test_reading_waiters_leave_connections_for_releases(aclient):
@@ -250,8 +254,10 @@ async def test_a_burst_of_long_waits_leaves_a_connection_for_a_short_one(
     eight_connections, aclient
 ):
     place_for = partial(aclient._place_for_lock, owner="me", is_owner_unique=True)
-    assert sum(place_for(str(n), has_timeout=False).take_if_free() for n in range(50)) == 10
-    assert place_for("busy", has_timeout=True).take_if_free()
+    assert sum(place_for(str(n), wait_seconds=inf).take_if_free() for n in range(50)) == 10
+    short = place_for("busy", wait_seconds=5)
+    assert short.take_if_free()
+    assert short.seconds_left > 5
 
 
 def test_threads_that_call_acquire_lock_take_few_places(eight_connections, client):
@@ -265,9 +271,9 @@ def test_threads_that_call_acquire_lock_take_few_places(eight_connections, clien
 
     with ThreadPoolExecutor(20) as pool:
         counts = pool.map(hold, range(20))
-        until(lambda: len(client.get_lock("jobs").waiters) == 4)
+        until(lambda: len(client.get_lock("jobs").waiters) == 8)
         client.release_lock("jobs", held.token)
-        assert max(counts) <= 4
+        assert max(counts) <= 8
 
 
 # ---- time -----------------------------------------------------------------------------------

@@ -95,7 +95,7 @@ class ManualLockCalls(Caller):
         transport = self._transport
         transport.at_home()
         deadline = transport.now() + wait_seconds
-        place = self._place_for_lock(name, owner, is_owner_unique=False, has_timeout=True)
+        place = self._place_for_lock(name, owner, is_owner_unique=False, wait_seconds=wait_seconds)
         try:
             if place.take_if_free() and place.seconds_left >= wait_seconds:
                 return await request(wait_seconds=wait_seconds)
@@ -158,7 +158,7 @@ class ManualLockCalls(Caller):
         return min(context.timeout_seconds, max(seconds_left, 0.0) + _LAST_SECONDS + link_seconds)
 
     def _place_for_lock(
-        self, name: str, owner: str, *, is_owner_unique: bool, has_timeout: bool
+        self, name: str, owner: str, *, is_owner_unique: bool, wait_seconds: float
     ) -> Place:
         read = partial(self._get_lock, name, _CHECK_RETRY_SECONDS)
         return Place(
@@ -167,7 +167,7 @@ class ManualLockCalls(Caller):
             owner,
             read,
             is_owner_unique=is_owner_unique,
-            has_timeout=has_timeout,
+            wait_seconds=wait_seconds,
         )
 
     def _upkeep_of_lock(self, name: str, token: int) -> Upkeep:

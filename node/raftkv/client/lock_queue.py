@@ -72,7 +72,7 @@ class Waiter:
         # With fail_fast, the first attempt does not queue, so that a wrong address fails promptly.
         is_probe = fail_fast
         place = self._calls.place_for(
-            self._owner, is_owner_unique=self._is_unique, has_timeout=deadline < inf
+            self._owner, is_owner_unique=self._is_unique, wait_seconds=deadline - self._now()
         )
         try:
             while True:

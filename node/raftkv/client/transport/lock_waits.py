@@ -4,12 +4,13 @@ A waiter keeps its place in a lock's queue only while its request is open, so ea
 connection. Two limits keep their number small:
 
 - Only a few waiters for one name have a place. The others queue here, and send nothing. They join
-  the end of the node's queue, so they overtake no other client. Waits with a timeout get more
-  places, because they would fail here while other clients overtake them.
+  the end of the node's queue, so they overtake no other client. A wait with a timeout could fail
+  here while other clients overtake it, so it raises this limit to the next one.
 - Only so many waiters have a connection. The others read their lock regularly, and take it if it
   is free. One that sees it change hands is *passed over*, because that lock may never be free. It
   borrows a connection from a reserve: briefly, and for twice as long each time that was too short.
-  Most waits are short, so a new waiter also borrows one if that is possible at once.
+  Most waits are short, so a new waiter also borrows one if that is possible at once. If its
+  timeout is short, it keeps the connection, because it could not afford to lose its place.
 
 An explicit owner can come to hold the lock through another caller, and must then join that caller
 at once. Such a waiter therefore reads the lock in both cases.
@@ -27,6 +28,7 @@ from raftkv.client.transport.pool import Turns
 # More than one, so that a lock passes on without waiting for the next request to arrive.
 _PLACES_PER_NAME: Final = 4
 _FIRST_LOAN_SECONDS: Final = 2.0
+_SHORT_WAIT_SECONDS: Final = 30.0
 _READ_SECONDS_MIN: Final = 0.2
 _READS_PER_SECOND_MAX: Final = 250  # of all waiters together
 
@@ -42,14 +44,15 @@ class Place:
         read_lock: Callable[[float], Awaitable[LockInfo | None]],
         *,
         is_owner_unique: bool,
-        has_timeout: bool = False,
+        wait_seconds: float = inf,
     ) -> None:
         """``read_lock`` takes the seconds that are left."""
         self._transport = transport
         self._waits = transport.lock_waits
-        places = max(_PLACES_PER_NAME, self._waits.connections.size // 2 if has_timeout else 0)
-        self._of_name = self._waits.by_name.setdefault((name, has_timeout), Turns(places))
-        self._has_timeout = has_timeout
+        self._of_name = self._waits.by_name.setdefault(name, Turns(_PLACES_PER_NAME))
+        if 0 < wait_seconds < inf:
+            self._of_name.widen(self._waits.connections.size)
+        self._is_short = wait_seconds <= _SHORT_WAIT_SECONDS
         self._is_new = True  # until it first asks for a connection
         self._owner = owner
         self._is_owner_unique = is_owner_unique
@@ -67,16 +70,14 @@ class Place:
     def take_if_free(self) -> bool:
         if not self._of_name.enter(self):
             return False
-        # A burst of waits without a timeout must leave some of the reserve to those with one.
+        # A burst of long waits must leave some of the reserve to the short ones.
         reserve = self._waits.reserve
-        may_borrow = self._is_new and (
-            self._has_timeout or reserve.running_count < reserve.size / 2
-        )
+        may_borrow = self._is_new and (self._is_short or reserve.running_count < reserve.size / 2)
         self._is_new = False
         for connections in (self._connections, reserve if may_borrow else self._waits.connections):
             if connections.enter(self):
                 self._move_to(connections)
-                if connections is reserve and self._loan_ends_at == inf:
+                if connections is reserve and self._loan_ends_at == inf and not self._is_short:
                     self._loan_ends_at = self._transport.now() + self._loan_seconds
                 return True
         return False

@@ -53,6 +53,11 @@ class Turns:
                 self._waiting[call] = wake
             return False
 
+    def widen(self, size: float) -> None:
+        if size > self.size:
+            self.size = size
+            self.leave(None)  # lets the waiting calls in
+
     def leave(self, call: object) -> None:
         """End the turn or the wait of ``call``, wherever an exception has interrupted it."""
         with self._lock:
@@ -73,8 +78,7 @@ class LockWaits:
         self.reserve = Turns(max(1, connections_max // 2))
         # Reads share their lane with acquisitions and releases, and may fill half of it.
         self.reads = Turns(max(1, connections_max // 2))
-        # By name, and by whether the waits have a timeout.
-        self.by_name: WeakValueDictionary[tuple[str, bool], Turns] = WeakValueDictionary()
+        self.by_name: WeakValueDictionary[str, Turns] = WeakValueDictionary()
         self.reading: set[object] = set()
 
 
