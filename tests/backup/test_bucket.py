@@ -145,6 +145,7 @@ def error_body(code):
         (403, "RequestThrottled", True),
         (400, "InvalidBucketName", False),
         (403, "AccessDenied", False),
+        (403, "RequestTimeTooSkewed", False),
     ],
 )
 def test_the_error_code_can_mark_an_outage(store, status, code, is_outage):

@@ -53,8 +53,8 @@ _RETRY_DETAILS: Final = re.compile(r" in [\d.]+\w*s, after \d+ retries.*?retry_t
 _REFUSAL: Final = re.compile(r"status code:? (3\d\d|4(?!08|29)\d\d)")
 # The library retries by status alone. AWS's SDKs also retry these codes, with any status.
 _TRANSIENT_CODE: Final = re.compile(
-    r"<Code>(RequestTimeout|RequestTimeTooSkewed|RequestExpired|PriorRequestNotComplete|BadDigest"
-    r"|SlowDown|\w*Throttl(ed|ing)|TooManyRequests|(Request|Bandwidth)?LimitExceeded"
+    r"<Code>(RequestTimeout|PriorRequestNotComplete|BadDigest|SlowDown|\w*Throttl(ed|ing)"
+    r"|TooManyRequests|(Request|Bandwidth)?LimitExceeded"
     r"|ProvisionedThroughputExceeded|TransactionInProgress|IDPCommunicationError)(Exception)?<"
 )
 _SYSTEM_MESSAGE: Final = re.compile(r'message: "(.*?)",')
