@@ -7,6 +7,7 @@ table anyway; their blocks are decoded every time.
 
 import re
 from collections.abc import Mapping
+from functools import lru_cache
 from typing import Final, Generic, NamedTuple, TypeVar
 
 import hpack
@@ -201,8 +202,14 @@ def timeout_in(block: bytes) -> float | None:
         return None
     name = _TIMEOUT_NAMES[_TIMEOUT_NAMES[0] not in block]
     at = block.find(name) + len(name)  # the value's length, whose top bit means Huffman coding
-    value = block[at + 1 : at + size]
-    if block[at] < 128:
+    return _decode_timeout(block[at : at + size])
+
+
+# A client usually sets its deadline just before the call, so the values differ by microseconds.
+@lru_cache(maxsize=1024)
+def _decode_timeout(string: bytes) -> float | None:
+    value = string[1:]
+    if string[0] < 128:
         return parse_timeout(value.decode("latin-1"))
     bits = f"{int.from_bytes(value):0{8 * len(value)}b}"
     codes = _CODE.findall(bits)
