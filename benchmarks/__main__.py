@@ -16,7 +16,7 @@ from typing import Final
 
 import click
 
-from benchmarks import applications, report, results
+from benchmarks import aged, applications, report, results
 from benchmarks.machine import inspect_machine
 from benchmarks.results import Result
 from benchmarks.samples import Measured, Recorder, rows
@@ -24,7 +24,8 @@ from benchmarks.scenarios import SCENARIOS, STEADY, STEADY_ROUNDS, Setup
 from benchmarks.systems import NODES, Etcd, RaftKV, SystemType
 
 _SCENARIO_SECONDS_MAX: Final = 90.0
-_VOLUMES_SECONDS_MAX: Final = 900.0
+_LONG_SCENARIOS: Final = ("volumes", *aged.WORKLOADS)
+_LONG_SECONDS_MAX: Final = 900.0
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"], "show_default": True})
@@ -107,7 +108,7 @@ async def _round(number: int, names: Sequence[str], setup: Setup, measured: Meas
         if name in STEADY and number > STEADY_ROUNDS:
             continue
         recorder = Recorder(name, measured, click.echo)
-        seconds_max = _VOLUMES_SECONDS_MAX if name == "volumes" else _SCENARIO_SECONDS_MAX
+        seconds_max = _LONG_SECONDS_MAX if name in _LONG_SCENARIOS else _SCENARIO_SECONDS_MAX
         for system in systems:
             began_at = monotonic()
             with recorder.guard(system.name, f"`{name}` in round {number}"):

@@ -299,6 +299,20 @@ def _requests(cluster: Cluster) -> Iterator[tuple[str, float]]:
         yield name, cluster.measure(work) / count
 
 
+def _history(cluster: Cluster) -> Iterator[tuple[str, float]]:
+    puts = [pb.PutRequest(key=b"key%d" % number, value=_VALUE) for number in range(_BATCH)]
+    call = cluster.grpc.call
+
+    def put_and_sweep() -> None:
+        for _ in range(_RANGE_KEYS // _BATCH):
+            cluster.over_grpc("KV/Put", puts)
+        revision = call("KV/Range", pb.RangeRequest(key=b"key")).header.revision
+        call("KV/Compact", pb.CompactionRequest(revision=revision))
+        cluster.pass_time(0.2)  # a tick starts the sweeps
+
+    yield "batched put, gRPC, with its sweep", cluster.measure(put_and_sweep, 3) / _RANGE_KEYS
+
+
 def _ranges(cluster: Cluster) -> Iterator[tuple[str, float]]:
     call, bounds = cluster.grpc.call, {"key": b"range/", "range_end": b"range0"}
 
@@ -368,7 +382,7 @@ def measure(source: Path) -> dict[str, float]:
     with ExitStack() as stack:
         cluster = Cluster(stack, source, is_secure=False)
         rows = {"idle second": cluster.measure(lambda: cluster.pass_time(2), 1) / 2}
-        for part in (_requests, _ranges, _leases):
+        for part in (_requests, _history, _ranges, _leases):
             rows.update(part(cluster))
     with ExitStack() as stack:
         cluster = Cluster(stack, source, is_secure=True)

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 import aiohttp
 import psutil
 
-from benchmarks import failover, volumes
+from benchmarks import aged, failover, volumes
 from benchmarks.applications import Reported, run_client, run_probed, running
 from benchmarks.cpu_limit import cpu_limit
 from benchmarks.samples import OURS, Metric, Recorder
@@ -26,8 +26,8 @@ DISTANCE: Final = "Distant members"
 IDLE: Final = "Starting and idling"
 _PYTHON_PROGRAM: Final = Path(__file__).with_name("python_program.py")
 _MILLICORES: Final = 500
-#: Timers or distance set the pace of these scenarios, so they vary little and need few rounds.
-STEADY: Final = ("regions", "failover", "idle")
+#: These scenarios are long, or timers or distance set their pace, so they need few rounds.
+STEADY: Final = ("regions", "failover", "idle", *aged.WORKLOADS)
 STEADY_ROUNDS: Final = 3
 
 
@@ -183,7 +183,14 @@ async def idle(kind: SystemType, setup: Setup, recorder: Recorder) -> None:
         recorder.add(Metric(IDLE, what, unit, "lower"), kind.name, value)
 
 
+async def compacting(
+    workload: aged.Workload, kind: SystemType, setup: Setup, recorder: Recorder
+) -> None:
+    await aged.run(kind(setup.directory), setup.client, workload, recorder)
+
+
 SCENARIOS: Final[dict[str, Callable[[SystemType, Setup, Recorder], Awaitable[None]]]] = {
+    **{name: partial(compacting, workload) for name, workload in aged.WORKLOADS.items()},
     "small": plain,
     "secure": secure,
     "limited": limited,
