@@ -76,7 +76,7 @@ class DiskPacer:
         self, log_bytes: Callable[[], int] = int, is_awaited: Callable[[], bool] = bool
     ) -> None:
         self._is_awaited = is_awaited
-        self._log_bytes = log_bytes
+        self.log_bytes = log_bytes
         self._sample = time.monotonic(), 0, 0.0  # when, the log's bytes, and their rate until then
 
     @contextmanager
@@ -100,7 +100,7 @@ class DiskPacer:
     def _log_rate(self) -> float:
         now, (sampled_at, bytes_before, rate) = time.monotonic(), self._sample
         if now - sampled_at >= _SAMPLE_SECONDS:
-            log_bytes = self._log_bytes()
+            log_bytes = self.log_bytes()
             rate = (log_bytes - bytes_before) / (now - sampled_at)
             self._sample = now, log_bytes, rate
         return rate

@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.lmdb_store.write_back import WriteBack, _dirtied_bytes
+from raftkv.lmdb_store.write_back import WriteBack
+from raftkv.pacing import DiskPacer
 from tests.process.cluster import wait_until
 
 CACHESTAT = 451  # the system call's number on every architecture, since Linux 6.5
@@ -59,34 +60,29 @@ async def test_changed_pages_are_written_before_the_kernel_would(tmp_path: Path)
 @pytest.mark.parametrize(
     ("mebibytes_per_pause", "expected"), [(1, [5, 10]), (10, [3, 6, 9]), (30, [*range(1, 11)])]
 )
-def test_few_changes_are_written_less_often(tmp_path, monkeypatch, mebibytes_per_pause, expected):
-    path, pauses, passes = tmp_path / "data", [], []
+@pytest.mark.parametrize("growing", ["log", "file"])
+def test_little_new_data_is_written_less_often(
+    tmp_path, monkeypatch, growing, mebibytes_per_pause, expected
+):
+    path, pauses, passes = tmp_path / "data", [], set()
     path.write_bytes(b"data")
+
+    def size_of(what):
+        return 4 + (len(pauses) * mebibytes_per_pause << 20) * (what == growing)
 
     def pause(_seconds):
         pauses.append(None)
+        os.truncate(path, size_of("file"))
         os.utime(path, (len(pauses), len(pauses)))
         return len(pauses) > 10
 
     monkeypatch.setattr(
-        "raftkv.lmdb_store.write_back._dirtied_bytes",
-        lambda: len(pauses) * mebibytes_per_pause << 20,
+        "raftkv.lmdb_store.write_back.write_out", lambda *_: passes.add(len(pauses))
     )
-    monkeypatch.setattr(
-        "raftkv.lmdb_store.write_back.write_out", lambda *_: passes.append(len(pauses))
-    )
-    with closing(WriteBack(path)) as write_back:
+    with closing(WriteBack(path, DiskPacer(lambda: size_of("log")))) as write_back:
         monkeypatch.setattr(write_back._closed, "wait", pause)
         write_back._run(os.open(path, os.O_RDONLY), pytest.fail, 1.0)
-    assert passes == expected
-
-
-def test_changed_pages_are_counted(tmp_path):
-    path, before = tmp_path / "data", _dirtied_bytes()
-    path.write_bytes(bytes(3 << 20))
-    if not dirty_pages(path):
-        pytest.skip("this file system has no write-back")
-    assert _dirtied_bytes() - before >= 3 << 20
+    assert sorted(passes) == expected
 
 
 def test_an_error_that_the_thread_sees_is_passed_on(

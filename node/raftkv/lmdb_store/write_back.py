@@ -7,7 +7,6 @@ therefore writes them earlier, a little at a time.
 
 import ctypes
 import os
-import resource
 import threading
 import time
 from collections.abc import Callable
@@ -25,10 +24,10 @@ from raftkv.pacing import (
 
 # A longer pause leaves more for the kernel to write at once. A shorter one rewrites hot pages more,
 # and those are scattered, so each costs an operation. The pause is therefore repeated a few times,
-# unless the process has changed many pages.
+# unless much new data has arrived, which has to be written once in any case.
 _PAUSE_SECONDS: Final = 2.0
 _PAUSES_MAX: Final = 5
-_DIRTIED_BYTES_MAX: Final = 24 << 20
+_NEW_BYTES_MAX: Final = 24 << 20
 # Most of a large file is unchanged, so the steps are longer while they find nothing to write.
 _SEARCH_BYTES: Final = 4 * STEP_BYTES
 _SEARCH_SECONDS_MAX: Final = 0.0005
@@ -72,13 +71,15 @@ class WriteBack:
 
     def _run(self, descriptor: int, on_error: Callable[[], None], pause_seconds: float) -> None:
         with os.fdopen(descriptor, "rb", buffering=0):
-            modified_at, pauses, dirtied_bytes = None, 0, _dirtied_bytes()
+            modified_at, pauses = None, 0
+            file_bytes, log_bytes = os.fstat(descriptor).st_size, self._pacer.log_bytes()
             while not self._closed.wait(pause_seconds):
-                pauses += 1
-                if pauses < _PAUSES_MAX and _dirtied_bytes() - dirtied_bytes < _DIRTIED_BYTES_MAX:
+                pauses, status = pauses + 1, os.fstat(descriptor)
+                # New data need not grow the file, and that of a rewrite or a replay is not logged.
+                new_bytes = max(status.st_size - file_bytes, self._pacer.log_bytes() - log_bytes)
+                if pauses < _PAUSES_MAX and new_bytes < _NEW_BYTES_MAX:
                     continue
-                pauses, dirtied_bytes = 0, _dirtied_bytes()
-                status = os.fstat(descriptor)
+                pauses, file_bytes, log_bytes = 0, status.st_size, self._pacer.log_bytes()
                 if status.st_mtime_ns != modified_at:
                     modified_at = status.st_mtime_ns
                     self._write(descriptor, status.st_size, on_error)
@@ -95,8 +96,3 @@ class WriteBack:
                 has_written = time.monotonic() - started_at > _SEARCH_SECONDS_MAX
             offset += step_bytes
             step_bytes = STEP_BYTES if has_written else _SEARCH_BYTES
-
-
-def _dirtied_bytes() -> int:
-    """Return the size of the pages, of any file, that this process has ever made dirty."""
-    return resource.getrusage(resource.RUSAGE_SELF).ru_oublock * 512
