@@ -44,7 +44,7 @@ def election_uses_up_the_leases():
 
 
 def history_has_no_retention():
-    return patch.object(Retention, "_expired_revision", lambda _, store: store.revision)
+    return patch.object(Retention, "_expired_revision", lambda _, store, _now: store.revision)
 
 
 def ready_without_a_leader():
