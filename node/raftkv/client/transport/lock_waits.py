@@ -9,7 +9,7 @@ connection. Two limits keep their number small:
 - Only so many waiters have a connection. The others read their lock regularly, and take it if it
   is free. One that sees it change hands is *passed over*, because that lock may never be free. It
   borrows a connection from a reserve: briefly, and for twice as long each time that was too short.
-  Most waits are short, so a new waiter also borrows one if that is possible at once. If its
+  Most waits are short, so a new waiter also borrows one if it is free immediately. If its
   timeout is short, it keeps the connection, because it could not afford to lose its place.
 
 An explicit owner can come to hold the lock through another caller, and must then join that caller

@@ -1,4 +1,4 @@
-"""A text stream that never blocks its writers, even if nobody reads its file."""
+"""A text stream that never blocks its writers, even if the reader of its file hangs."""
 
 import io
 import threading
