@@ -10,6 +10,7 @@ from dataclasses import dataclass
 import pytest
 
 from raftkv.client import Client, SyncClient
+from raftkv.client.transport.pool import Pool
 from tests.client.support import until
 from tests.client.test_locks import aclient, client, queued
 
@@ -314,3 +315,18 @@ def test_no_thread_gets_a_lock_object_while_an_interrupted_block_runs(client):
     with ThreadPoolExecutor(2) as pool, pytest.raises(RuntimeError, match="client was closed"):
         interrupt_block()
     assert entering[0].result() > 0
+
+
+def test_call_that_ends_during_closing_closes_its_connection(raftkv_server, monkeypatch):
+    """The search for the leader has a thread of its own, so this can happen in any program."""
+    closing = SyncClient(raftkv_server.url, timeout_seconds=60, prefer_leader=False)
+    put, sockets = Pool.put, []
+
+    def put_after_closing(pool, connection, *arguments, **options):
+        sockets.append(connection._socket)
+        closing.close()
+        put(pool, connection, *arguments, **options)
+
+    monkeypatch.setattr(Pool, "put", put_after_closing)
+    closing.get("a")
+    assert [each.fileno() for each in sockets] == [-1]

@@ -63,11 +63,9 @@ class BlockingTransport(Transport):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self._home = ThreadHome()
-        self._is_closed = False
 
     def close(self) -> None:
         """Close the idle connections. Each running call notices, and closes its own."""
-        self._is_closed = True
         self._pool.close()
 
     @override
@@ -77,8 +75,7 @@ class BlockingTransport(Transport):
     @override
     def at_home(self) -> Home:
         self._home.check()
-        if self._is_closed:
-            self._pool.close()  # a call that ended meanwhile has returned its connection
+        if self._pool.is_closed:
             raise ClosedError
         return self._home
 
@@ -112,7 +109,7 @@ class BlockingTransport(Transport):
         for connection in ours:
             seconds = min(seconds, connection.add_interests(interests))
         ready = _poll(interests, max(seconds, 0.0))
-        if self._is_closed:
+        if self._pool.is_closed:
             raise ClosedError
         for connection in ours:
             connection.advance(ready)

@@ -93,6 +93,7 @@ class Pool:
 
     def __init__(self) -> None:
         self._idle: dict[tuple[Endpoint, bool], deque[Connection]] = {}  # the oldest comes first
+        self.is_closed = False
 
     def take(self, endpoint: Endpoint, now: float, *, is_fast: bool) -> Connection | None:
         idle = self._idle.get((endpoint, is_fast))
@@ -114,7 +115,9 @@ class Pool:
             idle = self._idle.setdefault(kind, deque())
         idle.append(connection)
         try:
-            if now - idle[0].idle_since > _IDLE_SECONDS_MAX:
+            if self.is_closed:  # by another thread, while this call was running
+                self.close()
+            elif now - idle[0].idle_since > _IDLE_SECONDS_MAX:
                 idle.popleft().close()
             elif sum(map(len, self._idle.values())) > CONNECTIONS_MAX:
                 self.shrink_towards(CONNECTIONS_MAX)
@@ -129,6 +132,7 @@ class Pool:
                 max(kinds, key=len).popleft().close()
 
     def close(self) -> None:
+        self.is_closed = True
         for idle in list(self._idle.values()):
             with suppress(IndexError):
                 while True:
