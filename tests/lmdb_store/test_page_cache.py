@@ -175,6 +175,20 @@ def test_the_budget_counts_work_and_waiting_for_the_disk_but_not_for_a_cpu(monke
         assert after(0.003, is_working=False) == (True, True)
 
 
+def test_an_overdraft_is_noticed_with_few_system_calls(monkeypatch):
+    steps, calls = [], []
+    monkeypatch.setattr(page_cache, "monotonic", lambda: len(steps) / 100_000)
+    monkeypatch.setattr(page_cache, "thread_time", page_cache.monotonic)
+    monkeypatch.setattr(page_cache, "_page_faults", lambda: calls.append(1) or 0)
+    budget = page_cache.ClockBudget()
+    with budget:
+        while not budget.is_overdrawn():
+            steps.append(1)
+        assert budget.is_overdrawn()
+    assert page_cache.monotonic() == pytest.approx(0.003 * page_cache.OVERDRAFT, abs=0.001)
+    assert len(calls) < len(steps) / 20
+
+
 def test_a_sweep_of_evicted_history_is_paused(evicted, tmp_path, monkeypatch):
     run(evicted, *(Put(key, b"") for key in KEYS), Compact(2 * len(KEYS)))
     monkeypatch.setattr(page_cache, "monotonic", lambda: page_cache._page_faults() / 1000)

@@ -36,6 +36,8 @@ from raftkv.pacing import STEP_BYTES, DiskPacer
 _LOG: Final = logging.getLogger(__name__)
 
 _BUDGET_SECONDS: Final = 0.003
+# A sweep checks its overdraft after every record, and the system calls cost as much as a record.
+_RECHECK_SECONDS: Final = 0.0005
 
 # Each tick keeps this share of the page faults so far, and the store is cold above a threshold. So
 # it becomes cold after a burst of five faults or ten per second, and warm a second or two later.
@@ -77,6 +79,7 @@ class ClockBudget(Budget):
 
     def __init__(self) -> None:
         self._started_at = self._cpu_started_at = inf
+        self._recheck_at = -inf
         self._faults_before = _page_faults()
 
     def take_faults(self) -> int:
@@ -98,7 +101,13 @@ class ClockBudget(Budget):
 
     @override
     def is_overdrawn(self) -> bool:
-        return monotonic() - self._started_at > _BUDGET_SECONDS and self._has_used(OVERDRAFT)
+        now = monotonic()
+        if now - self._started_at <= _BUDGET_SECONDS or now < self._recheck_at:
+            return False
+        if self._has_used(OVERDRAFT):
+            return True
+        self._recheck_at = now + _RECHECK_SECONDS
+        return False
 
     @override
     def has_waited_for_disk(self) -> bool:
