@@ -216,6 +216,28 @@ def test_entries_that_were_unapplied_at_the_last_snapshot_count_toward_the_next(
     assert wal.base_index > base_index
 
 
+@pytest.mark.parametrize(
+    ("snapshot_seconds", "log_share", "is_postponed"),
+    [(0.0, 0.75, False), (1.0, 0.75, True), (1.0, 1.25, False)],
+)
+def test_a_slow_snapshot_postpones_the_next_within_bounds(
+    start, snapshot_seconds, log_share, is_postponed
+):
+    script = start()
+    space, snapshots = node(script.first).space, node(script.first).snapshots
+    for number in range(20):
+        assert script.put(number, 16, 99_000)
+    script.call(script.first, lambda request, _: SnapshotRequest(request))
+    space._settings = replace(space._settings, snapshot_bytes_min=1)
+    snapshots.duration_seconds, made_count = snapshot_seconds, snapshots.made_count
+    for number in range(int(20 * log_share)):
+        assert script.put(number, 16, 99_000)
+    script.wait(2.0)
+    assert (snapshots.made_count == made_count) == is_postponed
+    script.wait(10.0)
+    assert snapshots.made_count == made_count + 1
+
+
 def test_a_member_that_is_short_of_space_is_no_spare(start):
     script = start(3)
     short = script.followers[0]

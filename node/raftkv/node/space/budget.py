@@ -43,7 +43,7 @@ def margin_bytes(volume_bytes: int) -> int:
 
 
 def log_bytes_max(usable_bytes: int) -> int:
-    """Return the bound on `NodeSettings.snapshot_bytes_min`."""
+    """Return the bound on a log that is longer than half of the last snapshot."""
     return max(_SEGMENT_BYTES_MIN, usable_bytes // 10)
 
 

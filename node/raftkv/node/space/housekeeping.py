@@ -34,6 +34,8 @@ _SPARSE_SECONDS: Final = 15.0
 # A file system may count a removed file as used for a few seconds, so the usable space is the
 # largest of this many measurements.
 _MEASUREMENTS_KEPT: Final = 25
+# A snapshot postpones the next one for this many times its duration; see `Space._log_bytes_max`.
+_REST_FACTOR: Final = 9
 
 
 class Space:
@@ -281,12 +283,18 @@ class Space:
         That is half the last snapshot's size, and at least `NodeSettings.snapshot_bytes_min`, which
         bounds the replay when a restart has to rebuild the engine. The current size of the store
         would not do: LMDB needs more space per key than the log, so it could outgrow the log
-        forever. The cost is that a constantly overwritten store is written to disk twice as often.
+        forever.
+
+        Each logged byte then costs two bytes of snapshots. If writes are so fast that snapshots
+        would run for over a tenth of the time, the log may reach the snapshot's whole size.
         """
-        least_bytes = self._settings.snapshot_bytes_min
+        wanted_bytes = self._settings.snapshot_bytes_min
+        taken_at, seconds = self._snapshots.taken_at, self._snapshots.duration_seconds
+        if taken_at is not None and self._now - taken_at < _REST_FACTOR * (seconds or 0):
+            wanted_bytes = max(wanted_bytes, self._snapshot_bytes)
         if self._usable:
-            least_bytes = min(least_bytes, budget.log_bytes_max(max(self._usable)))
-        usual = max(1, least_bytes, self._snapshot_bytes // 2)
+            wanted_bytes = min(wanted_bytes, budget.log_bytes_max(max(self._usable)))
+        usual = max(1, wanted_bytes, self._snapshot_bytes // 2)
         # If space is tight, a snapshot is worth its cost as soon as it frees a segment. It also
         # takes what the store has gained since the last one, such as the records of a large delete.
         grown_bytes = max(0, self._used_bytes - self._snapshot_bytes)
