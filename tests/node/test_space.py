@@ -1,6 +1,6 @@
 """Nodes on small volumes: a minority without space, snapshots in time, and giving space back."""
 
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import replace
 from itertools import count
 
@@ -617,6 +617,34 @@ def test_a_lagging_member_postpones_the_rewrite_of_a_sparse_store(sparse, monkey
     assert alone.node.space.reclaiming.count == 0
     run_on_a_volume(alone, 1000, 900)
     assert alone.node.space.reclaiming.count == 1
+
+
+@pytest.mark.parametrize("cause", ["snapshot", "delete", "request", "abandoned request"])
+def test_a_snapshot_follows_a_rewrite_unless_it_would_only_grow_the_file_again(start, cause):
+    script = start()
+    script.volumes.size_bytes[script.first] = 4 * VOLUME_BYTES
+    engine, snapshots = store(script.first).engine, node(script.first).snapshots
+    assert all(script.put(number) for number in range(10))
+    with closing(engine.start_copy()):
+        for _ in range(30):
+            assert script.put(0)
+            script.apply(Compact(store(script.first).revision))
+            script.wait(0.1)
+            engine.commit()
+    script.call(script.first, lambda request, _: SnapshotRequest(request))
+    made_count, space = snapshots.made_count, node(script.first).space
+    assert script.put(0)
+    if cause == "delete":
+        script.delete_all()
+    elif cause == "request":
+        script.call(script.first, lambda request, _: DefragmentRequest(request))
+    elif cause == "abandoned request":
+        space.on_request(DefragmentRequest(-1), script.world.now)
+        script.until(lambda: space.reclaiming.is_running, "a rewrite")
+        space.on_cancel(-1)
+    script.wait(20.0)
+    assert store(script.first).engine is not engine
+    assert snapshots.made_count - made_count == (cause != "snapshot")
 
 
 def test_a_tight_volume_gets_a_snapshot_only_if_that_frees_space(long_keys):

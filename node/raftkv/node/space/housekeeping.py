@@ -11,6 +11,7 @@ for the work, if its space is tight, or if the work is overdue.
 
 from collections import deque
 from collections.abc import Callable, Mapping
+from functools import partial
 from math import inf
 from typing import Final
 
@@ -331,17 +332,21 @@ class Space:
     def _start_rewrite(self, core: Core) -> None:
         self._served, self._requests = self._requests, []
         if self._has_space_for_copy():
-            self.reclaiming.start(core.store, lambda is_done: self._on_rewritten(core, is_done))
+            is_needed = bool(self._served) or self.is_tight or self.is_nearly_full
+            self.reclaiming.start(core.store, partial(self._on_rewritten, core, is_needed))
         else:
             detail = f"the volume has no space for a copy of the store ({self._used_bytes} bytes)"
             self._respond_to_served(Failure(FailureCode.QUOTA, detail))
 
-    def _on_rewritten(self, core: Core, is_complete: bool) -> None:
+    def _on_rewritten(self, core: Core, is_needed: bool, is_complete: bool) -> None:
         self._dense_at = self._now
         if is_complete:
             self._used_bytes, self._changed_bytes = core.store.engine.used_bytes(), 0
-            # The last snapshot and the log still hold the data that was removed.
-            self._is_snapshot_pending = True
+            # The last snapshot and the log still hold the data that was removed. But writes during
+            # a needless snapshot would grow the file again, and cause one rewrite after another.
+            held_bytes = self._snapshot_bytes + core.wal.bytes_since_snapshot
+            if is_needed or held_bytes > 2 * self._used_bytes:
+                self._is_snapshot_pending = True
             self._respond_to_served(Defragmented())
         elif self._snapshots.is_installing:
             self._requests += self._served
