@@ -88,7 +88,8 @@ def with_headlines(readme: str, result: Result) -> str:
         f"**Performance.** Three members share {result.machine.cores} cores with their clients, "
         f"at commit {result.commit}. A member uses one core and etcd uses all, so etcd gains on a "
         "larger machine. The first rows have 64 gRPC clients in Go, and the Python rows compare "
-        "our own client with etcd's. The ratio is a 95 % confidence interval."
+        "our own client with etcd's. The ratio is a 95 % confidence interval. The store is new: "
+        "once it compacts all the time, its puts fall to about etcd's rate, or somewhat below."
     )
     after = "The [benchmarks](docs/benchmarks.md) start with the workloads in which etcd is faster."
     table = _table(row for what in _HEADLINES for row in rows if row.metric.what == what)
