@@ -15,6 +15,7 @@ from raftkv.node.events import (
     Event,
     FrameReceived,
     Get,
+    PeerUp,
     ReadRequest,
     Reply,
     Send,
@@ -117,6 +118,16 @@ def test_idle_follower_sleeps_until_just_before_its_election_timeout() -> None:
         node.handle(Tick(count=count))
         assert node.raft.leader_id == LEADER
     assert node.raft.election_elapsed_ticks == node.raft.config.election_ticks - 1
+
+
+def test_follower_repeats_its_read_index_when_the_link_to_the_leader_comes_up() -> None:
+    node = Follower()  # its first request is lost
+    node.handle(PeerUp(LEADER + 1))
+    assert not node.sent
+    node.handle(PeerUp(LEADER))
+    (request,) = [message for message in node.sent if isinstance(message, ReadIndex)]
+    node.hear(ReadIndexResp(LEADER, node.id, 1, request.context, 1))
+    assert node.node.reads.barrier_index == 1
 
 
 def test_missed_ticks_do_not_bring_a_follower_closer_to_an_election() -> None:

@@ -548,6 +548,8 @@ class Node:
     def _on_peer_up(self, event: events.PeerUp) -> None:
         self.writes.pending.peer_up(event.peer)
         self.admin.pending.peer_up(event.peer)
+        if self.core is not None and event.peer == self.core.raft.leader_id:
+            self.reads.abandon_round()  # its request may be lost, so start another one now
 
     def _on_peer_down(self, event: events.PeerDown) -> None:
         self.writes.on_peer_down(event.peer)
