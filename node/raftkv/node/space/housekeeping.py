@@ -36,7 +36,7 @@ _SPARSE_SECONDS: Final = 15.0
 # largest of this many measurements.
 _MEASUREMENTS_KEPT: Final = 25
 # A snapshot postpones the next one for this many times its duration; see `Space._log_bytes_max`.
-_REST_FACTOR: Final = 9
+_PAUSE_FACTOR: Final = 9
 
 
 class Space:
@@ -289,13 +289,13 @@ class Space:
         Each logged byte then costs two bytes of snapshots. If writes are so fast that snapshots
         would run for over a tenth of the time, the log may reach the snapshot's whole size.
         """
-        wanted_bytes = self._settings.snapshot_bytes_min
+        least_bytes = self._settings.snapshot_bytes_min
         taken_at, seconds = self._snapshots.taken_at, self._snapshots.duration_seconds
-        if taken_at is not None and self._now - taken_at < _REST_FACTOR * (seconds or 0):
-            wanted_bytes = max(wanted_bytes, self._snapshot_bytes)
+        if taken_at is not None and self._now - taken_at < _PAUSE_FACTOR * (seconds or 0):
+            least_bytes = max(least_bytes, self._snapshot_bytes)
         if self._usable:
-            wanted_bytes = min(wanted_bytes, budget.log_bytes_max(max(self._usable)))
-        usual = max(1, wanted_bytes, self._snapshot_bytes // 2)
+            least_bytes = min(least_bytes, budget.log_bytes_max(max(self._usable)))
+        usual = max(1, least_bytes, self._snapshot_bytes // 2)
         # If space is tight, a snapshot is worth its cost as soon as it frees a segment. It also
         # takes what the store has gained since the last one, such as the records of a large delete.
         grown_bytes = max(0, self._used_bytes - self._snapshot_bytes)
