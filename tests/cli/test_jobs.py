@@ -281,3 +281,25 @@ def test_interactive_command_can_read_be_suspended_and_be_interrupted(node, pipe
         converse("\x03", "ready> ")
         converse("echo status-$?\n", "status-130")
     assert not lock_tokens(node)
+
+
+@pytest.mark.parametrize("name", ["SIGTTIN", "SIGTTOU"])
+def test_command_may_use_the_terminal_while_the_listener_starts(node, tmp_path, name):
+    # The kernel sends such a signal to the job's whole group, which the listener has just joined.
+    (program := tmp_path / "raftkv_at_that_moment.py").write_text(
+        "import os, signal, subprocess\n"
+        "from raftkv.__main__ import main\n"
+        "start = subprocess.Popen.__init__\n"
+        "def signaled(*arguments, **options):\n"
+        "    if options.get('process_group'):\n"
+        f"        options['preexec_fn'] = lambda: os.killpg(0, signal.{name})\n"
+        "    start(*arguments, **options)\n"
+        "subprocess.Popen.__init__ = signaled\n"
+        "main()"
+    )
+    job = ["sh", "-c", 'read line; echo "got-$line"']
+    command = shlex.join([sys.executable, str(program), "lock", "jobs", "--ttl", "10m", "--", *job])
+    with shell() as converse:
+        converse(f"{command}\none\n", "got-one")
+        converse("echo status-$?\n", "status-0")
+    assert not lock_tokens(node)

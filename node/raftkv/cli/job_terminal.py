@@ -9,7 +9,8 @@ the signal that it receives, which is then passed on to the script's group.
 import os
 import signal
 import subprocess
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from typing import Final
 
 _LISTENER: Final = (
@@ -47,7 +48,9 @@ class Terminal:
 
     def give(self, group: int) -> None:
         if self._listener is None:
-            with suppress(OSError):  # an image without a shell
+            # If the job uses the terminal just now, its whole group is stopped. That must not catch
+            # the listener before its `exec`, for which `Popen` would wait forever.
+            with _unstoppable(), suppress(OSError):  # the image may have no shell
                 self._listener = subprocess.Popen(  # noqa: S603 - the script is our own
                     ["/bin/sh", "-c", _LISTENER],
                     stdin=subprocess.PIPE,
@@ -80,7 +83,16 @@ class Terminal:
     def _set_foreground(self, group: int) -> None:
         assert self._descriptor is not None
         # Otherwise this call would stop a process that is in the background.
-        mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTTOU])
-        with suppress(OSError):
+        with _unstoppable(), suppress(OSError):
             os.tcsetpgrp(self._descriptor, group)
+
+
+@contextmanager
+def _unstoppable() -> Iterator[None]:
+    """Block the terminal's stop signals, for this thread and the processes that it starts."""
+    stops = (signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU)
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, stops)
+    try:
+        yield
+    finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
