@@ -227,6 +227,19 @@ class Cluster:
 
         await wait_until(f"{', '.join(node.name for node in waited_for)} ready", poll, seconds)
 
+    async def wait_upgrade(self, state: str) -> dict[str, Any]:
+        """Wait until all members report ``state``, and return the first one's report.
+
+        A new cluster can be ready a second before it is "finalized" at its command level.
+        """
+
+        async def poll() -> dict[str, Any] | None:
+            statuses = [await self.status(node) for node in self.nodes]
+            found = [status and status["upgrade"] for status in statuses]
+            return found[0] if all(each and each["state"] == state for each in found) else None
+
+        return await wait_until(f"the upgrade is {state}", poll, 60)
+
     async def _is_ready(self, node: NodeProcess) -> bool:
         assert self._session is not None
         try:

@@ -8,7 +8,6 @@ import pytest
 
 from raftkv.client import Client
 from tests.process.cluster import Cluster, wait_until
-from tests.process.test_rollback import wait_for_state
 from tests.process.test_rolling_upgrade import FLAGS, assert_same_state
 
 pytestmark = [pytest.mark.long, pytest.mark.process]
@@ -32,7 +31,7 @@ async def test_one_snapshot_is_enough_under_sustained_load(tmp_path):
     for node in cluster.nodes:
         node.command = (sys.executable, "-c", SHORT_MEMORY)
     async with cluster:
-        await wait_for_state(cluster, "finalized")
+        await cluster.wait_upgrade("finalized")
         leader = await cluster.wait_leader()
         late = next(node for node in cluster.nodes if node is not leader)
         late.kill()

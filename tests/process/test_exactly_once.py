@@ -37,6 +37,7 @@ async def test_increments_add_up_exactly_while_nodes_are_killed(tmp_path):
         await wait_until("more increments", poll, 60)
 
     async with Cluster(tmp_path) as cluster, Client(cluster.urls, timeout_seconds=60) as client:
+        await cluster.wait_upgrade("finalized")  # until then, each write leaves a record
         with SyncClient(cluster.urls, timeout_seconds=60) as blocking:
             writers = [in_task(client) for _ in range(TASKS)]
             writers += [asyncio.to_thread(in_thread, blocking) for _ in range(THREADS)]

@@ -25,7 +25,7 @@ async def settled_cluster(release, directory, count=3):
     """Start a cluster of ``release``, and wait until it has raised its command level."""
     async with released_cluster(release, directory, count) as cluster:
         if release.level >= LEVEL_3:  # earlier releases do not report it
-            await wait_for_state(cluster, "finalized")
+            await cluster.wait_upgrade("finalized")
         elif release.level:
             await wait_until("it accepts long keys", partial(accepts_long_keys, cluster), 60)
         yield cluster
@@ -48,17 +48,6 @@ async def restart(cluster, node, command, *flags):
 async def roll(cluster, command, *flags):
     for node in cluster.nodes:
         await restart(cluster, node, command, *flags)
-
-
-async def wait_for_state(cluster, state):
-    """Wait until all members report ``state``, and return the first one's report."""
-
-    async def poll():
-        statuses = [await cluster.status(node) for node in cluster.nodes]
-        found = [status and status["upgrade"] for status in statuses]
-        return found[0] if all(each and each["state"] == state for each in found) else None
-
-    return await wait_until(f"the upgrade is {state}", poll, 60)
 
 
 async def raftkv(node, *arguments):
@@ -128,7 +117,7 @@ async def test_upgrade_hold_roll_back_upgrade_and_finalize_under_load(tmp_path, 
         assert "waiting for n1, n2" in await raftkv(third, "upgrade", "status", *others)
         for node in (first, second):
             await restart(cluster, node, COMMAND)
-        held = await wait_for_state(cluster, "held")
+        held = await cluster.wait_upgrade("held")
         assert (held["level"], held["rollback_possible"]) == (release.level, True)
         oldest = next(each for each in RELEASES if each.level == release.level)
         assert oldest.version.startswith(held["rollback_to"])
@@ -143,12 +132,12 @@ async def test_upgrade_hold_roll_back_upgrade_and_finalize_under_load(tmp_path, 
             await restart(cluster, node, released)
 
         await roll(cluster, COMMAND)
-        pending = await wait_for_state(cluster, "pending")
+        pending = await cluster.wait_upgrade("pending")
         remaining = datetime.fromisoformat(pending["finalizes_at"]) - datetime.now(UTC)
         assert timedelta(hours=23.9) < remaining <= timedelta(hours=24)
         assert "until 20" in await raftkv(second, "upgrade", "status")
         assert f"finalized at level {COMMAND_LEVEL}" in await raftkv(second, "upgrade", "finalize")
-        assert not (await wait_for_state(cluster, "finalized"))["rollback_possible"]
+        assert not (await cluster.wait_upgrade("finalized"))["rollback_possible"]
 
         # The released version now refuses the data, says why, and changes nothing.
         await restart(cluster, first, COMMAND)
@@ -172,7 +161,7 @@ async def test_a_release_of_the_same_level_can_return_at_any_time(tmp_path, rele
         released = cluster.nodes[0].command
         first, second, third = cluster.nodes
         await roll(cluster, COMMAND)
-        await wait_for_state(cluster, "finalized")
+        await cluster.wait_upgrade("finalized")
         async with Client(cluster.urls, timeout_seconds=30) as client:
             for node in cluster.nodes:
                 await client.snapshot(node.url)
@@ -191,11 +180,11 @@ async def test_an_upgrade_is_finalized_after_the_period_unless_it_is_held(tmp_pa
         node.arguments = [*node.arguments, "--finalize-after", "0"]
         node.start()
         await cluster.wait_ready()
-        await wait_for_state(cluster, "held")
+        await cluster.wait_upgrade("held")
         await restart(cluster, node, COMMAND, "--finalize-after", "never")
         assert "held by --finalize-after never" in await raftkv(node, "upgrade", "resume")
         await restart(cluster, node, COMMAND, "--finalize-after", "5s")
-        await wait_for_state(cluster, "finalized")
+        await cluster.wait_upgrade("finalized")
         async with Client(cluster.urls) as client:
             with pytest.raises(RequestFailedError, match="no upgrade to hold"):
                 await client.hold_upgrade()
@@ -204,4 +193,4 @@ async def test_an_upgrade_is_finalized_after_the_period_unless_it_is_held(tmp_pa
 @pytest.mark.long
 async def test_a_new_cluster_has_no_upgrade_to_wait_for(tmp_path):
     async with Cluster(tmp_path, 3, ("--finalize-after", "never")) as cluster:
-        assert (await wait_for_state(cluster, "finalized"))["level"] == COMMAND_LEVEL
+        assert (await cluster.wait_upgrade("finalized"))["level"] == COMMAND_LEVEL
