@@ -300,6 +300,25 @@ def test_forwarded_write_waits_for_space_on_the_follower_and_frees_the_connectio
     assert leader.raft.commands()[-1] == Put(b"k", b"v")
 
 
+@pytest.mark.parametrize("has_leader", [True, False])
+def test_write_that_waits_for_space_keeps_its_reason_if_its_retry_is_held(has_leader):
+    node, large = Harness(), encode_command(Put(b"k", bytes(1 << 20)))
+    node.write(1, large)
+    refusal = ForwardReplies(99, ((1, FailureCode.QUOTA),), may_fit_later=True)
+    node.writes.on_forward_replies(LEADER, refusal)
+    for number in (2, 3, 4):
+        node.write(number, large)
+    node.writes.retry_parked(1.0, node.store)
+    node.raft.leader_id = LEADER if has_leader else None
+    node.offer()
+    assert node.forwarded() == [[1], [2], [3]]
+    node.writes.expire(5.0, Failure(FailureCode.NO_LEADER, ""))
+    if has_leader:
+        assert (node.code(1), node.code(4)) == (FailureCode.QUOTA, FailureCode.OVERLOADED)
+    else:
+        assert node.code(1) is node.code(4) is FailureCode.NO_LEADER
+
+
 def test_a_followers_client_gets_the_leaders_reason():
     leader, follower = Harness(quota_bytes=0), Harness()
     leader.raft = Taking()

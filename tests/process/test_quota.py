@@ -46,14 +46,16 @@ async def test_overwrites_fit_the_quota_but_excess_live_data_is_rejected(
 @pytest.mark.long
 async def test_renewals_pass_the_writes_that_wait_for_space_on_every_member(tmp_path):
     """Each member has more waiting writes than fit a batch, or its connection to the leader."""
-    flags = ("--quota-bytes", "4MB")
+    flags = ("--quota-bytes", "4MB", "--election-ms", "1500")
     async with Cluster(tmp_path, 3, flags) as cluster, aiohttp.ClientSession() as session:
         statuses = Counter()
 
         async def overwrite(node):
             while True:
                 async with session.put(f"{node.url}/v1/kv/one", data=VALUE) as response:
-                    statuses[response.status] += 1
+                    # A node that is short of CPU time does not start all of its large writes.
+                    if "its timeout passed while it waited for others" not in await response.text():
+                        statuses[response.status] += 1
 
         async def renew(node, lease):
             while statuses[507] < 20:

@@ -242,10 +242,13 @@ class Writes:
         if is_paused:
             self.pending.extend_large(now + REQUEST_SECONDS)
         for write in self.pending.expire_held(now):
-            if write.origin is None:
-                self._settle(write, _BACKLOG if self.throttle.is_holding else no_leader)
-            else:
+            if write.origin is not None:
                 self.replies.add(write.origin, None)
+            elif self.throttle.is_holding:
+                # Retries of parked writes hold each other up, which must not hide why they wait.
+                self._settle(write, write.refusal or _BACKLOG)
+            else:
+                self._settle(write, no_leader)
         for write in self.pending.expire_sent(now):
             self._finished([write])
             self._settle(write, _LATE)
