@@ -259,7 +259,8 @@ def shell():
             assert wait([ours], 60), output
             output += os.read(ours, 4096).decode()
 
-    with subprocess.Popen([sys.executable, "-c", start], stdin=theirs, env=environment):
+    command = [sys.executable, "-c", start]
+    with subprocess.Popen(command, stdin=theirs, env=environment, preexec_fn=restore_signals):  # noqa: PLW1509
         os.close(theirs)
         try:
             converse("", "ready> ")
