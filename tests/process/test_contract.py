@@ -80,7 +80,11 @@ class Nodes:
 @asynccontextmanager
 async def three_nodes(directory: Path) -> AsyncIterator[Nodes]:
     timeout = aiohttp.ClientTimeout(total=30)
-    async with Cluster(directory) as cluster, aiohttp.ClientSession(timeout=timeout) as session:
+    steady = ("--election-ms", "1500")  # the roles must not change, even on a busy machine
+    async with (
+        Cluster(directory, extra=steady) as cluster,
+        aiohttp.ClientSession(timeout=timeout) as session,
+    ):
         leader = await cluster.wait_leader()
         follower = next(node for node in cluster.nodes if node is not leader)
         yield Nodes(leader.url, follower.url, session)
