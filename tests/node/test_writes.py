@@ -266,6 +266,18 @@ def test_writes_that_wait_for_space_delay_no_other_command_and_end_with_the_quot
     assert {leader.code(number) for number in range(1, 21)} == {FailureCode.QUOTA}
 
 
+def test_write_waits_for_space_only_while_its_client_waits():
+    leader = _full_leader()
+    leader.writes.on_write(WriteRequest(1, COMMAND, deadline=5.0, client_deadline=2.0))
+    leader.write(2)
+    leader.writes.retry_parked(1.0, leader.store)
+    leader.offer()
+    assert not leader.results
+    leader.writes.retry_parked(1.9, leader.store)
+    assert leader.code(1) is FailureCode.QUOTA
+    assert 2 not in leader.results
+
+
 def test_write_is_refused_at_once_if_no_compaction_can_make_room():
     leader = Harness(quota_bytes=200)
     leader.raft = Taking()

@@ -207,6 +207,32 @@ async def test_a_request_that_cannot_start_in_time_is_refused_before_its_deadlin
         await is_idle(both.writes)
 
 
+@pytest.mark.parametrize("kind", ["put", "put with options", "txn", "gRPC", "gateway"])
+async def test_the_wait_for_a_turn_shortens_the_wait_for_space(kind):
+    text, timeout = "v" * 100_000, {"grpc-timeout": "60S"}
+    body = json.dumps({"success": [{"op": "put", "key": "k", "value": text}]}).encode()
+    async with etcd() as client:
+        await client.put(b"first")
+        served, writes, ask, asked = client.served, lanes(client).writes, client.driver.ask, []
+        client.driver.ask = lambda request: asked.append(request) or ask(request)
+        write = {
+            "put": lambda: served.ask("PUT", "/v1/kv/k?timeout=60s", body=body),
+            "put with options": lambda: served.ask("PUT", "/v1/kv/k?ttl=1h&timeout=60s", body=body),
+            "txn": lambda: served.ask("POST", "/v1/txn?timeout=60s", body=body),
+            "gRPC": lambda: client.call("KV/Put", rpc.PutRequest(key=b"k", value=body), **timeout),
+            "gateway": lambda: post(served, "kv/put", {"key": "aw==", "value": text}, **timeout),
+        }[kind]
+        with occupied(client, writes):
+            writing = asyncio.create_task(write())
+            await until(lambda: writes.waiting_count == 1)
+            (ticket,) = lanes(client)._waiting_since
+            ticket.waited_seconds = 20
+        await writing
+        (request,) = asked
+        assert request.deadline >= 60
+        assert 30 < request.client_deadline < 40
+
+
 async def test_large_writes_wait_at_their_clients_while_small_ones_go_on():
     async with etcd() as client, AsyncExitStack() as stack:
         served, writes = client.served, lanes(client).writes

@@ -7,6 +7,7 @@ the effects. The simulation does the same in virtual time.
 
 from collections.abc import Callable
 from enum import IntEnum
+from math import inf
 from typing import Any, Generic, TypeVar
 
 import msgspec
@@ -150,6 +151,9 @@ class WriteRequest(Request[Outcome], frozen=True):
     command: bytes
     deadline: float  # seconds of the node's monotonic clock
     authorize: Authorize | None = None  # None if the request does not depend on the users
+    #: When its client expects the response, if a wait for admission has used part of the timeout.
+    #: The write waits for space only until then, but may be replicated until ``deadline``.
+    client_deadline: float = inf
 
 
 class ReadRequest(Request[Found | Stale], frozen=True):

@@ -13,6 +13,7 @@
 from collections import deque
 from collections.abc import Callable, Iterator
 from itertools import chain
+from math import inf
 from typing import Final, Generic, TypeVar
 
 import msgspec
@@ -67,6 +68,11 @@ class PendingWrite(Pending, eq=False):
 
     then: Callable[[Result], None] | None = None
     refusal: Failure | None = None  # of a parked write: its result if it cannot wait any longer
+    client_deadline: float = inf  # see `WriteRequest`
+
+    @property
+    def parked_until(self) -> float:
+        return min(self.deadline, self.client_deadline)
 
 
 P = TypeVar("P", bound=Pending)
@@ -235,10 +241,10 @@ class PendingWrites(ForwardingQueue[PendingWrite]):
         return taken
 
     def expire_parked(self, until: float) -> list[PendingWrite]:
-        """Remove the parked writes whose deadline is at most ``until``."""
-        expired = [write for write in self.parked if write.deadline <= until]
+        """Remove the parked writes that cannot wait beyond ``until``."""
+        expired = [write for write in self.parked if write.parked_until <= until]
         if expired:
-            self.parked = deque(write for write in self.parked if write.deadline > until)
+            self.parked = deque(write for write in self.parked if write.parked_until > until)
             self.parked_bytes -= sum(len(write.command) for write in expired)
         return expired
 

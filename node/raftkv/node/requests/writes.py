@@ -148,7 +148,14 @@ class Writes:
             self._respond(request.id, FULL)
         else:
             self.pending.hold(
-                PendingWrite(request.id, request.command, request.deadline, None, request.authorize)
+                PendingWrite(
+                    request.id,
+                    request.command,
+                    request.deadline,
+                    None,
+                    request.authorize,
+                    client_deadline=request.client_deadline,
+                )
             )
 
     def on_lock(self, request: LockRequest) -> None:

@@ -166,7 +166,7 @@ class Admission:
         # A backlog has short gaps. And it must not be remembered beyond the last tick.
         self._has_backlog = now - self._backlog_at < _QUORUM_SECONDS and self.needs_ticks
         for ticket, since in list(self._waiting_since.items()):
-            left_seconds = ticket.timeout_seconds - ticket.waited_seconds - (now - since)
+            left_seconds = ticket.left_seconds - (now - since)
             if left_seconds < ticket.timeout_seconds / 4:
                 if left_seconds < 2 * TICK_SECONDS and not ticket.has_started:
                     self._refuse(ticket, Refusal.DEADLINE, now)

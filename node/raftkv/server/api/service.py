@@ -212,10 +212,12 @@ class Service:
 
     # ---- commands ---------------------------------------------------------------------------
 
-    async def write(self, command: Command, timeout_seconds: float, caller: Caller) -> Done:
+    async def write(
+        self, command: Command, timeout_seconds: float, caller: Caller, left_seconds: float = inf
+    ) -> Done:
         """Replicate and apply ``command``."""
         request = self.driver.write_request(
-            encode_command(command), timeout_seconds, caller.authorize
+            encode_command(command), timeout_seconds, caller.authorize, left_seconds
         )
         done = self.done(await self.driver.ask(request))
         if isinstance(done.outcome, Compacted):

@@ -42,6 +42,11 @@ class Ticket(Holder):
         return cast("Pool", self.account)
 
     @property
+    def left_seconds(self) -> float:
+        """The part of its timeout that its earlier waits have not used."""
+        return self.timeout_seconds - self.waited_seconds
+
+    @property
     def started_bytes(self) -> int:
         return max(self.used_bytes, self.inflated_bytes)
 

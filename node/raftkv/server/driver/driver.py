@@ -17,6 +17,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from itertools import count
+from math import inf
 from random import Random
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -280,10 +281,16 @@ class Driver:
         return self._loop.time() + seconds
 
     def write_request(
-        self, command: bytes, timeout_seconds: float, authorize: Authorize | None
+        self,
+        command: bytes,
+        timeout_seconds: float,
+        authorize: Authorize | None,
+        left_seconds: float = inf,
     ) -> WriteRequest:
-        """Build the request for an encoded command."""
-        return WriteRequest(self.next_id(), command, self.deadline(timeout_seconds), authorize)
+        """Build the request for an encoded command. ``left_seconds`` is that of its `Ticket`."""
+        deadline = self.deadline(timeout_seconds)
+        client_deadline = deadline - timeout_seconds + left_seconds
+        return WriteRequest(self.next_id(), command, deadline, authorize, client_deadline)
 
     def read_request(
         self, query: Query, how: HowToRead, authorize: Authorize | None = None

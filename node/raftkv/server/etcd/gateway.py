@@ -75,6 +75,11 @@ class _JsonCall(Call):
 
     @property
     @override
+    def left_seconds(self) -> float:
+        return self._request.left_seconds
+
+    @property
+    @override
     def certified(self) -> str | None:
         return self._request.certified
 

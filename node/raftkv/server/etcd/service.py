@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
 from functools import lru_cache, partial
+from math import inf
 from typing import Any, Final, TypeVar, cast
 
 from google.protobuf.message import Message
@@ -309,7 +310,7 @@ class EtcdService:
     def start_write(self, call: Call, command: Command, respond: Respond, caller: Caller) -> None:
         """Propose ``command``, then send the response that ``respond`` builds from its outcome."""
         request = self.driver.write_request(
-            encode_command(command), self.timeout_of(call), caller.authorize
+            encode_command(command), self.timeout_of(call), caller.authorize, call.left_seconds
         )
         call.on_cancel = partial(self.driver.cancel, request.id)
         self.driver.submit(request, partial(self._on_write, call, respond))
@@ -331,7 +332,8 @@ class EtcdService:
         """Propose ``command`` and return its outcome, which is of type ``kind`` on success."""
         call = _CALL.get()
         seconds = TIMEOUT_SECONDS if call is None else self.timeout_of(call)
-        outcome = (await self.service.write(command, seconds, caller)).outcome
+        left_seconds = inf if call is None else call.left_seconds
+        outcome = (await self.service.write(command, seconds, caller, left_seconds)).outcome
         if call is not None:
             call.why_give_up = None  # a lock may now wait for as long as its client does
         if isinstance(outcome, EtcdRefused):

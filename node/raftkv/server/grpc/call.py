@@ -10,6 +10,7 @@ import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
 from enum import IntEnum
+from math import inf
 from typing import Any, Final, NamedTuple
 
 from raftkv.server.api.admission import SMALL_BYTES
@@ -101,6 +102,11 @@ class Call(ABC):
     def timeout_seconds(self) -> float | None:
         """The time that the client has allowed for the call, if it has set a deadline."""
         return self.headers.timeout_seconds
+
+    @property
+    def left_seconds(self) -> float:
+        """What is left of that time when a large request has got its turn."""
+        return inf
 
     @property
     @abstractmethod

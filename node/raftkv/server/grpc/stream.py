@@ -5,6 +5,7 @@ import zlib
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
+from math import inf
 from time import perf_counter
 from typing import Final, Protocol
 from urllib.parse import quote
@@ -168,6 +169,11 @@ class GrpcCall(Call):
         headers = self.headers
         is_cached = headers.has_timeout and headers.timeout_seconds is None
         return timeout_in(self.header_block) if is_cached else headers.timeout_seconds
+
+    @property
+    @override
+    def left_seconds(self) -> float:
+        return inf if self._share is None else self._share.left_seconds
 
     @property
     @override

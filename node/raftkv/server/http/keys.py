@@ -311,7 +311,9 @@ async def write_key(service: Service, request: Request) -> Response:
     elif request.method == "POST":
         await request.refuse_body()
     command = encode_command(write.complete(body))
-    proposal = service.driver.write_request(command, write.how.timeout_seconds, request.authorize)
+    proposal = service.driver.write_request(
+        command, write.how.timeout_seconds, request.authorize, request.left_seconds
+    )
     return end_write(service, write, await service.driver.ask(proposal))
 
 

@@ -174,7 +174,8 @@ async def transact(service: Service, request: Request) -> Response:
     for lease in {op.lease for op in (*parsed.success, *parsed.failure) if isinstance(op, Put)}:
         if lease:
             await service.must_be_allowed_lease(request, lease, WriteLease)
-    done = await service.write(guards.wrap(parsed, request, body), how.timeout_seconds, request)
+    command = guards.wrap(parsed, request, body)
+    done = await service.write(command, how.timeout_seconds, request, request.left_seconds)
     outcome = done.outcome
     assert isinstance(outcome, TxnDone)
     return done_response(done, _result(parsed, outcome, is_replay=done.is_replay))

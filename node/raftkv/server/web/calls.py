@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from dataclasses import dataclass
+from math import inf
 from typing import Any, Final, NamedTuple, Protocol
 
 from multidict import MultiMapping
@@ -59,6 +60,8 @@ class Request(Caller):
     command_level: int = 0
     #: The time that its client allows, which limits how long a large body waits for its turn.
     timeout_seconds: float = REQUEST_SECONDS
+    #: What is left of that time when a large body has got its turn.
+    left_seconds: float = inf
 
     def open_share(self, opener: Callable[[Client, float], Share], timeout_seconds: float) -> Share:
         """Return a share that is closed with the current task, after the response is sent."""

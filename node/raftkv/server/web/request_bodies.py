@@ -59,6 +59,8 @@ class BodyReader:
             share = self._open_share()
             share.receive(len(body))
             await share.turn()
+            assert self.request is not None
+            self.request.left_seconds = share.left_seconds
         return body
 
     def close(self) -> None:

@@ -338,6 +338,7 @@ class FastConnection(asyncio.Protocol):
             seconds = self._server.settings.body_seconds_max
             return share.try_read_on(len(self._body), exchange.body_bytes, seconds)
         share.receive(len(self._body))
+        exchange.left_seconds = share.left_seconds
         return share.try_turn()
 
     def _refuse_body(self, problem: ApiProblem, seconds: float) -> None:

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from email.utils import formatdate
 from functools import lru_cache, partial
 from http import HTTPStatus
+from math import inf
 from time import perf_counter
 from typing import Final, NoReturn
 
@@ -71,8 +72,8 @@ class Exchange:
     """A request that has been parsed and authorized."""
 
     __slots__ = (
-        "body_bytes", "caller", "completed", "is_deferred", "key", "label", "raw", "request_id",
-        "started_at", "timeout_seconds",
+        "body_bytes", "caller", "completed", "is_deferred", "key", "label", "left_seconds", "raw",
+        "request_id", "started_at", "timeout_seconds",
     )  # fmt: skip
 
     is_write = False
@@ -86,6 +87,7 @@ class Exchange:
         self.key = key
         self.body_bytes = body_bytes  # the Content-Length
         self.started_at = started_at
+        self.left_seconds = inf  # of the timeout, when a large body has got its turn
         self.request_id: RequestId = 0
         self.caller = ANONYMOUS
         #: The response, if it must wait for earlier ones, and whether it closes the connection.
@@ -168,7 +170,7 @@ class PlainPut(Exchange):
                 put, self.idempotency_key, digest, self.caller, driver.view.command_level
             )
         request = driver.write_request(
-            encode_command(command), self.timeout_seconds, self.caller.authorize
+            encode_command(command), self.timeout_seconds, self.caller.authorize, self.left_seconds
         )
         self._submit(driver, request)
 
@@ -195,7 +197,7 @@ class AnyWrite(Exchange):
     def submit(self, driver: Driver, body: bytes) -> None:
         command = encode_command(self.write.complete(body))
         request = driver.write_request(
-            command, self.write.how.timeout_seconds, self.caller.authorize
+            command, self.write.how.timeout_seconds, self.caller.authorize, self.left_seconds
         )
         self._submit(driver, request)
 
