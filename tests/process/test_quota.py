@@ -53,9 +53,7 @@ async def test_renewals_pass_the_writes_that_wait_for_space_on_every_member(tmp_
         async def overwrite(node):
             while True:
                 async with session.put(f"{node.url}/v1/kv/one", data=VALUE) as response:
-                    # A node that is short of CPU time does not start all of its large writes.
-                    if "its timeout passed while it waited for others" not in await response.text():
-                        statuses[response.status] += 1
+                    statuses[response.status] += 1
 
         async def renew(node, lease):
             while statuses[507] < 20:

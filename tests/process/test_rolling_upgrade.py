@@ -176,7 +176,6 @@ async def test_users_and_both_protocols(tmp_path: Path, release: Release) -> Non
             assert (await etcd.get(b"app/etcd/1", token=await log_in(old, "app"))).count == 1
 
 
-@pytest.mark.timeout(300)  # four restarts, with up to 200 MiB to transfer or rebuild
 @each_release
 async def test_snapshots_cross_versions_and_long_keys_wait_for_their_level(
     tmp_path: Path, release: Release
