@@ -82,6 +82,8 @@ def _run_all(kubectl: Kubectl, image: str, chosen: list[Scenario], *, keep: bool
         scenarios = list(group)
         if is_light:
             # Each lane gets its own suite. Shared resources are created first.
+            for scenario in scenarios:
+                scenario.prepare(kubectl)
             suite.need_operator()
             suite.client.wait_back()
             shared = [item for item in scenarios if item in DEMO_SCENARIOS]

@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import NamedTuple
 
+from tests.e2e.kubectl import Kubectl
 from tests.e2e.suite import Suite
 
 
@@ -13,6 +14,8 @@ class Scenario(NamedTuple):
     name: str
     behaviour: str
     run: Callable[[Suite], None]
+    # Heavy work that a light scenario does before any of them starts, such as building an image.
+    prepare: Callable[[Kubectl], object] = lambda _: None
 
 
 def crash_scenarios(run: Callable[..., None], actions: Iterable[str]) -> tuple[Scenario, ...]:

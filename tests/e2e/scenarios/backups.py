@@ -1,5 +1,6 @@
 """Backups and restores, using only the spec and kubectl."""
 
+from functools import cache
 from pathlib import Path
 from time import gmtime, strftime, time
 
@@ -8,6 +9,7 @@ from tests.e2e.kubectl import (
     HELPER_RESOURCES,
     E2EError,
     JsonObject,
+    Kubectl,
     NotYetError,
     hold,
     restricted_pod,
@@ -146,10 +148,14 @@ def _require_later(seconds: float) -> None:
         raise NotYetError("not yet")
 
 
+@cache
+def _build_store(kubectl: Kubectl) -> str | None:
+    return build_image(f"{_STORE}:dev", kubectl, Path(__file__).parents[1] / "store")
+
+
 def _start_store(suite: Suite) -> bool:
     """Start an S3 server with a bucket. Return False if its image cannot be loaded."""
-    source = Path(__file__).parents[1] / "store"
-    if build_image(f"{_STORE}:dev", suite.kubectl, source) is None:
+    if _build_store(suite.kubectl) is None:
         return False
     url = f"http://{_STORE}.{CLUSTERS_NAMESPACE}.svc:{_STORE_PORT}"
     suite.kubectl.apply(*_store(url))
@@ -217,7 +223,9 @@ def _claim() -> JsonObject:
 
 
 LIGHT_SCENARIOS = (
-    Scenario("backup-and-restore", "to S3 and back, by kubectl", backed_up_and_restored),
+    Scenario(
+        "backup-and-restore", "to S3 and back, by kubectl", backed_up_and_restored, _build_store
+    ),
 )
 LONG_SCENARIOS = (
     *crash_scenarios(operator_killed, RESTORE_ACTIONS),
