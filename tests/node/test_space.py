@@ -647,6 +647,24 @@ def test_a_snapshot_follows_a_rewrite_unless_it_would_only_grow_the_file_again(s
     assert snapshots.made_count - made_count == (cause != "snapshot")
 
 
+def test_a_rewrite_also_frees_the_log_that_was_written_during_the_last_snapshot(start, monkeypatch):
+    script = start()
+    script.volumes.size_bytes[script.first] = 4 * VOLUME_BYTES
+    core, snapshots = node(script.first).core, node(script.first).snapshots
+    assert all(script.put(number) for number in range(10))
+    submit, held = script.cluster._submit, []
+    with monkeypatch.context() as patch:
+        patch.setattr(script.cluster, "_submit", lambda *arguments: held.append(arguments))
+        snapshots.create(core)
+        script.until(lambda: held, "the snapshot's first operation")
+    for _ in range(200):
+        script.apply(Put(b"overwritten", bytes(20_000)))
+    script.apply(Compact(core.store.revision))
+    submit(*held.pop())
+    script.wait(20.0)
+    assert (node(script.first).space.reclaiming.count, snapshots.made_count) == (1, 2)
+
+
 def test_a_tight_volume_gets_a_snapshot_only_if_that_frees_space(long_keys):
     alone, space = long_keys, long_keys.node.space
     space._rewrite_not_before = float("inf")  # a snapshot would follow it

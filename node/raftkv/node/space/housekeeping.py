@@ -221,15 +221,13 @@ class Space:
     # ---- snapshots and rewrites ----------------------------------------------------------------
 
     def _schedule(self, core: Core, others: Mapping[NodeId, Condition]) -> Chore:
-        store, wal, snapshots = core.store, core.wal, self._snapshots
+        store, snapshots = core.store, self._snapshots
         is_receiving = self._is_offered or snapshots.is_installing or core.raft.installing
         is_creating = snapshots.is_creating or self._replaced_bytes
         if is_creating or is_receiving or self.reclaiming.is_running:
             self._due_at = inf
             return Chore.RUNNING
-        # The last snapshot may also have left older entries, which had not been applied yet.
-        applied_bytes = wal.bytes_from(wal.base_index) - wal.bytes_from(store.applied_index)
-        log_bytes = max(wal.bytes_since_snapshot, applied_bytes - self._settings.segment_bytes)
+        log_bytes = self._log_bytes(core)
         log_share = log_bytes / self._log_bytes_max()
         saved_bytes = self._snapshot_bytes - self._used_bytes
         is_outdated = self.is_tight and saved_bytes > 2 * self._settings.segment_bytes
@@ -277,6 +275,13 @@ class Space:
         """The size of a snapshot whose removal takes time, and has not been measured yet."""
         last = self._newest_when_measured
         return 0 if last is None or last == self._snapshots.newest else last.size_bytes
+
+    def _log_bytes(self, core: Core) -> int:
+        """Return how much of the log a new snapshot would replace."""
+        wal = core.wal
+        # The last snapshot may also have left older entries, which had not been applied yet.
+        applied_bytes = wal.bytes_from(wal.base_index) - wal.bytes_from(core.store.applied_index)
+        return max(wal.bytes_since_snapshot, applied_bytes - self._settings.segment_bytes)
 
     def _log_bytes_max(self) -> int:
         """Return by how much the log may grow before a snapshot is due.
@@ -344,7 +349,7 @@ class Space:
             self._used_bytes, self._changed_bytes = core.store.engine.used_bytes(), 0
             # The last snapshot and the log still hold the data that was removed. But writes during
             # a needless snapshot would grow the file again, and cause one rewrite after another.
-            held_bytes = self._snapshot_bytes + core.wal.bytes_since_snapshot
+            held_bytes = self._snapshot_bytes + self._log_bytes(core)
             if is_needed or held_bytes > 2 * self._used_bytes:
                 self._is_snapshot_pending = True
             self._respond_to_served(Defragmented())
