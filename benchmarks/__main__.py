@@ -15,9 +15,10 @@ from time import monotonic
 from typing import Final
 
 import click
+from msgspec.structs import replace
 
 from benchmarks import aged, applications, report, results
-from benchmarks.machine import inspect_machine
+from benchmarks.machine import inspect_machine, steal_seconds
 from benchmarks.results import Result
 from benchmarks.samples import Measured, Recorder, rows
 from benchmarks.scenarios import SCENARIOS, STEADY, STEADY_ROUNDS, Setup
@@ -85,9 +86,12 @@ def main(  # noqa: PLR0917 - click passes them by name
     with TemporaryDirectory(dir=directory) as scratch:
         client = asyncio.run(applications.build_client(Path(scratch)))
         setup = Setup(client, Path(scratch), seconds, objects, volumes, rivals)
+        first_began_at, steal_before = monotonic(), steal_seconds()
         for number in range(1, rounds + 1):
             began_at = monotonic()
             asyncio.run(_round(number, names, setup, measured))
+            steal_share = (steal_seconds() - steal_before) / (monotonic() - first_began_at)
+            machine = replace(machine, steal_share=steal_share)
             found = measured.notes, measured.faults, rows(measured.samples)
             result = Result(date, commit, Etcd.describe(), number, machine, *found)
             if not only:

@@ -9,7 +9,7 @@ from benchmarks.samples import ETCD, OURS, Metric, Recorder
 from benchmarks.systems import NODES, System
 
 AGED: Final = "A store that compacts"
-_HISTORY_SECONDS: Final = 20
+_HISTORY_SECONDS: Final = 15
 # etcd compacts once per retention period, and first removes something at the end of the second.
 _PHASE_SECONDS: Final = 2 * _HISTORY_SECONDS
 _FLAGS: Final = {

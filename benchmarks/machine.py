@@ -4,7 +4,7 @@ import os
 import platform
 import re
 from pathlib import Path
-from statistics import median, quantiles
+from statistics import fmean, median, quantiles
 from time import perf_counter
 
 import msgspec
@@ -29,11 +29,12 @@ class Machine(msgspec.Struct, frozen=True):
     fdatasync_ms_p99: float
     python: str
     busy_share: float  # across all cores, before the benchmark
+    steal_share: float = 0.0  # what the hypervisor gave to other guests during the benchmark
 
     @property
     def is_quiet(self) -> bool:
-        """Whether the machine was idle when the benchmark started."""
-        return self.busy_share < _BUSY_SHARE_MAX
+        """Whether the machine was idle when the benchmark started, and then kept its cores."""
+        return max(self.busy_share, self.steal_share) < _BUSY_SHARE_MAX
 
     @property
     def hardware(self) -> str:
@@ -65,6 +66,11 @@ def inspect_machine(directory: Path) -> Machine:
         fdatasync_ms_p99=quantiles(sync_ms, n=100)[98],
         python=platform.python_version(),
     )
+
+
+def steal_seconds() -> float:
+    """Return how long the average core has waited for the hypervisor since the machine started."""
+    return fmean(getattr(core, "steal", 0.0) for core in psutil.cpu_times(percpu=True))
 
 
 def cpu_model(cpuinfo: str) -> str:

@@ -16,7 +16,11 @@ README: Final = ROOT / "README.md"
 # From the heading to the end of the paragraph that links to the page.
 _IN_README: Final = re.compile(r"\*\*Performance\.\*\*.*?\(docs/benchmarks\.md\).*?\n\n", re.DOTALL)
 _HEADLINES: Final = (
-    "puts",
+    "puts, 1,000 keys of 256 bytes",
+    "puts, 100,000 keys of 256 bytes",
+    "puts, 20,000 keys of 3,000 bytes",
+    "99th percentile at 500 puts a second, 20,000 keys of 3,000 bytes",
+    "disk writes per put, 100,000 keys of 256 bytes",
     "gets",
     "Python: gets, one thread",
     "Python: puts, one thread",
@@ -24,6 +28,7 @@ _HEADLINES: Final = (
     FIRST_WRITE.what,
     "CPU of an idle leader",
 )
+_BUSY: Final = " **The machine was busy, so the figures are unreliable.**"
 _REPEATING: Final = """\
 ## Repeat it
 
@@ -51,14 +56,14 @@ def page(result: Result) -> str:
     machine, rows = result.machine, _compared(result)
     conditions = (
         f"RaftKV at commit {result.commit} on Python {machine.python} was compared with "
-        f"{result.etcd} on {result.date}. Both ran as three members with default settings, on one "
-        f"machine: {machine.hardware}, with a median fdatasync of "
+        f"{result.etcd} on {result.date}. Both ran as three members with default settings, "
+        f"unless noted, on one machine: {machine.hardware}, with a median fdatasync of "
         f"{machine.fdatasync_ms_median:.2f} ms. A member of RaftKV uses one core and etcd uses "
         "all, so etcd gains on a larger machine."
     )
     rounds = _plural(result.rounds, "round")
     if result.rounds > STEADY_ROUNDS:
-        rounds += f", or of {STEADY_ROUNDS} where timers or distance set the pace"
+        rounds += f", or of {STEADY_ROUNDS} in the long scenarios"
     reading = (
         f"Each figure is the median of {rounds}. The systems run back to back in each round, and "
         "the ratio is the 95 % confidence interval of RaftKV's figure divided by etcd's. A row is "
@@ -66,7 +71,7 @@ def page(result: Result) -> str:
         '"unclear" if the interval includes 1, because the rounds varied too much to tell.'
     )
     if not machine.is_quiet:
-        reading += " **The machine was busy, so the figures are unreliable.**"
+        reading += _BUSY
     blocks = ["# Benchmarks", _wrapped(conditions), _wrapped(reading)]
     if losses := [row for row in rows if standing(row) == "behind"]:
         blocks += "RaftKV is behind etcd in these workloads:", _bullets(map(_loss, losses))
@@ -87,10 +92,12 @@ def with_headlines(readme: str, result: Result) -> str:
     before = (
         f"**Performance.** Three members share {result.machine.cores} cores with their clients, "
         f"at commit {result.commit}. A member uses one core and etcd uses all, so etcd gains on a "
-        "larger machine. The first rows have 64 gRPC clients in Go, and the Python rows compare "
-        "our own client with etcd's. The ratio is a 95 % confidence interval. The store is new: "
-        "once it compacts all the time, its puts fall to about etcd's rate, or somewhat below."
+        "larger machine. The first rows have gRPC clients in Go, whose puts go to a store that "
+        "compacts all the time. The Python rows compare our own client with etcd's, on a new "
+        "store. The ratio is a 95 % confidence interval."
     )
+    if not result.machine.is_quiet:
+        before += _BUSY
     after = "The [benchmarks](docs/benchmarks.md) start with the workloads in which etcd is faster."
     table = _table(row for what in _HEADLINES for row in rows if row.metric.what == what)
     text = f"{_wrapped(before)}\n\n{table}\n\n{_wrapped(after)}\n\n"

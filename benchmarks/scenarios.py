@@ -54,9 +54,10 @@ def cpu_seconds(node: NodeProcess) -> float:
 async def plain(kind: SystemType, setup: Setup, recorder: Recorder) -> None:
     recorder.note(
         "64 clients send puts or linearizable gets to the leader, over 1,000 keys with values of "
-        f"256 bytes, for {setup.seconds:g} s. Both systems get the same gRPC requests from etcd's "
-        "Go client. The HTTP rows compare RaftKV's own API with etcd's gRPC. A member of RaftKV "
-        "uses one core, so the leader's CPU time per request sets its ceiling.",
+        f"256 bytes, for {setup.seconds:g} s. The store is new, and does not compact yet. Both "
+        "systems get the same gRPC requests from etcd's Go client. The HTTP rows compare RaftKV's "
+        "own API with etcd's gRPC. A member of RaftKV uses one core, so the leader's CPU time per "
+        "request sets its ceiling.",
         SMALL,
     )
     async with kind(setup.directory) as system:

@@ -9,8 +9,10 @@ from benchmarks.samples import ETCD, OURS, Fault, Metric, Sample, rows
 PUTS = Metric("Small requests", "puts", "/s", "higher")
 
 
-def result(*ours, faults=(), busy_share=0.01):
-    machine = Machine(2, "a processor", 8, "6.1", "ext4", 0.1, 0.2, "3.13.0", busy_share)
+def result(*ours, faults=(), busy_share=0.01, steal_share=0.0):
+    machine = Machine(
+        2, "a processor", 8, "6.1", "ext4", 0.1, 0.2, "3.13.0", busy_share, steal_share
+    )
     samples = [Sample(PUTS, OURS, each, number) for number, each in enumerate(ours)]
     samples += [Sample(PUTS, ETCD, each, number) for number, each in enumerate((990, 1000, 1010))]
     notes = {PUTS.part: "A note."}
@@ -41,7 +43,9 @@ def test_faults_are_listed_before_the_results():
 
 
 def test_run_on_a_busy_machine_is_flagged():
-    assert "unreliable" in report.page(result(20, busy_share=0.8))
+    for busy in (result(20, busy_share=0.8), result(20, steal_share=0.3)):
+        assert "unreliable" in report.page(busy)
+        assert "unreliable" in report.with_headlines(report.README.read_text(), busy)
     assert "unreliable" not in report.page(result(20))
 
 
