@@ -72,7 +72,7 @@ from raftkv_operator.planner.actions import (
     WriteStatus,
     describe,
 )
-from raftkv_operator.planner.led_cluster import Fault
+from raftkv_operator.planner.step import Fault
 from raftkv_operator.resources import CLAIM, EVENT, JOB, OWNED_KINDS, POD, SECRET, STATEFUL_SET
 
 logger = logging.getLogger(__name__)

@@ -10,7 +10,7 @@ from raftkv_operator.model.objects import JsonObject, annotations_of, seconds_of
 from raftkv_operator.model.observed import NodeStatus, Observed, PodView
 from raftkv_operator.model.reasons import Reason
 from raftkv_operator.planner.actions import RefreshPod
-from raftkv_operator.planner.led_cluster import Fault
+from raftkv_operator.planner.step import Fault
 from raftkv_operator.resources import access_config_map
 
 # Assumed for a node that does not report its file: the kubelet's sync period plus its cache.

@@ -24,7 +24,7 @@ from raftkv_operator.model.reasons import Reason
 from raftkv_operator.model.spec import Override, Spec
 from raftkv_operator.model.status import TemplateStatus, UpgradeState
 from raftkv_operator.planner import attempts
-from raftkv_operator.planner.led_cluster import Fault, LedCluster
+from raftkv_operator.planner.led_cluster import LedCluster
 from raftkv_operator.planner.pods import (
     has_failed,
     is_current,
@@ -35,6 +35,7 @@ from raftkv_operator.planner.pods import (
     voter_names,
     why_failed,
 )
+from raftkv_operator.planner.step import Fault
 from raftkv_operator.resources import override
 from raftkv_operator.resources.stateful_set import (
     certificate_secret,

@@ -31,7 +31,8 @@ from raftkv_operator.model.reasons import Reason
 from raftkv_operator.model.spec import TlsMode
 from raftkv_operator.model.status import CaRecord, TlsStatus
 from raftkv_operator.planner.actions import Action, CreateCa, RecordTls
-from raftkv_operator.planner.led_cluster import LedCluster, Operation, Step, acting, waiting
+from raftkv_operator.planner.led_cluster import LedCluster
+from raftkv_operator.planner.step import Operation, Step, StepName, acting, waiting
 from raftkv_operator.resources.stateful_set import template_hash
 
 PLAIN, BOTH, CONNECT_BY_TLS, TLS_ONLY = range(4)
@@ -212,7 +213,7 @@ def _change(led: LedCluster, ca: CreateCa | None) -> Step | None:
         initial = _with_ca(cluster, observed, ca, only=True)
         initial = structs.replace(initial, step=BOTH, secret=ca.secret)
         record = RecordTls(initial, "pods restart with a CA")
-        return acting(Operation(Reason.ENCRYPT, "Restart"), ca, record)
+        return acting(Operation(Reason.ENCRYPT, StepName.RESTART), ca, record)
     return _rotate(led, tls, ca) or _toward_tls(led, tls)
 
 
@@ -223,7 +224,7 @@ def _toward_tls(led: LedCluster, tls: TlsStatus) -> Step | None:
         return Step(actions=(RecordTls(changed, f"clients: {cluster.tls_mode.value}"),))
     if tls.step == TLS_ONLY:
         return None
-    operation = Operation(Reason.ENCRYPT, f"Step{tls.step + 1}")
+    operation = Operation(Reason.ENCRYPT, StepName(f"Step{tls.step + 1}"))
     # After a reverted spec change, some nodes may still use a certificate of a removed CA.
     expected = fingerprint(trusted(tls)[-1])
     blockers = _blockers(
@@ -249,7 +250,7 @@ def _toward_tls(led: LedCluster, tls: TlsStatus) -> Step | None:
 
 
 def _toward_plain(led: LedCluster, tls: TlsStatus) -> Step | None:
-    operation = Operation(Reason.DECRYPT, f"Step{tls.step - 1}")
+    operation = Operation(Reason.DECRYPT, StepName(f"Step{tls.step - 1}"))
     blockers = _blockers(led, lambda state: state is None or state.step <= tls.step)
     if blockers is not None:
         return waiting(operation, f"waiting for {blockers} to reach TLS step {tls.step}")
@@ -286,10 +287,10 @@ def _rotate(led: LedCluster, tls: TlsStatus, ca: CreateCa | None) -> Step | None
     cluster, observed = led.cluster, led.observed
     if ca is not None:
         record = RecordTls(_with_ca(cluster, observed, ca), "distribute the new CA")
-        return acting(Operation(Reason.ROTATE_CA, "Announce"), ca, record)
+        return acting(Operation(Reason.ROTATE_CA, StepName.ANNOUNCE), ca, record)
     (newest, *others) = reversed(trusted(tls))
     if newest.secret != tls.secret:
-        operation = Operation(Reason.ROTATE_CA, "Trust")
+        operation = Operation(Reason.ROTATE_CA, StepName.TRUST)
         blockers = _blockers(led, lambda state: state is None or _trusts(state, newest))
         if blockers is not None:
             return waiting(operation, f"waiting for {blockers} to trust {newest.secret}")
@@ -299,7 +300,7 @@ def _rotate(led: LedCluster, tls: TlsStatus, ca: CreateCa | None) -> Step | None
         switched = structs.replace(tls, secret=newest.secret)
         return acting(operation, RecordTls(switched, f"certificates come from {newest.secret}"))
     if others:
-        operation = Operation(Reason.ROTATE_CA, "Forget")
+        operation = Operation(Reason.ROTATE_CA, StepName.FORGET)
         expected = fingerprint(newest)
         blockers = _blockers(led, lambda state: state is None or state.issued_by == expected)
         if blockers is not None:

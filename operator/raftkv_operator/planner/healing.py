@@ -21,9 +21,10 @@ from raftkv_operator.planner.actions import (
     RecordReplacement,
     ReplaceMember,
 )
-from raftkv_operator.planner.led_cluster import LedCluster, Operation, Step, acting, waiting
+from raftkv_operator.planner.led_cluster import LedCluster
 from raftkv_operator.planner.scaling import await_learner, join
 from raftkv_operator.planner.spreading import is_movable
+from raftkv_operator.planner.step import Operation, Step, StepName, acting, waiting
 
 _HOUR_SECONDS = 3600.0
 
@@ -45,9 +46,9 @@ def _finish_replacement(led: LedCluster) -> Step | None:
             continue
         pod = led.observed.pod(learner.name)
         if pod is not None and pod.node is not None and pod.node.member_id != learner.id:
-            operation = Operation(Reason.REPLACE_MEMBER, "RemoveLearner", learner.name)
+            operation = Operation(Reason.REPLACE_MEMBER, StepName.REMOVE_LEARNER, learner.name)
             return acting(operation, led.remove(learner))
-        operation = Operation(Reason.REPLACE_MEMBER, "ReplaceMember", learner.name)
+        operation = Operation(Reason.REPLACE_MEMBER, StepName.REPLACE_MEMBER, learner.name)
         if pod is not None and led.has_caught_up(learner):
             replace = ReplaceMember(
                 call=led.call, pod=learner.name, member_id=lost.id, by=learner.id
@@ -69,7 +70,7 @@ def _replace_lost_volume(led: LedCluster) -> Step | None:
             continue  # the voter is alive, so the pod's response is stale
         ahead = (f"replace {voter.id} with {pod.node.member_id}",)
         if not led.can_lose(voter):
-            operation = Operation(Reason.REPLACE_MEMBER, "AddLearner", voter.name)
+            operation = Operation(Reason.REPLACE_MEMBER, StepName.ADD_LEARNER, voter.name)
             reason = f"the volume of {voter.name} is lost, and too few other voters respond"
             return waiting(operation, reason, ahead=ahead)
         return join(led, pod, Reason.REPLACE_MEMBER, ahead=ahead)
@@ -118,7 +119,7 @@ def _record_of(led: LedCluster, voter: NodeMember) -> ReplacementRecord | None:
 def _record(led: LedCluster, voter: NodeMember, pod: PodView) -> Step:
     """Record the objects to delete before deleting any of them."""
     recent = recent_replacements(led.cluster.status.replacements, led.observed.now_seconds)
-    operation = Operation(Reason.REPLACE_MEMBER, "Record", voter.name)
+    operation = Operation(Reason.REPLACE_MEMBER, StepName.RECORD, voter.name)
     limit = led.cluster.spec.node_failure.max_per_hour
     if len(recent) >= limit:
         reason = f"{voter.name} is lost, but the limit nodeFailure.maxPerHour ({limit}) is reached"
@@ -149,7 +150,7 @@ def _delete_recorded(led: LedCluster, voter: NodeMember, record: ReplacementReco
             actions.append(DeleteClaim.of(claim, f"the machine of {voter.name} is down"))
         if pod is not None and pod.uid == record.pod_uid:
             actions.append(DiscardPod(name=pod.name, uid=pod.uid))
-    operation = Operation(Reason.REPLACE_MEMBER, "DiscardPod", voter.name)
+    operation = Operation(Reason.REPLACE_MEMBER, StepName.DISCARD_POD, voter.name)
     ahead = (f"add {voter.name} as a learner", f"replace {voter.id}")
     if actions:
         return acting(operation, *actions, ahead=ahead)

@@ -9,7 +9,8 @@ from raftkv_operator.model.observed import Observed
 from raftkv_operator.model.reasons import Reason
 from raftkv_operator.model.status import BootstrapMember
 from raftkv_operator.planner.actions import RecordHibernation
-from raftkv_operator.planner.led_cluster import LedCluster, Operation, Step, acting, waiting
+from raftkv_operator.planner.led_cluster import LedCluster
+from raftkv_operator.planner.step import Operation, Step, StepName, acting, waiting
 
 
 def hibernate(cluster: Cluster, observed: Observed, led: LedCluster | None) -> Step:
@@ -18,9 +19,9 @@ def hibernate(cluster: Cluster, observed: Observed, led: LedCluster | None) -> S
         left = [pod.name for pod in observed.pods]
         if not left:
             return Step()
-        operation = Operation(Reason.HIBERNATE, "StopPods")
+        operation = Operation(Reason.HIBERNATE, StepName.STOP_PODS)
         return waiting(operation, f"waiting for {', '.join(left)} to stop")
-    operation = Operation(Reason.HIBERNATE, "RecordMembers")
+    operation = Operation(Reason.HIBERNATE, StepName.RECORD_MEMBERS)
     if led is None:
         return waiting(
             operation, "waiting for a leader, to record the members before stopping them"
@@ -42,4 +43,4 @@ def wake(cluster: Cluster, led: LedCluster | None) -> Step | None:
     if not cluster.status.hibernated or led is not None:
         return None
     pods = ", ".join(member.pod for member in cluster.status.hibernated)
-    return waiting(Operation(Reason.WAKE, "StartPods"), f"waiting for a quorum of {pods}")
+    return waiting(Operation(Reason.WAKE, StepName.START_PODS), f"waiting for a quorum of {pods}")

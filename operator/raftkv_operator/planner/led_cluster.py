@@ -1,4 +1,4 @@
-"""A cluster with a confirmed leader, and the types shared by all planner steps.
+"""A cluster with a confirmed leader, and the questions that operations ask about it.
 
 Nothing is kept between passes. The progress of an operation is derived from the pods, the claims
 and the leader's configuration.
@@ -6,14 +6,12 @@ and the leader's configuration.
 
 from collections.abc import Collection
 
-from msgspec import Struct, structs
+from msgspec import Struct
 
 from raftkv_operator.model import names
 from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.observed import RUNNING, NodeCluster, NodeMember, Observed, PodView
-from raftkv_operator.model.reasons import Reason
 from raftkv_operator.planner.actions import (
-    Action,
     AddLearner,
     Call,
     RemoveMember,
@@ -22,49 +20,10 @@ from raftkv_operator.planner.actions import (
 )
 from raftkv_operator.planner.bootstrap import is_quorum
 
-POLL_SECONDS = 1.0
 # The largest lag at which a member counts as caught up.
 CAUGHT_UP_LAG_ENTRIES = 1000
 # Time for an EndpointSlice change to reach kube-proxy on every machine.
 ENDPOINTS_SECONDS = 3.0
-
-
-class Fault(Struct, frozen=True):
-    """A problem to report in the Degraded condition."""
-
-    reason: str  # a `Reason`, or a node's problem code
-    message: str
-
-
-class Wait(Struct, frozen=True):
-    """A request to reconcile again after a delay, even without a watch event."""
-
-    seconds: float
-    reason: str
-
-
-class Operation(Struct, frozen=True):
-    """A multi-step operation and its current step."""
-
-    type: Reason
-    step: str
-    target: str | None = None  # a pod
-
-
-class Step(Struct, frozen=True, kw_only=True):
-    """The actions or the wait that an operation needs in this pass."""
-
-    operation: Operation | None = None
-    actions: tuple[Action, ...] = ()
-    ahead: tuple[str, ...] = ()  # descriptions of the later steps
-    wait: Wait | None = None
-    problem: Fault | None = None
-    is_stuck: bool = False  # the wait may never end, so a rolling restart may proceed
-
-    def part_of(self, kind: Reason) -> "Step":
-        """Return this step for an operation that borrows it from another."""
-        assert self.operation is not None
-        return structs.replace(self, operation=structs.replace(self.operation, type=kind))
 
 
 class LedCluster(Struct, frozen=True, kw_only=True):
@@ -239,17 +198,6 @@ def find_leader(cluster: Cluster, observed: Observed) -> LedCluster | None:
         if pod.node is not None and pod.node.member_id == view.leader and pod.ip is not None:
             return LedCluster(cluster=cluster, observed=observed, view=view, leader_ip=pod.ip)
     return None
-
-
-def waiting(
-    operation: Operation, reason: str, *, ahead: tuple[str, ...] = (), is_stuck: bool = False
-) -> Step:
-    wait = Wait(POLL_SECONDS, reason)
-    return Step(operation=operation, ahead=ahead, wait=wait, is_stuck=is_stuck)
-
-
-def acting(operation: Operation, *actions: Action, ahead: tuple[str, ...] = ()) -> Step:
-    return Step(operation=operation, actions=actions, ahead=ahead)
 
 
 def why_not_serving(observed: Observed, name: str) -> str:

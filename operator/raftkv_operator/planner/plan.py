@@ -45,15 +45,7 @@ from raftkv_operator.planner.canary import Rollout, Stage, assess_rollout
 from raftkv_operator.planner.encryption import next_step
 from raftkv_operator.planner.healing import replace_lost_members
 from raftkv_operator.planner.hibernation import hibernate, wake
-from raftkv_operator.planner.led_cluster import (
-    Fault,
-    LedCluster,
-    Operation,
-    Step,
-    Wait,
-    find_leader,
-    waiting,
-)
+from raftkv_operator.planner.led_cluster import LedCluster, find_leader
 from raftkv_operator.planner.problems import find_problems, node_errors
 from raftkv_operator.planner.recovery import discard_old_members, recover
 from raftkv_operator.planner.repairs import has_drifted, name_conflict, removals, repairs
@@ -70,6 +62,7 @@ from raftkv_operator.planner.rolling import (
 )
 from raftkv_operator.planner.scaling import desired_pods, newcomers, scale_down, scale_up
 from raftkv_operator.planner.spreading import spread
+from raftkv_operator.planner.step import Fault, Operation, Step, StepName, Wait, waiting
 from raftkv_operator.planner.storage import (
     empty_claims,
     leftover,
@@ -99,7 +92,13 @@ UNHEALTHY_WAIT_SECONDS = 3.0
 # These operations restore lost voters, so no problem with the spec may hold them up.
 _HEALING = (Reason.REPLACE_MEMBER, Reason.RECOVER_QUORUM)
 # The steps during which the operation's target stays drained.
-_LEAVING = ("TransferLeader", "Drain", "RemoveMember", "RestartPod", "ReplacePod")
+_LEAVING = (
+    StepName.TRANSFER_LEADER,
+    StepName.DRAIN,
+    StepName.REMOVE_MEMBER,
+    StepName.RESTART_POD,
+    StepName.REPLACE_POD,
+)
 
 
 class Plan(Struct, frozen=True, kw_only=True):
@@ -424,7 +423,7 @@ def _next_change(
             change = structs.replace(other, problem=other.problem or change.problem)
     if replacements and not change.actions:
         operation = change.operation or Operation(
-            Reason.ROLLING_RESTART, "ReplacePod", replacements[0].name
+            Reason.ROLLING_RESTART, StepName.REPLACE_POD, replacements[0].name
         )
         change = structs.replace(change, operation=operation)
     actions: tuple[Action, ...] = (
@@ -437,7 +436,7 @@ def _next_change(
     # A replacement may be waiting for a claim that the old template cannot provide, and a new
     # member must not get its claim from that template.
     is_free = change.operation is None or change.is_stuck or change.operation.type in _HEALING
-    is_adding = change.operation is not None and change.operation.step == "StartPod"
+    is_adding = change.operation is not None and change.operation.step == StepName.START_POD
     if template is not None and (is_adding or (is_free and _are_resizes(actions))):
         actions = (template,)
     return structs.replace(change, actions=actions)
@@ -450,7 +449,7 @@ def _are_resizes(actions: tuple[Action, ...]) -> bool:
 
 def _membership(led: LedCluster, targets: Targets) -> Step | None:
     if led.view.voters_outgoing:
-        operation = Operation(Reason.REPLACE_MEMBER, "LeaveJoint")
+        operation = Operation(Reason.REPLACE_MEMBER, StepName.LEAVE_JOINT)
         return waiting(operation, "waiting for a member replacement to finish")
     healing = discard_old_members(led) or replace_lost_members(led)
     if healing is not None:

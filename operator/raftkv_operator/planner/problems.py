@@ -17,8 +17,9 @@ from raftkv_operator.planner.bootstrap import (
     foreign_pods,
 )
 from raftkv_operator.planner.canary import Rollout
-from raftkv_operator.planner.led_cluster import Fault, LedCluster
+from raftkv_operator.planner.led_cluster import LedCluster
 from raftkv_operator.planner.restore import restore_problems
+from raftkv_operator.planner.step import Fault
 from raftkv_operator.planner.storage import claim_problems, resize_problems
 from raftkv_operator.resources import override
 

@@ -32,7 +32,8 @@ from raftkv_operator.planner.actions import (
     Recover,
 )
 from raftkv_operator.planner.bootstrap import is_quorum, newest_view
-from raftkv_operator.planner.led_cluster import LedCluster, Operation, Step, acting, confirmed_view
+from raftkv_operator.planner.led_cluster import LedCluster, confirmed_view
+from raftkv_operator.planner.step import Operation, Step, StepName, acting
 
 _LEADERLESS_SECONDS_MIN = 60.0
 
@@ -136,15 +137,15 @@ def recover(cluster: Cluster, observed: Observed, new_cluster_id: str) -> Step |
         if identity == (founder.member_id, record.recovered_from):
             back = confirmed_view(observed, record.recovered_from)
             if back is not None:
-                operation = Operation(Reason.RECOVER_QUORUM, "Return", pod.name)
+                operation = Operation(Reason.RECOVER_QUORUM, StepName.RETURN, pod.name)
                 return acting(operation, RecordBootstrap(_revert(record, back)))
             assert pod.ip is not None
-            operation = Operation(Reason.RECOVER_QUORUM, "BeginCluster", pod.name)
+            operation = Operation(Reason.RECOVER_QUORUM, StepName.BEGIN_CLUSTER, pod.name)
             return acting(operation, Recover(record, pod.name, pod.ip))
     offer = find_offer(cluster, observed)
     if offer is None or cluster.spec.accept_loss != offer.consent:
         return None
-    operation = Operation(Reason.RECOVER_QUORUM, "Record", offer.pod.name)
+    operation = Operation(Reason.RECOVER_QUORUM, StepName.RECORD, offer.pod.name)
     ahead = (
         f"start a new cluster from the data of {offer.pod.name}",
         *(f"add {member.name} as a new member" for member in (*offer.lost, *offer.others)),
@@ -206,7 +207,11 @@ def discard_old_members(led: LedCluster) -> Step | None:
         pod = led.observed.pod(item.pod)
         if pod is not None and (pod.uid == item.pod_uid or _is_old_member(record, pod)):
             actions.append(DiscardPod(name=pod.name, uid=pod.uid))
-    return acting(Operation(Reason.RECOVER_QUORUM, "DiscardRest"), *actions) if actions else None
+    return (
+        acting(Operation(Reason.RECOVER_QUORUM, StepName.DISCARD_REST), *actions)
+        if actions
+        else None
+    )
 
 
 def _is_old_member(record: BootstrapRecord, pod: PodView) -> bool:

@@ -22,7 +22,7 @@ from raftkv_operator.model.objects import (
 from raftkv_operator.model.observed import Applied, Observed
 from raftkv_operator.model.reasons import Reason
 from raftkv_operator.planner.actions import Apply, Delete
-from raftkv_operator.planner.led_cluster import Fault, Wait
+from raftkv_operator.planner.step import Fault, Wait
 from raftkv_operator.resources import SWITCHED_KINDS
 
 _SWITCHED_KINDS = frozenset(kind.name for kind in SWITCHED_KINDS)

@@ -15,7 +15,7 @@ from raftkv_operator.model.reasons import Reason
 from raftkv_operator.model.status import BootstrapRecord, RestoreStatus
 from raftkv_operator.planner.actions import Action, CleanUp, RecordBootstrap, StartRestore
 from raftkv_operator.planner.backups import failure_message, last_termination, read_report
-from raftkv_operator.planner.led_cluster import Fault
+from raftkv_operator.planner.step import Fault
 from raftkv_operator.resources import backup_job
 
 

@@ -15,18 +15,10 @@ from raftkv_operator.model.reasons import Reason
 from raftkv_operator.planner.actions import ReplacePod, StopPod
 from raftkv_operator.planner.canary import Rollout, Stage, first_to_replace, is_broken
 from raftkv_operator.planner.encryption import has_plain_connection
-from raftkv_operator.planner.led_cluster import (
-    LedCluster,
-    Operation,
-    Step,
-    acting,
-    waiting,
-    why_not_serving,
-)
+from raftkv_operator.planner.led_cluster import LedCluster, why_not_serving
 from raftkv_operator.planner.pods import is_current, is_starting, is_voting, restarting, voter_names
+from raftkv_operator.planner.step import Operation, Step, StepName, acting, waiting
 from raftkv_operator.resources.stateful_set import live_template_hash, template_hash
-
-WAIT_FOR_POD = "WaitForPod"
 
 
 def outdated_pods(cluster: Cluster, observed: Observed) -> list[PodView]:
@@ -72,7 +64,7 @@ def replace_unready_voter(
     pod = first_to_replace(cluster, observed, led, _replaceable(cluster, observed, led, rollout))
     if pod is None:
         return None
-    operation = Operation(Reason.ROLLING_RESTART, "ReplacePod", pod.name)
+    operation = Operation(Reason.ROLLING_RESTART, StepName.REPLACE_POD, pod.name)
     return acting(operation, ReplacePod(pod.name, pod.uid))
 
 
@@ -86,7 +78,7 @@ def await_restart(cluster: Cluster, observed: Observed) -> Step | None:
     is_returning = pod is not None and is_starting(cluster, None, pod)
     if not is_returning and name not in restarting(observed, voters):
         return None
-    operation = Operation(Reason.ROLLING_RESTART, WAIT_FOR_POD, name)
+    operation = Operation(Reason.ROLLING_RESTART, StepName.WAIT_FOR_POD, name)
     why = why_not_serving(observed, name)
     return waiting(operation, f"waiting for {name} to serve again: {why}")
 
@@ -140,7 +132,7 @@ def roll(led: LedCluster, rollout: Rollout) -> Step | None:
         # Pods without a voter can be restarted in any order.
         non_voter = led.observed.pod(non_voters[0])
         assert non_voter is not None
-        operation = Operation(Reason.ROLLING_RESTART, "RestartPod", non_voter.name)
+        operation = Operation(Reason.ROLLING_RESTART, StepName.RESTART_POD, non_voter.name)
         if non_voter.is_deleting:
             return waiting(operation, f"waiting for {non_voter.name}: terminating")
         return acting(operation, StopPod(name=non_voter.name, uid=non_voter.uid))
@@ -157,7 +149,7 @@ def await_others(led: LedCluster, target: NodeMember | None, ahead: tuple[str, .
     """Wait until all voters but ``target`` serve."""
     for member in led.voters:
         if member != target and not led.serves(member):
-            operation = Operation(Reason.ROLLING_RESTART, WAIT_FOR_POD, member.name)
+            operation = Operation(Reason.ROLLING_RESTART, StepName.WAIT_FOR_POD, member.name)
             why = why_not_serving(led.observed, member.name)
             reason = f"waiting for {member.name} to serve again: {why}"
             return waiting(operation, reason, ahead=ahead)
@@ -182,7 +174,7 @@ def _wait_for_canary(led: LedCluster, rollout: Rollout) -> Step | None:
         reason = f"waiting for {name} to stay up for at least {LASTING_SECONDS:g} s"
         reason += "" if pod.recent_exit is None else f": {pod.recent_exit}"
     return waiting(
-        Operation(Reason.ROLLING_RESTART, WAIT_FOR_POD, name),
+        Operation(Reason.ROLLING_RESTART, StepName.WAIT_FOR_POD, name),
         reason,
         ahead=tuple(f"restart {each}" for each in _order(led, remaining)),
     )
@@ -193,31 +185,35 @@ def restart(led: LedCluster, target: NodeMember, ahead: tuple[str, ...]) -> Step
     pod = led.pod_of(target)
     then = (f"restart {target.name}", *ahead)
     if pod is None or pod.is_deleting:
-        operation = Operation(Reason.ROLLING_RESTART, "RestartPod", target.name)
+        operation = Operation(Reason.ROLLING_RESTART, StepName.RESTART_POD, target.name)
         why = why_not_serving(led.observed, target.name)
         return waiting(operation, f"waiting for {target.name}: {why}", ahead=ahead)
     if led.observed.is_claim_terminating(target.name) and len(led.voters) < 3:
-        operation = Operation(Reason.ROLLING_RESTART, "RestartPod", target.name)
+        operation = Operation(Reason.ROLLING_RESTART, StepName.RESTART_POD, target.name)
         reason = (
             f"the claim of {target.name} is being deleted, and a restart would lose its data: "
             "scale up to 3 first"
         )
         return waiting(operation, reason, ahead=ahead, is_stuck=True)
     if (shortage := led.lacking_space(target)) is not None:
-        operation = Operation(Reason.ROLLING_RESTART, "WaitForSpace", target.name)
+        operation = Operation(Reason.ROLLING_RESTART, StepName.WAIT_FOR_SPACE, target.name)
         return waiting(operation, shortage, ahead=then, is_stuck=True)
     if target.id == led.view.leader and len(led.voters) > 1:
-        operation = Operation(Reason.ROLLING_RESTART, "TransferLeader", target.name)
+        operation = Operation(Reason.ROLLING_RESTART, StepName.TRANSFER_LEADER, target.name)
         transfer = led.transfer_leadership(target)
         if transfer is None:
             return waiting(operation, f"no voter can take over leadership from {target.name}")
         return acting(operation, transfer, ahead=then)
     if not pod.is_draining:
         return acting(
-            Operation(Reason.ROLLING_RESTART, "Drain", target.name), led.drain(pod), ahead=then
+            Operation(Reason.ROLLING_RESTART, StepName.DRAIN, target.name),
+            led.drain(pod),
+            ahead=then,
         )
     stop = StopPod(name=pod.name, uid=pod.uid)
-    return acting(Operation(Reason.ROLLING_RESTART, "RestartPod", target.name), stop, ahead=ahead)
+    return acting(
+        Operation(Reason.ROLLING_RESTART, StepName.RESTART_POD, target.name), stop, ahead=ahead
+    )
 
 
 def _announcement(led: LedCluster, target: NodeMember, ahead: tuple[str, ...]) -> Step | None:
@@ -225,7 +221,7 @@ def _announcement(led: LedCluster, target: NodeMember, ahead: tuple[str, ...]) -
     recorded = led.cluster.status.operation
     if len(led.voters) > 2 or (recorded is not None and recorded.type == Reason.ROLLING_RESTART):
         return None
-    operation = Operation(Reason.ROLLING_RESTART, "Announce", target.name)
+    operation = Operation(Reason.ROLLING_RESTART, StepName.ANNOUNCE, target.name)
     voters = "one voter" if len(led.voters) == 1 else "two voters"
     reason = f"with {voters}, requests wait while a pod restarts"
     return waiting(operation, reason, ahead=(f"restart {target.name}", *ahead))

@@ -15,16 +15,9 @@ from raftkv_operator.model.observed import NodeMember, Observed, PodView
 from raftkv_operator.model.reasons import Reason
 from raftkv_operator.planner.actions import Apply, PromoteLearner
 from raftkv_operator.planner.claims import needs_extra_member
-from raftkv_operator.planner.led_cluster import (
-    ENDPOINTS_SECONDS,
-    Fault,
-    LedCluster,
-    Operation,
-    Step,
-    acting,
-    waiting,
-)
+from raftkv_operator.planner.led_cluster import ENDPOINTS_SECONDS, LedCluster
 from raftkv_operator.planner.pods import ERROR_SECONDS, has_failed, why_failed
+from raftkv_operator.planner.step import Fault, Operation, Step, StepName, acting, waiting
 from raftkv_operator.resources import Targets, fallback, with_pods
 
 _PODS_MAX = 10  # caps a StatefulSet that was scaled externally while there is no leader
@@ -99,7 +92,7 @@ def scale_up(led: LedCluster, targets: Targets) -> Step | None:
     if name is None:
         return None
     ahead = (f"add {name} as a learner", f"promote {name}", *_others_ahead(led, name))
-    operation = Operation(Reason.SCALE_UP, "StartPod", name)
+    operation = Operation(Reason.SCALE_UP, StepName.START_POD, name)
     pods = _count(led.cluster, [name])
     live = led.observed.stateful_set(led.cluster.name)
     if live is not None and targets.replicas < pods:
@@ -121,7 +114,7 @@ def scale_up(led: LedCluster, targets: Targets) -> Step | None:
 def join(led: LedCluster, pod: PodView, kind: Reason, *, ahead: tuple[str, ...]) -> Step:
     """Add the pod's node as a learner."""
     assert pod.node is not None
-    operation = Operation(kind, "AddLearner", pod.name)
+    operation = Operation(kind, StepName.ADD_LEARNER, pod.name)
     if pod.node.cluster_id not in (None, led.cluster_id):
         reason = f"{names.claim(pod.name)} holds data of another cluster"
         return waiting(operation, reason, is_stuck=True)
@@ -131,14 +124,16 @@ def join(led: LedCluster, pod: PodView, kind: Reason, *, ahead: tuple[str, ...])
 def _advance(led: LedCluster, learner: NodeMember) -> Step:
     """Promote a learner, wait for it, or remove it if it is no longer needed."""
     if len(led.voters) >= _voters_wanted(led):
-        operation = Operation(Reason.SCALE_UP, "RemoveLearner", learner.name)
+        operation = Operation(Reason.SCALE_UP, StepName.REMOVE_LEARNER, learner.name)
         return acting(operation, led.remove(learner))
     pod = led.observed.pod(learner.name)
     if pod is not None and pod.node is not None and pod.node.member_id != learner.id:
-        operation = Operation(Reason.SCALE_UP, "RemoveLearner", learner.name)  # its volume was lost
+        operation = Operation(
+            Reason.SCALE_UP, StepName.REMOVE_LEARNER, learner.name
+        )  # its volume was lost
         return acting(operation, led.remove(learner), ahead=(f"add {learner.name} again",))
     ahead = _others_ahead(led, learner.name)
-    operation = Operation(Reason.SCALE_UP, "PromoteLearner", learner.name)
+    operation = Operation(Reason.SCALE_UP, StepName.PROMOTE_LEARNER, learner.name)
     if pod is not None and pod.is_ready and led.has_caught_up(learner):
         promote = PromoteLearner(call=led.call, pod=learner.name, member_id=learner.id)
         return acting(operation, promote, ahead=ahead)
@@ -184,18 +179,18 @@ def remove_voter(led: LedCluster, target: NodeMember, ahead: tuple[str, ...]) ->
     """Return the next step of a removal, which never gives up a healthy quorum."""
     removal = (f"remove {target.name}", *ahead)
     if not led.can_lose(target):
-        operation = Operation(Reason.SCALE_DOWN, "Drain", target.name)
+        operation = Operation(Reason.SCALE_DOWN, StepName.DRAIN, target.name)
         reason = f"without {target.name} the healthy voters would not be a majority"
         return waiting(operation, reason, ahead=removal)
     if (shortage := led.lacking_space(target, is_removed=True)) is not None:
-        operation = Operation(Reason.SCALE_DOWN, "WaitForSpace", target.name)
+        operation = Operation(Reason.SCALE_DOWN, StepName.WAIT_FOR_SPACE, target.name)
         return waiting(operation, shortage, ahead=removal, is_stuck=True)
     if not led.observed.is_claim_terminating(target.name) and not led.keeps_data_without([target]):
-        operation = Operation(Reason.SCALE_DOWN, "Drain", target.name)
+        operation = Operation(Reason.SCALE_DOWN, StepName.DRAIN, target.name)
         reason = f"{target.name} holds the data, and the other members' claims are being deleted"
         return waiting(operation, reason, ahead=removal, is_stuck=True)
     if target.id == led.view.leader:
-        operation = Operation(Reason.SCALE_DOWN, "TransferLeader", target.name)
+        operation = Operation(Reason.SCALE_DOWN, StepName.TRANSFER_LEADER, target.name)
         transfer = led.transfer_leadership(target)
         if transfer is None:
             reason = f"waiting for a voter that can take over leadership from {target.name}"
@@ -204,20 +199,22 @@ def remove_voter(led: LedCluster, target: NodeMember, ahead: tuple[str, ...]) ->
     pod = led.pod_of(target)
     if pod is None:
         return _remove_absent(led, target, ahead)
-    operation = Operation(Reason.SCALE_DOWN, "Drain", target.name)
+    operation = Operation(Reason.SCALE_DOWN, StepName.DRAIN, target.name)
     if not pod.is_draining and not pod.is_deleting:
         return acting(operation, led.drain(pod), ahead=removal)
     if pod.is_ready or not _has_left(pod):
         reason = f"waiting for {target.name} to leave the EndpointSlices"
         return waiting(operation, reason, ahead=removal)
     return acting(
-        Operation(Reason.SCALE_DOWN, "RemoveMember", target.name), led.remove(target), ahead=ahead
+        Operation(Reason.SCALE_DOWN, StepName.REMOVE_MEMBER, target.name),
+        led.remove(target),
+        ahead=ahead,
     )
 
 
 def _remove_absent(led: LedCluster, target: NodeMember, ahead: tuple[str, ...]) -> Step:
     """Remove an unresponsive member, unless the leader is still in contact with it."""
-    operation = Operation(Reason.SCALE_DOWN, "RemoveMember", target.name)
+    operation = Operation(Reason.SCALE_DOWN, StepName.REMOVE_MEMBER, target.name)
     if led.view.is_in_contact(target):
         reason = f"waiting for {target.name} to respond"
         return waiting(operation, reason, ahead=(f"remove {target.name}", *ahead))

@@ -19,8 +19,9 @@ from raftkv_operator.model.reasons import Reason
 from raftkv_operator.model.status import MemberPlacement, PlacementStatus, ReplacementRecord
 from raftkv_operator.planner import attempts
 from raftkv_operator.planner.actions import RecordSpreading
-from raftkv_operator.planner.led_cluster import LedCluster, Operation, Step, acting
+from raftkv_operator.planner.led_cluster import LedCluster
 from raftkv_operator.planner.rolling import await_others, restart
+from raftkv_operator.planner.step import Operation, Step, StepName, acting
 
 _KIND = Reason.SPREAD_MEMBERS
 
@@ -147,5 +148,5 @@ def _start_attempt(led: LedCluster, placement: PlacementStatus) -> Step | None:
             pod=target.name, member_id=target.id, pod_uid=pod.uid, at=time_text(now)
         ),
     )
-    operation = Operation(_KIND, "Record", target.name)
+    operation = Operation(_KIND, StepName.RECORD, target.name)
     return acting(operation, RecordSpreading(record), ahead=(f"restart {target.name}",))

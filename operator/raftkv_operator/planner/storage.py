@@ -32,8 +32,9 @@ from raftkv_operator.planner.actions import (
 from raftkv_operator.planner.bootstrap import is_quorum
 from raftkv_operator.planner.claims import capacity_of, created_for, request_of
 from raftkv_operator.planner.encryption import ca_annotations
-from raftkv_operator.planner.led_cluster import Fault, LedCluster
+from raftkv_operator.planner.led_cluster import LedCluster
 from raftkv_operator.planner.scaling import desired_pods
+from raftkv_operator.planner.step import Fault
 from raftkv_operator.resources.stateful_set import (
     inherited_record,
     live_template_hash,

@@ -27,9 +27,10 @@ from raftkv_operator.planner.claims import (
     needs_extra_member,
     with_wrong_class,
 )
-from raftkv_operator.planner.led_cluster import Fault, LedCluster, Operation, Step, acting, waiting
+from raftkv_operator.planner.led_cluster import LedCluster
 from raftkv_operator.planner.rolling import await_others, next_to_stop
 from raftkv_operator.planner.scaling import remove_voter
+from raftkv_operator.planner.step import Fault, Operation, Step, StepName, acting, waiting
 from raftkv_operator.planner.storage import has_old_template
 
 _KIND = Reason.CHANGE_STORAGE_CLASS
@@ -70,7 +71,10 @@ def empty_former_member(led: LedCluster) -> Step | None:
             actions.append(DeleteClaim.of(claim, "it has the previous storage class"))
         if pod is not None and not pod.is_deleting:
             actions.append(StopPod(name=pod.name, uid=pod.uid))
-        operation, ahead = Operation(_KIND, "DeleteClaim", name), (f"add {name} as a learner",)
+        operation, ahead = (
+            Operation(_KIND, StepName.DELETE_CLAIM, name),
+            (f"add {name} as a learner",),
+        )
         if actions:
             return acting(operation, *actions, ahead=ahead)
         reason = f"waiting for the deletion of {names.claim(name)}"
@@ -104,7 +108,7 @@ def change_class(led: LedCluster) -> Step | None:
         return None
     if not _is_template_new(cluster, observed):
         reason = "waiting for the StatefulSet's new claim template"
-        return waiting(Operation(_KIND, "UpdateTemplate"), reason, is_stuck=True)
+        return waiting(Operation(_KIND, StepName.UPDATE_TEMPLATE), reason, is_stuck=True)
     if needs_extra_member(cluster, observed):
         return _remove_next(led)
     if cluster.extra_member is not None:
@@ -119,7 +123,7 @@ def change_class(led: LedCluster) -> Step | None:
 
 
 def _record(change: StorageClassChange | None, why: str) -> Step:
-    return acting(Operation(_KIND, "Record"), RecordClassChange(change, why))
+    return acting(Operation(_KIND, StepName.RECORD), RecordClassChange(change, why))
 
 
 def _obstacle(led: LedCluster, extra: str) -> str | None:
@@ -148,7 +152,7 @@ def _remove_next(led: LedCluster) -> Step:
     step = await_others(led, target, ahead)
     obstacle = _absent_voters(led) or _terminating_claims(led, target.name)
     if step is None and obstacle is not None:
-        step = waiting(Operation(_KIND, "WaitForPod"), obstacle, ahead=ahead)
+        step = waiting(Operation(_KIND, StepName.WAIT_FOR_POD), obstacle, ahead=ahead)
     if step is not None:  # a corrected spec may have to restart the member first
         return structs.replace(step, is_stuck=True).part_of(_KIND)
     return remove_voter(led, target, ahead).part_of(_KIND)
@@ -164,7 +168,7 @@ def _discard_extra_member(led: LedCluster, extra: str) -> Step:
     """Delete the extra member's claim, whatever `whenScaled` says, and forget the member."""
     claim = led.observed.claim_of(extra)
     is_regular = any(member.name == extra for member in led.voters)  # `spec.replicas` has grown
-    operation = Operation(_KIND, "DeleteClaim", extra)
+    operation = Operation(_KIND, StepName.DELETE_CLAIM, extra)
     if not is_regular and led.observed.pod(extra) is not None:
         return waiting(operation, f"waiting for {extra} to stop", is_stuck=True)
     if is_regular or claim is None:

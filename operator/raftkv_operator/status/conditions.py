@@ -26,9 +26,9 @@ from raftkv_operator.planner.bootstrap import (
     Formed,
 )
 from raftkv_operator.planner.encryption import CONNECT_BY_TLS, TLS_ONLY, plain_clients, too_old
-from raftkv_operator.planner.led_cluster import Fault
 from raftkv_operator.planner.plan import Plan
 from raftkv_operator.planner.spreading import fatal_machine, placement_status
+from raftkv_operator.planner.step import Fault
 from raftkv_operator.planner.storage_class import classes_kept
 from raftkv_operator.planner.upgrades import upgrade_status
 from raftkv_operator.status.health import available, degraded
@@ -105,7 +105,7 @@ def progressing(cluster: Cluster, plan: Plan) -> Verdict:
     if plan.operation is not None:
         if plan.wait is not None and not (plan.actions and plan.ahead):
             return true(kind, plan.operation.type, plan.wait.reason)
-        return true(kind, plan.operation.type, (*plan.ahead, plan.operation.step)[0])
+        return true(kind, plan.operation.type, (*plan.ahead, plan.operation.step.value)[0])
     if plan.wait is not None:
         return true(kind, Reason.WAITING, plan.wait.reason)
     if plan.changes:

@@ -13,10 +13,11 @@ from raftkv_operator.planner.bootstrap import (
     Unconfirmed,
     Waiting,
 )
-from raftkv_operator.planner.led_cluster import Fault, why_not_serving
+from raftkv_operator.planner.led_cluster import why_not_serving
 from raftkv_operator.planner.plan import Plan
 from raftkv_operator.planner.pods import ERROR_SECONDS, has_failed, is_starting, why_failed
 from raftkv_operator.planner.problems import node_errors
+from raftkv_operator.planner.step import Fault
 from raftkv_operator.status.members import Membership
 from raftkv_operator.status.verdict import Verdict, false, true
 

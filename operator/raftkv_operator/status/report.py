@@ -28,11 +28,11 @@ from raftkv_operator.planner.backups import backup_status
 from raftkv_operator.planner.bootstrap import Formed
 from raftkv_operator.planner.encryption import plain_clients
 from raftkv_operator.planner.healing import recent_replacements
-from raftkv_operator.planner.led_cluster import Fault
 from raftkv_operator.planner.plan import Plan
 from raftkv_operator.planner.recovery import recovery_status
 from raftkv_operator.planner.restore import restore_status
 from raftkv_operator.planner.spreading import placement_status
+from raftkv_operator.planner.step import Fault, StepName
 from raftkv_operator.planner.storage import reached_size
 from raftkv_operator.planner.storage_class import template_class
 from raftkv_operator.planner.upgrades import upgrade_status
@@ -104,7 +104,7 @@ def _operation(cluster: Cluster, plan: Plan, now: str) -> OperationStatus | None
     is_same = last is not None and last.type == current.type
     return OperationStatus(
         type=current.type.value,
-        step=current.step,
+        step=current.step.value,
         target=current.target,
         started_at=last.started_at if last is not None and is_same else now,
     )
@@ -180,12 +180,12 @@ def _operation_events(uid: str, last: ClusterStatus, new: ClusterStatus) -> list
         ahead = "; ".join(new.plan)
         text = f"{started.type} started: {ahead}" if ahead else f"{started.type} started"
         events.append(_event(uid, "Normal", started.type, text, f"begins/{started.started_at}"))
-        if started.step == "Announce" and new.blocked_by is not None:
+        if started.step == StepName.ANNOUNCE and new.blocked_by is not None:
             transition = f"{started.started_at}"
             events.append(_event(uid, "Warning", "NotFree", new.blocked_by, transition))
     if started is not None and (started.type, started.step) == (
         Reason.ROLLING_RESTART,
-        "RestartPod",
+        StepName.RESTART_POD,
     ):
         text, transition = f"restarting {started.target}", f"{started.target}/{started.started_at}"
         is_new_step = ended is None or (ended.step, ended.target) != (started.step, started.target)

@@ -19,7 +19,7 @@ from raftkv_operator.model.status import (
     MemberStatus,
     OperationStatus,
 )
-from raftkv_operator.planner.led_cluster import Fault
+from raftkv_operator.planner.step import Fault
 from raftkv_operator.status.members import lag_bucket
 from raftkv_operator.status.report import build_status, events_between, invalid_status
 from tests.operator.examples import (
