@@ -38,9 +38,9 @@ def hibernate(cluster: Cluster, observed: Observed, led: LedCluster | None) -> S
     return acting(operation, RecordHibernation(members), ahead=("stop all pods",))
 
 
-def wake(cluster: Cluster, led: LedCluster | None) -> Step | None:
+def wake(cluster: Cluster) -> Step | None:
     """Wait until the recorded members have a quorum again."""
-    if not cluster.status.hibernated or led is not None:
+    if not cluster.status.hibernated:
         return None
     pods = ", ".join(member.pod for member in cluster.status.hibernated)
     return waiting(Operation(Reason.WAKE, StepName.START_PODS), f"waiting for a quorum of {pods}")

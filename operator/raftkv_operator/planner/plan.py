@@ -6,6 +6,7 @@ operator can crash at any point and resume.
 A pass does nothing if the cluster is paused, being deleted or has a name conflict. Otherwise it
 repairs the owned objects, then takes at most one step of bootstrap or of an operation. No operation
 starts in a pass that repairs the StatefulSet, but lost members are always replaced.
+`priorities.py` chooses the operation.
 """
 
 from msgspec import Struct, structs
@@ -23,10 +24,8 @@ from raftkv_operator.planner.actions import (
     Bootstrap,
     CleanUp,
     CreateCa,
-    GrowClaim,
     RecordBootstrap,
     ReplacePod,
-    SetDrain,
     describe,
 )
 from raftkv_operator.planner.backups import clean_up, invalid_schedule
@@ -44,8 +43,8 @@ from raftkv_operator.planner.bootstrap import (
 from raftkv_operator.planner.canary import Rollout, Stage, assess_rollout
 from raftkv_operator.planner.encryption import next_step
 from raftkv_operator.planner.healing import replace_lost_members
-from raftkv_operator.planner.hibernation import hibernate, wake
 from raftkv_operator.planner.led_cluster import LedCluster, find_leader
+from raftkv_operator.planner.priorities import State, choose_step
 from raftkv_operator.planner.problems import find_problems, node_errors
 from raftkv_operator.planner.recovery import discard_old_members, recover
 from raftkv_operator.planner.repairs import has_drifted, name_conflict, removals, repairs
@@ -54,29 +53,18 @@ from raftkv_operator.planner.restore import (
     is_restoring,
     restore_step,
 )
-from raftkv_operator.planner.rolling import (
-    await_restart,
-    replace_broken_pods,
-    replace_unready_voter,
-    roll,
-)
-from raftkv_operator.planner.scaling import desired_pods, newcomers, scale_down, scale_up
-from raftkv_operator.planner.spreading import spread
-from raftkv_operator.planner.step import Fault, Operation, Step, StepName, Wait, waiting
+from raftkv_operator.planner.scaling import desired_pods
+from raftkv_operator.planner.step import Fault, Operation, Step, Wait
 from raftkv_operator.planner.storage import (
     empty_claims,
-    leftover,
     new_template,
-    ownership,
-    resizes,
     unfinished,
 )
 from raftkv_operator.planner.storage_class import (
-    change_class,
-    empty_former_member,
     start_class_change,
 )
 from raftkv_operator.planner.upgrades import control_upgrade
+from raftkv_operator.planner.upkeep import with_upkeep
 from raftkv_operator.resources import (
     Targets,
     access_config_map,
@@ -88,17 +76,6 @@ from raftkv_operator.resources.stateful_set import live_template_hash, template_
 
 FORMING_WAIT_SECONDS = 1.0
 UNHEALTHY_WAIT_SECONDS = 3.0
-
-# These operations restore lost voters, so no problem with the spec may hold them up.
-_HEALING = (Reason.REPLACE_MEMBER, Reason.RECOVER_QUORUM)
-# The steps during which the operation's target stays drained.
-_LEAVING = (
-    StepName.TRANSFER_LEADER,
-    StepName.DRAIN,
-    StepName.REMOVE_MEMBER,
-    StepName.RESTART_POD,
-    StepName.REPLACE_POD,
-)
 
 
 class Plan(Struct, frozen=True, kw_only=True):
@@ -206,13 +183,17 @@ def _plan_all(
     recreated = empty_claims(cluster, observed) if template is None else (template,)
     change = Step()
     if is_formed:
-        change = _next_change(
-            cluster, observed, led, targets, rollout, new_cluster_id=new_cluster_id
+        state = State(
+            cluster=cluster,
+            observed=observed,
+            led=led,
+            targets=targets,
+            rollout=rollout,
+            new_cluster_id=new_cluster_id,
         )
+        change = with_upkeep(state, choose_step(state))
     if change.operation is None and encryption is not None:  # waiting for TLS blocks nothing else
         change = structs.replace(encryption, actions=change.actions)
-    if change.operation is not None and change.operation.type in _HEALING:
-        is_held = False
     is_settled = change.operation is None and not repaired
     upgrade = None if led is None else control_upgrade(led, is_settled=is_settled)
     actions: list[Action] = [
@@ -221,7 +202,7 @@ def _plan_all(
         *_pod_replacements(cluster, observed, is_formed=is_formed),
         *recreated,
         *_forming_step(cluster, observed, formation, new_cluster_id),
-        *(() if is_held else change.actions),
+        *(() if is_held and not change.is_healing else change.actions),
         *(() if repaired or change.actions else refreshes(cluster, observed)),
         *clean_up(cluster, observed),
         *(() if upgrade is None else (upgrade,)),
@@ -367,132 +348,6 @@ def _pod_replacements(cluster: Cluster, observed: Observed, *, is_formed: bool) 
         and not pod.is_deleting
         and (record is None or pod.node is not None or pod.down_reason is not None)
     ]
-
-
-# ---- changing the cluster -------------------------------------------------------------------
-
-
-def _next_change(
-    cluster: Cluster,
-    observed: Observed,
-    led: LedCluster | None,
-    targets: Targets,
-    rollout: Rollout,
-    *,
-    new_cluster_id: str,
-) -> Step:
-    """Return this pass's work for a bootstrapped cluster.
-
-    One operation runs at a time, and one in progress finishes first. In order of priority:
-
-      1. Hibernating and waking up.
-      2. Without a leader: recover from a loss of quorum if the user has accepted it, and replace
-         outdated pods.
-      3. Clean up after a recovery, finish a joint change, replace lost volumes and machines.
-      4. Finish adding learners, scale down, scale up, replace a volume of the previous class.
-      5. A rolling restart. Unready pods are also replaced while another operation waits.
-      6. Spread the members over the machines.
-      7. Claim maintenance, which runs alongside any operation.
-    """
-    replacements = replace_broken_pods(cluster, observed, led, rollout)
-    unready = None if replacements else replace_unready_voter(cluster, observed, led, rollout)
-    claim_actions = _claim_actions(cluster, observed, led)
-    if cluster.spec.replicas == 0:
-        change = hibernate(cluster, observed, led)
-        if led is not None and change.is_stuck:
-            change = replace_lost_members(led) or unready or roll(led, rollout) or change
-        is_asleep = change.operation is None and _are_resizes(claim_actions)
-        if is_asleep and (template := new_template(cluster, observed)) is not None:
-            return Step(actions=(template,))
-        return structs.replace(change, actions=(*change.actions, *claim_actions))
-    if led is None:
-        change = (
-            recover(cluster, observed, new_cluster_id)
-            or unready
-            or wake(cluster, led)
-            or await_restart(cluster, observed)
-            or Step()
-        )
-        return structs.replace(change, actions=(*replacements, *change.actions, *claim_actions))
-    change = _membership(led, targets) or Step()
-    if unready is not None and not change.actions:
-        change = unready
-    elif change.operation is None or change.is_stuck:
-        other = roll(led, rollout) or (None if change.operation else spread(led))
-        if other is not None:
-            change = structs.replace(other, problem=other.problem or change.problem)
-    if replacements and not change.actions:
-        operation = change.operation or Operation(
-            Reason.ROLLING_RESTART, StepName.REPLACE_POD, replacements[0].name
-        )
-        change = structs.replace(change, operation=operation)
-    actions: tuple[Action, ...] = (
-        *_undrain(led, change),
-        *replacements,
-        *change.actions,
-        *claim_actions,
-    )
-    template = new_template(cluster, observed)
-    # A replacement may be waiting for a claim that the old template cannot provide, and a new
-    # member must not get its claim from that template.
-    is_free = change.operation is None or change.is_stuck or change.operation.type in _HEALING
-    is_adding = change.operation is not None and change.operation.step == StepName.START_POD
-    if template is not None and (is_adding or (is_free and _are_resizes(actions))):
-        actions = (template,)
-    return structs.replace(change, actions=actions)
-
-
-def _are_resizes(actions: tuple[Action, ...]) -> bool:
-    """Return whether there are only resizes, which Kubernetes may keep rejecting."""
-    return all(isinstance(action, GrowClaim) for action in actions)
-
-
-def _membership(led: LedCluster, targets: Targets) -> Step | None:
-    if led.view.voters_outgoing:
-        operation = Operation(Reason.REPLACE_MEMBER, StepName.LEAVE_JOINT)
-        return waiting(operation, "waiting for a member replacement to finish")
-    healing = discard_old_members(led) or replace_lost_members(led)
-    if healing is not None:
-        return healing
-    scaling = empty_former_member(led) or _scale(led, targets)
-    if scaling is not None and led.cluster.extra_member is not None:
-        return scaling.part_of(Reason.CHANGE_STORAGE_CLASS)
-    return scaling or change_class(led)
-
-
-def _scale(led: LedCluster, targets: Targets) -> Step | None:
-    if newcomers(led):
-        return scale_up(led, targets)
-    return scale_down(led) or scale_up(led, targets)
-
-
-def _undrain(led: LedCluster, change: Step) -> tuple[SetDrain, ...]:
-    """Undrain members that no longer have to leave because the spec changed.
-
-    This includes a learner that was drained, removed and added again in the same pod.
-    """
-    operation = change.operation
-    is_leaving = operation is not None and operation.step in _LEAVING and not change.is_stuck
-    target = operation.target if operation is not None and is_leaving else None
-    return tuple(
-        led.drain(pod, is_draining=False)
-        for member in (*led.voters, *led.learners)
-        if (pod := led.pod_of(member)) is not None
-        and pod.is_draining
-        and not pod.is_deleting
-        and pod.name != target
-    )
-
-
-def _claim_actions(
-    cluster: Cluster, observed: Observed, led: LedCluster | None
-) -> tuple[Action, ...]:
-    """Return the claim actions. Resizes come last, so that a rejected one blocks nothing."""
-    if observed.stateful_set(cluster.name) is None:
-        return ()
-    spare = None if led is None else leftover(led)
-    claims = () if spare is None else (spare,)
-    return (*ownership(cluster, observed), *claims, *resizes(cluster, observed, led))
 
 
 # ---- forming the cluster --------------------------------------------------------------------

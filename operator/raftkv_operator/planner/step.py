@@ -89,7 +89,18 @@ class Step(Struct, frozen=True, kw_only=True):
     ahead: tuple[str, ...] = ()  # descriptions of the later steps
     wait: Wait | None = None
     problem: Fault | None = None
-    is_stuck: bool = False  # the wait may never end, so a rolling restart may proceed
+    is_stuck: bool = False  # the wait may never end, so other operations may overtake it
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether a problem keeps the operation from starting."""
+        return self.operation is None and self.problem is not None
+
+    @property
+    def is_healing(self) -> bool:
+        """Whether the step restores lost voters, which no problem with the spec may hold up."""
+        kinds = (Reason.REPLACE_MEMBER, Reason.RECOVER_QUORUM)
+        return self.operation is not None and self.operation.type in kinds
 
     def part_of(self, kind: Reason) -> "Step":
         """Return this step for an operation that borrows it from another."""

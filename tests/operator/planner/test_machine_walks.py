@@ -160,7 +160,7 @@ async def test_no_needed_volume_is_deleted_and_restarts_end(seed: int) -> None:
 
 async def _unproven_class(walk: Walk, patch: pytest.MonkeyPatch) -> None:
     patch.setattr("raftkv_operator.planner.scaling.needs_extra_member", lambda *_: False)
-    patch.setattr("raftkv_operator.planner.plan.scale_up", lambda *_: None)
+    patch.setattr("raftkv_operator.planner.scaling.scale_up", lambda *_: None)
     patch.setattr(storage_class, "_can_spare_a_volume", lambda _led: True)
     walk.apply(storage={"storageClassName": "misspelled"})
     await walk.steps(20)

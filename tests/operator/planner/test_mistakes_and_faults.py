@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 from msgspec import structs
 
-from raftkv_operator.planner import canary, plan, problems, rolling
+from raftkv_operator.planner import canary, healing, plan, problems, rolling
 from raftkv_operator.planner.led_cluster import LedCluster
 from raftkv_operator.status import conditions, health
 from tests.operator.kubelets import STEP, Kubelets, is_bad, sidecar
@@ -238,15 +238,15 @@ def _restarts_ignore_lost_voters(patch: pytest.MonkeyPatch) -> None:
 
 
 def _stop_at_once(led, target, _ahead):
-    operation = rolling.Operation(rolling.Reason.ROLLING_RESTART, "RestartPod")
+    operation = rolling.Operation(rolling.Reason.ROLLING_RESTART, rolling.StepName.RESTART_POD)
     return rolling.acting(operation, rolling.StopPod(name=target.name, uid=led.pod_of(target).uid))
 
 
 def _healing_waits_for_the_spec(patch: pytest.MonkeyPatch) -> None:
-    def only_with_a_valid_spec(led, original=plan.replace_lost_members):
+    def only_with_a_valid_spec(led, original=healing.replace_lost_members):
         return None if led.cluster.spec.pod_template.tolerations else original(led)
 
-    patch.setattr(plan, "replace_lost_members", only_with_a_valid_spec)
+    patch.setattr(healing, "replace_lost_members", only_with_a_valid_spec)
 
 
 def _node_errors_are_ignored(patch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,183 @@
+"""What the operator does next with a bootstrapped cluster: see `RULES` at the end of this file.
+
+One operation runs at a time. In every pass, the first rule that has a step is chosen. The step:
+
+    acts        It has actions. Nothing overtakes it.
+    waits       It expects something soon, such as a learner that catches up. The rules in its
+                `while_waiting` may overtake it.
+    is stuck    Its wait may never end, for example because a pod cannot pull its image. The remedy
+                may be a restart, so the rules in its `while_stuck` may overtake it too.
+    is blocked  Its operation cannot even start. The reason is reported, and the search continues.
+
+Nothing is remembered, so an overtaken operation resumes in the first pass in which it can act.
+
+`plan.py` repairs the cluster's objects before this step, and `upkeep.py` adds the work that runs
+alongside any operation: growing claims, and replacing outdated pods whose nodes do not vote.
+"""
+
+from collections.abc import Callable
+
+from msgspec import Struct, structs
+
+from raftkv_operator.model.cluster import Cluster
+from raftkv_operator.model.observed import Observed
+from raftkv_operator.model.reasons import Reason
+from raftkv_operator.planner import (
+    healing,
+    hibernation,
+    recovery,
+    rolling,
+    scaling,
+    spreading,
+    storage_class,
+)
+from raftkv_operator.planner.canary import Rollout
+from raftkv_operator.planner.led_cluster import LedCluster
+from raftkv_operator.planner.step import Operation, Step, StepName, waiting
+from raftkv_operator.resources import Targets
+
+
+class State(Struct, frozen=True, kw_only=True):
+    """Everything that the rules decide from."""
+
+    cluster: Cluster
+    observed: Observed
+    led: LedCluster | None  # None without a leader
+    targets: Targets
+    rollout: Rollout  # how far the spec's pod template has come
+    new_cluster_id: str
+
+
+NextStep = Callable[[State], Step | None]
+
+
+class Rule(Struct, frozen=True):
+    next_step: NextStep  # returns None if the rule has nothing to do
+    while_waiting: tuple[NextStep, ...] = ()
+    while_stuck: tuple[NextStep, ...] = ()
+
+
+def choose_step(state: State) -> Step:
+    problem = None
+    for rule in RULES:
+        step = rule.next_step(state)
+        if step is None:
+            continue
+        problem = step.problem or problem
+        if not step.is_blocked:
+            step = _overtake(rule, step, state) or step
+            return structs.replace(step, problem=step.problem or problem)
+    return Step(problem=problem)
+
+
+def _overtake(rule: Rule, step: Step, state: State) -> Step | None:
+    if step.actions:
+        return None
+    for next_step in rule.while_waiting + (rule.while_stuck if step.is_stuck else ()):
+        if (other := next_step(state)) is not None:
+            return other
+    return None
+
+
+# ---- the rules ------------------------------------------------------------------------------
+
+
+def hibernate(state: State) -> Step | None:
+    """Stop all pods. This is stuck while so many claims are deleted that the data would be lost."""
+    if state.cluster.spec.replicas > 0:
+        return None
+    return hibernation.hibernate(state.cluster, state.observed, state.led)
+
+
+def recover_quorum(state: State) -> Step | None:
+    """Start a new cluster from a survivor's data, if the user has accepted the loss."""
+    if state.led is not None:
+        return None
+    return recovery.recover(state.cluster, state.observed, state.new_cluster_id)
+
+
+def finish_joint_change(state: State) -> Step | None:
+    """Wait while the leader swaps one voter for another."""
+    if state.led is None or not state.led.view.voters_outgoing:
+        return None
+    operation = Operation(Reason.REPLACE_MEMBER, StepName.LEAVE_JOINT)
+    return waiting(operation, "waiting for a member replacement to finish")
+
+
+def heal(state: State) -> Step | None:
+    """Replace the members that a recovery gave up, or that lost their volume or their machine."""
+    if state.led is None:
+        return None
+    return recovery.discard_old_members(state.led) or healing.replace_lost_members(state.led)
+
+
+def delete_old_volume(state: State) -> Step | None:
+    """Delete the claim and the pod of a member that `change_class` has removed."""
+    return None if state.led is None else storage_class.empty_former_member(state.led)
+
+
+def scale(state: State) -> Step | None:
+    """Add or remove one member, for `spec.replicas` or for a change of the storage class."""
+    if state.led is None:
+        return None
+    removal = None if scaling.newcomers(state.led) else scaling.scale_down(state.led)
+    step = removal or scaling.scale_up(state.led, state.targets)
+    if step is not None and state.cluster.extra_member is not None:
+        return step.part_of(Reason.CHANGE_STORAGE_CLASS)
+    return step
+
+
+def change_class(state: State) -> Step | None:
+    """Ask for an extra member on the new class, then remove the members of the old one in turn.
+
+    The start is blocked while a member is down.
+    """
+    return None if state.led is None else storage_class.change_class(state.led)
+
+
+def restart_unready_voter(state: State) -> Step | None:
+    """Restart an outdated pod that votes but serves no clients, if they lose nothing by that."""
+    facts = (state.cluster, state.observed, state.led, state.rollout)
+    if rolling.replace_broken_pods(*facts):
+        return None  # the pods that do not even vote go first
+    return rolling.replace_unready_voter(*facts)
+
+
+def await_leader(state: State) -> Step | None:
+    """Wait for the election after a hibernation, or after a restart of one or two voters."""
+    if state.led is not None:
+        return None
+    return hibernation.wake(state.cluster) or rolling.await_restart(state.cluster, state.observed)
+
+
+def roll(state: State) -> Step | None:
+    """Restart the outdated pods in turn, each while all other voters serve. The leader is last."""
+    return None if state.led is None else rolling.roll(state.led, state.rollout)
+
+
+def spread(state: State) -> Step | None:
+    """Restart a member that shares its machine since a drain."""
+    return None if state.led is None else spreading.spread(state.led)
+
+
+RULES = (
+    # Nothing else is worth doing for pods that are to stop, unless their data must be saved first.
+    Rule(hibernate, while_stuck=(heal, restart_unready_voter, roll)),
+    # No member can be added or removed without a quorum, or during another such change.
+    Rule(recover_quorum),
+    Rule(finish_joint_change, while_waiting=(restart_unready_voter,)),
+    # Lost copies of the data come before anything that the spec asks for.
+    Rule(heal, while_waiting=(restart_unready_voter,), while_stuck=(roll,)),
+    # Before `scale`, which would add the member again with its old volume.
+    Rule(delete_old_volume, while_waiting=(restart_unready_voter,), while_stuck=(roll,)),
+    # Before `change_class`, so that each member is back before the next one leaves.
+    Rule(scale, while_waiting=(restart_unready_voter,), while_stuck=(roll,)),
+    Rule(change_class, while_waiting=(restart_unready_voter,), while_stuck=(roll,)),
+    # Before `await_leader`, because the pod's new settings may be what the election needs.
+    Rule(restart_unready_voter),
+    Rule(await_leader),
+    # After the changes of members: a pod that leaves needs no restart, and a new one is up to date.
+    Rule(roll),
+    # Last, because any other restart lets the scheduler choose a machine too.
+    Rule(spread),
+)
