@@ -1,5 +1,5 @@
 # charts/raftkv-operator with its default values, rendered by `make manifests`.
-# Digest of the chart's sources: b346ae6ff323074f957dba4dfc6920b6aeaf6db9ad686f5f37cbe4436e09ed41
+# Digest of the chart's sources: 427c4457f9c501644a638bd4fdd171980c452084ca2fad2f0826a612b4c4912b
 ---
 apiVersion: v1
 kind: Namespace
@@ -1618,6 +1618,29 @@ rules:
   - delete
 ---
 apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: raftkv-operator-nodes-raftkv-system
+  labels:
+    app.kubernetes.io/instance: raftkv
+    app.kubernetes.io/managed-by: kubectl
+    app.kubernetes.io/name: raftkv-operator
+    app.kubernetes.io/version: 0.5.0
+rules:
+- apiGroups:
+  - ''
+  resources:
+  - nodes
+  verbs:
+  - list
+- apiGroups:
+  - ''
+  resources:
+  - persistentvolumes
+  verbs:
+  - get
+---
+apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
 metadata:
   name: raftkv-operator
@@ -1630,6 +1653,24 @@ roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
   name: raftkv-operator
+subjects:
+- kind: ServiceAccount
+  name: raftkv-operator
+  namespace: raftkv-system
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: raftkv-operator-nodes-raftkv-system
+  labels:
+    app.kubernetes.io/instance: raftkv
+    app.kubernetes.io/managed-by: kubectl
+    app.kubernetes.io/name: raftkv-operator
+    app.kubernetes.io/version: 0.5.0
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: ClusterRole
+  name: raftkv-operator-nodes-raftkv-system
 subjects:
 - kind: ServiceAccount
   name: raftkv-operator

@@ -22,6 +22,10 @@ crds:
 # Namespaces to watch, with a Role in each. If empty, all are watched with a ClusterRole.
 watchNamespaces: []
 
+# Whether the operator may read Nodes and PersistentVolumes, which needs a ClusterRole: true, false, or auto for
+# true unless watchNamespaces is set. It uses them to tell lost machines from full ones, and to spread members.
+readNodes: auto
+
 # Whether the platform assigns user and group IDs to the nodes' pods, as OpenShift does: true, false,
 # or auto to detect it.
 openshift: auto

@@ -9,6 +9,7 @@ import asyncio
 import base64
 import copy
 import json
+import re
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -19,6 +20,7 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
+from raftkv_operator.kube.machines import MACHINE, VOLUME
 from raftkv_operator.model import names
 from raftkv_operator.model.objects import JsonObject, ResourceKind
 from raftkv_operator.resources import (
@@ -33,8 +35,9 @@ from raftkv_operator.resources import (
 )
 
 LEASE = ResourceKind("coordination.k8s.io/v1", "Lease", "leases")
-KINDS = (*OWNED_KINDS, JOB, POD, CLAIM,
+KINDS = (*OWNED_KINDS, JOB, POD, CLAIM, MACHINE, VOLUME,
          ENDPOINT_SLICE, EVENT, LEASE, SECRET, names.CLUSTER_KIND)  # fmt: skip
+HOSTNAME = "kubernetes.io/hostname"
 ISSUER = "https://kubernetes.default.svc.cluster.local"
 
 Key = tuple[str, str, str]  # plural, namespace, name
@@ -105,6 +108,25 @@ class FakeKubernetes:
         self.objects[key] = stored
         self._notify(plural, "MODIFIED" if before else "ADDED", stored)
         return stored
+
+    def put_machine(self, name: str, labels=None, *, is_up=True, cpu="8", **spec: Any) -> None:
+        """Store a Node. Nothing watches those, so they have no history."""
+        labels = {HOSTNAME: name, **(labels or {})}
+        ready = {"type": "Ready", "status": "True" if is_up else "Unknown"}
+        self.objects["nodes", "", name] = {
+            "metadata": {"name": name, "namespace": "", "labels": labels},
+            "spec": spec,
+            "status": {"conditions": [ready], "allocatable": {"cpu": cpu}},
+        }
+
+    def put_volume(self, pod: str, labels: dict[str, str]) -> None:
+        """Store the pod's PersistentVolume, which the machines with these labels can mount."""
+        wanted = [{"key": key, "operator": "In", "values": [text]} for key, text in labels.items()]
+        affinity = {"required": {"nodeSelectorTerms": [{"matchExpressions": wanted}]}}
+        self.objects["persistentvolumes", "", f"pv-data-{pod}"] = {
+            "metadata": {"name": f"pv-data-{pod}", "namespace": ""},
+            "spec": {"nodeAffinity": affinity} if labels else {},
+        }
 
     def remove(self, plural: str, name: str, namespace: str = "default") -> None:
         """Remove an object, and with it what it owns, as garbage collection does."""
@@ -272,6 +294,8 @@ class FakeKubernetes:
     def _check_known(self, kind: ResourceKind, method: str) -> None:
         if kind == SECRET and method != "POST":
             raise RefusedError(403, "Forbidden", "secrets is forbidden")
+        if method == "GET" and f"GET {kind.plural}" in self.rejections:
+            raise self.rejections[f"GET {kind.plural}"]
         if kind.plural in self.absent:
             self.was_asked_for_absent.set()
             raise RefusedError(404, "NotFound", "the server could not find the resource")
@@ -343,6 +367,11 @@ class FakeKubernetes:
         if live is None:
             raise RefusedError(404, "NotFound", f"{kind.plural} not found")
         _check_uid(live, body)
+        if body["metadata"].get("resourceVersion") not in (
+            None,
+            live["metadata"]["resourceVersion"],
+        ):
+            raise RefusedError(409, "Conflict", "the object has been modified")
         return self.put(kind.plural, _merged(live, body))
 
     def _apply(
@@ -383,7 +412,13 @@ class FakeKubernetes:
             if _matches(item, namespace, request.query.get("labelSelector", ""))
             and _has_fields(item, request.query.get("fieldSelector", ""))
         ]
-        return {"items": items, "metadata": {"resourceVersion": str(self._version)}}
+        start = int(request.query.get("continue", 0))
+        end = start + int(request.query.get("limit", len(items)))
+        more = {"continue": str(end)} if end < len(items) else {}
+        return {
+            "items": items[start:end],
+            "metadata": {"resourceVersion": str(self._version), **more},
+        }
 
     async def _watch(
         self, request: web.Request, kind: ResourceKind, namespace: str
@@ -467,16 +502,17 @@ def _resources(kind: ResourceKind) -> list[JsonObject]:
 
 def _matches(item: JsonObject, namespace: str, selector: str) -> bool:
     labels = item["metadata"].get("labels") or {}
-    expected = [part.split("=", 1) for part in selector.split(",") if part]
+    expected = re.findall(r"([^,= ]+)(?:=([^,]*)| in \((.*?)\))", selector)
     return namespace in ("", item["metadata"]["namespace"]) and all(
-        labels.get(key) == value for key, value in expected
+        labels.get(key) in (value or values).split(",") for key, value, values in expected
     )
 
 
 def _has_fields(item: JsonObject, selector: str) -> bool:
     for part in filter(None, selector.split(",")):
         path, _, expected = part.partition("=")
-        if reduce(lambda value, name: value.get(name, {}), path.split("."), item) != expected:
+        found = reduce(lambda value, name: value.get(name, {}), path.rstrip("!").split("."), item)
+        if (found == expected) == path.endswith("!"):
             return False
     return True
 

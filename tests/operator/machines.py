@@ -1,12 +1,14 @@
 """Machines and a scheduler for the fake world.
 
-A volume follows its pod if the name of its class starts with "cloud". Others stay where they began.
+A volume follows its pod if the name of its class starts with "cloud". If it starts with "zonal", it
+follows within its zone. Others stay where they began.
 """
 
 from collections import Counter
 from random import Random
 
 from raftkv_operator.model.objects import JsonObject, time_text
+from tests.operator.fake_kubernetes import HOSTNAME, RefusedError
 from tests.operator.kubelets import Kubelets
 from tests.operator.world import Operator, World
 
@@ -14,7 +16,22 @@ from tests.operator.world import Operator, World
 CORDONED = "node(s) were unschedulable"
 OFF = "node(s) had untolerated taint {node.kubernetes.io/unreachable: }"
 BUSY = "Insufficient cpu"
+TAINTED = "node(s) had untolerated taint(s)"
+_OTHER_POOL = "node(s) didn't match Pod's node affinity/selector"
 _ELSEWHERE = "node(s) didn't match PersistentVolume's node affinity"
+_ZONE = "topology.kubernetes.io/zone"
+_REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
+
+
+def in_pool(pool: str) -> JsonObject:
+    """Return a `podTemplate` that selects a pool of machines."""
+    term = {"matchExpressions": [{"key": "pool", "operator": "In", "values": [pool]}]}
+    return {"affinity": {"nodeAffinity": {_REQUIRED: {"nodeSelectorTerms": [term]}}}}
+
+
+def forbid_reading_machines(world: World) -> None:
+    for plural in ("nodes", "persistentvolumes"):
+        world.kubernetes.rejections[f"GET {plural}"] = RefusedError(403, "Forbidden", "forbidden")
 
 
 class Machines(Kubelets):
@@ -22,7 +39,85 @@ class Machines(Kubelets):
         super().__init__(world)
         self.states: dict[str, str | None] = {f"m{i}": None for i in range(count)}
         self.homes: dict[str, str] = {}  # the machines of local volumes, by the claim's UID
+        self.pools: dict[str, str] = {}  # by machine; the others are in the pool "main"
+        self.zones: dict[str, str] = {}  # by machine; the others are zones of their own
+        self.full: set[str] = set()  # the UIDs of claims
+        self.autoscaler_seconds: float | None = None  # how long it takes to add a machine
         self._random = Random(seed)
+
+    def add(self, name: str, pool: str = "main", state: str | None = None) -> None:
+        self.states[name], self.pools[name] = state, pool
+
+    def delete(self, machine: str) -> None:
+        del self.states[machine]
+        self.evict(machine)
+
+    def evict(self, machine: str) -> None:
+        for name, place in self.placement().items():
+            if place == machine:
+                self.world.kubernetes.remove("pods", name)
+
+    def fill(self, pod: str) -> None:
+        if claim := self.world.kubernetes.get("persistentvolumeclaims", f"data-{pod}"):
+            self.full.add(claim["metadata"]["uid"])
+
+    def _run_out_of_space(self) -> None:
+        """Full members serve reads until a majority can write without them, then fall behind."""
+        nodes = self.world.nodes
+        nodes.short = {
+            claim["metadata"]["name"].removeprefix("data-")
+            for claim in self.world.kubernetes.of("persistentvolumeclaims")
+            if claim["metadata"]["uid"] in self.full
+        }
+        nodes.impaired = dict.fromkeys(nodes.short if nodes.accepts_writes() else (), "DiskFull")
+        (cluster,) = nodes.formed.values()
+        if cluster.voters.get(cluster.leader) in nodes.impaired:
+            cluster.leader = next(
+                key for key, pod in cluster.voters.items() if pod not in nodes.short
+            )
+
+    def mounting(self, pod: str) -> list[str]:
+        """Return the machines that can mount the pod's volume."""
+        wanted = self._affinity(pod).items()
+        return [name for name in self.states if wanted <= self._labels(name).items()]
+
+    def _labels(self, machine: str) -> dict[str, str]:
+        pool, zone = self.pools.get(machine, "main"), self.zones.get(machine, machine)
+        return {HOSTNAME: machine, _ZONE: zone, "pool": pool}
+
+    def _affinity(self, pod: str) -> dict[str, str]:
+        claim = self.world.kubernetes.get("persistentvolumeclaims", f"data-{pod}")
+        if claim is None or (home := self.homes.get(claim["metadata"]["uid"])) is None:
+            return {}
+        key = _ZONE if claim["spec"].get("storageClassName", "").startswith("zonal") else HOSTNAME
+        return {key: self._labels(home)[key]}
+
+    def _publish(self) -> None:
+        """Store the Nodes and the PersistentVolumes."""
+        kubernetes = self.world.kubernetes
+        for item in kubernetes.of("nodes"):
+            del kubernetes.objects["nodes", "", item["metadata"]["name"]]
+        for name, state in self.states.items():
+            kubernetes.put_machine(
+                name,
+                self._labels(name),
+                is_up=state != OFF,
+                cpu="0" if state == BUSY else "8",
+                unschedulable=state == CORDONED,
+                taints=[{"key": "dedicated", "effect": "NoSchedule"}] * (state == TAINTED),
+            )
+        for name in self.placement():
+            kubernetes.put_volume(name, self._affinity(name))
+
+    def _autoscale(self, pod: JsonObject) -> None:
+        """Add a machine for a pod that has waited for one, unless its volume is local."""
+        affinity = self._affinity(pod["metadata"]["name"])
+        if self.autoscaler_seconds is None or HOSTNAME in affinity:
+            return
+        if "creationTimestamp" in pod["metadata"] and self._age(pod) >= self.autoscaler_seconds:
+            name = f"added{len(self.pools)}"
+            self.add(name, _pool_of(pod) or "main")
+            self.zones[name] = affinity.get(_ZONE, name)
 
     def placement(self) -> dict[str, str | None]:
         pods = self.world.kubernetes.of("pods")
@@ -48,7 +143,10 @@ class Machines(Kubelets):
         }
         off = {name for name, place in self.placement().items() if self.states.get(place) == OFF}
         self.lost = off | {name for name, reason in reasons.items() if reason}
+        if self.full:
+            self._run_out_of_space()
         super()._run()
+        self._publish()
         for name, reason in reasons.items():
             ready, *before = self.pod(name)["status"]["conditions"]
             since = {"lastTransitionTime": time_text(self.world.now.timestamp())}
@@ -63,13 +161,16 @@ class Machines(Kubelets):
         )
         if claim is None or claim["status"]["phase"] != "Bound":
             return "0/3 nodes are available: pod has unbound immediate PersistentVolumeClaims."
-        home = self.homes.get(claim["metadata"]["uid"])
+        mounting = self.mounting(pod["metadata"]["name"])
         objections = {
-            name: state or (_ELSEWHERE if home not in (None, name) else None)
+            name: state
+            or (None if _pool_of(pod) in (None, self._labels(name)["pool"]) else _OTHER_POOL)
+            or (None if name in mounting else _ELSEWHERE)
             for name, state in self.states.items()
         }
         free = [name for name, objection in objections.items() if objection is None]
         if not free:
+            self._autoscale(pod)
             listed = ", ".join(f"{n} {text}" for text, n in Counter(objections.values()).items())
             return f"0/{len(objections)} nodes are available: {listed}."
         ignored = _ignored_by(pod)
@@ -81,9 +182,17 @@ class Machines(Kubelets):
         return None
 
 
+def _pool_of(pod: JsonObject) -> str | None:
+    affinity = pod["spec"]["affinity"].get("nodeAffinity")
+    return (
+        affinity and affinity[_REQUIRED]["nodeSelectorTerms"][0]["matchExpressions"][0]["values"][0]
+    )
+
+
 def _ignored_by(pod: JsonObject) -> list[str]:
     """Return the pods that the pod's anti-affinity does not count."""
-    avoided = pod["spec"]["affinity"]["podAntiAffinity"]
+    if (avoided := pod["spec"]["affinity"].get("podAntiAffinity")) is None:
+        return []
     (preference,) = avoided["preferredDuringSchedulingIgnoredDuringExecution"]
     expressions = preference["podAffinityTerm"]["labelSelector"].get("matchExpressions", ())
     return [name for item in expressions for name in item["values"]]

@@ -14,6 +14,7 @@ from raftkv_operator.model.objects import JsonObject
 from raftkv_operator.model.observed import NodeUpgrade
 from raftkv_operator.model.status import CaRecord
 from raftkv_operator.planner.encryption import fingerprint
+from tests.operator.fake_kubernetes import HOSTNAME
 from tests.operator.world import CrashError, Operator, World
 
 
@@ -132,6 +133,9 @@ def delete_claims(world: World, *ordinals: int) -> None:
 
 def machine_lost(world: World) -> None:
     """Power off demo-2's machine, which Kubernetes has reported as unready for an hour."""
+    for ordinal in range(3):
+        world.kubernetes.put_machine(f"m{ordinal}", is_up=ordinal != 2)
+        world.kubernetes.put_volume(f"demo-{ordinal}", {HOSTNAME: f"m{ordinal}"})
     world.nodes.silent.add("demo-2")
     pod = world.kubernetes.get("pods", "demo-2")
     assert pod is not None

@@ -145,7 +145,9 @@ def test_rbac_has_no_wildcards_and_cannot_read_secrets() -> None:
         for rule in role["rules"]:
             granted = [*rule["apiGroups"], *rule["resources"], *rule["verbs"]]
             assert "*" not in granted
-            assert not {"pods/exec", "nodes"} & set(rule["resources"])
+            assert "pods/exec" not in rule["resources"]
+            if {"nodes", "persistentvolumes"} & set(rule["resources"]):
+                assert set(rule["verbs"]) <= {"get", "list"}
             if "secrets" in rule["resources"]:
                 assert (rule["resources"], rule["verbs"]) == (["secrets"], ["create"])
 
@@ -230,6 +232,21 @@ def test_namespaced_install_has_a_role_in_each_namespace_and_no_cluster_rights()
 def test_crd_has_a_switch(option: str, present: bool) -> None:
     text = rendered.render_chart("--set", option)
     assert ("kind: CustomResourceDefinition" in text) is present
+
+
+@NEEDS_HELM
+@pytest.mark.parametrize(
+    ("options", "may_read"),
+    [
+        ("readNodes=auto", True),
+        ("readNodes=null", True),  # as after `helm upgrade --reuse-values`
+        ("readNodes=false", False),
+        ("watchNamespaces={a},readNodes=null", False),
+        ("watchNamespaces={a},readNodes=true", True),
+    ],
+)
+def test_namespaced_install_reads_nodes_only_on_request(options: str, may_read: bool) -> None:
+    assert ("resources: [nodes]" in rendered.render_chart("--set", options)) is may_read
 
 
 @NEEDS_HELM

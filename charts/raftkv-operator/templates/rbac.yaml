@@ -91,3 +91,36 @@ subjects:
     name: {{ include "raftkv-operator.serviceAccountName" $ }}
     namespace: {{ .Release.Namespace }}
 {{- end }}
+{{- $readNodes := toString .Values.readNodes }}
+{{- if or (eq $readNodes "true") (and (ne $readNodes "false") (not .Values.watchNamespaces)) }}
+---
+# Named after the namespace too, because releases in different namespaces may share their name.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: {{ $fullname }}-nodes-{{ .Release.Namespace }}
+  labels:
+    {{- include "raftkv-operator.labels" . | nindent 4 }}
+rules:
+  - apiGroups: [""]
+    resources: [nodes]
+    verbs: [list]
+  - apiGroups: [""]
+    resources: [persistentvolumes]
+    verbs: [get]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: {{ $fullname }}-nodes-{{ .Release.Namespace }}
+  labels:
+    {{- include "raftkv-operator.labels" . | nindent 4 }}
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: ClusterRole
+  name: {{ $fullname }}-nodes-{{ .Release.Namespace }}
+subjects:
+  - kind: ServiceAccount
+    name: {{ include "raftkv-operator.serviceAccountName" . }}
+    namespace: {{ .Release.Namespace }}
+{{- end }}

@@ -7,6 +7,7 @@ concurrently by IP, and a response under a different name is discarded.
 
 import asyncio
 import logging
+from collections import Counter
 from contextlib import suppress
 from datetime import datetime
 
@@ -14,6 +15,7 @@ from msgspec import structs
 
 from raftkv_operator.kube.clusters import ClusterKey
 from raftkv_operator.kube.endpoints import Endpoints, Routing
+from raftkv_operator.kube.machines import Machines
 from raftkv_operator.kube.pod_failures import PodFailures
 from raftkv_operator.kube.rest import Kube
 from raftkv_operator.kube.watch import Caches
@@ -39,6 +41,7 @@ from raftkv_operator.model.objects import (
 from raftkv_operator.model.observed import (
     UNKNOWN_ID,
     Applied,
+    MachineFacts,
     NodeCluster,
     NodeStatus,
     Observed,
@@ -49,6 +52,8 @@ from raftkv_operator.model.pod_status import is_ready, is_stuck
 from raftkv_operator.nodes.ca import Secrets
 from raftkv_operator.nodes.client import Nodes
 from raftkv_operator.nodes.credentials import Identity
+from raftkv_operator.planner.pinning import scheduling_change
+from raftkv_operator.planner.spreading import awaiting_machine
 from raftkv_operator.resources import (
     CLAIM,
     CRON_JOB,
@@ -75,6 +80,7 @@ async def observe(
     nodes: Nodes,
     endpoints: Endpoints,
     pod_failures: PodFailures,
+    machines: Machines,
     identity: Identity,
     secrets: Secrets,
     now: datetime,
@@ -92,6 +98,11 @@ async def observe(
     routing = endpoints.update(
         ClusterKey(cluster.namespace, cluster.name), pods, _slices(cluster, caches)
     )
+    claims = await _claims(cluster, kube, caches)
+    # These reads may be slow, so they precede the nodes' reports, which must be fresh.
+    facts = await asyncio.gather(
+        *(_machine_facts(cluster, pod, claims, machines, now) for pod in pods)
+    )
     responses = await asyncio.gather(*(_read_status(nodes, pod) for pod in pods))
     statuses = [response if isinstance(response, NodeStatus) else None for response in responses]
     configs = await asyncio.gather(
@@ -100,7 +111,6 @@ async def observe(
             for pod, status in zip(pods, _config_sources(statuses), strict=True)
         )
     )
-    claims = await _claims(cluster, kube, caches)
     down_reasons = [await _down_reason(pod, claims, pod_failures, now) for pod in pods]
     # A missing Secret can hold up only a pod that has a machine.
     is_ca_awaited = any(
@@ -121,12 +131,13 @@ async def observe(
                 config=config,
                 routing=routing[pod["metadata"]["uid"]],
                 down_reason=down_reason,
-                lost_seconds=pod_failures.lost_seconds(pod, now),
+                lost_seconds=pod_failures.lost_seconds(pod, known.is_lost, now),
+                facts=known,
                 error=response if isinstance(response, NodeError) else None,
                 now=now,
             )
-            for pod, response, status, config, down_reason in zip(
-                pods, responses, statuses, configs, down_reasons, strict=True
+            for pod, response, status, config, down_reason, known in zip(
+                pods, responses, statuses, configs, down_reasons, facts, strict=True
             )
         ),
         refused=await _refused(cluster, stateful_set, pods, pod_failures, now),
@@ -145,6 +156,32 @@ async def observe(
         jobs=jobs,
     )
     return structs.replace(observed, stalled=await _stalled(observed, pod_failures, now))
+
+
+async def _machine_facts(
+    cluster: Cluster,
+    pod: JsonObject,
+    claims: dict[str, JsonObject],
+    machines: Machines,
+    now: datetime,
+) -> MachineFacts:
+    """Ask the questions about machines that this member raises, which usually are none."""
+    name, placement = pod["metadata"]["name"], cluster.status.placement
+    claim = claims.get(names.claim(name))
+    volume = None if claim is None else claim["spec"].get("volumeName")
+    if not volume or cluster.status.bootstrap is None:
+        return MachineFacts()
+    if pod_status.is_unschedulable(pod):
+        return MachineFacts(is_lost=await machines.is_lost(pod, volume, now))
+    if not pod["spec"].get("nodeName"):
+        return MachineFacts()
+    can_spread = can_update = None
+    if placement is not None and name in awaiting_machine(cluster):
+        voters = Counter(item.machine for item in placement.members)
+        can_spread = await machines.can_spread(pod, volume, voters, now)
+    if (change := scheduling_change(cluster, pod)) is not None:
+        can_update = await machines.can_update(pod, volume, *change, now)
+    return MachineFacts(can_spread=can_spread, can_update=can_update)
 
 
 async def _stalled(observed: Observed, failures: PodFailures, now: datetime) -> dict[str, str]:
@@ -374,6 +411,7 @@ def _pod_view(
     routing: Routing,
     down_reason: str | None,
     lost_seconds: float,
+    facts: MachineFacts,
     error: NodeError | None,
     now: datetime,
 ) -> PodView:
@@ -410,6 +448,7 @@ def _pod_view(
         node=status,
         config=config,
         lost_seconds=lost_seconds,
+        facts=facts,
         is_routed=routing.is_routed,
         routing_seconds=routing.seconds,
     )

@@ -15,6 +15,7 @@ from raftkv_operator.controller.observe import observe
 from raftkv_operator.kube.clusters import ClusterKey, Clusters, cluster_key, spec_version
 from raftkv_operator.kube.endpoints import Endpoints
 from raftkv_operator.kube.lease import Gate
+from raftkv_operator.kube.machines import Machines
 from raftkv_operator.kube.pod_failures import PodFailures
 from raftkv_operator.kube.rest import Kube
 from raftkv_operator.kube.watch import Caches
@@ -69,6 +70,7 @@ class Reconciler:
         self._nodes = nodes
         self._endpoints = endpoints
         self._pod_failures = PodFailures(kube)
+        self._machines = Machines(kube)
         self._secrets = Secrets(kube)
         self._identity = identity
         self._clusters = clusters
@@ -118,6 +120,7 @@ class Reconciler:
             nodes=self._nodes.through(channel),
             endpoints=self._endpoints,
             pod_failures=self._pod_failures,
+            machines=self._machines,
             identity=self._identity,
             secrets=self._secrets,
             now=now,

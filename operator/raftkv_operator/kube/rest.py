@@ -30,6 +30,7 @@ _CALL_TIMEOUT = aiohttp.ClientTimeout(total=CALL_TIMEOUT_SECONDS, connect=CONNEC
 # The API server ends a watch after this time. The client times out a little later.
 WATCH_SECONDS = 240
 _WATCH_GRACE_SECONDS = 15
+_PAGE_ITEMS = 50
 
 _VERBS = {"GET": "get", "POST": "create", "PUT": "update", "PATCH": "patch", "DELETE": "delete"}
 _ERRORS: dict[int, type[KubeError]] = {
@@ -63,7 +64,7 @@ class Kube:
 
     # ---- reading --------------------------------------------------------------------------
 
-    async def get(self, kind: ResourceKind, namespace: str, name: str) -> JsonObject:
+    async def get(self, kind: ResourceKind, namespace: str | None, name: str) -> JsonObject:
         return await self._call("GET", _path(kind, namespace, name))
 
     async def list(
@@ -79,6 +80,17 @@ class Kube:
         stamp = {"apiVersion": kind.api_version, "kind": kind.name}
         items = [{**stamp, **item} for item in result.get("items") or ()]
         return items, str(result["metadata"]["resourceVersion"])
+
+    async def scan(self, kind: ResourceKind, *, selector: str = "") -> AsyncIterator[JsonObject]:
+        """Yield the matching objects of a cluster-wide kind, reading one page at a time."""
+        query = {"labelSelector": selector, "limit": str(_PAGE_ITEMS)}
+        while True:
+            page = await self._call("GET", _path(kind, None), query=query)
+            for item in page.get("items") or ():
+                yield item
+            if not page["metadata"].get("continue"):
+                return
+            query["continue"] = page["metadata"]["continue"]
 
     async def watch(
         self, kind: ResourceKind, namespace: str | None, *, since: str, selector: str = ""

@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from msgspec import Struct
 
 from raftkv_operator.model import names
+from raftkv_operator.model.machines import Answer
 from raftkv_operator.model.objects import (
     JsonObject,
     ObjectKey,
@@ -150,6 +151,14 @@ class NodeCluster(Struct, frozen=True, kw_only=True):
         return bool(member.problem) and seconds is not None and seconds < _CONTACT_SECONDS
 
 
+class MachineFacts(Struct, frozen=True, kw_only=True):
+    """The answers of `kube/machines.py` about a pod. Each is None unless its question arose."""
+
+    is_lost: Answer | None = None
+    can_spread: Answer | None = None
+    can_update: Answer | None = None
+
+
 class PodView(Struct, frozen=True, kw_only=True):
     """A pod of the current StatefulSet."""
 
@@ -180,6 +189,7 @@ class PodView(Struct, frozen=True, kw_only=True):
     node: NodeStatus | None  # None if the node did not respond in this pass
     config: NodeCluster | None  # read from the leader, or from all members if there is none
     lost_seconds: float = 0.0  # time since its machine failed; see `pod_status`
+    facts: MachineFacts = MachineFacts()
     # Whether the pod is a ready endpoint of the client Service, and how long since that changed.
     is_routed: bool = False
     routing_seconds: float = 0.0

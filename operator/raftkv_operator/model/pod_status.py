@@ -1,7 +1,8 @@
 """Interpret a pod's status: whether it runs, why not, and whether its machine has failed.
 
-The operator may not read Node objects, and a failed connection proves nothing, so a machine failure
-is inferred from the kubelet's inactivity.
+A failed connection proves nothing, so a machine failure is inferred from the kubelet's inactivity.
+A pod without a machine is judged by `kube/machines.py`. The scheduler's message stands in for that
+only if the operator may not read Nodes.
 """
 
 import json
@@ -47,6 +48,11 @@ def is_pending(pod: JsonObject) -> bool:
 def is_unschedulable(pod: JsonObject) -> bool:
     condition = _condition(pod, "PodScheduled")
     return condition is not None and condition["status"] == "False"
+
+
+def unscheduled_seconds(pod: JsonObject, now_seconds: float) -> float:
+    condition = _condition(pod, "PodScheduled") if is_unschedulable(pod) else None
+    return 0.0 if condition is None else _seconds_since(condition, now_seconds)
 
 
 def is_stuck(pod: JsonObject, now_seconds: float) -> bool:

@@ -9,22 +9,20 @@ cluster needs it back. It is tried again when the spec's pod settings change. A 
 cause outside the spec, so a refused update is also tried again after growing delays.
 """
 
-import hashlib
 import re
-from contextlib import suppress
+from collections.abc import Mapping
 from enum import Enum, auto
 
-import msgspec
 from msgspec import Struct, structs
 
-from raftkv_operator.model.cluster import Cluster, to_json
+from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.observed import DISK_FULL, Observed, PodView
 from raftkv_operator.model.pod_status import LASTING_SECONDS
 from raftkv_operator.model.reasons import Reason
-from raftkv_operator.model.spec import Override, Spec
 from raftkv_operator.model.status import TemplateStatus, UpgradeState
-from raftkv_operator.planner import attempts
+from raftkv_operator.planner import attempts, pod_settings
 from raftkv_operator.planner.led_cluster import LedCluster
+from raftkv_operator.planner.pinning import pinned_pods, pinning_problem
 from raftkv_operator.planner.pods import (
     has_failed,
     is_current,
@@ -38,7 +36,6 @@ from raftkv_operator.planner.pods import (
 from raftkv_operator.planner.step import Fault
 from raftkv_operator.resources import override
 from raftkv_operator.resources.stateful_set import (
-    certificate_secret,
     live_template_hash,
     template_hash,
 )
@@ -75,6 +72,7 @@ class Rollout(Struct, frozen=True, kw_only=True):
     working: Cluster  # with the pod settings to fall back to; backups use them too
     candidate: PodView | None = None  # a pod that is unready anyway, and should be the canary
     canaries: tuple[PodView, ...] = ()  # updated pods that have yet to work, the worst first
+    pinned: Mapping[str, str] = {}  # why these pods must not restart with the new template
     problem: Fault | None = None
     record: TemplateStatus | None = None  # for the status
 
@@ -85,15 +83,21 @@ class Rollout(Struct, frozen=True, kw_only=True):
 
 
 def assess_rollout(cluster: Cluster, observed: Observed, led: LedCluster | None) -> Rollout:
-    rollout = _assess(cluster, observed, led)
+    pinned = pinned_pods(cluster, observed)
+    rollout = _assess(cluster, observed, led, pinned)
     problem = rollout.problem or (None if rollout.is_proven else _withdrawal(cluster, observed))
     return structs.replace(
-        rollout, problem=problem, record=_record(cluster, observed, led, rollout)
+        rollout,
+        pinned=pinned,
+        problem=problem or pinning_problem(cluster, observed, pinned),
+        record=_record(cluster, observed, led, rollout),
     )
 
 
-def _assess(cluster: Cluster, observed: Observed, led: LedCluster | None) -> Rollout:
-    working = _working_cluster(cluster)
+def _assess(
+    cluster: Cluster, observed: Observed, led: LedCluster | None, pinned: Mapping[str, str]
+) -> Rollout:
+    working = pod_settings.working_cluster(cluster)
     if template_hash(working) == template_hash(cluster):
         return Rollout(stage=Stage.DONE, working=cluster)
     updated = [pod for pod in observed.pods if is_current(cluster, pod) and not pod.is_deleting]
@@ -114,10 +118,17 @@ def _assess(cluster: Cluster, observed: Observed, led: LedCluster | None) -> Rol
     away = restarting(observed, voters)
     if len(away) == 1 and _is_offered(cluster, observed):
         return Rollout(stage=Stage.OFFERED, working=working)  # the canary is on its way
-    candidate = None if away else _candidate(cluster, working, observed, led)
+    candidate = None if away else _candidate(cluster, working, observed, led, pinned)
     # If Kubernetes refuses the working template, the new one may be the correction.
     is_refused = any(name in observed.refused for name in voters)
-    if candidate is not None or is_refused or (led is not None and _can_spare_a_voter(led)):
+    # A change of the storage class brings its own canary, the extra member.
+    has_extra = bool(pinned) and cluster.extra_member is not None and not away
+    if (
+        candidate is not None
+        or is_refused
+        or has_extra
+        or (led is not None and _can_spare_a_voter(led))
+    ):
         return Rollout(stage=Stage.OFFERED, working=working, candidate=candidate)
     return Rollout(stage=Stage.WAITING, working=working)
 
@@ -144,7 +155,7 @@ def _stage_of(
 
 def _is_withdrawn(cluster: Cluster, observed: Observed) -> bool:
     record = cluster.status.template
-    if record is None or record.withdrawn != _digest(cluster):
+    if record is None or record.withdrawn != pod_settings.digest(cluster):
         return False
     return not attempts.is_due(record.retry, observed.now_seconds)
 
@@ -152,7 +163,7 @@ def _is_withdrawn(cluster: Cluster, observed: Observed) -> bool:
 def _withdrawal(cluster: Cluster, observed: Observed) -> Fault | None:
     """Report a withdrawn update, until it has worked on a pod."""
     record = cluster.status.template
-    if record is None or record.withdrawn != _digest(cluster):
+    if record is None or record.withdrawn != pod_settings.digest(cluster):
         return None
     if record.retry is None or record.retry.next_at is None:
         remedy = "Correct the spec, or change spec.restartAt to try again"
@@ -214,7 +225,11 @@ def _describe_failure(pod: PodView) -> str:
 
 
 def _candidate(
-    cluster: Cluster, working: Cluster, observed: Observed, led: LedCluster | None
+    cluster: Cluster,
+    working: Cluster,
+    observed: Observed,
+    led: LedCluster | None,
+    pinned: Mapping[str, str],
 ) -> PodView | None:
     """Return a pod on which the trial costs clients nothing, or no more than a restart would."""
     voters, down = voter_names(cluster, led), None if led is None else _down(led)
@@ -222,6 +237,7 @@ def _candidate(
         pod
         for pod in observed.pods
         if not (pod.is_ready or pod.is_deleting or is_lost(pod) or is_current(cluster, pod))
+        and pod.name not in pinned
     ]
     for pod in unready:
         if is_voting(led, pod):
@@ -280,13 +296,13 @@ def _record(
     """Record a template that has stayed up on all pods, or one that has to be withdrawn."""
     known = cluster.status.template
     if led is not None and _has_lasted(led, rollout):
-        return TemplateStatus(working=_encode(cluster))
+        return TemplateStatus(working=pod_settings.encode(cluster))
     if known is None or (not rollout.is_proven and _is_withdrawn(cluster, observed)):
         return known
     cleared = TemplateStatus(working=known.working)
     if rollout.is_proven:
         return cleared
-    is_retry = known.withdrawn == _digest(cluster)
+    is_retry = known.withdrawn == pod_settings.digest(cluster)
     refusal = _refusal(cluster, observed, led)
     failure = refusal or _needed_failure(cluster, led, rollout)
     if failure is None:
@@ -297,7 +313,9 @@ def _record(
     if refusal is not None and (is_harmless or _NO_OBJECTION.search(refusal)):
         count = known.retry.count + 1 if is_retry and known.retry is not None else 0
         retry = attempts.after(count, observed.now_seconds)
-    return structs.replace(cleared, withdrawn=_digest(cluster), failure=failure, retry=retry)
+    return structs.replace(
+        cleared, withdrawn=pod_settings.digest(cluster), failure=failure, retry=retry
+    )
 
 
 def _has_lasted(led: LedCluster, rollout: Rollout) -> bool:
@@ -344,66 +362,3 @@ def _needed_failure(cluster: Cluster, led: LedCluster | None, rollout: Rollout) 
         if is_needed and not pod.is_ready and is_broken(cluster, led, pod):
             return _describe_failure(pod)
     return None
-
-
-def _working_cluster(cluster: Cluster) -> Cluster:
-    """Return the cluster with the recorded pod settings, or as it is if there are none."""
-    if cluster.status.template is not None:
-        with suppress(msgspec.DecodeError):  # written by a later version
-            recorded = msgspec.json.decode(cluster.status.template.working, type=Spec)
-            return structs.replace(cluster, spec=_with_pod_settings(cluster.spec, recorded))
-    return cluster
-
-
-def _encode(cluster: Cluster) -> str:
-    """Encode the pod settings as a spec, such as ``{"audit":"Writes","image":"raftkv:2"}``."""
-    spec = _with_pod_settings(Spec(image=""), cluster.spec)
-    if not certificate_secret(cluster):  # while TLS is being enabled, no pod has tried it yet
-        spec = structs.replace(spec, tls=structs.replace(spec.tls, secret_name=""))
-    chosen = _differences(to_json(spec), to_json(Spec(image="")))
-    return msgspec.json.encode(chosen, order="sorted").decode()
-
-
-def _differences(values: dict[str, object], defaults: dict[str, object]) -> dict[str, object]:
-    found = {name: value for name, value in values.items() if value != defaults[name]}
-    for name in found.keys() & {"storage", "tls"}:  # their empty strings would not be valid
-        inner, default = found[name], defaults[name]
-        assert isinstance(inner, dict)
-        assert isinstance(default, dict)
-        found[name] = _differences(inner, default)
-    return found
-
-
-def _digest(cluster: Cluster) -> str:
-    return hashlib.sha256(_encode(cluster).encode()).hexdigest()[:16]
-
-
-def _with_pod_settings(spec: Spec, source: Spec) -> Spec:
-    """Return ``spec`` with every field of ``source`` that the pod template depends on."""
-    patch = {} if source.override is None else source.override.pod_template
-    patches = structs.replace(spec.override or Override(), pod_template=patch)
-    return structs.replace(
-        spec,
-        image=source.image,
-        image_pull_policy=source.image_pull_policy,
-        image_pull_secrets=source.image_pull_secrets,
-        resources=source.resources,
-        raft=source.raft,
-        settings=source.settings,
-        audit=source.audit,
-        restart_at=source.restart_at,
-        inherited_metadata=source.inherited_metadata,
-        pod_template=source.pod_template,
-        override=None if patches == Override() else patches,
-        storage=structs.replace(
-            spec.storage,
-            quota=source.storage.quota,
-            history_retention=source.storage.history_retention,
-        ),
-        tls=structs.replace(
-            spec.tls,
-            secret_name=source.tls.secret_name,
-            secret_for_services=source.tls.secret_for_services,
-            client_ca_from=source.tls.client_ca_from,
-        ),
-    )

@@ -49,6 +49,12 @@ def has_wrong_class(cluster: Cluster, observed: Observed, pod: str) -> bool:
     return bool(right) and class_of(claim) not in right
 
 
+def is_being_moved(cluster: Cluster, observed: Observed, pod: str) -> bool:
+    """Return whether a change of the storage class has yet to replace the pod's volume."""
+    is_changing = cluster.status.storage_class_change is not None
+    return is_changing and has_wrong_class(cluster, observed, pod)
+
+
 def with_wrong_class(cluster: Cluster, observed: Observed) -> list[str]:
     """Return the pods of `spec.replicas` whose claims have the wrong class."""
     pods = (names.pod(cluster.name, ordinal) for ordinal in range(cluster.spec.replicas))

@@ -9,6 +9,9 @@ Both need a quorum, and a machine is replaced only while all other voters are he
 rely on the leader and the API server, never on the operator's own connectivity.
 """
 
+from collections.abc import Iterator
+
+from raftkv_operator.model.machines import Finding
 from raftkv_operator.model.objects import is_deleting, seconds_of, time_text
 from raftkv_operator.model.observed import UNINITIALISED, NodeMember, PodView
 from raftkv_operator.model.reasons import Reason
@@ -100,13 +103,32 @@ def _others_are_healthy(led: LedCluster, lost: NodeMember) -> bool:
 def _is_lost(led: LedCluster, voter: NodeMember, pod: PodView) -> bool:
     """Return whether the pod's machine has been down for `replaceAfter`.
 
-    A response from the node overrides what the API server says. A volume that can move is not lost
-    with any machine, so its pod is only waiting for one, as it may after `spreading` restarted it.
+    A response from the node overrides what the API server says. If the operator cannot see the
+    machines, it assumes that a volume which has moved before is only waiting for one.
     """
-    if pod.machine is None and is_movable(led.cluster, voter.id):
+    is_known = pod.facts.is_lost is not None and pod.facts.is_lost.finding is Finding.YES
+    if pod.machine is None and not is_known and is_movable(led.cluster, voter.id):
         return False
     after = led.cluster.spec.node_failure.replace_after
     return after is not None and pod.node is None and pod.lost_seconds >= duration_seconds(after)
+
+
+def withheld_replacements(led: LedCluster) -> Iterator[str]:
+    """Explain why `replaceAfter` has not replaced the voters that have no working machine."""
+    after = led.cluster.spec.node_failure.replace_after
+    for voter in () if after is None else led.voters:
+        pod = led.observed.pod(voter.name)
+        if pod is None or led.view.is_in_contact(voter):
+            continue
+        if _is_lost(led, voter, pod):
+            if not _others_are_healthy(led, voter):
+                yield f"{pod.name} is not replaced while another voter is unhealthy"
+        elif (answer := pod.facts.is_lost) is None:
+            continue
+        elif answer.finding is Finding.YES:
+            yield f"{pod.name} is replaced after {after}: {answer.why}"
+        else:
+            yield f"{pod.name} is not replaced for now: {answer.why}"
 
 
 def _record_of(led: LedCluster, voter: NodeMember) -> ReplacementRecord | None:

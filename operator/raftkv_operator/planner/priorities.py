@@ -9,7 +9,8 @@ One operation runs at a time. In every pass, the first rule that has a step is c
                 may be a restart, so the rules in its `while_stuck` may overtake it too.
     is blocked  Its operation cannot even start. The reason is reported, and the search continues.
 
-Nothing is remembered, so an overtaken operation resumes in the first pass in which it can act.
+A step that is stuck itself overtakes nothing. An overtaken operation resumes in the first pass in
+which it can act.
 
 `plan.py` repairs the cluster's objects before this step, and `upkeep.py` adds the work that runs
 alongside any operation: growing claims, and replacing outdated pods whose nodes do not vote.
@@ -74,7 +75,7 @@ def _overtake(rule: Rule, step: Step, state: State) -> Step | None:
     if step.actions:
         return None
     for next_step in rule.while_waiting + (rule.while_stuck if step.is_stuck else ()):
-        if (other := next_step(state)) is not None:
+        if (other := next_step(state)) is not None and not other.is_stuck:
             return other
     return None
 
@@ -132,7 +133,7 @@ def change_class(state: State) -> Step | None:
 
     The start is blocked while a member is down.
     """
-    return None if state.led is None else storage_class.change_class(state.led)
+    return None if state.led is None else storage_class.change_class(state.led, state.rollout)
 
 
 def restart_unready_voter(state: State) -> Step | None:
@@ -151,12 +152,15 @@ def await_leader(state: State) -> Step | None:
 
 
 def roll(state: State) -> Step | None:
-    """Restart the outdated pods in turn, each while all other voters serve. The leader is last."""
+    """Restart the outdated pods in turn, each while all other voters serve. The leader is last.
+
+    A member is left out if the update selects machines to which its volume cannot follow.
+    """
     return None if state.led is None else rolling.roll(state.led, state.rollout)
 
 
 def spread(state: State) -> Step | None:
-    """Restart a member that shares its machine since a drain."""
+    """Restart a member that shares its machine since a drain, once another one would take it."""
     return None if state.led is None else spreading.spread(state.led)
 
 

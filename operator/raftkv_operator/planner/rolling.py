@@ -6,6 +6,8 @@ ready pod waits until all other voters are healthy, caught up and receiving traf
 decides how far an untested template may spread.
 """
 
+from collections.abc import Collection
+
 from raftkv_operator.model import names
 from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.objects import annotations_of
@@ -87,7 +89,7 @@ def _replaceable(
     cluster: Cluster, observed: Observed, led: LedCluster | None, rollout: Rollout
 ) -> list[PodView]:
     """Return the pods that would be better off with the StatefulSet's present template."""
-    outdated = outdated_pods(cluster, observed)
+    outdated = [pod for pod in outdated_pods(cluster, observed) if pod.name not in rollout.pinned]
     if rollout.is_proven:
         return outdated
     if rollout.stage is Stage.OFFERED:
@@ -123,11 +125,11 @@ def roll(led: LedCluster, rollout: Rollout) -> Step | None:
         return None
     if rollout.stage in (Stage.WAITING, Stage.TRYING, Stage.HELD) or rollout.candidate is not None:
         return _wait_for_canary(led, rollout)
-    outdated = {pod.name for pod in outdated_pods(led.cluster, led.observed)}
+    outdated = {pod.name for pod in outdated_pods(led.cluster, led.observed)} - set(rollout.pinned)
     candidates = [member for member in led.voters if member.name in outdated]
     non_voters = [name for name in sorted(outdated) if name not in _names(candidates)]
     if not outdated:
-        return _wait_for_the_last(led)
+        return _wait_for_the_last(led) or _wait_for_pinned(rollout)
     if not candidates:
         # Pods without a voter can be restarted in any order.
         non_voter = led.observed.pod(non_voters[0])
@@ -145,10 +147,16 @@ def roll(led: LedCluster, rollout: Rollout) -> Step | None:
     return await_others(led, target, then) or restart(led, target, ahead)
 
 
-def await_others(led: LedCluster, target: NodeMember | None, ahead: tuple[str, ...]) -> Step | None:
-    """Wait until all voters but ``target`` serve."""
+def await_others(
+    led: LedCluster,
+    target: NodeMember | None,
+    ahead: tuple[str, ...],
+    *,
+    excused: Collection[NodeMember] = (),
+) -> Step | None:
+    """Wait until all voters but ``target`` and the ``excused`` ones serve."""
     for member in led.voters:
-        if member != target and not led.serves(member):
+        if member != target and member not in excused and not led.serves(member):
             operation = Operation(Reason.ROLLING_RESTART, StepName.WAIT_FOR_POD, member.name)
             why = why_not_serving(led.observed, member.name)
             reason = f"waiting for {member.name} to serve again: {why}"
@@ -233,6 +241,13 @@ def _wait_for_the_last(led: LedCluster) -> Step | None:
     if recorded is None or recorded.type != Reason.ROLLING_RESTART:
         return None
     return await_others(led, None, ())
+
+
+def _wait_for_pinned(rollout: Rollout) -> Step | None:
+    for name, why in rollout.pinned.items():
+        operation = Operation(Reason.ROLLING_RESTART, StepName.WAIT_FOR_POD)
+        return waiting(operation, f"{name} is not restarted: {why}", is_stuck=True)
+    return None
 
 
 def next_to_stop(led: LedCluster, candidates: list[NodeMember]) -> NodeMember:

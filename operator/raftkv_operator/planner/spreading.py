@@ -3,8 +3,10 @@
 A drained member whose volume can follow it moves to a machine that may have a voter already, and
 Kubernetes never moves it back. A restart lets the scheduler choose again.
 
-The operator can see neither machines nor volumes. So it restarts only a member that it has seen run
-on two machines, and it cannot know when the drained machine is back: it tries with growing delays.
+The operator restarts only a member that it has seen run on two machines, and only while a machine
+with fewer voters would take it: otherwise another pod could get its place. The scheduler may still
+choose differently, so the attempts have growing delays. An operator that may not read Nodes relies
+on these delays alone.
 """
 
 from collections import Counter
@@ -13,8 +15,9 @@ from collections.abc import Collection
 from msgspec import structs
 
 from raftkv_operator.model.cluster import Cluster
+from raftkv_operator.model.machines import Finding
 from raftkv_operator.model.objects import time_text
-from raftkv_operator.model.observed import NodeMember, Observed
+from raftkv_operator.model.observed import NodeMember, Observed, PodView
 from raftkv_operator.model.reasons import Reason
 from raftkv_operator.model.status import MemberPlacement, PlacementStatus, ReplacementRecord
 from raftkv_operator.planner import attempts
@@ -37,6 +40,20 @@ def fatal_machine(machines: Collection[str], voters: int) -> tuple[str, int] | N
 def is_movable(cluster: Cluster, member_id: str) -> bool:
     members = (cluster.status.placement or PlacementStatus()).members
     return any(item.member_id == member_id and item.movable for item in members)
+
+
+def awaiting_machine(cluster: Cluster) -> list[str]:
+    """Return the pods for which this pass needs to know whether another machine would take them."""
+    placement = cluster.status.placement or PlacementStatus()
+    if placement.restarting is not None:
+        return [placement.restarting.pod]
+    crowded = _crowded(placement) if placement.attempts and placement.attempts.next_at else []
+    return [member.name for member in cluster.status.members if member.id in crowded]
+
+
+def _may_move(pod: PodView | None) -> bool:
+    answer = None if pod is None else pod.facts.can_spread
+    return answer is not None and answer.finding in (Finding.YES, Finding.HIDDEN)
 
 
 # ---- the record -----------------------------------------------------------------------------
@@ -80,7 +97,7 @@ def _is_restarting(led: LedCluster, voter: NodeMember, known: PlacementStatus) -
     """Return whether the recorded restart is still to come, or the new pod does not serve yet."""
     pod = led.observed.pod(voter.name)
     if known.restarting is not None and pod is not None and pod.uid == known.restarting.pod_uid:
-        return pod.is_deleting or voter.id in _crowded(known)
+        return pod.is_deleting or (voter.id in _crowded(known) and _may_move(pod))
     return not led.serves(voter)
 
 
@@ -132,6 +149,7 @@ def _start_attempt(led: LedCluster, placement: PlacementStatus) -> Step | None:
         member
         for member in sorted(led.voters, key=lambda member: member.id == led.view.leader)
         if member.id in crowded
+        and _may_move(led.pod_of(member))
         and not led.observed.is_claim_terminating(member.name)
         and led.lacking_space(member) is None
     ]

@@ -5,7 +5,8 @@
     finish      scale down -> delete the extra member's claim
 
 Only the claims of former members are deleted, so the cluster never has fewer copies of its data
-than `spec.replicas`. `scaling.py` adds the members; this module decides what to take away.
+than `spec.replicas`. The copy on a full volume may be behind, but a majority is always complete.
+`scaling.py` adds the members; this module decides what to take away.
 
 A change starts when the spec's class differs from that of the StatefulSet, which the operator wrote
 itself. Claims that had another class all along, such as adopted ones, start nothing.
@@ -16,11 +17,12 @@ from msgspec import structs
 from raftkv_operator.model import names
 from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.objects import is_deleting
-from raftkv_operator.model.observed import Observed
+from raftkv_operator.model.observed import NodeMember, Observed
 from raftkv_operator.model.reasons import Reason
 from raftkv_operator.model.spec import REPLICAS_MAX
 from raftkv_operator.model.status import StorageClassChange
 from raftkv_operator.planner.actions import Action, DeleteClaim, RecordClassChange, StopPod
+from raftkv_operator.planner.canary import Rollout, Stage
 from raftkv_operator.planner.claims import (
     class_of,
     created_for,
@@ -60,12 +62,15 @@ def empty_former_member(led: LedCluster) -> Step | None:
     cluster, observed = led.cluster, led.observed
     if cluster.status.storage_class_change is None:
         return None
-    members = {member.name for member in led.view.members}
+    voters = {member.name for member in led.voters}
     for name in with_wrong_class(cluster, observed):
         claim, pod = observed.claim_of(name), observed.pod(name)
         assert claim is not None
-        if name in members or not (is_deleting(claim) or _can_spare_a_volume(led)):
+        if name in voters or not (is_deleting(claim) or _can_spare_a_volume(led)):
             continue
+        for learner in led.learners:
+            if learner.name == name:  # it came back with its old volume, and may never catch up
+                return acting(Operation(_KIND, StepName.REMOVE_LEARNER, name), led.remove(learner))
         actions: list[Action] = []
         if not is_deleting(claim):
             actions.append(DeleteClaim.of(claim, "it has the previous storage class"))
@@ -83,17 +88,32 @@ def empty_former_member(led: LedCluster) -> Step | None:
 
 
 def _can_spare_a_volume(led: LedCluster) -> bool:
-    """Return whether the new class is proven, and `spec.replicas` healthy voters have the data."""
+    """Return whether the new class is proven, and `spec.replicas` voters have the data."""
     cluster, observed = led.cluster, led.observed
     voters = [member.name for member in led.voters]
+    behind = [member for member in led.voters if not led.has_caught_up(member)]
     return (
         needs_extra_member(cluster, observed)
         and cluster.extra_member in voters
         and _is_template_new(cluster, observed)
         and len(voters) >= cluster.spec.replicas
-        and all(map(led.has_caught_up, led.voters))
+        and all(member in _needing_rescue(led) for member in behind)
+        and 2 * len(behind) < len(voters)
         and not any(map(observed.is_claim_terminating, voters))
     )
+
+
+def _needing_rescue(led: LedCluster) -> list[NodeMember]:
+    """Return the voters whose old volumes are full, so that only the move can restore them."""
+    wrong = with_wrong_class(led.cluster, led.observed)
+    return [
+        member
+        for member in led.voters
+        if member.name in wrong
+        and led.view.is_in_contact(member)
+        and (pod := led.pod_of(member)) is not None
+        and (pod.is_full or not member.has_space)
+    ]
 
 
 def _is_template_new(cluster: Cluster, observed: Observed) -> bool:
@@ -101,7 +121,7 @@ def _is_template_new(cluster: Cluster, observed: Observed) -> bool:
     return live is not None and not is_deleting(live) and not has_old_template(cluster, observed)
 
 
-def change_class(led: LedCluster) -> Step | None:
+def change_class(led: LedCluster, rollout: Rollout) -> Step | None:
     """Return the next step once scaling has nothing to do."""
     cluster, observed = led.cluster, led.observed
     if cluster.status.storage_class_change is None:
@@ -110,6 +130,10 @@ def change_class(led: LedCluster) -> Step | None:
         reason = "waiting for the StatefulSet's new claim template"
         return waiting(Operation(_KIND, StepName.UPDATE_TEMPLATE), reason, is_stuck=True)
     if needs_extra_member(cluster, observed):
+        if rollout.pinned and rollout.stage in (Stage.TRYING, Stage.HELD):
+            # The next pod would get the previous template, and its volume one of the old machines.
+            reason = "waiting for the new pod settings to work on one member"
+            return waiting(Operation(_KIND, StepName.WAIT_FOR_POD), reason, is_stuck=True)
         return _remove_next(led)
     if cluster.extra_member is not None:
         return _discard_extra_member(led, cluster.extra_member)
@@ -138,8 +162,10 @@ def _obstacle(led: LedCluster, extra: str) -> str | None:
     return _absent_voters(led)
 
 
-def _absent_voters(led: LedCluster) -> str | None:
-    absent = [member.name for member in led.voters if not led.view.is_in_contact(member)]
+def _absent_voters(led: LedCluster, *, excused: NodeMember | None = None) -> str | None:
+    absent = [
+        item.name for item in led.voters if item != excused and not led.view.is_in_contact(item)
+    ]
     return f"the leader has no contact with {', '.join(absent)}" if absent else None
 
 
@@ -149,8 +175,12 @@ def _remove_next(led: LedCluster) -> Step:
     target = next_to_stop(led, [member for member in led.voters if member.name in wrong])
     order = (target.name, *(name for name in reversed(wrong) if name != target.name))
     ahead = tuple(f"replace the volume of {name}" for name in order)
-    step = await_others(led, target, ahead)
-    obstacle = _absent_voters(led) or _terminating_claims(led, target.name)
+    step = await_others(led, target, ahead, excused=_needing_rescue(led))
+    # A member that is evicted during a move to other machines cannot return to its old volume.
+    pod = led.observed.pod(target.name)
+    is_stranded = pod is not None and pod.is_unschedulable
+    absent = _absent_voters(led, excused=target if is_stranded else None)
+    obstacle = absent or _terminating_claims(led, target.name)
     if step is None and obstacle is not None:
         step = waiting(Operation(_KIND, StepName.WAIT_FOR_POD), obstacle, ahead=ahead)
     if step is not None:  # a corrected spec may have to restart the member first
@@ -177,6 +207,13 @@ def _discard_extra_member(led: LedCluster, extra: str) -> Step:
         reason = f"waiting for the deletion of {names.claim(extra)}"
         return waiting(operation, reason, is_stuck=True)
     return acting(operation, DeleteClaim.of(claim, "the extra member has left"))
+
+
+def backup_class(cluster: Cluster, observed: Observed) -> str | None:
+    """Return the class of the backups' scratch volumes: the previous one until the move is done."""
+    for name in with_wrong_class(cluster, observed) if cluster.status.storage_class_change else ():
+        return created_for(observed.claims[names.claim(name)])[1]
+    return cluster.spec.storage.storage_class_name
 
 
 def classes_kept(cluster: Cluster, observed: Observed) -> str | None:

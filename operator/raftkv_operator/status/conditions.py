@@ -7,11 +7,12 @@ from msgspec import structs
 
 from raftkv_operator.model import names
 from raftkv_operator.model.cluster import Cluster
+from raftkv_operator.model.machines import Finding
 from raftkv_operator.model.objects import seconds_of
 from raftkv_operator.model.observed import Observed
 from raftkv_operator.model.reasons import Reason
 from raftkv_operator.model.spec import TlsMode
-from raftkv_operator.model.status import ConditionStatus, ConditionType, UpgradeState
+from raftkv_operator.model.status import Attempts, ConditionStatus, ConditionType, UpgradeState
 from raftkv_operator.planner.access import not_enforced
 from raftkv_operator.planner.actions import Apply, describe
 from raftkv_operator.planner.backups import (
@@ -271,12 +272,21 @@ def shared_machine(
     )
     placement = placement_status(cluster, observed, plan.led)
     if placement is not None and (tried := placement.attempts) is not None:
-        text += (
-            f". {tried.count} restarts did not spread them: delete one of these pods to try again"
-            if tried.next_at is None
-            else f". To spread them, the operator restarts one at {tried.next_at}"
-        )
+        text += f". {_next_attempt(observed, tried)}"
     return true(kind, Reason.SINGLE_POINT_OF_FAILURE, text)
+
+
+def _next_attempt(observed: Observed, tried: Attempts) -> str:
+    if tried.next_at is None:
+        return f"{tried.count} restarts did not spread them: delete one of these pods to try again"
+    answers = filter(None, (pod.facts.can_spread for pod in observed.pods))
+    found = {answer.finding: answer.why for answer in answers}
+    text = f"To spread them, the operator restarts one at {tried.next_at}"
+    if Finding.HIDDEN in found:
+        return f"{text}, whether or not a machine is free: {found[Finding.HIDDEN]}"
+    if found and Finding.YES not in found:
+        return f"The operator waits to spread them: {'; '.join(found.values())}"
+    return text
 
 
 def rollback_possible(cluster: Cluster, observed: Observed) -> Verdict:

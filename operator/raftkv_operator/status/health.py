@@ -13,6 +13,7 @@ from raftkv_operator.planner.bootstrap import (
     Unconfirmed,
     Waiting,
 )
+from raftkv_operator.planner.healing import withheld_replacements
 from raftkv_operator.planner.led_cluster import why_not_serving
 from raftkv_operator.planner.plan import Plan
 from raftkv_operator.planner.pods import ERROR_SECONDS, has_failed, is_starting, why_failed
@@ -173,7 +174,9 @@ def _member_problems(
     if silent:
         observer = "the leader" if membership.leader is not None else "the operator"
         listed = ", ".join(f"{name} ({why})" if why else name for name, why in silent.items())
-        found.append(Fault(Reason.MEMBERS_UNHEALTHY, f"{observer} cannot reach {listed}"))
+        withheld = () if plan.led is None else withheld_replacements(plan.led)
+        text = "; ".join((f"{observer} cannot reach {listed}", *withheld))
+        found.append(Fault(Reason.MEMBERS_UNHEALTHY, text))
     if membership.leader is None:
         return found  # every node is behind, which explains nothing
     # A change may delay any member for a moment, and a new pod for as long as it takes to start.

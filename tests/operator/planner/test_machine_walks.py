@@ -10,7 +10,14 @@ import pytest
 
 from raftkv_operator.planner import attempts, healing, storage_class
 from raftkv_operator.planner.actions import action_points
-from tests.operator.machines import BUSY, CORDONED, OFF, Machines, on_machines
+from tests.operator.machines import (
+    BUSY,
+    CORDONED,
+    OFF,
+    Machines,
+    forbid_reading_machines,
+    on_machines,
+)
 from tests.operator.scenarios import assert_settled, classes, message, uids
 from tests.operator.world import CrashError, World, new_world
 
@@ -175,6 +182,7 @@ async def _any_pending_pod_is_lost(walk: Walk, patch: pytest.MonkeyPatch) -> Non
 
 async def _attempts_are_not_counted(walk: Walk, patch: pytest.MonkeyPatch) -> None:
     patch.setattr(attempts, "after", lambda _count, now, after=attempts.after: after(0, now))
+    forbid_reading_machines(walk.world)
     await walk.machines.drain(walk.operator, "m0")
     await walk.assert_restarts_end()
 

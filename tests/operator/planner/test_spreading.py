@@ -6,7 +6,16 @@ from itertools import pairwise
 import pytest
 
 from raftkv_operator.planner.attempts import ATTEMPTS_MAX
-from tests.operator.machines import BUSY, CORDONED, on_machines
+from tests.operator.fake_kubernetes import RefusedError
+from tests.operator.machines import (
+    BUSY,
+    CORDONED,
+    OFF,
+    TAINTED,
+    forbid_reading_machines,
+    in_pool,
+    on_machines,
+)
 from tests.operator.scenarios import assert_settled, message, uids
 from tests.operator.world import World
 
@@ -34,9 +43,11 @@ async def test_members_are_spread_again_after_a_drain(
 
 @pytest.mark.long
 async def test_attempts_have_growing_delays_and_end(world: World) -> None:
+    forbid_reading_machines(world)
     operator, machines = await on_machines(world)
     await machines.drain(operator, "m0")
     assert "the operator restarts one at" in message(world, "SharedMachine")
+    assert "may not read Nodes" in message(world, "SharedMachine")
     restarts = []
     while next_at := world.status()["placement"]["attempts"].get("nextAt"):
         before, due = uids(world), datetime.fromisoformat(next_at)
@@ -50,6 +61,42 @@ async def test_attempts_have_growing_delays_and_end(world: World) -> None:
     assert len(restarts) == ATTEMPTS_MAX
     assert all(a < b for a, b in pairwise(later - at for at, later in pairwise(restarts)))
     assert "12 restarts did not spread them" in message(world, "SharedMachine")
+    assert_settled(world, 3)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("obstacle", [CORDONED, OFF, TAINTED, BUSY, "pool", "failed read"])
+async def test_no_member_gives_up_its_place_before_a_machine_would_take_it(
+    world: World, obstacle
+) -> None:
+    operator, machines = await on_machines(world, podTemplate=in_pool("main"))
+    await machines.drain(operator, "m0")
+    before = uids(world)
+    if obstacle == "pool":
+        machines.add("m0", "other")
+    elif obstacle == "failed read":
+        world.kubernetes.rejections["GET nodes"] = RefusedError(503, "", "unavailable")
+    else:
+        machines.states["m0"] = obstacle
+    world.now += timedelta(days=7)
+    await machines.run(operator, 8)
+    assert uids(world) == before
+    assert "The operator waits to spread them" in message(world, "SharedMachine")
+    world.kubernetes.rejections.clear()
+    machines.add("m0")
+    await machines.run(operator, 9)
+    assert machines.counts() == [1, 1, 1]
+
+
+async def test_attempt_is_canceled_if_the_machine_is_cordoned_again(world: World) -> None:
+    operator, machines = await on_machines(world)
+    await machines.drain(operator, "m0")
+    machines.states["m0"], before = None, uids(world)
+    while "after:drain" not in operator.failpoints.ever:
+        await machines.run(operator, 1)
+    machines.states["m0"] = CORDONED
+    await machines.run(operator, 6)
+    assert uids(world) == before
     assert_settled(world, 3)
 
 
@@ -74,6 +121,7 @@ async def test_no_member_is_restarted_while_another_does_not_serve(world: World)
 
 
 async def test_pod_that_is_pending_after_the_restart_keeps_its_claim(world: World) -> None:
+    forbid_reading_machines(world)
     operator, machines = await on_machines(world, **REPLACE)
     await machines.drain(operator, "m0")
     (moved,) = [item for item in world.status()["placement"]["members"] if item.get("movable")]

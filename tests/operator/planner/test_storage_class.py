@@ -2,8 +2,16 @@
 
 import pytest
 
-from tests.operator.machines import OFF, Machines, on_machines
-from tests.operator.scenarios import assert_settled, classes, delete_claims, message, sizes, uids
+from tests.operator.machines import OFF, Machines, forbid_reading_machines, in_pool, on_machines
+from tests.operator.scenarios import (
+    assert_settled,
+    classes,
+    delete_claims,
+    message,
+    reasons,
+    sizes,
+    uids,
+)
 from tests.operator.world import Operator, World
 
 pytestmark = pytest.mark.long
@@ -171,3 +179,77 @@ async def test_no_volume_is_replaced_while_a_member_is_down(world: World) -> Non
     machines.states[machine] = None
     await finish(machines, operator)
     assert classes(world) == ["local"] * 3
+
+
+# ---- other machines -------------------------------------------------------------------------
+
+
+async def with_two_pools(world: World) -> tuple[Operator, Machines]:
+    operator, machines = await on_machines(
+        world, storage={"storageClassName": "local"}, podTemplate=in_pool("main")
+    )
+    machines.autoscaler_seconds = 60  # the other pool starts without machines
+    return operator, machines
+
+
+def pools(machines: Machines) -> set[str]:
+    return {machines.pools.get(name, "main") for name in machines.placement().values()}
+
+
+@pytest.mark.parametrize("may_read", [True, False])
+async def test_class_and_pool_change_together(world: World, may_read: bool) -> None:
+    if not may_read:
+        forbid_reading_machines(world)
+    operator, machines = await with_two_pools(world)
+    world.apply_cluster(storage={"storageClassName": "nvme"}, podTemplate=in_pool("fast"))
+    await finish(machines, operator)
+    assert (classes(world), pools(machines)) == (["nvme"] * 3, {"fast"})
+    assert "PodRestarts" not in reasons(world)
+
+
+@pytest.mark.parametrize("event", ["eviction", "reversal"])
+async def test_move_to_another_pool_is_interrupted(world: World, event: str) -> None:
+    operator, machines = await with_two_pools(world)
+    world.apply_cluster(storage={"storageClassName": "nvme"}, podTemplate=in_pool("fast"))
+    while "promote demo-2" not in world.nodes.calls:
+        await machines.run(operator, 1)
+    if event == "eviction":
+        world.kubernetes.remove("pods", "demo-1")
+    else:
+        world.apply_cluster(storage={"storageClassName": "local"}, podTemplate=in_pool("main"))
+    await finish(machines, operator)
+    assert pools(machines) == {"fast" if event == "eviction" else "main"}
+
+
+async def test_no_member_is_restarted_where_its_volume_cannot_follow(world: World) -> None:
+    operator, machines = await with_two_pools(world)
+    before = uids(world)
+    world.apply_cluster(podTemplate=in_pool("fast"))
+    await machines.run(operator, 10)
+    assert uids(world) == before
+    assert world.condition("Degraded") == ("True", "UpdateStalled")
+    assert "change storage.storageClassName too" in message(world, "Degraded")
+    set_class(world, "nvme")
+    await finish(machines, operator)
+    assert pools(machines) == {"fast"}
+
+
+async def test_local_volumes_allow_a_selector_that_their_machines_meet(world: World) -> None:
+    operator, machines = await on_machines(world, default_class="local")
+    before = uids(world)
+    world.apply_cluster(podTemplate=in_pool("main"))
+    await finish(machines, operator)
+    assert not uids(world).items() & before.items()
+
+
+# ---- full volumes ---------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("replicas", "full"), [(1, 1), (3, 1), (3, 2), (3, 3), (5, 2), (5, 5)])
+async def test_full_volumes_are_replaced(world: World, replicas: int, full: int) -> None:
+    operator, machines = await on_machines(world, replicas=replicas)
+    for ordinal in range(replicas - full, replicas):
+        machines.fill(f"demo-{ordinal}")
+    set_class(world, "local", size="2Gi")
+    await finish(machines, operator, replicas)
+    assert classes(world) == ["local"] * replicas
