@@ -298,8 +298,12 @@ class Executor:
         match action:
             case DeleteClaim():
                 await self._kube.delete(CLAIM, namespace, name, uid=uid)
-            case GrowClaim(size=size):
-                change = {"spec": {"resources": {"requests": {"storage": size}}}}
+            case GrowClaim(size=size, version=version):
+                requested = {names.ANNOTATION_REQUESTED: size}
+                change = {
+                    "metadata": {"resourceVersion": version, "annotations": requested},
+                    "spec": {"resources": {"requests": {"storage": size}}},
+                }
                 await self._kube.merge(CLAIM, namespace, name, change, uid=uid)
             case OwnClaim(owners=owners, annotations=annotations, labels=labels):
                 metadata = {

@@ -25,6 +25,8 @@ ANNOTATION_RESTARTED_AT = "kubectl.kubernetes.io/restartedAt"
 ANNOTATION_STORAGE = f"{GROUP}/storage"
 # On claims and their template: the inherited labels and annotations, so that they can be removed.
 ANNOTATION_INHERITED = f"{GROUP}/inherited"
+# On claims: the last size that the operator requested. It lowers no other request.
+ANNOTATION_REQUESTED = f"{GROUP}/requested"
 # On claims: the CA, which a cluster that is recreated on these claims keeps using.
 ANNOTATION_CA = f"{GROUP}/ca"
 # On claims: these stop Argo CD from pruning them. It prunes objects that have an application's

@@ -307,6 +307,7 @@ class GrowClaim(Struct, frozen=True, kw_only=True):
     name: str
     uid: str
     size: str
+    version: str | None = None  # the claim's resourceVersion, in case another resizer is faster
 
 
 class OwnClaim(Struct, frozen=True, kw_only=True):

@@ -12,6 +12,17 @@ def request_of(claim: JsonObject) -> str:
     return str(claim["spec"]["resources"]["requests"]["storage"])
 
 
+def is_own_request(claim: JsonObject) -> bool:
+    """Return whether the operator set the claim's size, and not an administrator or a resizer."""
+    if (recorded := annotations_of(claim).get(names.ANNOTATION_REQUESTED)) is not None:
+        return quantity(recorded) == quantity(request_of(claim))
+    return any(  # older operators wrote no annotation
+        item["manager"] == names.FIELD_MANAGER
+        and "f:resources" in item.get("fieldsV1", {}).get("f:spec", {})
+        for item in claim["metadata"].get("managedFields") or ()
+    )
+
+
 def capacity_of(claim: JsonObject) -> Decimal | None:
     """Return the volume's capacity, or None if the claim is unbound."""
     return quantity(str((claim.get("status", {}).get("capacity") or {}).get("storage", "")))

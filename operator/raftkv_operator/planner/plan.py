@@ -58,6 +58,7 @@ from raftkv_operator.planner.step import Fault, Operation, Step, Wait
 from raftkv_operator.planner.storage import (
     empty_claims,
     new_template,
+    reached_size,
     unfinished,
 )
 from raftkv_operator.planner.storage_class import (
@@ -111,6 +112,9 @@ def plan(
     ``new_cluster_id`` and ``new_ca`` are random values that the caller prepares. They are
     used only if this pass records a new cluster or CA.
     """
+    # A volume may have grown since the status was written, and a new member must not get less.
+    status = structs.replace(cluster.status, storage_size=reached_size(observed))
+    cluster = structs.replace(cluster, status=status)
     led = find_leader(cluster, observed)
     rollout = assess_rollout(cluster, observed, led)
     unpaused = _plan_all(

@@ -30,7 +30,7 @@ from raftkv_operator.planner.actions import (
     StopPod,
 )
 from raftkv_operator.planner.bootstrap import is_quorum
-from raftkv_operator.planner.claims import capacity_of, created_for, request_of
+from raftkv_operator.planner.claims import capacity_of, created_for, is_own_request, request_of
 from raftkv_operator.planner.encryption import ca_annotations
 from raftkv_operator.planner.led_cluster import LedCluster
 from raftkv_operator.planner.scaling import desired_pods
@@ -50,22 +50,23 @@ def resizes(cluster: Cluster, observed: Observed, led: LedCluster | None) -> tup
     for name, claim in _used(cluster, observed, led):
         size = _next_size(claim, cluster.spec.storage.size)
         if size is not None and not is_deleting(claim):
-            changes.append(GrowClaim(name=name, uid=claim["metadata"]["uid"], size=size))
+            uid, version = claim["metadata"]["uid"], claim["metadata"].get("resourceVersion")
+            changes.append(GrowClaim(name=name, uid=uid, size=size, version=version))
     return tuple(changes)
 
 
 def _next_size(claim: JsonObject, size: str) -> str | None:
     """Return the size that a bound claim should request, or None to leave it.
 
-    An unfinished expansion is reverted as far as Kubernetes allows: the request must stay above the
-    current capacity.
+    The operator's own unfinished expansion is reverted as far as Kubernetes allows: the request
+    must stay above the current capacity.
     """
     desired, requested, capacity = quantity(size), quantity(request_of(claim)), capacity_of(claim)
     if desired is None or requested is None or capacity is None or desired == requested:
         return None
     if desired > requested:
         return size
-    if requested <= capacity:
+    if requested <= capacity or not is_own_request(claim):
         return None
     lowest = capacity + _MEBIBYTE
     return size if desired >= lowest else str(lowest) if lowest < requested else None

@@ -245,3 +245,43 @@ async def test_unbound_claim_of_a_new_member_is_recreated(world: World) -> None:
     world.nodes.silent.clear()
     await world.settle(operator)
     assert_settled(world, 4)
+
+
+def request(world: World, size: str) -> None:
+    """Resize the claims as an administrator does. The volumes take their time."""
+    world.kubernetes.stuck_volumes = set(claims(world))
+    for ordinal in range(3):
+        claim(world, ordinal)["spec"]["resources"]["requests"] = {"storage": size}
+        world.kubernetes.put("persistentvolumeclaims", claim(world, ordinal))
+
+
+@pytest.mark.parametrize("own", ["none", "finished", "concurrent"])
+async def test_expansion_by_someone_else_is_kept(world: World, own: str) -> None:
+    operator = await formed(world)
+    if own != "none":
+        world.kubernetes.stuck_volumes = set(claims(world)) if own == "concurrent" else set()
+        world.apply_cluster(storage={"size": "2Gi"})
+        await world.step(operator)
+        await (world.settle(operator) if own == "finished" else operator.see())
+    request(world, "10Gi")
+    await operator.reconcile()  # with the claims as they were
+    await world.settle(operator)
+    assert asked(world) == {"10Gi"}
+    world.kubernetes.stuck_volumes.clear()
+    world.apply_cluster(replicas=4)
+    await world.settle(operator)
+    assert_settled(world, 4)
+    assert asked(world) == {"10Gi"}
+
+
+async def test_request_of_an_older_operator_is_lowered(world: World) -> None:
+    operator = await formed(world)
+    request(world, "100Gi")
+    fields = {"f:spec": {"f:resources": {"f:requests": {"f:storage": {}}}}}
+    for ordinal in range(3):
+        claim(world, ordinal)["metadata"]["managedFields"] = [
+            {"manager": "raftkv-operator", "fieldsV1": fields}
+        ]
+    world.apply_cluster(storage={"size": "2Gi"})
+    await world.settle(operator)
+    assert asked(world) == {"2Gi"}
