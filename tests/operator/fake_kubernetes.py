@@ -71,6 +71,7 @@ class FakeKubernetes:
         self.default_class: str | None = None
         self.stuck_volumes: set[str] = set()  # claims that are never resized
         self.webhook: Callable[[JsonObject], None] = lambda _item: None  # may mutate or refuse
+        self.policy: RefusedError | None = None  # refuses new StatefulSets, but no change of one
         self.signing_key = "k1"  # signs new tokens
         self.published_keys = ["k1"]
         self.now = lambda: datetime.now(UTC)
@@ -336,9 +337,14 @@ class FakeKubernetes:
         self, kind: ResourceKind, namespace: str, body: JsonObject, *, is_dry_run: bool
     ) -> JsonObject:
         self.webhook(body)  # admission comes first
+        self._check_policy(kind)
         if (kind.plural, namespace, body["metadata"]["name"]) in self.objects:
             raise RefusedError(409, "AlreadyExists", "the name is taken")
         return body if is_dry_run else self.put(kind.plural, body)
+
+    def _check_policy(self, kind: ResourceKind) -> None:
+        if self.policy is not None and kind.name == "StatefulSet":
+            raise self.policy.with_traceback(None)
 
     def _signing_keys(self) -> JsonObject:
         if "GET jwks" in self.rejections:
@@ -386,6 +392,7 @@ class FakeKubernetes:
         if live is None:
             if "uid" in body["metadata"]:
                 raise RefusedError(409, "Conflict", "uid mismatch: no existing object was found")
+            self._check_policy(kind)
             live = {}
         else:
             _check_uid(live, body)

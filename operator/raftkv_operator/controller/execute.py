@@ -151,11 +151,19 @@ class Executor:
                 if isinstance(action, Apply):
                     self._repair_limit.forget(action)
                     is_object_missing |= action.live_uid is None and action.fallback is None
-                    pending.extendleft(_alternatives(action))
+                pending.extendleft(reversed(_alternatives(action)))
                 if not _is_about_the_object(action, error):
                     break
             else:
                 outcome.performed.append(action)
+        is_missing = any(map(_starts_pods, actions)) and not any(
+            map(_starts_pods, outcome.performed)
+        )
+        if is_missing and outcome.problems and parse_status(body).bootstrap is not None:
+            text = "the StatefulSet cannot be created, so pods that stop will not be replaced"
+            outcome.problems[0] = Fault(
+                Reason.STATEFUL_SET_MISSING, f"{text}: {outcome.problems[0].message}"
+            )
         return outcome
 
     def _may_repair(self, action: Apply, outcome: Outcome) -> bool:
@@ -312,12 +320,21 @@ class Executor:
                     "labels": labels,
                 }
                 await self._kube.merge(CLAIM, namespace, name, {"metadata": metadata}, uid=uid)
-            case OrphanStatefulSet():
+            case OrphanStatefulSet(successors=successors):
+                await self._check_any(successors)
                 await self._kube.delete(
                     STATEFUL_SET, namespace, name, uid=uid, propagation="Orphan"
                 )
             case _:
                 assert_never(action)
+
+    async def _check_any(self, stateful_sets: Sequence[JsonObject]) -> None:
+        """Raise KubeError unless one of them could replace the present StatefulSet."""
+        for item in stateful_sets[:-1]:
+            with suppress(KubeError):
+                await self._kube.check_recreation(STATEFUL_SET, item)
+                return
+        await self._kube.check_recreation(STATEFUL_SET, stateful_sets[-1])
 
     async def _create(self, body: JsonObject, action: CreateCa | StartRestore) -> None:
         """Create an immutable object."""
@@ -405,8 +422,10 @@ def _target(key: ClusterKey, pod: str, member_id: str) -> BootstrapTarget:
     )
 
 
-def _alternatives(rejected: Apply) -> list[Apply]:
-    if rejected.fallback is None:
+def _alternatives(rejected: Action) -> Sequence[Action]:
+    if isinstance(rejected, OrphanStatefulSet):
+        return rejected.otherwise
+    if not isinstance(rejected, Apply) or rejected.fallback is None:
         return []
     return [structs.replace(rejected, item=rejected.fallback, fallback=None, takeover=None)]
 
@@ -418,7 +437,9 @@ def _starts_pods(action: Action) -> bool:
 
 def _is_about_the_object(action: Action, error: Exception) -> bool:
     """Return whether only this object was rejected, so that the other actions can proceed."""
-    is_object = isinstance(action, Apply | Delete | GrowClaim | OwnClaim | RefreshPod | CleanUp)
+    is_object = isinstance(
+        action, Apply | Delete | GrowClaim | OwnClaim | OrphanStatefulSet | RefreshPod | CleanUp
+    )
     # Status 500 usually means that an admission webhook for this kind is down.
     is_refusal = isinstance(error, KubeError) and error.code in (400, 401, 403, 422, 500)
     return is_object and is_refusal

@@ -4,6 +4,7 @@ Nothing is retried here; the next reconcile pass is the retry.
 """
 
 import json
+import re
 from collections.abc import AsyncIterator, Callable, Mapping
 from typing import Any
 
@@ -31,6 +32,9 @@ _CALL_TIMEOUT = aiohttp.ClientTimeout(total=CALL_TIMEOUT_SECONDS, connect=CONNEC
 WATCH_SECONDS = 240
 _WATCH_GRACE_SECONDS = 15
 _PAGE_ITEMS = 50
+
+# "exceeded quota: q, requested: count/x=1, used: count/x=2, limited: count/x=2"
+_QUOTA_USED_UP = re.compile(r"exceeded quota: .*, used: (\S+), limited: \1$")
 
 _VERBS = {"GET": "get", "POST": "create", "PUT": "update", "PATCH": "patch", "DELETE": "delete"}
 _ERRORS: dict[int, type[KubeError]] = {
@@ -155,6 +159,15 @@ class Kube:
         except ConflictError:
             return True
         return False
+
+    async def check_recreation(self, kind: ResourceKind, item: JsonObject) -> None:
+        """Raise KubeError unless ``item`` could be created once its namesake is deleted."""
+        try:
+            await self.is_taken(kind, item)
+        except ForbiddenError as error:
+            # Quotas are checked last, and the deletion makes room in one that is just used up.
+            if not _QUOTA_USED_UP.search(str(error)):
+                raise
 
     # ---- writing --------------------------------------------------------------------------
 

@@ -39,6 +39,7 @@ class Reason(StrEnum):
     # Degraded
     HEALTHY = "Healthy"
     MEMBERS_UNHEALTHY = "MembersUnhealthy"
+    STATEFUL_SET_MISSING = "StatefulSetMissing"
     POD_REFUSED = "PodRefused"
     POD_NOT_RUNNING = "PodNotRunning"
     PEERS_UNREACHABLE = "PeersUnreachable"

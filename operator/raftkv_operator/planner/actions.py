@@ -329,6 +329,9 @@ class OrphanStatefulSet(Struct, frozen=True, kw_only=True):
 
     name: str
     uid: str
+    # Kubernetes must first accept one of these in a dry run: the next StatefulSet, or its fallback.
+    successors: tuple[JsonObject, ...] = ()
+    otherwise: tuple["Action", ...] = ()  # performed instead if it does not
 
 
 class PostEvent(Struct, frozen=True):

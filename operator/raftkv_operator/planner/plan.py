@@ -183,7 +183,7 @@ def _plan_all(
         return Plan(formation=formation, led=led, actions=(record,), problems=problems)
     due = _due(cluster, targets, desired, is_formed=is_formed)
     repaired, is_held = _with_fallback(cluster, observed, targets, repairs(observed, due))
-    template = None if is_formed or repaired else new_template(cluster, observed)
+    template = None if is_formed or repaired else new_template(cluster, observed, targets)
     recreated = empty_claims(cluster, observed) if template is None else (template,)
     change = Step()
     if is_formed:

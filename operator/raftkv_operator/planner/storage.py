@@ -9,6 +9,8 @@ from collections.abc import Collection, Iterator
 from contextlib import suppress
 from decimal import Decimal
 
+from msgspec import structs
+
 from raftkv_operator.model import names
 from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.objects import (
@@ -35,6 +37,7 @@ from raftkv_operator.planner.encryption import ca_annotations
 from raftkv_operator.planner.led_cluster import LedCluster
 from raftkv_operator.planner.scaling import desired_pods
 from raftkv_operator.planner.step import Fault
+from raftkv_operator.resources import Targets, fallback, with_pods
 from raftkv_operator.resources.stateful_set import (
     inherited_record,
     live_template_hash,
@@ -124,7 +127,9 @@ def reached_size(observed: Observed) -> str:
     return max(sizes)[1] if sizes else "0"
 
 
-def new_template(cluster: Cluster, observed: Observed) -> OrphanStatefulSet | None:
+def new_template(
+    cluster: Cluster, observed: Observed, targets: Targets
+) -> OrphanStatefulSet | None:
     """Recreate the StatefulSet to change its immutable claim template.
 
     This waits for pending claims to be bound, unless a pod is stuck, possibly because of the old
@@ -138,7 +143,13 @@ def new_template(cluster: Cluster, observed: Observed) -> OrphanStatefulSet | No
             return None
     live = observed.stateful_set(cluster.name)
     assert live is not None
-    return OrphanStatefulSet(name=live["metadata"]["name"], uid=live["metadata"]["uid"])
+    anew = structs.replace(targets, live_stateful_set=None)
+    successors = (with_pods(cluster, anew, anew.replicas), fallback(cluster, anew, anew.replicas))
+    return OrphanStatefulSet(
+        name=live["metadata"]["name"],
+        uid=live["metadata"]["uid"],
+        successors=tuple(filter(None, successors)),
+    )
 
 
 def empty_claims(cluster: Cluster, observed: Observed) -> Iterator[Action]:

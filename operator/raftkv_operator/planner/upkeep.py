@@ -44,10 +44,11 @@ def with_upkeep(state: State, step: Step) -> Step:
             step = structs.replace(step, operation=operation)
         actions = (*(() if led is None else _undrain(led, step)), *broken, *actions)
     step = structs.replace(step, actions=actions)
-    template = new_template(cluster, observed)
-    if template is not None and _yields_to_template(state, step):
-        return structs.replace(step, actions=(template,))
-    return step
+    template = new_template(cluster, observed, state.targets)
+    if template is None or not _yields_to_template(state, step):
+        return step
+    # If a policy refuses the new template, claims from the old one can still be grown afterwards.
+    return structs.replace(step, actions=(structs.replace(template, otherwise=actions),))
 
 
 def _yields_to_template(state: State, step: Step) -> bool:

@@ -285,3 +285,51 @@ async def test_request_of_an_older_operator_is_lowered(world: World) -> None:
     world.apply_cluster(storage={"size": "2Gi"})
     await world.settle(operator)
     assert asked(world) == {"2Gi"}
+
+
+POLICY = RefusedError(400, "", "admission webhook denied the request: the label team is required")
+
+
+def quota(used: int) -> RefusedError:
+    count = "count/statefulsets.apps"
+    text = f"exceeded quota: q, requested: {count}=1, used: {count}={used}, limited: {count}=1"
+    return RefusedError(403, "Forbidden", text)
+
+
+@pytest.mark.parametrize(
+    "refusal", [POLICY, quota(2), RefusedError(500, "", "failed calling webhook")]
+)
+async def test_stateful_set_stays_if_it_could_not_be_created_again(world: World, refusal) -> None:
+    operator = await formed(world)
+    world.kubernetes.policy = refusal
+    world.apply_cluster(storage={"size": "2Gi"}, replicas=4, image="raftkv:2")
+    await world.settle(operator)
+    assert "DELETE statefulsets/demo" not in world.kubernetes.requests
+    assert str(refusal) in message(world, "Degraded")
+    assert (asked(world), images(world), len(world.nodes.voters())) == ({"2Gi"}, {"raftkv:2"}, 4)
+    world.kubernetes.policy = None
+    await world.settle(operator)
+    assert_settled(world, 4)
+    assert template_size(world) == "2Gi"
+
+
+async def test_quota_that_the_stateful_set_itself_uses_up_is_no_obstacle(world: World) -> None:
+    operator = await formed(world)
+    world.kubernetes.policy = quota(1)
+    world.apply_cluster(storage={"size": "2Gi"})
+    await world.step(operator)
+    assert "DELETE statefulsets/demo" in world.kubernetes.requests
+
+
+async def test_stateful_set_that_is_refused_after_the_check_is_reported(world: World) -> None:
+    operator = await formed(world)
+    world.apply_cluster(storage={"size": "2Gi"})
+    await world.step(operator)
+    world.kubernetes.policy = POLICY
+    await world.step(operator)
+    assert world.condition("Ready") == ("False", "StatefulSetMissing")
+    assert "pods that stop will not be replaced" in message(world, "Degraded")
+    assert "the label team" in message(world, "Degraded")
+    world.kubernetes.policy = None
+    await world.settle(operator)
+    assert_settled(world, 3)
