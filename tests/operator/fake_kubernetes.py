@@ -68,6 +68,7 @@ class FakeKubernetes:
         self.on_claim_gone: Callable[[str], None] = lambda _pod: None
         self.refused_pods: dict[str, str] = {}  # rejection messages, by pod name
         self.broken_classes: set[str] = set()  # storage classes that provision nothing
+        self.fixed_classes: set[str] = set()  # storage classes that cannot expand
         self.default_class: str | None = None
         self.stuck_volumes: set[str] = set()  # claims that are never resized
         self.webhook: Callable[[JsonObject], None] = lambda _item: None  # may mutate or refuse
@@ -378,6 +379,8 @@ class FakeKubernetes:
             live["metadata"]["resourceVersion"],
         ):
             raise RefusedError(409, "Conflict", "the object has been modified")
+        if "spec" in body and live["spec"].get("storageClassName") in self.fixed_classes:
+            raise RefusedError(403, "Forbidden", "the storage class does not support resizing")
         return self.put(kind.plural, _merged(live, body))
 
     def _apply(

@@ -121,25 +121,29 @@ async def observe(
     job_cache = caches.of(JOB.name, cluster.namespace)
     assert job_cache is not None
     jobs = tuple(job_cache.of_cluster(cluster.namespace, cluster.name))
-    observed = Observed(
-        objects=objects,
-        pods=tuple(
+    views = []
+    for pod, response, config, down_reason, known in zip(
+        pods, responses, configs, down_reasons, facts, strict=True
+    ):
+        claim = claims.get(names.claim(pod["metadata"]["name"]))
+        views.append(
             _pod_view(
                 cluster,
                 pod,
-                status=status,
+                status=response if isinstance(response, NodeStatus) else None,
                 config=config,
                 routing=routing[pod["metadata"]["uid"]],
                 down_reason=down_reason,
                 lost_seconds=pod_failures.lost_seconds(pod, known.is_lost, now),
+                awaits_machine=await pod_failures.awaits_machine(pod, claim, now),
                 facts=known,
                 error=response if isinstance(response, NodeError) else None,
                 now=now,
             )
-            for pod, response, status, config, down_reason, known in zip(
-                pods, responses, statuses, configs, down_reasons, facts, strict=True
-            )
-        ),
+        )
+    observed = Observed(
+        objects=objects,
+        pods=tuple(views),
         refused=await _refused(cluster, stateful_set, pods, pod_failures, now),
         applied=_applied(cluster, caches, objects),
         has_pod_monitors=pod_monitors.is_served,
@@ -411,6 +415,7 @@ def _pod_view(
     routing: Routing,
     down_reason: str | None,
     lost_seconds: float,
+    awaits_machine: bool,
     facts: MachineFacts,
     error: NodeError | None,
     now: datetime,
@@ -448,6 +453,7 @@ def _pod_view(
         node=status,
         config=config,
         lost_seconds=lost_seconds,
+        awaits_machine=awaits_machine,
         facts=facts,
         is_routed=routing.is_routed,
         routing_seconds=routing.seconds,

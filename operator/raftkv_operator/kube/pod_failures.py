@@ -13,7 +13,7 @@ from msgspec import Struct
 from raftkv_operator.kube.rest import Kube
 from raftkv_operator.model import pod_status
 from raftkv_operator.model.errors import KubeError
-from raftkv_operator.model.machines import Answer, Finding
+from raftkv_operator.model.machines import AUTOSCALER_SECONDS, Answer, Finding
 from raftkv_operator.model.objects import JsonObject, is_deleting, true_condition
 from raftkv_operator.model.pod_status import STARTING_SECONDS
 from raftkv_operator.resources import EVENT
@@ -127,6 +127,17 @@ class PodFailures:
         else:
             events = []
         return str(events[0].get("message", ""))[:_TEXT_MAX] if events else None
+
+    async def awaits_machine(
+        self, pod: JsonObject, claim: JsonObject | None, now: datetime
+    ) -> bool:
+        """Return whether the pod only lacks a machine, and an autoscaler may still add one."""
+        if not pod_status.is_unschedulable(pod) or _age_seconds(pod, now) >= AUTOSCALER_SECONDS:
+            return False
+        if claim is None or claim.get("status", {}).get("phase") != "Pending":
+            return True
+        has_class = bool(claim["spec"].get("storageClassName"))
+        return has_class and await self.of_waiting(pod, claim, now) is None
 
     async def of_job(self, job: JsonObject, pods: list[JsonObject], now: datetime) -> str | None:
         """Return why a Job with these ``pods`` makes no progress, if Kubernetes reports it."""

@@ -177,6 +177,7 @@ class PodView(Struct, frozen=True, kw_only=True):
     rejection: str | None = None  # why its node rejects the operator's credentials
     access_hash: str | None = None  # see `names.ANNOTATION_ACCESS_HASH`
     is_stuck: bool = False  # the pod has been failing to start for a while
+    awaits_machine: bool = False  # it is unschedulable, but an autoscaler may still help
     is_new: bool = False  # the pod has not been ready yet
     unready_seconds: float = 0.0
     ready_seconds: float = 0.0

@@ -38,9 +38,12 @@ def hibernate(cluster: Cluster, observed: Observed, led: LedCluster | None) -> S
     return acting(operation, RecordHibernation(members), ahead=("stop all pods",))
 
 
-def wake(cluster: Cluster) -> Step | None:
+def wake(cluster: Cluster, observed: Observed) -> Step | None:
     """Wait until the recorded members have a quorum again."""
     if not cluster.status.hibernated:
         return None
-    pods = ", ".join(member.pod for member in cluster.status.hibernated)
+    unscheduled = {
+        pod.name: f" ({pod.down_reason})" for pod in observed.pods if pod.is_unschedulable
+    }
+    pods = ", ".join(item.pod + unscheduled.get(item.pod, "") for item in cluster.status.hibernated)
     return waiting(Operation(Reason.WAKE, StepName.START_PODS), f"waiting for a quorum of {pods}")

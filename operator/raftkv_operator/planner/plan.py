@@ -24,6 +24,7 @@ from raftkv_operator.planner.actions import (
     Bootstrap,
     CleanUp,
     CreateCa,
+    GrowClaim,
     RecordBootstrap,
     ReplacePod,
     describe,
@@ -92,6 +93,11 @@ class Plan(Struct, frozen=True, kw_only=True):
     held: tuple[str, ...] = ()  # steps skipped because the cluster is paused
     growing: str | None = None  # describes volumes that are still smaller than the spec
     template: TemplateStatus | None = None  # the record of the rollout
+
+    @property
+    def is_acting(self) -> bool:
+        """Whether the pass does more than repeat resizes, which Kubernetes may keep rejecting."""
+        return not all(isinstance(action, GrowClaim) for action in self.actions)
 
     @property
     def changes(self) -> list[Action]:

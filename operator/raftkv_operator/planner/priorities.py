@@ -148,7 +148,8 @@ def await_leader(state: State) -> Step | None:
     """Wait for the election after a hibernation, or after a restart of one or two voters."""
     if state.led is not None:
         return None
-    return hibernation.wake(state.cluster) or rolling.await_restart(state.cluster, state.observed)
+    cluster, observed = state.cluster, state.observed
+    return hibernation.wake(cluster, observed) or rolling.await_restart(cluster, observed)
 
 
 def roll(state: State) -> Step | None:

@@ -74,7 +74,7 @@ def find_problems(
         problems += [
             Fault(Reason.POD_NOT_RUNNING, f"{pod.name} is not running: {pod.down_reason}")
             for pod in observed.pods
-            if observed.is_stuck(pod.name)
+            if observed.is_stuck(pod.name) and not pod.awaits_machine
         ]
     problems += access_problems(cluster, observed)
     problems += [Fault(Reason.INVALID_SPEC, text) for text in override.errors(cluster).values()]

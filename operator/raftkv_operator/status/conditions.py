@@ -104,7 +104,7 @@ def progressing(cluster: Cluster, plan: Plan) -> Verdict:
     if cluster.spec.paused:
         return false(kind, Reason.PAUSED, "spec.paused is true: nothing is changed")
     if plan.operation is not None:
-        if plan.wait is not None and not (plan.actions and plan.ahead):
+        if plan.wait is not None and not (plan.is_acting and plan.ahead):
             return true(kind, plan.operation.type, plan.wait.reason)
         return true(kind, plan.operation.type, (*plan.ahead, plan.operation.step.value)[0])
     if plan.wait is not None:

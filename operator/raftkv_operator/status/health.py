@@ -139,7 +139,14 @@ def degraded(
     elif membership.cut_off is not None:
         found.append(Fault(Reason.PEERS_UNREACHABLE, membership.cut_off.message))
     if not any(item.reason in (Reason.UPDATE_STALLED, Reason.POD_NOT_RUNNING) for item in found):
+        voters = (
+            ()
+            if cluster.status.hibernated
+            else [item.name for item in membership.members if item.voter]
+        )
         for pod in observed.pods:
+            if pod.awaits_machine and pod.name not in voters:
+                continue  # no running member is lost, and Progressing says what the pod waits for
             why = why_failed(pod)
             if has_failed(cluster, plan.led, pod) and not any(
                 _says(item, pod.name, why) for item in found

@@ -47,6 +47,9 @@ def build_status(
     """Build the status. ``failures`` come from executing the plan; ``now`` is RFC 3339."""
     membership = assess_membership(cluster, observed)
     problems = (*failures, *plan.problems)
+    if cluster.status.storage_class_change is not None:
+        # A volume that cannot grow is about to be replaced by one of the new size.
+        problems = tuple(item for item in problems if item.reason != Reason.STORAGE_RESIZE)
     return ClusterStatus(
         observed_generation=cluster.generation,
         cluster_id=cluster.status.cluster_id,
@@ -114,7 +117,7 @@ def _blocked_by(plan: Plan, problems: tuple[Fault, ...]) -> str | None:
     """Return the first problem, or else what the current operation is waiting for."""
     if problems:
         return problems[0].message
-    is_waiting = plan.operation is not None and plan.wait is not None and not plan.actions
+    is_waiting = plan.operation is not None and not plan.is_acting
     return plan.wait.reason if is_waiting and plan.wait is not None else None
 
 

@@ -242,6 +242,19 @@ async def test_local_volumes_allow_a_selector_that_their_machines_meet(world: Wo
     assert not uids(world).items() & before.items()
 
 
+async def test_change_of_size_class_and_pool_is_never_degraded(world: World) -> None:
+    operator, machines = await with_two_pools(world)
+    world.kubernetes.fixed_classes.add("local")
+    world.apply_cluster(
+        storage={"storageClassName": "nvme", "size": "2Gi"}, podTemplate=in_pool("fast")
+    )
+    await machines.run(operator, 10)
+    assert "waiting for demo-3: Unschedulable" in world.status()["blockedBy"]
+    await finish(machines, operator)
+    assert sizes(world) == {"2Gi"}
+    assert "Healthy" not in reasons(world), "that Event marks the end of Degraded"
+
+
 # ---- full volumes ---------------------------------------------------------------------------
 
 
