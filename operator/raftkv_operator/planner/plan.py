@@ -63,6 +63,7 @@ from raftkv_operator.planner.storage import (
     unfinished,
 )
 from raftkv_operator.planner.storage_class import (
+    backup_storage,
     start_class_change,
 )
 from raftkv_operator.planner.upgrades import control_upgrade
@@ -309,6 +310,16 @@ def voters_intended(cluster: Cluster, led: LedCluster | None) -> int:
     return min(present, desired) if desired else present
 
 
+def _full_voters(cluster: Cluster, observed: Observed) -> int:
+    """Count the ready voters without space, unless so many are full that writes fail anyway."""
+    view = observed.leader_view(cluster.status.cluster_id)
+    voters = [] if view is None else [member for member in view.members if member.voter]
+    full = {member.name for member in voters if not member.has_space}
+    if 2 * len(full) >= len(voters):
+        return 0
+    return sum(pod.name in full and pod.is_ready for pod in observed.pods)
+
+
 def _targets(
     cluster: Cluster,
     observed: Observed,
@@ -324,6 +335,8 @@ def _targets(
     return Targets(
         replicas=desired_pods(cluster, observed, led),
         voters=voters_intended(cluster, led),
+        full_voters=_full_voters(cluster, observed),
+        backup_storage=backup_storage(cluster, observed),
         operator_namespace=operator_namespace,
         has_pod_monitors=observed.has_pod_monitors,
         assigns_users=observed.assigns_users,

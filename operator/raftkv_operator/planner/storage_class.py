@@ -19,7 +19,7 @@ from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.objects import is_deleting
 from raftkv_operator.model.observed import NodeMember, Observed
 from raftkv_operator.model.reasons import Reason
-from raftkv_operator.model.spec import REPLICAS_MAX
+from raftkv_operator.model.spec import REPLICAS_MAX, StorageSpec
 from raftkv_operator.model.status import StorageClassChange
 from raftkv_operator.planner.actions import Action, DeleteClaim, RecordClassChange, StopPod
 from raftkv_operator.planner.canary import Rollout, Stage
@@ -209,11 +209,12 @@ def _discard_extra_member(led: LedCluster, extra: str) -> Step:
     return acting(operation, DeleteClaim.of(claim, "the extra member has left"))
 
 
-def backup_class(cluster: Cluster, observed: Observed) -> str | None:
-    """Return the class of the backups' scratch volumes: the previous one until the move is done."""
+def backup_storage(cluster: Cluster, observed: Observed) -> StorageSpec | None:
+    """Keep the backups' scratch volumes on the previous class for as long as a member uses it."""
     for name in with_wrong_class(cluster, observed) if cluster.status.storage_class_change else ():
-        return created_for(observed.claims[names.claim(name)])[1]
-    return cluster.spec.storage.storage_class_name
+        _, previous = created_for(observed.claims[names.claim(name)])
+        return structs.replace(cluster.spec.storage, storage_class_name=previous)
+    return None
 
 
 def classes_kept(cluster: Cluster, observed: Observed) -> str | None:

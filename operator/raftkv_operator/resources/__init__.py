@@ -15,6 +15,7 @@ from raftkv_operator.model import names
 from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.objects import JsonObject, ObjectKey, ResourceKind
 from raftkv_operator.model.observed import TokenKeys
+from raftkv_operator.model.spec import StorageSpec
 from raftkv_operator.resources import (
     access_config_map,
     backup_job,
@@ -73,6 +74,7 @@ class Targets(Struct, frozen=True, kw_only=True):
 
     replicas: int
     voters: int  # for the disruption budget
+    full_voters: int = 0  # those of them that are ready, but have no space
     operator_namespace: str | None  # None if the operator runs outside Kubernetes
     has_pod_monitors: bool
     assigns_users: bool = False  # the platform assigns user IDs
@@ -82,6 +84,7 @@ class Targets(Struct, frozen=True, kw_only=True):
     tokens: TokenKeys | None = None
     live: Mapping[ObjectKey, JsonObject] = {}
     now: str = ""
+    backup_storage: StorageSpec | None = None  # replaces `spec.storage` for scratch volumes
     # During an update, the cluster with the pod settings that last worked; see `planner/canary.py`.
     working: Cluster | None = None
     offers_update: bool = True  # the StatefulSet has the spec's pod settings, not those
@@ -125,17 +128,21 @@ def desired_objects(cluster: Cluster, targets: Targets) -> list[JsonObject]:
             )
         )
     if spec.pod_disruption_budget.enabled and targets.voters > 1:
-        desired.append(pod_disruption_budget.build(cluster, voters=targets.voters))
+        desired.append(
+            pod_disruption_budget.build(cluster, voters=targets.voters, full=targets.full_voters)
+        )
     desired.append(_build_stateful_set(cluster if targets.offers_update else working, targets))
     if spec.monitoring.pod_monitor and targets.has_pod_monitors:
         desired.append(pod_monitor.build(cluster))
     desired.append(client_service.build(cluster))
     if spec.backup is not None:
-        desired.append(backup_job.build(working, spec.backup, assigns_users=targets.assigns_users))
+        storage = targets.backup_storage or spec.storage
+        source = structs.replace(working, spec=structs.replace(working.spec, storage=storage))
+        desired.append(backup_job.build(source, spec.backup, assigns_users=targets.assigns_users))
         if spec.backup.continuous:
             desired.append(
                 backup_job.build_archive(
-                    working,
+                    source,
                     spec.backup,
                     # The archiver stops after the nodes, so it sees the last change.
                     replicas=min(1, targets.replicas),

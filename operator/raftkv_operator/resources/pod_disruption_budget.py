@@ -1,7 +1,10 @@
 """The PodDisruptionBudget, which allows as many evictions as the quorum tolerates.
 
-At least one is always allowed. Otherwise `kubectl drain` would hang with two voters, whereas an
-eviction only delays requests until the pod is back.
+Kubernetes subtracts the unready pods. A member without space can be ready although it takes no
+writes, so it is subtracted here.
+
+Two voters always allow one eviction. Otherwise `kubectl drain` would hang, whereas an eviction only
+delays requests until the pod is back.
 """
 
 from raftkv_operator.model import names
@@ -9,14 +12,14 @@ from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.objects import JsonObject
 
 
-def build(cluster: Cluster, *, voters: int) -> JsonObject:
+def build(cluster: Cluster, *, voters: int, full: int) -> JsonObject:
     """Build the budget for two or more voters."""
     return {
         "apiVersion": "policy/v1",
         "kind": "PodDisruptionBudget",
         "metadata": {"name": names.pod_disruption_budget(cluster.name)},
         "spec": {
-            "maxUnavailable": max(1, (voters - 1) // 2),
+            "maxUnavailable": 1 if voters == 2 else max(0, (voters - 1) // 2 - full),
             "selector": {"matchLabels": names.selector(cluster.name)},
             "unhealthyPodEvictionPolicy": "IfHealthyBudget",
         },

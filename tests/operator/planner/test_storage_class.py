@@ -1,5 +1,7 @@
 """Changing the storage class. `test_machine_walks.py` combines it with faults."""
 
+import re
+
 import pytest
 
 from tests.operator.machines import OFF, Machines, forbid_reading_machines, in_pool, on_machines
@@ -179,6 +181,25 @@ async def test_no_volume_is_replaced_while_a_member_is_down(world: World) -> Non
     machines.states[machine] = None
     await finish(machines, operator)
     assert classes(world) == ["local"] * 3
+
+
+async def test_backups_keep_their_class_until_the_new_one_works(world: World) -> None:
+    def scratch_classes() -> list[str]:
+        users = [world.kubernetes.of(plural) for plural in ("cronjobs", "deployments")]
+        return re.findall(r"'storageClassName': '(\w+)'", str(users))
+
+    backup = {"to": "s3://backups", "continuous": True}
+    operator, machines = await on_machines(
+        world, storage={"storageClassName": "cloud"}, backup=backup
+    )
+    world.kubernetes.broken_classes.add("lcoal")
+    set_class(world, "lcoal")
+    for _ in range(10):
+        await machines.run(operator, 1)
+        assert scratch_classes() == ["cloud"] * 2
+    set_class(world, "local")
+    await finish(machines, operator)
+    assert scratch_classes() == ["local"] * 2
 
 
 # ---- other machines -------------------------------------------------------------------------
