@@ -20,7 +20,6 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
-from raftkv_operator.kube.machines import MACHINE, VOLUME
 from raftkv_operator.model import names
 from raftkv_operator.model.objects import JsonObject, ResourceKind
 from raftkv_operator.resources import (
@@ -35,6 +34,8 @@ from raftkv_operator.resources import (
 )
 
 LEASE = ResourceKind("coordination.k8s.io/v1", "Lease", "leases")
+MACHINE = ResourceKind("v1", "Node", "nodes")
+VOLUME = ResourceKind("v1", "PersistentVolume", "persistentvolumes")
 KINDS = (*OWNED_KINDS, JOB, POD, CLAIM, MACHINE, VOLUME,
          ENDPOINT_SLICE, EVENT, LEASE, SECRET, names.CLUSTER_KIND)  # fmt: skip
 HOSTNAME = "kubernetes.io/hostname"

@@ -33,7 +33,7 @@ WATCH_SECONDS = 240
 _WATCH_GRACE_SECONDS = 15
 _PAGE_ITEMS = 50
 
-# "exceeded quota: q, requested: count/x=1, used: count/x=2, limited: count/x=2"
+# Matches "exceeded quota: q, requested: count/x=1, used: count/x=2, limited: count/x=2"
 _QUOTA_USED_UP = re.compile(r"exceeded quota: .*, used: (\S+), limited: \1$")
 
 _VERBS = {"GET": "get", "POST": "create", "PUT": "update", "PATCH": "patch", "DELETE": "delete"}
