@@ -21,6 +21,7 @@ from raftkv_operator.model.pod_status import LASTING_SECONDS
 from raftkv_operator.model.reasons import Reason
 from raftkv_operator.model.status import TemplateStatus, UpgradeState
 from raftkv_operator.planner import attempts, pod_settings
+from raftkv_operator.planner.claims import is_being_moved, is_stranded
 from raftkv_operator.planner.led_cluster import LedCluster
 from raftkv_operator.planner.pinning import pinned_pods, pinning_problem
 from raftkv_operator.planner.pods import (
@@ -110,7 +111,12 @@ def _assess(
             return Rollout(stage=Stage.SPREADING, working=working)
     voters = voter_names(cluster, led)
     # A new member that finds no machine says little about the template, and may wait for ever.
-    tried = (pod for pod in updated if pod.name in voters or not pod.is_unschedulable)
+    tried = [pod for pod in updated if pod.name in voters or not pod.is_unschedulable]
+    # A move to other machines tries the template on a new member, which must therefore get it.
+    # An old member that was evicted meanwhile only shows that its volume cannot follow.
+    is_moving = led is not None and any(is_being_moved(cluster, observed, name) for name in pinned)
+    if is_moving and all(is_stranded(cluster, observed, pod.name) for pod in updated):
+        tried = []
     canaries = tuple(sorted(tried, key=lambda pod: (not pod.recent_exits, -pod.unready_seconds)))
     stage, problem = _stage_of(cluster, observed, led, canaries)
     if canaries or stage is Stage.STOPPED:
@@ -121,14 +127,8 @@ def _assess(
     candidate = None if away else _candidate(cluster, working, observed, led, pinned)
     # If Kubernetes refuses the working template, the new one may be the correction.
     is_refused = any(name in observed.refused for name in voters)
-    # A change of the storage class brings its own canary, the extra member.
-    has_extra = bool(pinned) and cluster.extra_member is not None and not away
-    if (
-        candidate is not None
-        or is_refused
-        or has_extra
-        or (led is not None and _can_spare_a_voter(led))
-    ):
+    has_canary = candidate is not None or (is_moving and not away)
+    if has_canary or is_refused or (led is not None and _can_spare_a_voter(led)):
         return Rollout(stage=Stage.OFFERED, working=working, candidate=candidate)
     return Rollout(stage=Stage.WAITING, working=working)
 

@@ -66,6 +66,12 @@ def is_being_moved(cluster: Cluster, observed: Observed, pod: str) -> bool:
     return is_changing and has_wrong_class(cluster, observed, pod)
 
 
+def is_stranded(cluster: Cluster, observed: Observed, name: str) -> bool:
+    """Return whether the pod finds no machine with a volume that is about to be replaced."""
+    pod = observed.pod(name)
+    return pod is not None and pod.is_unschedulable and is_being_moved(cluster, observed, name)
+
+
 def with_wrong_class(cluster: Cluster, observed: Observed) -> list[str]:
     """Return the pods of `spec.replicas` whose claims have the wrong class."""
     pods = (names.pod(cluster.name, ordinal) for ordinal in range(cluster.spec.replicas))

@@ -64,6 +64,7 @@ from raftkv_operator.planner.storage import (
 )
 from raftkv_operator.planner.storage_class import (
     backup_storage,
+    postpone_scaling,
     start_class_change,
 )
 from raftkv_operator.planner.upgrades import control_upgrade
@@ -123,6 +124,9 @@ def plan(
     status = structs.replace(cluster.status, storage_size=reached_size(observed))
     cluster = structs.replace(cluster, status=status)
     led = find_leader(cluster, observed)
+    if led is not None:
+        led = postpone_scaling(led)
+        cluster = led.cluster
     rollout = assess_rollout(cluster, observed, led)
     unpaused = _plan_all(
         cluster,

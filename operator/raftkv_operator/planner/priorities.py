@@ -5,8 +5,9 @@ One operation runs at a time. In every pass, the first rule that has a step is c
     acts        It has actions. Nothing overtakes it.
     waits       It expects something soon, such as a learner that catches up. The rules in its
                 `while_waiting` may overtake it.
-    is stuck    Its wait may never end, for example because a pod cannot pull its image. The remedy
-                may be a restart, so the rules in its `while_stuck` may overtake it too.
+    is stuck    It waits for something that may never come: a pod that Kubernetes cannot start,
+                space on a volume, or a deletion. The cause decides this, not the time. The rules
+                in its `while_stuck` may overtake it too.
     is blocked  Its operation cannot even start. The reason is reported, and the search continues.
 
 A step that is stuck itself overtakes nothing. An overtaken operation resumes in the first pass in
@@ -14,6 +15,9 @@ which it can act.
 
 `plan.py` repairs the cluster's objects before this step, and `upkeep.py` adds the work that runs
 alongside any operation: growing claims, and replacing outdated pods whose nodes do not vote.
+
+A pod is outdated if the spec has other pod settings, or asks for a restart. New settings are tried
+on one pod first. A node votes if it runs, and any leader counts it as a responding voter.
 """
 
 from collections.abc import Callable
@@ -118,7 +122,10 @@ def delete_old_volume(state: State) -> Step | None:
 
 
 def scale(state: State) -> Step | None:
-    """Add or remove one member, for `spec.replicas` or for a change of the storage class."""
+    """Add or remove one member, for `spec.replicas` or for a change of the storage class.
+
+    A new `spec.replicas` is postponed while it depends on a volume that this change replaces.
+    """
     if state.led is None:
         return None
     removal = None if scaling.newcomers(state.led) else scaling.scale_down(state.led)
@@ -137,7 +144,7 @@ def change_class(state: State) -> Step | None:
 
 
 def restart_unready_voter(state: State) -> Step | None:
-    """Restart an outdated pod that votes but serves no clients, if they lose nothing by that."""
+    """Restart an outdated, unready voter, if the others are a healthy majority or none is ready."""
     facts = (state.cluster, state.observed, state.led, state.rollout)
     if rolling.replace_broken_pods(*facts):
         return None  # the pods that do not even vote go first
@@ -167,6 +174,7 @@ def spread(state: State) -> Step | None:
 
 RULES = (
     # Nothing else is worth doing for pods that are to stop, unless their data must be saved first.
+    # Then a requested restart gives the members new claims in turn, and `heal` fills each of them.
     Rule(hibernate, while_stuck=(heal, restart_unready_voter, roll)),
     # No member can be added or removed without a quorum, or during another such change.
     Rule(recover_quorum),

@@ -129,7 +129,7 @@ def roll(led: LedCluster, rollout: Rollout) -> Step | None:
     candidates = [member for member in led.voters if member.name in outdated]
     non_voters = [name for name in sorted(outdated) if name not in _names(candidates)]
     if not outdated:
-        return _wait_for_the_last(led) or _wait_for_pinned(rollout)
+        return _wait_for_pinned(rollout) or _wait_for_the_last(led)
     if not candidates:
         # Pods without a voter can be restarted in any order.
         non_voter = led.observed.pod(non_voters[0])

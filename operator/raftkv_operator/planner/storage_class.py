@@ -5,7 +5,7 @@
     finish      scale down -> delete the extra member's claim
 
 Only the claims of former members are deleted, so the cluster never has fewer copies of its data
-than `spec.replicas`. The copy on a full volume may be behind, but a majority is always complete.
+than `spec.replicas`. A full or unschedulable member may be behind, but never a majority.
 `scaling.py` adds the members; this module decides what to take away.
 
 A change starts when the spec's class differs from that of the StatefulSet, which the operator wrote
@@ -26,6 +26,8 @@ from raftkv_operator.planner.canary import Rollout, Stage
 from raftkv_operator.planner.claims import (
     class_of,
     created_for,
+    is_being_moved,
+    is_stranded,
     needs_extra_member,
     with_wrong_class,
 )
@@ -104,16 +106,41 @@ def _can_spare_a_volume(led: LedCluster) -> bool:
 
 
 def _needing_rescue(led: LedCluster) -> list[NodeMember]:
-    """Return the voters whose old volumes are full, so that only the move can restore them."""
-    wrong = with_wrong_class(led.cluster, led.observed)
+    """Return the voters that the move does not wait for, because it is what restores them."""
+    stranded = [item for item in led.voters if is_stranded(led.cluster, led.observed, item.name)]
+    return [*stranded, *_with_full_old_volume(led)]
+
+
+def _with_full_old_volume(led: LedCluster) -> list[NodeMember]:
     return [
         member
         for member in led.voters
-        if member.name in wrong
+        if is_being_moved(led.cluster, led.observed, member.name)
         and led.view.is_in_contact(member)
         and (pod := led.pod_of(member)) is not None
         and (pod.is_full or not member.has_space)
     ]
+
+
+def postpone_scaling(led: LedCluster) -> LedCluster:
+    """Keep the cluster's size while scaling and the move would otherwise wait for each other."""
+    cluster, voters = led.cluster, {member.name for member in led.voters}
+    size = names.ordinal_of(cluster.name, cluster.extra_member or "") or len(voters)
+    pods = [names.pod(cluster.name, ordinal) for ordinal in range(size)]
+    # A removed member that returned with a full volume would never catch up.
+    is_midway = cluster.extra_member in voters and any(
+        is_being_moved(cluster, led.observed, name) for name in pods if name not in voters
+    )
+    # A scale-down never gives up the majority that has space.
+    full = {member.name for member in _with_full_old_volume(led)}
+    needs_space = 2 * len(full) < len(voters) and any(
+        2 * len(full.intersection(pods[:count])) >= count
+        for count in range(cluster.spec.replicas, size)
+    )
+    if cluster.spec.replicas == 0 or not (is_midway or needs_space):
+        return led
+    spec = structs.replace(cluster.spec, replicas=size)
+    return structs.replace(led, cluster=structs.replace(cluster, spec=spec))
 
 
 def _is_template_new(cluster: Cluster, observed: Observed) -> bool:
@@ -162,10 +189,9 @@ def _obstacle(led: LedCluster, extra: str) -> str | None:
     return _absent_voters(led)
 
 
-def _absent_voters(led: LedCluster, *, excused: NodeMember | None = None) -> str | None:
-    absent = [
-        item.name for item in led.voters if item != excused and not led.view.is_in_contact(item)
-    ]
+def _absent_voters(led: LedCluster) -> str | None:
+    awaited = [member for member in led.voters if member not in _needing_rescue(led)]
+    absent = [member.name for member in awaited if not led.view.is_in_contact(member)]
     return f"the leader has no contact with {', '.join(absent)}" if absent else None
 
 
@@ -176,11 +202,7 @@ def _remove_next(led: LedCluster) -> Step:
     order = (target.name, *(name for name in reversed(wrong) if name != target.name))
     ahead = tuple(f"replace the volume of {name}" for name in order)
     step = await_others(led, target, ahead, excused=_needing_rescue(led))
-    # A member that is evicted during a move to other machines cannot return to its old volume.
-    pod = led.observed.pod(target.name)
-    is_stranded = pod is not None and pod.is_unschedulable
-    absent = _absent_voters(led, excused=target if is_stranded else None)
-    obstacle = absent or _terminating_claims(led, target.name)
+    obstacle = _absent_voters(led) or _terminating_claims(led, target.name)
     if step is None and obstacle is not None:
         step = waiting(Operation(_KIND, StepName.WAIT_FOR_POD), obstacle, ahead=ahead)
     if step is not None:  # a corrected spec may have to restart the member first

@@ -61,6 +61,8 @@ def _yields_to_template(state: State, step: Step) -> bool:
         return False
     if step.operation is not None and step.operation.step is StepName.START_POD:
         return True  # the new member must not get its claim from the old template
+    if state.cluster.status.storage_class_change is not None and not step.is_healing:
+        return True  # the change waits for the template, even if a restart has overtaken it
     # A replacement may be waiting for a claim that the old template cannot provide.
     return is_idle and (step.operation is None or step.is_stuck or step.is_healing)
 

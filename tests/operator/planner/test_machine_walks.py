@@ -1,5 +1,6 @@
 """Random drains, class changes, mistakes, lost machines and crashes of the operator.
 
+A second walk has only correct specs, on a Kubernetes that others act on too. Each spec is reached.
 The operator never deletes the volume of a copy that is needed, and its restarts end.
 """
 
@@ -8,17 +9,21 @@ from random import Random
 
 import pytest
 
+from raftkv_operator.model.objects import quantity
 from raftkv_operator.planner import attempts, healing, storage_class
 from raftkv_operator.planner.actions import action_points
+from tests.operator.fake_kubernetes import RefusedError
 from tests.operator.machines import (
     BUSY,
     CORDONED,
     OFF,
+    TAINTED,
     Machines,
     forbid_reading_machines,
+    in_pool,
     on_machines,
 )
-from tests.operator.scenarios import assert_settled, classes, message, uids
+from tests.operator.scenarios import assert_settled, classes, images, message, sizes, uids
 from tests.operator.world import CrashError, World, new_world
 
 MISTAKES = (
@@ -53,10 +58,11 @@ class Walk:
     def is_out_of_reach(self, name: str) -> bool:
         """Return whether `replaceAfter` may give up the member, as the docs define it."""
         machines = self.machines
-        claim = self.world.kubernetes.get("persistentvolumeclaims", f"data-{name}")
         if (machine := machines.placement().get(name)) is not None:
             return machines.states[machine] == OFF
-        return machines.states.get(machines.homes.get(claim["metadata"]["uid"])) in (OFF, CORDONED)
+        claim = self.world.kubernetes.get("persistentvolumeclaims", f"data-{name}")
+        home = machines.homes.get(claim["metadata"]["uid"])
+        return home is not None and machines.states.get(home, OFF) in (OFF, CORDONED)
 
     async def steps(self, count: int) -> None:
         for _ in range(count):
@@ -106,6 +112,10 @@ class Walk:
                 self.apply(replicas=self.replicas)
             case _:
                 self.correct()
+        self.arm_a_crash()
+
+    def arm_a_crash(self) -> None:
+        random = self.random
         if random.random() < 0.6:
             point = random.choice(random.choice((POINTS, action_points())))
             self.operator.crash_at(f"{random.choice(('before', 'after'))}:{point}")
@@ -141,9 +151,9 @@ async def start(world: World, seed: int, count: int) -> Walk:
     return Walk(machines, Random(seed), 3)
 
 
-def seeds():
+def seeds(in_ci=12):
     for seed in range(200):
-        yield pytest.param(seed, marks=pytest.mark.long if seed < 12 else pytest.mark.slow)
+        yield pytest.param(seed, marks=pytest.mark.long if seed < in_ci else pytest.mark.slow)
 
 
 @pytest.mark.parametrize("seed", list(seeds()))
@@ -163,6 +173,128 @@ async def test_no_needed_volume_is_deleted_and_restarts_end(seed: int) -> None:
         assert_settled(world, walk.replicas)
         assert classes(world) == [walk.storage_class] * walk.replicas
         assert "storageClassChange" not in world.status()
+
+
+class SharedWalk(Walk):
+    """Two pools with a class of local disks each, an autoscaler, a resizer and a policy."""
+
+    def __init__(self, machines: Machines, random: Random) -> None:
+        super().__init__(machines, random, 3)
+        self.pool, self.storage_class, self.gibibytes, self.image = (
+            "main",
+            "local-main",
+            1,
+            "raftkv:dev",
+        )
+        self.raised: dict[str, int] = {}  # the resizer's requests in bytes, by the claim's UID
+        machines.autoscaler_seconds = random.choice((20, 90))
+        machines.add("control-plane", state=TAINTED)
+
+    def edit(self, *, is_rescue: bool = False) -> None:
+        """Change several things at once. Full volumes are rescued by another class."""
+        random = self.random
+        if is_rescue or random.random() < 0.6:
+            self.pool = random.choice(("main", "fast"))
+            suitable = ("cloud", f"local-{self.pool}")
+            self.storage_class = (
+                f"cloud-{len(self.machines.full)}" if is_rescue else random.choice(suitable)
+            )
+        self.gibibytes += random.random() < 0.4
+        self.replicas = random.choice((self.replicas, self.replicas, 3, 5))
+        self.image = random.choice((self.image, f"raftkv:{random.randrange(9)}"))
+        self.apply(
+            image=self.image,
+            replicas=self.replicas,
+            podTemplate=in_pool(self.pool),
+            storage={"storageClassName": self.storage_class, "size": f"{self.gibibytes}Gi"},
+        )
+
+    def resize(self, pod: str) -> None:
+        kubernetes = self.world.kubernetes
+        claim = kubernetes.get("persistentvolumeclaims", f"data-{pod}")
+        if claim is not None and claim["status"]["phase"] == "Bound":
+            size = self.raised[claim["metadata"]["uid"]] = 2 * _requested(claim)
+            claim["spec"]["resources"]["requests"] = {"storage": str(size)}
+            kubernetes.stuck_volumes.add(f"data-{pod}")
+            kubernetes.put("persistentvolumeclaims", claim)
+
+    async def act(self) -> None:
+        random, machines, kubernetes = self.random, self.machines, self.world.kubernetes
+        match random.choice(
+            ("edit", "edit", "edit", "resize", "policy", "evict", "delete", "fill")
+        ):
+            case "edit":
+                self.edit()
+            case "resize":
+                self.resize(random.choice(self.world.nodes.voters()))
+            case "policy" if kubernetes.of("statefulsets"):
+                kubernetes.policy = RefusedError(400, "", "denied by a policy")
+            case "evict" if self.world.nodes.is_well():
+                kubernetes.remove("pods", random.choice(self.world.nodes.voters()))
+            case "delete":
+                await self.reach_spec()
+                used = list(machines.placement().values())
+                if used.count(machine := random.choice(used)) == 1:
+                    machines.delete(machine)
+            case "fill":
+                await self.reach_spec()
+                for pod in random.sample(
+                    self.world.nodes.voters(), random.randint(1, self.replicas)
+                ):
+                    machines.fill(pod)
+                self.edit(is_rescue=True)
+                await self.reach_spec()
+        self.arm_a_crash()
+
+    async def steps(self, count: int) -> None:
+        kubernetes = self.world.kubernetes
+        for _ in range(count):
+            await super().steps(1)
+            assert kubernetes.policy is None or kubernetes.of("statefulsets"), (
+                "harm: no StatefulSet"
+            )
+            for claim in kubernetes.of("persistentvolumeclaims"):
+                assert _requested(claim) >= self.raised.get(claim["metadata"]["uid"], 0), (
+                    "harm: an expansion was undone"
+                )
+
+    async def reach_spec(self) -> None:
+        world, machines = self.world, self.machines
+        world.kubernetes.policy = None
+        world.kubernetes.stuck_volumes.clear()
+        await self.steps(2)
+        await self.until_ready()
+        assert_settled(world, self.replicas)
+        assert (classes(world), images(world)) == (
+            [self.storage_class] * self.replicas,
+            {self.image},
+        )
+        assert {machines.pools.get(name, "main") for name in machines.placement().values()} == {
+            self.pool
+        }
+        assert min(map(quantity, sizes(world))) >= self.gibibytes << 30
+
+
+def _requested(claim) -> int:
+    return int(quantity(claim["spec"]["resources"]["requests"]["storage"]))
+
+
+@pytest.mark.parametrize("seed", list(seeds(in_ci=6)))
+async def test_every_correct_spec_is_reached_beside_other_controllers(
+    world: World, seed: int
+) -> None:
+    _, machines = await on_machines(
+        world,
+        seed=seed,
+        podTemplate=in_pool("main"),
+        nodeFailure={"replaceAfter": "1m", "maxPerHour": 9},
+        storage={"storageClassName": "local-main", "whenScaled": "Delete"},
+    )
+    walk = SharedWalk(machines, Random(seed))
+    for _ in range(6):
+        await walk.act()
+        await walk.steps(walk.random.randrange(25))
+    await walk.reach_spec()
 
 
 async def _unproven_class(walk: Walk, patch: pytest.MonkeyPatch) -> None:

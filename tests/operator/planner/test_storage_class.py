@@ -228,6 +228,15 @@ async def test_class_and_pool_change_together(world: World, may_read: bool) -> N
     assert "PodRestarts" not in reasons(world)
 
 
+async def test_member_that_is_evicted_before_the_extra_one_starts_moves_first(world: World) -> None:
+    operator, machines = await with_two_pools(world)
+    world.apply_cluster(storage={"storageClassName": "nvme"}, podTemplate=in_pool("fast"))
+    await machines.run(operator, 3)
+    world.kubernetes.remove("pods", "demo-1")
+    await finish(machines, operator)
+    assert (world.nodes.calls[2], pools(machines)) == ("remove demo-1", {"fast"})
+
+
 @pytest.mark.parametrize("event", ["eviction", "reversal"])
 async def test_move_to_another_pool_is_interrupted(world: World, event: str) -> None:
     operator, machines = await with_two_pools(world)
@@ -287,3 +296,14 @@ async def test_full_volumes_are_replaced(world: World, replicas: int, full: int)
     set_class(world, "local", size="2Gi")
     await finish(machines, operator, replicas)
     assert classes(world) == ["local"] * replicas
+
+
+async def test_scale_down_in_the_same_edit_waits_for_full_volumes_to_be_replaced(
+    world: World,
+) -> None:
+    operator, machines = await on_machines(world, replicas=5)
+    machines.fill("demo-1")
+    machines.fill("demo-2")
+    world.apply_cluster(replicas=3, storage={"storageClassName": "local", "whenScaled": "Delete"})
+    await finish(machines, operator)
+    assert classes(world) == ["local"] * 3
