@@ -41,9 +41,14 @@ class OperatorInstall:
         self._helm("uninstall", _RELEASE, "--ignore-not-found", "--wait", "--timeout=60s")
         wait_until("the operator is gone", self._require_gone, seconds=60)
 
-    def install_released(self, source: Path, image: str) -> None:
+    def install_released(self, source: Path, image: str, *options: str) -> None:
         """Install the chart and image of an earlier version."""
-        self._install(_RELEASE, NAMESPACE, source=source, image=image)
+        self._install(_RELEASE, NAMESPACE, *options, source=source, image=image)
+        self.wait_running()
+
+    def upgrade_image(self, source: Path) -> None:
+        """Run the image under test with the chart and permissions of an earlier version."""
+        self._install(_RELEASE, NAMESPACE, "--reuse-values", command="upgrade", source=source)
         self.wait_running()
 
     def upgrade_chart(self) -> None:

@@ -49,7 +49,7 @@ def machine_returns(suite: Suite) -> None:
     if commands is None:
         return
     demo = suite.need_demo()
-    lost, machine = _spare_machine(suite, demo)
+    lost, machine = spare_machine(suite, demo)
     before = member_ids(demo)
     _start_silent_load(suite, demo, machine)
     try:
@@ -57,7 +57,7 @@ def machine_returns(suite: Suite) -> None:
         suite.client.wait_for_writes(5 * WRITES_BETWEEN, seconds=60)
     finally:
         commands.start(machine)
-    _wait_machine(suite, machine)
+    wait_machine(suite, machine)
     wait_until(f"{lost} is ready", lambda: _require_ready(demo, lost), seconds=CHANGE_SECONDS)
     suite.client.wait_for_writes(WRITES_BETWEEN)
     _require_only_the_machine(suite, suite.stop_load())
@@ -72,7 +72,7 @@ def machine_lost(suite: Suite) -> None:
     if commands is None:
         return
     demo = suite.need_demo()
-    lost, machine = _spare_machine(suite, demo)
+    lost, machine = spare_machine(suite, demo)
     before = member_ids(demo)
     demo.patch_spec(nodeFailure={"replaceAfter": "20s"})
     _start_silent_load(suite, demo, machine)
@@ -85,10 +85,10 @@ def machine_lost(suite: Suite) -> None:
         demo.patch_spec(nodeFailure={"replaceAfter": None})
     _require_only_the_machine(suite, suite.stop_load())
     require_event(demo, "MemberReplaced")
-    _wait_machine(suite, machine)
+    wait_machine(suite, machine)
     suite.client.wait_back()
     demo.wait_settled(seconds=CHANGE_SECONDS)
-    _spread_again(suite, demo)
+    spread_again(suite, demo)
 
 
 def machine_given_up(suite: Suite) -> None:
@@ -97,7 +97,7 @@ def machine_given_up(suite: Suite) -> None:
     if commands is None:
         return
     demo = suite.need_demo()
-    lost, machine = _spare_machine(suite, demo)
+    lost, machine = spare_machine(suite, demo)
     before = member_ids(demo)
     try:
         commands.stop(machine)
@@ -111,10 +111,10 @@ def machine_given_up(suite: Suite) -> None:
         wait_replaced(demo, lost, before[lost], seconds=_MACHINE_SECONDS)
     finally:
         commands.start(machine)
-    _wait_machine(suite, machine)
+    wait_machine(suite, machine)
     suite.client.wait_back()
     demo.wait_settled(seconds=CHANGE_SECONDS)
-    _spread_again(suite, demo)
+    spread_again(suite, demo)
 
 
 def machine_cut(suite: Suite) -> None:
@@ -140,7 +140,7 @@ def machine_cut(suite: Suite) -> None:
         hold(_CUT_SECONDS)
     finally:
         commands.plug(machine)
-    _wait_machine(suite, machine)
+    wait_machine(suite, machine)
     demo.wait_settled(seconds=CHANGE_SECONDS)
     suite.client.wait_back()
     suite.client.wait_for_writes(WRITES_BETWEEN)
@@ -215,7 +215,7 @@ def _require_only_the_machine(suite: Suite, load: Load) -> None:
         suite.row.notes.append(f"met the lost machine twice: {dict(load.failures)}")
 
 
-def _spare_machine(suite: Suite, demo: RaftCluster) -> tuple[str, str]:
+def spare_machine(suite: Suite, demo: RaftCluster) -> tuple[str, str]:
     """Choose a follower whose machine does not run the operator.
 
     Losing the leader causes unknown outcomes, which `machine-cut` covers.
@@ -233,7 +233,7 @@ def _spare_machine(suite: Suite, demo: RaftCluster) -> tuple[str, str]:
     raise E2EError("no machine has just one follower and not the operator")
 
 
-def _wait_machine(suite: Suite, machine: str) -> None:
+def wait_machine(suite: Suite, machine: str) -> None:
     def require_ready() -> None:
         if not is_machine_ready(suite.kubectl.get("node", machine)):
             raise NotYetError("not Ready")
@@ -247,7 +247,7 @@ def _require_ready(demo: RaftCluster, pod: str) -> None:
         raise NotYetError("not ready")
 
 
-def _spread_again(suite: Suite, demo: RaftCluster) -> None:
+def spread_again(suite: Suite, demo: RaftCluster) -> None:
     """Rebalance to one pod per machine. Volumes are bound to their original machine."""
     machines = machines_of(demo)
     crowded = [pod for pod, where in machines.items() if list(machines.values()).count(where) > 1]

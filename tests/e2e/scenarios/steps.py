@@ -6,7 +6,7 @@ planned. Where the machine limits the rate, a scenario compares it with `baselin
 """
 
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 
 from tests.e2e.kubectl import E2EError, JsonObject, NotYetError, hold, wait_until
@@ -37,15 +37,17 @@ def no_failed_request(
     is_gap_bound: bool = True,
     is_term_bound: bool = True,
     baseline: Callable[[], float] | None = None,
+    without: Collection[str] = (),
 ) -> Iterator[None]:
     """Run a load around the block, and raise E2EError if it violates its bounds.
 
     With ``is_gap_bound``, writes must not pause for a second before the first `mark_load`. With
     ``is_term_bound``, only the operator's leadership transfers may raise the term. ``baseline`` is
-    called after the load, and makes the bound on the rate relative to its result.
+    called after the load, and makes the bound on the rate relative to its result. The machines in
+    ``without`` send no requests.
     """
     term, reported = highest_term(demo), suite.operator.log_lines()
-    suite.start_load(demo, is_patient=True, groups=_CONNECTION_GROUPS)
+    suite.start_load(demo, is_patient=True, groups=_CONNECTION_GROUPS, without=without)
     try:
         yield
     except E2EError:

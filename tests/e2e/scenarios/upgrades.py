@@ -23,7 +23,7 @@ from tests.e2e.scenarios.steps import (
     wait_changed,
     wait_value,
 )
-from tests.e2e.suite import Suite
+from tests.e2e.suite import CLUSTERS_NAMESPACE, Suite
 from tests.releases import (
     FIRST,
     LATEST_TO_FINALIZE,
@@ -98,6 +98,29 @@ def same_level(suite: Suite, release: Release) -> None:
     _roll_chart_back(suite, cluster)
     require_same_members(cluster, members)
     cluster.discard()
+    suite.uninstall_operator()
+
+
+def operator_only(suite: Suite) -> None:
+    """Neither a new image nor a new chart restarts a pod, with or without `watchNamespaces`."""
+    for options in ((), ("--set", f"watchNamespaces={{{CLUSTERS_NAMESPACE}}}")):
+        with _installed(suite, RELEASES[-1], *options) as released:
+            if released is None:
+                return
+            source, image = released
+            cluster = suite.cluster("upgraded")
+            cluster.apply(image=image)
+            wait_changed(cluster)
+            pods = pod_uids(cluster)
+            for step in (
+                partial(suite.operator.upgrade_image, source),
+                suite.operator.upgrade_chart,
+            ):
+                step()
+                _require_at_work(suite, cluster)
+                cluster.wait_condition("Ready", "True", seconds=60)
+                _require_same_pods(cluster, pods, "the new operator")
+        cluster.discard()
     suite.uninstall_operator()
 
 
@@ -177,7 +200,7 @@ def later_fields(suite: Suite) -> None:
 
 
 @contextmanager
-def _installed(suite: Suite, release: Release) -> Iterator[tuple[Path, str] | None]:
+def _installed(suite: Suite, release: Release, *options: str) -> Iterator[tuple[Path, str] | None]:
     """Replace the operator with a released one. Yield its source and image, or None to skip."""
     with tempfile.TemporaryDirectory() as folder:
         try:
@@ -195,7 +218,7 @@ def _installed(suite: Suite, release: Release) -> Iterator[tuple[Path, str] | No
         suite.kubectl.delete("crd", CRD)  # also deletes leftovers of other scenarios
         suite.kubectl.delete("pvc", "--all", "-n", suite.cluster("upgraded").namespace, seconds=120)
         suite.create_namespace(OPERATOR_NAMESPACE)
-        suite.operator.install_released(source, image)
+        suite.operator.install_released(source, image, *options)
         yield source, image
 
 
@@ -258,6 +281,7 @@ SCENARIOS = (
 )
 LONG_SCENARIOS = (
     Scenario("later-fields", "helm rollback loses no field", later_fields),
+    Scenario("operator-only", "a new operator restarts no pod", operator_only),
     Scenario("level-kept", "a rollback within one command level is reported", level_kept),
     Scenario("too-old", "an image that cannot read the data stops at one pod", too_old),
     *(
