@@ -81,7 +81,7 @@ class Machines:
         is_local, state, since = machines.is_local(volume), "gone", 0.0
         async for machine in self._that_mount(volume):
             name, is_up = machine["metadata"]["name"], machines.is_up(machine)
-            if machines.is_in_service(machine) or (is_up and not is_local):
+            if machines.is_in_service(machine):
                 return Answer(Finding.NO, f"{name} is running, and can mount its volume")
             state = "cordoned" if is_up else "down"
             since = max(since, machines.out_of_service_since(machine))
@@ -91,23 +91,25 @@ class Machines:
             and pod_status.unscheduled_seconds(pod, now.timestamp()) < AUTOSCALER_SECONDS
         ):
             return Answer(Finding.UNDECIDED, f"{why}, but an autoscaler may still add one")
-        if state != "gone" and not await self._has_any_machine(pod):
+        others = self._kube.scan(MACHINE, selector=",".join(_labels_for(pod["spec"])))
+        if state != "gone" and (await self._find_room(pod, others)).finding is Finding.NO:
             return Answer(Finding.NO, f"{why}, but no other machine would take a new member")
         return Answer(Finding.YES, why, since)
-
-    async def _has_any_machine(self, pod: JsonObject) -> bool:
-        async for machine in self._kube.scan(MACHINE, selector=",".join(_labels_for(pod["spec"]))):
-            if machines.takes(machine, pod["spec"]):
-                return True
-        return False
 
     async def _can_spread(
         self, pod: JsonObject, voters: Counter[str], volume: JsonObject
     ) -> Answer:
-        spec, full = pod["spec"], 0
-        async for machine in self._that_mount(volume, *_labels_for(spec)):
-            is_emptier = voters[machine["metadata"]["name"]] + 1 < voters[spec["nodeName"]]
-            if is_emptier and machines.takes(machine, spec):
+        emptier = (
+            machine
+            async for machine in self._that_mount(volume, *_labels_for(pod["spec"]))
+            if voters[machine["metadata"]["name"]] + 1 < voters[pod["spec"]["nodeName"]]
+        )
+        return await self._find_room(pod, emptier)
+
+    async def _find_room(self, pod: JsonObject, candidates: AsyncIterator[JsonObject]) -> Answer:
+        full = 0
+        async for machine in candidates:
+            if machines.takes(machine, pod["spec"]):
                 if full == _FULL_MACHINES_MAX or await self._has_room(machine, pod):
                     return Answer(Finding.YES)
                 full += 1

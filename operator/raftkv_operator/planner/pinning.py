@@ -50,11 +50,20 @@ def pinned_pods(cluster: Cluster, observed: Observed) -> dict[str, str]:
         answer = pod.facts.can_update  # present only after a `scheduling_change`
         if answer is None or pod.node is None or observed.is_claim_terminating(pod.name):
             continue
-        if is_being_moved(cluster, observed, pod.name):  # it gets a new pod in any case
+        # A move that cannot proceed must not hold up a restart that is known to be safe.
+        may_restart = answer.finding is Finding.YES and not _is_move_under_way(cluster, observed)
+        if is_being_moved(cluster, observed, pod.name) and not may_restart:
             pinned[pod.name] = "it moves to the new machines when its volume is replaced"
         elif answer.finding in (Finding.NO, Finding.UNDECIDED):
             pinned[pod.name] = answer.why
     return pinned
+
+
+def _is_move_under_way(cluster: Cluster, observed: Observed) -> bool:
+    if cluster.extra_member is None:
+        return False
+    pod = observed.pod(cluster.extra_member)
+    return not observed.is_stuck(cluster.extra_member) or (pod is not None and pod.awaits_machine)
 
 
 def pinning_problem(

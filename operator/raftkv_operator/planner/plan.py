@@ -314,14 +314,16 @@ def voters_intended(cluster: Cluster, led: LedCluster | None) -> int:
     return min(present, desired) if desired else present
 
 
-def _full_voters(cluster: Cluster, observed: Observed) -> int:
-    """Count the ready voters without space, unless so many are full that writes fail anyway."""
+def _unfit_pods(cluster: Cluster, observed: Observed) -> int:
+    """Count the voters' pods that are ready although they do not help to commit a write."""
     view = observed.leader_view(cluster.status.cluster_id)
-    voters = [] if view is None else [member for member in view.members if member.voter]
-    full = {member.name for member in voters if not member.has_space}
+    members = () if view is None else view.members
+    voters = {member.name for member in members if member.voter}
+    full = {member.name for member in members if member.voter and not member.has_space}
     if 2 * len(full) >= len(voters):
-        return 0
-    return sum(pod.name in full and pod.is_ready for pod in observed.pods)
+        full = set()  # writes are refused anyway
+    replacements = voters & {member.name for member in members if not member.voter}
+    return sum(pod.name in full | replacements and pod.is_ready for pod in observed.pods)
 
 
 def _targets(
@@ -339,7 +341,7 @@ def _targets(
     return Targets(
         replicas=desired_pods(cluster, observed, led),
         voters=voters_intended(cluster, led),
-        full_voters=_full_voters(cluster, observed),
+        unfit_pods=_unfit_pods(cluster, observed),
         backup_storage=backup_storage(cluster, observed),
         operator_namespace=operator_namespace,
         has_pod_monitors=observed.has_pod_monitors,

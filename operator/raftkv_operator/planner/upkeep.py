@@ -7,6 +7,7 @@ from raftkv_operator.model.observed import Observed
 from raftkv_operator.model.reasons import Reason
 from raftkv_operator.planner.actions import (
     Action,
+    Apply,
     GrowClaim,
     SetDrain,
 )
@@ -22,6 +23,7 @@ from raftkv_operator.planner.storage import (
     ownership,
     resizes,
 )
+from raftkv_operator.planner.storage_class import template_class
 
 # The steps during which the operation's target stays drained.
 _LEAVING = (
@@ -47,7 +49,10 @@ def with_upkeep(state: State, step: Step) -> Step:
     template = new_template(cluster, observed, state.targets)
     if template is None or not _yields_to_template(state, step):
         return step
-    # If a policy refuses the new template, claims from the old one can still be grown afterwards.
+    # If a policy refuses the new template, the step proceeds with the old one. A new claim can be
+    # grown afterwards, but its class cannot change.
+    if template_class(cluster, observed) != (cluster.spec.storage.storage_class_name or ""):
+        actions = tuple(item for item in actions if not (isinstance(item, Apply) and item.starts))
     return structs.replace(step, actions=(structs.replace(template, otherwise=actions),))
 
 

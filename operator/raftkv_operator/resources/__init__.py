@@ -74,7 +74,7 @@ class Targets(Struct, frozen=True, kw_only=True):
 
     replicas: int
     voters: int  # for the disruption budget
-    full_voters: int = 0  # those of them that are ready, but have no space
+    unfit_pods: int = 0  # ready pods that the budget must count as unavailable
     operator_namespace: str | None  # None if the operator runs outside Kubernetes
     has_pod_monitors: bool
     assigns_users: bool = False  # the platform assigns user IDs
@@ -129,7 +129,7 @@ def desired_objects(cluster: Cluster, targets: Targets) -> list[JsonObject]:
         )
     if spec.pod_disruption_budget.enabled and targets.voters > 1:
         desired.append(
-            pod_disruption_budget.build(cluster, voters=targets.voters, full=targets.full_voters)
+            pod_disruption_budget.build(cluster, voters=targets.voters, unfit=targets.unfit_pods)
         )
     desired.append(_build_stateful_set(cluster if targets.offers_update else working, targets))
     if spec.monitoring.pod_monitor and targets.has_pod_monitors:

@@ -1,7 +1,7 @@
 """The PodDisruptionBudget, which allows as many evictions as the quorum tolerates.
 
-Kubernetes subtracts the unready pods. A member without space can be ready although it takes no
-writes, so it is subtracted here.
+Kubernetes subtracts the unready pods. A member without space, or the learner that replaces a lost
+voter, can be ready although no write can count on it. Those are subtracted here.
 
 Two voters always allow one eviction. Otherwise `kubectl drain` would hang, whereas an eviction only
 delays requests until the pod is back.
@@ -12,14 +12,14 @@ from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.objects import JsonObject
 
 
-def build(cluster: Cluster, *, voters: int, full: int) -> JsonObject:
+def build(cluster: Cluster, *, voters: int, unfit: int) -> JsonObject:
     """Build the budget for two or more voters."""
     return {
         "apiVersion": "policy/v1",
         "kind": "PodDisruptionBudget",
         "metadata": {"name": names.pod_disruption_budget(cluster.name)},
         "spec": {
-            "maxUnavailable": 1 if voters == 2 else max(0, (voters - 1) // 2 - full),
+            "maxUnavailable": 1 if voters == 2 else max(0, (voters - 1) // 2 - unfit),
             "selector": {"matchLabels": names.selector(cluster.name)},
             "unhealthyPodEvictionPolicy": "IfHealthyBudget",
         },

@@ -50,7 +50,14 @@ async def is_replaced(machines, minutes=60):
 
 @pytest.mark.parametrize(
     ("storage_class", "state"),
-    [("local", DELETED), ("local", OFF), ("local", CORDONED), ("zonal", DELETED), ("zonal", OFF)],
+    [
+        ("local", DELETED),
+        ("local", OFF),
+        ("local", CORDONED),
+        ("zonal", DELETED),
+        ("zonal", OFF),
+        ("zonal", CORDONED),
+    ],
 )
 async def test_member_is_replaced_whatever_other_machines_there_are(world, storage_class, state):
     machines = await start(world, storage_class)
@@ -61,7 +68,7 @@ async def test_member_is_replaced_whatever_other_machines_there_are(world, stora
 
 @pytest.mark.parametrize(
     ("storage_class", "state"),
-    [("local", BUSY), ("local", TAINTED), ("zonal", BUSY), ("zonal", CORDONED)],
+    [("local", BUSY), ("local", TAINTED), ("zonal", BUSY), ("zonal", TAINTED)],
 )
 async def test_member_that_waits_for_a_running_machine_keeps_its_claim(world, storage_class, state):
     machines = await start(world, storage_class)
@@ -73,9 +80,10 @@ async def test_member_that_waits_for_a_running_machine_keeps_its_claim(world, st
 @pytest.mark.parametrize(
     ("storage_class", "why"), [("cloud", "any machine"), ("local", "no other machine")]
 )
-async def test_claim_is_kept_while_all_machines_are_cordoned(world, storage_class, why):
+@pytest.mark.parametrize("others", [CORDONED, BUSY])
+async def test_claim_is_kept_while_no_machine_takes_a_pod(world, storage_class, why, others):
     machines = await start(world, storage_class)
-    machines.states |= dict.fromkeys(("m0", "m1", "m2"), CORDONED)
+    machines.states |= dict.fromkeys(("m0", "m1", "m2"), others)
     take_away(machines, CORDONED)
     assert not await is_replaced(machines)
     assert why in message(world, "Degraded")

@@ -264,6 +264,17 @@ async def test_no_member_is_restarted_where_its_volume_cannot_follow(world: Worl
     assert pools(machines) == {"fast"}
 
 
+async def test_blocked_move_does_not_hold_up_members_whose_volumes_can_follow(world: World) -> None:
+    operator, machines = await on_machines(world, replicas=4)
+    machines.add("f0", "fast")
+    world.apply_cluster(
+        replicas=3, storage={"storageClassName": "nvme"}, podTemplate=in_pool("fast")
+    )
+    await machines.run(operator, 30)
+    assert world.condition("Degraded") == ("True", "StorageClassBlocked")
+    assert pools(machines) == {"fast"}
+
+
 async def test_local_volumes_allow_a_selector_that_their_machines_meet(world: World) -> None:
     operator, machines = await on_machines(world, default_class="local")
     before = uids(world)
