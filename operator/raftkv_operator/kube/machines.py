@@ -1,11 +1,11 @@
-"""Answer three questions about a member from its PersistentVolume and from Nodes.
+"""Decide three questions about a member from its PersistentVolume and from Nodes.
 
     is_lost         Can no machine in service mount the volume of this unschedulable pod?
     can_spread      Would a machine with fewer voters take this pod?
     can_update      Could this pod still reach its volume with a new node selector?
 
 Nothing is watched, and a healthy cluster raises no question. Machines are read a page at a time
-until one settles the question, and only answers are kept. So memory does not grow with
+until one settles the question, and only results are kept. So memory does not grow with
 their number.
 """
 
@@ -18,14 +18,14 @@ from functools import partial
 from raftkv_operator.kube.rest import Kube
 from raftkv_operator.model import machines, pod_status
 from raftkv_operator.model.errors import ForbiddenError, KubeError, describe_error
-from raftkv_operator.model.machines import AUTOSCALER_SECONDS, Answer, Finding
+from raftkv_operator.model.machines import AUTOSCALER_SECONDS, Fact, Finding
 from raftkv_operator.model.objects import JsonObject, ResourceKind
 from raftkv_operator.resources import POD
 
 MACHINE = ResourceKind("v1", "Node", "nodes")
 VOLUME = ResourceKind("v1", "PersistentVolume", "persistentvolumes")
 
-# Only a yes leads to a restart or a deletion, so any other answer may be this old.
+# Only a yes leads to a restart or a deletion, so any other result may be this old.
 _CACHE_TIME = timedelta(seconds=20)
 _READ_SECONDS = 20.0
 # After this many full machines, the scheduler is left to search the others.
@@ -35,20 +35,20 @@ _FULL_MACHINES_MAX = 20
 class Machines:
     def __init__(self, kube: Kube) -> None:
         self._kube = kube
-        self._cache: dict[tuple[str, str], tuple[datetime, Answer]] = {}  # by pod UID and question
+        self._cache: dict[tuple[str, str], tuple[datetime, Fact]] = {}  # by pod UID and question
 
-    async def is_lost(self, pod: JsonObject, volume: str, now: datetime) -> Answer:
+    async def is_lost(self, pod: JsonObject, volume: str, now: datetime) -> Fact:
         return await self._ask("lost", pod, volume, now, partial(self._is_lost, pod, now))
 
     async def can_spread(
         self, pod: JsonObject, volume: str, voters: Counter[str], now: datetime
-    ) -> Answer:
+    ) -> Fact:
         """``voters`` counts the cluster's voters by machine."""
         return await self._ask("spread", pod, volume, now, partial(self._can_spread, pod, voters))
 
     async def can_update(
         self, pod: JsonObject, volume: str, old: JsonObject, new: JsonObject, now: datetime
-    ) -> Answer:
+    ) -> Fact:
         """``old`` and ``new`` are the scheduling fields of a pod's spec."""
         return await self._ask(
             f"update {new}", pod, volume, now, partial(self._can_update, old, new)
@@ -60,29 +60,29 @@ class Machines:
         pod: JsonObject,
         volume: str,
         now: datetime,
-        find: Callable[[JsonObject], Awaitable[Answer]],
-    ) -> Answer:
+        find: Callable[[JsonObject], Awaitable[Fact]],
+    ) -> Fact:
         key = (pod["metadata"]["uid"], question)
         self._cache = {key: item for key, item in self._cache.items() if now < item[0]}
         if key in self._cache:
             return self._cache[key][1]
         try:
             async with asyncio.timeout(_READ_SECONDS):
-                answer = await find(await self._kube.get(VOLUME, None, volume))
+                fact = await find(await self._kube.get(VOLUME, None, volume))
         except (KubeError, TimeoutError) as error:
-            answer = _unanswered(error)
-        if answer.finding is not Finding.YES:
-            self._cache[key] = (now + _CACHE_TIME, answer)
-        return answer
+            fact = _unreadable(error)
+        if fact.finding is not Finding.YES:
+            self._cache[key] = (now + _CACHE_TIME, fact)
+        return fact
 
-    async def _is_lost(self, pod: JsonObject, now: datetime, volume: JsonObject) -> Answer:
+    async def _is_lost(self, pod: JsonObject, now: datetime, volume: JsonObject) -> Fact:
         if not machines.terms_of(volume):
-            return Answer(Finding.NO, "its volume can follow it to any machine")
+            return Fact(Finding.NO, "its volume can follow it to any machine")
         is_local, state, since = machines.is_local(volume), "gone", 0.0
         async for machine in self._that_mount(volume):
             name, is_up = machine["metadata"]["name"], machines.is_up(machine)
             if machines.is_in_service(machine):
-                return Answer(Finding.NO, f"{name} is running, and can mount its volume")
+                return Fact(Finding.NO, f"{name} is running, and can mount its volume")
             state = "cordoned" if is_up else "down"
             since = max(since, machines.out_of_service_since(machine))
         why = f"{'the' if is_local else 'every'} machine that can mount its volume is {state}"
@@ -90,15 +90,13 @@ class Machines:
             not is_local
             and pod_status.unscheduled_seconds(pod, now.timestamp()) < AUTOSCALER_SECONDS
         ):
-            return Answer(Finding.UNDECIDED, f"{why}, but an autoscaler may still add one")
+            return Fact(Finding.UNDECIDED, f"{why}, but an autoscaler may still add one")
         others = self._kube.scan(MACHINE, selector=",".join(_labels_for(pod["spec"])))
         if state != "gone" and (await self._find_room(pod, others)).finding is Finding.NO:
-            return Answer(Finding.NO, f"{why}, but no other machine would take a new member")
-        return Answer(Finding.YES, why, since)
+            return Fact(Finding.NO, f"{why}, but no other machine would take a new member")
+        return Fact(Finding.YES, why, since)
 
-    async def _can_spread(
-        self, pod: JsonObject, voters: Counter[str], volume: JsonObject
-    ) -> Answer:
+    async def _can_spread(self, pod: JsonObject, voters: Counter[str], volume: JsonObject) -> Fact:
         emptier = (
             machine
             async for machine in self._that_mount(volume, *_labels_for(pod["spec"]))
@@ -106,16 +104,16 @@ class Machines:
         )
         return await self._find_room(pod, emptier)
 
-    async def _find_room(self, pod: JsonObject, candidates: AsyncIterator[JsonObject]) -> Answer:
+    async def _find_room(self, pod: JsonObject, candidates: AsyncIterator[JsonObject]) -> Fact:
         full = 0
         async for machine in candidates:
             if machines.takes(machine, pod["spec"]):
                 if full == _FULL_MACHINES_MAX or await self._has_room(machine, pod):
-                    return Answer(Finding.YES)
+                    return Fact(Finding.YES)
                 full += 1
         if full:
-            return Answer(Finding.NO, "the other suitable machines are full")
-        return Answer(Finding.NO, "no other suitable machine is schedulable")
+            return Fact(Finding.NO, "the other suitable machines are full")
+        return Fact(Finding.NO, "no other suitable machine is schedulable")
 
     async def _has_room(self, machine: JsonObject, pod: JsonObject) -> bool:
         name = machine["metadata"]["name"]
@@ -126,30 +124,30 @@ class Machines:
             running = []
         return machines.has_room(machine, pod, running)
 
-    async def _can_update(self, old: JsonObject, new: JsonObject, volume: JsonObject) -> Answer:
+    async def _can_update(self, old: JsonObject, new: JsonObject, volume: JsonObject) -> Fact:
         if not machines.is_local(volume):
-            return Answer(Finding.YES)  # an autoscaler adds a machine only once the pod is pending
-        answer = Answer(Finding.YES)
+            return Fact(Finding.YES)  # an autoscaler adds a machine only once the pod is pending
+        fact = Fact(Finding.YES)
         async for machine in self._that_mount(volume):
             try:
                 new_taints = machines.untolerated(machine, new) - machines.untolerated(machine, old)
                 if machines.is_selected(machine, new) and not new_taints:
-                    return Answer(Finding.YES)
+                    return Fact(Finding.YES)
             except (LookupError, TypeError, AttributeError, ValueError):
                 break  # the API server rejects fields of the wrong shape, with a better message
             name = machine["metadata"]["name"]
-            answer = Answer(Finding.NO, f"its volume is on {name}, which spec.podTemplate excludes")
-        return answer
+            fact = Fact(Finding.NO, f"its volume is on {name}, which spec.podTemplate excludes")
+        return fact
 
     async def _that_mount(self, volume: JsonObject, *labels: str) -> AsyncIterator[JsonObject]:
         """Yield the machines that can mount the volume. The selectors only shorten the lists."""
         for term in machines.terms_of(volume) or [{}]:
-            wanted = [
+            required = [
                 f"{item['key']} in ({','.join(item['values'])})"
                 for item in term.get("matchExpressions", ())
                 if item["operator"] == "In"
             ]
-            async for machine in self._kube.scan(MACHINE, selector=",".join((*wanted, *labels))):
+            async for machine in self._kube.scan(MACHINE, selector=",".join((*required, *labels))):
                 if machines.can_mount(volume, machine):
                     yield machine
 
@@ -158,10 +156,10 @@ def _labels_for(pod_spec: JsonObject) -> list[str]:
     return [f"{key}={value}" for key, value in pod_spec.get("nodeSelector", {}).items()]
 
 
-def _unanswered(error: Exception) -> Answer:
+def _unreadable(error: Exception) -> Fact:
     code = error.code if isinstance(error, KubeError) else 0
     if code == 403:
         why = "the operator may not read Nodes and PersistentVolumes (see readNodes in its chart)"
-        return Answer(Finding.HIDDEN, why)
+        return Fact(Finding.HIDDEN, why)
     why = f"reading Nodes and PersistentVolumes failed: {describe_error(error)}"
-    return Answer(Finding.HIDDEN if code == 404 else Finding.UNDECIDED, why)
+    return Fact(Finding.HIDDEN if code == 404 else Finding.UNDECIDED, why)

@@ -13,7 +13,7 @@ from msgspec import Struct
 from raftkv_operator.kube.rest import Kube
 from raftkv_operator.model import pod_status
 from raftkv_operator.model.errors import KubeError
-from raftkv_operator.model.machines import AUTOSCALER_SECONDS, Answer, Finding
+from raftkv_operator.model.machines import AUTOSCALER_SECONDS, Fact, Finding
 from raftkv_operator.model.objects import JsonObject, is_deleting, true_condition
 from raftkv_operator.model.pod_status import STARTING_SECONDS
 from raftkv_operator.resources import EVENT
@@ -90,18 +90,18 @@ class PodFailures:
                 found[matched[1]] = matched[2][:_TEXT_MAX]
         return found
 
-    def lost_seconds(self, pod: JsonObject, is_lost: Answer | None, now: datetime) -> float:
+    def lost_seconds(self, pod: JsonObject, is_lost: Fact | None, now: datetime) -> float:
         """Return how long the pod's machine has been lost, without the time of any other excuse.
 
         An unschedulable pod's condition keeps its time when the scheduler's reason changes.
         """
         uid, now_seconds = pod["metadata"]["uid"], now.timestamp()
         match is_lost:
-            case Answer(finding=Finding.UNDECIDED):
+            case Fact(finding=Finding.UNDECIDED):
                 return 0.0
-            case Answer(finding=Finding.NO):
+            case Fact(finding=Finding.NO):
                 seconds = 0.0
-            case Answer(finding=Finding.YES, since_seconds=since_seconds):
+            case Fact(finding=Finding.YES, since_seconds=since_seconds):
                 waited = pod_status.unscheduled_seconds(pod, now_seconds)
                 seconds = max(0.0, min(waited, now_seconds - since_seconds))
             case _:

@@ -34,8 +34,8 @@ class Finding(Enum):
     UNDECIDED = auto()  # a read failed, or it is too early to tell, so it waits
 
 
-class Answer(Struct, frozen=True):
-    """The answer to one of the questions in `kube/machines.py`."""
+class Fact(Struct, frozen=True):
+    """The result of one of the questions in `kube/machines.py`."""
 
     finding: Finding
     why: str = ""  # for the status

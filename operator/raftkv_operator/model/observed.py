@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from msgspec import Struct
 
 from raftkv_operator.model import names
-from raftkv_operator.model.machines import Answer
+from raftkv_operator.model.machines import Fact
 from raftkv_operator.model.objects import (
     JsonObject,
     ObjectKey,
@@ -152,11 +152,11 @@ class NodeCluster(Struct, frozen=True, kw_only=True):
 
 
 class MachineFacts(Struct, frozen=True, kw_only=True):
-    """The answers of `kube/machines.py` about a pod. Each is None unless its question arose."""
+    """What `kube/machines.py` found out about a pod. Each is None unless its question arose."""
 
-    is_lost: Answer | None = None
-    can_spread: Answer | None = None
-    can_update: Answer | None = None
+    is_lost: Fact | None = None
+    can_spread: Fact | None = None
+    can_update: Fact | None = None
 
 
 class PodView(Struct, frozen=True, kw_only=True):

@@ -123,12 +123,12 @@ def withheld_replacements(led: LedCluster) -> Iterator[str]:
         if _is_lost(led, voter, pod):
             if not _others_are_healthy(led, voter):
                 yield f"{pod.name} is not replaced while another voter is unhealthy"
-        elif (answer := pod.facts.is_lost) is None:
+        elif (fact := pod.facts.is_lost) is None:
             continue
-        elif answer.finding is Finding.YES:
-            yield f"{pod.name} is replaced after {after}: {answer.why}"
+        elif fact.finding is Finding.YES:
+            yield f"{pod.name} is replaced after {after}: {fact.why}"
         else:
-            yield f"{pod.name} is not replaced for now: {answer.why}"
+            yield f"{pod.name} is not replaced for now: {fact.why}"
 
 
 def _record_of(led: LedCluster, voter: NodeMember) -> ReplacementRecord | None:

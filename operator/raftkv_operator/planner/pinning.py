@@ -28,8 +28,8 @@ def scheduling_change(cluster: Cluster, pod: JsonObject) -> tuple[JsonObject, Js
         pod["spec"].get("affinity", {}),
         working_cluster(cluster).spec.pod_template.tolerations,
     )
-    wanted = cluster.spec.pod_template
-    new = _scheduling(wanted.node_selector, wanted.affinity, wanted.tolerations)
+    desired = cluster.spec.pod_template
+    new = _scheduling(desired.node_selector, desired.affinity, desired.tolerations)
     return None if old == new else (old, new)
 
 
@@ -47,15 +47,15 @@ def pinned_pods(cluster: Cluster, observed: Observed) -> dict[str, str]:
     """Return the pods that must not restart with the spec's template, each with the reason."""
     pinned = {}
     for pod in observed.pods:
-        answer = pod.facts.can_update  # present only after a `scheduling_change`
-        if answer is None or pod.node is None or observed.is_claim_terminating(pod.name):
+        fact = pod.facts.can_update  # present only after a `scheduling_change`
+        if fact is None or pod.node is None or observed.is_claim_terminating(pod.name):
             continue
         # A move that cannot proceed must not hold up a restart that is known to be safe.
-        may_restart = answer.finding is Finding.YES and not _is_move_under_way(cluster, observed)
+        may_restart = fact.finding is Finding.YES and not _is_move_under_way(cluster, observed)
         if is_being_moved(cluster, observed, pod.name) and not may_restart:
             pinned[pod.name] = "it moves to the new machines when its volume is replaced"
-        elif answer.finding in (Finding.NO, Finding.UNDECIDED):
-            pinned[pod.name] = answer.why
+        elif fact.finding in (Finding.NO, Finding.UNDECIDED):
+            pinned[pod.name] = fact.why
     return pinned
 
 

@@ -52,8 +52,8 @@ def awaiting_machine(cluster: Cluster) -> list[str]:
 
 
 def _may_move(pod: PodView | None) -> bool:
-    answer = None if pod is None else pod.facts.can_spread
-    return answer is not None and answer.finding in (Finding.YES, Finding.HIDDEN)
+    fact = None if pod is None else pod.facts.can_spread
+    return fact is not None and fact.finding in (Finding.YES, Finding.HIDDEN)
 
 
 # ---- the record -----------------------------------------------------------------------------

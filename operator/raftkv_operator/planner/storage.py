@@ -143,8 +143,8 @@ def new_template(
             return None
     live = observed.stateful_set(cluster.name)
     assert live is not None
-    anew = structs.replace(targets, live_stateful_set=None)
-    successors = (with_pods(cluster, anew, anew.replicas), fallback(cluster, anew, anew.replicas))
+    new = structs.replace(targets, live_stateful_set=None)
+    successors = (with_pods(cluster, new, new.replicas), fallback(cluster, new, new.replicas))
     return OrphanStatefulSet(
         name=live["metadata"]["name"],
         uid=live["metadata"]["uid"],

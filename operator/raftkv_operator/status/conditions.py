@@ -279,8 +279,8 @@ def shared_machine(
 def _next_attempt(observed: Observed, tried: Attempts) -> str:
     if tried.next_at is None:
         return f"{tried.count} restarts did not spread them: delete one of these pods to try again"
-    answers = filter(None, (pod.facts.can_spread for pod in observed.pods))
-    found = {answer.finding: answer.why for answer in answers}
+    facts = filter(None, (pod.facts.can_spread for pod in observed.pods))
+    found = {fact.finding: fact.why for fact in facts}
     text = f"To spread them, the operator restarts one at {tried.next_at}"
     if Finding.HIDDEN in found:
         return f"{text}, whether or not a machine is free: {found[Finding.HIDDEN]}"
