@@ -74,6 +74,7 @@ class Rollout(Struct, frozen=True, kw_only=True):
     candidate: PodView | None = None  # a pod that is unready anyway, and should be the canary
     canaries: tuple[PodView, ...] = ()  # updated pods that have yet to work, the worst first
     pinned: Mapping[str, str] = {}  # why these pods must not restart with the new template
+    is_needed_early: bool = False  # the StatefulSet keeps the new template while it is TRYING
     problem: Fault | None = None
     record: TemplateStatus | None = None  # for the status
 
@@ -81,6 +82,11 @@ class Rollout(Struct, frozen=True, kw_only=True):
     def is_proven(self) -> bool:
         """Whether any pod may get the new template."""
         return self.stage in (Stage.SPREADING, Stage.SETTLING, Stage.DONE)
+
+    @property
+    def offers_update(self) -> bool:
+        """Whether the StatefulSet has the new template."""
+        return self.is_proven or self.stage is Stage.OFFERED or self.is_needed_early
 
 
 def assess_rollout(cluster: Cluster, observed: Observed, led: LedCluster | None) -> Rollout:
@@ -115,12 +121,28 @@ def _assess(
     # A move to other machines tries the template on a new member, which must therefore get it.
     # An old member that was evicted meanwhile only shows that its volume cannot follow.
     is_moving = led is not None and any(is_being_moved(cluster, observed, name) for name in pinned)
-    if is_moving and all(is_stranded(cluster, observed, pod.name) for pod in updated):
-        tried = []
+    has_no_machine = any(
+        pod.name not in voters and pod.is_unschedulable and not pod.awaits_machine
+        for pod in updated
+    )
+    if is_moving and not has_no_machine:
+        tried = [pod for pod in tried if not is_stranded(cluster, observed, pod.name)]
     canaries = tuple(sorted(tried, key=lambda pod: (not pod.recent_exits, -pod.unready_seconds)))
     stage, problem = _stage_of(cluster, observed, led, canaries)
     if canaries or stage is Stage.STOPPED:
-        return Rollout(stage=stage, working=working, canaries=canaries, problem=problem)
+        # With the working template, a lost member would get its new volume on an old machine.
+        is_needed = (
+            is_moving
+            and stage is Stage.TRYING
+            and any(_may_lose_volume(observed, name) for name in voters)
+        )
+        return Rollout(
+            stage=stage,
+            working=working,
+            canaries=canaries,
+            problem=problem,
+            is_needed_early=is_needed,
+        )
     away = restarting(observed, voters)
     if len(away) == 1 and _is_offered(cluster, observed):
         return Rollout(stage=Stage.OFFERED, working=working)  # the canary is on its way
@@ -131,6 +153,12 @@ def _assess(
     if has_canary or is_refused or (led is not None and _can_spare_a_voter(led)):
         return Rollout(stage=Stage.OFFERED, working=working, candidate=candidate)
     return Rollout(stage=Stage.WAITING, working=working)
+
+
+def _may_lose_volume(observed: Observed, name: str) -> bool:
+    pod = observed.pod(name)
+    lacks_machine = pod is not None and (pod.is_unschedulable or is_lost(pod))
+    return lacks_machine or observed.is_claim_terminating(name)
 
 
 # ---- judging the canary ---------------------------------------------------------------------

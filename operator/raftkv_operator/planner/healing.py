@@ -170,7 +170,8 @@ def _delete_recorded(led: LedCluster, voter: NodeMember, record: ReplacementReco
                 # deletion during a later restart.
                 return None
             actions.append(DeleteClaim.of(claim, f"the machine of {voter.name} is down"))
-        if pod is not None and pod.uid == record.pod_uid:
+        # An update may have replaced the recorded pod with one that waits for the same volume.
+        if pod is not None and (pod.uid == record.pod_uid or pod.is_unschedulable):
             actions.append(DiscardPod(name=pod.name, uid=pod.uid))
     operation = Operation(Reason.REPLACE_MEMBER, StepName.DISCARD_POD, voter.name)
     ahead = (f"add {voter.name} as a learner", f"replace {voter.id}")

@@ -41,7 +41,7 @@ from raftkv_operator.planner.bootstrap import (
     Waiting,
     assess_formation,
 )
-from raftkv_operator.planner.canary import Rollout, Stage, assess_rollout
+from raftkv_operator.planner.canary import Rollout, assess_rollout
 from raftkv_operator.planner.encryption import next_step
 from raftkv_operator.planner.healing import replace_lost_members
 from raftkv_operator.planner.led_cluster import LedCluster, find_leader
@@ -169,7 +169,7 @@ def _plan_all(
     targets = structs.replace(
         _targets(cluster, observed, led, operator_namespace, is_formed=is_formed),
         working=rollout.working,
-        offers_update=rollout.is_proven or rollout.stage is Stage.OFFERED,
+        offers_update=rollout.offers_update,
     )
     desired = desired_objects(cluster, targets)
     match name_conflict(cluster, observed, desired):
@@ -315,15 +315,21 @@ def voters_intended(cluster: Cluster, led: LedCluster | None) -> int:
 
 
 def _unfit_pods(cluster: Cluster, observed: Observed) -> int:
-    """Count the voters' pods that are ready although they do not help to commit a write."""
+    """Count the voters' pods that can be ready although they do not help to commit a write."""
     view = observed.leader_view(cluster.status.cluster_id)
     members = () if view is None else view.members
     voters = {member.name for member in members if member.voter}
+    ids = () if view is None else view.voters
     full = {member.name for member in members if member.voter and not member.has_space}
     if 2 * len(full) >= len(voters):
         full = set()  # writes are refused anyway
-    replacements = voters & {member.name for member in members if not member.voter}
-    return sum(pod.name in full | replacements and pod.is_ready for pod in observed.pods)
+    return sum(
+        (pod.name in full and pod.is_ready)
+        # A replacement counts before it joins, because it may be ready before the next pass.
+        or (pod.node is not None and pod.node.member_id not in ids)
+        for pod in observed.pods
+        if pod.name in voters
+    )
 
 
 def _targets(

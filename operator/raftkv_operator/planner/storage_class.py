@@ -68,7 +68,8 @@ def empty_former_member(led: LedCluster) -> Step | None:
     for name in with_wrong_class(cluster, observed):
         claim, pod = observed.claim_of(name), observed.pod(name)
         assert claim is not None
-        if name in voters or not (is_deleting(claim) or _can_spare_a_volume(led)):
+        is_spare = _can_spare_a_volume(led) or _is_abandoned_extra(led, name)
+        if name in voters or not (is_deleting(claim) or is_spare):
             continue
         for learner in led.learners:
             if learner.name == name:  # it came back with its old volume, and may never catch up
@@ -102,6 +103,17 @@ def _can_spare_a_volume(led: LedCluster) -> bool:
         and all(member in _needing_rescue(led) for member in behind)
         and 2 * len(behind) < len(voters)
         and not any(map(observed.is_claim_terminating, voters))
+    )
+
+
+def _is_abandoned_extra(led: LedCluster, name: str) -> bool:
+    """Return whether a scale-up needs the name of an extra member that can no longer start."""
+    cluster, observed = led.cluster, led.observed
+    return (
+        name == cluster.extra_member
+        and is_stranded(cluster, observed, name)
+        and _is_template_new(cluster, observed)
+        and all(map(led.has_caught_up, led.voters))
     )
 
 

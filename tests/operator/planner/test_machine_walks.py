@@ -151,9 +151,9 @@ async def start(world: World, seed: int, count: int) -> Walk:
     return Walk(machines, Random(seed), 3)
 
 
-def seeds(in_ci=12):
+def seeds(in_ci=range(12)):
     for seed in range(200):
-        yield pytest.param(seed, marks=pytest.mark.long if seed < in_ci else pytest.mark.slow)
+        yield pytest.param(seed, marks=pytest.mark.long if seed in in_ci else pytest.mark.slow)
 
 
 @pytest.mark.parametrize("seed", list(seeds()))
@@ -279,7 +279,7 @@ def _requested(claim) -> int:
     return int(quantity(claim["spec"]["resources"]["requests"]["storage"]))
 
 
-@pytest.mark.parametrize("seed", list(seeds(in_ci=6)))
+@pytest.mark.parametrize("seed", list(seeds(in_ci=(4, 6, 20, 28, 52, 125))))
 async def test_every_correct_spec_is_reached_beside_other_controllers(
     world: World, seed: int
 ) -> None:

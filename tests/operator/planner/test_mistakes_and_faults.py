@@ -224,7 +224,7 @@ async def test_a_mistake_and_a_fault_do_no_harm(mistake: str, fault: str, seed: 
 
 def _every_template_is_trusted(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(
-        plan, "assess_rollout", lambda c, *_: plan.Rollout(stage=plan.Stage.DONE, working=c)
+        plan, "assess_rollout", lambda c, *_: plan.Rollout(stage=canary.Stage.DONE, working=c)
     )
 
 
