@@ -34,6 +34,12 @@ class ClusterError(AssertionError):
     """The cluster did not reach the expected state in time."""
 
 
+async def metric(node: "NodeProcess", name: str) -> float:
+    async with aiohttp.ClientSession() as session, session.get(f"{node.url}/metrics") as response:
+        text = await response.text()
+    return sum(float(line.split()[1]) for line in text.splitlines() if line.startswith(f"{name} "))
+
+
 async def wait_until(
     what: str, poll: Callable[[], Awaitable[Found | None]], seconds: float
 ) -> Found:

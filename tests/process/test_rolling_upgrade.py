@@ -10,7 +10,7 @@ import pytest
 from raftkv.client import Client, RequestFailedError
 from raftkv.kv.commands import LEVEL_WITHOUT_LIMITS
 from raftkv.server.etcd import rpc_pb2 as rpc
-from tests.process.cluster import COMMAND, Cluster, NodeProcess, wait_until
+from tests.process.cluster import COMMAND, Cluster, NodeProcess, metric, wait_until
 from tests.process.released import check_out
 from tests.releases import FIRST, WITH_LEVEL_3, Release, each_release, each_release_with_etcd
 from tests.server.etcd.client import RpcError, connected
@@ -19,8 +19,9 @@ pytestmark = [pytest.mark.long, pytest.mark.process]
 
 # Leadership moves only by transfer, even on a busy machine.
 FLAGS = ("--election-ms", "2000")
-# Megabytes of writes that exceed even the longer log that a leader keeps for a lagging follower.
-_BEYOND_THE_LOG = 100
+# Megabytes of writes that exceed even the longer log that a leader keeps for a lagging follower:
+# 96 MiB, and an eighth more before it is trimmed.
+_BEYOND_THE_LOG = 112
 
 
 def released_cluster(release: Release, directory: Path, count: int = 3) -> Cluster:
@@ -190,8 +191,18 @@ async def test_snapshots_cross_versions_and_long_keys_wait_for_their_level(
             async with Client(others, timeout_seconds=60) as client:
                 await client.put(b"deleted", b"1")
                 await client.delete(b"deleted")
+                missed = await metric(await cluster.wait_leader(), "raftkv_last_log_index")
                 for _ in range(_BEYOND_THE_LOG):
                     await client.put(b"large", value)
+            leader = await cluster.wait_leader()
+            # This deletes the log on the leader's disk.
+            async with aiohttp.request("POST", f"{leader.url}/v1/maintenance/snapshot") as response:
+                assert response.ok, await response.text()
+
+            async def is_trimmed() -> bool | None:
+                return await metric(leader, "raftkv_first_log_index") > missed or None
+
+            await wait_until("the leader's memory lacks what the node has missed", is_trimmed, 30)
             node.command = command
             node.start()
             await cluster.wait_ready()

@@ -11,7 +11,7 @@ import pytest
 
 from benchmarks.fan_out import fan_out
 from raftkv.client import Client
-from tests.process.cluster import Cluster, NodeProcess, wait_until
+from tests.process.cluster import Cluster, NodeProcess, metric, wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.long, pytest.mark.timeout(240)]
 
@@ -89,12 +89,6 @@ class Stalled:
                 while chunk := await loop.sock_recv(self._socket, 1 << 20):
                     data += chunk
         return [int(revision) for revision in _PUT.findall(data)]
-
-
-async def metric(node: NodeProcess, name: str) -> float:
-    async with aiohttp.ClientSession() as session, session.get(f"{node.url}/metrics") as response:
-        text = await response.text()
-    return sum(float(line.split()[1]) for line in text.splitlines() if line.startswith(f"{name} "))
 
 
 async def until_all_watch(node: NodeProcess) -> None:
