@@ -92,7 +92,7 @@ class Machines:
         ):
             return Fact(Finding.UNDECIDED, f"{why}, but an autoscaler may still add one")
         others = self._kube.scan(MACHINE, selector=",".join(_labels_for(pod["spec"])))
-        if state != "gone" and (await self._find_room(pod, others)).finding is Finding.NO:
+        if state != "gone" and (await self._find_capacity(pod, others)).finding is Finding.NO:
             return Fact(Finding.NO, f"{why}, but no other machine would take a new member")
         return Fact(Finding.YES, why, since)
 
@@ -102,27 +102,27 @@ class Machines:
             async for machine in self._that_mount(volume, *_labels_for(pod["spec"]))
             if voters[machine["metadata"]["name"]] + 1 < voters[pod["spec"]["nodeName"]]
         )
-        return await self._find_room(pod, emptier)
+        return await self._find_capacity(pod, emptier)
 
-    async def _find_room(self, pod: JsonObject, candidates: AsyncIterator[JsonObject]) -> Fact:
+    async def _find_capacity(self, pod: JsonObject, candidates: AsyncIterator[JsonObject]) -> Fact:
         full = 0
         async for machine in candidates:
             if machines.takes(machine, pod["spec"]):
-                if full == _FULL_MACHINES_MAX or await self._has_room(machine, pod):
+                if full == _FULL_MACHINES_MAX or await self._has_capacity(machine, pod):
                     return Fact(Finding.YES)
                 full += 1
         if full:
             return Fact(Finding.NO, "the other suitable machines are full")
         return Fact(Finding.NO, "no other suitable machine is schedulable")
 
-    async def _has_room(self, machine: JsonObject, pod: JsonObject) -> bool:
+    async def _has_capacity(self, machine: JsonObject, pod: JsonObject) -> bool:
         name = machine["metadata"]["name"]
         fields = f"spec.nodeName={name},status.phase!=Succeeded,status.phase!=Failed"
         try:
             running, _ = await self._kube.list(POD, None, fields=fields)
         except ForbiddenError:  # with watchNamespaces
             running = []
-        return machines.has_room(machine, pod, running)
+        return machines.has_capacity(machine, pod, running)
 
     async def _can_update(self, old: JsonObject, new: JsonObject, volume: JsonObject) -> Fact:
         if not machines.is_local(volume):

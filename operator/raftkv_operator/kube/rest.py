@@ -165,7 +165,7 @@ class Kube:
         try:
             await self.is_taken(kind, item)
         except ForbiddenError as error:
-            # Quotas are checked last, and the deletion makes room in one that is just used up.
+            # Quotas are checked last, and the deletion frees one that is exactly used up.
             if not _QUOTA_USED_UP.search(str(error)):
                 raise
 

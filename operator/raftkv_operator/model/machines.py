@@ -31,7 +31,7 @@ class Finding(Enum):
     YES = auto()
     NO = auto()
     HIDDEN = auto()  # the operator may not read the objects, so it decides without them
-    UNDECIDED = auto()  # a read failed, or it is too early to tell, so it waits
+    UNDECIDED = auto()  # a read failed, or it is too early to decide, so it waits
 
 
 class Fact(Struct, frozen=True):
@@ -132,8 +132,8 @@ def _tolerates(toleration: JsonObject, taint: JsonObject) -> bool:
     return bool(is_any_value or toleration.get("value", "") == taint.get("value", ""))
 
 
-def has_room(machine: JsonObject, pod: JsonObject, running: Iterable[JsonObject]) -> bool:
-    """Return whether the pod fits beside the ``running`` ones that it cannot preempt."""
+def has_capacity(machine: JsonObject, pod: JsonObject, running: Iterable[JsonObject]) -> bool:
+    """Return whether the pod fits alongside the ``running`` ones that it cannot preempt."""
     priority = pod["spec"].get("priority", 0)
     pods = [pod, *(item for item in running if item["spec"].get("priority", 0) >= priority)]
     needed = {name: sum(_request(item, name) for item in pods) for name in ("cpu", "memory")}

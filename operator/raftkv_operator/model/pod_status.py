@@ -1,7 +1,7 @@
 """Interpret a pod's status: whether it runs, why not, and whether its machine has failed.
 
 A failed connection proves nothing, so a machine failure is inferred from the kubelet's inactivity.
-A pod without a machine is judged by `kube/machines.py`. The scheduler's message stands in for that
+A pod without a machine is checked by `kube/machines.py`. The scheduler's message is used instead
 only if the operator may not read Nodes.
 """
 

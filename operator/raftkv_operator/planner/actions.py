@@ -395,6 +395,11 @@ Action = (
 MEMBERSHIP_ACTIONS = (AddLearner, PromoteLearner, ReplaceMember, RemoveMember)
 
 
+def are_resizes(actions: tuple[Action, ...]) -> bool:
+    """Return whether there are at most resizes, which Kubernetes may keep rejecting."""
+    return all(isinstance(action, GrowClaim) for action in actions)
+
+
 def action_points() -> tuple[str, ...]:
     """Return the points of all action types."""
     multiple_points: dict[type, tuple[str, ...]] = {

@@ -119,7 +119,7 @@ def _assess(
     # A new member that finds no machine says little about the template, and may wait for ever.
     tried = [pod for pod in updated if pod.name in voters or not pod.is_unschedulable]
     # A move to other machines tries the template on a new member, which must therefore get it.
-    # An old member that was evicted meanwhile only shows that its volume cannot follow.
+    # An old member that is evicted during the move only shows that its volume cannot follow.
     is_moving = led is not None and any(is_being_moved(cluster, observed, name) for name in pinned)
     has_no_machine = any(
         pod.name not in voters and pod.is_unschedulable and not pod.awaits_machine

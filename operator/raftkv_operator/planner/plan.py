@@ -24,9 +24,9 @@ from raftkv_operator.planner.actions import (
     Bootstrap,
     CleanUp,
     CreateCa,
-    GrowClaim,
     RecordBootstrap,
     ReplacePod,
+    are_resizes,
     describe,
 )
 from raftkv_operator.planner.backups import clean_up, invalid_schedule
@@ -98,8 +98,7 @@ class Plan(Struct, frozen=True, kw_only=True):
 
     @property
     def is_acting(self) -> bool:
-        """Whether the pass does more than repeat resizes, which Kubernetes may keep rejecting."""
-        return not all(isinstance(action, GrowClaim) for action in self.actions)
+        return not are_resizes(self.actions)
 
     @property
     def changes(self) -> list[Action]:

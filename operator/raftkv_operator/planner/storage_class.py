@@ -68,8 +68,9 @@ def empty_former_member(led: LedCluster) -> Step | None:
     for name in with_wrong_class(cluster, observed):
         claim, pod = observed.claim_of(name), observed.pod(name)
         assert claim is not None
-        is_spare = _can_spare_a_volume(led) or _is_abandoned_extra(led, name)
-        if name in voters or not (is_deleting(claim) or is_spare):
+        if name in voters:
+            continue
+        if not (is_deleting(claim) or _can_spare_a_volume(led) or _is_abandoned_extra(led, name)):
             continue
         for learner in led.learners:
             if learner.name == name:  # it came back with its old volume, and may never catch up
@@ -202,7 +203,8 @@ def _obstacle(led: LedCluster, extra: str) -> str | None:
 
 
 def _absent_voters(led: LedCluster) -> str | None:
-    awaited = [member for member in led.voters if member not in _needing_rescue(led)]
+    excused = _needing_rescue(led)
+    awaited = [member for member in led.voters if member not in excused]
     absent = [member.name for member in awaited if not led.view.is_in_contact(member)]
     return f"the leader has no contact with {', '.join(absent)}" if absent else None
 

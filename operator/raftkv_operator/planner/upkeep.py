@@ -8,8 +8,8 @@ from raftkv_operator.model.reasons import Reason
 from raftkv_operator.planner.actions import (
     Action,
     Apply,
-    GrowClaim,
     SetDrain,
+    are_resizes,
 )
 from raftkv_operator.planner.led_cluster import LedCluster
 from raftkv_operator.planner.priorities import State
@@ -58,8 +58,7 @@ def with_upkeep(state: State, step: Step) -> Step:
 
 def _yields_to_template(state: State, step: Step) -> bool:
     """Return whether the StatefulSet may be recreated now, instead of taking this step."""
-    # Resizes do not count, because Kubernetes may keep rejecting them.
-    is_idle = all(isinstance(action, GrowClaim) for action in step.actions)
+    is_idle = are_resizes(step.actions)
     if state.cluster.spec.replicas == 0:
         return is_idle and step.operation is None
     if state.led is None:

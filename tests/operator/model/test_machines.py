@@ -76,16 +76,16 @@ def test_tolerations(toleration, is_taken):
     assert machines.takes(machine(taints=taints), {"tolerations": [toleration]}) is is_taken
 
 
-def test_room_is_limited_by_the_pods_that_cannot_be_preempted():
+def test_capacity_is_limited_by_the_pods_that_cannot_be_preempted():
     def pod(priority=0, **requests):
         return {
             "spec": {"priority": priority, "containers": [{"resources": {"requests": requests}}]}
         }
 
     member = pod(cpu="400m", memory="256Mi")
-    assert machines.has_room(machine(), member, [pod(cpu="600m"), pod(-1, cpu="400m")])
+    assert machines.has_capacity(machine(), member, [pod(cpu="600m"), pod(-1, cpu="400m")])
     for running in ([pod(cpu="601m")], [pod(memory="800Mi")], [pod()] * 3):
-        assert not machines.has_room(machine(), member, running)
+        assert not machines.has_capacity(machine(), member, running)
 
 
 def test_machine_is_out_of_service_from_its_first_reason_on():
