@@ -17,7 +17,7 @@ def main() -> None:
         signal.signal(signal.SIGTERM, _exit_early)
         gc.disable()  # until the imports are done, because they create almost no garbage
     from raftkv.cli.main import main as command_line  # noqa: PLC0415 - install the handler first
-    from raftkv.cli.streams import guard_streams  # noqa: PLC0415
+    from raftkv.cli.support.streams import guard_streams  # noqa: PLC0415
 
     guard_streams()
     command_line()

@@ -7,7 +7,7 @@ from typing import TypeVar
 
 import pytest
 
-from raftkv.cli import common
+from raftkv.cli.support import options
 from tests.client.real_node import real_node
 from tests.server.http.fake_driver import FakeDriver
 from tests.server.http.harness import serving
@@ -61,4 +61,4 @@ def node(monkeypatch):
 @pytest.fixture
 def terminal(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make table output the default, as on a terminal."""
-    monkeypatch.setattr(common, "is_terminal", lambda: True)
+    monkeypatch.setattr(options, "is_terminal", lambda: True)

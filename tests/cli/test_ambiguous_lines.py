@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 
-from raftkv.cli import locks
-from raftkv.cli.jobs import JobResult
+from raftkv.cli.coordination import locks
+from raftkv.cli.coordination.jobs import JobResult
 from raftkv.cli.main import main
 from tests.cli.support import keys_of
 

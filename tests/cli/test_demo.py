@@ -14,8 +14,8 @@ from time import monotonic
 import pytest
 from click.testing import CliRunner, Result
 
-from raftkv.cli import demo
 from raftkv.cli.main import main
+from raftkv.cli.start import demo
 from raftkv.demo import COMMANDS, Interpreter
 from raftkv.demo.tour import TOUR, TourStep
 

@@ -8,9 +8,10 @@ import pytest
 from click.testing import CliRunner, Result
 from textual.widgets import DataTable, RichLog, Static
 
-from raftkv.cli import common, printing, watch
+from raftkv.cli.cluster.top_app import Top
+from raftkv.cli.keys import watch
 from raftkv.cli.main import main
-from raftkv.cli.top_app import Top
+from raftkv.cli.support import options, printing
 from raftkv.client import Client, RequestFailedError
 from tests.cli.test_top import sample
 from tests.client.fault_relay import Scripted
@@ -30,7 +31,7 @@ def assert_escaped(output: str) -> None:
 
 @pytest.fixture
 def tty(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in (common, printing, watch):
+    for module in (options, printing, watch):
         monkeypatch.setattr(module, "is_terminal", lambda: True)
 
 

@@ -26,7 +26,7 @@ needs_flock = pytest.mark.skipif(not shutil.which("flock"), reason="needs flock(
 HURRIED = (
     sys.executable,
     "-c",
-    "from raftkv.__main__ import main; from raftkv.cli import jobs;"
+    "from raftkv.__main__ import main; from raftkv.cli.coordination import jobs;"
     "finish = jobs._Job._let_finish\n"
     "async def hurried(job):\n"
     "    jobs._LINGER_SECONDS = 0.2; await finish(job); jobs._LINGER_SECONDS = 10\n"
@@ -36,7 +36,8 @@ HURRIED = (
 LATE = (
     sys.executable,
     "-c",
-    "import os, time; from raftkv.__main__ import main; from raftkv.cli.jobs import Terminal;"
+    "import os, time; from raftkv.__main__ import main;"
+    "from raftkv.cli.coordination.jobs import Terminal;"
     "offer = Terminal.offer\n"
     "def late(terminal, group):\n"
     "    while not os.path.exists('typed'): time.sleep(0.01)\n"
@@ -161,7 +162,8 @@ def test_processes_that_do_not_finish_are_named_and_a_daemon_stays(node):
 @pytest.mark.parametrize("has_proc", [True, False], ids=["Linux", "elsewhere"])
 def test_lost_lock_stops_a_daemon_or_says_that_it_cannot(node, has_proc):
     without_proc = (
-        "import contextlib; from raftkv.__main__ import main; from raftkv.cli import jobs;"
+        "import contextlib; from raftkv.__main__ import main;"
+        "from raftkv.cli.coordination import jobs;"
         "jobs.list_processes = list;"
         "jobs.descendants.adopting_orphans = lambda: contextlib.nullcontext(False); main()"
     )

@@ -10,9 +10,10 @@ import click
 import pytest
 from click.testing import CliRunner, Result
 
-from raftkv.cli import common, ls
+from raftkv.cli.keys import ls
 from raftkv.cli.main import main
-from raftkv.cli.printing import printable
+from raftkv.cli.support import options
+from raftkv.cli.support.printing import printable
 from raftkv.client import Client, Page, UnreachableError
 from raftkv.client.transport.base import Transport
 from raftkv.kv.commands import Append, Condition, Delete, Once, Put, encode_command
@@ -318,7 +319,7 @@ def test_default_endpoints_suggest_raftkv_local(
     monkeypatch: pytest.MonkeyPatch, command: tuple[str, ...]
 ) -> None:
     monkeypatch.delenv("RAFTKV_ENDPOINTS", raising=False)
-    monkeypatch.setattr(common, "LOCAL_ENDPOINTS", (REFUSED,))
+    monkeypatch.setattr(options, "LOCAL_ENDPOINTS", (REFUSED,))
     failed = raftkv(*command)
     assert failed.exit_code == 1
     assert "`raftkv local`" in failed.stderr

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 
-from raftkv.cli import node_command as module
 from raftkv.cli.main import main
-from raftkv.cli.node_command import node_command
+from raftkv.cli.start import node as module
+from raftkv.cli.start.node import node_command
 from raftkv.server.config.settings import ALIASES, Flags, ServerSettings
 from raftkv.server.net.addresses import Address
 from raftkv.server.process.lifecycle import StartError

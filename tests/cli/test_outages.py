@@ -8,9 +8,9 @@ from contextlib import contextmanager
 import pytest
 from click.testing import CliRunner
 
-from raftkv.cli import leases
-from raftkv.cli.common import OutputFormat, Session
+from raftkv.cli.coordination import leases
 from raftkv.cli.main import main
+from raftkv.cli.support.options import OutputFormat, Session
 from raftkv.client.protocol.retries import NotSentError
 from tests.client.fault_relay import Fault, in_turn, refusal
 from tests.client.support import WAIT_SECONDS, until

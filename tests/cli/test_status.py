@@ -6,8 +6,8 @@ import os
 import pytest
 from click.testing import CliRunner, Result
 
-from raftkv.cli import common
 from raftkv.cli.main import main
+from raftkv.cli.support import options
 from raftkv.client import Client
 from raftkv.server.api.settings import ApiSettings
 from tests.addresses import REFUSED
@@ -54,7 +54,7 @@ def test_json(driver: FakeDriver) -> None:
 
 
 def test_table_fits_80_columns(driver: FakeDriver, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(common, "is_terminal", lambda: True)
+    monkeypatch.setattr(options, "is_terminal", lambda: True)
     monkeypatch.setenv("COLUMNS", "80")
     header, row, failed = status(
         "--endpoint", os.environ["RAFTKV_ENDPOINTS"], "--endpoint", REFUSED

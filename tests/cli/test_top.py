@@ -9,7 +9,9 @@ from rich.text import Text
 from textual.widgets import DataTable, RichLog, Static
 from yarl import URL
 
-from raftkv.cli.cluster_view import (
+from raftkv.cli.cluster.top import Poller
+from raftkv.cli.cluster.top_app import Top
+from raftkv.cli.cluster.view import (
     Event,
     History,
     Sample,
@@ -20,8 +22,6 @@ from raftkv.cli.cluster_view import (
     summary_of,
 )
 from raftkv.cli.main import main
-from raftkv.cli.top import Poller
-from raftkv.cli.top_app import Top
 from raftkv.client import ClientError, UnreachableError
 from tests.addresses import REFUSED
 from tests.server.http.fake_driver import FakeDriver

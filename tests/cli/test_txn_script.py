@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.cli.txn_script import ScriptError, parse_script, split_words
+from raftkv.cli.keys.txn_script import ScriptError, parse_script, split_words
 from raftkv.client import op
 
 SHELL_LINES = [

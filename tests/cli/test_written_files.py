@@ -148,6 +148,6 @@ def test_root_gives_away_nothing_else():
 @needs_root
 @pytest.mark.usefixtures("home")
 def test_node_that_root_starts_in_another_users_directory_warns(monkeypatch, caplog):
-    monkeypatch.setattr("raftkv.cli.node_command.run", lambda _settings: 0)
+    monkeypatch.setattr("raftkv.cli.start.node.run", lambda _settings: 0)
     raftkv("node --id n1 --data home")
     assert f"belongs to user {USER[0]}" in caplog.text

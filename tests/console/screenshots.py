@@ -15,8 +15,8 @@ from typing import Final
 import aiohttp
 from yarl import URL
 
-from raftkv.cli.top import Poller
-from raftkv.cli.top_app import Top
+from raftkv.cli.cluster.top import Poller
+from raftkv.cli.cluster.top_app import Top
 from raftkv.client import Client
 from raftkv.client.protocol.wire import key_path
 from tests.console.browser import Browser, find_chromium

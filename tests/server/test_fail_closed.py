@@ -17,8 +17,8 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from raftkv.cli import node_command
 from raftkv.cli.main import main
+from raftkv.cli.start import node as node_command
 from raftkv.server.config.settings import Flags, ServerSettings, SettingsError, resolve
 from raftkv.server.metrics import Metrics
 from raftkv.server.problems import Refused

@@ -14,8 +14,8 @@ import click
 from typing_extensions import override
 
 from raftkv import __version__
-from raftkv.cli.escaping import escape
-from raftkv.cli.guesses import Forgiving, hints
+from raftkv.cli.support.escaping import escape
+from raftkv.cli.support.guesses import Forgiving, hints
 
 # \b stops click from rewrapping the next paragraph.
 _HELP: Final = """RaftKV: a replicated key-value store.
@@ -36,54 +36,54 @@ RAFTKV_ENDPOINTS; the default is the `raftkv local` cluster: 127.0.0.1, ports 74
 # `raftkv get` does not pay for importing the server.
 _SECTIONS: Final = {
     "Start": {
-        "local": "local:local_command",
-        "node": "node_command:node_command",
-        "certs": "certs:certs_command",
-        "demo": "demo:demo_command",
+        "local": "start.local:local_command",
+        "node": "start.node:node_command",
+        "certs": "start.certs:certs_command",
+        "demo": "start.demo:demo_command",
     },
     "Keys": {
-        "put": "keys:put_command",
-        "get": "keys:get_command",
-        "del": "keys:del_command",
-        "append": "keys:append_command",
-        "incr": "keys:incr_command",
-        "ls": "ls:ls_command",
-        "search": "ls:search_command",
-        "history": "history:history_command",
-        "undelete": "history:undelete_command",
-        "watch": "watch:watch_command",
-        "txn": "txn:txn_command",
+        "put": "keys.single:put_command",
+        "get": "keys.single:get_command",
+        "del": "keys.single:del_command",
+        "append": "keys.single:append_command",
+        "incr": "keys.single:incr_command",
+        "ls": "keys.ls:ls_command",
+        "search": "keys.ls:search_command",
+        "history": "keys.history:history_command",
+        "undelete": "keys.history:undelete_command",
+        "watch": "keys.watch:watch_command",
+        "txn": "keys.txn:txn_command",
     },
     "Coordination": {
-        "lease": "leases:lease_group",
-        "lock": "locks:lock_group",
+        "lease": "coordination.leases:lease_group",
+        "lock": "coordination.locks:lock_group",
     },
     "Cluster": {
-        "status": "status_command:status_command",
-        "top": "top:top_command",
-        "members": "members:members_group",
-        "transfer": "members:transfer_command",
-        "upgrade": "upgrade:upgrade_group",
+        "status": "cluster.status:status_command",
+        "top": "cluster.top:top_command",
+        "members": "cluster.members:members_group",
+        "transfer": "cluster.members:transfer_command",
+        "upgrade": "cluster.upgrade:upgrade_group",
     },
     "Data": {
-        "export": "interchange:export_command",
-        "import": "interchange:import_command",
-        "apply": "apply:apply_command",
-        "backup": "backup:backup_command",
-        "backup run": "backup:backup_run_command",
-        "backup follow": "backup:backup_follow_command",
-        "backups": "backup:backups_command",
-        "restore": "restore:restore_command",
-        "restore run": "restore:restore_run_command",
-        "new-cluster": "restore:new_cluster_command",
-        "to-etcd": "restore:to_etcd_command",
-        "snapshot": "maintenance:snapshot_command",
-        "compact": "maintenance:compact_command",
-        "wal": "wal:wal_group",
+        "export": "data.interchange:export_command",
+        "import": "data.interchange:import_command",
+        "apply": "data.apply:apply_command",
+        "backup": "data.backup:backup_command",
+        "backup run": "data.backup:backup_run_command",
+        "backup follow": "data.backup:backup_follow_command",
+        "backups": "data.backup:backups_command",
+        "restore": "data.restore:restore_command",
+        "restore run": "data.restore:restore_run_command",
+        "new-cluster": "data.restore:new_cluster_command",
+        "to-etcd": "data.restore:to_etcd_command",
+        "snapshot": "data.maintenance:snapshot_command",
+        "compact": "data.maintenance:compact_command",
+        "wal": "data.wal:wal_group",
     },
     "More": {
-        "bench": "bench:bench_command",
-        "completion": "completion:completion_command",
+        "bench": "more.bench:bench_command",
+        "completion": "more.completion:completion_command",
     },
 }
 _SUBCOMMAND_OPTION: Final = re.compile(r"(--(to|from)(=.*)?|-h|--help)$", re.DOTALL)

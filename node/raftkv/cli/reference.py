@@ -7,9 +7,9 @@ from typing import Final
 
 import click
 
-from raftkv.cli.common import CLIENT_PARAMETERS
-from raftkv.cli.keys import get_command
+from raftkv.cli.keys.single import get_command
 from raftkv.cli.main import main
+from raftkv.cli.support.options import CLIENT_PARAMETERS
 
 _WIDTH: Final = 96
 

@@ -1,0 +1,426 @@
+"""`raftkv restore`, `restore run`, `new-cluster` and `to-etcd`."""
+
+import asyncio
+import os
+import secrets
+import shutil
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+from tempfile import TemporaryDirectory, TemporaryFile
+from typing import Any, BinaryIO, Final
+
+import click
+
+from raftkv.backup import etcd_export, etcd_files, upload
+from raftkv.backup.errors import BackupError, NoBackupError
+from raftkv.backup.folder import private, publish
+from raftkv.backup.restore import (
+    RESTORE_ERRORS,
+    Restored,
+    opened_store,
+    restore_file,
+    restore_member,
+    schedule,
+)
+from raftkv.backup.source import Source, find_latest, find_newer, open_file, open_source
+from raftkv.backup.times import format_time, parse_time
+from raftkv.cli.data.backup import access_wait_option, run_with_access
+from raftkv.cli.support.options import CommandError, OutputFormat, Session, client_options, note_unused
+from raftkv.cli.data.output_names import is_stdout, is_stream, open_stream, refuse_terminal
+from raftkv.cli.support.printing import print_note, print_outcome
+from raftkv.cli.support.progress import bar
+from raftkv.cli.data.report import report_option, report_result, reporting_errors
+from raftkv.client import Client, ClientError
+from raftkv.node.settings import NodeSettings
+from raftkv.ownership import keeping_owner
+from raftkv.storage.errors import CorruptionError, SnapshotRefusedError, StorageError
+from raftkv.storage.identity import decode_identity
+from raftkv.storage.layout import IDENTITY
+
+
+def _parse_before(_context: click.Context, _option: object, text: str | None) -> int | None:
+    try:
+        return None if text is None else parse_time(text)
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from None
+
+
+_before_option: Final = click.option(
+    "--before",
+    "before_ms",
+    metavar="TIME",
+    callback=_parse_before,
+    help="Restore the state at this time, such as 2026-12-18T03:17:00Z. `raftkv backups` lists the"
+    " possible times.  [default: the newest state]",
+)
+_cluster_id_option: Final = click.option(
+    "--cluster-id",
+    callback=lambda _context, _option, value: value or secrets.token_hex(16),
+    help="ID of the new cluster; must not have been used before.  [default: random]",
+)
+_skip_hash_check_option: Final = click.option(
+    "--skip-hash-check",
+    is_flag=True,
+    help="Accept a copy of etcd's member/snap/db. It has no checksum, so damage can go unnoticed,"
+    " and it can lack that member's last writes.",
+)
+
+
+@click.command("restore")
+@click.argument("source")
+@click.option(
+    "--data",
+    required=True,
+    type=click.Path(file_okay=False, path_type=Path),
+    help="The new node's data directory, which must be empty or missing.",
+)
+@click.option("--id", "name", required=True, help="The new node's name, as in `raftkv node --id`.")
+@click.option(
+    "--peer-url",
+    required=True,
+    metavar="HOST:PORT",
+    help="The address that other nodes will use to reach the node's --peer-addr.",
+)
+@click.option(
+    "--client-url",
+    required=True,
+    metavar="URL",
+    help="The address that clients will use to reach the node: http://HOST:PORT.",
+)
+@_cluster_id_option
+@_before_option
+@_skip_hash_check_option
+def restore_command(
+    source: str,
+    *,
+    data: Path,
+    name: str,
+    peer_url: str,
+    client_url: str,
+    cluster_id: str,
+    before_ms: int | None,
+    skip_hash_check: bool,
+) -> None:
+    """Create the first node of a NEW cluster from a backup, etcd snapshot or data directory.
+
+    SOURCE is not modified. It can be:
+
+    \b
+    - a backup or an etcd snapshot: a file, a URL, or - for standard input.
+      An etcd snapshot may be compressed with zip or gzip;
+    - a folder of backups: its newest state is restored, or the one at --before;
+    - a stopped member's data directory, or a copy of it. Choose the member whose
+      last log entry has the highest term, and among those the highest index.
+      A longer log with a lower term can lack committed writes.
+
+    The new cluster has a new ID and much higher revisions, so no old ETag, watch position or
+    fencing token is valid. Leases and locks restart with their full TTL. History is restored only
+    from an etcd snapshot, so that etcd's watchers can resume.
+
+    If root runs this, the files get the owner of --data, or of its parent if it is missing.
+
+    Start the node with `raftkv node --id NAME --data DIR ...`, without --peers, and add members
+    with `raftkv members add`. Never start nodes of the old cluster under the same names.
+    """  # noqa: D301 - click needs the control character
+    settings = NodeSettings(name=name, peer_url=peer_url, client_url=client_url, version="")
+    path, origin = Path(source), ""
+    if source != "-" and "://" not in source and not path.exists():
+        raise click.BadParameter(f"{source} does not exist", param_hint="SOURCE")
+    is_member = "://" not in source and (path / IDENTITY).exists()
+    if is_member and data.resolve().is_relative_to(path.resolve()):
+        raise click.BadParameter(f"the directory must be outside {source}", param_hint="--data")
+    if source == "-" or is_member or path.is_file():
+        note_unused("for a single backup", "before_ms")
+        before_ms = None
+    try:
+        with reporting_errors(), keeping_owner(data), ExitStack() as stack:
+            if is_member:
+                restored = restore_member(path, data, settings, cluster_id)
+            else:
+                opened = _read_stdin(data) if source == "-" else open_source(source, before_ms)
+                if skip_hash_check:
+                    data.parent.mkdir(parents=True, exist_ok=True)
+                    opened = _with_checksum(opened, data.parent)
+                stack.enter_context(opened.content)
+                restored = _restore_source(opened, data, settings, cluster_id)
+                origin = "" if opened.url == source else f", from {opened.url}"
+    except RESTORE_ERRORS as error:
+        raise CommandError(f"cannot restore {source} into {data}: {error}") from None
+    summary = (
+        f"{data}: member {restored.member.id:016x} ({name}) of new cluster {restored.cluster_id}, "
+        f"{restored.keys} keys at revision {restored.revision}{origin}"
+    )
+    print_outcome(OutputFormat.TABLE, None, summary)
+
+
+def _restore_source(
+    source: Source, data: Path, settings: NodeSettings, cluster_id: str
+) -> Restored:
+    if (newer := find_newer(source)) is not None:
+        print_note(f"Note: this does not include the newer data in {newer.describe()}")
+    segments = None if source.at_ms is None else source.segments
+    try:
+        restored = restore_file(source.content, data, settings, cluster_id, bar, segments=segments)
+    except (ValueError, SnapshotRefusedError, CorruptionError) as error:
+        raise source.unusable(error) from None
+    _print_notes(source)
+    return restored
+
+
+def _print_notes(source: Source) -> None:
+    for note in source.notes:
+        print_note(f"Note: {note}")
+
+
+def _with_checksum(source: Source, scratch: Path | None) -> Source:
+    """Replace an etcd database that may have no checksum with a temporary copy that has one."""
+    if not etcd_files.is_snapshot(source.content):
+        return source
+    try:
+        with source.content:
+            return open_file(etcd_files.with_checksum(source.content, scratch), source.url)
+    except (ValueError, OSError) as error:
+        raise source.unusable(error) from None
+
+
+def _read_stdin(data: Path) -> Source:
+    """Spool standard input next to ``data``, because a backup is read from both ends."""
+    if sys.stdin.isatty():
+        raise click.UsageError("standard input is a terminal; use raftkv restore - ... < FILE")
+    data.parent.mkdir(parents=True, exist_ok=True)
+    copy = TemporaryFile(dir=data.parent, prefix=f"{data.name}-restore-")  # noqa: SIM115
+    shutil.copyfileobj(sys.stdin.buffer, copy)
+    return open_file(copy, "-")
+
+
+@click.command("restore run")
+@click.option(
+    "--from",
+    "url",
+    required=True,
+    metavar="URL",
+    help="A folder of backups, one backup, or an etcd snapshot.",
+)
+@_cluster_id_option
+@_before_option
+@_skip_hash_check_option
+@click.option(
+    "--if-present",
+    is_flag=True,
+    help="If the folder is missing or has no backups at all, succeed without restoring.",
+)
+@click.option(
+    "--discard-newer",
+    metavar="CLUSTER",
+    help="Restore even though CLUSTER, a successor of the source, has newer backups.",
+)
+@click.option(
+    "--backups-to",
+    metavar="URL",
+    envvar="RAFTKV_BACKUPS_TO",
+    help="Also check for newer backups in this folder.  [env: RAFTKV_BACKUPS_TO]",
+)
+@access_wait_option
+@report_option
+@client_options
+def restore_run_command(
+    session: Session,
+    *,
+    url: str,
+    cluster_id: str,
+    before_ms: int | None,
+    skip_hash_check: bool,
+    if_present: bool,
+    discard_newer: str | None,
+    backups_to: str | None,
+    access_wait: float,
+    report: Path | None,
+) -> None:
+    """Create a NEW cluster from a backup, on a running, uninitialized node.
+
+    --endpoint is the node's address; use its --admin-addr if it has one. The node exits after
+    receiving the backup and must be restarted. It is then the only member; add others with
+    `raftkv members add`. If you can access the node's disk, `raftkv restore` is simpler.
+
+    This command often runs unattended, with options left over from an earlier recovery. It
+    therefore fails if a cluster was already restored from this source and has its own backups,
+    unless --discard-newer names that cluster.
+
+    For credentials, see `raftkv backup run --help`.
+    """
+
+    async def call(client: Client) -> dict[str, Any]:
+        result: dict[str, Any] = {"restored": True, "cluster_id": cluster_id, "url": url}
+        status = await session.retrying(lambda: client.status(client.endpoints[0]))
+        current = upload.cluster_id_of(status)
+        if current not in (None, cluster_id):
+            raise BackupError(f"the node belongs to cluster {current}; its data is unchanged")
+        if current is None:
+            try:
+                source = await asyncio.to_thread(_select, url, before_ms, backups_to, discard_newer)
+            except NoBackupError:
+                if if_present:
+                    return {"restored": False}
+                raise
+            if skip_hash_check:
+                source = await asyncio.to_thread(_with_checksum, source, None)
+            with source.content:
+                await upload.send(client, source, cluster_id, bar)
+            _print_notes(source)
+            result |= {"url": source.url, "source_cluster_id": source.cluster_id}
+            if source.revision is not None:
+                result["source_revision"] = source.revision
+            if source.at_ms is not None:
+                result["restored_to"] = format_time(source.at_ms)
+        print_note("Waiting for the node to restart with the backup")
+        await upload.wait_for_cluster(client, cluster_id)
+        return result
+
+    with reporting_errors(report):
+        result = run_with_access(session, access_wait, call)
+    summary = f"there is no backup in {url}, so nothing was restored"
+    if result["restored"]:
+        summary = f"cluster {cluster_id} is serving, restored from {result['url']}"
+    report_result(session, report, result, summary)
+
+
+@click.command("to-etcd")
+@click.argument("source")
+@click.argument("file", type=click.Path(dir_okay=False, readable=False))
+def to_etcd_command(source: str, file: str) -> None:
+    """Convert a backup into an etcd snapshot, for `etcdutl snapshot restore`.
+
+    SOURCE is a backup, or a folder of backups whose newest state is used. The directory of FILE
+    needs space for three times the size of the store. If FILE is a pipe or - for standard output,
+    the system's temporary directory does.
+
+    Keys keep their revisions and leases, and leases keep their IDs. Users and roles are copied,
+    but passwords cannot be, so authentication is disabled in the snapshot.
+    """
+    if file.endswith("/"):
+        raise click.UsageError(f"{file} names a folder; specify a FILE")
+    path = None if is_stream(file) else Path(os.path.realpath(file))
+    if path is not None and path.exists():
+        raise CommandError(f"{file} exists; choose another FILE")
+    # Restoring replays the archived changes, and moves the revision beyond any later write.
+    settings = NodeSettings(name="export", peer_url="", client_url="", version="")
+    try:
+        with reporting_errors(), ExitStack() as stack:
+            scratch = TemporaryDirectory(dir=path and path.parent, prefix=".raftkv-")
+            data = Path(stack.enter_context(scratch))
+            opened = open_source(source)
+            with opened.content:
+                restored = _restore_source(opened, data, settings, secrets.token_hex(16))
+            temporary = data / "snapshot.db"
+            with opened_store(data) as store, open(temporary, "w+b", opener=private) as target:
+                etcd_export.write(store, target)
+                if path is None:
+                    _copy_to_stream(target, file)
+                else:
+                    publish(target, temporary, path)
+                has_authentication = store.users.auth_enabled
+    except RESTORE_ERRORS as error:
+        raise CommandError(f"cannot convert {source} into {file}: {error}") from None
+    if has_authentication:
+        print_note(
+            "Warning: authentication is disabled in the snapshot. Before clients can reach etcd, "
+            "run `etcdctl user passwd` for each user, and then `etcdctl auth enable`"
+        )
+    if not is_stdout(file):
+        summary = f"{file}: {restored.keys} keys at revision {restored.revision}"
+        print_outcome(OutputFormat.TABLE, None, summary)
+
+
+def _copy_to_stream(snapshot: BinaryIO, name: str) -> None:
+    snapshot.seek(0)
+    with open_stream(name) as stream:
+        refuse_terminal(stream, "a snapshot")
+        shutil.copyfileobj(snapshot, stream)
+        stream.flush()
+
+
+def _select(
+    url: str, before_ms: int | None, backups_to: str | None, discard_newer: str | None
+) -> Source:
+    """Open the source, unless using it, or starting empty, would discard other backups."""
+    try:
+        source = open_source(url, before_ms)
+    except NoBackupError as error:
+        own = None if backups_to is None else find_latest(backups_to)
+        if own is None or own.cluster_id == discard_newer:
+            raise
+        raise BackupError(
+            f"{error}, but there are backups in {own.describe()}. Set --from "
+            f"(spec.restore.from) to {backups_to}, or confirm their loss with --discard-newer "
+            f"(spec.restore.discardNewer) set to {own.cluster_id}",
+            "newer_backups",
+        ) from None
+    newer = find_newer(source, backups_to)
+    if newer is not None and newer.cluster_id != discard_newer:
+        source.content.close()
+        raise BackupError(
+            f"this restore would discard the newer data in {newer.describe()}. Restore the "
+            "newest state instead, or confirm the loss with --discard-newer "
+            f"(spec.restore.discardNewer) set to {newer.cluster_id}",
+            "newer_backups",
+        )
+    return source
+
+
+@click.command("new-cluster")
+@click.option(
+    "--data",
+    required=True,
+    envvar="RAFTKV_DATA",
+    show_envvar=True,
+    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    help="The node's data directory.",
+)
+@client_options
+def new_cluster_command(session: Session, *, data: Path) -> None:
+    """Make this node leave its failed cluster and start a NEW one with its data.
+
+    Use this when too many members are lost to elect a leader, or to recover from disk copies. It
+    takes effect at the node's next start and cannot be undone afterward; until then, deleting
+    DATA/new-cluster cancels it. The result is the same as with `raftkv restore`, which does not
+    modify this directory.
+
+    Choose the member with the highest `last_log_term` in /v1/status, and among those the highest
+    `last_log_index`. Shut the others down, and keep their disks until you have checked the result.
+    """
+    try:
+        identity = decode_identity((data / IDENTITY).read_bytes())
+        if identity.cluster_id is None:
+            raise CommandError(f"the node in {data} is not in a cluster yet")
+        leader = _leader_of(session, f"{identity.member_id:016x}")
+        if leader is not None:
+            raise CommandError(
+                f"this node's leader is {leader}, so its cluster is alive. To create a cluster "
+                "with the same data, take a backup and restore it"
+            )
+        cluster_id = secrets.token_hex(16)
+        with keeping_owner(data):
+            schedule(data, cluster_id)
+    except StorageError as error:
+        raise CommandError(str(error)) from None
+    except OSError as error:
+        raise CommandError(f"{error.filename}: {error.strerror}") from None
+    fields = {"cluster_id": cluster_id, "data": str(data)}
+    print_outcome(session.form, fields, f"restart the node to create cluster {cluster_id}")
+
+
+def _leader_of(session: Session, member_id: str) -> str | None:
+    """Return the name of a member's leader, or None if it has none or is not running."""
+
+    async def call(client: Client) -> str | None:
+        for endpoint in client.endpoints:
+            try:
+                status = await client.status(endpoint)
+            except ClientError:
+                continue
+            if status["member_id"] == member_id:
+                return str(status["leader_name"]) if status["leader_name"] else None
+        return None
+
+    return session.run(call)
