@@ -12,7 +12,7 @@ from click.testing import CliRunner, Result
 
 from raftkv.cli.keys import ls
 from raftkv.cli.main import main
-from raftkv.cli.support import options
+from raftkv.cli.support import options, session
 from raftkv.cli.support.printing import printable
 from raftkv.client import Client, Page, UnreachableError
 from raftkv.client.transport.base import Transport
@@ -319,7 +319,8 @@ def test_default_endpoints_suggest_raftkv_local(
     monkeypatch: pytest.MonkeyPatch, command: tuple[str, ...]
 ) -> None:
     monkeypatch.delenv("RAFTKV_ENDPOINTS", raising=False)
-    monkeypatch.setattr(options, "LOCAL_ENDPOINTS", (REFUSED,))
+    for module in (options, session):
+        monkeypatch.setattr(module, "LOCAL_ENDPOINTS", (REFUSED,))
     failed = raftkv(*command)
     assert failed.exit_code == 1
     assert "`raftkv local`" in failed.stderr

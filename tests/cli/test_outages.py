@@ -10,7 +10,8 @@ from click.testing import CliRunner
 
 from raftkv.cli.coordination import leases
 from raftkv.cli.main import main
-from raftkv.cli.support.options import OutputFormat, Session
+from raftkv.cli.support.session import Session
+from raftkv.cli.support.streams import OutputFormat
 from raftkv.client.protocol.retries import NotSentError
 from tests.client.fault_relay import Fault, in_turn, refusal
 from tests.client.support import WAIT_SECONDS, until

@@ -23,6 +23,27 @@ MOVED = {
     "raftkv.client.settings_model": "raftkv.client.binding.model",
     'leases, "_RENEWALS_PER_TTL"': '"raftkv.client.keepalive._RENEWALS_PER_TTL"',
     'leases, "retry_seconds_for"': '"raftkv.client.keepalive.retry_seconds_for"',
+    "raftkv.cli import common": "raftkv.cli.support import options as common",
+    "raftkv.cli import demo": "raftkv.cli.start import demo",
+    "raftkv.cli import jobs": "raftkv.cli.coordination import jobs",
+    "raftkv.cli import leases": "raftkv.cli.coordination import leases",
+    "raftkv.cli import locks": "raftkv.cli.coordination import locks",
+    "raftkv.cli import ls": "raftkv.cli.keys import ls",
+    "raftkv.cli import node_command": "raftkv.cli.start import node",
+    "raftkv.cli import printing": "raftkv.cli.support import printing",
+    "raftkv.cli import watch": "raftkv.cli.keys import watch",
+    "raftkv.cli.backup": "raftkv.cli.data.backup",
+    "raftkv.cli.cluster_view": "raftkv.cli.cluster.view",
+    "raftkv.cli.common": "raftkv.cli.support.session",
+    "raftkv.cli.jobs": "raftkv.cli.coordination.jobs",
+    "raftkv.cli.node_command": "raftkv.cli.start.node",
+    "raftkv.cli.printing": "raftkv.cli.support.printing",
+    "raftkv.cli.top": "raftkv.cli.cluster.top",
+    "raftkv.cli.txn_script": "raftkv.cli.keys.txn_script",
+    'setattr(common, "LOCAL_ENDPOINTS", (REFUSED,))': (
+        'setattr(common, "LOCAL_ENDPOINTS", (REFUSED,)); '
+        'monkeypatch.setattr("raftkv.cli.support.session.LOCAL_ENDPOINTS", (REFUSED,))'
+    ),
     # A lock object no longer sends its requests through the public method.
     "acquire = aclient.acquire_lock": "acquire = aclient._request_lock",
     'aclient, "acquire_lock"': 'aclient, "_request_lock"',
@@ -40,6 +61,7 @@ def redirect_imports(release):
 
     def is_from_release(module, name):
         module, _, name = follow_moves(f"{module} import {name}").partition(" import ")
+        name = name.partition(" as ")[0]
         if module in PUBLIC_PACKAGES and not _is_module(
             copy.joinpath(*module.split(".")[1:], name)
         ):
@@ -60,14 +82,15 @@ def follow_moves(source):
 def redirect(source, is_from_release):
     """Return ``source`` with the chosen names of `raftkv` imported from `previous_raftkv`.
 
-    All lines keep their numbers, so that tracebacks match the release.
+    Each name gets its own statement, so that it can move alone. All lines keep their numbers, so
+    that tracebacks match the release.
     """
     lines = source.split("\n")
     for node in ast.walk(ast.parse(source)):
         if not isinstance(node, ast.Import | ast.ImportFrom):
             continue
         statements = [_import(node, alias, is_from_release) for alias in node.names]
-        if any("previous_raftkv" in statement for statement in statements):
+        if any("raftkv" in statement for statement in statements):
             replacement = [" " * node.col_offset + "; ".join(statements)]
             replacement += [""] * (node.end_lineno - node.lineno)
             lines[node.lineno - 1 : node.end_lineno] = replacement

@@ -5,15 +5,12 @@ from collections.abc import Awaitable, Callable
 
 import click
 
+from raftkv.cli.support.errors import AbsentError, CommandError
 from raftkv.cli.support.guesses import Forgiving
-from raftkv.cli.support.options import (
-    AbsentError,
-    CommandError,
-    OutputFormat,
-    Session,
-    client_options,
-)
+from raftkv.cli.support.options import client_options
 from raftkv.cli.support.printing import print_json, print_outcome, print_rows, print_table
+from raftkv.cli.support.session import Session
+from raftkv.cli.support.streams import OutputFormat
 from raftkv.client import Client, Member
 from raftkv.client.model import JsonObject
 

@@ -7,8 +7,11 @@ import click
 
 from raftkv.cli.cluster.upgrade import describe
 from raftkv.cli.cluster.view import cause_of
-from raftkv.cli.support.options import CommandError, OutputFormat, Session, client_options
+from raftkv.cli.support.errors import CommandError
+from raftkv.cli.support.options import client_options
 from raftkv.cli.support.printing import one_line, print_fields, print_json, print_rows, print_table
+from raftkv.cli.support.session import Session
+from raftkv.cli.support.streams import OutputFormat
 from raftkv.client import Client, ClientError
 from raftkv.client.model import JsonObject
 

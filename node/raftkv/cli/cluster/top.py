@@ -18,16 +18,12 @@ from raftkv.cli.cluster.view import (
     rows_of,
     summary_of,
 )
-from raftkv.cli.support.options import (
-    CommandError,
-    OutputFormat,
-    Session,
-    client_options,
-    is_terminal,
-    note_unused,
-)
+from raftkv.cli.support.errors import CommandError
+from raftkv.cli.support.options import client_options, note_unused
 from raftkv.cli.support.printing import one_line, print_json, print_rows, print_table
 from raftkv.cli.support.quantity_types import duration
+from raftkv.cli.support.session import Session
+from raftkv.cli.support.streams import OutputFormat, is_terminal
 from raftkv.client import Client, ClientError, UnreachableError
 from raftkv.client.protocol.origin import parse_endpoint
 

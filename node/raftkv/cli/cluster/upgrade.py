@@ -4,9 +4,11 @@ from typing import cast
 
 import click
 
+from raftkv.cli.support.errors import CommandError
 from raftkv.cli.support.guesses import Forgiving
-from raftkv.cli.support.options import CommandError, Session, client_options
+from raftkv.cli.support.options import client_options
 from raftkv.cli.support.printing import print_outcome
+from raftkv.cli.support.session import Session
 from raftkv.client import Client
 from raftkv.client.model import JsonObject
 

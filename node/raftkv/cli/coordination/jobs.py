@@ -33,7 +33,7 @@ from raftkv.cli.coordination.descendants import (
     with_descendants,
 )
 from raftkv.cli.coordination.job_terminal import Terminal
-from raftkv.cli.support.options import CommandError
+from raftkv.cli.support.errors import CommandError
 from raftkv.cli.support.printing import print_note
 
 _ABORT_SECONDS: Final = 1.0

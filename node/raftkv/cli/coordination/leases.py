@@ -4,8 +4,9 @@ from typing import NoReturn
 
 import click
 
+from raftkv.cli.support.errors import AbsentError
 from raftkv.cli.support.guesses import Forgiving
-from raftkv.cli.support.options import AbsentError, OutputFormat, Session, client_options
+from raftkv.cli.support.options import client_options
 from raftkv.cli.support.printing import (
     one_line,
     print_json,
@@ -16,6 +17,8 @@ from raftkv.cli.support.printing import (
     text_fields,
 )
 from raftkv.cli.support.quantity_types import duration
+from raftkv.cli.support.session import Session
+from raftkv.cli.support.streams import OutputFormat
 from raftkv.client import Client, ClientError, LeaseInfo
 from raftkv.client.leases import keep_lease_alive_forever
 

@@ -8,15 +8,9 @@ import click
 from typing_extensions import override
 
 from raftkv.cli.coordination.jobs import JobResult, run_job
+from raftkv.cli.support.errors import AbsentError, CommandError
 from raftkv.cli.support.guesses import Forgiving, resembled
-from raftkv.cli.support.options import (
-    AbsentError,
-    CommandError,
-    OutputFormat,
-    Session,
-    bytes_of,
-    client_options,
-)
+from raftkv.cli.support.options import bytes_of, client_options
 from raftkv.cli.support.printing import (
     print_fields,
     print_json,
@@ -27,6 +21,8 @@ from raftkv.cli.support.printing import (
     text_fields,
 )
 from raftkv.cli.support.quantity_types import duration
+from raftkv.cli.support.session import Session
+from raftkv.cli.support.streams import OutputFormat
 from raftkv.client import Client, LockInfo, RequestFailedError
 from raftkv.client.locks import checked_label, unique_owner
 

@@ -7,7 +7,11 @@ from typing import Final
 
 import click
 
-from raftkv.cli.support.options import Session, bytes_of, client_options, is_terminal, note_unused
+from raftkv.cli.support.session import Session
+from raftkv.cli.support.options import bytes_of
+from raftkv.cli.support.options import client_options
+from raftkv.cli.support.streams import is_terminal
+from raftkv.cli.support.options import note_unused
 from raftkv.cli.data.interchange_input import (
     WriteProgress,
     file_errors,
@@ -16,7 +20,7 @@ from raftkv.cli.data.interchange_input import (
     keys_text,
     open_input,
 )
-from raftkv.cli.keys.single import fence_option
+from raftkv.cli.support.options import fence_option
 from raftkv.cli.data.output_names import is_stdout, is_stream, open_stream
 from raftkv.cli.support.printing import print_note, print_outcome, printable
 from raftkv.cli.support.progress import key_counter

@@ -10,7 +10,7 @@ from pathlib import Path
 import click
 import msgspec
 
-from raftkv.cli.support.options import CommandError
+from raftkv.cli.support.errors import CommandError
 from raftkv.cli.support.guesses import Forgiving
 from raftkv.cli.support.printing import one_line, print_json_line
 from raftkv.kv.commands import decode_batch

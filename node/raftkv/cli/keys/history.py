@@ -6,15 +6,9 @@ from typing import Final, NamedTuple
 
 import click
 
-from raftkv.cli.keys.single import fence_option
 from raftkv.cli.keys.undelete_folder import undelete_folder
-from raftkv.cli.support.options import (
-    AbsentError,
-    ConditionError,
-    Session,
-    bytes_of,
-    client_options,
-)
+from raftkv.cli.support.errors import AbsentError, ConditionError
+from raftkv.cli.support.options import bytes_of, client_options, fence_option
 from raftkv.cli.support.printing import (
     item_fields,
     print_listing,
@@ -23,6 +17,7 @@ from raftkv.cli.support.printing import (
     text_fields,
 )
 from raftkv.cli.support.quantity_types import duration
+from raftkv.cli.support.session import Session
 from raftkv.client import NO_LEASE, Client, CompactedError, Fence, Item, Written
 
 # The values that one command holds in memory.

@@ -6,16 +6,10 @@ from typing import Final
 
 import click
 
-from raftkv.cli.keys.single import READ_OPTIONS, with_options
+from raftkv.cli.keys.options import READ_OPTIONS
+from raftkv.cli.support.errors import AbsentError
 from raftkv.cli.support.guesses import wildcard_hint
-from raftkv.cli.support.options import (
-    AbsentError,
-    OutputFormat,
-    Session,
-    bytes_of,
-    client_options,
-    note_unused,
-)
+from raftkv.cli.support.options import bytes_of, client_options, note_unused, with_options
 from raftkv.cli.support.printing import (
     Table,
     item_fields,
@@ -25,6 +19,8 @@ from raftkv.cli.support.printing import (
     print_raw,
     text_fields,
 )
+from raftkv.cli.support.session import Session
+from raftkv.cli.support.streams import OutputFormat
 from raftkv.client import Client, Consistency, Page
 
 _PAGE_SIZE: Final = 1000

@@ -4,22 +4,23 @@ import os
 import re
 import shlex
 import sys
-from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, Literal
 
 import click
 
+from raftkv.cli.keys.options import (
+    READ_OPTIONS,
+    WRITE_OPTIONS,
+    key_or_prefix,
+    prefix_option,
+)
+from raftkv.cli.support.errors import AbsentError
 from raftkv.cli.support.guesses import ValueCommand, wildcard_hint
 from raftkv.cli.support.options import (
-    AbsentError,
-    Command,
-    FenceType,
-    OutputFormat,
-    Session,
     bytes_of,
     client_options,
-    read_input,
+    with_options,
 )
 from raftkv.cli.support.printing import (
     item_fields,
@@ -33,10 +34,11 @@ from raftkv.cli.support.printing import (
     text_fields,
 )
 from raftkv.cli.support.quantity_types import duration
+from raftkv.cli.support.session import Session
+from raftkv.cli.support.streams import OutputFormat, read_input
 from raftkv.client import NO_LEASE, Client, ClientError, Consistency, Deleted, Fence, Item, Written
 
 IfMatch = int | Literal["*"]
-Decorator = Callable[[Command], Command]
 
 
 def _if_match(value: str | None) -> IfMatch | None:
@@ -46,9 +48,6 @@ def _if_match(value: str | None) -> IfMatch | None:
         raise click.BadParameter(f"{value!r} is neither a revision nor *")
     return int(value)
 
-
-# Marks a --prefix without a value. Command-line arguments cannot contain NUL.
-_USE_KEY: Final = "\0"
 
 _FILE_NAME: Final = re.compile(r"^@(-|\S*/\S*|\S*\.\w+)$")
 
@@ -62,22 +61,6 @@ _prev = click.option(
     help="Also print the previous value; with -o raw, print only that.",
 )
 
-fence_option: Final = click.option(
-    "--fence",
-    type=FenceType(),
-    envvar="RAFTKV_FENCE",
-    help="Write only while this lock is held; otherwise exit with 4.  [env: RAFTKV_FENCE,"
-    " set by `raftkv lock`]",
-)
-WRITE_OPTIONS: Final[tuple[Decorator, ...]] = (
-    click.option(
-        "--idempotency-key",
-        metavar="KEY",
-        help="Apply the write only once, even if the command is repeated with this key and the"
-        " same arguments within 10 minutes.  [default: a new key each time]",
-    ),
-    fence_option,
-)
 _if_match_option = click.option(
     "--if-match",
     metavar="REVISION",
@@ -85,59 +68,6 @@ _if_match_option = click.option(
     help="Write only if the key was last modified at this revision (see `raftkv get -o json`),"
     " or with *, if it exists; otherwise exit with 4.",
 )
-READ_OPTIONS: Final[tuple[Decorator, ...]] = (
-    click.option(
-        "--revision",
-        "--rev",
-        type=click.IntRange(min=1),
-        metavar="REVISION",
-        help="Read at this revision.  [default: the latest]",
-    ),
-    click.option(
-        "--min-revision",
-        type=click.IntRange(min=1),
-        metavar="REVISION",
-        help="Wait until the node has applied this revision.",
-    ),
-    click.option(
-        "--max-stale",
-        type=duration(),
-        help="Maximum staleness for --consistency bounded, such as 5s.",
-    ),
-    click.option(
-        "--consistency",
-        type=click.Choice(["linearizable", "bounded", "local"]),
-        default="linearizable",
-        show_default=True,
-        help="linearizable: never stale. bounded: no older than --max-stale. local: the node's"
-        " own copy, without contacting other nodes.",
-    ),
-)
-
-
-def prefix_option(text: str) -> Decorator:
-    """Accept ``--prefix PREFIX``, and etcdctl's ``KEY --prefix``."""
-    return click.option("--prefix", is_flag=False, flag_value=_USE_KEY, help=text)
-
-
-def key_or_prefix(key: str | None, prefix: str | None) -> tuple[str | None, str | None]:
-    """Treat KEY as the prefix if `--prefix` was given without a value."""
-    if prefix != _USE_KEY:
-        return key, prefix
-    if key is None:
-        raise click.UsageError("specify a prefix, such as --prefix users/")
-    return None, key
-
-
-def with_options(options: tuple[Decorator, ...]) -> Decorator:
-    """Apply all ``options``; --help lists them in reverse order."""
-
-    def decorate(command: Command) -> Command:
-        for option in options:
-            command = option(command)
-        return command
-
-    return decorate
 
 
 @click.command("put", cls=ValueCommand)

@@ -4,16 +4,13 @@ from typing import BinaryIO
 
 import click
 
-from raftkv.cli.keys.single import WRITE_OPTIONS, with_options
+from raftkv.cli.keys.options import WRITE_OPTIONS
 from raftkv.cli.keys.txn_script import parse_script
-from raftkv.cli.support.options import (
-    ConditionError,
-    OutputFormat,
-    Session,
-    client_options,
-    read_input,
-)
+from raftkv.cli.support.errors import ConditionError
+from raftkv.cli.support.options import client_options, with_options
 from raftkv.cli.support.printing import item_fields, one_line, print_outcome, printable
+from raftkv.cli.support.session import Session
+from raftkv.cli.support.streams import OutputFormat, read_input
 from raftkv.client import Client, Fence, TxnResult
 from raftkv.client.txn import CounterResult, DeleteResult, GetResult, OpResult, PutResult
 from raftkv.text_files import decode_text

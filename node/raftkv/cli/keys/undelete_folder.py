@@ -8,8 +8,10 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 
 from raftkv.cli.data.interchange_input import WriteProgress, keys_text
-from raftkv.cli.support.options import AbsentError, ConditionError, Session, bytes_of
+from raftkv.cli.support.errors import AbsentError, ConditionError
+from raftkv.cli.support.options import bytes_of
 from raftkv.cli.support.printing import print_note, print_outcome, text_fields
+from raftkv.cli.support.session import Session
 from raftkv.client import NO_LEASE, Client, ClientError, CompactedError, Fence, Item, compare
 from raftkv.client.txn import Op
 from raftkv.interchange.plans import ConcurrentChangeError

@@ -4,9 +4,11 @@ from functools import partial
 
 import click
 
-from raftkv.cli.keys.single import key_or_prefix, prefix_option
-from raftkv.cli.support.options import OutputFormat, Session, bytes_of, client_options, is_terminal
+from raftkv.cli.keys.options import key_or_prefix, prefix_option
+from raftkv.cli.support.options import bytes_of, client_options
 from raftkv.cli.support.printing import item_fields, one_line, print_json_line, text_fields
+from raftkv.cli.support.session import Session
+from raftkv.cli.support.streams import OutputFormat, is_terminal
 from raftkv.client import Client, Event
 
 

@@ -8,15 +8,12 @@ from typing import Final
 
 import click
 
-from raftkv.cli.support.options import (
-    CommandError,
-    OutputFormat,
-    Session,
-    client_options,
-    note_unused,
-)
+from raftkv.cli.support.errors import CommandError
+from raftkv.cli.support.options import client_options, note_unused
 from raftkv.cli.support.printing import one_line, print_json, print_results
 from raftkv.cli.support.quantity_types import duration, size
+from raftkv.cli.support.session import Session
+from raftkv.cli.support.streams import OutputFormat
 from raftkv.client import Client, ClientError, Consistency
 
 _PREFIX: Final = b"raftkv-bench/"

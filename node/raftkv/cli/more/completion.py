@@ -3,7 +3,7 @@
 import click
 from click.shell_completion import get_completion_class
 
-from raftkv.cli.support.options import CommandError
+from raftkv.cli.support.errors import CommandError
 
 _VARIABLE = "_RAFTKV_COMPLETE"
 

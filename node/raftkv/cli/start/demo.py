@@ -14,8 +14,8 @@ import click
 from rich.console import Console
 from rich.text import Text
 
+from raftkv.cli.support.errors import CommandError
 from raftkv.cli.support.escaping import escape
-from raftkv.cli.support.options import CommandError
 from raftkv.demo import COMMANDS, DemoError, Interpreter, UsageError, find_command
 from raftkv.demo.command import parse_number
 from raftkv.demo.tour import TOUR, TourStep

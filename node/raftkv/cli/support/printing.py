@@ -10,9 +10,9 @@ from collections.abc import Iterable, Sequence
 import click
 from rich.cells import cell_len
 
+from raftkv.cli.support.errors import CommandError
 from raftkv.cli.support.escaping import escape, escape_json
-from raftkv.cli.support.options import CommandError, OutputFormat, is_terminal
-from raftkv.cli.support.streams import OutputError
+from raftkv.cli.support.streams import OutputError, OutputFormat, is_terminal
 from raftkv.client import NO_LEASE, Item
 
 Row = Sequence[object]

@@ -10,7 +10,8 @@ import os
 import select
 import sys
 from collections.abc import Callable
-from typing import IO, Any, Final, TextIO, cast
+from enum import StrEnum
+from typing import IO, Any, BinaryIO, Final, TextIO, cast
 
 import click
 from typing_extensions import Buffer, override
@@ -97,3 +98,21 @@ class _Guard(io.RawIOBase):
             self._has_failed = True
             self._on_error(error)
         return written or 0
+
+
+class OutputFormat(StrEnum):
+    TABLE = "table"
+    RAW = "raw"  # only the bytes or numbers, for pipes
+    JSON = "json"
+
+
+def read_input(source: BinaryIO, what: str) -> bytes:
+    """Read all of ``source``, with a prompt if it is a terminal."""
+    if source.isatty():
+        click.echo(f"Enter {what}, then press Ctrl-D on an empty line.", err=True)
+    return source.read()
+
+
+def is_terminal() -> bool:
+    """Return whether standard output is a terminal."""
+    return sys.stdout.isatty()
