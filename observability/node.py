@@ -20,7 +20,7 @@ from observability.panels import (
 _BAD_ABOVE_ZERO: Final = {None: "green", 1.0: "red"}
 _ADMISSION: Final = (
     (
-        "Waiting for a turn",
+        "Waiting for admission",
         "Lists and large writes, at each scrape",
         "short",
         f"raftkv_admission_waiting{JOB}",

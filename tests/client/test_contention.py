@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 
 from raftkv.client import Lease, Lock, SyncLock, Term
-from raftkv.client.calls import Caller
+from raftkv.client.calls import ClientBase
 from raftkv.client.keepalive import KeptAlive, _LostEvent
 from raftkv.client.lock_queue import Waiter
 from raftkv.client.runtime.home import Home
@@ -36,7 +36,7 @@ async def do_nothing(*_):
     pass
 
 
-def without_fence(self, request, *, fence=None, write=Caller._write, **options):
+def without_fence(self, request, *, fence=None, write=ClientBase._write, **options):
     return write(self, request, **options)
 
 
@@ -60,8 +60,8 @@ MUTANTS = {
     "lock overlap": (_LostEvent, "is_set", asyncio.Event.is_set),  # ignores the clock
     "election overlap": (Term, "is_over", property(lambda self: self._ended.is_set())),
     "silent loss": (Lock, "__aexit__", exit_silently),
-    "lock fence": (Caller, "_write", without_fence),
-    "election fence": (Caller, "_write", without_fence),
+    "lock fence": (ClientBase, "_write", without_fence),
+    "election fence": (ClientBase, "_write", without_fence),
     "locks left": (Waiter, "withdraw", withdraw_nothing),
     "leases left": (Lease, "_undo", do_nothing),
     "tasks left": (Home, "cancel", leak_task),

@@ -61,7 +61,7 @@ def connections_made(front):
     return next(front._turns)
 
 
-# ---- turns ------------------------------------------------------------------------------------
+# ---- permits ------------------------------------------------------------------------------------
 
 
 async def test_calls_that_start_together_share_a_few_connections(node, connect):
@@ -128,7 +128,7 @@ async def gate(monkeypatch):
 async def test_renewals_and_waits_do_not_queue_behind_other_calls(gate, connect):
     client = await connect(gate.url)
     reads = asyncio.gather(*(client.get("k") for _ in range(3 * CONNECTIONS)))
-    await until("all turns to be taken", lambda: gate.waiting.qsize() == CONNECTIONS, 60)
+    await until("all permits to be taken", lambda: gate.waiting.qsize() == CONNECTIONS, 60)
     assert (await client.keep_lease_alive("1")).id == "1"
     assert await client.wait_for_change("k", after=1) is None
     assert gate.waiting.qsize() == CONNECTIONS
@@ -148,7 +148,7 @@ def skip(monkeypatch):
     return skipped.append
 
 
-async def test_waiting_for_a_turn_does_not_count_while_other_calls_succeed(gate, connect, skip):
+async def test_waiting_for_a_permit_does_not_count_while_other_calls_succeed(gate, connect, skip):
     client = await connect(gate.url, timeout_seconds=600)
     reads = asyncio.gather(*(client.get("k") for _ in range(4 * CONNECTIONS)))
     for _ in range(4):
@@ -350,7 +350,7 @@ async def test_close_ends_the_calls_of_other_threads(gate, monkeypatch):
     transport = client._direct._transport
     calls = [asyncio.create_task(asyncio.to_thread(client.get, "k")) for _ in range(2)]
     await gate.waiting.get()
-    await until("one call to queue", lambda: bool(transport._turns[0]._waiting), 60)
+    await until("one call to queue", lambda: bool(transport._permits[0]._waiting), 60)
     client.close()
     errors = await asyncio.gather(*calls, return_exceptions=True)
     assert [type(error) for error in errors] == [ClosedError] * 2

@@ -15,7 +15,7 @@ from math import inf
 import pytest
 
 from raftkv.client import Client, ClientError, LockHeldError, LockInfo
-from raftkv.client.protocol.requests import Lane, Request
+from raftkv.client.protocol.requests import CallKind, Request
 from raftkv.client.protocol.retries import InterruptedRequestError
 from raftkv.client.runtime.loop_thread import _Loop
 from raftkv.client.runtime.threads import start_thread
@@ -205,13 +205,13 @@ async def test_a_waiter_in_the_local_queue_borrows_no_connection(aclient):
 async def test_renewals_use_the_files_that_other_calls_leave(monkeypatch, raftkv_server):
     monkeypatch.setattr("raftkv.client.transport.base.open_files_max", lambda: 256)
     async with Client(raftkv_server.url, timeout_seconds=30, prefer_leader=False) as client:
-        lease, lanes = await client.grant_lease(600), client._transport._turns
+        lease, permits = await client.grant_lease(600), client._transport._permits
         for gets, expected in ((0, 100), (100, 92)):
             calls = [client.get("k") for _ in range(gets)]
             calls += [client.keep_lease_alive(lease.id) for _ in range(150)]
             running = asyncio.gather(*calls)
             await asyncio.sleep(0)
-            assert lanes[Lane.RENEWAL].running_count == expected
+            assert permits[CallKind.RENEWAL].running_count == expected
             await running
 
 
@@ -242,7 +242,7 @@ async def test_reading_waiters_leave_connections_for_releases(aclient):
     for _ in range(2):  # the first read of each is not held back
         counts.clear()
         await asyncio.gather(*(place._seems_available(60) for place in places))
-    assert (len(counts), max(counts)) == (300, transport._turns[Lane.CONTROL].size // 2)
+    assert (len(counts), max(counts)) == (300, transport._permits[CallKind.CONTROL].size // 2)
 
 
 @pytest.fixture

@@ -7,6 +7,7 @@ from itertools import pairwise
 
 import pytest
 
+from raftkv.disk_pacer import DiskPacer
 from raftkv.kv.commands import Compact, Put, Sweep
 from raftkv.kv.engine import Table
 from raftkv.kv.prefetch import Residency, Urgency, fetch_page
@@ -15,7 +16,6 @@ from raftkv.kv.store import Store
 from raftkv.lmdb_store import page_cache
 from raftkv.lmdb_store.engine import LmdbEngine
 from raftkv.lmdb_store.page_cache import PageCache
-from raftkv.pacing import DiskPacer
 from tests.kv.support import entry, run
 
 KEYS = [b"k%03d" % number for number in range(200)]

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from raftkv.disk_pacer import DiskPacer
 from raftkv.lmdb_store.write_back import WriteBack
-from raftkv.pacing import DiskPacer
 from tests.process.cluster import wait_until
 
 CACHESTAT = 451  # the system call's number on every architecture, since Linux 6.5
@@ -92,7 +92,7 @@ def test_an_error_that_the_thread_sees_is_passed_on(
         ctypes.set_errno(errno.EIO)
         return -1
 
-    monkeypatch.setattr("raftkv.pacing._SYNC_FILE_RANGE", fail)
+    monkeypatch.setattr("raftkv.disk_pacer._SYNC_FILE_RANGE", fail)
     path, failed = tmp_path / "data", threading.Event()
     path.write_bytes(b"data")
     write_back = WriteBack(path)

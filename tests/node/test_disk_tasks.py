@@ -1,4 +1,4 @@
-"""Disk tasks as effects: lanes, and the handling of refusals."""
+"""Disk tasks as effects: queues, and the handling of refusals."""
 
 from collections.abc import Callable
 
@@ -6,7 +6,7 @@ import pytest
 
 from raftkv.node.events import DiskDone, SubmitDisk
 from raftkv.node.replica.disk_tasks import DiskTasks, Refusal
-from raftkv.storage.disk import DiskError, DiskTask, FreeBytes, FsyncDir, Lane
+from raftkv.storage.disk import DiskError, DiskQueue, DiskTask, FreeBytes, FsyncDir
 from raftkv.storage.errors import CorruptionError, SnapshotRefusedError
 
 OPS = (FreeBytes("."),)
@@ -31,32 +31,40 @@ class Started:
         self.refused: list[Refusal] = []
         self.tasks = DiskTasks(self.submitted.append)
 
-    def start(self, task: DiskTask[int], lane: Lane = Lane.WAL, *, with_refused: bool) -> None:
+    def start(
+        self, task: DiskTask[int], queue: DiskQueue = DiskQueue.WAL, *, with_refused: bool
+    ) -> None:
         refused: Callable[[Refusal], None] | None = self.refused.append if with_refused else None
-        self.tasks.start(task, self.done.append, lane=lane, refused=refused)
+        self.tasks.start(task, self.done.append, queue=queue, refused=refused)
 
 
-def test_tasks_of_both_lanes_run_concurrently() -> None:
+def test_tasks_of_both_queues_run_concurrently() -> None:
     started = Started()
-    started.start(asks(), Lane.BULK, with_refused=False)
+    started.start(asks(), DiskQueue.BULK, with_refused=False)
     started.start(asks(), with_refused=False)
-    assert started.submitted == [SubmitDisk(1, OPS, Lane.BULK), SubmitDisk(2, OPS, Lane.WAL)]
+    assert started.submitted == [
+        SubmitDisk(1, OPS, DiskQueue.BULK),
+        SubmitDisk(2, OPS, DiskQueue.WAL),
+    ]
     assert len(started.tasks) == 2
     started.tasks.complete(DiskDone(2, [7]))
     started.tasks.complete(DiskDone(1, [8]))
     assert (started.done, len(started.tasks)) == ([7, 8], 0)
 
 
-def test_all_submissions_of_a_task_take_its_lane() -> None:
+def test_all_submissions_of_a_task_take_its_queue() -> None:
     def two_steps() -> DiskTask[int]:
         yield OPS
         yield (FsyncDir("."),)
         return 1
 
     started = Started()
-    started.start(two_steps(), Lane.BULK, with_refused=False)
+    started.start(two_steps(), DiskQueue.BULK, with_refused=False)
     started.tasks.complete(DiskDone(1, [7]))
-    assert [submission.lane for submission in started.submitted] == [Lane.BULK, Lane.BULK]
+    assert [submission.queue for submission in started.submitted] == [
+        DiskQueue.BULK,
+        DiskQueue.BULK,
+    ]
 
 
 @pytest.mark.parametrize("error", [NO_ROOM, CorruptionError("snapshots/x", "damaged")])

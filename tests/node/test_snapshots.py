@@ -23,7 +23,7 @@ from raftkv.node.snapshots import lifecycle as snapshots_module
 from raftkv.node.snapshots.lifecycle import BACKUPS_MAX, IDLE_SECONDS, Snapshots
 from raftkv.node.tuning import REQUEST_SECONDS
 from raftkv.raft import Input, InstallSnapshot
-from raftkv.storage.disk import Lane
+from raftkv.storage.disk import DiskQueue
 from raftkv.storage.layout import SNAPSHOTS, WAL
 from raftkv.storage.trailer import HEADER_BYTES
 from tests.simulation.cluster import Climate, Machine, Process
@@ -249,7 +249,7 @@ def test_snapshots_that_wait_for_a_slow_log_do_not_accumulate(
     held: list[Callable[[], None]] = []
 
     def hang(machine: Machine, process: Process, submission: SubmitDisk) -> None:
-        if machine is follower and submission.lane is Lane.WAL:
+        if machine is follower and submission.queue is DiskQueue.WAL:
             held.append(partial(submit, machine, process, submission))
         else:
             submit(machine, process, submission)

@@ -42,7 +42,7 @@ class Member:
         recovered = recover(self.disk)
         if release != CURRENT and recovered.upgrade_progress is not None:
             run_task(self.disk, self._remove_progress())
-        tasks = SimpleNamespace(start=lambda task, done, lane: done(run_task(self.disk, task)))
+        tasks = SimpleNamespace(start=lambda task, done, queue: done(run_task(self.disk, task)))
         self.reports = Reports(self._send, lambda: None, lambda: 0)
         self.versions = Versions(period, tasks, self.reports, self._send)
         self.versions.recovered(recovered)

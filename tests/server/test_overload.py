@@ -52,7 +52,7 @@ def lanes(client):
 
 @contextmanager
 def occupied(client, *lanes):
-    """Take all turns of these lanes, as a node with a backlog does."""
+    """Take all permits of these lanes, as a node with a backlog does."""
     shares = shares_of(client)
     shares._has_backlog = lambda: True
     with ExitStack() as stack:
@@ -62,7 +62,7 @@ def occupied(client, *lanes):
                 stack.enter_context(closing(share))
                 if lane is shares.admission.writes:
                     share.receive(6 * MIB)
-                assert share.try_turn()
+                assert share.try_permit()
         yield
 
 
@@ -165,7 +165,7 @@ async def test_a_storm_of_lists_is_served_two_at_a_time():
 
         async def count_and_read(request):
             if getattr(request.query, "is_continued", False):
-                running.add(sum(len(turns.running) for turns in reads.turns))
+                running.add(sum(len(permits.running) for permits in reads.permits))
                 await asyncio.sleep(0)  # a real node responds in its next turn
             return await read(request)
 
@@ -174,7 +174,7 @@ async def test_a_storm_of_lists_is_served_two_at_a_time():
         responses = await asyncio.gather(*(each.call("KV/Range", LIST) for each in others))
         assert {len(each.kvs) for each in responses} == {KEYS}
         assert (max(running), reads.refused_count) == (2, 0)
-        assert min(running) > 0, "no page was read without a turn"
+        assert min(running) > 0, "no page was read without a permit"
 
 
 async def test_a_request_that_cannot_start_in_time_is_refused_before_its_deadline():
@@ -208,7 +208,7 @@ async def test_a_request_that_cannot_start_in_time_is_refused_before_its_deadlin
 
 
 @pytest.mark.parametrize("kind", ["put", "put with options", "txn", "gRPC", "gateway"])
-async def test_the_wait_for_a_turn_shortens_the_wait_for_space(kind):
+async def test_the_wait_for_a_permit_shortens_the_wait_for_space(kind):
     text, timeout = "v" * 100_000, {"grpc-timeout": "60S"}
     body = json.dumps({"success": [{"op": "put", "key": "k", "value": text}]}).encode()
     async with etcd() as client:
@@ -278,7 +278,7 @@ async def test_a_client_that_leaves_frees_its_place():
         assert b"k" not in client.driver.items
 
 
-async def test_uploads_in_progress_hold_no_turn_and_only_the_memory_that_they_use():
+async def test_uploads_in_progress_hold_no_permit_and_only_the_memory_that_they_use():
     async with etcd() as client, AsyncExitStack() as stack:
         writes = lanes(client).writes
         raws = [await stack.enter_async_context(client.served.connect()) for _ in range(60)]
@@ -363,7 +363,7 @@ async def test_an_import_of_more_than_the_budget_waits_at_its_client():
         await until(lambda: client.h2.remote_settings.initial_window_size == 65535)
 
 
-async def test_a_compressed_write_takes_a_turn_for_its_full_size():
+async def test_a_compressed_write_takes_a_permit_for_its_full_size():
     async with etcd() as client:
         writes, streams = lanes(client).writes, []
         await client.put(b"first")
@@ -392,7 +392,7 @@ async def test_short_lists_do_not_wait_for_long_ones(monkeypatch):
             for number in range(2):
                 share = stack.enter_context(closing(shares.for_read(Client("a", number), None)))
                 share.expect_pages(6)
-                assert share.try_turn()
+                assert share.try_permit()
             long = asyncio.create_task(client.call("KV/Range", LIST))
             await until(lambda: reads.waiting_count)
             assert len((await client.get(b"k", b"k0700")).kvs) == 700
@@ -429,7 +429,7 @@ async def test_a_late_request_does_not_get_others_refused():
             timeout = {"grpc-timeout": "60S"}
             patient = asyncio.create_task(client.call("KV/Range", LIST, **timeout))
             await until(lambda: reads.waiting_count)
-            next(iter(reads.turns[0].queue.candidates())).waited_seconds = 30
+            next(iter(reads.permits[0].queue.candidates())).waited_seconds = 30
             with pytest.raises(RpcError):
                 await client.call("KV/Range", LIST, **{"grpc-timeout": "300m"})
         assert len((await patient).kvs) == KEYS

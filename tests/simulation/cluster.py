@@ -41,7 +41,7 @@ from raftkv.node.replica.opening import Core
 from raftkv.node.settings import NodeSettings
 from raftkv.raft import Ready
 from raftkv.raft.messages import Entry, Member, NodeId
-from raftkv.storage.disk import DiskError, DiskOps, DiskResult, Lane
+from raftkv.storage.disk import DiskError, DiskOps, DiskQueue, DiskResult
 from raftkv.storage.recovery import Recovered
 from tests.simulation.damage import Harm
 from tests.simulation.disk import Crash, SimDisk
@@ -432,10 +432,12 @@ class Cluster:
             if machine.hung is not None:
                 machine.hung.append(complete)
                 return
-            # Submissions may overtake each other, which is harsher than a real lane. But the tasks
-            # of a real store share the directory env.new, and rely on the order of the bulk lane.
-            if submission.lane is Lane.BULK and isinstance(machine.engines, LmdbEngines):
-                queue = (each for each in process.pending_disk.values() if each.lane is Lane.BULK)
+            # Submissions may overtake each other, which is harsher than a real queue. But the tasks
+            # of a real store share the directory env.new, and rely on the order of the bulk queue.
+            if submission.queue is DiskQueue.BULK and isinstance(machine.engines, LmdbEngines):
+                queue = (
+                    each for each in process.pending_disk.values() if each.queue is DiskQueue.BULK
+                )
                 if next(queue) is not submission:
                     self.world.after(0.001, complete)
                     return

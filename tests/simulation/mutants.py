@@ -45,7 +45,7 @@ from raftkv.raft.messages import Append, ConfState, Entry, HardState, Index, Nod
 from raftkv.raft.rawnode import RawNode
 from raftkv.raft.roles import Leader, ReadState
 from raftkv.raft.state import RaftState
-from raftkv.server.peers.address_book import AddressBook, Caller
+from raftkv.server.peers.address_book import AddressBook, PeerKind
 from raftkv.storage.disk import DiskError, DiskTask, Fdatasync
 from raftkv.storage.frame_reader import FrameReader
 from raftkv.storage.snapshots import SnapshotMeta
@@ -474,7 +474,7 @@ def follower_read_skips_the_round() -> Iterator[None]:
 @contextmanager
 def copy_is_heard() -> Iterator[None]:
     """Any caller with a member's ids is accepted, whatever its address."""
-    with patch.object(AddressBook, "who_calls", lambda *_: Caller.MEMBER):
+    with patch.object(AddressBook, "classify", lambda *_: PeerKind.MEMBER):
         yield
 
 

@@ -27,7 +27,7 @@ from raftkv.node.messages import (
     PeerFrame,
 )
 from raftkv.raft.messages import NodeId
-from raftkv.server.peers.address_book import AddressBook, Caller
+from raftkv.server.peers.address_book import AddressBook, PeerKind
 from tests.simulation.world import World
 
 _ONCE = ForwardWrites | ForwardReplies | ForwardAdmin | AdminReply
@@ -105,7 +105,7 @@ class Network:
             deliver, book = self._deliver.get(frame.receiver), self._books.get(frame.receiver)
             if deliver is None or book is None:
                 return
-            if book.who_calls(frame.sender, life) is Caller.MEMBER:
+            if book.classify(frame.sender, life) is PeerKind.MEMBER:
                 self._heard_copies[frame.receiver, frame.sender] = life
                 deliver(FrameReceived(_DECODER.decode(data)))
 

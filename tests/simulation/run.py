@@ -24,11 +24,11 @@ from raftkv.storage.disk import DiskError
 from raftkv.storage.errors import StorageError
 from tests.simulation.administrator import Administrator
 from tests.simulation.analysts import Analysts
+from tests.simulation.change_readers import ChangeReaders
 from tests.simulation.checkers import InvariantError, Invariants, check_history
 from tests.simulation.cluster import Climate, Cluster, Machine
 from tests.simulation.copies import Copies
 from tests.simulation.faults import Faults
-from tests.simulation.followers import Followers
 from tests.simulation.large_commands import LargeCommands
 from tests.simulation.network import Weather
 from tests.simulation.options import Options, draw_options
@@ -42,7 +42,7 @@ from tests.simulation.world import World
 
 CLIENTS = 4
 SESSIONS = 2
-FOLLOWERS = 3
+CHANGE_READERS = 3
 ANALYSTS = 2
 SEEDS_MAX = 100  # in a search for a rare path or a mutant's bug
 HEAL_SECONDS_MAX = 60.0
@@ -157,7 +157,7 @@ class _Run:
         self.sessions = Sessions(self.cluster, oracle, SESSIONS)
         self.slot_users = SlotUsers(self.cluster)
         self.analysts = Analysts(self.cluster, oracle, ANALYSTS)
-        self.followers = Followers(self.cluster, oracle, FOLLOWERS)
+        self.change_readers = ChangeReaders(self.cluster, oracle, CHANGE_READERS)
         self.watchers = Watchers(self.cluster, oracle)
         self.tenants = Tenants(self.cluster, oracle)
         self.faults = Faults(
@@ -208,7 +208,7 @@ class _Run:
         self.analysts.start()
         if self.has_changes:
             self.administrator.start()
-        self.followers.start()
+        self.change_readers.start()
         self.faults.start()
         if self.options.copies:
             self.copies.start()
@@ -235,7 +235,7 @@ class _Run:
         for store in self._stores():
             self.sessions.check(store)
             self.slot_users.check(store)
-            self.followers.check(store)
+            self.change_readers.check(store)
             self.oracle.check_store(store)
         self.copies.check()
         self.administrator.check(self._members()[0].raft.conf_state)
@@ -270,7 +270,7 @@ class _Run:
                 self.slot_users.reached,
                 self.administrator.reached,
                 self.analysts.reached,
-                self.followers.reached,
+                self.change_readers.reached,
                 self.copies.reached,
                 self.watchers.reached,
                 self.tenants.reached,
@@ -368,7 +368,7 @@ class _Run:
         # Wait for both together, because a lease may expire while waiting for either.
         self._until(
             lambda: (
-                self.followers.have_reached(self._stores()[0].revision)
+                self.change_readers.have_reached(self._stores()[0].revision)
                 and self.watchers.have_reached(self._stores()[0].revision)
                 and self._is_converged()
             ),

@@ -31,8 +31,8 @@ from raftkv.node.events import (
 )
 from raftkv.server.api.feeds import BATCH_BYTES_MAX, Encoder, Span, Subscription, Watch
 from raftkv.server.api.hub import Host, Hub, State
+from tests.simulation.change_readers import RANGES
 from tests.simulation.cluster import Cluster, Machine, Process
-from tests.simulation.followers import RANGES
 from tests.simulation.oracle import Oracle
 
 WATCHERS = 6

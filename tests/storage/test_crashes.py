@@ -305,7 +305,7 @@ class Model:
     def __init__(self, disk: SimDisk) -> None:
         self.disk = disk
         self.state = self.asked = LogState()
-        self.bulk: DiskTask[int] | None = None  # segments being dropped in the other lane
+        self.bulk: DiskTask[int] | None = None  # segments being dropped in the other queue
 
     def open(self) -> None:
         """Start a process and check that every acknowledged write is there."""
@@ -356,7 +356,7 @@ class Model:
         self.run(remove_older_than(info.name), rng)
 
     def run(self, task: DiskTask[T], rng: Random) -> T:
-        """Run ``task``, interleaving submissions from the other lane."""
+        """Run ``task``, interleaving submissions from the other queue."""
         results: list[DiskResult] | None = None
         while True:
             if self.bulk is not None and rng.random() < 0.5:
@@ -371,7 +371,7 @@ class Model:
     def go_on_dropping(self) -> None:
         assert self.bulk is not None
         try:
-            # Each lane waits for one result at a time, and dropping a segment ignores its result.
+            # Each queue waits for one result at a time, and dropping a segment ignores its result.
             ops = self.bulk.send(None)  # type: ignore[arg-type]
         except StopIteration:
             self.bulk = None

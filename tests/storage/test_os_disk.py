@@ -14,7 +14,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from typing_extensions import override
 
-from raftkv import pacing
+from raftkv import disk_pacer
 from raftkv.raft.messages import EntryId, HardState
 from raftkv.storage.disk import (
     Allocate,
@@ -238,10 +238,10 @@ def test_source_need_not_handle_partial_writes(
         def write(self, data: Any, /) -> int:
             return super().write(bytes(data)[:1000])
 
-    class WholeFile(pacing.WholeFile, ShortFileIO):
+    class WholeFile(disk_pacer.WholeFile, ShortFileIO):
         """`super().write` in the first is the second's."""
 
-    monkeypatch.setattr(pacing, "WholeFile", WholeFile)
+    monkeypatch.setattr(disk_pacer, "WholeFile", WholeFile)
     disk = OsDisk(str(tmp_path))
     (handle,) = disk.perform((Open("f", create=True),))
     assert isinstance(handle, int)

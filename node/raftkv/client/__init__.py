@@ -24,7 +24,7 @@ ONE CALL
 ``client.put("greeting", "hello")`` takes these steps:
 
 1. `keys.KeyCalls.put` checks its arguments, and describes a `protocol.requests.Request`.
-2. `transport.base.Transport.call` waits for a turn, if a hundred other calls are running. It then
+2. `transport.base.Transport.call` waits for a permit, if a hundred other calls are running. It then
    creates a `protocol.retries.Call`, which makes all further decisions. For a write, that takes a
    slot (`protocol.slots`), whose key lets the cluster recognize a retry.
 3. The call names an endpoint. The transport takes an idle connection to it from `transport.pool`,

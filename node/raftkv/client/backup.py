@@ -6,7 +6,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol
 
 from raftkv.client.arguments import checked_endpoint, checked_header
-from raftkv.client.calls import Caller
+from raftkv.client.calls import ClientBase
 from raftkv.client.errors import DamagedBackupError, OutcomeUnknownError, UnreachableError
 from raftkv.client.model import JsonObject
 from raftkv.client.protocol.requests import Request
@@ -63,7 +63,7 @@ class Backup(LoopBound):
             raise DamagedBackupError(f"the backup download was interrupted: {error}") from error
 
 
-class BackupCalls(Caller):
+class BackupCalls(ClientBase):
     """Backup and restore."""
 
     @asynccontextmanager

@@ -22,7 +22,7 @@ from raftkv.client.errors import ClientError
 from raftkv.client.model import Fence
 from raftkv.client.protocol.grants import Grant
 from raftkv.client.protocol.origin import Origin, parse_endpoint
-from raftkv.client.protocol.requests import Lane, Repeat, Request
+from raftkv.client.protocol.requests import CallKind, Repeat, Request
 from raftkv.client.protocol.responses import Response
 from raftkv.client.protocol.retries import InterruptedRequestError, NotSentError
 from raftkv.client.protocol.wire import decode, fence_header
@@ -57,7 +57,7 @@ class _StatusBody(msgspec.Struct, frozen=True):
     member_id: str | None
 
 
-class Caller:
+class ClientBase:
     """Base class of the method groups that make up `Client`."""
 
     def __init__(
@@ -84,7 +84,7 @@ class Caller:
             token: a bearer token. Defaults to the file ``token`` in /var/run/raftkv, if it exists.
             ssl: the TLS context for https endpoints, see `ssl_context`. By default the system's
                 CAs and the mounted CA are trusted.
-            timeout_seconds: the deadline for each call, including retries. Waiting for a turn
+            timeout_seconds: the deadline for each call, including retries. Waiting
                 behind other calls counts only while none of them succeeds.
             read_your_writes: make reads wait for the highest revision this client has seen, so
                 that ``consistency="local"`` is monotonic.
@@ -226,7 +226,7 @@ class Caller:
         transport, endpoints = self._transport, self._transport.context.endpoints
         started_at = transport.now()
         try:
-            response = await transport.call(Request("GET", "/v1/cluster", lane=Lane.CONTROL))
+            response = await transport.call(Request("GET", "/v1/cluster", kind=CallKind.CONTROL))
             cluster = decode(response, _ClusterBody)
             if (url := self._leader_url(cluster)) is not None:
                 status = Request("GET", "/v1/status")
@@ -261,3 +261,6 @@ class Caller:
                 if decode(from_leader, _ClusterBody).cluster_id == cluster.cluster_id:
                     return from_leader
         return response
+
+
+Caller = ClientBase  # its released name

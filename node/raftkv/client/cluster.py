@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, NamedTuple, cast
 import msgspec
 
 from raftkv.client.arguments import checked_endpoint, checked_number, checked_text
-from raftkv.client.calls import Caller
+from raftkv.client.calls import ClientBase
 from raftkv.client.errors import ClientError, RequestFailedError, UnreachableError
 from raftkv.client.model import JsonObject, Member
 from raftkv.client.protocol.requests import Repeat, Request
@@ -30,7 +30,7 @@ class _Upgrade(NamedTuple):
     status: JsonObject  # empty before release 0.3, and outside a cluster
 
 
-class ClusterCalls(Caller):
+class ClusterCalls(ClientBase):
     """Status, membership and maintenance calls.
 
     A membership change that would endanger the cluster raises `RequestFailedError` with the reason.

@@ -12,7 +12,7 @@ from raftkv.client.arguments import (
     checked_text,
     checked_wait,
 )
-from raftkv.client.calls import Caller
+from raftkv.client.calls import ClientBase
 from raftkv.client.model import (
     Change,
     Consistency,
@@ -23,7 +23,7 @@ from raftkv.client.model import (
     Item,
     Written,
 )
-from raftkv.client.protocol.requests import Lane, Request
+from raftkv.client.protocol.requests import CallKind, Request
 from raftkv.client.protocol.responses import Response
 from raftkv.client.protocol.wire import (
     CounterBody,
@@ -90,7 +90,7 @@ class WriteOptions(msgspec.Struct, frozen=True):
         return query
 
 
-class KeyCalls(Caller):
+class KeyCalls(ClientBase):
     """Reads and writes of one key."""
 
     async def get(
@@ -132,7 +132,7 @@ class KeyCalls(Caller):
             key_path(key),
             query,
             wait_seconds=wait_seconds,
-            lane=Lane.WAIT if wait_seconds else Lane.DATA,
+            kind=CallKind.WAIT if wait_seconds else CallKind.DATA,
         )
         response = await self._read(request)
         if response.status == 204:

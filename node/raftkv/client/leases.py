@@ -10,12 +10,12 @@ import msgspec
 from typing_extensions import override
 
 from raftkv.client.arguments import checked_seconds, checked_text
-from raftkv.client.calls import Caller
+from raftkv.client.calls import ClientBase
 from raftkv.client.errors import ClientError, LeaseLostError, NotFoundError
 from raftkv.client.keepalive import RETRY_SECONDS, KeptAlive, Upkeep, renew_forever
 from raftkv.client.model import LeaseInfo
 from raftkv.client.protocol.grants import Grant
-from raftkv.client.protocol.requests import Lane, Request
+from raftkv.client.protocol.requests import CallKind, Request
 from raftkv.client.protocol.wire import decode, duration, segment, to_bytes
 from raftkv.client.runtime.clock import lease_time
 from raftkv.client.runtime.home import Home
@@ -96,7 +96,7 @@ class Lease(KeptAlive):
             await self._calls.revoke_lease((await granting).id)
 
 
-class LeaseCalls(Caller):
+class LeaseCalls(ClientBase):
     """Grant, renew and revoke leases."""
 
     def lease(self, ttl_seconds: float, *, cancel_on_loss: bool = True) -> Lease:
@@ -110,7 +110,7 @@ class LeaseCalls(Caller):
         """Create a lease that expires after ``ttl_seconds`` unless it is renewed."""
         ttl = duration(checked_seconds("ttl_seconds", ttl_seconds))
         body = msgspec.json.encode({"ttl": ttl})
-        request = Request("POST", "/v1/leases", body=body, has_deadline=True, lane=Lane.CONTROL)
+        request = Request("POST", "/v1/leases", body=body, has_deadline=True, kind=CallKind.CONTROL)
         response = await self._write(request, idempotency_key=idempotency_key)
         granted = decode(response, _LeaseBody, is_write=True).info()
         self._grants.add(granted.id, response.epoch)
@@ -135,7 +135,7 @@ class LeaseCalls(Caller):
             has_deadline=True,
             to_leader=True,
             retry_seconds=retry_seconds,
-            lane=Lane.RENEWAL,
+            kind=CallKind.RENEWAL,
         )
         response = await self._call_with([grant], request)
         renewed = decode(response, _LeaseBody, is_write=True).info()
@@ -147,7 +147,7 @@ class LeaseCalls(Caller):
         await self._revoke_lease(lease, self._grants.find(checked_text("lease", lease)))
 
     async def _revoke_lease(self, lease: str, grant: Grant) -> None:
-        request = Request("DELETE", _path(lease), has_deadline=True, lane=Lane.CONTROL)
+        request = Request("DELETE", _path(lease), has_deadline=True, kind=CallKind.CONTROL)
         # Marked first, because a renewal may find the lease gone before this response arrives.
         was_given_up, grant.is_given_up = grant.is_given_up, True
         try:

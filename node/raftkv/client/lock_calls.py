@@ -14,12 +14,12 @@ from raftkv.client.arguments import (
     checked_text,
     checked_wait,
 )
-from raftkv.client.calls import Caller
+from raftkv.client.calls import ClientBase
 from raftkv.client.errors import ClientError, LockHeldError, NotFoundError
 from raftkv.client.keepalive import RETRY_SECONDS, Upkeep
 from raftkv.client.model import LockInfo
 from raftkv.client.protocol.grants import Grant, Grants
-from raftkv.client.protocol.requests import Lane, Request
+from raftkv.client.protocol.requests import CallKind, Request
 from raftkv.client.protocol.wire import bytes_fields, decode, duration, segment, to_name
 from raftkv.client.transport.lock_waits import Place
 from raftkv.quantities import parse_seconds
@@ -74,7 +74,7 @@ class _LocksBody(msgspec.Struct, frozen=True):
     next_cursor: str | None = None
 
 
-class ManualLockCalls(Caller):
+class ManualLockCalls(ClientBase):
     """Acquire, renew and release locks, one request at a time."""
 
     async def acquire_lock(
@@ -140,7 +140,7 @@ class ManualLockCalls(Caller):
             # A wait gains nothing from the leader's address, and is not hedged if that is dead.
             to_leader=not wait_seconds,
             retry_seconds=retry_seconds,
-            lane=Lane.WAIT if wait_seconds else Lane.CONTROL,
+            kind=CallKind.WAIT if wait_seconds else CallKind.CONTROL,
             timeout_seconds=timeout_seconds,
         )
         response = await self._transport.call(request)
@@ -202,7 +202,7 @@ class ManualLockCalls(Caller):
             has_deadline=True,
             to_leader=True,
             retry_seconds=retry_seconds,
-            lane=Lane.RENEWAL,
+            kind=CallKind.RENEWAL,
         )
         response = await self._call_with([grant or self._grants.find((name, token))], request)
         return decode(response, _LockBody, is_write=True).info()
@@ -214,7 +214,7 @@ class ManualLockCalls(Caller):
 
     async def _release_lock(self, name: str, token: int, grant: Grant) -> None:
         query = {"token": str(token)}
-        request = Request("DELETE", _path(name), query, has_deadline=True, lane=Lane.CONTROL)
+        request = Request("DELETE", _path(name), query, has_deadline=True, kind=CallKind.CONTROL)
         with self._grants.giving_back(grant):
             decode(await self._write(request, grants=[grant]), dict[str, object], is_write=True)
 
@@ -230,7 +230,7 @@ class ManualLockCalls(Caller):
             _path(name),
             has_deadline=True,
             retry_seconds=retry_seconds,
-            lane=Lane.CONTROL,
+            kind=CallKind.CONTROL,
             timeout_seconds=self._timeout_with(seconds_left),
         )
         response = await self._read(request)

@@ -76,8 +76,8 @@ class Lock(KeptAlive):
         self._fail_fast = fail_fast
         # Held from before the request until after the release. Even a block that has lost the lock
         # keeps it, so `token` never shows a former holder the token of its successor.
-        self._turn = asyncio.Lock()
-        self._has_unanswered_cleanup = False  # a release or withdrawal is holding `_turn`
+        self._mutex = asyncio.Lock()
+        self._has_unanswered_cleanup = False  # a release or withdrawal is holding `_mutex`
         self._lease = ""
         self._unused_in: int | None = os.getpid()  # the process in which `owner` is still fresh
         self.name = name
@@ -144,7 +144,7 @@ class Lock(KeptAlive):
         home = self._check_loop()
         deadline = lease_time(home.loop) + (inf if wait_seconds is None else wait_seconds)
         with warning_of_deadlock(self.name, self._find_hold):
-            await self._take_turn(wait_seconds)
+            await self._acquire_mutex(wait_seconds)
             await self._acquire_by(deadline, home, is_blocking=wait_seconds != 0)
 
     async def _acquire_by(self, deadline: float, home: Home, *, is_blocking: bool) -> None:
@@ -159,10 +159,10 @@ class Lock(KeptAlive):
             )
         except BaseException as error:
             if isinstance(error, GeneratorExit) or not _may_have_left_a_request(error, waiter):
-                self._turn.release()
+                self._mutex.release()
                 raise
             withdrawal = home.start(waiter.withdraw())
-            withdrawal.add_done_callback(lambda _: self._end_turn())
+            withdrawal.add_done_callback(lambda _: self._release_mutex())
             if isinstance(error, ClientError) and error.is_transient:
                 self._has_unanswered_cleanup = True
             else:
@@ -189,26 +189,26 @@ class Lock(KeptAlive):
         self._entered_by = None
         if _held.get(self._key) is self:
             _held.pop(self._key, None)
-        self._end_turn()
+        self._release_mutex()
 
     @override
     def _on_new_loop(self) -> None:
         super()._on_new_loop()
-        self._turn, self._has_unanswered_cleanup = asyncio.Lock(), False
+        self._mutex, self._has_unanswered_cleanup = asyncio.Lock(), False
 
-    async def _take_turn(self, seconds: float | None) -> None:
+    async def _acquire_mutex(self, seconds: float | None) -> None:
         try:
             async with asyncio.timeout(None if seconds == inf else seconds):
-                await self._turn.acquire()
+                await self._mutex.acquire()
         except TimeoutError:
             if self._has_unanswered_cleanup:
                 detail = f"no node has responded since the last use of the lock {self.name!r}"
                 raise UnreachableError(detail) from None
             raise held_locally_error(self.name) from None
 
-    def _end_turn(self) -> None:
+    def _release_mutex(self) -> None:
         self._has_unanswered_cleanup = False
-        self._turn.release()
+        self._mutex.release()
 
     def _checked_wait(self, *, blocking: bool, timeout: float | None) -> float | None:
         """Convert the arguments of `acquire` into a wait."""

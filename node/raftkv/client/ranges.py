@@ -5,7 +5,7 @@ from contextlib import suppress
 from typing import Final
 
 from raftkv.client.arguments import checked_bytes, checked_number, checked_text
-from raftkv.client.calls import Caller
+from raftkv.client.calls import ClientBase
 from raftkv.client.keys import read_query
 from raftkv.client.model import Consistency, Data, Deleted, Fence, Item, Page
 from raftkv.client.protocol.requests import Request
@@ -29,7 +29,7 @@ _NDJSON: Final = "application/x-ndjson"
 _ACCEPT_PAGE: Final = {"Accept": f"{MESSAGE_PACK}, application/json"}
 
 
-class RangeCalls(Caller):
+class RangeCalls(ClientBase):
     """Reads and deletes of key ranges."""
 
     async def list(

@@ -22,7 +22,7 @@ from raftkv.client.arguments import (
     checked_seconds,
     checked_text,
 )
-from raftkv.client.calls import Caller
+from raftkv.client.calls import ClientBase
 from raftkv.client.model import Data, Fence, Item, always_true
 from raftkv.client.protocol.requests import Request
 from raftkv.client.protocol.wire import ItemBody, bytes_fields, decode, duration
@@ -256,7 +256,7 @@ class Txn(TxnParts):
         return await self._caller.commit_txn(self.body(), fence, idempotency_key)
 
 
-class TxnCalls(Caller):
+class TxnCalls(ClientBase):
     """The client's transaction methods."""
 
     def txn(self) -> Txn:

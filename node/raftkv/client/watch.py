@@ -11,7 +11,7 @@ import msgspec
 from typing_extensions import override
 
 from raftkv.client.arguments import checked_bytes, checked_number
-from raftkv.client.calls import Caller
+from raftkv.client.calls import ClientBase
 from raftkv.client.errors import ClientError, CompactedError, EpochChangedError, UnreachableError
 from raftkv.client.feed import Feed
 from raftkv.client.model import Data, Event, Item
@@ -185,7 +185,7 @@ class Watch(Feed[Event]):
         return int(number)
 
 
-class WatchCalls(Caller):
+class WatchCalls(ClientBase):
     """The client's watch methods."""
 
     def watch(

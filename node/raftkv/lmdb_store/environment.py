@@ -23,6 +23,7 @@ from typing import BinaryIO, Final
 
 import msgspec
 
+from raftkv.disk_pacer import DiskPacer
 from raftkv.fsync import sync_directory, sync_file
 from raftkv.kv.copies import read_preamble
 from raftkv.kv.engine import Engine, EngineError
@@ -38,7 +39,6 @@ from raftkv.lmdb_store.engine import MAP_BYTES_DEFAULT, NAME, CommitGuard, LmdbE
 from raftkv.lmdb_store.format3 import upgrade
 from raftkv.lmdb_store.page_cache import PageCache
 from raftkv.lmdb_store.write_back import WriteBack
-from raftkv.pacing import DiskPacer
 
 _DATA_FILE: Final = "data.mdb"
 _OLD_DATA_FILE: Final = "format3.mdb"

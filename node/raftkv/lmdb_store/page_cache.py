@@ -28,10 +28,10 @@ from typing import Final
 
 from typing_extensions import override
 
+from raftkv.disk_pacer import STEP_BYTES, DiskPacer
 from raftkv.kv.budget import OVERDRAFT, Budget
 from raftkv.kv.prefetch import FETCH_SECONDS_MAX, Fetch, Residency, Urgency
 from raftkv.lmdb_store.engine import LmdbEngine
-from raftkv.pacing import STEP_BYTES, DiskPacer
 
 _LOG: Final = logging.getLogger(__name__)
 

@@ -22,7 +22,7 @@ from raftkv.kv.users import Users
 from raftkv.node.messages import Channel, ConfigChanged, Failure, PeerFrame, RequestId, Transferred
 from raftkv.raft.configuration import ConfigChange
 from raftkv.raft.messages import Index, Member, NodeId
-from raftkv.storage.disk import DiskError, DiskOps, DiskResult, Lane
+from raftkv.storage.disk import DiskError, DiskOps, DiskQueue, DiskResult
 
 # ---- results -------------------------------------------------------------------------------
 
@@ -385,7 +385,7 @@ class SubmitDisk(msgspec.Struct, frozen=True):
 
     submission: int
     ops: DiskOps
-    lane: Lane = Lane.WAL
+    queue: DiskQueue = DiskQueue.WAL
 
 
 class PeersChanged(msgspec.Struct, frozen=True):

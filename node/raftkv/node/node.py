@@ -92,7 +92,7 @@ from raftkv.raft import (
     TimeoutNow,
     Write,
 )
-from raftkv.storage.disk import DiskError, Lane
+from raftkv.storage.disk import DiskError, DiskQueue
 from raftkv.storage.errors import StorageError
 from raftkv.storage.identity import Identity
 from raftkv.storage.recovery import Recovered, open_storage
@@ -267,7 +267,7 @@ class Node:
                 log_bytes_max=self.settings.log_bytes_max,
             ),
             self._on_recovered,
-            lane=Lane.WAL,
+            queue=DiskQueue.WAL,
         )
         return self._take_effects()
 

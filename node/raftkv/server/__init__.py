@@ -23,9 +23,9 @@ each one a `listener.ApiServer`. They offer different routes, and the metrics po
 
    A connection starts in `http.fast`, which hands it over permanently at the first request or
    header that it does not recognize. The probes are routes too (`http.probes`). On the way to a
-   handler, `auth` identifies the caller, and a large write waits for its turn (`api.admission`).
+   handler, `auth` identifies the caller, and a large write waits for a permit (`api.admission`).
 3. The handler only translates. It calls `api.service.Service`, of which a node has one for all its
-   ports and protocols. Permissions, turns for lists, watches and error codes are decided there.
+   ports and protocols. Permissions, permits for lists, watches and error codes are decided there.
 4. `Service` passes a request to `driver.driver.Driver`. Once per iteration of the event loop, the
    driver hands all new events to the node, and executes its effects: messages go to `peers`, disk
    writes to threads, and each reply back to the handler that waits for it.

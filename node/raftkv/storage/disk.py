@@ -23,8 +23,8 @@ Handle = int  # an open file, valid only within this process
 NO_DESCRIPTOR: Final = frozenset({errno.EMFILE, errno.ENFILE})
 
 
-class Lane(IntEnum):
-    """The queue for a submission. Lanes run concurrently; each runs its submissions in order."""
+class DiskQueue(IntEnum):
+    """The queue for a submission. Queues run concurrently; each runs its submissions in order."""
 
     WAL = 0  # latency-critical: log, identity, recovery
     BULK = 1  # slow: snapshots, and removal of obsolete files

@@ -20,8 +20,8 @@ from itertools import islice
 from pathlib import Path
 from typing import Final, Protocol
 
+from raftkv.disk_pacer import DiskPacer
 from raftkv.fsync import sync_data, sync_directory
-from raftkv.pacing import DiskPacer
 from raftkv.storage.disk import (
     NO_DESCRIPTOR,
     Allocate,

@@ -389,7 +389,7 @@ class Wal:
 
         Only segments that the latest snapshot covers are removed. They go oldest first, each
         durably, so that a crash leaves no gap. This may run concurrently with an append, in the
-        other lane.
+        other queue.
         """
         assert not self._is_dropping, "segments are already being removed"
         if self._tail.snapshot is None:

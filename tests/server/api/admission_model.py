@@ -61,8 +61,8 @@ class Request(Ticket):
         self.real_kept_bytes -= given_bytes
         return given_bytes
 
-    def turn(self, cpu_seconds):
-        if not self.node.admission.ask_for_turn(self, self.node.now):
+    def with_permit(self, cpu_seconds):
+        if not self.node.admission.ask_for_permit(self, self.node.now):
             yield None
         self.node.started.setdefault(self)
         yield self.node.compute(cpu_seconds)
@@ -107,7 +107,7 @@ def _upload(request, *, needs_window):
         yield from request.transfer(part_bytes)
         request.real_bytes += part_bytes
     admission.receive(request, request.size, node.now)
-    yield from request.turn(request.cpu_seconds)
+    yield from request.with_permit(request.cpu_seconds)
     yield node.now + request.quorum_seconds
 
 
@@ -128,28 +128,28 @@ def one_page(request):
 def whole_list(request):
     admission = request.node.admission
     for _ in range(request.pages):
-        yield from request.turn(PAGE_SECONDS)
+        yield from request.with_permit(PAGE_SECONDS)
         request.real_kept_bytes += PAGE_BYTES * admission.budget.keep(request, PAGE_BYTES)
     for _ in range(request.pages):
         if request.real_kept_bytes:
             request.real_kept_bytes -= PAGE_BYTES
             admission.budget.drop(request, PAGE_BYTES)
         else:
-            yield from request.turn(PAGE_SECONDS)
+            yield from request.with_permit(PAGE_SECONDS)
         request.real_bytes = PAGE_BYTES
         yield from request.send(PAGE_BYTES)
 
 
 def stream(request):
     for _ in range(request.pages):
-        yield from request.turn(PAGE_SECONDS)
+        yield from request.with_permit(PAGE_SECONDS)
         request.real_bytes = PAGE_BYTES
         yield from request.send(PAGE_BYTES)
 
 
 def sorted_list(request):
     for _ in range(request.pages):
-        yield from request.turn(PAGE_SECONDS)
+        yield from request.with_permit(PAGE_SECONDS)
         yield from request.reserve(request.real_bytes + PAGE_BYTES)
         request.real_bytes += PAGE_BYTES
     while request.real_bytes:
@@ -165,7 +165,7 @@ class Node:
         else:
             self.admission = mutant(MemoryBudget(budget_bytes))
         self.now = self._busy_until = 0.0
-        self.started = {}  # the requests, in the order of their first turns
+        self.started = {}  # the requests, in the order of their first permits
         self._events, self._numbers, self._open = [], count(), set()
 
     def call_at(self, at, function, *arguments):
@@ -236,11 +236,11 @@ class Node:
     def _check_that_nothing_waits_in_vain(self):
         admission = self.admission
         reads, writes = admission.reads, admission.writes
-        for turns in reads.turns:
-            assert len(turns.running) == 2 or not (turns.queue or turns.resuming)
-        (turns,) = writes.turns
-        assert turns.running or not turns.queue
-        is_busy = turns.queue or (turns.running and admission._has_backlog)
+        for permits in reads.permits:
+            assert len(permits.running) == 2 or not (permits.queue or permits.resuming)
+        (permits,) = writes.permits
+        assert permits.running or not permits.queue
+        is_busy = permits.queue or (permits.running and admission._has_backlog)
         is_free = admission.budget.held_bytes < admission.budget.size_bytes // 8
         for pool in (*reads.pools, *writes.pools):
             if pool.queue and not (is_busy and pool in writes.pools):

@@ -67,7 +67,7 @@ def test_writes_that_wait_for_a_quorum_let_others_into_the_node_up_to_a_limit():
     assert 12 < started <= 12 + 6
 
 
-def test_a_write_that_exceeds_all_turns_runs_alone():
+def test_a_write_that_exceeds_all_permits_runs_alone():
     writes = [Request(grpc_upload, f"a/{n}", size=16 * MIB) for n in range(3)]
     assert outcomes(Node(24 * MIB).run(writes)) == {"done"}
 

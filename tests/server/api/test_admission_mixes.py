@@ -174,8 +174,8 @@ class OneLateRequestMeansOverload(Admission):
 
 
 class SortsAreRefused(Admission):
-    def _wait(self, ticket, queue, now, *, wants_turn):
-        super()._wait(ticket, queue, now, wants_turn=wants_turn)
+    def _wait(self, ticket, queue, now, *, wants_permit):
+        super()._wait(ticket, queue, now, wants_permit=wants_permit)
         if queue is self._for_growth:
             self._refuse(ticket, Refusal.MEMORY, now)
 
@@ -197,7 +197,7 @@ class FourResponsesPerConnection(MemoryBudget):
 
 
 class WritesKeepTheirTurns(Admission):
-    def _end_turns_of_waiting_writes(self, now):
+    def _return_permits_of_waiting_writes(self, now):
         pass
 
 

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftkv.kv.commands import LEVEL_3, RaiseLevel, encode_command
-from raftkv.server.api import recovery
+from raftkv.server.api import new_cluster as recovery
 from raftkv.server.auth.access import AccessRole, Grant
 from raftkv.server.auth.access_file import AccessRules
 from raftkv.server.auth.tokens import Tokens

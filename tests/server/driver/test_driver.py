@@ -41,7 +41,7 @@ from raftkv.server.driver import driver as driver_module
 from raftkv.server.driver.driver import Driver
 from raftkv.server.net.addresses import Address
 from raftkv.server.peers.connection import PREAMBLE, Hello, encode
-from raftkv.storage.disk import DiskError, DiskOps, DiskResult, Fdatasync, FsyncDir, Lane
+from raftkv.storage.disk import DiskError, DiskOps, DiskQueue, DiskResult, Fdatasync, FsyncDir
 from tests.server.event_loops import VirtualLoop
 from tests.server.fakes import FakeDisk, FakeMetrics, FakeNode
 from tests.server.waiting import until
@@ -343,8 +343,8 @@ async def test_the_log_does_not_wait_behind_a_snapshot(setting: Setting) -> None
         return []
 
     submissions = [
-        SubmitDisk(1, (FsyncDir("snapshots"), Fdatasync(9)), Lane.BULK),
-        SubmitDisk(2, (FsyncDir("again"),), Lane.BULK),
+        SubmitDisk(1, (FsyncDir("snapshots"), Fdatasync(9)), DiskQueue.BULK),
+        SubmitDisk(2, (FsyncDir("again"),), DiskQueue.BULK),
         *(SubmitDisk(number, (Fdatasync(3),)) for number in (3, 4, 5)),
     ]
     node = FakeNode(starting=submissions)
@@ -368,7 +368,7 @@ async def test_snapshot_may_take_longer_than_the_log(
         assert release.wait(10)
         return []
 
-    node = FakeNode(starting=[SubmitDisk(1, (FsyncDir("."),), Lane.BULK)])
+    node = FakeNode(starting=[SubmitDisk(1, (FsyncDir("."),), DiskQueue.BULK)])
     driver = setting.driver(node, FakeDisk(perform))
     await driver.start()
     monkeypatch.setattr(driver_module, "STUCK_SECONDS", 0.0)

@@ -281,7 +281,9 @@ async def test_too_many_operations_are_refused_before_the_rest_is_parsed():
 )
 async def test_large_body_is_parsed_over_many_turns(body, monkeypatch):
     # Each look at the clock takes ten microseconds, however fast the machine is.
-    monkeypatch.setattr("raftkv.server.loop.pacing.perf_counter", itertools.count(0, 1e-5).__next__)
+    monkeypatch.setattr(
+        "raftkv.server.loop.time_limit.perf_counter", itertools.count(0, 1e-5).__next__
+    )
     task = asyncio.create_task(parse_requests(body, WatchRequest, is_stream=True, txn_ops_max=1))
     turns = 0
     while not task.done():

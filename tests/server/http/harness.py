@@ -143,7 +143,7 @@ async def serving(
     host: str = "127.0.0.1",
     tokens: Tokens | None = None,
     audit: Audit | None = None,
-    recovery: object = None,
+    new_cluster: object = None,
 ) -> AsyncIterator[Served]:
     """Serve on a free port until the block ends, as if bound to ``host``."""
     driver = driver or FakeDriver()
@@ -151,7 +151,7 @@ async def serving(
     settings = settings or ApiSettings(node_name="n1")
     server = create_server(
         listener,
-        Service(driver, settings, metrics, recovery),
+        Service(driver, settings, metrics, new_cluster),
         host=host,
         tokens=tokens,
         audit=audit,

@@ -77,7 +77,7 @@ async def test_pages_are_bounded_and_complete(monkeypatch, order):
 
 
 async def test_large_value_yields_to_the_event_loop_and_obeys_the_deadline(monkeypatch):
-    monkeypatch.setattr(search, "_SLICE_SECONDS", -1)
+    monkeypatch.setattr(search, "_TURN_SECONDS", -1)
     matcher = Search("*" + "?" * 20 + "b*", in_values=True, ignore_case=False)
     task = asyncio.create_task(matcher.matches(b"a" * 100 * search._WINDOW, math.inf))
     iterations = 0

@@ -172,7 +172,7 @@ async def guarded(tokens: Tokens, listener: Listener | None = None) -> AsyncIter
     )
     listener = listener or Listener.CLIENT | Listener.ADMIN
 
-    async with serving(driver, listener=listener, tokens=tokens, recovery=AsyncMock()) as served:
+    async with serving(driver, listener=listener, tokens=tokens, new_cluster=AsyncMock()) as served:
         yield served
 
 

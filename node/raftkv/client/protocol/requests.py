@@ -27,8 +27,8 @@ class Repeat(Enum):
     KEYED = auto()  # a write with an Idempotency-Key; it takes a slot unless its headers have one
 
 
-class Lane(IntEnum):
-    """Calls take turns only with others of their lane, so a flood of puts delays no renewal."""
+class CallKind(IntEnum):
+    """Calls take turns only with others of their kind, so a flood of puts delays no renewal."""
 
     DATA = 0
     CONTROL = 1  # taking and releasing locks and leases, and finding the leader
@@ -50,7 +50,7 @@ class Request(msgspec.Struct, frozen=True):
     to_leader: bool = False  # sending it to the leader saves a hop
     # Makes the request urgent: attempts start at least this often, regardless of any backoff.
     retry_seconds: float | None = None
-    lane: Lane = Lane.DATA
+    kind: CallKind = CallKind.DATA
     timeout_seconds: float | None = None  # instead of the client's
 
     @property

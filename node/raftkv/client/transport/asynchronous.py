@@ -15,7 +15,7 @@ from raftkv.client.runtime.home import Home
 from raftkv.client.transport.base import Result, Transport
 from raftkv.client.transport.connection import Connection
 from raftkv.client.transport.context import Context
-from raftkv.client.transport.pool import Pool, Turns
+from raftkv.client.transport.pool import Permits, Pool
 from raftkv.client.transport.sockets import NEXT_ADDRESS_SECONDS, create_socket
 
 # A connection stops reading once this much has arrived since its reader last asked for more.
@@ -103,9 +103,9 @@ class AsyncTransport(Transport):
         await woken
 
     @override
-    async def wait_for_turn(self, turns: Turns, ticket: object, until: float) -> None:
+    async def wait_for_permit(self, permits: Permits, ticket: object, until: float) -> None:
         woken: asyncio.Future[None] = self.loop.create_future()
-        if turns.enter(ticket, partial(_wake, woken)):
+        if permits.enter(ticket, partial(_wake, woken)):
             return
         timer = None if until == inf else self.loop.call_at(until, _wake, woken)
         try:

@@ -1,6 +1,6 @@
 """The loop that executes a call, written once for blocking and for asyncio programs.
 
-Its methods are coroutines, but only `Transport._wait` and `Transport.wait_for_turn` ever wait. In
+Its methods are coroutines, but only `Transport._wait` and `Transport.wait_for_permit` ever wait. In
 `asynchronous` they suspend the caller's task. In `blocking` they block the caller's thread instead,
 so there a coroutine never suspends, and needs no event loop (`blocking.run_here`).
 """
@@ -15,7 +15,7 @@ from typing import Any, Final, TypeVar
 from raftkv.client.errors import UnreachableError
 from raftkv.client.protocol.endpoints import Endpoint
 from raftkv.client.protocol.origin import Origin
-from raftkv.client.protocol.requests import Lane, Request, encode_chunk
+from raftkv.client.protocol.requests import CallKind, Request, encode_chunk
 from raftkv.client.protocol.responses import Response
 from raftkv.client.protocol.retries import (
     RESPONSE_GRACE_SECONDS,
@@ -33,8 +33,8 @@ from raftkv.client.transport.pool import (
     BULK_CONNECTIONS_MAX,
     CONNECTIONS_MAX,
     LockWaits,
+    Permits,
     Pool,
-    Turns,
     open_files_max,
 )
 
@@ -56,10 +56,13 @@ class Transport(ABC):
         self._files_max = open_files_max()
         # With 256 files, that is 25, which leaves enough for data and for the program.
         share = self._share = int(max(1, min(CONNECTIONS_MAX, self._files_max / 10)))
-        sizes = {Lane.DATA: CONNECTIONS_MAX, Lane.CONTROL: share, Lane.RENEWAL: share}
-        self._turns = [Turns(sizes.get(lane, inf)) for lane in Lane]
+        sizes = {CallKind.DATA: CONNECTIONS_MAX, CallKind.CONTROL: share, CallKind.RENEWAL: share}
+        self._permits = [Permits(sizes.get(kind, inf)) for kind in CallKind]
         self.lock_waits = LockWaits(share)
-        self._bulk_writes, self._lists = Turns(BULK_CONNECTIONS_MAX), Turns(BULK_CONNECTIONS_MAX)
+        self._bulk_writes, self._lists = (
+            Permits(BULK_CONNECTIONS_MAX),
+            Permits(BULK_CONNECTIONS_MAX),
+        )
 
     async def call(self, request: Request) -> Response:
         """Send a request, retrying until there is a final response; see `Call.finish`."""
@@ -68,23 +71,23 @@ class Transport(ABC):
         context.guard.check(is_write=request.is_write)
         since = now = self.now()
         timeout_seconds = request.timeout_seconds or context.timeout_seconds
-        of_lane, ticket = self._turns[request.lane], object()
-        if request.lane is Lane.RENEWAL:
+        of_kind, ticket = self._permits[request.kind], object()
+        if request.kind is CallKind.RENEWAL:
             self._widen_renewals()
-        is_bulk = request.lane is Lane.DATA and request.is_bulk
-        of_kind = self._bulk_writes if request.body else self._lists
-        needed = (of_kind, of_lane) if is_bulk else (of_lane,)
+        is_bulk = request.kind is CallKind.DATA and request.is_bulk
+        of_bulk = self._bulk_writes if request.body else self._lists
+        needed = (of_bulk, of_kind) if is_bulk else (of_kind,)
         try:
-            for turns in needed:
-                if turns.enter(ticket):
+            for permits in needed:
+                if permits.enter(ticket):
                     continue
-                await self.wait_for_turn(turns, ticket, inf)
+                await self.wait_for_permit(permits, ticket, inf)
                 self.at_home()
-                since, now = max(since, turns.progress_at), self.now()
+                since, now = max(since, permits.progress_at), self.now()
                 if now - since >= timeout_seconds:
                     raise UnreachableError(
                         f"no call succeeded for {timeout_seconds:g} s, while this one was"
-                        f" waiting for one of the client's {of_lane.size} connections"
+                        f" waiting for one of the client's {of_kind.size} connections"
                     )
             call = Call(
                 request,
@@ -96,16 +99,16 @@ class Transport(ABC):
                 fail_fast=context.fail_fast,
             )
             response = await self._execute(request, call, now)
-            needed[0].progress_at = of_lane.progress_at = self.now()
+            needed[0].progress_at = of_kind.progress_at = self.now()
             if context.fails_fast_until_reached:
                 context.fail_fast = False
             return response
         finally:
             try:
-                of_lane.leave(ticket)
+                of_kind.leave(ticket)
             finally:
                 if is_bulk:
-                    of_kind.leave(ticket)
+                    of_bulk.leave(ticket)
 
     async def _execute(self, request: Request, call: Call, now: float) -> Response:
         running: dict[Connection, Attempt] = {}
@@ -178,7 +181,7 @@ class Transport(ABC):
         """Make a single attempt, and yield its connection once the response's headers are there.
 
         ``body`` is sent in chunks. ``header_seconds`` limits each pause of the upload,
-        and the wait for the headers. A stream takes no turn, and its connection is not used again.
+        and the wait for the headers. A stream takes no permit, and its connection is not reused.
         """
         attempt = Attempt(endpoint, self.context.timeout_seconds, self.now(), inf)
         attempt.needs_new_connection = is_patient  # it would not notice that an idle one is dead
@@ -226,11 +229,11 @@ class Transport(ABC):
 
     @property
     def _running_count(self) -> int:
-        return sum(turns.running_count for turns in self._turns)
+        return sum(permits.running_count for permits in self._permits)
 
     def _widen_renewals(self) -> None:
         """Give renewals the files that other calls leave, because a late one loses its lock."""
-        renewals = self._turns[Lane.RENEWAL]
+        renewals = self._permits[CallKind.RENEWAL]
         unused = self._files_max * 3 / 4 - (self._running_count - renewals.running_count)
         renewals.size = int(max(self._share, min(CONNECTIONS_MAX, unused)))
 
@@ -319,5 +322,5 @@ class Transport(ABC):
         """Wait until something happens on one of ``connections``, but no longer than ``until``."""
 
     @abstractmethod
-    async def wait_for_turn(self, turns: Turns, ticket: object, until: float) -> None:
-        """Queue for a turn, and wait for it or ``until``. The place is kept in either case."""
+    async def wait_for_permit(self, permits: Permits, ticket: object, until: float) -> None:
+        """Queue for a permit, and wait for it or ``until``. The place is kept in either case."""

@@ -33,7 +33,7 @@ from raftkv.client.runtime.threads import (
 from raftkv.client.transport.base import Result, Transport
 from raftkv.client.transport.connection import Connection
 from raftkv.client.transport.context import Context
-from raftkv.client.transport.pool import Turns
+from raftkv.client.transport.pool import Permits
 from raftkv.client.transport.sockets import NEXT_ADDRESS_SECONDS, Address, Resolver, create_socket
 
 _READ: Final = getattr(select, "POLLIN", 1)
@@ -115,9 +115,9 @@ class BlockingTransport(Transport):
             connection.advance(ready)
 
     @override
-    async def wait_for_turn(self, turns: Turns, ticket: object, until: float) -> None:
+    async def wait_for_permit(self, permits: Permits, ticket: object, until: float) -> None:
         woken: Future[None] = Outcome()
-        if not turns.enter(ticket, partial(woken.set_result, None)):
+        if not permits.enter(ticket, partial(woken.set_result, None)):
             wait_until(woken, until)
 
 

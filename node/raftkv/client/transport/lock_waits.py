@@ -23,7 +23,7 @@ from typing import Final
 from raftkv.client.errors import ClientError
 from raftkv.client.model import LockInfo
 from raftkv.client.transport.base import Transport
-from raftkv.client.transport.pool import Turns
+from raftkv.client.transport.pool import Permits
 
 # More than one, so that a lock passes on without waiting for the next request to arrive.
 _PLACES_PER_NAME: Final = 4
@@ -49,7 +49,7 @@ class Place:
         """``read_lock`` takes the seconds that are left."""
         self._transport = transport
         self._waits = transport.lock_waits
-        self._of_name = self._waits.by_name.setdefault(name, Turns(_PLACES_PER_NAME))
+        self._of_name = self._waits.by_name.setdefault(name, Permits(_PLACES_PER_NAME))
         if 0 < wait_seconds < inf:
             self._of_name.widen(self._waits.connections.size)
         self._is_short = wait_seconds <= _SHORT_WAIT_SECONDS
@@ -97,11 +97,11 @@ class Place:
             if self.take_if_free():
                 self._waits.reading.discard(self)
                 return True
-            turns = self._connections if self._of_name.is_running(self) else self._of_name
-            if turns is self._of_name and self._is_owner_unique:
-                await transport.wait_for_turn(turns, self, deadline)
+            permits = self._connections if self._of_name.is_running(self) else self._of_name
+            if permits is self._of_name and self._is_owner_unique:
+                await transport.wait_for_permit(permits, self, deadline)
             elif now < self._read_at:
-                await transport.wait_for_turn(turns, self, min(self._read_at, deadline))
+                await transport.wait_for_permit(permits, self, min(self._read_at, deadline))
             elif await self._seems_available(deadline - now):
                 return False
         return False
@@ -113,7 +113,7 @@ class Place:
         finally:
             self._of_name.leave(self)
 
-    def _move_to(self, connections: Turns) -> None:
+    def _move_to(self, connections: Permits) -> None:
         if connections is not self._connections:
             self._connections.leave(self)
             self._connections = connections
@@ -127,7 +127,7 @@ class Place:
             if is_first and self._is_owner_unique:
                 return True
             if not is_first:
-                await self._transport.wait_for_turn(self._waits.reads, self, deadline)
+                await self._transport.wait_for_permit(self._waits.reads, self, deadline)
             lock = await self._read_lock(deadline - self._transport.now())
         except ClientError as error:
             return not error.is_transient  # the attempt reports it

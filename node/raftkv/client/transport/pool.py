@@ -1,4 +1,4 @@
-"""Idle connections, and the turns that limit how many are in use."""
+"""Idle connections, and the permits that limit how many are in use."""
 
 import os
 from collections import OrderedDict, deque
@@ -12,7 +12,7 @@ from raftkv.client.protocol.endpoints import Endpoint
 from raftkv.client.runtime.threads import native_lock
 from raftkv.client.transport.connection import Connection
 
-#: The calls of one lane that run concurrently, and the connections that are kept for later ones.
+#: The calls of one kind that run concurrently, and the connections that are kept for later ones.
 CONNECTIONS_MAX: Final = 100
 #: How many of those may be large writes, and how many lists. The others remain for small calls.
 BULK_CONNECTIONS_MAX: Final = 90
@@ -25,7 +25,7 @@ def open_files_max() -> float:
     return limit if limit > 0 else inf
 
 
-class Turns:
+class Permits:
     """Lets a limited number of calls run, and queues the others in their order of arrival."""
 
     def __init__(self, size: float) -> None:
@@ -59,7 +59,7 @@ class Turns:
             self.leave(None)  # lets the waiting calls in
 
     def leave(self, call: object) -> None:
-        """End the turn or the wait of ``call``, wherever an exception has interrupted it."""
+        """Return the permit of ``call`` or end its wait, wherever it was interrupted."""
         with self._lock:
             self._running.discard(call)
             if self._waiting:
@@ -71,14 +71,14 @@ class Turns:
 
 
 class LockWaits:
-    """The turns of the waiters for locks; see `raftkv.client.transport.lock_waits`."""
+    """The permits of the waiters for locks; see `raftkv.client.transport.lock_waits`."""
 
     def __init__(self, connections_max: int) -> None:
-        self.connections = Turns(connections_max)
-        self.reserve = Turns(max(1, connections_max // 2))
-        # Reads share their lane with acquisitions and releases, and may fill half of it.
-        self.reads = Turns(max(1, connections_max // 2))
-        self.by_name: WeakValueDictionary[str, Turns] = WeakValueDictionary()
+        self.connections = Permits(connections_max)
+        self.reserve = Permits(max(1, connections_max // 2))
+        # Reads share their permits with acquisitions and releases, and may take half of them.
+        self.reads = Permits(max(1, connections_max // 2))
+        self.by_name: WeakValueDictionary[str, Permits] = WeakValueDictionary()
         self.reading: set[object] = set()
 
 

@@ -9,7 +9,7 @@ from raftkv.node.messages import Failure, FailureCode, RequestId
 from raftkv.node.replica.disk_tasks import DiskTasks
 from raftkv.node.replica.opening import Core
 from raftkv.raft.messages import ConfState, Member
-from raftkv.storage.disk import DiskTask, Lane
+from raftkv.storage.disk import DiskQueue, DiskTask
 from raftkv.storage.identity import Identity, adopt_cluster
 
 # A member's replication session is the index of the entry that added it, here 1@1.
@@ -116,4 +116,4 @@ class Joining:
             done(core)
 
         self.is_in_progress = True
-        self._disk.start(saving, saved, lane=Lane.WAL)
+        self._disk.start(saving, saved, queue=DiskQueue.WAL)

@@ -53,7 +53,7 @@ from raftkv.node.tuning import (
     STALE_SECONDS,
 )
 from raftkv.raft import Member, NodeId, RawNode, Role
-from raftkv.storage.disk import Lane
+from raftkv.storage.disk import DiskQueue
 from raftkv.storage.recovery import Recovered
 from raftkv.storage.upgrade_files import Progress, mark_finalized, write_progress
 
@@ -313,7 +313,7 @@ class Versions:
 
         self._is_writing = True
         task = mark_finalized() if is_finalized else write_progress(progress)
-        self._disk.start(task, written, lane=Lane.WAL)
+        self._disk.start(task, written, queue=DiskQueue.WAL)
 
     def _is_save_due(self) -> bool:
         progress, saved = self._progress, self._saved

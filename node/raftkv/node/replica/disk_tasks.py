@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from raftkv.node.events import DiskDone, SubmitDisk
-from raftkv.storage.disk import DiskError, DiskResult, DiskTask, Lane, Run
+from raftkv.storage.disk import DiskError, DiskQueue, DiskResult, DiskTask, Run
 from raftkv.storage.errors import SnapshotRefusedError, StorageError
 
 T = TypeVar("T")
@@ -23,7 +23,7 @@ Refusal = SnapshotRefusedError | StorageError
 class _Running:
     task: DiskTask[Any]
     done: Callable[[Any], None]
-    lane: Lane
+    queue: DiskQueue
     refused: Callable[[Refusal], None] | None
 
 
@@ -43,7 +43,7 @@ class DiskTasks:
         task: DiskTask[T],
         done: Callable[[T], None] = lambda _: None,
         *,
-        lane: Lane = Lane.BULK,
+        queue: DiskQueue = DiskQueue.BULK,
         refused: Callable[[Refusal], None] | None = None,
     ) -> None:
         """Run ``task`` up to its first operation, and call ``done`` with its result when it ends.
@@ -51,12 +51,12 @@ class DiskTasks:
         If it raises a `Refusal`, call ``refused`` instead, if given. Any other exception propagates
         from `start` or `complete`.
         """
-        self._resume(_Running(task, done, lane, refused), None)
+        self._resume(_Running(task, done, queue, refused), None)
 
     def run_in_bulk(
         self, function: Callable[[], None], done: Callable[[], None] = lambda: None
     ) -> None:
-        """Call a ``function`` that waits for the disk in the bulk lane, and then call ``done``."""
+        """Call a ``function`` that waits for the disk in the bulk queue, and then call ``done``."""
 
         def task() -> DiskTask[None]:
             yield (Run(function),)
@@ -88,7 +88,7 @@ class DiskTasks:
             return
         self._last_submission += 1
         self._running[self._last_submission] = running
-        self._submit(SubmitDisk(self._last_submission, ops, running.lane))
+        self._submit(SubmitDisk(self._last_submission, ops, running.queue))
 
 
 class WalWrites:
@@ -126,4 +126,4 @@ class WalWrites:
             done(result)
             self._next()
 
-        self._disk.start(make_task(), ended, lane=Lane.WAL)
+        self._disk.start(make_task(), ended, queue=DiskQueue.WAL)

@@ -66,7 +66,7 @@ class Space:
         self._used_bytes = self._logical_bytes = 0  # the store's sizes at the last check
         self._changed_bytes = 0  # how much those have changed, up or down, since the last rewrite
         self._dense_at = inf  # when the store's file was last mostly in use
-        self._due_at = inf  # since when this member has been waiting for its turn
+        self._due_at = inf  # since when this member has been waiting for the others
         self._rewrite_not_before = -inf
         self._requests: list[RequestId] = []  # for the next rewrite
         self._requested_at = 0.0
@@ -241,7 +241,7 @@ class Space:
             return Chore.NONE
         self._due_at = min(self._due_at, self._now)
         is_overdue = log_share > 2 or self._now - self._due_at > RETRY_SECONDS
-        if not (self._requests or self.is_tight or is_overdue or self._has_turn(core, others)):
+        if not (self._requests or self.is_tight or is_overdue or self._is_next(core, others)):
             return Chore.DUE
         # If both are due, start with the one that frees more. A client must not starve.
         frees_more = store.engine.size_bytes() - self._used_bytes > log_bytes
@@ -252,7 +252,7 @@ class Space:
             self._is_snapshot_pending = self._is_snapshot_pending and store.is_paused
         return Chore.RUNNING
 
-    def _has_turn(self, core: Core, others: Mapping[NodeId, Condition]) -> bool:
+    def _is_next(self, core: Core, others: Mapping[NodeId, Condition]) -> bool:
         if core.raft.contacts and self._now - self._due_at < 1.5 * self._settings.tick_seconds:
             return False  # the others have the same log, so their announcements are on the way
         return not any(

@@ -2,7 +2,7 @@
 
     prepare the directory -> copy in steps -> switch engines -> remove the old file
 
-The first and the last stage wait for the disk, so they run in the bulk lane.
+The first and the last stage wait for the disk, so they run in the bulk queue.
 `raftkv.node.space.housekeeping` decides when to start.
 """
 
@@ -48,7 +48,7 @@ class Reclaiming:
             self._clean_up(is_complete=True)
 
     def cancel(self, store: Store) -> None:
-        """Abandon the rewrite, if any. Later tasks in the bulk lane may use its directory."""
+        """Abandon the rewrite, if any. Later tasks in the bulk queue may use its directory."""
         self._is_canceled = True
         if store.rewrite is not None:
             store.rewrite = None

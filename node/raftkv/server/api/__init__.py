@@ -6,5 +6,5 @@
 - `serving`: whether the node can serve; `availability` follows that for a listener.
 - `hub`, `feeds`, `watches`, `change_pages`, `range_index`: watches.
 - `counts`, `search`: counting and searching large ranges.
-- `recovery`, `settings`: recovery from a lost majority, and size limits.
+- `new_cluster`, `settings`: a new cluster from a backup or a survivor, and size limits.
 """

@@ -1,14 +1,14 @@
-"""Why a large request waits before it reaches the node: it needs a turn, or memory.
+"""Why a large request waits before it reaches the node: it needs a permit, or memory.
 
 A node that starts all requests together runs out of memory, and finishes none of them in time. So
 large reads and large writes take turns, and draw on one memory budget. Everything else starts
 immediately, including renewals.
 
-    write:  upload, with a grant of memory if that is scarce --> turn --> result
-    read:   turn, with a grant for one page --> send <--> turn for each further page
+    write:  upload, with a grant of memory if that is scarce --> permit --> result
+    read:   permit, with a grant for one page --> send <--> permit for each further page
 
-1. **A turn is CPU time.** A request that waits for its client, for memory or for a quorum gives up
-   its turn.
+1. **A permit is CPU time.** A request that waits for its client, for memory or for a quorum returns
+   its permit.
 2. **Quick requests do not wait behind lengthy ones.** A list queues with those of a similar size:
    up to 16 pages, up to 32, and so on. Two of each size run at a time, and 6 MiB of writes. Short
    lists, longer lists, streams, writes and slow uploads each have their own pool of memory.
@@ -30,20 +30,20 @@ from typing import Final, cast
 
 from raftkv.server.api.fair_queue import FairQueue
 from raftkv.server.api.memory_budget import MemoryBudget
-from raftkv.server.api.tickets import Lane, Pool, Queue, Refusal, Ticket, Turns
+from raftkv.server.api.tickets import Lane, Permits, Pool, Queue, Refusal, Ticket
 
 #: A request or a response of this size costs no more than the connection that carries it.
 SMALL_BYTES: Final = 64 << 10
-#: The grant of a read that has a turn: one page, as items and encoded.
+#: The grant of a read that has a permit: one page, as items and encoded.
 READ_BYTES: Final = 1 << 20
 #: A list of up to this many pages is short.
 SHORT_PAGES: Final = 16
 #: How often `Admission.tick` must be called while requests wait.
 TICK_SECONDS: Final = 0.05
 
-_READ_TURNS: Final = 2  # a third would only make the first two slower
+_READ_PERMITS: Final = 2  # a third would only make the first two slower
 _LIST_SIZES: Final = 8  # the last is for all lists of more than 1,024 pages
-_WRITE_TURNS_BYTES: Final = 6 << 20  # enough to fill the entries on their way to the followers
+_WRITE_PERMITS_BYTES: Final = 6 << 20  # enough to fill the entries on their way to the followers
 _QUORUM_SECONDS: Final = 0.25  # a write that takes longer without a backlog is not using the CPU
 # A client that needs longer than this for its upload is slow, and one that is silent has stalled.
 _SLOW_SECONDS: Final = 2.0
@@ -53,14 +53,16 @@ _STREAM_PAUSE_SECONDS: Final = 30.0  # but a program may pause between the pages
 class Admission:
     def __init__(self, budget: MemoryBudget) -> None:
         self.budget = budget
-        self._write_turns = Turns(inf)
+        self._write_permits = Permits(inf)
         self._short_lists, self._long_lists = Pool(_SLOW_SECONDS), Pool(_SLOW_SECONDS)
         self._uploads, self._slow_uploads = Pool(_SLOW_SECONDS), Pool(_SLOW_SECONDS)
         self._streams = Pool(_STREAM_PAUSE_SECONDS)
-        by_size = [Turns(SHORT_PAGES << size) for size in range(_LIST_SIZES)]
+        by_size = [Permits(SHORT_PAGES << size) for size in range(_LIST_SIZES)]
         read_pools = [self._short_lists, self._long_lists, self._streams]
         self.reads = Lane("large reads", by_size, read_pools)
-        self.writes = Lane("large writes", [self._write_turns], [self._uploads, self._slow_uploads])
+        self.writes = Lane(
+            "large writes", [self._write_permits], [self._uploads, self._slow_uploads]
+        )
         self._for_growth = OrderedDict[Ticket, None]()
         self._waiting_since: dict[Ticket, float] = {}
         # The requests that wait for their clients, and when those last sent or read anything.
@@ -79,9 +81,9 @@ class Admission:
         self.budget.transfer(ticket, self._streams)
 
     def expect_pages(self, ticket: Ticket, pages: float) -> None:
-        """Declare the size of a read that neither has a turn nor waits."""
-        by_size = self.reads.turns
-        ticket.turns = next((each for each in by_size if pages <= each.pages_max), by_size[-1])
+        """Declare the size of a read that neither has a permit nor waits."""
+        by_size = self.reads.permits
+        ticket.permits = next((each for each in by_size if pages <= each.pages_max), by_size[-1])
         if pages > SHORT_PAGES and ticket.pool is self._short_lists and not ticket.is_granted:
             self.budget.transfer(ticket, self._long_lists)
 
@@ -112,32 +114,32 @@ class Admission:
                 seconds = (now - ticket.first_heard_at) * size_bytes / max(ticket.used_bytes, 1)
                 if seconds > _SLOW_SECONDS and not self._has_backlog:
                     self.budget.transfer(ticket, self._slow_uploads)
-                self._wait(ticket, ticket.pool.queue, now, wants_turn=False)
+                self._wait(ticket, ticket.pool.queue, now, wants_permit=False)
             elif not self.budget.try_to_grow(ticket, size_bytes):
-                self._wait(ticket, self._for_growth, now, wants_turn=False)
+                self._wait(ticket, self._for_growth, now, wants_permit=False)
             self._advance(now)
         return ticket.queue is None and not ticket.is_over
 
-    def ask_for_turn(self, ticket: Ticket, now: float) -> bool:
+    def ask_for_permit(self, ticket: Ticket, now: float) -> bool:
         """Return whether a write may start, or a read may read one page. If not, it waits."""
-        if ticket.wants_turn or ticket.is_over:
+        if ticket.wants_permit or ticket.is_over:
             return False
         if ticket.lane is self.reads and ticket.has_started:
             ticket.pages_left -= 1
             if ticket.pages_left <= 0:  # its size was unknown, or its values grow larger
-                ticket.turns.running.pop(ticket, None)
-                self.expect_pages(ticket, 2 * ticket.turns.pages_max)
-        turns = ticket.turns
-        if not ticket.has_turn or ticket.pages_left <= 0 or turns.resuming:
-            queue = turns.resuming if ticket.pages_left > 0 else turns.queue
-            self._wait(ticket, queue, now, wants_turn=True)
+                ticket.permits.running.pop(ticket, None)
+                self.expect_pages(ticket, 2 * ticket.permits.pages_max)
+        permits = ticket.permits
+        if not ticket.has_permit or ticket.pages_left <= 0 or permits.resuming:
+            queue = permits.resuming if ticket.pages_left > 0 else permits.queue
+            self._wait(ticket, queue, now, wants_permit=True)
             self._advance(now)
-        return ticket.has_turn
+        return ticket.has_permit
 
     def wait_for_client(self, ticket: Ticket, unsent_bytes: int, now: float) -> None:
-        """End the turn of a read, which now holds only ``unsent_bytes`` and its kept data."""
+        """Return the permit of a read, which now holds only ``unsent_bytes`` and its kept data."""
         if ticket.is_granted and not ticket.is_over:
-            ticket.turns.running.pop(ticket, None)
+            ticket.permits.running.pop(ticket, None)
             self.budget.shrink(ticket, unsent_bytes)
             if ticket.reports_progress:
                 self._heard_at[ticket] = now
@@ -160,7 +162,7 @@ class Admission:
         """Let time pass.
 
         A node ``has_backlog`` if it is short of CPU time, or holds writes back because of its load.
-        Its writes then wait for each other rather than for a quorum, so they keep their turns.
+        Its writes then wait for each other rather than for a quorum, so they keep their permits.
         """
         self._backlog_at = now if has_backlog else self._backlog_at
         # A backlog has short gaps. And it must not be remembered beyond the last tick.
@@ -173,15 +175,15 @@ class Admission:
                 elif isinstance(ticket.queue, FairQueue):
                     ticket.queue.demote(ticket)
         if not self._has_backlog:
-            self._end_turns_of_waiting_writes(now)
+            self._return_permits_of_waiting_writes(now)
         self._advance(now)
         self._refuse_stalled(now)
 
-    def _end_turns_of_waiting_writes(self, now: float) -> None:
+    def _return_permits_of_waiting_writes(self, now: float) -> None:
         """The node refuses pending writes beyond half of the budget, so stay well below that."""
         if sum(each.used_bytes for each in self._started_writes) <= self.budget.size_bytes // 4:
-            turns, since = self._write_turns, now - _QUORUM_SECONDS
-            turns.running = {ticket: at for ticket, at in turns.running.items() if at > since}
+            permits, since = self._write_permits, now - _QUORUM_SECONDS
+            permits.running = {ticket: at for ticket, at in permits.running.items() if at > since}
 
     def _refuse_stalled(self, now: float) -> None:
         heard = self._heard_at.items()
@@ -216,42 +218,42 @@ class Admission:
                 ticket.wake()
         for lane in (self.reads, self.writes):
             if lane.waiting_count:
-                for turns in lane.turns:
-                    self._give_turns(turns, now)
+                for permits in lane.permits:
+                    self._give_permits(permits, now)
                 for pool in lane.pools:
                     self._give_memory(pool, now)
         while self.budget.ungranted and self.budget.is_used_up():
             newest = cast("Ticket", self.budget.ungranted.newest_of_busiest_client())
             self._refuse(newest, Refusal.MEMORY, now)
 
-    def _give_turns(self, turns: Turns, now: float) -> None:
-        while turns.resuming or turns.queue:
-            ticket = next(iter(turns.resuming or turns.queue.candidates()))
-            if not self._has_turn_for(ticket):
+    def _give_permits(self, permits: Permits, now: float) -> None:
+        while permits.resuming or permits.queue:
+            ticket = next(iter(permits.resuming or permits.queue.candidates()))
+            if not self._has_permit_for(ticket):
                 return
             is_read = ticket.lane is self.reads
             if not ticket.is_granted:
                 ticket.wanted_bytes = READ_BYTES if is_read else ticket.started_bytes
                 if is_read and not self._may_have_memory_now(ticket):
-                    self._wait(ticket, ticket.pool.queue, now, wants_turn=True)
+                    self._wait(ticket, ticket.pool.queue, now, wants_permit=True)
                     continue
                 self.budget.grant(ticket, ticket.wanted_bytes)
             self._end_wait(ticket, now, is_served=True)
-            turns.running[ticket] = now
+            permits.running[ticket] = now
             ticket.has_started = True
             if ticket.pages_left <= 0:
-                ticket.pages_left = 2 * turns.pages_max  # it may have to read each page twice
+                ticket.pages_left = 2 * permits.pages_max  # it may have to read each page twice
             if not is_read:
                 self.budget.use(ticket, ticket.started_bytes)
                 self._started_writes.add(ticket)
             ticket.wake()
 
-    def _has_turn_for(self, ticket: Ticket) -> bool:
-        running = ticket.turns.running
+    def _has_permit_for(self, ticket: Ticket) -> bool:
+        running = ticket.permits.running
         if ticket.lane is self.reads:
-            return len(running) < _READ_TURNS
+            return len(running) < _READ_PERMITS
         running_bytes = sum(each.used_bytes for each in running)
-        return not running or running_bytes + ticket.started_bytes <= _WRITE_TURNS_BYTES
+        return not running or running_bytes + ticket.started_bytes <= _WRITE_PERMITS_BYTES
 
     def _may_have_memory_now(self, ticket: Ticket) -> bool:
         return (
@@ -270,9 +272,9 @@ class Admission:
             if not self.budget.account_may_have(ticket, ticket.wanted_bytes):
                 return
             self.budget.grant(ticket, ticket.wanted_bytes)
-            if ticket.wants_turn:
-                self._wait(ticket, ticket.turns.queue, now, wants_turn=True)
-                self._give_turns(ticket.turns, now)
+            if ticket.wants_permit:
+                self._wait(ticket, ticket.permits.queue, now, wants_permit=True)
+                self._give_permits(ticket.permits, now)
                 continue
             self._end_wait(ticket, now, is_served=True)
             if ticket.lane is self.writes:
@@ -284,28 +286,28 @@ class Admission:
 
         But this one must not be overtaken for ever by those that arrived later, without a grant.
         """
-        turns = self._write_turns
-        is_busy = bool(turns.running) and self._has_backlog
-        if following := next(turns.queue.candidates(), None):
+        permits = self._write_permits
+        is_busy = bool(permits.running) and self._has_backlog
+        if following := next(permits.queue.candidates(), None):
             is_busy = following.is_granted or following.first_heard_at < ticket.first_heard_at
-        return is_busy and ticket.pool.granted_bytes + ticket.wanted_bytes > _WRITE_TURNS_BYTES
+        return is_busy and ticket.pool.granted_bytes + ticket.wanted_bytes > _WRITE_PERMITS_BYTES
 
     # ---- entering and leaving the queues ----------------------------------------------------
 
-    def _wait(self, ticket: Ticket, queue: Queue, now: float, *, wants_turn: bool) -> None:
+    def _wait(self, ticket: Ticket, queue: Queue, now: float, *, wants_permit: bool) -> None:
         self._end_wait(ticket, now, is_served=True)
-        ticket.turns.running.pop(ticket, None)
+        ticket.permits.running.pop(ticket, None)
         self._heard_at.pop(ticket, None)
         if isinstance(queue, FairQueue):
             queue.add(ticket)
         else:
             queue[ticket] = None
-        ticket.queue, ticket.wants_turn, self._waiting_since[ticket] = queue, wants_turn, now
+        ticket.queue, ticket.wants_permit, self._waiting_since[ticket] = queue, wants_permit, now
         ticket.lane.waiting_count += 1
         self.budget.use(ticket, ticket.used_bytes)  # even a read without data holds some memory
 
     def _end_wait(self, ticket: Ticket, now: float, *, is_served: bool = False) -> None:
-        queue, ticket.queue, ticket.wants_turn = ticket.queue, None, False
+        queue, ticket.queue, ticket.wants_permit = ticket.queue, None, False
         if queue is None:
             return
         if not isinstance(queue, FairQueue):
@@ -328,6 +330,6 @@ class Admission:
     def _remove(self, ticket: Ticket, now: float) -> None:
         self._end_wait(ticket, now)
         self.budget.release(ticket)
-        ticket.turns.running.pop(ticket, None)
+        ticket.permits.running.pop(ticket, None)
         self._heard_at.pop(ticket, None)
         self._started_writes.discard(ticket)

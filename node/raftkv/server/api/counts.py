@@ -75,7 +75,7 @@ class Counts:
     ) -> int:
         """Count the range ``scan``, whose pages up to ``last`` had ``seen`` keys.
 
-        Each page of the count after its first takes a turn of ``share``.
+        Each page of the count after its first takes a permit of ``share``.
         """
         if last.resume is None:
             return seen
@@ -91,7 +91,7 @@ class Counts:
             total, page = seen, Page(last.revision, resume=start)
             while page.resume is not None:
                 if share is not None and page.count:
-                    await share.turn()
+                    await share.take_permit()
                 page = await self._next_page(rest, page, 0, deadline - time.monotonic())
                 total += page.count
         if scan.sub_revision:  # a count from inside a transaction holds at no revision

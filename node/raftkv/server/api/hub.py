@@ -314,7 +314,7 @@ class Hub:
         lagging = self._lagging = [feed for feed in self._lagging if feed.topics]
         if not lagging:
             return
-        # One batch is collected at a time. Every other turn goes to the feed that is furthest
+        # One batch is collected at a time. Every other batch goes to the feed that is furthest
         # behind, so that it reaches the others.
         self._steps += 1
         feed = next((feed for feed in lagging if feed.cursor is not None), None)

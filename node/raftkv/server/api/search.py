@@ -11,13 +11,13 @@ from raftkv.kv.outcomes import Item
 from raftkv.kv.ranges import Page, Range
 from raftkv.server.api.service import Service
 from raftkv.server.api.shares import Share
-from raftkv.server.loop.pacing import Pacer
+from raftkv.server.loop.time_limit import TimeLimit
 from raftkv.server.problems import DEADLINE, Refused
 
 # A request scans at most this many chunks, or about this many value bytes, then returns a cursor.
 _CHUNKS_MAX: Final = 20
 _SCAN_BYTES_MAX: Final = 4 << 20
-_SLICE_SECONDS: Final = 0.002
+_TURN_SECONDS: Final = 0.002
 # One regex call tries this many start positions, so its time does not depend on the value's size.
 _WINDOW: Final = 512
 _COMPARISONS_MAX: Final = 1 << 18  # characters per regex call, which narrows a long glob's window
@@ -48,8 +48,8 @@ class Search:
         self._flags = re.IGNORECASE if ignore_case else 0
         is_simple = len(glob) <= _INLINE_CHARACTERS_MAX and (glob.isascii() or "[" not in glob)
         self._segments = self._compile() if is_simple else []
-        self._pacer = Pacer(_SLICE_SECONDS)
-        #: If set, each iteration of the event loop that the search uses takes one of its turns.
+        self._time_limit = TimeLimit(_TURN_SECONDS)
+        #: If set, each iteration of the event loop that the search uses takes one of its permits.
         self.share: Share | None = None
 
     def _compile(self) -> list[_Segment]:
@@ -92,7 +92,7 @@ class Search:
         if not self._segments:
             loop = asyncio.get_running_loop()
             self._segments = await loop.run_in_executor(_COMPILER, self._compile)
-        if self._pacer.is_due:
+        if self._time_limit.is_due:
             await self._yield(deadline)
         text = data.decode(errors="surrogateescape")
         first, last = self._segments[0], self._segments[-1]
@@ -107,7 +107,7 @@ class Search:
                 position += window
                 if position + length >= end:
                     return False
-                if self._pacer.is_due:
+                if self._time_limit.is_due:
                     await self._yield(deadline)
             position = hit.end()
         return True
@@ -116,5 +116,5 @@ class Search:
         if time.monotonic() > deadline:
             raise Refused(DEADLINE, "the deadline passed during the search")
         if self.share is not None:
-            await self.share.turn()
-        await self._pacer.pace()
+            await self.share.take_permit()
+        await self._time_limit.yield_if_due()

@@ -49,7 +49,7 @@ from raftkv.node.problems import NodeProblem, ProblemCode, Severity
 from raftkv.node.status import ClusterStatus, State
 from raftkv.node.tuning import ACKNOWLEDGED_SECONDS
 from raftkv.server.api.counts import Counts
-from raftkv.server.api.recovery import Recovery
+from raftkv.server.api.new_cluster import NewCluster
 from raftkv.server.api.serving import Facts, Serving, serving_of
 from raftkv.server.api.settings import ApiSettings
 from raftkv.server.api.shares import Share, Shares
@@ -130,9 +130,9 @@ class Service:
         driver: Driver,
         settings: ApiSettings,
         metrics: Metrics,
-        recovery: Recovery | None = None,
+        new_cluster: NewCluster | None = None,
     ) -> None:
-        self.recovery = recovery  # None: this node cannot be restored
+        self.new_cluster = new_cluster  # None: this node cannot be restored
         self.driver = driver
         self.settings = settings
         self.metrics = metrics
@@ -140,7 +140,7 @@ class Service:
         admission = self.shares.admission
         metrics.health.lanes = {"reads": admission.reads, "writes": admission.writes}
         self.counts = Counts(driver, self.next_page)
-        self._lists_being_counted = 0  # those of several pages, which will soon ask for a turn
+        self._lists_being_counted = 0  # those of several pages, which will soon ask for a permit
         self.started_at = time.monotonic()
         self._written_revision = 0  # the newest that a writer has been told
         self._is_stopping = False
@@ -311,21 +311,21 @@ class Service:
     async def first_page(
         self, query: Range, limit: int, how: HowToRead, caller: Caller, share: Share
     ) -> Reading[Page]:
-        """Read the first of up to ``limit`` items, with a turn for ``share`` if more pages follow.
+        """Read the first of up to ``limit`` items. ``share`` gets a permit if more pages follow.
 
-        A request that has to wait holds no page, and its turn does not wait for a quorum: after one
-        linearizable read, a local read includes all that it must. If other lists are running, it
-        first finds out its size, because each size has its own queue.
+        A request that has to wait holds no page, and its permit does not wait for a quorum: after
+        one linearizable read, a local read includes all that it must. If other lists are running,
+        it first finds out its size, because each size has its own queue.
         """
         is_one_page = query.count_only or 0 < limit <= query.scan_max
         probe = query
         is_crowded = share.lane.waiting_count or self._lists_being_counted
-        if is_crowded and not (is_one_page or share.has_turn):
+        if is_crowded and not (is_one_page or share.has_permit):
             # This request will probably wait too, and a sample is cheaper than a wasted page.
             probe = msgspec.structs.replace(query, limit=_SAMPLE_KEYS)
         first = await self.read(probe, how, Page, caller)
         page = first.found
-        if page.resume is None or query.count_only or 0 < limit <= page.count or share.has_turn:
+        if page.resume is None or query.count_only or 0 < limit <= page.count or share.has_permit:
             return first
         if how.consistency is Consistency.LINEARIZABLE:
             how = how._replace(consistency=Consistency.LOCAL)
@@ -337,7 +337,7 @@ class Service:
             # A crowd of lists arrives here together, so each may keep its page only if it fits.
             if not (is_kept := is_kept and share.keep(page_bytes)):
                 first = msgspec.structs.replace(first, found=(page := Page(0)))
-            is_large = probe is query  # after a sample, the list may still turn out to be small
+            is_large = probe is query  # after a sample, the list may still permit out to be small
             self._lists_being_counted += is_large
             try:
                 keys = await self._keys_in(query, limit, how, caller)
@@ -345,10 +345,10 @@ class Service:
                 self._lists_being_counted -= is_large
             share.drop(page_bytes if is_kept else 0)
             share.expect_pages(keys / page_keys)
-        if probe is not query and keys <= page_keys:  # so it needs no turn after all
+        if probe is not query and keys <= page_keys:  # so it needs no permit after all
             limit = min(limit or query.scan_max, query.scan_max)
             again = await self.first_page(query, limit, how, caller, share)
-        elif share.try_turn() and is_kept:
+        elif share.try_permit() and is_kept:
             return first
         else:
             first = msgspec.structs.replace(first, found=(page := Page(0)))
@@ -411,9 +411,9 @@ class Service:
             page = await self.page_after(first, page, limit and limit - count, share)
 
     async def page_after(self, first: Range, page: Page, limit: int, share: Share | None) -> Page:
-        """Like `next_page`, in a turn of ``share``, for a reader that wants all further pages."""
+        """Like `next_page`, with a permit of ``share``, for a reader of all further pages."""
         if share is not None:
-            await share.turn()
+            await share.take_permit()
         # Large values end a page early, and the keys that were read beyond it are wasted.
         page_keys = min(page.count * 9 // 8 + _EXTRA_PAGE_KEYS, first.scan_max)
         page_keys = min(page_keys, limit or page_keys)
@@ -625,7 +625,7 @@ def acquire_command(name: bytes, owner: bytes, ttl_ms: int, wait_ms: int) -> Acq
     """Build the command for `Service.take_lock`.
 
     The node dequeues the waiter when the wait times out. The queue entry expires a little later,
-    because log time can lag by some ticks, and an entry that expired early would lose its turn.
+    because log time can lag by some ticks, and an entry that expired early would lose its place.
     """
     queued_ms = wait_ms + _QUEUE_GRACE_MS if wait_ms else 0
     return AcquireLock(name, owner, ttl_ms, queued_ms, LOCK_WAITERS_MAX)

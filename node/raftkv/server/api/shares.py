@@ -1,6 +1,6 @@
 """Connects `raftkv.server.api.admission` to the clock and the event loop.
 
-A large request opens a `Share`, asks it for turns and memory, and closes it. Each `try_` method
+A large request opens a `Share`, asks it for permits and memory, and closes it. Each `try_` method
 either succeeds or puts the share into a queue. A task then calls `Share.wait`, and a protocol
 continues in `Share.on_wake`.
 """
@@ -68,7 +68,7 @@ class Shares:
 
 
 class Share(Ticket):
-    """One request's turns and memory. Its owner must `close` it."""
+    """One request's permits and memory. Its owner must `close` it."""
 
     #: Called from the event loop after a wait, or with a `refusal`. It must not raise.
     on_wake: Callable[[], None] | None = None
@@ -97,12 +97,12 @@ class Share(Ticket):
         detail = f"this node is busy with {self.lane.name}, and refuses this one: {self.refusal}"
         return ApiProblem(OVERLOADED, detail)
 
-    def try_turn(self) -> bool:
-        return self._note(self._admission.ask_for_turn(self, monotonic()))
+    def try_permit(self) -> bool:
+        return self._note(self._admission.ask_for_permit(self, monotonic()))
 
-    async def turn(self) -> None:
+    async def take_permit(self) -> None:
         """Wait until a write may start, or a read may read one page. Raises Refused."""
-        if not self.try_turn():
+        if not self.try_permit():
             await self.wait()
 
     async def wait(self) -> None:
@@ -177,7 +177,7 @@ class Share(Ticket):
         self.drop(self.kept_bytes)
 
     def wait_for_client(self, unsent_bytes: int) -> None:
-        """End the turn, and hold only ``unsent_bytes`` and what is kept."""
+        """Return the permit, and hold only ``unsent_bytes`` and what is kept."""
         self._admission.wait_for_client(self, unsent_bytes, monotonic())
 
     def hear(self) -> None:

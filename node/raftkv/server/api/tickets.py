@@ -26,15 +26,15 @@ class Ticket(Holder):
     refusal: Refusal | None = None
     queue: "Queue | None" = None
     first_heard_at = inf
-    wants_turn = False
+    wants_permit = False
     wanted_bytes = 0  # while it waits for memory
     waited_seconds = 0.0  # before its current wait
-    has_started = False  # it has had a turn
+    has_started = False  # it has had a permit
     pages_left = 0.0  # until it counts as a larger list
 
     def __init__(self, lane: "Lane", client: Client, timeout_seconds: float) -> None:
         super().__init__(lane.pools[0], client)
-        self.lane, self.turns = lane, lane.turns[0]
+        self.lane, self.permits = lane, lane.permits[0]
         self.timeout_seconds = timeout_seconds
 
     @property
@@ -51,8 +51,8 @@ class Ticket(Holder):
         return max(self.used_bytes, self.inflated_bytes)
 
     @property
-    def has_turn(self) -> bool:
-        return self in self.turns.running
+    def has_permit(self) -> bool:
+        return self in self.permits.running
 
     @abstractmethod
     def wake(self) -> None:
@@ -71,21 +71,21 @@ class Pool(Account):
         self.queue = FairQueue[Ticket]()
 
 
-class Turns:
-    """The turns of one kind of request."""
+class Permits:
+    """The permits of one kind of request."""
 
     def __init__(self, pages_max: float) -> None:
         self.pages_max = pages_max
-        self.running: dict[Ticket, float] = {}  # and when each has got its turn
+        self.running: dict[Ticket, float] = {}  # and when each has got a permit
         self.queue = FairQueue[Ticket]()
         self.resuming = OrderedDict[Ticket, None]()  # have started, and come before `queue`
 
 
 class Lane:
-    """All reads or all writes. A request begins with the first of these turns and pools."""
+    """All reads or all writes. A request begins with the first of these permits and pools."""
 
-    def __init__(self, name: str, turns: list[Turns], pools: list[Pool]) -> None:
-        self.name, self.turns, self.pools = name, turns, pools
+    def __init__(self, name: str, permits: list[Permits], pools: list[Pool]) -> None:
+        self.name, self.permits, self.pools = name, permits, pools
         self.waiting_count = self.refused_count = 0
         self.waited_seconds = 0.0
 
@@ -95,4 +95,4 @@ class Lane:
 
     @property
     def is_busy(self) -> bool:
-        return self.waiting_count > 0 or any(turns.running for turns in self.turns)
+        return self.waiting_count > 0 or any(permits.running for permits in self.permits)

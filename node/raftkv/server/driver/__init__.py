@@ -1,1 +1,1 @@
-"""Runs the node on asyncio: its turns, its disk lanes and its volume."""
+"""Runs the node on asyncio: its turns, its disk queues and its volume."""

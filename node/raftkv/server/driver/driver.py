@@ -4,8 +4,8 @@ The driver decides *when* the node runs, and nothing else. Once per event loop i
 even while the disk is busy, it passes the node all inputs that arrived since the last turn. This is
 how requests share log entries, disk writes and quorum rounds without a batching timer.
 
-    sockets, timers, disk lanes, handlers --post()--> events --Node.handle()--> effects
-    effects --> transport, disk lanes, callbacks of the handlers
+    sockets, timers, disk queues, handlers --post()--> events --Node.handle()--> effects
+    effects --> transport, disk queues, callbacks of the handlers
 
 Everything runs on the event loop. If the node raises, its state can no longer be trusted: the
 driver stops permanently, and the process exits.
@@ -60,13 +60,13 @@ from raftkv.node.events import (
 from raftkv.node.messages import Failure, FailureCode, Level, RequestId
 from raftkv.node.node import Node
 from raftkv.raft.messages import NodeId
-from raftkv.server.driver.disk_lanes import DiskLanes
+from raftkv.server.driver.disk_queues import DiskQueues
 from raftkv.server.driver.view import NodeView
 from raftkv.server.loop.turns import Turns
 from raftkv.server.metrics import Metrics
 from raftkv.server.metrics.timers import LogTimes
 from raftkv.server.peers.transport import PeerTransport
-from raftkv.storage.disk import Lane
+from raftkv.storage.disk import DiskQueue
 from raftkv.storage.os_disk import OsDisk
 
 _LOG: Final = logging.getLogger(__name__)
@@ -166,7 +166,7 @@ class Driver:
         self._log_times = LogTimes(
             metrics.wal_queue_seconds.observe, metrics.commit_seconds.observe
         )
-        self._disk = DiskLanes(disk, self.post, metrics.wal_fsync_seconds.observe)
+        self._disk = DiskQueues(disk, self.post, metrics.wal_fsync_seconds.observe)
         self.transport = PeerTransport(
             lambda: node.identity,
             self.post,
@@ -353,8 +353,11 @@ class Driver:
         This detects a hung disk and a lost tick. A hung event loop fails the probe by not
         responding.
         """
-        for lane, seconds_max in ((Lane.WAL, STUCK_SECONDS), (Lane.BULK, BULK_STUCK_SECONDS)):
-            disk_seconds = self._disk.oldest_age_seconds(lane)
+        for queue, seconds_max in (
+            (DiskQueue.WAL, STUCK_SECONDS),
+            (DiskQueue.BULK, BULK_STUCK_SECONDS),
+        ):
+            disk_seconds = self._disk.oldest_age_seconds(queue)
             if disk_seconds > seconds_max:
                 return f"a disk operation has not finished for {disk_seconds:.0f} s"
         late_seconds = self._loop.time() - self._tick_due_at

@@ -78,7 +78,7 @@ class Concurrency:
     # ---- locks ------------------------------------------------------------------------------
 
     async def lock(self, caller: Caller, request: LockRequest) -> LockResponse:
-        own = await self._wait_for_turn(caller, request.name, request.lease, None)
+        own = await self._wait_until_first(caller, request.name, request.lease, None)
         return LockResponse(header=self._etcd.current_header(), key=own.key)
 
     async def unlock(self, caller: Caller, request: UnlockRequest) -> UnlockResponse:
@@ -91,7 +91,7 @@ class Concurrency:
 
     async def campaign(self, caller: Caller, request: CampaignRequest) -> CampaignResponse:
         self._etcd.check_value(request.value)
-        own = await self._wait_for_turn(caller, request.name, request.lease, request.value)
+        own = await self._wait_until_first(caller, request.name, request.lease, request.value)
         leader = LeaderKey(
             name=request.name, key=own.key, rev=own.create_revision, lease=lease_to_wire(own.lease)
         )
@@ -207,7 +207,7 @@ class Concurrency:
 
     # ---- queues -----------------------------------------------------------------------------
 
-    async def _wait_for_turn(
+    async def _wait_until_first(
         self, caller: Caller, name: bytes, wire_lease: int, value: bytes | None
     ) -> Item:
         """Join the queue ``name``, wait to be first, and return the caller's key.

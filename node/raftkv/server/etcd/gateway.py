@@ -30,7 +30,7 @@ from raftkv.server.etcd.methods import RPCS, Rpc, Style
 from raftkv.server.etcd.service import TIMEOUT_SECONDS
 from raftkv.server.grpc.call import Call, Code, Method
 from raftkv.server.grpc.headers import RequestHeaders, parse_timeout
-from raftkv.server.loop.pacing import Pacer
+from raftkv.server.loop.time_limit import TimeLimit
 from raftkv.server.problems import OVERLOADED, UNKNOWN, Refused
 from raftkv.server.web.calls import JSON, Request, Response
 from raftkv.server.web.origins import check_headers
@@ -53,7 +53,13 @@ class _JsonCall(Call):
     """A call whose responses are queued for the gateway."""
 
     __slots__ = (
-        "_pacer", "_request", "_responses", "_resumed", "method", "rpc", "status"
+        "_request",
+        "_responses",
+        "_resumed",
+        "_time_limit",
+        "method",
+        "rpc",
+        "status"
     )  # fmt: skip
 
     def __init__(self, path: str, method: Method, request: Request) -> None:
@@ -68,7 +74,7 @@ class _JsonCall(Call):
         # The size of each message, followed by its parts. None marks the end.
         self._responses: asyncio.Queue[int | bytes | None] = asyncio.Queue()
         self._resumed = asyncio.Event()
-        self._pacer = Pacer()
+        self._time_limit = TimeLimit()
         request.is_audited = True
         if needs_leader and method.require_leader is not None:
             method.require_leader(self)
@@ -155,7 +161,7 @@ class _JsonCall(Call):
                 self._resumed.clear()
                 await self._resumed.wait()
             self.deliver(message)
-            await self._pacer.pace()
+            await self._time_limit.yield_if_due()
         self.is_half_closed = is_last
         if is_last and self.on_half_close is not None:
             self.on_half_close()

@@ -21,7 +21,7 @@ from google.protobuf.message import Message
 
 from raftkv.server.etcd.errors import TOO_MANY_OPS
 from raftkv.server.etcd.rpc_pb2 import TxnRequest
-from raftkv.server.loop.pacing import Pacer
+from raftkv.server.loop.time_limit import TimeLimit
 
 _NUMBER: Final = re.compile(r"-?(0|[1-9][0-9]*)(\.[0-9]+)?([eE][+-]?[0-9]{1,3})?")
 _URL_SAFE: Final = str.maketrans("-_", "+/", "\r\n")
@@ -48,7 +48,7 @@ async def parse_requests(
             raise ValueError("the body must be a single JSON object")
         if len(messages) >= _MESSAGES_MAX:
             raise ValueError(f"the body has more than {_MESSAGES_MAX} requests")
-        await parser.pacer.pace()
+        await parser.time_limit.yield_if_due()
         message = kind()
         await parser.read_message(message, "the request", 0)
         messages.append(message.SerializeToString())
@@ -62,7 +62,7 @@ class _Parser:
         self._text = text
         self._txn_ops_max = txn_ops_max
         self._position = 0
-        self.pacer = Pacer()
+        self.time_limit = TimeLimit()
 
     def peek(self) -> str:
         """Skip white space, and return the next character, or "" at the end."""
@@ -120,7 +120,7 @@ class _Parser:
             return
         name, names = "", set()
         while True:
-            await self.pacer.pace()
+            await self.time_limit.yield_if_due()
             if closer == "}":
                 if self.peek() != '"':
                     raise json.JSONDecodeError("Expecting a name", self._text, self._position)

@@ -240,7 +240,7 @@ class Keys:
         share.mark_stream()
         while True:
             page = (await service.first_page(scan, limit, how, caller, share)).found
-            if share.has_turn or share.try_hold(page.size_bytes):
+            if share.has_permit or share.try_hold(page.size_bytes):
                 break
             page = Page(0)  # it must hold nothing while it waits
             await share.wait()
@@ -259,7 +259,7 @@ class Keys:
                 call.send(field(1, chunk))
             # The client may take long, so only the call's own copy of the page stays in memory.
             chunk, page = b"", Page(page.revision, count=page.count, resume=page.resume)
-            await call.drain_without_turn(share)
+            await call.drain_without_permit(share)
             if not is_last:
                 page = await service.page_after(scan, page, limit and limit - count, share)
         call.end()

@@ -114,7 +114,7 @@ class _Items:
         columns: tuple[list[bytes], ...] = ([], [], [])
         if measured.count:
             local = HowToRead(Consistency.LOCAL, query.revision)
-            await self._share.turn()
+            await self._share.take_permit()
             first = (await service.read(query, local, Page, NODE)).found
             async for page in service.pages(query, first, measured.count, self._share):
                 for column, more in zip(columns, page.packed, strict=True):
@@ -243,7 +243,7 @@ class Ranges:
                     yield read
             else:
                 yield batch
-                await share.turn()
+                await share.take_permit()
                 await asyncio.sleep(0)
 
 
@@ -253,7 +253,7 @@ async def _read_each(
     """Yield the items of ``keys`` at the revision of ``scan``, in one batch per turn."""
     local = HowToRead(Consistency.LOCAL, scan.revision)
     while keys:
-        await share.turn()
+        await share.take_permit()
         each = GetEach(keys, scan.revision, scan.sub_revision, _PAGE_BYTES)
         page = (await service.read(each, local, Page, NODE)).found
         keys = keys[page.count :]
@@ -350,10 +350,10 @@ async def send_parts(call: Call, parts: Parts, share: Share) -> None:
         if isinstance(part := parts.pop(), bytes):
             call.send_part(part)
             held_bytes -= len(part)
-            await call.drain_without_turn(share, held_bytes)
+            await call.drain_without_permit(share, held_bytes)
             continue
         held_bytes -= part.held_bytes
         while (chunk := await part.next_part()) is not None:
             call.send_part(chunk)
-            await call.drain_without_turn(share, held_bytes + part.held_bytes)
+            await call.drain_without_permit(share, held_bytes + part.held_bytes)
     call.end()

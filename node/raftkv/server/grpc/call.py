@@ -105,7 +105,7 @@ class Call(ABC):
 
     @property
     def left_seconds(self) -> float:
-        """What is left of that time when a large request has got its turn."""
+        """What is left of that time when a large request has got a permit."""
         return inf
 
     @property
@@ -177,7 +177,7 @@ class Call(ABC):
             self._drained = self._drained or asyncio.Event()
             await self._drained.wait()
 
-    async def drain_without_turn(self, share: Share, held_bytes: int = 0) -> None:
+    async def drain_without_permit(self, share: Share, held_bytes: int = 0) -> None:
         """Like `drain`, for a large response. ``held_bytes`` more of it are still to be sent."""
         if self._reader is not share:
             self._reader, self.unsent_bytes_max = share, SMALL_BYTES

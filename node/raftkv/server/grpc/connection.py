@@ -59,7 +59,7 @@ _CONTINUATIONS_MAX: Final = 16
 _REMEMBERED_MAX: Final = 100
 # The limit per write, because the transport signals backpressure only after accepting the data.
 _WRITTEN_BYTES_MAX: Final = 512 << 10
-# How much one call sends before the next waiting call gets its turn.
+# How much one call sends before the next waiting call may send.
 _BURST_BYTES_MAX: Final = 128 << 10
 # The time for processing a connection's input in one turn, and the limit on unprocessed input.
 _TURN_SECONDS: Final = 0.003
@@ -710,7 +710,7 @@ class GrpcConnection(asyncio.Protocol):
                 self.end()
             return
         since = now - settings.body_seconds_max
-        if self._progress_at < since:  # otherwise a stream may just be waiting for its turn
+        if self._progress_at < since:  # otherwise a stream may just be waiting behind others
             for call in [call for call in self._calls.values() if call.is_late(since)]:
                 # Clients reopen a watch after UNAVAILABLE, but not after DEADLINE_EXCEEDED.
                 is_stream = call.headers.method is not None and call.headers.method.is_stream

@@ -342,14 +342,14 @@ class GrpcCall(Call):
                 connection.narrow_windows()
 
     def _is_admitted(self, share: Share) -> bool:
-        """Account for a large request. Return False if it is complete, but has no turn yet."""
+        """Account for a large request. Return False if it is complete, but has no permit yet."""
         if not share.receive(len(self.buffer)):
             is_greedy = self.connection.shares.admission.budget.is_greedy(share.client)
             self.connection.narrow_windows(_NARROWEST_WINDOW if is_greedy else INITIAL_WINDOW)
         if not self.is_half_closed or self._missing_bytes() != 0:
             return True
         share.inflated_bytes = self._inflated_bytes()
-        return share.try_turn()
+        return share.try_permit()
 
     def _inflated_bytes(self) -> int:
         """Return the size that a complete gzip message states in its last four bytes, or else 0."""

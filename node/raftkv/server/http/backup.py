@@ -51,12 +51,12 @@ async def restore(service: Service, request: Request) -> Response:
     """Accept a backup on an empty node. `X-RaftKV-Cluster` is the id of the cluster to create."""
     take.parse_query(request.query, ())
     refuse_guards(request.headers)
-    if service.recovery is None or request.read_chunks is None:
+    if service.new_cluster is None or request.read_chunks is None:
         raise Refused(p.CONFLICT, "this server cannot restore backups")
     cluster_id = request.headers.get("X-RaftKV-Cluster", "")
     length = request.headers.get("Content-Length")
     size = None if length is None else int(length)
-    await service.recovery.receive_backup(cluster_id, size, request.read_chunks())
+    await service.new_cluster.receive_backup(cluster_id, size, request.read_chunks())
     return json_response(Restoration(cluster_id))
 
 
@@ -76,9 +76,9 @@ async def recover(service: Service, request: Request) -> Response:
     body = decode_body(await request.read_body(JSON_BODY_BYTES_MAX), NewClusterBody)
     if "X-RaftKV-Cluster" not in request.headers:
         raise Refused(p.BAD_HEADER, "X-RaftKV-Cluster must name the lost cluster")
-    if service.recovery is None:
+    if service.new_cluster is None:
         raise Refused(p.CONFLICT, "this server cannot create clusters")
-    await service.recovery.force_new_cluster(body.cluster_id)
+    await service.new_cluster.force_new_cluster(body.cluster_id)
     return json_response(Restoration(body.cluster_id))
 
 

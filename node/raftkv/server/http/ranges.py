@@ -175,7 +175,7 @@ async def _fill_page(
         extra_bytes = size + _ITEM_BYTES * count - READ_BYTES - share.kept_bytes
         if size >= PAGE_BYTES_MAX or (extra_bytes > 0 and not share.keep(extra_bytes)):
             break
-        await share.turn()
+        await share.take_permit()
         left = first.limit - count
         page = await service.next_page(first, page, left, deadline - time.monotonic())
         pages.append(page)
@@ -199,7 +199,7 @@ async def _lines(
         yield chunk
         if page.resume is None or count >= first.limit:
             return
-        await share.turn()
+        await share.take_permit()
         page = await service.next_page(first, page, first.limit - count, seconds)
         check()
 

@@ -95,7 +95,7 @@ class HealthMetrics:
         yield family(
             gauge,
             "waiting",
-            "Large requests that wait for their turn or for memory",
+            "Large requests that wait for a permit or for memory",
             lambda lane: lane.waiting_count,
         )
         yield family(
@@ -107,7 +107,7 @@ class HealthMetrics:
         yield family(
             counter,
             "wait_seconds",
-            "Time that large requests have waited for their turn or for memory",
+            "Time that large requests have waited for a permit or for memory",
             lambda lane: lane.waited_seconds,
         )
         yield family(

@@ -17,7 +17,7 @@ from enum import Enum, auto
 from raftkv.raft.messages import NodeId
 
 
-class Caller(Enum):
+class PeerKind(Enum):
     """The result of checking a connection that claims to come from a member."""
 
     MEMBER = auto()
@@ -46,8 +46,8 @@ class AddressBook:
         self._incarnations.pop(member, None)
         self._reached.discard(member)
 
-    def who_calls(self, member: NodeId, incarnation: int) -> Caller:
+    def classify(self, member: NodeId, incarnation: int) -> PeerKind:
         """Classify a connection from ``incarnation`` that claims to be ``member``."""
         if self._incarnations.get(member) == incarnation:
-            return Caller.MEMBER
-        return Caller.COPY if member in self._reached else Caller.UNKNOWN
+            return PeerKind.MEMBER
+        return PeerKind.COPY if member in self._reached else PeerKind.UNKNOWN

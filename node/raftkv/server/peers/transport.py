@@ -26,7 +26,7 @@ from raftkv.raft.messages import Member, NodeId
 from raftkv.server.metrics.etcd import Traffic
 from raftkv.server.net.addresses import Address, parse_address
 from raftkv.server.net.listening import ListeningSockets, listen
-from raftkv.server.peers.address_book import AddressBook, Caller
+from raftkv.server.peers.address_book import AddressBook, PeerKind
 from raftkv.server.peers.connection import (
     BODY_BYTES_MAX,
     HEADER_BYTES,
@@ -272,7 +272,7 @@ class PeerTransport:
             if not names_host(certificate, host):
                 detail = f"the certificate does not name {host}, the host of {peer.member.name}"
                 return RejectReason.WRONG_CERTIFICATE, detail
-        if self._address_book.who_calls(hello.sender, hello.incarnation) is Caller.COPY:
+        if self._address_book.classify(hello.sender, hello.incarnation) is PeerKind.COPY:
             return RejectReason.COPY, _copy_detail(peer.member)
         return None
 
@@ -289,7 +289,7 @@ class PeerTransport:
         peer = self._peers.get(hello.sender)
         if (
             peer is None
-            or self._address_book.who_calls(hello.sender, hello.incarnation) is Caller.MEMBER
+            or self._address_book.classify(hello.sender, hello.incarnation) is PeerKind.MEMBER
         ):
             self._activate(connection, hello)
             return

@@ -23,13 +23,13 @@ from typing import Final
 
 from raftkv import __version__
 from raftkv.backup import restore
+from raftkv.disk_pacer import DiskPacer
 from raftkv.lmdb_store.environment import Files, LmdbEngineFactory
 from raftkv.lmdb_store.page_cache import PageCache
 from raftkv.node.events import RoleChanged
 from raftkv.node.node import Node
-from raftkv.pacing import DiskPacer
 from raftkv.raft.messages import NodeId
-from raftkv.server.api.recovery import Recovery
+from raftkv.server.api.new_cluster import NewCluster
 from raftkv.server.api.service import Service
 from raftkv.server.api.settings import Listener, TlsStatus
 from raftkv.server.auth.audit import Audit
@@ -210,8 +210,8 @@ class NodeProcess:
             certificates=self._security.certificates,
             is_unlisted=self._removal_check.is_unlisted,
         )
-        recovery = Recovery(settings.data, driver, end)
-        self._service = Service(driver, api_settings, self._metrics, recovery)
+        new_cluster = NewCluster(settings.data, driver, end)
+        self._service = Service(driver, api_settings, self._metrics, new_cluster)
         # The first signal resolves this to the drain time. A second one shortens the drain.
         self._shutdown: asyncio.Future[float] = asyncio.get_running_loop().create_future()
         self._forced_exit = ForcedExit()

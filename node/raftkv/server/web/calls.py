@@ -58,9 +58,9 @@ class Request(Caller):
     is_public: bool = False
     #: The cluster's command level. It is set only for a write with credentials.
     command_level: int = 0
-    #: The time that its client allows, which limits how long a large body waits for its turn.
+    #: The time that its client allows, which limits how long a large body waits for a permit.
     timeout_seconds: float = REQUEST_SECONDS
-    #: What is left of that time when a large body has got its turn.
+    #: What is left of that time when a large body has got a permit.
     left_seconds: float = inf
 
     def open_share(self, opener: Callable[[Client, float], Share], timeout_seconds: float) -> Share:

@@ -27,7 +27,7 @@ _READ_AHEAD_BYTES: Final = 256 << 10
 
 
 class BodyReader:
-    """The body of one request. A large one may wait for memory, and then for its turn."""
+    """The body of one request. A large one may wait for memory, and then for a permit."""
 
     def __init__(self, raw: web.BaseRequest, settings: ApiSettings, shares: Shares) -> None:
         self.request: Request | None = None
@@ -58,13 +58,13 @@ class BodyReader:
         if len(body) > SMALL_BYTES:
             share = self._open_share()
             share.receive(len(body))
-            await share.turn()
+            await share.take_permit()
             assert self.request is not None
             self.request.left_seconds = share.left_seconds
         return body
 
     def close(self) -> None:
-        """End the turn, because the request has its result."""
+        """Return the permit, because the request has its result."""
         self.request = None
         if self._share is not None:
             self._share.close()

@@ -339,7 +339,7 @@ class FastConnection(asyncio.Protocol):
             return share.try_read_on(len(self._body), exchange.body_bytes, seconds)
         share.receive(len(self._body))
         exchange.left_seconds = share.left_seconds
-        return share.try_turn()
+        return share.try_permit()
 
     def _refuse_body(self, problem: ApiProblem, seconds: float) -> None:
         """Respond, and discard the rest of the body, because many clients read only after that.

@@ -87,7 +87,7 @@ class Exchange:
         self.key = key
         self.body_bytes = body_bytes  # the Content-Length
         self.started_at = started_at
-        self.left_seconds = inf  # of the timeout, when a large body has got its turn
+        self.left_seconds = inf  # of the timeout, when a large body has got a permit
         self.request_id: RequestId = 0
         self.caller = ANONYMOUS
         #: The response, if it must wait for earlier ones, and whether it closes the connection.

@@ -1,6 +1,6 @@
 """Asynchronous disk I/O: the kernel syncs the log, and threads do everything else.
 
-Each lane performs its submissions one at a time, in order, and delivers completions on the event
+Each queue performs its submissions one at a time, in order, and delivers completions on the event
 loop. The threads only make long system calls and do no work in between, so the loop gets the
 interpreter lock back within one switch interval.
 """
@@ -14,7 +14,7 @@ from queue import SimpleQueue
 from typing import Final
 
 from raftkv.node.events import DiskDone, SubmitDisk
-from raftkv.storage.disk import DiskError, DiskResult, Fdatasync, Lane, Pwrite
+from raftkv.storage.disk import DiskError, DiskQueue, DiskResult, Fdatasync, Pwrite
 from raftkv.storage.os_disk import KernelSync, OsDisk
 
 JOIN_SECONDS_MAX: Final = 2.0
@@ -86,8 +86,8 @@ class DiskThread:
         self._done(DiskDone(submission.submission, results))
 
 
-class WalLane:
-    """The lane of the write-ahead log, which avoids a thread if the kernel can sync asynchronously.
+class WalQueue:
+    """The queue of the log, which avoids a thread if the kernel can sync asynchronously.
 
     A frame (`Wal.append`) is written from the loop, and the kernel performs its fdatasync. All
     other operations go to a `DiskThread`. The two never run concurrently and order is preserved, so
@@ -170,8 +170,8 @@ class WalLane:
         self._thread.close()
 
 
-class DiskLanes:
-    """A `WalLane` for the log, and a `DiskThread` for bulk work."""
+class DiskQueues:
+    """A `WalQueue` for the log, and a `DiskThread` for bulk work."""
 
     def __init__(
         self,
@@ -181,10 +181,10 @@ class DiskLanes:
     ) -> None:
         """See `DiskThread` for the arguments. Only syncs of the log are reported to ``synced``."""
         self._disk = disk
-        self._wal = WalLane(disk, done, synced)
-        self._lanes: dict[Lane, WalLane | DiskThread] = {
-            Lane.WAL: self._wal,
-            Lane.BULK: DiskThread(disk, done, lambda _: None, "disk-bulk"),
+        self._wal = WalQueue(disk, done, synced)
+        self._queues: dict[DiskQueue, WalQueue | DiskThread] = {
+            DiskQueue.WAL: self._wal,
+            DiskQueue.BULK: DiskThread(disk, done, lambda _: None, "disk-bulk"),
         }
 
     def start(self) -> bool:
@@ -195,16 +195,16 @@ class DiskLanes:
         return kernel is not None
 
     def submit(self, submission: SubmitDisk) -> None:
-        self._lanes[submission.lane].submit(submission)
+        self._queues[submission.queue].submit(submission)
 
     @property
     def is_idle(self) -> bool:
-        return all(lane.is_idle for lane in self._lanes.values())
+        return all(queue.is_idle for queue in self._queues.values())
 
-    def oldest_age_seconds(self, lane: Lane) -> float:
-        """Return the age of the oldest submission in flight in ``lane``, or 0."""
-        return self._lanes[lane].oldest_age_seconds()
+    def oldest_age_seconds(self, queue: DiskQueue) -> float:
+        """Return the age of the oldest submission in flight in ``queue``, or 0."""
+        return self._queues[queue].oldest_age_seconds()
 
     def close(self) -> None:
-        for lane in self._lanes.values():
-            lane.close()
+        for queue in self._queues.values():
+            queue.close()

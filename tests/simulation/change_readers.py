@@ -1,6 +1,6 @@
-"""Simulated watchers, which follow the changes from some revision on, across nodes.
+"""Simulated readers, which follow the changes from some revision on, across nodes.
 
-Like `raftkv.server.api.service`, a watcher starts at the revision of a linearizable read and then
+Like `raftkv.server.api.service`, a reader starts at the revision of a linearizable read and then
 queries random nodes for later changes. By the end it must have received every change since its
 start, in order and exactly once. Its start must include everything acknowledged before it asked.
 Some watch only a range of keys. They are checked against both the applied commands and a store.
@@ -23,56 +23,56 @@ PAUSE_SECONDS_MAX = 0.4
 RANGES: tuple[tuple[bytes, bytes | None], ...] = ((b"", None), (b"x/", b"x0"), (b"a", b"c"))
 
 
-class Followers:
+class ChangeReaders:
     """All watchers of a run."""
 
     def __init__(self, cluster: Cluster, oracle: Oracle, count: int) -> None:
         self._oracle = oracle
         self.random = Random(cluster.world.seed + 1)  # does not affect the faults
         self.reached: Counter[str] = Counter()
-        self.followers = [
-            _Follower(self, cluster, lambda: oracle.acknowledged, RANGES[number % len(RANGES)])
+        self.readers = [
+            _Reader(self, cluster, lambda: oracle.acknowledged, RANGES[number % len(RANGES)])
             for number in range(count)
         ]
 
     def start(self) -> None:
-        for follower in self.followers:
-            follower.pause()
+        for reader in self.readers:
+            reader.pause()
 
     def have_reached(self, revision: int) -> bool:
         """Return whether all watchers have received everything up to ``revision``."""
-        return all(follower.after == revision for follower in self.followers)
+        return all(reader.after == revision for reader in self.readers)
 
     def check(self, store: Store) -> None:
         """Assert that no watcher missed, repeated or reordered a change in ``store``."""
-        for follower in self.followers:
-            start = max(follower.start or 0, store.compacted_revision)
-            first, last = follower.keys
+        for reader in self.readers:
+            start = max(reader.start or 0, store.compacted_revision)
+            first, last = reader.keys
             wanted = ChangesAfter(start, first, last, 1 << 30, 1 << 40, with_previous=True)
             history = read_changes(store.engine, store.revision, wanted).changes
-            assert follower.after is not None
-            end = min(follower.after, store.revision)
-            received = [change for change in follower.received if start < change.revision <= end]
+            assert reader.after is not None
+            end = min(reader.after, store.revision)
+            received = [change for change in reader.received if start < change.revision <= end]
             happened = [change for change in history if change.revision <= end]
             assert received == happened, (
-                f"watch order: a watcher from {start} to {end} received other changes"
+                f"watch order: a reader from {start} to {end} received other changes"
             )
-            if follower.start is not None:
-                self._oracle.check_told(follower.received, follower.start, end, first, last)
+            if reader.start is not None:
+                self._oracle.check_told(reader.received, reader.start, end, first, last)
 
 
-class _Follower:
+class _Reader:
     """One watcher."""
 
     def __init__(
         self,
-        followers: Followers,
+        readers: ChangeReaders,
         cluster: Cluster,
         acknowledged: Callable[[], int],
         keys: tuple[bytes, bytes | None],
     ) -> None:
         self.keys = keys  # the watched key range
-        self._followers = followers
+        self._readers = readers
         self._cluster, self._world = cluster, cluster.world
         self._acknowledged = acknowledged
         self._attempt = 0  # responses to earlier attempts are ignored
@@ -84,7 +84,7 @@ class _Follower:
     def pause(self) -> None:
         """Schedule the next query."""
         self._attempt += 1
-        seconds = self._followers.random.uniform(0.0, PAUSE_SECONDS_MAX)
+        seconds = self._readers.random.uniform(0.0, PAUSE_SECONDS_MAX)
         self._world.after(seconds, self._ask)
 
     def _ask(self) -> None:
@@ -93,7 +93,7 @@ class _Follower:
         if not alive:
             self.pause()
             return
-        machine, try_ = self._followers.random.choice(alive), self._attempt
+        machine, try_ = self._readers.random.choice(alive), self._attempt
         self._least = self._acknowledged()
         until = self._cluster.clock(machine) + PATIENCE_SECONDS
         self._cluster.request(
@@ -107,7 +107,7 @@ class _Follower:
         if self.after is None:
             nothing = Range(b"", b"")
             return ReadRequest(request_id, nothing, Consistency.LINEARIZABLE, 0, deadline)
-        records_max = self._followers.random.choice((1, 3, 100))
+        records_max = self._readers.random.choice((1, 3, 100))
         first, last = self.keys
         wanted = ChangesAfter(self.after, first, last, records_max=records_max, with_previous=True)
         return ReadRequest(request_id, wanted, Consistency.LOCAL, 0, deadline)
@@ -123,7 +123,7 @@ class _Follower:
         match found:
             case Page():
                 assert found.revision >= self._least, (
-                    "watch order: a watcher started before an acknowledged revision"
+                    "watch order: a reader started before an acknowledged revision"
                 )
                 self.start = self.after = found.revision
             case Changes():
@@ -131,11 +131,11 @@ class _Follower:
                 self.received += found.changes
                 self.after = found.revision
             case Failure(code=FailureCode.COMPACTED):
-                self._followers.reached["compacted under a follower"] += 1
+                self._readers.reached["compacted under a change reader"] += 1
                 self.start = self.after = found.revision
                 self.received.clear()
             case Failure(code=FailureCode.FUTURE_REVISION):
-                self._followers.reached["follower ahead of a node"] += 1
+                self._readers.reached["change reader ahead of a node"] += 1
             case _:
                 assert isinstance(found, Failure), found
         self.pause()

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftkv import pacing
-from raftkv.pacing import STEP_BYTES, DiskPacer
+from raftkv import disk_pacer
+from raftkv.disk_pacer import STEP_BYTES, DiskPacer
 
 
 @pytest.fixture
@@ -19,7 +19,7 @@ def clock(monkeypatch):
         clock.now += seconds
 
     fake = SimpleNamespace(monotonic=lambda: clock.now, thread_time=lambda: clock.cpu, sleep=sleep)
-    monkeypatch.setattr(pacing, "time", fake)
+    monkeypatch.setattr(disk_pacer, "time", fake)
     return clock
 
 
@@ -58,7 +58,7 @@ def test_computing_is_not_taken_for_disk_time(clock):
 
 def test_a_copy_reaches_the_disk_in_aligned_steps(tmp_path, monkeypatch):
     steps = []
-    monkeypatch.setattr(pacing, "write_out", lambda _, *step: steps.append(step))
+    monkeypatch.setattr(disk_pacer, "write_out", lambda _, *step: steps.append(step))
     content = os.urandom(2 * STEP_BYTES)
     with (tmp_path / "f").open("wb") as file:
         assert DiskPacer().copy(lambda pipe: pipe.write(content), file.fileno(), 100) == len(
@@ -72,7 +72,7 @@ def test_a_copy_reports_the_disks_error_instead_of_a_broken_pipe(tmp_path, monke
     def fail(*_):
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr(pacing, "write_out", fail)
+    monkeypatch.setattr(disk_pacer, "write_out", fail)
     with (tmp_path / "f").open("wb") as file, pytest.raises(OSError, match="No space left"):
         DiskPacer().copy(lambda pipe: pipe.write(bytes(8 << 20)), file.fileno(), 0)
 

@@ -13,7 +13,7 @@ import pytest
 from caio import linux_aio
 
 from raftkv.node.events import DiskDone, SubmitDisk
-from raftkv.server.driver.disk_lanes import LOOP_WRITE_BYTES_MAX, WalLane
+from raftkv.server.driver.disk_queues import LOOP_WRITE_BYTES_MAX, WalQueue
 from raftkv.storage import os_disk
 from raftkv.storage.disk import (
     DiskError,
@@ -111,8 +111,8 @@ class Setting:
         self.kernel = ScriptedKernel()
         self.done: list[DiskDone] = []
         self.synced = Observed()
-        self.lane = WalLane(self.disk, self.done.append, self.synced.observe)
-        self.lane.use_kernel(self.kernel)
+        self.queue = WalQueue(self.disk, self.done.append, self.synced.observe)
+        self.queue.use_kernel(self.kernel)
 
     @property
     def ended(self) -> list[int]:
@@ -124,48 +124,48 @@ async def setting() -> AsyncIterator[Setting]:
     setting = Setting()
     yield setting
     setting.disk.gate.set()
-    setting.lane.close()
+    setting.queue.close()
     setting.kernel.close()
 
 
 async def test_kernel_syncs_log_writes(setting: Setting) -> None:
     write = log_write(1)
-    setting.lane.submit(write)
+    setting.queue.submit(write)
     assert setting.disk.seen == [("loop", write.ops[0])]
     assert setting.kernel.started == [Fdatasync(HANDLE)]
-    assert (setting.lane.is_idle, setting.ended) == (False, [])
+    assert (setting.queue.is_idle, setting.ended) == (False, [])
     setting.kernel.end()
     await until("it is durable", lambda: setting.done)
     assert setting.done == [DiskDone(1, [None, None])]
-    assert setting.lane.is_idle
+    assert setting.queue.is_idle
     assert len(setting.synced) == 1
 
 
 async def test_a_sync_that_also_evicts_goes_to_the_thread(setting: Setting) -> None:
-    setting.lane.submit(SubmitDisk(1, (log_write(1).ops[0], Fdatasync(HANDLE, 4096))))
+    setting.queue.submit(SubmitDisk(1, (log_write(1).ops[0], Fdatasync(HANDLE, 4096))))
     await until("it is durable", lambda: setting.done)
     assert [where for where, _ in setting.disk.seen] == ["thread", "thread"]
 
 
 async def test_nothing_is_written_while_the_fdatasync_runs(setting: Setting) -> None:
     for submission in (log_write(1), other(2), log_write(3), log_write(4)):
-        setting.lane.submit(submission)
+        setting.queue.submit(submission)
     assert len(setting.disk.seen) == 1
     setting.kernel.end()
     # The second goes to the thread, and so does the next, which must not overtake it.
-    await until("all done", lambda: setting.lane.is_idle)
+    await until("all done", lambda: setting.queue.is_idle)
     assert setting.ended == [1, 2, 3, 4]
     assert [where for where, _ in setting.disk.seen] == ["loop", *["thread"] * 5]
-    setting.lane.submit(log_write(5))
+    setting.queue.submit(log_write(5))
     assert setting.disk.seen[-1] == ("loop", log_write(5).ops[0])
     setting.kernel.end()
-    await until("the last is done", lambda: setting.lane.is_idle)
+    await until("the last is done", lambda: setting.queue.is_idle)
 
 
 async def test_write_waits_for_the_busy_thread(setting: Setting) -> None:
     setting.disk.gate.clear()
-    setting.lane.submit(other(1))
-    setting.lane.submit(log_write(2))
+    setting.queue.submit(other(1))
+    setting.queue.submit(log_write(2))
     assert setting.disk.seen == []
     setting.disk.gate.set()
     await until("both done", lambda: setting.ended == [1, 2])
@@ -176,52 +176,52 @@ async def test_large_and_non_log_writes_go_to_the_thread(setting: Setting) -> No
     longest = log_write(1, LOOP_WRITE_BYTES_MAX)
     too_long = log_write(2, LOOP_WRITE_BYTES_MAX + 1)
     segment = SubmitDisk(3, (Open("wal/1"), *log_write(3).ops))
-    setting.lane.submit(longest)
+    setting.queue.submit(longest)
     setting.kernel.end()
-    await until("the longest", lambda: setting.lane.is_idle)
+    await until("the longest", lambda: setting.queue.is_idle)
     for submission in (too_long, segment):
-        setting.lane.submit(submission)
-        await until("in the thread", lambda: setting.lane.is_idle)
+        setting.queue.submit(submission)
+        await until("in the thread", lambda: setting.queue.is_idle)
     assert [where for where, _ in setting.disk.seen] == ["loop", *["thread"] * 5]
     assert len(setting.synced) == 3
 
 
 async def test_without_kernel_support_everything_goes_to_the_thread() -> None:
     disk, done = Recorder(), list[DiskDone]()
-    lane = WalLane(disk, done.append, Observed().observe)
-    lane.submit(log_write(1))
+    queue = WalQueue(disk, done.append, Observed().observe)
+    queue.submit(log_write(1))
     await until("done", lambda: done == [DiskDone(1, [None, None])])
     assert [where for where, _ in disk.seen] == ["thread", "thread"]
-    lane.close()
+    queue.close()
 
 
 async def test_sync_declined_by_the_kernel_goes_to_the_thread(setting: Setting) -> None:
     setting.kernel.takes = False
-    setting.lane.submit(log_write(1))
+    setting.queue.submit(log_write(1))
     await until("done", lambda: setting.done == [DiskDone(1, [None, None])])
     assert [where for where, _ in setting.disk.seen] == ["loop", "thread", "thread"]
 
 
 async def test_full_disk_is_reported_to_the_node(setting: Setting) -> None:
     setting.disk.fails = NO_SPACE
-    setting.lane.submit(log_write(1))
+    setting.queue.submit(log_write(1))
     await until("told", lambda: setting.done == [DiskDone(1, NO_SPACE)])
     assert setting.kernel.started == []
 
 
 async def test_failed_fdatasync_is_reported_to_the_node(setting: Setting) -> None:
-    setting.lane.submit(log_write(1))
+    setting.queue.submit(log_write(1))
     setting.kernel.end(BROKEN)
     await until("told", lambda: setting.done == [DiskDone(1, BROKEN)])
 
 
 async def test_age_of_a_kernel_sync_is_tracked(setting: Setting) -> None:
-    assert setting.lane.oldest_age_seconds() == 0.0
-    setting.lane.submit(log_write(1))
-    await until("it ages", lambda: setting.lane.oldest_age_seconds() > 0.01)
+    assert setting.queue.oldest_age_seconds() == 0.0
+    setting.queue.submit(log_write(1))
+    await until("it ages", lambda: setting.queue.oldest_age_seconds() > 0.01)
     setting.kernel.end()
-    await until("it ended", lambda: setting.lane.is_idle)
-    assert setting.lane.oldest_age_seconds() == 0.0
+    await until("it ended", lambda: setting.queue.is_idle)
+    assert setting.queue.oldest_age_seconds() == 0.0
 
 
 # ---- the real one ---------------------------------------------------------------------------
@@ -249,17 +249,17 @@ async def test_the_kernel_makes_writes_durable_one_after_the_other(tmp_path: Pat
     if kernel is None:
         pytest.skip("this system does not let us: a sandbox, or a file system without it")
     done = list[DiskDone]()
-    lane = WalLane(disk, done.append, Observed().observe)
-    lane.use_kernel(kernel)
+    queue = WalQueue(disk, done.append, Observed().observe)
+    queue.use_kernel(kernel)
     (handle,) = disk.perform((Open("log", create=True),))
     assert isinstance(handle, int)
     for number in range(50):
         write = Pwrite(handle, number, [b"%d" % (number % 10)])
-        lane.submit(SubmitDisk(number, (write, Fdatasync(handle))))
+        queue.submit(SubmitDisk(number, (write, Fdatasync(handle))))
     await until("all are durable", lambda: len(done) == 50)
     assert done == [DiskDone(number, [None, None]) for number in range(50)]
     assert (tmp_path / "log").read_bytes() == b"0123456789" * 5
-    lane.close()
+    queue.close()
     disk.close()
 
 

@@ -29,7 +29,7 @@ _SPACE_FACTOR: Final = 4
 _LEADERLESS_SECONDS_MIN: Final = 10.0
 
 
-class Recovery:
+class NewCluster:
     """Handles restore and recover requests, and calls ``stop`` when the node must restart."""
 
     def __init__(self, data: Path, driver: Driver, stop: Callable[[], None]) -> None:
