@@ -13,6 +13,8 @@ was committed (`requests.reads`). So whatever stops the second gate delays reads
 a lock also waits for its holder (`requests.lock_waits`).
 
 Before a large request reaches the node, it may wait for a permit: `raftkv.server.api.admission`.
+A few handlers also wait for a state of the node, all through `Service.until`. Each names a
+`HandlerWait`, which is the label `reason` of `raftkv_handler_wait_seconds_total`.
 """
 
 from enum import StrEnum
@@ -30,3 +32,13 @@ class Wait(StrEnum):
     # Before the store:
     COLD_STORE = "cold_store"  # the pages that the entry needs are being read from the disk
     LARGE_COMMAND = "large_command"  # a command on many keys is being applied in steps
+
+
+class HandlerWait(StrEnum):
+    STARTUP = "startup"  # etcd's gateway holds its clients until the node serves them
+    USERS = "users"  # a starting node does not know the cluster's users yet
+    ETCD_API = "etcd_api"  # the cluster enables that API for its first etcd client
+    COMMAND_LEVEL = "command_level"  # the cluster does not accept the command yet
+    MEMBERSHIP = "membership"  # this node's removal or new address is not committed yet
+    SWEEP = "sweep"  # a physical compaction is removing history
+    UPGRADE = "upgrade"  # the members are recording a hold, or finalizing an upgrade

@@ -42,7 +42,7 @@ class ApiServer(HttpServer):
         self._fast = FastServer(self, api, PREFACE, self._start_grpc) if is_fast else None
         self._grpc: GrpcServer | None = None
         self._gateway: Gateway | None = None
-        self._availability = AvailabilityMonitor(api.service.serving, self._on_availability)
+        self._availability = AvailabilityMonitor(api.service, self._on_availability)
 
     # ---- choosing the protocol --------------------------------------------------------------
 

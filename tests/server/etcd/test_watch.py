@@ -387,7 +387,7 @@ async def test_watch_skips_a_write_that_was_acknowledged_before_it_was_applied(c
 
 async def test_watch_waits_at_a_starting_node(client, monkeypatch):
     monkeypatch.setattr(service, "TIMEOUT_SECONDS", 0.0)
-    monkeypatch.setattr(service, "_POLL_SECONDS", 0.001)
+    monkeypatch.setattr("raftkv.server.api.service._POLL_SECONDS", 0.001)
     driver, polls = client.driver, []
     driver.change(leader=None, seconds_since_leader=None, caught_up=False)
     driver.failure = Failure(FailureCode.NO_LEADER, "starting")

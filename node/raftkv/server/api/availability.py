@@ -4,7 +4,9 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
-from raftkv.server.api.serving import EtcdClients, Serving
+from raftkv.node.waits import HandlerWait
+from raftkv.server.api.service import Service
+from raftkv.server.api.serving import EtcdClients
 
 POLL_SECONDS: Final = 0.05
 _SERVING_POLL_SECONDS: Final = 0.5  # a member needs seconds to become unhealthy
@@ -13,10 +15,8 @@ _SERVING_POLL_SECONDS: Final = 0.5  # a member needs seconds to become unhealthy
 class AvailabilityMonitor:
     """Polls the node from the listener's first etcd client on, and reports each change."""
 
-    def __init__(
-        self, serving: Callable[[], Serving], on_change: Callable[[EtcdClients], None]
-    ) -> None:
-        self._serving = serving
+    def __init__(self, service: Service, on_change: Callable[[EtcdClients], None]) -> None:
+        self._service = service
         self._on_change = on_change
         self._last: EtcdClients | None = None
         self._timer: asyncio.TimerHandle | None = None
@@ -27,14 +27,13 @@ class AvailabilityMonitor:
 
     async def wait(self, seconds: float) -> EtcdClients:
         """Like `current`, after waiting up to ``seconds`` while clients are held."""
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + seconds
-        while (current := self.current()) is EtcdClients.HELD and loop.time() < deadline:  # noqa: ASYNC110
-            await asyncio.sleep(POLL_SECONDS)
-        return current
+        await self._service.until(
+            lambda: self.current() is not EtcdClients.HELD, HandlerWait.STARTUP, seconds
+        )
+        return self.current()
 
     def poll(self) -> EtcdClients:
-        current = self._serving().etcd_clients
+        current = self._service.serving().etcd_clients
         if self._timer is None:
             seconds = _SERVING_POLL_SECONDS if current is EtcdClients.SERVED else POLL_SECONDS
             self._timer = asyncio.get_running_loop().call_later(seconds, self._on_timer)

@@ -48,6 +48,7 @@ from raftkv.node.messages import Failure, FailureCode
 from raftkv.node.problems import NodeProblem, ProblemCode, Severity
 from raftkv.node.status import ClusterStatus, State
 from raftkv.node.tuning import ACKNOWLEDGED_SECONDS
+from raftkv.node.waits import HandlerWait
 from raftkv.server.api.counts import Counts
 from raftkv.server.api.new_cluster import NewCluster
 from raftkv.server.api.serving import Facts, Serving, serving_of
@@ -87,7 +88,7 @@ TXN_RESULT_BYTES_MAX: Final = 4 << 20  # total size of the items that a transact
 
 # How long a node waits for up-to-date user data before it relies on its own copy.
 _CATCH_UP_SECONDS: Final = 2.0
-_POLL_USERS_SECONDS: Final = 0.02
+_POLL_SECONDS: Final = 0.05
 # How often waiting requests are checked against the token files.
 _RECHECK_SECONDS: Final = 1.0
 _QUEUE_GRACE_MS: Final = 1000  # how long a lock waiter stays queued after its timeout
@@ -209,6 +210,23 @@ class Service:
             for member in cluster.members
         )
         return msgspec.structs.replace(cluster, members=members)
+
+    async def until(
+        self, condition: Callable[[], bool], reason: HandlerWait, seconds: float = inf
+    ) -> bool:
+        """Wait up to ``seconds`` for a state of the node, and return whether it was reached.
+
+        These waits are rare, so polling costs less than a notification in every turn would.
+        """
+        now = asyncio.get_running_loop().time
+        deadline = now() + seconds
+        while not condition():
+            polled_at = now()
+            if polled_at >= deadline:
+                return False
+            await asyncio.sleep(_POLL_SECONDS)
+            self.metrics.health.handler_wait_seconds[reason] += now() - polled_at
+        return True
 
     # ---- commands ---------------------------------------------------------------------------
 
@@ -498,11 +516,8 @@ class Service:
         if driver.view.status().leader is not None:
             with suppress(Refused):
                 await self.barrier(_CATCH_UP_SECONDS)
-        deadline = time.monotonic() + _CATCH_UP_SECONDS
-        while not driver.view.knows_users():
-            if time.monotonic() > deadline:
-                raise Refused(UNINITIALISED, "this node does not know the cluster's users yet")
-            await asyncio.sleep(_POLL_USERS_SECONDS)
+        if not await self.until(driver.view.knows_users, HandlerWait.USERS, _CATCH_UP_SECONDS):
+            raise Refused(UNINITIALISED, "this node does not know the cluster's users yet")
         assert driver.view.users is not None
         if caller.authorize is not None:
             unless_failed(caller.authorize(driver.view.users))

@@ -4,8 +4,6 @@ Single-key reads and all writes take a fast path without a task (`callback_metho
 the results that a transaction has deferred, are read by `raftkv.server.etcd.ranges`.
 """
 
-import asyncio
-import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import closing
 from functools import partial
@@ -41,6 +39,7 @@ from raftkv.kv.outcomes import (
 from raftkv.kv.ranges import Page
 from raftkv.node.events import Consistency, Get, ReadResult, ReadTxn, Result, Stale, TxnFound
 from raftkv.node.messages import Failure
+from raftkv.node.waits import HandlerWait
 from raftkv.server.api.admission import SMALL_BYTES
 from raftkv.server.api.service import reading
 from raftkv.server.api.shares import Share
@@ -104,7 +103,6 @@ KEYS_MAX: Final = 0xFFFF
 _SCANS_MAX: Final = 10_000
 _RESULT_BYTES_MAX: Final = 8 << 20
 
-_SWEEP_POLL_SECONDS: Final = 0.02
 _LAST_SWEEP_SECONDS: Final = 3.0
 _CATCH_UP_SECONDS: Final = 30.0
 
@@ -373,19 +371,16 @@ class Keys:
         return CompactionResponse(header=self._etcd.header(current))
 
     async def _wait_until_swept(self, revision: int) -> None:
-        while not self._is_swept(revision):  # noqa: ASYNC110
-            await asyncio.sleep(_SWEEP_POLL_SECONDS)
+        view, until = self._etcd.driver.view, self._service.until
+
+        def is_swept() -> bool:
+            return view.compacted_revision >= revision and view.is_swept
+
+        await until(is_swept, HandlerWait.SWEEP)
         # A nearly full store also sweeps the compacted revision itself, but a little later. The
         # leader decides that, so it may not happen.
-        deadline = time.monotonic() + _LAST_SWEEP_SECONDS
-        while self._etcd.driver.view.is_last_sweep_due and time.monotonic() < deadline:  # noqa: ASYNC110
-            await asyncio.sleep(_SWEEP_POLL_SECONDS)
-        while not self._is_swept(revision):  # noqa: ASYNC110
-            await asyncio.sleep(_SWEEP_POLL_SECONDS)
-
-    def _is_swept(self, revision: int) -> bool:
-        driver = self._etcd.driver
-        return driver.view.compacted_revision >= revision and driver.view.is_swept
+        await until(lambda: not view.is_last_sweep_due, HandlerWait.SWEEP, _LAST_SWEEP_SECONDS)
+        await until(is_swept, HandlerWait.SWEEP)
 
     # ---- deferred results -------------------------------------------------------------------
 

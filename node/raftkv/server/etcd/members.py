@@ -17,6 +17,7 @@ from typing import Final
 from raftkv.node.events import ConfigChangeRequest, TransferRequest
 from raftkv.node.messages import ConfigChanged, Failure, FailureCode
 from raftkv.node.status import ClusterStatus
+from raftkv.node.waits import HandlerWait
 from raftkv.raft.configuration import (
     AddLearner,
     ConfigChange,
@@ -198,17 +199,16 @@ class Members:
 
     async def _wait_for_own_change(self, change: RemoveMember | UpdateMember) -> None:
         """Wait until this node knows that its removal or its new address is committed."""
-        driver = self._driver
+        view = self._driver.view
         expected = change.peer_url if isinstance(change, UpdateMember) else None
-        deadline = driver.deadline(TIMEOUT_SECONDS)
-        while True:
-            cluster = driver.view.cluster()
-            is_committed = cluster.config_index <= driver.view.status().commit_index
-            if is_committed and _addresses(cluster).get(change.id) == expected:
-                return
-            if driver.deadline(0) > deadline:
-                raise EtcdError(errors.TIMED_OUT)
-            await asyncio.sleep(_RETRY_SECONDS)
+
+        def is_known() -> bool:
+            cluster = view.cluster()
+            is_committed = cluster.config_index <= view.status().commit_index
+            return is_committed and _addresses(cluster).get(change.id) == expected
+
+        if not await self._etcd.service.until(is_known, HandlerWait.MEMBERSHIP, TIMEOUT_SECONDS):
+            raise EtcdError(errors.TIMED_OUT)
 
     def _status_of(self, change: ConfigChange, failure: Failure) -> RpcStatus | None:
         """Return etcd's error for a refusal whose wording depends on the change."""

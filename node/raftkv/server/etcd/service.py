@@ -20,6 +20,7 @@ from raftkv.kv.outcomes import EtcdRefused, Outcome, PlainOutcome
 from raftkv.kv.users import Users
 from raftkv.node.events import PollMembers, Result
 from raftkv.node.messages import Failure
+from raftkv.node.waits import HandlerWait
 from raftkv.server.api.service import Service
 from raftkv.server.auth.access import ANONYMOUS, Caller
 from raftkv.server.auth.audit import Audit, AuditClass, AuditEvent
@@ -48,7 +49,6 @@ TIMEOUT_SECONDS: Final = LINEARIZABLE.timeout_seconds
 _MARGIN_SECONDS: Final = 0.1
 # The call that the current task serves, if it has an `AsyncHandler`.
 _CALL: Final[ContextVar[Call | None]] = ContextVar("call", default=None)
-_POLL_SECONDS: Final = 0.1
 #: A stream that requires a leader ends after this long without one: about three elections.
 _LEADERLESS_SECONDS_MAX: Final = 3.0
 _LEADER_POLL_SECONDS: Final = 0.5
@@ -264,26 +264,31 @@ class EtcdService:
         ``waits_for_leader`` suppresses the "no leader" error, on which etcd's Go client closes its
         watches permanently.
         """
-        driver = self.driver
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + TIMEOUT_SECONDS
-        while not driver.view.etcd_enabled:
-            if driver.view.status().leader is None and waits_for_leader:
-                deadline = loop.time() + TIMEOUT_SECONDS
-            elif loop.time() > deadline:
-                has_leader = driver.view.status().leader is not None
+        view, until, reason = self.driver.view, self.service.until, HandlerWait.ETCD_API
+
+        def is_enabled() -> bool:
+            if not view.etcd_enabled:
+                self.driver.post(PollMembers(wants_etcd=True))
+            return view.etcd_enabled
+
+        def needs_leader() -> bool:
+            return waits_for_leader and view.status().leader is None
+
+        while not view.etcd_enabled:
+            if needs_leader():
+                await until(lambda: is_enabled() or not needs_leader(), reason)
+            elif not await until(lambda: is_enabled() or needs_leader(), reason, TIMEOUT_SECONDS):
+                has_leader = view.status().leader is not None
                 raise EtcdError(errors.NOT_YET if has_leader else errors.NO_LEADER)
-            driver.post(PollMembers(wants_etcd=True))
-            await asyncio.sleep(_POLL_SECONDS)
 
     async def wait_for_new_commands(self) -> None:
         """Wait for command level 2, which a new cluster reaches within moments."""
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + TIMEOUT_SECONDS
-        while self.driver.view.command_level < LEVEL_WITHOUT_LIMITS:
-            if loop.time() > deadline:
-                raise EtcdError(errors.NOT_YET)
-            await asyncio.sleep(_POLL_SECONDS)
+
+        def has_level() -> bool:
+            return self.driver.view.command_level >= LEVEL_WITHOUT_LIMITS
+
+        if not await self.service.until(has_level, HandlerWait.COMMAND_LEVEL, TIMEOUT_SECONDS):
+            raise EtcdError(errors.NOT_YET)
 
     def check_value(self, value: bytes | None) -> None:
         """Reject a value that exceeds the limit."""

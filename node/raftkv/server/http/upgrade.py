@@ -1,6 +1,5 @@
 """Holding and finalizing an upgrade: `/v1/upgrade`. See `raftkv.node.cluster.versions`."""
 
-import asyncio
 import time
 from functools import partial
 from typing import Final
@@ -9,6 +8,7 @@ import msgspec
 
 from raftkv.node.cluster.versions import UpgradeStatus
 from raftkv.node.events import FinalizeUpgrade, HoldUpgrade
+from raftkv.node.waits import HandlerWait
 from raftkv.server import problems as p
 from raftkv.server.api.service import Service
 from raftkv.server.api.settings import ADMIN
@@ -19,7 +19,6 @@ from raftkv.server.problems import Refused
 from raftkv.server.tls.validity import rfc3339
 from raftkv.server.web.calls import JSON, Request, Response, Route
 
-_POLL_SECONDS: Final = 0.05
 # Long enough for the other members to probe this one, and to be probed in turn.
 PROBES_SECONDS: Final = 2.5
 TIMEOUT_SECONDS: Final = 5.0
@@ -50,39 +49,50 @@ async def _check_request(request: Request) -> None:
 async def set_hold(service: Service, request: Request, *, is_held: bool) -> Response:
     """Start or end a hold. Respond once it is on disk, and the members that are up know of it."""
     await _check_request(request)
-    driver, started_at = service.driver, time.monotonic()
-    while _known_status(service).rollback_possible:
+    driver, probed_at, is_posted = service.driver, time.monotonic() + PROBES_SECONDS, False
+
+    def is_settled() -> bool:
+        nonlocal is_posted
+        status = _known_status(service)
+        if not status.rollback_possible:
+            return True
+        is_set = is_posted and status.held == is_held
+        if is_set and driver.view.is_hold_settled(needs_all_members=time.monotonic() < probed_at):
+            return True
         # This is repeated, because the node may still learn of a later hold or its end.
         driver.post(HoldUpgrade(is_held))
-        await asyncio.sleep(_POLL_SECONDS)
-        elapsed = time.monotonic() - started_at
-        status = _known_status(service)
-        is_set = status.rollback_possible and status.held == is_held
-        if is_set and driver.view.is_hold_settled(needs_all_members=elapsed < PROBES_SECONDS):
-            return json_response(status, service.revision)
-        if elapsed > TIMEOUT_SECONDS:
-            raise Refused(p.UNKNOWN, "the node could not save the change: is its disk full?")
-    if is_held:
+        is_posted = True
+        return False
+
+    if not await service.until(is_settled, HandlerWait.UPGRADE, TIMEOUT_SECONDS):
+        raise Refused(p.UNKNOWN, "the node could not save the change: is its disk full?")
+    status = _known_status(service)
+    if is_held and not status.rollback_possible:
         raise Refused(p.CONFLICT, "there is no upgrade to hold: the last one is finalized")
-    return json_response(_known_status(service), service.revision)
+    return json_response(status, service.revision)
 
 
 async def finalize(service: Service, request: Request) -> Response:
     """Finalize the upgrade, and respond once this node has applied that."""
     await _check_request(request)
-    started_at, is_requested = time.monotonic(), False
-    while (status := _known_status(service)).rollback_possible:
-        elapsed = time.monotonic() - started_at
-        if elapsed > TIMEOUT_SECONDS:
-            raise Refused(p.UNKNOWN, "the leader has not finalized the upgrade yet")
-        if not status.waiting_for:
+    deadline = time.monotonic() + TIMEOUT_SECONDS
+
+    def are_all_upgraded() -> bool:
+        status = _known_status(service)
+        return not (status.rollback_possible and status.waiting_for)
+
+    def is_finalized() -> bool:
+        status = _known_status(service)
+        if status.rollback_possible and not status.waiting_for:
             service.driver.post(FinalizeUpgrade())
-            is_requested = True
-        elif not is_requested and elapsed > PROBES_SECONDS:
-            names = ", ".join(status.waiting_for)
-            raise Refused(p.CONFLICT, f"these members are down or not upgraded yet: {names}")
-        await asyncio.sleep(_POLL_SECONDS)
-    return json_response(status, service.revision)
+        return not status.rollback_possible
+
+    if not await service.until(are_all_upgraded, HandlerWait.UPGRADE, PROBES_SECONDS):
+        names = ", ".join(_known_status(service).waiting_for)
+        raise Refused(p.CONFLICT, f"these members are down or not upgraded yet: {names}")
+    if not await service.until(is_finalized, HandlerWait.UPGRADE, deadline - time.monotonic()):
+        raise Refused(p.UNKNOWN, "the leader has not finalized the upgrade yet")
+    return json_response(_known_status(service), service.revision)
 
 
 ROUTES: Final = tuple(

@@ -9,6 +9,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from raftkv.node.cluster.versions import UpgradeState, UpgradeStatus
 from raftkv.node.problems import NodeProblem
 from raftkv.node.status import Vitals
+from raftkv.node.waits import HandlerWait
 
 
 class LaneFigures(Protocol):
@@ -27,6 +28,7 @@ class HealthMetrics:
 
     def __init__(self) -> None:
         self.lanes: dict[str, LaneFigures] = {}
+        self.handler_wait_seconds = dict.fromkeys(HandlerWait, 0.0)
         self.sample(Vitals(), (), None, is_ready=False)
 
     def sample(
@@ -77,6 +79,14 @@ class HealthMetrics:
         for gate, seconds in vitals.waited_seconds.items():
             waits.add_metric(gate, seconds)
         yield waits
+        handlers = CounterMetricFamily(
+            "raftkv_handler_wait_seconds",
+            "Time that requests have waited for a state of this node, by reason",
+            labels=["reason"],
+        )
+        for reason, seconds in self.handler_wait_seconds.items():
+            handlers.add_metric([reason], seconds)
+        yield handlers
         yield from self._admission()
 
     def _admission(self) -> Iterator[Metric]:
