@@ -11,9 +11,12 @@ from click.testing import CliRunner, Result
 from raftkv.cli.main import main
 from raftkv.cli.start import node as module
 from raftkv.cli.start.node import node_command
-from raftkv.server.config.settings import ALIASES, Flags, ServerSettings
+from raftkv.server.config.flags import Flags
+from raftkv.server.config.settings import ServerSettings
 from raftkv.server.net.addresses import Address
 from raftkv.server.process.lifecycle import StartError
+
+FORMER_NAMES = ("authority", "history_keep")
 
 
 class Ran:
@@ -74,14 +77,14 @@ def test_flags_reach_the_node(ran: Ran) -> None:
     assert result.exit_code == 0, result.output
     assert ran.settings is not None
     assert ran.settings.name == "n1"
-    assert ran.settings.data == Path("d")
-    assert ran.settings.addr == Address("10.0.0.1", 80)
-    assert ran.settings.rebuild
+    assert ran.settings.flags.data == Path("d")
+    assert ran.settings.flags.addr == Address("10.0.0.1", 80)
+    assert ran.settings.flags.rebuild
 
 
 def test_each_flag_has_an_environment_variable(ran: Ran) -> None:
     variables = {name for option in node_command.params for name in option.envvar or ()}
-    settings = (*Flags.__slots__, *ALIASES, "config")
+    settings = (*Flags.__slots__, *FORMER_NAMES, "config")
     assert variables == {f"RAFTKV_{name.upper()}" for name in settings}
     result = invoke(
         RAFTKV_DATA="d",
@@ -93,13 +96,13 @@ def test_each_flag_has_an_environment_variable(ran: Ran) -> None:
     )
     assert result.exit_code == 0, result.output
     assert ran.settings is not None
-    assert (ran.settings.name, ran.settings.heartbeat_ms, ran.settings.election_ms) == (
+    assert (ran.settings.name, ran.settings.flags.heartbeat_ms, ran.settings.flags.election_ms) == (
         "n7",
         100,
         900,
     )
-    assert ran.settings.rebuild
-    assert ran.settings.log_format == "json"
+    assert ran.settings.flags.rebuild
+    assert ran.settings.flags.log_format == "json"
 
 
 def test_a_flag_wins_over_its_variable(ran: Ran) -> None:
@@ -118,9 +121,13 @@ def test_flags_and_variables_override_the_file(ran: Ran, tmp_path: Path) -> None
     assert result.exit_code == 0, result.output
     made = ran.settings
     assert made is not None
-    assert (made.data, made.name, made.rebuild) == (Path("d"), "from-file", True)
-    assert (made.heartbeat_ms, made.election_ms, made.drain_seconds) == (50, 1000, 3.0)
-    assert made.log_level == "error"
+    assert (made.flags.data, made.name, made.flags.rebuild) == (Path("d"), "from-file", True)
+    assert (made.flags.heartbeat_ms, made.flags.election_ms, made.flags.drain_seconds) == (
+        50,
+        1000,
+        3.0,
+    )
+    assert made.flags.log_level == "error"
     assert made.tls is not None
     assert made.tls.cert == Path("c")
     assert invoke(RAFTKV_CONFIG=str(file)).exit_code == 0
@@ -178,14 +185,14 @@ def test_the_flags_that_the_page_on_security_names_exist() -> None:
     page = (Path(__file__).parents[2] / "docs" / "security.md").read_text()
     named = set(re.findall(r"(?<![\w-])--([a-z][a-z-]*[a-z])(?![a-z*-])", page))
     assert {"tls-cert", "peer-tls-ca", "auth-token-file", "auth-token-ttl"} <= named
-    known = {name.replace("_", "-") for name in (*Flags.__slots__, *ALIASES)}
+    known = {name.replace("_", "-") for name in (*Flags.__slots__, *FORMER_NAMES)}
     known |= {"config", "print-config"}
     assert named <= known | {"audience", "cacert", "token"}, "but for those of clients"
 
 
 def test_the_help_names_every_setting(ran: Ran) -> None:
     text = invoke("--help").output
-    for name in (*Flags.__slots__, *ALIASES):
+    for name in (*Flags.__slots__, *FORMER_NAMES):
         assert re.search(f"--{name.replace('_', '-')}[ ,]", text), name
 
 
@@ -194,8 +201,8 @@ def test_the_help_names_every_setting(ran: Ran) -> None:
     [
         ("ca-dir", "certs", "ca_dir", Path("certs")),
         ("authority", "certs", "ca_dir", Path("certs")),
-        ("history-retention", "1h", "history_keep_ms", 3_600_000),
-        ("history-keep", "1h", "history_keep_ms", 3_600_000),
+        ("history-retention", "1h", "history_retention", 3600),
+        ("history-keep", "1h", "history_retention", 3600),
     ],
 )
 def test_both_names_of_a_setting_work_from_every_source(
@@ -211,7 +218,7 @@ def test_both_names_of_a_setting_work_from_every_source(
     ):
         ran.settings = None
         assert invoke("--data", "d", *arguments, **env).exit_code == 0
-        assert getattr(ran.settings, field) == expected
+        assert getattr(ran.settings.flags, field) == expected
     assert f"# {variable}" in invoke("--data", "d", "--print-config", **{variable: value}).output
 
 

@@ -29,7 +29,8 @@ from click.testing import CliRunner
 from raftkv.cli.main import main
 from raftkv.kv.prefetch import Urgency
 from raftkv.lmdb_store import page_cache
-from raftkv.server.config.settings import Flags, resolve
+from raftkv.server.config.flags import parse_flags
+from raftkv.server.config.settings import resolve
 from raftkv.server.process.lifecycle import NodeProcess
 from raftkv.server.process.logs import LogContext
 from raftkv.storage.layout import WAL
@@ -69,7 +70,7 @@ class _EmbeddedProcess(NodeProcess):
         for _ in range(page_cache._THREADS):
             self._page_cache.prefetch(lambda _reader: (), Urgency.SCRUB, done=sys.exit)
         for file in psutil.Process().open_files():
-            if Path(file.path).is_relative_to(self._settings.data.resolve() / WAL):
+            if Path(file.path).is_relative_to(self._settings.flags.data.resolve() / WAL):
                 os.close(file.fd)
 
 
@@ -197,7 +198,7 @@ class RealNode:
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result(_WAIT_SECONDS)
 
     async def _start(self):
-        flags = Flags(**{"advertise_client": self.url} | self._flags)
+        flags = parse_flags(**{"advertise_client": self.url} | self._flags)
         self._process = _EmbeddedProcess(resolve(flags, "localhost"))
         self._running = asyncio.create_task(self._process.run())
 

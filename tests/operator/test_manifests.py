@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 import yaml
 
-from raftkv.server.config.settings import Flags, resolve
+from raftkv.server.config.flags import parse_flags
+from raftkv.server.config.settings import resolve
 from raftkv_operator.model.cluster import parse_cluster
 from raftkv_operator.model.crd import build_crd, field_validations
 from raftkv_operator.model.spec import Spec
@@ -60,12 +61,12 @@ def test_node_accepts_every_timing_that_the_crd_allows(bound: str) -> None:
     raft = ROOT["properties"]["spec"]["properties"]["raft"]["properties"]
     timing = {name: raft[name][bound] for name in ("heartbeatIntervalMs", "electionTimeoutMs")}
     settings = config_map.settings(cluster(raft=timing))
-    flags = Flags(
+    flags = parse_flags(
         data=Path("data"),
         heartbeat_ms=int(settings["RAFTKV_HEARTBEAT_MS"]),
         election_ms=int(settings["RAFTKV_ELECTION_MS"]),
     )
-    assert resolve(flags, "demo-0").election_ms == timing["electionTimeoutMs"]
+    assert resolve(flags, "demo-0").flags.election_ms == timing["electionTimeoutMs"]
 
 
 def test_nested_defaults_are_repeated_in_the_outer_default() -> None:

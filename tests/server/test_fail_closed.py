@@ -19,7 +19,9 @@ from click.testing import CliRunner
 
 from raftkv.cli.main import main
 from raftkv.cli.start import node as node_command
-from raftkv.server.config.settings import Flags, ServerSettings, SettingsError, resolve
+from raftkv.server.config.declaration import SettingsError
+from raftkv.server.config.flags import Flags, parse_flags
+from raftkv.server.config.settings import ServerSettings, resolve
 from raftkv.server.metrics import Metrics
 from raftkv.server.problems import Refused
 from raftkv.server.process.security import Security, SecurityError
@@ -38,7 +40,7 @@ GROUPS = [
     ("tls_cert", "tls_key"),
     ("tls_ca",),
     ("peer_tls_cert", "peer_tls_key", "peer_tls_ca"),
-    ("authority",),
+    ("ca_dir",),
     ("auth_token_file",),
     ("access_file",),
 ]
@@ -65,10 +67,10 @@ class Files:
 
     def restore(self, name: str) -> None:
         path = self._remove(name)
-        if name == "authority":
+        if name == "ca_dir":
             write_ca(path, (), time.time())
         elif name == "access_file":
-            self.write_access(*((3, "Required") if "authority" in self.paths else (0, "Optional")))
+            self.write_access(*((3, "Required") if "ca_dir" in self.paths else (0, "Optional")))
         elif name == "auth_token_file":
             path.write_text(f"{DIGEST} read\n")
         else:
@@ -87,7 +89,7 @@ class Files:
         return path
 
     def start(self) -> Security | None:
-        flags = Flags(data=Path("unused"), admin_addr="127.0.0.1:7403", **self.paths)
+        flags = parse_flags(data=Path("unused"), admin_addr="127.0.0.1:7403", **self.paths)
         try:
             return load(resolve(flags, "localhost"))
         except SettingsError:
@@ -125,7 +127,7 @@ def holes(security: Security, names: tuple[str, ...]) -> Iterator[str]:
             yield "plain text"
         if "tls_ca" in names and (context is None or admits_anonymous(context)):
             yield "no client certificate"
-    needs_peer_tls = {"authority", "peer_tls_ca"} & set(names)
+    needs_peer_tls = {"ca_dir", "peer_tls_ca"} & set(names)
     if needs_peer_tls and (peers is None or admits_anonymous(peers.server)):
         yield "no peer certificate"
     if {"auth_token_file", "access_file"} & set(names):
@@ -153,7 +155,7 @@ def test_the_probe_finds_an_open_listener(tmp_path: Path) -> None:
 def test_broken_files_at_startup_and_reload(tmp_path: Path, names: tuple[str, ...]) -> None:
     files = Files(tmp_path, names)
     running = files.start()
-    contradictory = {"authority", "peer_tls_ca"} <= set(names) or (
+    contradictory = {"ca_dir", "peer_tls_ca"} <= set(names) or (
         "tls_ca" in names and "tls_cert" not in names
     )
     assert (running is None) == contradictory
@@ -169,7 +171,7 @@ def test_broken_files_at_startup_and_reload(tmp_path: Path, names: tuple[str, ..
             assert not list(holes(running, names)), (name, how)
             started = files.start()
             # Only an externally issued certificate may come late, beside the node's own.
-            may_start = "authority" in names and name in ("tls_cert", "tls_key")
+            may_start = "ca_dir" in names and name in ("tls_cert", "tls_key")
             assert (started is not None) == may_start, (name, how)
             assert started is None or not list(holes(started, names)), (name, how)
         files.restore(name)
@@ -212,7 +214,7 @@ def test_unusable_value_from_any_source_stops_the_start(
 def test_access_file_cannot_bypass_client_certificates(
     tmp_path: Path, step: int, clients: str
 ) -> None:
-    names = ("authority", "tls_cert", "tls_key", "tls_ca", "access_file")
+    names = ("ca_dir", "tls_cert", "tls_key", "tls_ca", "access_file")
     files = Files(tmp_path, names)
     running = files.start()
     assert running is not None
@@ -224,7 +226,7 @@ def test_access_file_cannot_bypass_client_certificates(
 
 @pytest.mark.parametrize("step", range(4))
 def test_grants_protect_the_admin_port_at_every_step(tmp_path: Path, step: int) -> None:
-    files = Files(tmp_path, ("authority", "access_file"))
+    files = Files(tmp_path, ("ca_dir", "access_file"))
     files.write_access(step, "Optional")
     security = files.start()
     assert security is not None

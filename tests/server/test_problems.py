@@ -4,7 +4,8 @@ import time
 from pathlib import Path
 
 from raftkv.node.problems import ProblemCode
-from raftkv.server.config.settings import Flags, resolve
+from raftkv.server.config.flags import parse_flags
+from raftkv.server.config.settings import resolve
 from raftkv.server.metrics import Metrics
 from raftkv.server.process.exit_reason import ExitReason
 from raftkv.server.process.security import Security
@@ -18,7 +19,7 @@ def test_a_mismatched_key_is_an_error_only_if_no_earlier_pair_is_in_use(tmp_path
     first, second = (read_ca(ca_dir).issue("n1.example", (), now).pem for _ in range(2))
     cert.write_bytes(first)
     key.write_bytes(second)
-    flags = Flags(data=tmp_path, authority=ca_dir, tls_cert=cert, tls_key=key)
+    flags = parse_flags(data=tmp_path, ca_dir=ca_dir, tls_cert=cert, tls_key=key)
     security = Security(resolve(flags, "localhost"), Metrics(), lambda _: None, lambda: now)
     security.load()
 

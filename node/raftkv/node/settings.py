@@ -1,4 +1,7 @@
-"""The settings that a node's logic depends on. The server decides where they come from."""
+"""The settings that a node's logic depends on.
+
+The server derives them from its flags and its machine. The defaults here are the simulation's.
+"""
 
 from dataclasses import dataclass
 from typing import Final

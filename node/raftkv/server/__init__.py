@@ -45,10 +45,11 @@ THE LAYERS
 Each imports only those below it, which `make lint` checks.
 
     process/                startup, joining a cluster, reloading credentials, draining and exit
-    config/, listener       settings and the limits that follow from them; the server of one port
+    listener                the server of one port
     etcd/, http/            the handlers of the two APIs
     console/, grpc/, web/   the console's files; HTTP/2 and HTTP/1.1, without any handler
     api/                    what both APIs share: operations, watches, admission and readiness
+    config/                 the table of settings, and the limits that follow from the machine
     auth/, driver/          callers, permissions and the audit log; the host of the node
     peers/                  connections between nodes
     metrics/, net/          Prometheus; addresses and listening sockets

@@ -24,6 +24,7 @@ from raftkv.server.grpc.frames import PREFACE
 from raftkv.server.http.app import HttpServer
 from raftkv.server.http.fast.connection import FastConnection, FastServer
 from raftkv.server.http.routes import Api
+from raftkv.server.net.plain_clients import PlainClients
 from raftkv.server.problems import Refused
 from raftkv.server.web.calls import Request, Response
 from raftkv.server.web.connection import ClientConnection
@@ -87,7 +88,12 @@ class ApiServer(HttpServer):
 
             api = self.api
             self._grpc = create_grpc_server(
-                api.listener, api.service, api.callers, api.audit, self.settings
+                api.listener,
+                api.service,
+                api.callers,
+                api.audit,
+                self.settings,
+                plain_clients=api.plain_clients,
             )
         return self._grpc
 
@@ -150,6 +156,7 @@ def create_server(
     settings: ApiSettings | None = None,
     tokens: Tokens | None = None,
     audit: Audit | None = None,
+    plain_clients: PlainClients | None = None,
     is_fast: bool = True,
 ) -> ApiServer:
     """Create the server for a socket bound to ``host``. Requires a running event loop.
@@ -158,6 +165,13 @@ def create_server(
     ``CLIENT | ADMIN``. ``settings`` has the limits on its connections, if they differ from the
     service's. ``is_fast=False`` lets aiohttp serve everything, for differential tests.
     """
-    api = Api(listener, service, must_be_local=is_local_host(host), tokens=tokens, audit=audit)
+    api = Api(
+        listener,
+        service,
+        must_be_local=is_local_host(host),
+        tokens=tokens,
+        audit=audit,
+        plain_clients=plain_clients,
+    )
     is_fast = is_fast and listener is not Listener.METRICS
     return ApiServer(api, settings or service.settings, is_fast=is_fast)

@@ -9,7 +9,8 @@ import yaml
 from msgspec import structs
 
 from raftkv.server.auth.access_file import parse_access
-from raftkv.server.config.settings import Flags, resolve
+from raftkv.server.config.flags import parse_flags
+from raftkv.server.config.settings import resolve
 from raftkv_operator.model.crd import schema_of
 from raftkv_operator.model.spec import NodeSettings
 from raftkv_operator.resources import access_config_map, backup_job, client_service, config_map
@@ -129,8 +130,10 @@ def test_node_accepts_every_limit_that_the_crd_allows(bound, tmp_path):
     schema = schema_of(NodeSettings)["properties"]
     ops, watchers = schema["maxTxnOps"][bound], schema["maxWatchers"][bound]
     value = {"minimum": 1, "maximum": 16 << 20}[bound]
-    flags = Flags(data=tmp_path, max_txn_ops=ops, max_watchers=watchers, max_value_bytes=value)
-    assert resolve(flags, "demo-0").txn_ops_max == ops
+    flags = parse_flags(
+        data=tmp_path, max_txn_ops=ops, max_watchers=watchers, max_value_bytes=value
+    )
+    assert resolve(flags, "demo-0").flags.max_txn_ops == ops
 
 
 @pytest.mark.parametrize(("mode", "protocol"), [("Disabled", None), ("Required", "https")])

@@ -12,7 +12,8 @@ import pytest
 import yaml
 from msgspec import structs
 
-from raftkv.server.config.settings import Flags, resolve
+from raftkv.server.config.flags import parse_flags
+from raftkv.server.config.settings import resolve
 from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.objects import JsonObject, key_of
 from raftkv_operator.model.observed import TokenKeys
@@ -258,15 +259,15 @@ def test_quota_history_and_audit_settings_are_valid_for_nodes() -> None:
     storage = {"size": "10Gi", "quota": "1.5Gi", "historyRetention": "1h30m"}
     desired = cluster(storage=storage, audit="Writes")
     reported = config_map.choices(desired)
-    flags = Flags(
+    flags = parse_flags(
         data=Path("data"),
         quota_bytes=int(reported["RAFTKV_QUOTA_BYTES"]),
-        history_keep=reported["RAFTKV_HISTORY_KEEP"],
+        history_retention=reported["RAFTKV_HISTORY_KEEP"],
         audit=reported["RAFTKV_AUDIT"],
     )
-    settings = resolve(flags, "demo-0")
+    settings = resolve(flags, "demo-0").node_settings("1")
     assert (settings.quota_bytes, settings.history_keep_ms) == (1_610_612_736, 5_400_000)
-    assert settings.audits_writes
+    assert flags.audit == "writes"
     assert config_map.build(desired)["data"].items() >= reported.items()
     # An equivalent spelling causes no restart.
     storage = {"size": "10Gi", "quota": "1536Mi", "historyRetention": "90m"}

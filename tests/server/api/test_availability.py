@@ -7,7 +7,7 @@ import pytest
 
 from raftkv.node.events import Consistency
 from raftkv.node.messages import Failure, FailureCode
-from raftkv.server.api.settings import ApiSettings
+from raftkv.server.api.process_state import ProcessState
 from raftkv.server.etcd import gateway
 from raftkv.server.process import removal
 from tests.server.etcd.client import RpcError, connected, etcd
@@ -58,7 +58,7 @@ async def test_member_that_found_no_leader_still_reports_its_status():
 @pytest.mark.parametrize("state", ["removed", "unlisted", "stopping"])
 async def test_clients_are_sent_elsewhere(state):
     unlisted = []
-    async with etcd(settings=ApiSettings("n1", is_unlisted=lambda: bool(unlisted))) as client:
+    async with etcd(process=ProcessState(is_unlisted=lambda: bool(unlisted))) as client:
         served, watching = client.served, Watching(client)
         await watching.create(key=b"k")
         if state == "removed":

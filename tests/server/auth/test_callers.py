@@ -10,7 +10,9 @@ from raftkv.server.auth.access_file import AccessRules
 from raftkv.server.auth.callers import Callers
 from raftkv.server.auth.tokens import Tokens
 from raftkv.server.auth.users import check_password, grants_of, issue_token
-from raftkv.server.config.settings import Flags, SettingsError, resolve
+from raftkv.server.config.declaration import SettingsError
+from raftkv.server.config.flags import parse_flags
+from raftkv.server.config.settings import resolve
 from tests.server.auth.test_every_call import PROOF, USER
 
 USERS = Users(2, True, {"ann": USER})
@@ -84,11 +86,11 @@ def test_access_file_grants_rights_to_a_certificate():
 
 @pytest.mark.parametrize(("text", "seconds"), [(None, None), ("300", 300), ("1.5h", 5400)])
 def test_lifetime_setting_reaches_the_listeners(tmp_path, text, seconds):
-    settings = resolve(Flags(data=tmp_path, auth_token_ttl=text), "host")
-    assert settings.api_settings().token_ttl_seconds == seconds
+    settings = resolve(parse_flags(data=tmp_path, auth_token_ttl=text), "host")
+    assert settings.flags.auth_token_ttl == seconds
 
 
 @pytest.mark.parametrize("text", ["0", "500ms", "-1s", "soon"])
 def test_invalid_lifetime_is_rejected(tmp_path, text):
     with pytest.raises(SettingsError, match="--auth-token-ttl"):
-        resolve(Flags(data=tmp_path, auth_token_ttl=text), "host")
+        resolve(parse_flags(data=tmp_path, auth_token_ttl=text), "host")

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftkv.kv.commands import LEVEL_3, RaiseLevel, encode_command
-from raftkv.server.api import new_cluster as recovery
+from raftkv.server.api import new_cluster
 from raftkv.server.auth.access import AccessRole, Grant
 from raftkv.server.auth.access_file import AccessRules
 from raftkv.server.auth.tokens import Tokens
@@ -204,10 +204,12 @@ async def test_abandoned_logins_keep_their_place_until_their_hash_ends(monkeypat
 
 async def test_a_recovery_whose_client_disconnects_still_stops_the_node(monkeypatch, tmp_path):
     started, may_end, stops = threading.Event(), threading.Event(), []
-    monkeypatch.setattr(recovery.restore, "schedule", lambda *_: (started.set(), may_end.wait(30)))
+    monkeypatch.setattr(
+        new_cluster.restore, "schedule", lambda *_: (started.set(), may_end.wait(30))
+    )
     driver = FakeDriver()
     driver.change(leader=None, seconds_since_leader=60.0)
-    node = recovery.Recovery(tmp_path, driver, lambda: stops.append(True))
+    node = new_cluster.NewCluster(tmp_path, driver, lambda: stops.append(True))
     request = asyncio.create_task(node.force_new_cluster("new"))
     await until(started.is_set)
     request.cancel()

@@ -1,16 +1,12 @@
 """Parsing and writing of the configuration file."""
 
+from pathlib import Path
+
 import pytest
 
-from raftkv.server.config.file import (
-    ConfigError,
-    Entry,
-    Value,
-    kind_of_flags,
-    parse_config,
-    write_config,
-)
-from raftkv.server.config.settings import Flags
+from raftkv.server.config.declaration import Value
+from raftkv.server.config.file import ConfigError, Entry, parse_config, write_config
+from raftkv.server.config.flags import SETTINGS, Flags
 
 
 def test_entries_have_the_names_of_flags() -> None:
@@ -76,14 +72,15 @@ history-keep = 600
         "election_ms": 1000,
         "heartbeat_ms": 100,
         "drain_seconds": 5.0,
-        "history_keep": "600",
+        "history_retention": "600",
     }
 
 
 def test_every_flag_has_a_type() -> None:
-    kinds = kind_of_flags()
+    kinds = {name: setting.syntax.kind for name, setting in SETTINGS.items()}
     assert set(kinds) == set(Flags.__slots__)
-    assert kinds["data"] is kinds["tls_ca"] is kinds["peers"] is str
+    assert kinds["data"] is kinds["tls_ca"] is Path
+    assert kinds["peers"] is str
     assert kinds["heartbeat_ms"] is int
     assert kinds["drain_seconds"] is float
     assert kinds["rebuild"] is bool

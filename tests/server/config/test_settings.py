@@ -6,14 +6,18 @@ from typing import Any
 
 import pytest
 
-from raftkv.server.config.settings import Flags, ServerSettings, SettingsError, resolve
+from raftkv.node.settings import NodeSettings
+from raftkv.server.api.settings import ApiSettings
+from raftkv.server.config.declaration import SettingsError
+from raftkv.server.config.flags import parse_flags
+from raftkv.server.config.settings import ServerSettings, resolve
 from raftkv.server.net.addresses import Address, parse_address
 
 NAMED = "n1=10.0.0.1:7401,n2=10.0.0.2:7401,n3=10.0.0.3:7401"
 
 
 def settings(**flags: Any) -> ServerSettings:
-    return resolve(Flags(data=Path("d"), **flags), "host-a")
+    return resolve(parse_flags(data=Path("d"), **flags), "host-a")
 
 
 def refusal(**flags: Any) -> str:
@@ -25,20 +29,34 @@ def refusal(**flags: Any) -> str:
 
 
 def test_value_limit_defaults_to_that_of_etcd_for_its_api() -> None:
-    default, lowered = settings().api_settings(), settings(max_value_bytes=9).api_settings()
+    default, lowered = ApiSettings.of(settings()), ApiSettings.of(settings(max_value_bytes=9))
     assert (default.value_bytes_max, default.etcd_value_bytes_max) == (1 << 20, 3 << 19)
     assert (lowered.value_bytes_max, lowered.etcd_value_bytes_max) == (9, 9)
-    assert settings(max_txn_ops=500).api_settings().txn_ops_max == 500
+    assert settings(max_txn_ops=500).flags.max_txn_ops == 500
 
 
 def test_defaults() -> None:
     made = settings()
     assert made.name == "host-a"
-    assert made.addr == Address("127.0.0.1", 7400)
+    assert made.flags.addr == Address("127.0.0.1", 7400)
     assert made.peer_addr == made.advertise_peer == Address("127.0.0.1", 7401)
     assert made.advertise_client == "http://127.0.0.1:7400"
-    assert (made.peers, made.admin_addr, made.metrics_addr) == (None, None, None)
+    assert (made.peers, made.flags.admin_addr, made.flags.metrics_addr) == (None, None, None)
     assert made.warnings == ()
+
+
+def test_the_simulation_has_the_defaults_of_the_flags() -> None:
+    real, simulated = settings().node_settings("1"), NodeSettings("n1", "", "", "1")
+    assert real.raft_config(1) == simulated.raft_config(1)
+    for name in ("tick_seconds", "history_keep_ms", "snapshot_bytes_min", "finalize_after_seconds"):
+        assert getattr(real, name) == getattr(simulated, name), name
+
+
+def test_forever_and_never_reach_the_node() -> None:
+    node = settings(history_retention="forever", finalize_after="never").node_settings("1")
+    assert (node.history_keep_ms, node.compacts_for_space) == (0, False)
+    assert node.finalize_after_seconds is None
+    assert settings(finalize_after="0").node_settings("1").finalize_after_seconds == 0
 
 
 def test_default_times() -> None:
@@ -79,7 +97,7 @@ def test_listening_beyond_loopback_without_tls_warns_once() -> None:
     assert "without TLS" in warning
     assert "10.0.0.9:7400" in warning
     assert "7403" not in warning
-    assert settings(addr="10.0.0.9:7400").api_settings().warnings == (warning,)
+    assert ApiSettings.of(settings(addr="10.0.0.9:7400")).warnings == (warning,)
 
 
 def test_tls_listeners_cause_no_warning() -> None:
@@ -89,7 +107,7 @@ def test_tls_listeners_cause_no_warning() -> None:
     for_peers: dict[str, Any] = {"peer_tls_cert": pem, "peer_tls_key": pem, "peer_tls_ca": pem}
     plain = settings(**open_to_all)
     assert plain.insecure_listeners == ("clients", "peers", "administrators")
-    assert plain.api_settings().insecure_listeners == plain.insecure_listeners
+    assert ApiSettings.of(plain).insecure_listeners == plain.insecure_listeners
     assert settings(**open_to_all, **for_clients).insecure_listeners == ("peers",)
     by_peers = settings(**open_to_all, **for_peers, auth_token_file=Path("t"))
     assert by_peers.insecure_listeners == ("clients", "administrators")
@@ -120,13 +138,13 @@ def test_advertised_url_has_the_listeners_scheme() -> None:
 
 def test_limits_reach_the_node() -> None:
     made = settings(
-        history_keep="1.5h", quota_bytes=1 << 21, snapshot_min_bytes=4096, max_watchers=7
+        history_retention="1.5h", quota_bytes=1 << 21, snapshot_min_bytes=4096, max_watchers=7
     )
     node = made.node_settings("1")
     assert (node.history_keep_ms, node.quota_bytes, node.snapshot_bytes_min) == (
         5_400_000, 1 << 21, 4096,
     )  # fmt: skip
-    assert made.api_settings().watchers_max == 7
+    assert made.flags.max_watchers == 7
     plain = settings().node_settings("1")
     assert (plain.history_keep_ms, plain.snapshot_bytes_min) == (600_000, 64 << 20)
     assert (node.history_budget_bytes, plain.history_budget_bytes) == (0, 32 << 20)
@@ -136,7 +154,7 @@ def test_a_large_quota_and_etcds_jwt_options_are_accepted() -> None:
     made = settings(quota_bytes=300 << 30, auth_token="jwt,pub-key=k.pem,sign-method=ES256,ttl=5m")
     assert made.node_settings("1").quota_bytes == 300 << 30
     assert (made.jwt_key.method, made.jwt_key.path) == ("ES256", Path("k.pem"))
-    assert made.token_ttl_seconds == 300
+    assert made.flags.auth_token_ttl == 300
     assert settings(auth_token="simple").jwt_key is None
 
 
@@ -149,7 +167,7 @@ def test_default_quota_fits_the_volume(monkeypatch: pytest.MonkeyPatch, tmp_path
         return volume
 
     monkeypatch.setattr("os.statvfs", statvfs)
-    made = resolve(Flags(data=tmp_path / "not" / "there"), "host-a")
+    made = resolve(parse_flags(data=tmp_path / "not" / "there"), "host-a")
     assert made.node_settings("1").quota_bytes == (1 << 28) - (50 << 20)
     assert asked == [tmp_path], "of the directory in which the data will be"
     volume.f_blocks <<= 4
@@ -194,8 +212,8 @@ def test_bare_peers_name_the_node_after_its_address() -> None:
         ({"quota_bytes": 1023}, "--quota-bytes must be between 1024"),
         ({"quota_bytes": 1 << 60}, "--quota-bytes"),
         ({"snapshot_min_bytes": 0}, "--snapshot-min-bytes"),
-        ({"history_keep": "soon"}, "--history-keep): 'soon'"),
-        ({"history_keep": "0.9s"}, "--history-keep"),
+        ({"history_retention": "soon"}, "--history-keep): 'soon'"),
+        ({"history_retention": "0.9s"}, "--history-keep"),
         ({"auth_token": "jwt,pub-key=k"}, "needs a sign-method"),
         ({"auth_token": "jwt,pub-key=k,sign-method=none"}, "needs a sign-method"),
         ({"auth_token": "jwt,pub-key=k,sign-method=HS256"}, "needs priv-key=FILE"),
@@ -203,8 +221,8 @@ def test_bare_peers_name_the_node_after_its_address() -> None:
         ({"auth_token": ""}, "must be 'simple'"),
         ({"watch_progress_notify_interval": "soon"}, "--watch-progress-notify-interval: 'soon'"),
         ({"watch_progress_notify_interval": "1ms"}, "--watch-progress-notify-interval"),
-        ({"history_keep": "8d"}, "--history-keep"),
-        ({"history_keep": "-1m"}, "--history-keep"),
+        ({"history_retention": "8d"}, "--history-keep"),
+        ({"history_retention": "-1m"}, "--history-keep"),
         ({"tls_cert": Path("c")}, "with --tls-key"),
         ({"tls_ca": Path("c")}, "with --tls-cert and --tls-key"),
         ({"peer_tls_cert": Path("c"), "peer_tls_key": Path("k")}, "with --peer-tls-ca"),
@@ -266,5 +284,5 @@ def test_a_node_with_little_memory_keeps_less_log(monkeypatch, memory_mib, log_m
     ("mebibytes", "limit"), [(64, 10_000), (128, 10_000), (256, 104_857), (4096, 1_000_000)]
 )
 def test_default_watch_limit_follows_the_memory(monkeypatch, mebibytes, limit) -> None:
-    monkeypatch.setattr("raftkv.server.config.settings.memory_bytes", lambda: mebibytes << 20)
-    assert settings().api_settings().watchers_max == limit
+    monkeypatch.setattr("raftkv.server.config.flags.memory_bytes", lambda: mebibytes << 20)
+    assert settings().flags.max_watchers == limit

@@ -14,6 +14,7 @@ from raftkv.server.api.settings import ApiSettings
 from raftkv.server.auth.access import AccessRole, Grant
 from raftkv.server.auth.access_file import AccessRules
 from raftkv.server.auth.tokens import Tokens
+from raftkv.server.config.flags import Flags
 from raftkv.server.etcd import service
 from raftkv.server.etcd.rpc_pb2 import (
     CompactionRequest,
@@ -326,7 +327,7 @@ async def test_tokens():
 
 
 async def test_the_limit_of_values_is_a_setting():
-    settings = ApiSettings(node_name="n1", etcd_value_bytes_max=3 << 20)
+    settings = ApiSettings("n1", Flags(max_value_bytes=3 << 20))
     async with etcd(settings=settings) as client:
         value = bytes(3 << 20)
         await client.put(b"k", value)
@@ -334,7 +335,7 @@ async def test_the_limit_of_values_is_a_setting():
 
 
 async def test_transaction_limit_is_a_setting_of_both_protocols():
-    async with etcd(settings=ApiSettings(node_name="n1", txn_ops_max=200)) as client:
+    async with etcd(settings=ApiSettings("n1", Flags(max_txn_ops=200))) as client:
         ops = [RequestOp(request_put=PutRequest(key=b"%d" % n)) for n in range(201)]
         assert len((await client.call("KV/Txn", TxnRequest(success=ops[:200]))).responses) == 200
         with pytest.raises(RpcError, match="too many operations in txn request"):

@@ -15,6 +15,7 @@ from raftkv.raft.configuration import (
 )
 from raftkv.raft.messages import Member, Reservation
 from raftkv.server.api.settings import ApiSettings
+from raftkv.server.config.flags import Flags
 from raftkv.server.etcd import members, service
 from raftkv.server.etcd import rpc_pb2 as rpc
 from raftkv.server.peers.connection import ProbeReply
@@ -167,7 +168,9 @@ async def test_strict_check_needs_a_steady_quorum(nodes, method, message, connec
     driver.transport = SimpleNamespace(
         tls=None, connected=lambda seconds=0: {LEADER_ID} if seconds <= connected_seconds else set()
     )
-    async with etcd(driver, settings=ApiSettings("n1", strict_reconfig_check=True)) as client:
+    async with etcd(
+        driver, settings=ApiSettings("n1", Flags(strict_reconfig_check=True))
+    ) as client:
         if connected_seconds > 5:
             await client.call(f"Cluster/Member{method}", message)
         else:

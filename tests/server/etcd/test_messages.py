@@ -59,7 +59,7 @@ READ = RequestOp(request_range=RangeRequest(key=b"k"))
 def test_duplicate_keys_are_rejected(ops) -> None:
     for request in (TxnRequest(success=ops), TxnRequest(failure=ops)):
         with pytest.raises(EtcdError) as refused:
-            branch_of(request)
+            branch_of(request, ops_max=128)
         assert refused.value.status == errors.DUPLICATE_KEY
 
 
@@ -74,13 +74,13 @@ def test_duplicate_keys_are_rejected(ops) -> None:
     ],
 )
 def test_operations_without_a_conflict_are_accepted(ops) -> None:
-    assert branch_of(TxnRequest(success=ops)).success
-    assert branch_of(TxnRequest(success=[put(b"x")], failure=[put(b"x")])).failure
+    assert branch_of(TxnRequest(success=ops), ops_max=128).success
+    assert branch_of(TxnRequest(success=[put(b"x")], failure=[put(b"x")]), ops_max=128).failure
 
 
 def test_nested_transaction_shares_the_operation_limit() -> None:
-    branch_of(TxnRequest(success=[READ] * 128))
-    branch_of(TxnRequest(success=[txn([READ] * 127)]))
+    branch_of(TxnRequest(success=[READ] * 128), ops_max=128)
+    branch_of(TxnRequest(success=[txn([READ] * 127)]), ops_max=128)
     for request in (
         TxnRequest(success=[READ] * 129),
         TxnRequest(compare=[Compare(key=b"k")] * 129),
@@ -88,7 +88,7 @@ def test_nested_transaction_shares_the_operation_limit() -> None:
         TxnRequest(success=[txn([READ] * 100)], failure=[READ] * 50),
     ):
         with pytest.raises(EtcdError) as refused:
-            branch_of(request)
+            branch_of(request, ops_max=128)
         assert refused.value.status == errors.TOO_MANY_OPS
 
 
@@ -101,7 +101,7 @@ def test_compares() -> None:
         ],
         success=[put(b"k")],
     )
-    assert branch_of(request) == EtcdBranch(
+    assert branch_of(request, ops_max=128) == EtcdBranch(
         (
             EtcdCompare(b"k", b"", Target.VALUE, Comparison.NOT_EQUAL, b"v"),
             EtcdCompare(b"k", None, Target.LEASE, Comparison.EQUAL, 5 + (1 << 63)),

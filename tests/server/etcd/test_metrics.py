@@ -3,6 +3,7 @@
 import asyncio
 import ssl
 import time
+from pathlib import Path
 
 import aiohttp
 import pytest
@@ -12,7 +13,9 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from raftkv.node.events import RoleChanged
 from raftkv.node.messages import Failure, FailureCode
-from raftkv.server.api.settings import ApiSettings, TlsStatus
+from raftkv.server.api.process_state import ProcessState, TlsStatus
+from raftkv.server.api.settings import ApiSettings
+from raftkv.server.config.flags import Flags
 from raftkv.server.etcd import rpc_pb2 as rpc
 from raftkv.server.etcd.methods import RPCS
 from raftkv.server.etcd.rpc_pb2 import RangeRequest
@@ -121,8 +124,8 @@ async def test_open_streams_are_started_minus_handled(client):
 
 async def test_plain_grpc_clients_are_counted():
     plain = PlainClients()
-    settings = ApiSettings("n1", serves_both_schemes=True, plain_clients=plain)
-    async with etcd(settings=settings) as client:
+    settings = ApiSettings("n1", Flags(ca_dir=Path("certs")))
+    async with etcd(settings=settings, plain_clients=plain) as client:
         await client.put(b"k")
         await client.get(b"k")
     [family] = plain.collect()
@@ -132,8 +135,8 @@ async def test_plain_grpc_clients_are_counted():
 @pytest.mark.parametrize(("mode", "scheme"), [("Optional", "http"), ("Required", "https")])
 async def test_member_urls_use_https_when_it_is_required(mode, scheme):
     status = TlsStatus(2, mode, (), "", 0, 0)
-    settings = ApiSettings("n1", serves_both_schemes=True, tls_status=lambda: status)
-    async with etcd(settings=settings) as client:
+    settings = ApiSettings("n1", Flags(ca_dir=Path("certs")))
+    async with etcd(settings=settings, process=ProcessState(tls_status=lambda: status)) as client:
         listed = await client.call("Cluster/MemberList", rpc.MemberListRequest())
     assert listed.members[0].clientURLs == [f"{scheme}://n1:7400"]
 

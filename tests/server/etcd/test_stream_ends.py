@@ -11,6 +11,7 @@ from raftkv.kv.users import Permission
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.server.api.settings import ApiSettings
 from raftkv.server.auth.access import Caller
+from raftkv.server.config.flags import Flags
 from raftkv.server.etcd import errors
 from raftkv.server.etcd import rpc_pb2 as rpc
 from raftkv.server.etcd.stream_ends import STREAM_ENDS, status_of_stream
@@ -92,7 +93,7 @@ async def test_client_that_must_log_in_again_resumes_before_the_events_it_missed
 
 @pytest.mark.parametrize("is_go_client", [False, True])
 async def test_each_new_watch_checks_that_the_token_has_not_expired(is_go_client):
-    settings = ApiSettings(node_name="n1", token_ttl_seconds=300)
+    settings = ApiSettings("n1", Flags(auth_token_ttl=300))
     async with etcd(FakeDriver(store=store_at(0)), settings=settings) as client:
         token = await enable(client)
         version = {"client-api-version": "3.6"} if is_go_client else {}

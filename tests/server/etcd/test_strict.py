@@ -3,10 +3,11 @@
 import pytest
 
 from raftkv.server.api.settings import ApiSettings
+from raftkv.server.config.flags import Flags
 from raftkv.server.etcd import rpc_pb2 as rpc
 from tests.server.etcd.client import RpcError, etcd
 
-STRICT = ApiSettings("n1", strict_etcd=True)
+STRICT = ApiSettings("n1", Flags(strict_etcd=True))
 PUT, GET = rpc.PutRequest(key=b"a", value=b"1"), rpc.RangeRequest(key=b"a")
 
 

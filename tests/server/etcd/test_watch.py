@@ -10,6 +10,7 @@ from raftkv.node.events import AwaitWatches
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.server.api import feeds, watches
 from raftkv.server.api.settings import ApiSettings
+from raftkv.server.config.flags import Flags
 from raftkv.server.etcd import service
 from raftkv.server.etcd import watch as module
 from raftkv.server.etcd.rpc_pb2 import (
@@ -197,7 +198,7 @@ async def test_revisions_without_changes_are_progress_too(client):
 
 
 async def test_idle_watch_gets_progress_notifications():
-    settings = ApiSettings(node_name="n1", etcd_progress_seconds=0.02)
+    settings = ApiSettings("n1", Flags(watch_progress_notify_interval=0.02))
     async with etcd(FakeDriver(store=store_at(0)), settings=settings) as client:
         watching = Watching(client)
         await watching.create(key=b"k")
@@ -347,7 +348,7 @@ async def test_tokens():
 
 
 async def test_watches_of_both_apis_count_towards_one_limit():
-    settings = ApiSettings(node_name="n1", watchers_max=2)
+    settings = ApiSettings("n1", Flags(max_watchers=2))
     async with etcd(FakeDriver(store=store_at(0)), settings=settings) as client:
         watching = Watching(client)
         await watching.create(key=b"a")

@@ -10,6 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftkv.server.api.settings import ApiSettings
+from raftkv.server.config.flags import Flags
 from raftkv.server.grpc import connection
 from raftkv.server.grpc.call import Code, Method
 from raftkv.server.grpc.connection import CALLS_MAX, GrpcConnection
@@ -189,9 +190,10 @@ async def test_handler_bug_fails_only_its_call(caplog):
 
 
 async def test_stream_limit_follows_the_watcher_limit(monkeypatch):
-    assert Client(Server()).h2.remote_settings.max_concurrent_streams == 10_000 + CALLS_MAX
+    server = Server(settings=ApiSettings("n1", Flags(max_watchers=10_000)))
+    assert Client(server).h2.remote_settings.max_concurrent_streams == 10_000 + CALLS_MAX
     monkeypatch.setattr(connection, "CALLS_MAX", 3)
-    client = Client(Server(settings=ApiSettings(node_name="n1", watchers_max=5)))
+    client = Client(Server(settings=ApiSettings("n1", Flags(max_watchers=5))))
     for _ in range(8):
         client.call(HOLD, message(b""))
     client.h2.remote_settings[3] = 9  # ignore the advertised limit
@@ -290,7 +292,7 @@ async def test_too_many_incomplete_messages_are_refused_for_a_retry(client, monk
 
 
 async def test_request_size_follows_the_value_limit():
-    settings = ApiSettings(node_name="n1", etcd_value_bytes_max=3 << 20)
+    settings = ApiSettings("n1", Flags(max_value_bytes=3 << 20))
     client = Client(Server(settings=settings))
     assert client.status(client.call(ECHO, message(bytes(3 << 20)))) == (0, "")
 

@@ -9,6 +9,7 @@ from typing import Any
 
 from multidict import CIMultiDict
 
+from raftkv.server.api.process_state import ProcessState
 from raftkv.server.api.service import Service
 from raftkv.server.api.settings import ApiSettings, Listener
 from raftkv.server.api.watches import WatchHub
@@ -18,6 +19,7 @@ from raftkv.server.listener import ApiServer, create_server
 from raftkv.server.metrics import Metrics
 from raftkv.server.net.addresses import Address
 from raftkv.server.net.listening import listen
+from raftkv.server.net.plain_clients import PlainClients
 from tests.server.http.fake_driver import FakeDriver
 
 # Whether listeners use the fast path. `both_ways` also runs each test without it.
@@ -144,6 +146,8 @@ async def serving(
     tokens: Tokens | None = None,
     audit: Audit | None = None,
     new_cluster: object = None,
+    process: ProcessState | None = None,
+    plain_clients: PlainClients | None = None,
 ) -> AsyncIterator[Served]:
     """Serve on a free port until the block ends, as if bound to ``host``."""
     driver = driver or FakeDriver()
@@ -151,10 +155,11 @@ async def serving(
     settings = settings or ApiSettings(node_name="n1")
     server = create_server(
         listener,
-        Service(driver, settings, metrics, new_cluster),
+        Service(driver, settings, metrics, new_cluster, process),
         host=host,
         tokens=tokens,
         audit=audit,
+        plain_clients=plain_clients,
         is_fast=is_fast,
     )
     listening = await listen(Address("127.0.0.1", 0), server.admit)

@@ -6,6 +6,7 @@ import sys
 import pytest
 
 from raftkv.server.api.settings import ApiSettings
+from raftkv.server.config.flags import Flags
 from raftkv.server.http import keys
 from raftkv.server.http.fast import exchange
 from raftkv.server.http.fast.connection import PIPELINED_MAX
@@ -97,7 +98,7 @@ async def test_slow_body_is_408() -> None:
 
 
 LIMIT = 100_000
-SMALL_VALUES = ApiSettings("n1", value_bytes_max=LIMIT, linger_seconds=0.05)
+SMALL_VALUES = ApiSettings("n1", Flags(max_value_bytes=LIMIT), linger_seconds=0.05)
 
 
 async def test_a_declared_length_over_the_limit_is_413_before_the_body() -> None:

@@ -10,6 +10,7 @@ from yarl import URL
 from raftkv.kv.commands import Append, Condition, Delete, Put
 from raftkv.node.events import Consistency
 from raftkv.server.api.settings import ApiSettings
+from raftkv.server.config.flags import Flags
 from tests.server.http.harness import Served, serving, until
 
 pytestmark = pytest.mark.usefixtures("both_ways")
@@ -109,7 +110,7 @@ async def test_append(served: Served) -> None:
 
 
 async def test_append_beyond_the_limit_is_413() -> None:
-    async with serving(settings=ApiSettings("n1", value_bytes_max=5)) as served:
+    async with serving(settings=ApiSettings("n1", Flags(max_value_bytes=5))) as served:
         await served.ask("PUT", "/v1/kv/a", body=b"12345")
         answer = await served.ask("POST", "/v1/kv/a?op=append", body=b"6")
         assert (answer.status, answer.code()) == (413, "too_large")

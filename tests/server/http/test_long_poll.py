@@ -13,6 +13,7 @@ from raftkv.node.status import State
 from raftkv.server.api import watches
 from raftkv.server.api.settings import ApiSettings
 from raftkv.server.api.watches import WatchHub
+from raftkv.server.config.flags import Flags
 from tests.server.http.harness import Answer, Served, serving, until
 
 BOTH_LOOPS = True
@@ -149,7 +150,7 @@ async def test_compacted_deletion_counts_as_a_change(served: Served) -> None:
 
 
 async def test_failures_and_the_limit_of_watches() -> None:
-    async with serving(settings=ApiSettings(node_name="n1", watchers_max=1)) as served:
+    async with serving(settings=ApiSettings("n1", Flags(max_watchers=1))) as served:
         async with asking(served, "after=100&wait=30s"):
             answer = await served.ask("GET", "/v1/kv/a?after=100&wait=30s")
             assert (answer.status, answer.code()) == (429, "overloaded")

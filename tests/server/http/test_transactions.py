@@ -36,6 +36,7 @@ from raftkv.kv.outcomes import (
 from raftkv.server.api.settings import ApiSettings
 from raftkv.server.auth.access import ReadKey as ToReadKey
 from raftkv.server.auth.access import WriteKey, WriteRange, accesses_of
+from raftkv.server.config.flags import Flags
 from raftkv.server.http.transactions import parse_txn
 from raftkv.server.problems import Refused
 from tests.server.http.fake_driver import LEADER_ID, FakeDriver
@@ -45,7 +46,7 @@ LIMIT = 100  # of a value
 
 
 def parse(**lists: list[Any]) -> Txn:
-    return parse_txn(json.dumps(lists).encode(), LIMIT)
+    return parse_txn(json.dumps(lists).encode(), LIMIT, ops_max=128)
 
 
 def test_every_operation() -> None:
@@ -166,7 +167,7 @@ NUL_KEY = b'{"success":[{"op":"get","key":"'
 def test_invalid_body_is_400_with_its_location(body: Any, named: str) -> None:
     data = body if isinstance(body, bytes) else json.dumps(body).encode()
     with pytest.raises(Refused) as caught:
-        parse_txn(data, LIMIT)
+        parse_txn(data, LIMIT, ops_max=128)
     assert caught.value.problem.kind.code == "bad_body"
     assert named in caught.value.problem.detail
 
@@ -288,7 +289,7 @@ async def test_failed_operation_is_identified(
 
 
 async def test_a_body_beyond_the_limit_is_413() -> None:
-    async with serving(settings=ApiSettings("n1", value_bytes_max=4 << 20)) as served:
+    async with serving(settings=ApiSettings("n1", Flags(max_value_bytes=4 << 20))) as served:
         answer = await served.ask("POST", "/v1/txn", body=b" " * ((8 << 20) + 1))
         assert (answer.status, answer.code()) == (413, "too_large")
 
@@ -320,13 +321,15 @@ async def test_empty_transaction_is_valid() -> None:
 
 def test_a_byte_order_mark_before_a_body_is_ignored() -> None:
     body = json.dumps({"success": [PUT]}).encode()
-    assert parse_txn(b"\xef\xbb\xbf" + body, LIMIT) == parse_txn(body, LIMIT)
+    assert parse_txn(b"\xef\xbb\xbf" + body, LIMIT, ops_max=128) == parse_txn(
+        body, LIMIT, ops_max=128
+    )
 
 
 def test_huge_list_is_refused_without_decoding_it() -> None:
     body = b'{"success":[' + b'{"op":"get","key":"\\\\"},' * 50_000 + b"not JSON"
     with pytest.raises(Refused, match="more than 128 entries"):
-        parse_txn(body, 1 << 20)
+        parse_txn(body, 1 << 20, ops_max=128)
 
 
 def test_largest_lists_and_quotes_in_values_are_accepted() -> None:

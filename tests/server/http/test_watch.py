@@ -15,6 +15,7 @@ from raftkv.node.messages import Failure, FailureCode
 from raftkv.node.status import State
 from raftkv.server.api import feeds, watches
 from raftkv.server.api.settings import ApiSettings
+from raftkv.server.config.flags import Flags
 from raftkv.server.http import watch as watch_calls
 from raftkv.server.http.events import epoch_of
 from tests.server.http.fake_driver import FakeDriver
@@ -295,7 +296,7 @@ async def test_a_compacted_start_is_410_and_a_compacted_stream_ends(served: Serv
 
 async def test_more_watches_than_allowed_are_refused() -> None:
     async with (
-        serving(settings=ApiSettings(node_name="n1", watchers_max=2)) as served,
+        serving(settings=ApiSettings("n1", Flags(max_watchers=2))) as served,
         watching(served) as one,
     ):
         await one.next()
@@ -546,7 +547,7 @@ async def test_event_source_reconnects_until_it_is_served(
 
 @pytest.mark.usefixtures("_no_pause")
 async def test_event_source_waits_for_the_cluster_and_for_capacity() -> None:
-    async with serving(settings=ApiSettings(node_name="n1", watchers_max=1)) as served:
+    async with serving(settings=ApiSettings("n1", Flags(max_watchers=1))) as served:
         served.driver.change(cluster_id=None)
         source = EventSource(served, "key=a")
         following = asyncio.ensure_future(source.follow("progress"))

@@ -9,7 +9,8 @@ from typing import Any
 
 import pytest
 
-from raftkv.server.config.settings import Flags, resolve
+from raftkv.server.config.flags import parse_flags
+from raftkv.server.config.settings import resolve
 from raftkv.server.metrics import Metrics
 from raftkv.server.process.security import Security, SecurityError
 from raftkv.server.tls.certificates import CERTIFICATE_FILE, write_ca
@@ -41,7 +42,7 @@ def ca_dir(tmp_path: Path) -> Path:
 @pytest.fixture
 def security(ca_dir: Path, clock: Clock) -> Callable[..., Security]:
     def make(**flags: Any) -> Security:
-        settings = resolve(Flags(data=ca_dir, authority=ca_dir, **flags), "localhost")
+        settings = resolve(parse_flags(data=ca_dir, ca_dir=ca_dir, **flags), "localhost")
         made = Security(settings, Metrics(), lambda _: None, clock)
         made.load()
         return made

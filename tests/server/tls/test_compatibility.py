@@ -14,7 +14,8 @@ import pytest
 from cryptography import x509
 
 from raftkv.client import ssl_context
-from raftkv.server.config.settings import Flags, resolve
+from raftkv.server.config.flags import parse_flags
+from raftkv.server.config.settings import resolve
 from raftkv.server.metrics import Metrics
 from raftkv.server.process.security import Security
 from raftkv.server.tls.certificates import CaError, create_ca, read_ca
@@ -114,7 +115,7 @@ def write_ca_dir(directory: Path, certificates: str, key: str) -> Path:
 
 
 def load(ca_dir: Path) -> Security:
-    settings = resolve(Flags(data=ca_dir, authority=ca_dir), "localhost")
+    settings = resolve(parse_flags(data=ca_dir, ca_dir=ca_dir), "localhost")
     security = Security(settings, Metrics(), lambda _: None)
     security.load()
     return security

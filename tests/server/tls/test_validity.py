@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.server.config.settings import Flags, resolve
+from raftkv.server.config.flags import parse_flags
+from raftkv.server.config.settings import resolve
 from raftkv.server.metrics import Metrics
 from raftkv.server.process.security import Security
 from raftkv.server.tls.validity import Validity
@@ -35,7 +36,7 @@ class Node:
         self.write_access()
         self.flags = {"tls_cert": self.tls, "tls_key": self.tls, "tls_ca": self.tls_ca}
         if has_ca_dir:
-            self.flags |= {"authority": directory, "access_file": self.access}
+            self.flags |= {"ca_dir": directory, "access_file": self.access}
         else:
             self.flags |= {"peer_tls_cert": self.peer_tls, "peer_tls_key": self.peer_tls}
             self.flags |= {"peer_tls_ca": self.peer_tls_ca}
@@ -46,7 +47,7 @@ class Node:
 
     def start(self) -> None:
         self.metrics = Metrics()
-        settings = resolve(Flags(data=Path("unused"), **self.flags), "localhost")
+        settings = resolve(parse_flags(data=Path("unused"), **self.flags), "localhost")
         self.security = Security(
             settings, self.metrics, lambda _: None, lambda: time.time() + self.days * DAY
         )

@@ -1,17 +1,16 @@
 """`raftkv node`: run one node in the foreground.
 
 A setting comes from its flag, its environment variable, the configuration file or its default, in
-that order. `raftkv.server.config.settings` validates the result.
+that order. `raftkv.server.config.flags` declares them all.
 """
 
 import os
 import socket
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import fields
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import click
 from click.core import ParameterSource
@@ -19,43 +18,22 @@ from typing_extensions import override
 
 from raftkv.cli.support.quantity_types import Quantity
 from raftkv.ownership import note_foreign_data
-from raftkv.server.api.settings import TXN_OPS_DEFAULT
-from raftkv.server.auth.audit import AUDIT_LEVELS
-from raftkv.server.config.file import (
-    FILE_BYTES_MAX,
-    ConfigError,
-    Value,
-    parse_config,
-    write_config,
-)
-from raftkv.server.config.settings import (
-    ALIASES,
-    DRAIN_SECONDS_DEFAULT,
-    ELECTION_MS_DEFAULT,
-    FINALIZE_AFTER_DEFAULT,
-    HEARTBEAT_MS_DEFAULT,
-    QUANTITIES,
-    SNAPSHOT_BYTES_MIN_DEFAULT,
-    Flags,
-    ServerSettings,
-    SettingsError,
-    resolve,
-)
+from raftkv.server.config.declaration import FILE, Setting, SettingsError, Syntax, Value, flag_of
+from raftkv.server.config.file import FILE_BYTES_MAX, ConfigError, parse_config, write_config
+from raftkv.server.config.flags import SETTINGS, parse_flags
+from raftkv.server.config.settings import ServerSettings, resolve
 from raftkv.server.process.exit_reason import ExitReason, report_exit
 from raftkv.server.process.lifecycle import StartError, run
-from raftkv.server.process.logs import FORMATS, LEVELS
 from raftkv.text_files import decode_text
 
 # The key in `click.Context.meta` for the location of each configuration entry.
 _LINES: Final = "raftkv.config.lines"
 
-# click treats an empty variable as unset, which for these settings would silently disable security.
-_SECURITY_SETTINGS: Final = (
-    "config", "admin_addr", "tls_cert", "tls_key", "tls_ca", "peer_tls_cert", "peer_tls_key",
-    "peer_tls_ca", "authority", "auth_token_file", "access_file",
-)  # fmt: skip
-
-F = TypeVar("F", bound=Callable[..., None])
+_CONFIG: Final = Setting(
+    FILE,
+    "TOML file with any of these settings, named without the leading dashes.",
+    is_for_security=True,
+)
 
 _EPILOG: Final = """\b
 A local cluster, with one command in each of three terminals:
@@ -72,23 +50,34 @@ Certificate and token files are reloaded when they change.
 """
 
 
-def _flag(name: str, **attributes: Any) -> Callable[[F], F]:  # noqa: ANN401 - click's own types
-    """Declare an option with its environment variable, and with its alias if it has one."""
-    preferred = name.removeprefix("--").replace("-", "_")
-    field = ALIASES.get(preferred, preferred)
-    flags = [f"--{each.replace('_', '-')}" for each in dict.fromkeys((preferred, field))]
-    if field in QUANTITIES:
-        attributes["type"] = Quantity("SIZE" if "bytes" in field else "TIME", QUANTITIES[field])
-    return click.option(*flags, field, envvar=_variables(field), **attributes)
+def _option(name: str, setting: Setting, **attributes: Any) -> click.Option:  # noqa: ANN401 - click's
+    if setting.syntax.kind is bool:
+        attributes["is_flag"] = True
+    elif setting.default is not None:
+        attributes |= {"default": setting.default, "show_default": True}
+    return click.Option(
+        [*map(flag_of, setting.names(name)), name],
+        type=_click_type(setting.syntax),
+        metavar=setting.syntax.metavar,
+        envvar=_variables(name, setting),
+        required=setting.is_required,
+        help=setting.help,
+        **attributes,
+    )
 
 
-def _variables(field: str) -> list[str]:
-    aliases = [alias for alias, target in ALIASES.items() if target == field]
-    return [f"RAFTKV_{name.upper()}" for name in (*aliases, field)]
+def _click_type(syntax: Syntax) -> object:
+    if syntax.choices:
+        return click.Choice(syntax.choices)
+    if syntax.kind is Path:
+        return click.Path(path_type=Path)
+    if syntax.kind is not str and syntax.parse is not None:
+        return Quantity(str(syntax.metavar), syntax.parse)
+    return syntax.kind
 
 
-def _file_flag(name: str, help_text: str) -> Callable[[F], F]:
-    return _flag(name, metavar="FILE", type=click.Path(path_type=Path), help=help_text)
+def _variables(name: str, setting: Setting) -> list[str]:
+    return [f"RAFTKV_{each.upper()}" for each in setting.names(name)]
 
 
 def _read_config(ctx: click.Context, _: click.Parameter, path: Path | None) -> Path | None:
@@ -115,16 +104,14 @@ def _origin(ctx: click.Context, name: str) -> str:
         case ParameterSource.COMMANDLINE:
             return "flag"
         case ParameterSource.ENVIRONMENT:
-            return next(filter(os.environ.get, _variables(name)))
+            return next(filter(os.environ.get, _variables(name, SETTINGS[name])))
         case ParameterSource.DEFAULT_MAP:
             return str(ctx.meta[_LINES][name])
         case _:
             return "default"
 
 
-def _effective(
-    ctx: click.Context, flags: Flags, settings: ServerSettings
-) -> dict[str, tuple[Value | None, str]]:
+def _effective(ctx: click.Context, settings: ServerSettings) -> dict[str, tuple[Value | None, str]]:
     """Return the effective value and the source of each setting."""
     derived: dict[str, Value] = {
         "id": settings.name,
@@ -133,10 +120,10 @@ def _effective(
         "advertise_client": settings.advertise_client,
     }
     effective: dict[str, tuple[Value | None, str]] = {}
-    for each in fields(flags):
-        value = derived.get(each.name, getattr(flags, each.name))
+    for name, setting in SETTINGS.items():
+        value = derived.get(name, ctx.params[name])
         shown = str(value) if isinstance(value, Path) else value
-        effective[each.name] = (shown, _origin(ctx, each.name))
+        effective[setting.former_name or name] = (shown, _origin(ctx, name))
     return effective
 
 
@@ -170,204 +157,21 @@ class _NodeCommand(click.Command):
             return super().invoke(ctx)
 
 
-@click.command("node", cls=_NodeCommand, epilog=_EPILOG)
-@_flag(
-    "--config",
-    metavar="FILE",
-    type=click.Path(path_type=Path),
-    is_eager=True,
-    callback=_read_config,
-    help="TOML file with any of these settings, named without the leading dashes.",
-)
-@click.option(
-    "--print-config",
-    is_flag=True,
-    help="Print the effective settings and their sources as TOML, and exit.",
-)
-@_flag(
-    "--data",
-    required=True,
-    metavar="DIR",
-    type=click.Path(path_type=Path),
-    help="Data directory, created if missing. Each node needs its own.",
-)
-@_flag("--id", metavar="NAME", help="Name of this node.  [default: the host name]")
-@_flag(
-    "--addr",
-    metavar="HOST:PORT",
-    default="127.0.0.1:7400",
-    show_default=True,
-    help="Listen address for clients.",
-)
-@_flag(
-    "--peer-addr",
-    metavar="HOST:PORT",
-    help="Listen address for peers.  [default: --addr's port + 1]",
-)
-@_flag("--admin-addr", metavar="HOST:PORT", help="Serve admin calls only on this address.")
-@_flag("--metrics-addr", metavar="HOST:PORT", help="Also serve metrics and probes on this address.")
-@_flag(
-    "--advertise-peer",
-    metavar="HOST:PORT",
-    help="Address that peers connect to.  [default: as in --peers, else --peer-addr]",
-)
-@_flag(
-    "--advertise-client",
-    metavar="URL",
-    help="URL that clients are redirected to.  [default: --addr]",
-)
-@_flag("--peers", metavar="LIST", help="Initial members: n1=HOST:PORT,n2=... or HOST:PORT,...")
-@_flag(
-    "--heartbeat-ms",
-    default=HEARTBEAT_MS_DEFAULT,
-    show_default=True,
-    help="Interval between the leader's heartbeats.",
-)
-@_flag(
-    "--election-ms",
-    default=ELECTION_MS_DEFAULT,
-    show_default=True,
-    help="Minimum election timeout; at least 3 heartbeats.",
-)
-@_flag(
-    "--drain-seconds",
-    default=DRAIN_SECONDS_DEFAULT,
-    show_default=True,
-    help="How long to keep serving after SIGTERM.",
-)
-@_flag(
-    "--max-value-bytes",
-    help="Largest value accepted.  [default: 1MiB; 1.5MiB through etcd's API]",
-)
-@_flag(
-    "--max-txn-ops",
-    type=int,
-    default=TXN_OPS_DEFAULT,
-    show_default=True,
-    help="Maximum number of comparisons, and of operations per branch, in a transaction.",
-)
-@_flag(
-    "--max-watchers",
-    type=int,
-    help="Maximum number of concurrent watches and long polls.  [default: 819 per MiB of memory "
-    "beyond 128 MiB, from 10000 to 1000000]",
-)
-@_flag(
-    "--quota-bytes",
-    help="Store size above which only writes that free space are accepted. It is lowered if the "
-    "store would not fit the volume.  [default: 2 GiB, or a quarter of the volume minus 50 MiB if "
-    "that is smaller]",
-)
-@_flag(
-    "--history-retention",
-    metavar="TIME",
-    help="How long old revisions remain available to reads and watches. With 'forever', only "
-    "clients compact them, and they can fill the quota.  [default: 10m, and longer while the "
-    "history fits in 32 MiB and a tenth of the quota]",
-)
-@_flag(
-    "--finalize-after",
-    metavar="TIME",
-    default=FINALIZE_AFTER_DEFAULT,
-    show_default=True,
-    help="How long all members must have run a new release before the upgrade is finalized, "
-    "which rules out a rollback. With 'never', only `raftkv upgrade finalize` does that.",
-)
-@_flag(
-    "--snapshot-min-bytes",
-    default=SNAPSHOT_BYTES_MIN_DEFAULT,
-    show_default=True,
-    help="Take a snapshot when the log has grown by this much.",
-)
-@_file_flag("--tls-cert", "Certificate (PEM) for TLS on the client and admin listeners.")
-@_file_flag("--tls-key", "Unencrypted private key for --tls-cert.")
-@_file_flag("--tls-ca", "Require client certificates issued by one of these CAs.")
-@_file_flag("--peer-tls-cert", "Certificate (PEM) for peer connections; must match this host.")
-@_file_flag("--peer-tls-key", "Unencrypted private key for --peer-tls-cert.")
-@_file_flag("--peer-tls-ca", "CAs that issue the certificates of peers.")
-@_flag(
-    "--ca-dir",
-    metavar="DIR",
-    type=click.Path(path_type=Path),
-    help="Directory with ca.crt and ca.key (see `raftkv certs`). The node issues and renews its own"
-    " certificate, encrypts peer connections, and serves clients over HTTP and HTTPS.",
-)
-@_flag(
-    "--tls-names",
-    metavar="LIST",
-    help="Additional host names and IP addresses for that certificate.",
-)
-@_flag(
-    "--auth-token",
-    metavar="OPTIONS",
-    help="Also accept JWTs that another program signs for etcd users, as in etcd: "
-    "jwt,pub-key=FILE,sign-method=RS256.",
-)
-@_file_flag("--auth-token-file", "Require tokens. Each line: SHA256-OF-TOKEN ROLE [KEY-PREFIX].")
-@_flag(
-    "--auth-token-ttl",
-    metavar="TIME",
-    help="How long an etcd user's token is valid. Default: until the password changes.",
-)
-@_file_flag("--access-file", "TLS mode, trusted CAs and grants, in the operator's JSON format.")
-@_flag(
-    "--audit",
-    type=click.Choice(AUDIT_LEVELS),
-    default=AUDIT_LEVELS[0],
-    show_default=True,
-    help="What to audit besides denied requests: cluster changes, or writes as well.",
-)
-@_flag(
-    "--strict-reconfig-check",
-    is_flag=True,
-    help="Refuse member changes through etcd's API unless a quorum has been connected for 5 s.",
-)
-@_flag(
-    "--strict-etcd",
-    is_flag=True,
-    help="Fail etcd calls that etcd would fail: on a learner, and reads during a leader change.",
-)
-@_flag(
-    "--watch-progress-notify-interval",
-    metavar="TIME",
-    default="5s",
-    show_default=True,
-    help="How often an idle etcd watch gets a progress notification, if it requests them.",
-)
-@_flag("--rebuild", is_flag=True, help="Discard the store and rebuild it from the log.")
-@_flag(
-    "--runtime-dir",
-    metavar="DIR",
-    type=click.Path(path_type=Path),
-    help="A directory that is cleared on reboot, used to detect unsynced store files."
-    "  [default: the system's temporary directory]",
-)
-@_flag(
-    "--stop-at-eof",
-    is_flag=True,
-    help="Shut down when standard input is closed; for nodes run as child processes.",
-)
-@_flag(
-    "--log-format",
-    type=click.Choice(FORMATS),
-    default="text",
-    show_default=True,
-    help="Format of the log on standard error.",
-)
-@_flag(
-    "--log-level",
-    type=click.Choice(LEVELS),
-    default="info",
-    show_default=True,
-    help="Minimum level of logged messages.",
-)
+_OPTIONS: Final[list[click.Parameter]] = [
+    _option("config", _CONFIG, is_eager=True, callback=_read_config),
+    click.Option(
+        ["--print-config"],
+        is_flag=True,
+        help="Print the effective settings and their sources as TOML, and exit.",
+    ),
+    *(_option(name, setting) for name, setting in SETTINGS.items()),
+]
+
+
+@click.command("node", cls=_NodeCommand, epilog=_EPILOG, params=_OPTIONS)
 @click.pass_context
 def node_command(
-    ctx: click.Context,
-    /,
-    config: Path | None,
-    print_config: bool,
-    **given: Any,  # noqa: ANN401 - typed by `Flags`
+    ctx: click.Context, /, config: Path | None, print_config: bool, **given: object
 ) -> None:
     """Run one node in the foreground.
 
@@ -375,17 +179,16 @@ def node_command(
     Otherwise a new node waits to be bootstrapped or added. SIGTERM drains the node; Ctrl-C shuts
     it down cleanly without waiting.
     """
-    for name in _SECURITY_SETTINGS:
-        for variable in _variables(name):
+    for name, setting in ({"config": _CONFIG} | SETTINGS).items():
+        for variable in _variables(name, setting) if setting.is_for_security else ():
             if os.environ.get(variable) == "" and ctx.params[name] is None:
                 raise click.UsageError(f"{variable} is empty; give it a value or unset it")
-    flags = Flags(**given)
     try:
-        settings = resolve(flags, socket.gethostname())
+        settings = resolve(parse_flags(**given), socket.gethostname())
     except SettingsError as error:
         raise click.UsageError(str(error)) from None
     if print_config:
-        click.echo(write_config(_effective(ctx, flags, settings)), nl=False)
+        click.echo(write_config(_effective(ctx, settings)), nl=False)
         return
-    note_foreign_data(settings.data)
+    note_foreign_data(settings.flags.data)
     sys.exit(run(settings))

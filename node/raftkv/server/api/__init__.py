@@ -6,5 +6,6 @@
 - `serving`: whether the node can serve; `availability` follows that for a listener.
 - `hub`, `feeds`, `watches`, `change_pages`, `range_index`: watches.
 - `counts`, `search`: counting and searching large ranges.
-- `new_cluster`, `settings`: a new cluster from a backup or a survivor, and size limits.
+- `new_cluster`: starting again from a backup, or from one surviving member.
+- `settings`, `process_state`: what the process provides, once and continuously.
 """

@@ -51,6 +51,7 @@ from raftkv.node.tuning import ACKNOWLEDGED_SECONDS
 from raftkv.node.waits import HandlerWait
 from raftkv.server.api.counts import Counts
 from raftkv.server.api.new_cluster import NewCluster
+from raftkv.server.api.process_state import ProcessState
 from raftkv.server.api.serving import Facts, Serving, serving_of
 from raftkv.server.api.settings import ApiSettings
 from raftkv.server.api.shares import Share, Shares
@@ -132,7 +133,9 @@ class Service:
         settings: ApiSettings,
         metrics: Metrics,
         new_cluster: NewCluster | None = None,
+        process: ProcessState | None = None,
     ) -> None:
+        self.process = process or ProcessState()
         self.new_cluster = new_cluster  # None: this node cannot be restored
         self.driver = driver
         self.settings = settings
@@ -174,7 +177,7 @@ class Service:
             view.why_unhealthy,
             knows_users=view.knows_users(),
             is_warming=view.is_warming,
-            is_unlisted=self.settings.is_unlisted(),
+            is_unlisted=self.process.is_unlisted(),
             is_stopping=self._is_stopping,
         )
         return serving_of(facts)
@@ -191,7 +194,7 @@ class Service:
             NodeProblem(ProblemCode.INSECURE_LISTENER, Severity.WARNING, warning)
             for warning in self.settings.warnings
         ]
-        return of_node, [*of_process, *self.settings.file_problems()]
+        return of_node, [*of_process, *self.process.file_problems()]
 
     def cluster_for(self, caller: Caller) -> ClusterStatus:
         """Return the configuration, with client URLs that ``caller`` can use safely.
@@ -199,7 +202,7 @@ class Service:
         A TLS client never gets a plain-text URL. A plain-text client gets an https URL only if TLS
         is required, or if the members advertise https.
         """
-        cluster, tls = self.driver.view.cluster(), self.settings.tls_status()
+        cluster, tls = self.driver.view.cluster(), self.process.tls_status()
         scheme = "https" if tls is not None and tls.clients == "Required" else caller.scheme
         if scheme is None:
             return cluster

@@ -44,7 +44,9 @@ class WatchHub(Hub):
         settings: ApiSettings,
         serving: Callable[[], Serving],
     ) -> None:
-        progress_seconds = min(settings.watch_progress_seconds, settings.etcd_progress_seconds)
+        progress_seconds = min(
+            settings.watch_progress_seconds, settings.flags.watch_progress_notify_interval
+        )
         self._loop = asyncio.get_running_loop()
         host = Host(
             clock=perf_counter,
@@ -76,12 +78,14 @@ class WatchHub(Hub):
 
     @property
     def is_full(self) -> bool:
-        return self.count >= self._settings.watchers_max
+        return self.count >= self._settings.flags.max_watchers
 
     def check_capacity(self) -> None:
         """Raise Refused (429) if the watch limit is reached."""
         if self.is_full:
-            detail = f"this node has reached its limit of {self._settings.watchers_max} watches"
+            detail = (
+                f"this node has reached its limit of {self._settings.flags.max_watchers} watches"
+            )
             raise Refused(OVERLOADED, detail)
 
     @override

@@ -13,8 +13,6 @@ from typing import Final, NamedTuple
 import msgspec
 
 NAME: Final = "raftkv.audit"
-#: The values of `--audit`.
-AUDIT_LEVELS: Final = ("changes", "writes")
 
 #: The status of a request whose client disconnected early. The request may have taken effect.
 CLIENT_LEFT: Final = 499

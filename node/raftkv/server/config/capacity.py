@@ -17,7 +17,6 @@ from pathlib import Path
 from typing import Final
 
 from raftkv.node.settings import LOG_BYTES_MAX
-from raftkv.server.api.settings import ADMISSION_BYTES_MAX
 from raftkv.storage.disk import DiskError
 
 _LOG: Final = logging.getLogger(__name__)
@@ -47,6 +46,7 @@ WATCHERS_MAX_MAX: Final = 1_000_000
 # ceiling, because a pod without a limit sees the whole machine's memory.
 _ADMISSION_PART: Final = 4
 _ADMISSION_BYTES_MIN: Final = 24 << 20
+ADMISSION_BYTES_MAX: Final = 128 << 20
 _WAIT_SECONDS: Final = 0.05
 _LOG_INTERVAL_SECONDS: Final = 30.0
 _MACOS_OPEN_MAX: Final = 10_240  # the default limit there is only 256

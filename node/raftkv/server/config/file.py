@@ -13,20 +13,19 @@ import re
 import tomllib
 from collections.abc import Mapping
 from pathlib import Path
-from types import NoneType
-from typing import Any, Final, NamedTuple, get_args, get_type_hints
+from typing import Any, Final, NamedTuple
 
-from raftkv.server.config.settings import ALIASES, QUANTITIES, Flags
+from raftkv.server.config.declaration import DURATION, Syntax, Value
+from raftkv.server.config.flags import SETTINGS
 
 FILE_BYTES_MAX: Final = 1 << 20
 
-_KINDS: Final = {
+_KINDS: Final[dict[type, str]] = {
     str: "a string",
     int: "an integer",
     float: "a number",
     bool: "true or false",
 }
-Value = str | int | float | bool
 
 
 class ConfigError(ValueError):
@@ -38,52 +37,43 @@ class Entry(NamedTuple):
     line: int
 
 
-def kind_of_flags() -> dict[str, type[Value]]:
-    """Return the TOML type of each field of `Flags`."""
-    kinds: dict[str, type[Value]] = {}
-    for name, hint in get_type_hints(Flags).items():
-        [kind] = [each for each in get_args(hint) or (hint,) if each is not NoneType]
-        kinds[name] = str if kind is Path else kind
-    return kinds
-
-
 def parse_config(text: str) -> dict[str, Entry]:
     """Return the entries, keyed by the field names of `Flags`. Raises ConfigError."""
     try:
         table = tomllib.loads(text + "\n")  # gives errors at the end a line number
     except tomllib.TOMLDecodeError as error:
         raise ConfigError(f"invalid TOML: {error}") from None
-    kinds = kind_of_flags()
+    names = {each: name for name, setting in SETTINGS.items() for each in setting.names(name)}
     entries: dict[str, Entry] = {}
     for key, value in table.items():
         line = _line_of(key, text)
-        name = key.replace("-", "_")
-        name = ALIASES.get(name, name)
-        kind = kinds.get(name)
-        if kind is None:
+        name = names.get(key.replace("-", "_"))
+        if name is None:
             raise ConfigError(f"line {line}: unknown setting {key!r}")
         if name in entries:
             raise ConfigError(f"line {line}: {key} is given twice, in different spellings")
-        plain = _quantity(name, value, f"line {line}: {key}")
+        syntax = SETTINGS[name].syntax
+        kind = str if syntax.kind is Path else syntax.kind
+        plain = _quantity(syntax, value, f"line {line}: {key}")
         if not _has_type(kind, plain):
             raise ConfigError(f"line {line}: {key} must be {_KINDS[kind]}, not {_type_name(value)}")
         entries[name] = Entry(plain, line)
     return entries
 
 
-def _quantity(name: str, value: Any, location: str) -> Any:  # noqa: ANN401
+def _quantity(syntax: Syntax, value: Any, location: str) -> Any:  # noqa: ANN401
     """Convert a duration or size to the unit of its flag. Return other values unchanged."""
-    if name == "history_keep" and type(value) in (int, float):
+    if syntax is DURATION and type(value) in (int, float):
         return str(value)
-    if name not in QUANTITIES or not isinstance(value, str):
+    if syntax.parse is None or syntax.kind is str or not isinstance(value, str):
         return value
     try:
-        return QUANTITIES[name](value)
+        return syntax.parse(value)
     except ValueError as error:
         raise ConfigError(f"{location}: {error}") from None
 
 
-def _has_type(kind: type[Value], value: object) -> bool:
+def _has_type(kind: type, value: object) -> bool:
     if kind is float:
         return type(value) in (int, float)
     return type(value) is kind

@@ -1,24 +1,27 @@
-"""Validates the flags of `raftkv node`, and derives the immutable settings of the process.
+"""Checks how the flags of `raftkv node` combine, and derives the settings that follow from them.
 
 Contradictory settings are rejected here, before any file is touched.
 """
 
 import re
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from math import inf
 from pathlib import Path
 from typing import Final
 
 from raftkv.node.settings import NodeSettings
 from raftkv.node.space import budget
-from raftkv.quantities import parse_bytes, parse_seconds
-from raftkv.server.api.settings import ETCD_VALUE_BYTES_DEFAULT, TXN_OPS_DEFAULT, ApiSettings
 from raftkv.server.config.capacity import (
-    WATCHERS_MAX_MAX,
     admission_bytes,
     log_bytes_max,
     memory_bytes,
-    watchers_max,
+)
+from raftkv.server.config.declaration import SettingsError
+from raftkv.server.config.flags import (
+    HISTORY_BUDGET_BYTES,
+    HISTORY_SECONDS_DEFAULT,
+    Flags,
+    parse_flags,
 )
 from raftkv.server.driver.volume import volume_bytes
 from raftkv.server.net.addresses import Address, parse_address
@@ -26,110 +29,12 @@ from raftkv.server.peers.peer_list import PeerList, is_named, parse_bare, parse_
 from raftkv.server.tls.contexts import TlsFiles
 from raftkv.text_files import BYTE_ORDER_MARK
 
-HEARTBEAT_MS_DEFAULT: Final = 80
-ELECTION_MS_DEFAULT: Final = 300
-DRAIN_SECONDS_DEFAULT: Final = 8.0
-# Kubernetes kills the pod after 60 s, so a longer drain could not finish.
-DRAIN_SECONDS_MAX: Final = 40.0
-VALUE_BYTES_MAX_DEFAULT: Final = 1 << 20
-# A value must fit in one log entry and one peer frame.
-VALUE_BYTES_MAX_MAX: Final = 16 << 20
-
-# A smaller number is probably meant to have a unit.
-QUOTA_BYTES_MIN: Final = 1 << 10
-# The store's memory map grows to several times its size, and must fit in the address space.
-QUOTA_BYTES_MAX: Final = 1 << 40
-# Without --history-retention, history is kept this long, and longer while it fits the budget.
-HISTORY_KEEP_MS_DEFAULT: Final = 600_000
-HISTORY_BUDGET_BYTES: Final = 32 << 20
-HISTORY_KEEP_FOREVER: Final = "forever"
-HISTORY_KEEP_MS_MIN: Final = 1_000
-HISTORY_KEEP_MS_MAX: Final = 7 * 24 * 3_600_000
-FINALIZE_AFTER_DEFAULT: Final = "24h"
-SNAPSHOT_BYTES_MIN_DEFAULT: Final = 64 << 20
-SNAPSHOT_BYTES_MIN_MAX: Final = 16 << 30
-# A transaction is applied in one turn of the event loop, at about 10 microseconds per operation.
-TXN_OPS_MAX_MAX: Final = 10_000
-
 _TICKS_PER_HEARTBEAT: Final = 4
 # Election timeouts are drawn from [election, election * 11/6): by default 300 to 550 ms.
 _ELECTION_JITTER: Final = 5 / 6
 _JWT_METHOD: Final = re.compile(r"(?:RS|PS|ES|HS)(?:256|384|512)|EdDSA")
 _JWT_OPTIONS: Final = ("sign-method", "pub-key", "priv-key", "ttl")
 _NAME: Final = re.compile(r"[A-Za-z0-9._:\[\]-]{1,253}")
-
-
-def _milliseconds(text: str) -> int:
-    """Parse a duration into milliseconds, which is also the unit of a bare number."""
-    return round(parse_seconds(text, bare_unit="ms") * 1000)
-
-
-class SettingsError(ValueError):
-    """The settings are invalid. The message is meant for the user."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Flags:
-    """The raw flags of `raftkv node`; None means not given.
-
-    The field names are also those of the flags, environment variables and configuration keys (see
-    `ALIASES` too). The configuration file is checked against the field types.
-    """
-
-    data: Path
-    id: str | None = None
-    addr: str = "127.0.0.1:7400"
-    peer_addr: str | None = None
-    admin_addr: str | None = None
-    metrics_addr: str | None = None
-    advertise_peer: str | None = None
-    advertise_client: str | None = None
-    peers: str | None = None
-    heartbeat_ms: int = HEARTBEAT_MS_DEFAULT
-    election_ms: int = ELECTION_MS_DEFAULT
-    drain_seconds: float = DRAIN_SECONDS_DEFAULT
-    max_value_bytes: int | None = None
-    max_txn_ops: int = TXN_OPS_DEFAULT
-    max_watchers: int | None = None
-    quota_bytes: int | None = None
-    history_keep: str | None = None
-    snapshot_min_bytes: int = SNAPSHOT_BYTES_MIN_DEFAULT
-    finalize_after: str = FINALIZE_AFTER_DEFAULT
-    tls_cert: Path | None = None
-    tls_key: Path | None = None
-    tls_ca: Path | None = None
-    peer_tls_cert: Path | None = None
-    peer_tls_key: Path | None = None
-    peer_tls_ca: Path | None = None
-    authority: Path | None = None
-    tls_names: str | None = None
-    access_file: Path | None = None
-    audit: str = "changes"
-    auth_token: str | None = None
-    auth_token_file: Path | None = None
-    auth_token_ttl: str | None = None
-    strict_reconfig_check: bool = False
-    strict_etcd: bool = False
-    watch_progress_notify_interval: str = "5s"
-    rebuild: bool = False
-    runtime_dir: Path | None = None
-    stop_at_eof: bool = False
-    log_format: str = "text"
-    log_level: str = "info"
-
-
-#: Maps the preferred name of a renamed setting to its original name. Both are accepted.
-ALIASES: Final = {"ca_dir": "authority", "history_retention": "history_keep"}
-
-#: The parser of each field of `Flags` that is a duration or a size.
-QUANTITIES: Final[Mapping[str, Callable[[str], float]]] = {
-    "heartbeat_ms": _milliseconds,
-    "election_ms": _milliseconds,
-    "drain_seconds": parse_seconds,
-    "max_value_bytes": parse_bytes,
-    "quota_bytes": parse_bytes,
-    "snapshot_min_bytes": parse_bytes,
-}
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,46 +47,18 @@ class JwtKey:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServerSettings:
-    """The validated settings of a node process."""
+    """The flags of a node process, and the values that depend on several of them."""
 
+    flags: Flags
     name: str
-    addr: Address
     peer_addr: Address
-    admin_addr: Address | None  # None: admin calls are served on ``addr``
-    metrics_addr: Address | None  # None: metrics are served on ``addr`` only
     advertise_peer: Address  # the address that peers connect to
     advertise_client: str  # "http(s)://host:port", the target of redirects
+    peers: PeerList | None  # None: wait for bootstrap, or to be added
     tls: TlsFiles | None  # None: the client and admin listeners use plain text
     peer_tls: TlsFiles | None  # None: peer connections are unencrypted and unauthenticated
-    ca_dir: Path | None  # the cluster's CA, from which the node issues its own certificate
-    tls_names: tuple[str, ...]  # additional names for that certificate, besides the peer host
-    token_file: Path | None
+    tls_names: tuple[str, ...]  # for the certificate that the node issues, besides the peer host
     jwt_key: JwtKey | None
-    access_file: Path | None  # TLS mode and grants, written by the operator
-    audits_writes: bool  # audit writes too, not only denied requests and cluster changes
-    token_ttl_seconds: float | None  # for etcd user tokens; None means no expiry
-    strict_reconfig_check: bool
-    strict_etcd: bool
-    etcd_progress_seconds: float
-    peers: PeerList | None  # None: wait for bootstrap, or to be added
-    data: Path
-    runtime_dir: Path | None  # None: the system's temporary directory
-    rebuild: bool  # discard the state machine's store and rebuild it from the log
-    stop_at_eof: bool  # exit when standard input is closed
-    heartbeat_ms: int
-    election_ms: int
-    drain_seconds: float
-    value_bytes_max: int
-    etcd_value_bytes_max: int
-    txn_ops_max: int
-    watchers_max: int | None  # None follows the node's memory
-    quota_bytes: int | None  # None: derived from the size of the volume
-    history_keep_ms: int  # 0: only clients compact history
-    history_budget_bytes: int  # 0: history is kept by its age alone
-    snapshot_bytes_min: int
-    finalize_after_seconds: float | None  # None: upgrades are finalized only on request
-    log_format: str  # "text" or "json"
-    log_level: str
 
     @property
     def warnings(self) -> tuple[str, ...]:
@@ -191,7 +68,7 @@ class ServerSettings:
             return ()
         listed = ", ".join(f"{what} ({address})" for what, address in insecure.items())
         warning = f"listening beyond loopback without TLS for {listed}"
-        if self.token_file is not None and insecure.keys() - {"peers"}:
+        if self.flags.auth_token_file is not None and insecure.keys() - {"peers"}:
             warning += "; tokens are sent unencrypted"
         return (warning,)
 
@@ -203,11 +80,11 @@ class ServerSettings:
     @property
     def _insecure(self) -> dict[str, Address]:
         listeners = (
-            ("clients", self.addr, self.tls),
+            ("clients", self.flags.addr, self.tls),
             ("peers", self.peer_addr, self.peer_tls),
-            ("administrators", self.admin_addr, self.tls),
+            ("administrators", self.flags.admin_addr, self.tls),
         )
-        if self.ca_dir is not None:
+        if self.flags.ca_dir is not None:
             return {}
         return {
             what: address
@@ -217,9 +94,11 @@ class ServerSettings:
 
     def node_settings(self, version: str) -> NodeSettings:
         """Return the `Node` settings, sized for the memory and volume. May raise OSError."""
-        tick_ms = self.heartbeat_ms / _TICKS_PER_HEARTBEAT
-        election_ticks = round(self.election_ms / tick_ms)
-        total_bytes = volume_bytes(self.data)
+        flags = self.flags
+        retention = flags.history_retention or HISTORY_SECONDS_DEFAULT
+        tick_ms = flags.heartbeat_ms / _TICKS_PER_HEARTBEAT
+        election_ticks = round(flags.election_ms / tick_ms)
+        total_bytes = volume_bytes(flags.data)
         return NodeSettings(
             name=self.name,
             peer_url=str(self.advertise_peer),
@@ -229,42 +108,18 @@ class ServerSettings:
             heartbeat_ticks=_TICKS_PER_HEARTBEAT,
             election_ticks=election_ticks,
             election_jitter_ticks=int(election_ticks * _ELECTION_JITTER),
-            quota_bytes=(
-                budget.default_quota_bytes(total_bytes)
-                if self.quota_bytes is None
-                else self.quota_bytes
-            ),
-            quota_follows_volume=self.quota_bytes is None,
+            quota_bytes=flags.quota_bytes or budget.default_quota_bytes(total_bytes),
+            quota_follows_volume=flags.quota_bytes is None,
             segment_bytes=budget.segment_bytes(total_bytes),
             snapshot_keep_free_bytes=budget.margin_bytes(total_bytes),
-            history_keep_ms=self.history_keep_ms,
-            history_budget_bytes=self.history_budget_bytes,
-            compacts_for_space=self.history_keep_ms > 0,
-            snapshot_bytes_min=self.snapshot_bytes_min,
-            finalize_after_seconds=self.finalize_after_seconds,
+            history_keep_ms=round(retention * 1000) if retention < inf else 0,
+            history_budget_bytes=HISTORY_BUDGET_BYTES if flags.history_retention is None else 0,
+            compacts_for_space=retention < inf,
+            snapshot_bytes_min=flags.snapshot_min_bytes,
+            finalize_after_seconds=flags.finalize_after if flags.finalize_after < inf else None,
             log_bytes_max=log_bytes_max(memory_bytes()),
             pinned_bytes_max=admission_bytes(memory_bytes()) // 4,
             pending_bytes_max=admission_bytes(memory_bytes()) // 2,
-        )
-
-    def api_settings(self) -> ApiSettings:
-        """Return the settings of the API listeners."""
-        return ApiSettings(
-            node_name=self.name,
-            value_bytes_max=self.value_bytes_max,
-            etcd_value_bytes_max=self.etcd_value_bytes_max,
-            txn_ops_max=self.txn_ops_max,
-            watchers_max=(
-                watchers_max(memory_bytes()) if self.watchers_max is None else self.watchers_max
-            ),
-            admission_bytes=admission_bytes(memory_bytes()),
-            token_ttl_seconds=self.token_ttl_seconds,
-            strict_reconfig_check=self.strict_reconfig_check,
-            strict_etcd=self.strict_etcd,
-            etcd_progress_seconds=self.etcd_progress_seconds,
-            warnings=self.warnings,
-            insecure_listeners=self.insecure_listeners,
-            serves_both_schemes=self.ca_dir is not None,
         )
 
 
@@ -279,12 +134,14 @@ def resolve(flags: Flags, hostname: str) -> ServerSettings:
 
 
 def _resolve(flags: Flags, hostname: str) -> ServerSettings:
-    _check_numbers(flags)
-    addr = _address("--addr", flags.addr)
-    peer_addr = _optional_address("--peer-addr", flags.peer_addr) or _default_peer_addr(addr)
-    admin_addr = _optional_address("--admin-addr", flags.admin_addr)
-    metrics_addr = _optional_address("--metrics-addr", flags.metrics_addr)
-    _check_distinct(addr, peer_addr, admin_addr, metrics_addr)
+    if flags.election_ms < 3 * flags.heartbeat_ms:
+        # A single lost heartbeat must not start an election.
+        raise SettingsError(
+            f"--election-ms {flags.election_ms} is less than three heartbeats "
+            f"of {flags.heartbeat_ms} ms"
+        )
+    peer_addr = flags.peer_addr or _default_peer_addr(flags.addr)
+    _check_distinct(flags.addr, peer_addr, flags.admin_addr, flags.metrics_addr)
     name, peers, advertise_peer = _resolve_peers(flags, peer_addr, hostname)
     if _NAME.fullmatch(name) is None:
         raise SettingsError(f"--id {name!r} may contain only letters, digits and . _ -")
@@ -292,101 +149,29 @@ def _resolve(flags: Flags, hostname: str) -> ServerSettings:
     peer_tls = _tls_files(
         "peer-tls", flags.peer_tls_cert, flags.peer_tls_key, flags.peer_tls_ca, needs_ca=True
     )
-    if flags.authority is not None and peer_tls is not None:
+    if flags.ca_dir is not None and peer_tls is not None:
         raise SettingsError(
             "--ca-dir (--authority) issues the peer certificate; omit --peer-tls-cert"
         )
-    if flags.authority is None and flags.tls_names is not None:
+    if flags.ca_dir is None and flags.tls_names is not None:
         raise SettingsError("--tls-names requires --ca-dir (--authority)")
     scheme = "http" if tls is None else "https"
-    advertise_client = _client_url(scheme, flags.advertise_client, _reachable(addr, hostname))
+    advertise_client = _client_url(scheme, flags.advertise_client, _reachable(flags.addr, hostname))
     jwt_key, jwt_ttl = _auth_token(flags.auth_token)
-    ttl = jwt_ttl if flags.auth_token_ttl is None else flags.auth_token_ttl
+    if flags.auth_token_ttl is None and jwt_ttl is not None:
+        flags = replace(flags, auth_token_ttl=parse_flags(auth_token_ttl=jwt_ttl).auth_token_ttl)
     return ServerSettings(
+        flags=flags,
         name=name,
-        addr=addr,
         peer_addr=peer_addr,
-        admin_addr=admin_addr,
-        metrics_addr=metrics_addr,
         advertise_peer=advertise_peer,
         advertise_client=advertise_client,
+        peers=peers,
         tls=tls,
         peer_tls=peer_tls,
-        ca_dir=flags.authority,
         tls_names=_tls_names(advertise_client, flags.tls_names),
-        token_file=flags.auth_token_file,
-        access_file=flags.access_file,
         jwt_key=jwt_key,
-        token_ttl_seconds=_token_ttl_seconds(ttl),
-        audits_writes=flags.audit == "writes",
-        strict_reconfig_check=flags.strict_reconfig_check,
-        strict_etcd=flags.strict_etcd,
-        etcd_progress_seconds=_progress_seconds(flags.watch_progress_notify_interval),
-        peers=peers,
-        data=flags.data,
-        runtime_dir=flags.runtime_dir,
-        rebuild=flags.rebuild,
-        stop_at_eof=flags.stop_at_eof,
-        heartbeat_ms=flags.heartbeat_ms,
-        election_ms=flags.election_ms,
-        drain_seconds=flags.drain_seconds,
-        value_bytes_max=flags.max_value_bytes or VALUE_BYTES_MAX_DEFAULT,
-        etcd_value_bytes_max=flags.max_value_bytes or ETCD_VALUE_BYTES_DEFAULT,
-        txn_ops_max=flags.max_txn_ops,
-        watchers_max=flags.max_watchers,
-        quota_bytes=flags.quota_bytes,
-        history_keep_ms=_history_keep_ms(flags.history_keep),
-        history_budget_bytes=HISTORY_BUDGET_BYTES if flags.history_keep is None else 0,
-        snapshot_bytes_min=flags.snapshot_min_bytes,
-        finalize_after_seconds=_finalize_after_seconds(flags.finalize_after),
-        log_format=flags.log_format,
-        log_level=flags.log_level,
     )
-
-
-def _address(flag: str, text: str) -> Address:
-    try:
-        return parse_address(text)
-    except ValueError as error:
-        raise SettingsError(f"{flag}: {error}") from None
-
-
-def _optional_address(flag: str, text: str | None) -> Address | None:
-    return None if text is None else _address(flag, text)
-
-
-def _check_numbers(flags: Flags) -> None:
-    if not 10 <= flags.heartbeat_ms <= 10_000:
-        raise SettingsError("--heartbeat-ms must be between 10 and 10000")
-    if flags.election_ms < 3 * flags.heartbeat_ms:
-        # A single lost heartbeat must not start an election.
-        raise SettingsError(
-            f"--election-ms {flags.election_ms} is less than three heartbeats "
-            f"of {flags.heartbeat_ms} ms"
-        )
-    if flags.election_ms > 60_000:
-        raise SettingsError("--election-ms must be at most 60000")
-    if not 0 <= flags.drain_seconds <= DRAIN_SECONDS_MAX:
-        raise SettingsError(f"--drain-seconds must be between 0 and {DRAIN_SECONDS_MAX:g}")
-    for flag, number, least, most in (
-        (
-            "--max-value-bytes",
-            1 if flags.max_value_bytes is None else flags.max_value_bytes,
-            1,
-            VALUE_BYTES_MAX_MAX,
-        ),
-        ("--max-txn-ops", flags.max_txn_ops, 1, TXN_OPS_MAX_MAX),
-        ("--max-watchers", flags.max_watchers or 0, 0, WATCHERS_MAX_MAX),
-        (
-            "--quota-bytes",
-            QUOTA_BYTES_MIN if flags.quota_bytes is None else flags.quota_bytes,
-            QUOTA_BYTES_MIN,
-            QUOTA_BYTES_MAX,
-        ),
-        ("--snapshot-min-bytes", flags.snapshot_min_bytes, 1, SNAPSHOT_BYTES_MIN_MAX),
-    ):
-        if not least <= number <= most:
-            raise SettingsError(f"{flag} must be between {least} and {most}")
 
 
 def _auth_token(text: str | None) -> tuple[JwtKey | None, str | None]:
@@ -407,52 +192,6 @@ def _auth_token(text: str | None) -> tuple[JwtKey | None, str | None]:
     if not path:
         raise SettingsError(f"--auth-token needs {'priv-key' if is_secret else 'pub-key'}=FILE")
     return JwtKey(method, Path(path)), options.get("ttl")
-
-
-def _token_ttl_seconds(text: str | None) -> float | None:
-    if text is None:
-        return None
-    try:
-        # etcd's flag of the same name takes a number of seconds.
-        seconds = parse_seconds(f"{text}s" if text.isdigit() else text)
-    except ValueError as error:
-        raise SettingsError(f"--auth-token-ttl: {error}") from None
-    if seconds < 1:
-        raise SettingsError(f"--auth-token-ttl must be at least 1s, not {text}")
-    return seconds
-
-
-def _progress_seconds(text: str) -> float:
-    try:
-        seconds = parse_seconds(text)
-    except ValueError as error:
-        raise SettingsError(f"--watch-progress-notify-interval: {error}") from None
-    if not 0.1 <= seconds <= 3600:
-        raise SettingsError("--watch-progress-notify-interval must be between 100ms and 1h")
-    return seconds
-
-
-def _history_keep_ms(text: str | None) -> int:
-    if text is None:
-        return HISTORY_KEEP_MS_DEFAULT
-    if text == HISTORY_KEEP_FOREVER:
-        return 0
-    try:
-        keep_ms = round(parse_seconds(text) * 1000)
-    except ValueError as error:
-        raise SettingsError(f"--history-retention (--history-keep): {error}") from None
-    if not HISTORY_KEEP_MS_MIN <= keep_ms <= HISTORY_KEEP_MS_MAX:
-        raise SettingsError(
-            "--history-retention (--history-keep) must be between 1s and 7d, or 'forever'"
-        )
-    return keep_ms
-
-
-def _finalize_after_seconds(text: str) -> float | None:
-    try:
-        return None if text == "never" else parse_seconds(text)
-    except ValueError as error:
-        raise SettingsError(f"--finalize-after: {error}, or 'never'") from None
 
 
 def _tls_files(
@@ -494,7 +233,7 @@ def _resolve_peers(
     flags: Flags, peer_addr: Address, hostname: str
 ) -> tuple[str, PeerList | None, Address]:
     """Return the node's name, its peer list and its advertised peer address."""
-    given = _optional_address("--advertise-peer", flags.advertise_peer)
+    given = flags.advertise_peer
     if given is not None and given.is_wildcard:
         raise SettingsError(
             f"--advertise-peer {given} is a wildcard, which peers cannot connect to"
@@ -532,7 +271,10 @@ def _client_url(scheme: str, given: str | None, default: Address) -> str:
         scheme = given_scheme.lower()
     if scheme not in ("http", "https"):
         raise SettingsError(f"--advertise-client {given}: the scheme must be http or https")
-    address = _address("--advertise-client", rest.removesuffix("/"))
+    try:
+        address = parse_address(rest.removesuffix("/"))
+    except ValueError as error:
+        raise SettingsError(f"--advertise-client: {error}") from None
     if address.is_wildcard:
         raise SettingsError(f"--advertise-client {given} is a wildcard, which clients cannot use")
     return f"{scheme}://{address}"

@@ -205,7 +205,7 @@ class Gateway:
         self._methods = methods
         self._must_be_local = must_be_local
         self._body_bytes_max = settings.etcd_request_bytes_max * 4 // 3  # base64
-        self._txn_ops_max = settings.txn_ops_max
+        self._txn_ops_max = settings.flags.max_txn_ops
         self._streams: set[_JsonCall] = set()
 
     async def respond(self, request: Request) -> Response:

@@ -280,7 +280,7 @@ class Keys:
 
     def txn(self, call: Call, caller: Caller, message: bytes) -> None:
         request = TxnRequest.FromString(message)
-        branch = branch_of(request, self._service.settings.txn_ops_max)
+        branch = branch_of(request, self._service.settings.flags.max_txn_ops)
         put = _plain_put(branch)
         if put is not None:
             self._start_write(call, caller, branch, put, single_put_response)

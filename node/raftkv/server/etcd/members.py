@@ -69,7 +69,7 @@ class Members:
     def __init__(self, etcd: EtcdService) -> None:
         self._etcd = etcd
         self._driver = etcd.driver
-        self._is_strict = etcd.service.settings.strict_reconfig_check
+        self._is_strict = etcd.service.settings.flags.strict_reconfig_check
 
     async def list_members(self, caller: Caller, request: MemberListRequest) -> MemberListResponse:
         # etcdctl up to 3.6 lists the members for `--cluster` without its credentials. That is

@@ -30,7 +30,6 @@ from raftkv.kv.outcomes import (
     Selected,
     Written,
 )
-from raftkv.server.api.settings import TXN_OPS_DEFAULT
 from raftkv.server.etcd import errors
 from raftkv.server.etcd.errors import EtcdError
 from raftkv.server.etcd.rpc_pb2 import (
@@ -154,7 +153,7 @@ def delete_of(request: DeleteRangeRequest) -> EtcdDelete:
     return EtcdDelete(*bounds(request.key, request.range_end), request.prev_kv)
 
 
-def branch_of(request: TxnRequest, ops_max: int = TXN_OPS_DEFAULT) -> EtcdBranch:
+def branch_of(request: TxnRequest, ops_max: int) -> EtcdBranch:
     branch = _branch(request, ops_max, [ops_max * _NESTED_OPS_FACTOR])
     for ops in (branch.success, branch.failure):
         if len(ops) > 1 or (ops and isinstance(ops[0], EtcdBranch)):  # one cannot conflict

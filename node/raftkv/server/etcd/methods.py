@@ -31,6 +31,7 @@ from raftkv.server.etcd.watch import WatchService
 from raftkv.server.grpc.call import Call, Code, Method
 from raftkv.server.grpc.server import GrpcServer
 from raftkv.server.grpc.stream import GrpcCall
+from raftkv.server.net.plain_clients import PlainClients
 
 
 class Style(Enum):
@@ -201,7 +202,7 @@ def _bind(etcd: EtcdService, rpc: Rpc, handler: Callable[..., Any]) -> Method:
         handler = etcd.callback_method(handler, is_read=rpc.audit is AuditClass.READ)
     elif rpc.style in (Style.ASYNC, Style.UNGATED):
         handler = etcd.async_method(rpc.request_type, handler, is_gated=rpc.style is Style.ASYNC)
-    if etcd.service.settings.strict_etcd:
+    if etcd.service.settings.flags.strict_etcd:
         handler = strict_handler(etcd, rpc.name, handler)
     is_stream = rpc.style is Style.STREAM
     return Method(
@@ -215,6 +216,8 @@ def create_grpc_server(
     callers: Callers,
     audit: Audit | None,
     settings: ApiSettings,
+    *,
+    plain_clients: PlainClients | None = None,
 ) -> GrpcServer:
     """Create the gRPC server of one listener."""
     metrics = service.metrics
@@ -238,6 +241,14 @@ def create_grpc_server(
     handled, traffic = metrics.etcd.handled, metrics.etcd.client_traffic
     methods = all_methods(listener, service, callers, audit)
     turns = service.driver.turns
-    server = GrpcServer(methods, settings, turns, observe, traffic, shares=service.shares)
+    server = GrpcServer(
+        methods,
+        settings,
+        turns,
+        observe,
+        traffic,
+        shares=service.shares,
+        plain_clients=plain_clients,
+    )
     metrics.etcd.add_server({path: rpc.grpc_type for path, rpc in RPCS.items()}, open_calls)
     return server

@@ -209,7 +209,8 @@ class EtcdService:
         if is_gated and not self.driver.view.etcd_enabled:
             if self.driver.view.knows_users():
                 caller.grants()
-            await self.wait_until_enabled()
+            if not self.driver.view.etcd_enabled:
+                await self.wait_until_enabled()
             caller = self.caller(call)
         return caller
 

@@ -106,7 +106,7 @@ class _Watch(StreamedWatch):
         revision: int,
         caller: Caller,
     ) -> None:
-        seconds = stream.etcd.service.settings.etcd_progress_seconds
+        seconds = stream.etcd.service.settings.flags.watch_progress_notify_interval
         super().__init__(subscription, revision, seconds if request.progress_notify else None)
         self.backlog = stream.backlog
         self.id = request.watch_id or stream.allocate_id()

@@ -45,7 +45,7 @@ from raftkv.server.grpc.headers import CompressionError, HeaderCache, MalformedE
 from raftkv.server.grpc.stream import GrpcCall, IncomingMessages
 from raftkv.server.loop.turns import Turns
 from raftkv.server.metrics.etcd import Traffic
-from raftkv.server.net.plain_clients import PlainClient
+from raftkv.server.net.plain_clients import PlainClient, PlainClients
 from raftkv.server.net.sockets import common_name, is_plain
 
 _LOG: Final = logging.getLogger(__name__)
@@ -78,15 +78,53 @@ class GrpcConnection(asyncio.Protocol):
 
     __slots__ = (
         "__dict__",  # for the cached properties
-        "_abandoned", "_announced_window", "_buffer", "_calls", "_calls_max", "_connections",
-        "_ended", "_frame_bytes_max", "_handlers", "_has_progress", "_has_settings",
-        "_header_cache", "_idle_since", "_input", "_is_blocked", "_is_closing", "_is_flush_due",
-        "_is_held", "_is_input_due", "_is_reading", "_last_stream", "_loop",
-        "_new_calls", "_open_block", "_opened_at", "_out", "_out_bytes", "_pongs", "_progress_at",
-        "_receive_window", "_send_window", "_sending_pongs", "_settings", "_traffic", "_transport",
-        "_turn_ends_at", "_turns", "_unacknowledged_windows", "_undelivered", "_waiting",
-        "incoming", "initial_receive_window", "initial_send_window", "message_bytes_max",
-        "observe", "shares",
+        "_abandoned",
+        "_announced_window",
+        "_buffer",
+        "_calls",
+        "_calls_max",
+        "_connections",
+        "_ended",
+        "_frame_bytes_max",
+        "_handlers",
+        "_has_progress",
+        "_has_settings",
+        "_header_cache",
+        "_idle_since",
+        "_input",
+        "_is_blocked",
+        "_is_closing",
+        "_is_flush_due",
+        "_is_held",
+        "_is_input_due",
+        "_is_reading",
+        "_last_stream",
+        "_loop",
+        "_new_calls",
+        "_open_block",
+        "_opened_at",
+        "_out",
+        "_out_bytes",
+        "_plain_clients",
+        "_pongs",
+        "_progress_at",
+        "_receive_window",
+        "_send_window",
+        "_sending_pongs",
+        "_settings",
+        "_traffic",
+        "_transport",
+        "_turn_ends_at",
+        "_turns",
+        "_unacknowledged_windows",
+        "_undelivered",
+        "_waiting",
+        "incoming",
+        "initial_receive_window",
+        "initial_send_window",
+        "message_bytes_max",
+        "observe",
+        "shares",
     )  # fmt: skip
 
     def __init__(
@@ -98,6 +136,7 @@ class GrpcConnection(asyncio.Protocol):
         connections: "set[GrpcConnection]",
         *,
         shares: Shares,
+        plain_clients: PlainClients | None = None,
         traffic: Traffic | None = None,
         deadlines: Deadlines | None = None,
         is_held: bool = False,
@@ -110,6 +149,7 @@ class GrpcConnection(asyncio.Protocol):
         self.observe = observe
         self._traffic = traffic or Traffic()
         self._settings = settings
+        self._plain_clients = plain_clients
         self._turns = turns
         self._connections = connections
         self.initial_send_window = INITIAL_WINDOW
@@ -124,7 +164,7 @@ class GrpcConnection(asyncio.Protocol):
         self.shares = shares
         self._announced_window = self.initial_receive_window
         self._unacknowledged_windows: deque[int] = deque()  # one for each SETTINGS frame
-        self._calls_max = settings.watchers_max + CALLS_MAX
+        self._calls_max = settings.flags.max_watchers + CALLS_MAX
         self._transport: asyncio.Transport | None = None
         self._loop = asyncio.get_running_loop()
         self._header_cache = HeaderCache(methods)
@@ -212,7 +252,7 @@ class GrpcConnection(asyncio.Protocol):
     @cached_property
     def plain_client(self) -> PlainClient | None:
         """The counter of this client's requests, if it uses plain text although TLS is served."""
-        clients = self._settings.plain_clients
+        clients = self._plain_clients
         return None if clients is None else clients.find(self._transport)
 
     def open_calls(self) -> list[GrpcCall]:

@@ -13,6 +13,7 @@ from raftkv.server.grpc.deadlines import Deadlines
 from raftkv.server.grpc.stream import GrpcCall
 from raftkv.server.loop.turns import Turns
 from raftkv.server.metrics.etcd import Traffic
+from raftkv.server.net.plain_clients import PlainClients
 
 _SWEEP_SECONDS: Final = 1.0
 
@@ -29,6 +30,7 @@ class GrpcServer:
         traffic: Traffic | None = None,
         *,
         shares: Shares,
+        plain_clients: PlainClients | None = None,
     ) -> None:
         """``observe`` is called with each finished call and its status code."""
         self.methods = methods
@@ -36,6 +38,7 @@ class GrpcServer:
         self.turns = turns
         self.observe = observe
         self._traffic = traffic
+        self._plain_clients = plain_clients
         self._shares = shares
         self._deadlines = Deadlines()
         self.connections: set[GrpcConnection] = set()
@@ -53,6 +56,7 @@ class GrpcServer:
             self.observe,
             self.connections,
             shares=self._shares,
+            plain_clients=self._plain_clients,
             traffic=self._traffic,
             deadlines=self._deadlines,
             is_held=is_held,

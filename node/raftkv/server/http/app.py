@@ -69,7 +69,7 @@ class HttpServer(LimitedServer):
         request.certified, request.address = common_name(raw.transport), raw.remote
         if raw.secure or self.settings.serves_both_schemes:
             request.scheme = raw.scheme
-            plain = self.settings.plain_clients
+            plain = self.api.plain_clients
             client = None if plain is None else plain.find(raw.transport)
             if client is not None:
                 client.count(started_at)

@@ -52,7 +52,6 @@ async def status(service: Service, request: Request) -> Response:
 
 
 def _status_body(service: Service, status: Status) -> dict[str, object]:
-    settings = service.settings
     body = msgspec.structs.asdict(status)
     body["member_id"] = hex_id(status.member_id)
     body["leader"] = _hex_or_none(status.leader)
@@ -63,9 +62,9 @@ def _status_body(service: Service, status: Status) -> dict[str, object]:
     problems = (*of_node, *of_process)
     body["problems"] = sorted(problems, key=lambda each: each.severity is not Severity.ERROR)
     body["upgrade"] = upgrade_status(service)
-    body["insecure_listeners"] = settings.insecure_listeners
-    body["certificates"] = settings.certificates()
-    tls = settings.tls_status()
+    body["insecure_listeners"] = service.settings.insecure_listeners
+    body["certificates"] = service.process.certificates()
+    tls = service.process.tls_status()
     if tls is not None:
         body["tls"] = tls
     return body

@@ -16,7 +16,7 @@ from raftkv.node.problems import NodeProblem
 from raftkv.node.status import ClusterStatus, MemberStatus, Status
 from raftkv.quantities import TIME_PATTERN
 from raftkv.server import problems
-from raftkv.server.api.settings import CertificateStatus, TlsStatus
+from raftkv.server.api.process_state import CertificateStatus, TlsStatus
 from raftkv.server.console import PAGE, page_files
 from raftkv.server.http.members import MEMBER_GROUPS
 from raftkv.server.http.parameters import HEX_ID

@@ -35,6 +35,7 @@ from raftkv.server.http import (
 )
 from raftkv.server.http.events import epoch_of
 from raftkv.server.http.responses import EPOCH, REVISION, Redirected, problem_response
+from raftkv.server.net.plain_clients import PlainClients
 from raftkv.server.problems import (
     EPOCH_CHANGED,
     METHOD_NOT_ALLOWED,
@@ -107,16 +108,18 @@ class Api:
         must_be_local: bool,
         tokens: Tokens | None = None,
         audit: Audit | None = None,
+        plain_clients: PlainClients | None = None,
     ) -> None:
         """For ``must_be_local``, see `check_headers`."""
         self.service = service
         self.must_be_local = must_be_local
         self.listener = listener
+        self.plain_clients = plain_clients  # counts those that use http although https is served
         driver = service.driver
         self.callers: Final = Callers(
             tokens,
             is_admin_port=CLIENT not in listener,
-            token_ttl_seconds=service.settings.token_ttl_seconds,
+            token_ttl_seconds=service.settings.flags.auth_token_ttl,
         )
         if listener is not Listener.METRICS:
             # Run first, so that the other callbacks authorize against the new users.

@@ -25,7 +25,7 @@ from raftkv.server.api.service import (
     TXN_RESULT_BYTES_MAX,
     Service,
 )
-from raftkv.server.api.settings import CLIENT, TXN_OPS_DEFAULT
+from raftkv.server.api.settings import CLIENT
 from raftkv.server.auth.access import AnyRole, WriteLease, accesses_of
 from raftkv.server.http import parameters as take
 from raftkv.server.http.bodies import (
@@ -169,7 +169,7 @@ async def transact(service: Service, request: Request) -> Response:
     request.timeout_seconds = how.timeout_seconds
     # Allow at least one value of the maximum size in base64.
     body = await request.read_body(max(BODY_BYTES_MAX, 2 * limit))
-    parsed = parse_txn(body, limit, service.settings.txn_ops_max)
+    parsed = parse_txn(body, limit, service.settings.flags.max_txn_ops)
     request.must_be_allowed(*accesses_of(parsed), *guards.accesses)
     for lease in {op.lease for op in (*parsed.success, *parsed.failure) if isinstance(op, Put)}:
         if lease:
@@ -190,7 +190,7 @@ _COMPARISONS: Final = {
 }
 
 
-def parse_txn(body: bytes, value_bytes_max: int, ops_max: int = TXN_OPS_DEFAULT) -> Txn:
+def parse_txn(body: bytes, value_bytes_max: int, ops_max: int) -> Txn:
     """Parse a transaction. Errors name their location, such as success[3].key."""
     if len(body) > JSON_BODY_BYTES_MAX:
         # Decoding takes time per field, so first count the quotes that delimit strings.

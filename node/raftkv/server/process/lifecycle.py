@@ -30,8 +30,9 @@ from raftkv.node.events import RoleChanged
 from raftkv.node.node import Node
 from raftkv.raft.messages import NodeId
 from raftkv.server.api.new_cluster import NewCluster
+from raftkv.server.api.process_state import ProcessState, TlsStatus
 from raftkv.server.api.service import Service
-from raftkv.server.api.settings import Listener, TlsStatus
+from raftkv.server.api.settings import ApiSettings, Listener
 from raftkv.server.auth.audit import Audit
 from raftkv.server.config.capacity import (
     DescriptorWait,
@@ -99,15 +100,17 @@ def run(settings: ServerSettings) -> int:
     gc.freeze()  # the modules, which `raftkv.__main__` imported without garbage collection
     gc.enable()
     context, output = LogContext(settings.name), Output()
-    configure_logging(context, settings.log_format, settings.log_level)
+    configure_logging(context, settings.flags.log_format, settings.flags.log_level)
     sys.setswitchinterval(SWITCH_INTERVAL_SECONDS)
     try:
-        refuse_later_levels(path.name for path in (settings.data / WAL).glob("*"))
-        restore.finish_pending(settings.data, settings.node_settings(__version__))
+        refuse_later_levels(path.name for path in (settings.flags.data / WAL).glob("*"))
+        restore.finish_pending(settings.flags.data, settings.node_settings(__version__))
     except DataTooNewError as error:
         raise StartError(str(error), ExitReason.DATA_TOO_NEW) from None
     except restore.RESTORE_ERRORS as error:
-        raise StartError(f"cannot create a new cluster from {settings.data}: {error}") from None
+        raise StartError(
+            f"cannot create a new cluster from {settings.flags.data}: {error}"
+        ) from None
     with asyncio.Runner(loop_factory=_new_event_loop) as runner:
         code = runner.run(_run(settings, context, output))
     if code == _REPAIR:
@@ -150,18 +153,18 @@ class NodeProcess:
             lambda: node.space.is_tight,
         )
         page_cache = PageCache(cache_bytes(memory_bytes()), pacer)
-        self._disk = OsDisk(str(settings.data), DescriptorWait(), pacer)
+        self._disk = OsDisk(str(settings.flags.data), DescriptorWait(), pacer)
         node_settings = settings.node_settings(__version__)
         loop = asyncio.get_running_loop()
         self._volume = VolumeMonitor(
-            settings.data,
+            settings.flags.data,
             node_settings.segment_bytes,
             lambda volume: loop.call_soon_threadsafe(driver.post, volume),
         )
         self._engines = engine_factory = LmdbEngineFactory(
-            str(settings.data / "store"),
-            None if settings.runtime_dir is None else str(settings.runtime_dir),
-            force_rebuild=settings.rebuild,
+            str(settings.flags.data / "store"),
+            None if settings.flags.runtime_dir is None else str(settings.flags.runtime_dir),
+            force_rebuild=settings.flags.rebuild,
             guard=self._volume.guard,
             catches_faults=True,
             page_cache=page_cache,
@@ -189,7 +192,8 @@ class NodeProcess:
         )
         self._security = Security(settings, self._metrics, driver.transport.handshake_failed)
         audit_file = sys.stderr if output is None else output.audit
-        self._audit = Audit(settings.name, audit_file.write, has_writes=settings.audits_writes)
+        audits_writes = settings.flags.audit == "writes"
+        self._audit = Audit(settings.name, audit_file.write, has_writes=audits_writes)
         self._flush_log = sys.stderr.flush if output is None else output.flush
         if output is not None:
             output.log.count_lost = self._metrics.log_lines_lost.inc
@@ -198,20 +202,19 @@ class NodeProcess:
         self._watchdog: Watchdog | None = None
         self._listeners = _Listeners()
         self._server: ApiServer | None = None  # the client listener
-        self._plain_clients = None if settings.ca_dir is None else PlainClients()
+        self._plain_clients = None if settings.flags.ca_dir is None else PlainClients()
         if self._plain_clients is not None:
             self._metrics.registry.register(self._plain_clients)
         end = partial(self._on_signal, 0.0)
         self._removal_check = RemovalCheck(driver)
-        api_settings = replace(
-            settings.api_settings(),
+        state = ProcessState(
             file_problems=self._security.problems,
             tls_status=self._tls_status,
             certificates=self._security.certificates,
             is_unlisted=self._removal_check.is_unlisted,
         )
-        new_cluster = NewCluster(settings.data, driver, end)
-        self._service = Service(driver, api_settings, self._metrics, new_cluster)
+        new_cluster = NewCluster(settings.flags.data, driver, end)
+        self._service = Service(driver, ApiSettings.of(settings), self._metrics, new_cluster, state)
         # The first signal resolves this to the drain time. A second one shortens the drain.
         self._shutdown: asyncio.Future[float] = asyncio.get_running_loop().create_future()
         self._forced_exit = ForcedExit()
@@ -254,10 +257,10 @@ class NodeProcess:
 
     def _handle_signals(self) -> None:
         loop = asyncio.get_running_loop()
-        loop.add_signal_handler(signal.SIGTERM, self._on_signal, self._settings.drain_seconds)
+        loop.add_signal_handler(signal.SIGTERM, self._on_signal, self._settings.flags.drain_seconds)
         # Ctrl-C comes from a terminal, so there is no load balancer to wait for.
         loop.add_signal_handler(signal.SIGINT, self._on_signal, 0.0)
-        if self._settings.stop_at_eof:
+        if self._settings.flags.stop_at_eof:
             self._watch_stdin(sys.stdin.fileno())
 
     def _watch_stdin(self, descriptor: int) -> None:
@@ -293,12 +296,12 @@ class NodeProcess:
 
     async def _listen(self) -> None:
         settings = self._settings
-        both = Listener.CLIENT if settings.admin_addr else Listener.CLIENT | Listener.ADMIN
-        await self._listen_api("clients", settings.addr, both)
-        if settings.admin_addr is not None:
-            await self._listen_api("administrators", settings.admin_addr, Listener.ADMIN)
-        if settings.metrics_addr is not None:
-            await self._listen_api("metrics", settings.metrics_addr, Listener.METRICS)
+        both = Listener.CLIENT if settings.flags.admin_addr else Listener.CLIENT | Listener.ADMIN
+        await self._listen_api("clients", settings.flags.addr, both)
+        if settings.flags.admin_addr is not None:
+            await self._listen_api("administrators", settings.flags.admin_addr, Listener.ADMIN)
+        if settings.flags.metrics_addr is not None:
+            await self._listen_api("metrics", settings.flags.metrics_addr, Listener.METRICS)
         with _explain_bind("peers", settings.peer_addr):
             await self._driver.transport.listen(settings.peer_addr, self._describe)
 
@@ -313,23 +316,19 @@ class NodeProcess:
         # Prometheus and the kubelet have neither a certificate nor a token.
         is_open = listener is Listener.METRICS
         is_for_clients = Listener.CLIENT in listener
-        settings = replace(
-            self._service.settings,
-            connections_max=connections_max,
-            plain_clients=self._plain_clients if is_for_clients else None,
-        )
         server = create_server(
             listener,
             self._service,
             host=address.host,
-            settings=settings,
+            settings=replace(self._service.settings, connections_max=connections_max),
+            plain_clients=self._plain_clients if is_for_clients else None,
             tokens=None if is_open else security.tokens,
             audit=self._audit,
         )
         tls: LiveContext | None = None
         if security.clients is not None and not is_open:
             tls = security.clients.context if is_for_clients else security.clients.admin_context
-            if self._settings.ca_dir is not None:
+            if self._settings.flags.ca_dir is not None:
                 tls.refuse_plain = server.refuse_plain
         with _explain_bind(purpose, address):
             await self._listeners.add(server, address, tls)
@@ -359,7 +358,7 @@ class NodeProcess:
         for warning in self._settings.warnings:
             _LOG.warning(warning)
         self._check_volume()
-        await asyncio.to_thread(make_room_to_start, self._settings.data)
+        await asyncio.to_thread(make_room_to_start, self._settings.flags.data)
         started_at = time.monotonic()
         await self._driver.start()
         identity = self._driver.view.identity
@@ -371,7 +370,7 @@ class NodeProcess:
         _LOG.info(
             "member %016x serves clients at %s and peers at %s after %.2f s",
             identity.member_id,
-            self._settings.addr,
+            self._settings.flags.addr,
             self._settings.peer_addr,
             time.monotonic() - started_at,
         )
@@ -397,12 +396,12 @@ class NodeProcess:
             mounts = Path("/proc/self/mounts").read_text()
         except OSError:
             return  # not Linux
-        kind = unsafe_file_system(self._settings.data.resolve(), mounts)
+        kind = unsafe_file_system(self._settings.flags.data.resolve(), mounts)
         if kind is not None:
             _LOG.warning(
                 "%s is on a %s file system, where a network or server failure can damage or lose "
                 "data; use a local disk or a block volume",
-                self._settings.data,
+                self._settings.flags.data,
                 kind,
             )
 

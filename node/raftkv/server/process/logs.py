@@ -21,8 +21,6 @@ from raftkv.server.loop.line_queue import LineQueue
 
 #: How long an exit waits for the last lines.
 FLUSH_SECONDS_MAX: Final = 1.0
-LEVELS: Final = ("debug", "info", "warning", "error")
-FORMATS: Final = ("text", "json")
 
 _COLORS: Final = {"warning": "\x1b[33m", "error": "\x1b[31m", "critical": "\x1b[31m"}
 
@@ -77,7 +75,7 @@ class _Formatter(logging.Formatter):
 
 
 def configure_logging(context: LogContext, log_format: str, level: str) -> None:
-    """Send all log lines of this process to standard error, in one of the `FORMATS`."""
+    """Send all log lines of this process to standard error, as "text" or "json"."""
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(_Formatter(context, is_json=log_format == "json"))
     logging.basicConfig(handlers=[handler], level=level.upper(), force=True)

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from raftkv.node.problems import NodeProblem, ProblemCode, Severity
-from raftkv.server.api.settings import CertificateStatus, TlsStatus
+from raftkv.server.api.process_state import CertificateStatus, TlsStatus
 from raftkv.server.auth.access_file import FILE_BYTES_MAX, AccessRules, Step, parse_access
 from raftkv.server.auth.tokens import Tokens
 from raftkv.server.config.settings import ServerSettings
@@ -53,7 +53,7 @@ class Security:
     ) -> None:
         """Call ``on_peer_refused`` with the reason for each failed handshake on the peer port."""
         tls, peer_tls = settings.tls, settings.peer_tls
-        has_ca = settings.ca_dir is not None
+        has_ca = settings.flags.ca_dir is not None
         self._settings = settings
         self._metrics = metrics
         self._clock = clock
@@ -67,8 +67,8 @@ class Security:
             else None
         )
         self.tokens: Final = (
-            Tokens(settings.token_file, clock)
-            if settings.token_file or settings.access_file or settings.jwt_key
+            Tokens(settings.flags.auth_token_file, clock)
+            if settings.flags.auth_token_file or settings.flags.access_file or settings.jwt_key
             else None
         )
         #: Called after the access file was reloaded.
@@ -90,12 +90,12 @@ class Security:
         try:
             if clients is not None:
                 clients.load_cas()
-            if settings.ca_dir is not None:
-                paths = (settings.ca_dir / "ca.crt", settings.ca_dir / "ca.key")
+            if settings.flags.ca_dir is not None:
+                paths = (settings.flags.ca_dir / "ca.crt", settings.flags.ca_dir / "ca.key")
                 add(WatchedFiles("authority", paths, self._load_ca))
-            if settings.access_file is not None:
-                add(WatchedFiles("access", (settings.access_file,), self._load_access))
-                if (path := settings.access_file.with_suffix(CLIENT_CA_SUFFIX)).exists():
+            if settings.flags.access_file is not None:
+                add(WatchedFiles("access", (settings.flags.access_file,), self._load_access))
+                if (path := settings.flags.access_file.with_suffix(CLIENT_CA_SUFFIX)).exists():
                     # It only admits more clients, so the node can start without it.
                     load = partial(self._load_client_ca, path)
                     add(WatchedFiles("client_ca", (path,), load), is_required=False)
@@ -103,7 +103,7 @@ class Security:
                 # An external issuer may deliver the certificate late. Until then, a node with
                 # the cluster's CA presents its own.
                 files = WatchedFiles("tls", clients.files.paths, clients.load)
-                add(files, is_required=settings.ca_dir is None)
+                add(files, is_required=settings.flags.ca_dir is None)
             if self.peers is not None and self.peers.files is not None:
                 add(WatchedFiles("peer_tls", self.peers.files.paths, self.peers.load))
             if self.tokens is not None and self.tokens.path is not None:
@@ -242,7 +242,7 @@ class Security:
     # ---- files ------------------------------------------------------------------------------
 
     def _load_access(self) -> None:
-        path = self._settings.access_file
+        path = self._settings.flags.access_file
         assert path is not None
         assert self.tokens is not None
         with path.open("rb") as file:
@@ -292,7 +292,7 @@ class Security:
                 raise ValueError("the access file enables TLS, which requires --ca-dir")
             return
         allows_plain = rules.clients is not TlsMode.REQUIRED or (
-            rules.step is not Step.TLS and self._settings.admin_addr is not None
+            rules.step is not Step.TLS and self._settings.flags.admin_addr is not None
         )
         if allows_plain and tls is not None and tls.ca is not None:
             raise ValueError("the access file allows plain text, which would bypass --tls-ca")
@@ -301,8 +301,8 @@ class Security:
         # Imported lazily, to save 6 MB on nodes that do not use TLS.
         from raftkv.server.tls.certificates import read_ca  # noqa: PLC0415
 
-        assert self._settings.ca_dir is not None
-        ca = read_ca(self._settings.ca_dir)
+        assert self._settings.flags.ca_dir is not None
+        ca = read_ca(self._settings.flags.ca_dir)
         self._issue(ca)
         if ca.constrains_addresses:
             _LOG.warning(

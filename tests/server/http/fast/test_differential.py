@@ -29,13 +29,14 @@ from raftkv.kv.outcomes import (
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.server.api.settings import ApiSettings
 from raftkv.server.auth.tokens import Tokens
+from raftkv.server.config.flags import Flags
 from raftkv.server.loop.turns import Work
 from tests.server.http import harness
 from tests.server.http.fake_driver import FakeDriver, store_at
 from tests.server.http.harness import SECONDS_MAX, Served, serving
 
 DATE = re.compile(rb"[a-z]{3}, \d\d [a-z]{3} \d{4} \d\d:\d\d:\d\d gmt")
-LIMITS = ApiSettings("n1", value_bytes_max=1000, linger_seconds=0.05)
+LIMITS = ApiSettings("n1", Flags(max_value_bytes=1000), linger_seconds=0.05)
 TOKEN = "abc"
 
 # The chunks to send, and the number of responses to wait for.

@@ -150,8 +150,8 @@ class FastConnection(asyncio.Protocol):
         server.add(self)
         self._transport = transport
         self._certified, self._peer = common_name(transport), transport.get_extra_info("peername")
-        if server.settings.plain_clients is not None:
-            self._plain = server.settings.plain_clients.find(transport)
+        if server.plain_clients is not None:
+            self._plain = server.plain_clients.find(transport)
         server.unread_limit.add(transport)
         self._expect_within(server.settings.header_seconds_max)
 
@@ -531,6 +531,7 @@ class FastServer:
         self.preface = preface
         self.start_http2 = start_http2
         self.settings = server.settings
+        self.plain_clients = api.plain_clients
         self.unread_limit = server.unread_limit
         self.driver = api.service.driver
         self.turns = self.driver.turns
