@@ -5,7 +5,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-from tests.process.cluster import NodeProcess
+from tests.support.cluster import NodeProcess
 
 _CGROUPS: Final = Path("/sys/fs/cgroup")
 

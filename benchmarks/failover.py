@@ -15,7 +15,7 @@ from benchmarks.judge import Operation, violations
 from benchmarks.open_loop import LoadPlan, addresses
 from benchmarks.samples import Metric, Recorder
 from benchmarks.systems import System, SystemType
-from tests.process.cluster import NodeProcess
+from tests.support.cluster import NodeProcess
 
 PART: Final = "Loss of the leader"
 FIRST_WRITE: Final = Metric(PART, "first write after the leader is killed", "ms", "lower")

@@ -23,7 +23,7 @@ import psutil
 from benchmarks.samples import OURS
 from benchmarks.systems import Etcd, RaftKV
 from benchmarks.watchers import BUCKET_SECONDS, END_SECONDS_MAX, KEYS, Tally
-from tests.process.cluster import Cluster, NodeProcess
+from tests.support.cluster import Cluster, NodeProcess
 
 _RATE: Final = 100.0
 _ROOT: Final = Path(__file__).parent.parent

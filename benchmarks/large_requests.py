@@ -29,7 +29,7 @@ from benchmarks.probe import Probe
 from benchmarks.samples import Measured, Recorder
 from benchmarks.systems import Etcd, RaftKV, SystemType, leader_first
 from raftkv.server.etcd import rpc_pb2 as rpc
-from tests.process.cluster import NodeProcess
+from tests.support.cluster import NodeProcess
 
 PART: Final = "Large requests"
 SIZES: Final = (60_000, 600_000)

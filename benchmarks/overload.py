@@ -28,8 +28,8 @@ import msgspec
 from benchmarks.cpu_limit import cpu_limit
 from benchmarks.systems import Etcd, RaftKV, SystemType
 from raftkv.server.etcd import rpc_pb2 as rpc
-from tests.process.cluster import COMMAND, NodeProcess
 from tests.process.memory_group import MemoryGroup, memory_group
+from tests.support.cluster import COMMAND, NodeProcess
 
 _MIB: Final = 1 << 20
 _MEMORY_BYTES: Final = 256 * _MIB

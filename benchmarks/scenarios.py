@@ -16,8 +16,8 @@ from benchmarks.applications import Reported, run_client, run_probed, running
 from benchmarks.cpu_limit import cpu_limit
 from benchmarks.samples import OURS, Metric, Recorder
 from benchmarks.systems import NODES, System, SystemType, leader_first
-from tests.process.cluster import NodeProcess
-from tests.process.ports import free_port
+from tests.support.cluster import NodeProcess
+from tests.support.ports import free_port
 
 SMALL: Final = "Small requests"
 PYTHON: Final = "Python clients"

@@ -22,8 +22,8 @@ from typing_extensions import override
 
 from benchmarks.samples import ETCD, JSON, OURS
 from raftkv.server.tls.certificates import CERTIFICATE_FILE, read_ca, write_ca
-from tests.process.cluster import Cluster, NodeProcess, wait_until
-from tests.process.ports import free_port
+from tests.support.cluster import Cluster, NodeProcess, wait_until
+from tests.support.ports import free_port
 
 NODES: Final = 3
 _START_SECONDS_MAX: Final = 60.0

@@ -13,8 +13,8 @@ import pytest
 import yaml
 
 from raftkv import __version__ as version
-from tests.process.cluster import wait_until
-from tests.process.ports import free_port
+from tests.support.cluster import wait_until
+from tests.support.ports import free_port
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 

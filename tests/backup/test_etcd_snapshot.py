@@ -23,13 +23,15 @@ from raftkv.backup.bucket import Bucket
 from raftkv.cli.main import main
 from raftkv.client import Client
 from raftkv.kv.store import Store
-from tests.cli.test_backup_run import bucket  # noqa: F401 - a fixture
 from tests.compatibility.programs import require
 from tests.kv.memory_engine import MemoryEngineFactory
 from tests.kv.support import counted_bytes
-from tests.process.cluster import COMMAND, Cluster, wait_until
-from tests.process.ports import free_port
-from tests.process.test_backup_follow import restore
+from tests.process.archives import restore
+from tests.support.cluster import COMMAND, Cluster, wait_until
+from tests.support.ports import free_port
+from tests.support.s3 import bucket
+
+__all__ = ["bucket"]
 
 pytestmark = [pytest.mark.long, pytest.mark.process]
 ENVIRONMENT = {**os.environ, "ETCDCTL_API": "3"}
@@ -218,7 +220,7 @@ async def test_a_snapshot_that_cannot_be_imported_is_refused(etcd: str, tmp_path
         assert reason in refused.stderr
 
 
-async def test_a_snapshot_is_read_from_a_bucket(etcd: str, bucket: str, tmp_path: Path) -> None:  # noqa: F811
+async def test_a_snapshot_is_read_from_a_bucket(etcd: str, bucket: str, tmp_path: Path) -> None:
     fill(etcd)
     file = tmp_path / "snapshot.db"
     etcdctl(etcd, "snapshot", "save", str(file))

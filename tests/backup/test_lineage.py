@@ -12,7 +12,7 @@ from raftkv.backup.source import find_newer, open_source
 from raftkv.backup.times import parse_time
 from raftkv.storage.snapshots import encode_header
 from raftkv.storage.trailer import encode_trailer
-from tests.backup.test_restore import make_backup
+from tests.backup.support import make_backup
 
 START_MS = parse_time("2025-01-01T00:00:00Z")
 HOUR_MS = 3_600_000

@@ -8,11 +8,11 @@ import pytest
 from raftkv.backup.repository import Repository
 from raftkv.backup.times import format_time
 from raftkv.client import Client
-from tests.process.cluster import Cluster
+from tests.process.archives import PATIENT, archiver, restore, wait_archived
 from tests.process.copies import restored_state, state_at
 from tests.process.released import check_out
-from tests.process.test_backup_follow import PATIENT, archiver, restore, wait_archived
 from tests.releases import Release, each_release, each_release_with_etcd
+from tests.support.cluster import Cluster
 
 pytestmark = [pytest.mark.long, pytest.mark.process]
 

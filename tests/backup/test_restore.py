@@ -5,7 +5,6 @@ from io import BytesIO
 from random import Random
 
 import pytest
-from msgspec.structs import replace
 
 from raftkv.backup.restore import (
     NotEmptyError,
@@ -18,26 +17,17 @@ from raftkv.backup.restore import (
 )
 from raftkv.kv.commands import (
     COMMAND_LEVEL,
-    AcquireLock,
-    GrantLease,
-    Put,
-    encode_command,
-    join_batch,
 )
-from raftkv.kv.engine import StoreError, Table
-from raftkv.kv.outcomes import LeaseGranted
-from raftkv.kv.records import LEVEL_KEY
+from raftkv.kv.engine import StoreError
 from raftkv.kv.restoring import first_revision
-from raftkv.kv.store import Store
 from raftkv.node.cluster.versions import SNAPSHOT_FORMATS
 from raftkv.node.events import DiskDone, SubmitDisk
 from raftkv.node.node import Node
 from raftkv.node.settings import NodeSettings
-from raftkv.raft.messages import ConfState, Entry, EntryId, EntryType
-from raftkv.storage.disk import Listdir, Mkdir, run_task
+from raftkv.storage.disk import Listdir, Mkdir
 from raftkv.storage.errors import SnapshotRefusedError, StorageError
-from raftkv.storage.layout import SNAPSHOTS
-from raftkv.storage.snapshots import SnapshotInfo, SnapshotMeta, write_snapshot
+from raftkv.storage.snapshots import SnapshotInfo
+from tests.backup.support import make_backup
 from tests.kv.memory_engine import MemoryEngineFactory
 from tests.simulation.disk import Crash, SimDisk
 
@@ -45,36 +35,6 @@ NOW_MS = 1_800_000_000_000
 SETTINGS = NodeSettings(
     name="r1", peer_url="r1:1", client_url="http://r1", version="test", segment_bytes=1 << 16
 )
-
-
-def make_backup(record_format: int = 0, level: int = 0) -> tuple[SnapshotInfo, bytes, Store]:
-    """Return the snapshot of a store with keys, a lease and a lock, and that store."""
-    store = Store(MemoryEngineFactory().open())
-    commands = [Put(b"key %d" % number, b"value") for number in range(100)]
-    batch = join_batch([encode_command(command) for command in commands])
-    (applied,) = store.apply([Entry(1, 1, EntryType.NORMAL, batch)])
-    lease = join_batch(
-        [
-            encode_command(GrantLease(1000, 100)),
-            encode_command(AcquireLock(b"lock", b"owner", 1000, 0, 0)),
-        ]
-    )
-    (applied,) = store.apply([Entry(1, 2, EntryType.NORMAL, lease)])
-    assert applied.outcomes is not None
-    granted = applied.outcomes[0]
-    assert isinstance(granted, LeaseGranted)
-    attached = join_batch([encode_command(Put(b"leased", b"v", lease=granted.lease))])
-    store.apply([Entry(1, 3, EntryType.NORMAL, attached)])
-    disk = SimDisk()
-    disk.perform((Mkdir(SNAPSHOTS),))
-    meta = SnapshotMeta("old", EntryId(1, 3), 1, ConfState(), store.chain_hash, store.revision, 1)
-    meta = replace(meta, record_format=record_format)
-    if level:
-        with store.engine.write() as writer:
-            writer.put(Table.META, LEVEL_KEY, bytes((level,)))
-    copy = store.engine.start_copy()
-    info = run_task(disk, write_snapshot(meta, copy))
-    return info, disk.read(f"{SNAPSHOTS}/{info.name}"), store
 
 
 def run_restore(

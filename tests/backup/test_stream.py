@@ -10,7 +10,7 @@ from raftkv.backup.errors import BackupError
 from raftkv.backup.recorder import Instant
 from raftkv.client import Client
 from raftkv.client import watch as watch_module
-from tests.client.real_node import real_node
+from tests.support.embedded import embedded_node
 
 # A watch and a probe take different numbers of iterations to reach the recorder, so the test also
 # tries every small distance. Zero means the same iteration.
@@ -94,7 +94,7 @@ class Rig:
 
 @pytest.fixture(scope="module")
 def node():
-    with real_node() as running:
+    with embedded_node() as running:
         yield running
 
 

@@ -1,8 +1,14 @@
 """What the tests of several commands ask a real node."""
 
 import signal
+import sys
 
-from tests.client.fault_relay import Fault, in_turn
+from click.testing import CliRunner, Result
+
+from raftkv.cli.main import main
+from raftkv.kv.commands import Put, encode_command
+from tests.server.http.fake_driver import FakeDriver
+from tests.support.http_relay import Fault, in_turn
 
 
 def keys_of(node):
@@ -36,3 +42,22 @@ def record_response(node):
     recording = _Recording()
     node.relay.faults = in_turn(recording)
     return recording.body
+
+
+RAFTKV = (sys.executable, "-m", "raftkv")
+
+
+def raftkv(*arguments: object, stdin: str | bytes | None = None) -> Result:
+    return CliRunner().invoke(main, list(map(str, arguments)), input=stdin, catch_exceptions=False)
+
+
+def store(driver: FakeDriver, items: dict[bytes, bytes]) -> None:
+    driver.apply(*(encode_command(Put(key, value)) for key, value in items.items()))
+
+
+def stored(driver: FakeDriver) -> dict[bytes, bytes]:
+    return {key: item.value for key, item in driver.items.items()}
+
+
+def apply(text: str, *options: str) -> Result:
+    return raftkv("apply", "-", "--prefix", "app", "--format", "yaml", *options, stdin=text)

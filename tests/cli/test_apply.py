@@ -9,8 +9,8 @@ from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
 from raftkv.interchange import plans
-from tests.cli.test_interchange import apply, raftkv, store, stored
-from tests.interchange.test_formats import make_files
+from tests.cli.support import apply, raftkv, store, stored
+from tests.interchange.support import make_files
 
 SEGMENT = st.sampled_from(["app", "a", "b", ".keep", "c~"])
 KEY = st.builds(

@@ -18,13 +18,12 @@ from random import Random
 from socket import socket
 from threading import Thread
 from typing import Any, cast
-from urllib.request import Request, urlopen
 
 import pytest
 from click.testing import CliRunner, Result
 from moto.core import DEFAULT_ACCOUNT_ID
 from moto.s3.models import s3_backends
-from moto.server import DomainDispatcherApplication, ThreadedMotoServer
+from moto.server import DomainDispatcherApplication
 
 from raftkv.backup.bucket import Bucket
 from raftkv.backup.repository import Repository
@@ -32,13 +31,16 @@ from raftkv.backup.times import parse_time
 from raftkv.cli.main import main
 from raftkv.kv.archive import Revision, Segment, read_segments
 from raftkv.node.status import State
-from tests.addresses import REFUSED
 from tests.cli.support import record_response
-from tests.client.fault_relay import Fault, in_turn
-from tests.client.real_node import RealNode, real_node
 from tests.client.support import write_token_file
-from tests.process.ports import free_port
 from tests.server.http.fake_driver import FakeDriver
+from tests.support.dead_addresses import REFUSED
+from tests.support.embedded import EmbeddedNode, embedded_node
+from tests.support.http_relay import Fault, in_turn
+from tests.support.ports import free_port
+from tests.support.s3 import bucket
+
+__all__ = ["bucket"]
 
 pytestmark = pytest.mark.long
 
@@ -57,7 +59,7 @@ def filled_node(tmp_path_factory):
     Its cluster ID has a slash, which paths must escape. Only a restore can choose such an ID.
     """
     directory, peer_port = tmp_path_factory.mktemp("node"), free_port()
-    with real_node(max_txn_ops=KEYS) as source:
+    with embedded_node(max_txn_ops=KEYS) as source:
         puts = [{"op": "put", "key": f"key {n}", "value": "value" * 20} for n in range(KEYS)]
         source.json("POST", "/v1/txn", {"compare": [], "success": puts})
         (directory / "backup").write_bytes(source.call("GET", "/v1/backup")[1])
@@ -66,7 +68,7 @@ def filled_node(tmp_path_factory):
         *("--peer-url", f"127.0.0.1:{peer_port}", "--client-url", REFUSED, "--cluster-id", "c/1"),
     )
     assert made.exit_code == 0, made.stderr
-    with RealNode(directory, peer_port=peer_port, peers=None) as running:
+    with EmbeddedNode(directory, peer_port=peer_port, peers=None) as running:
         running.wait_ready()
         yield running
 
@@ -229,7 +231,7 @@ def test_a_download_that_fails_leaves_nothing(tmp_path, node, fault, message):
 def guarded_node(tmp_path, monkeypatch):
     """Yield a node that forbids a backup with the token in the environment."""
     tokens = write_token_file(tmp_path / "tokens", secret="write app/")
-    with real_node(auth_token_file=tokens) as running:
+    with embedded_node(auth_token_file=tokens) as running:
         running.headers["Authorization"] = "Bearer secret"
         monkeypatch.setenv("RAFTKV_ENDPOINTS", running.url)
         monkeypatch.setenv("RAFTKV_TOKEN", "secret")
@@ -286,25 +288,6 @@ def test_only_one_cluster_is_restored(tmp_path: Path) -> None:
 
 def restore(source: str | Path, data: Path) -> Result:
     return raftkv("restore", str(source), "--data", str(data), *NEW_NODE)
-
-
-@pytest.fixture
-def bucket(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
-    """Yield the URL of an empty bucket. Dummy keys stop the library from looking for others."""
-    s3 = ThreadedMotoServer("127.0.0.1", 0, verbose=False)
-    s3.start()
-    url = f"http://127.0.0.1:{s3.get_host_and_port()[1]}"
-    monkeypatch.setenv("AWS_ENDPOINT_URL", url)
-    monkeypatch.setenv("AWS_ACCESS_KEY_ID", "test")
-    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "testtest")
-    monkeypatch.setenv("AWS_REGION", "us-east-1")
-    try:
-        # All moto servers of a process share their state.
-        urlopen(Request(f"{url}/moto-api/reset", method="POST")).close()
-        urlopen(Request(f"{url}/backups", method="PUT")).close()
-        yield "s3://backups/shop/demo"
-    finally:
-        s3.stop()
 
 
 def test_a_bucket(bucket: str, tmp_path: Path) -> None:

@@ -3,20 +3,17 @@
 import json
 import signal
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 from click.testing import CliRunner, Result
 
 from raftkv.cli.main import main
-from tests.cli.support import keys_of, restore_signals, writes_to
-from tests.client.real_node import real_node
+from tests.cli.support import RAFTKV, keys_of, restore_signals, writes_to
 from tests.client.support import WAIT_SECONDS, break_lock, lock_tokens, until, write_token_file
+from tests.support.embedded import embedded_node
 
 pytestmark = pytest.mark.long
-
-RAFTKV = (sys.executable, "-m", "raftkv")
 
 
 def raftkv(*arguments: str, stdin: str | None = None) -> Result:
@@ -88,7 +85,9 @@ def test_tokens(node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_missing_token_gets_a_hint(tmp_path):
-    with real_node(auth_token_file=write_token_file(tmp_path / "tokens", secret="read")) as node:
+    with embedded_node(
+        auth_token_file=write_token_file(tmp_path / "tokens", secret="read")
+    ) as node:
         status, problem = node.call("GET", "/v1/kv/k")
         failed = raftkv("get", "k", "--endpoint", node.url)
     assert status == 401

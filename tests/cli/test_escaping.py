@@ -13,8 +13,8 @@ from raftkv.cli.keys import watch
 from raftkv.cli.main import main
 from raftkv.cli.support import options, printing
 from raftkv.client import Client, RequestFailedError
-from tests.cli.test_top import sample
-from tests.client.fault_relay import Scripted
+from tests.cli.samples import sample
+from tests.support.http_relay import Scripted
 
 UNSAFE = "\x1b\x07\x08\x7f\x9b\r\u061c\u200e\u200f\u2028\u202e\u2066"
 TEXT = f"a{UNSAFE}z"

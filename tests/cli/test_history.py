@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from tests.cli.test_interchange import raftkv
+from tests.cli.support import raftkv
 
 pytestmark = [pytest.mark.long, pytest.mark.process]
 

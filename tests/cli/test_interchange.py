@@ -3,28 +3,9 @@
 import json
 
 import pytest
-from click.testing import CliRunner, Result
 
-from raftkv.cli.main import main
 from raftkv.interchange import plans
-from raftkv.kv.commands import Put, encode_command
-from tests.server.http.fake_driver import FakeDriver
-
-
-def raftkv(*arguments: object, stdin: str | bytes | None = None) -> Result:
-    return CliRunner().invoke(main, list(map(str, arguments)), input=stdin, catch_exceptions=False)
-
-
-def store(driver: FakeDriver, items: dict[bytes, bytes]) -> None:
-    driver.apply(*(encode_command(Put(key, value)) for key, value in items.items()))
-
-
-def stored(driver: FakeDriver) -> dict[bytes, bytes]:
-    return {key: item.value for key, item in driver.items.items()}
-
-
-def apply(text: str, *options: str) -> Result:
-    return raftkv("apply", "-", "--prefix", "app", "--format", "yaml", *options, stdin=text)
+from tests.cli.support import apply, raftkv, store, stored
 
 
 @pytest.mark.parametrize("file_format", ["raftkv", "etcd"])

@@ -14,8 +14,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.cli.support import restore_signals
-from tests.cli.test_coordination import RAFTKV
+from tests.cli.support import RAFTKV, restore_signals
 from tests.client.support import WAIT_SECONDS, break_lock, hold_lock, lock_tokens, until
 
 pytestmark = [pytest.mark.long, pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")]

@@ -20,8 +20,8 @@ from raftkv.kv.commands import Append, Condition, Delete, Once, Put, encode_comm
 from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.node.events import Consistency
 from raftkv.node.messages import Failure, FailureCode
-from tests.addresses import REFUSED
 from tests.server.http.fake_driver import FakeDriver
+from tests.support.dead_addresses import REFUSED
 
 # The discard port, where nothing listens.
 

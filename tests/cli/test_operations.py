@@ -13,12 +13,12 @@ from click.testing import CliRunner, Result
 
 from raftkv.backup.folder import temporary_file
 from raftkv.cli.main import main
-from tests.addresses import REFUSED
 from tests.cli.support import keys_of, record_response, writes_to
-from tests.client.fault_relay import Fault, in_turn
-from tests.client.real_node import RealNode, real_node
 from tests.client.support import until
-from tests.process.ports import free_port
+from tests.support.dead_addresses import REFUSED
+from tests.support.embedded import EmbeddedNode, embedded_node
+from tests.support.http_relay import Fault, in_turn
+from tests.support.ports import free_port
 
 ID = "00000000000000b2"
 OTHER = "00000000000000c3"
@@ -80,10 +80,10 @@ def nodes(tmp_path, monkeypatch):
     # No election starts by itself, and no member counts as unresponsive.
     flags = {"election_ms": 30_000}
     with ExitStack() as stack:
-        running, peers = {"n1": stack.enter_context(real_node(**flags))}, {}
+        running, peers = {"n1": stack.enter_context(embedded_node(**flags))}, {}
         for name in ("n2", "n3"):
             port = free_port()
-            spare = RealNode(tmp_path, name, peer_port=port, peers=None, **flags)
+            spare = EmbeddedNode(tmp_path, name, peer_port=port, peers=None, **flags)
             running[name], peers[name] = stack.enter_context(spare), f"127.0.0.1:{port}"
         until(lambda: all(map(id_of, running.values())))
         monkeypatch.setenv("RAFTKV_ENDPOINTS", running["n1"].url)

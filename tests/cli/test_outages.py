@@ -13,9 +13,9 @@ from raftkv.cli.main import main
 from raftkv.cli.support.session import Session
 from raftkv.cli.support.streams import OutputFormat
 from raftkv.client.protocol.retries import NotSentError
-from tests.client.fault_relay import Fault, in_turn, refusal
 from tests.client.support import WAIT_SECONDS, until
-from tests.process.ports import free_port
+from tests.support.http_relay import Fault, in_turn, refusal
+from tests.support.ports import free_port
 
 pytestmark = pytest.mark.long
 

@@ -10,10 +10,10 @@ from raftkv.cli.main import main
 from raftkv.cli.support import options
 from raftkv.client import Client
 from raftkv.server.api.settings import ApiSettings
-from tests.addresses import REFUSED
-from tests.cli.conftest import in_a_thread
 from tests.server.http.fake_driver import LEADER_ID, FakeDriver
 from tests.server.http.harness import serving
+from tests.support.dead_addresses import REFUSED
+from tests.support.event_loops import in_a_thread
 
 
 def status(*arguments: str) -> Result:

@@ -1,13 +1,13 @@
 import pytest
 
 from raftkv.client import Client
-from tests.client.real_node import real_node
 from tests.client.support import open_session
+from tests.support.embedded import embedded_node
 
 
 @pytest.fixture
 def node():
-    with real_node() as running:
+    with embedded_node() as running:
         yield running
 
 

@@ -18,8 +18,8 @@ from functools import partial
 from random import Random
 
 from raftkv.client import Client, ClientError, SyncClient
-from tests.cli.conftest import in_a_thread
 from tests.client.balancer import balancer
+from tests.support.event_loops import in_a_thread
 
 TTL_SECONDS = 1.5
 LASTING_SECONDS = 600

@@ -4,11 +4,15 @@ import asyncio
 import hashlib
 import json
 import re
+import signal
+import subprocess
+import sys
+import textwrap
 import threading
 import time
 from contextlib import contextmanager
 
-from tests.client.real_node import real_node
+from tests.support.embedded import embedded_node
 
 WAIT_SECONDS = 60
 
@@ -92,7 +96,7 @@ def node_with_tokens(directory, *tokens, **flags):
     """Each token may use only the keys in "<token>/", so a success shows which one was sent."""
     grants = {"root": "admin"} | {token: f"write {token}/" for token in tokens}
     file = write_token_file(directory / f"tokens-{'-'.join(tokens)}", **grants)
-    with real_node(auth_token_file=file, **flags) as node:
+    with embedded_node(auth_token_file=file, **flags) as node:
         node.headers = {"Authorization": "Bearer root"}
         yield node
 
@@ -107,3 +111,27 @@ def served_routes(node):
 
 def shown(node):
     return {request.headers.get("Authorization") for request in node.relay.requests}
+
+
+def run(node, program: str, *, stop: bool = False) -> tuple[int, str, str]:
+    """Run a program that has ``client``; return its exit code, stdout and stderr.
+
+    With ``stop``, interrupt it with Ctrl-C.
+    """
+    preamble = "import os, signal, sys\nfrom raftkv.client import SyncClient\n"
+    # A shell starts its background jobs with SIGINT ignored, which their children inherit.
+    preamble += "signal.signal(signal.SIGINT, signal.default_int_handler)\n"
+    preamble += f"client = SyncClient({node.url!r}, prefer_leader=False, timeout_seconds=60)\n"
+    command = [sys.executable, "-W", "ignore", "-c", preamble + textwrap.dedent(program)]
+    with subprocess.Popen(
+        command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
+    ) as process:
+        try:
+            if stop:
+                assert process.stdout is not None
+                assert process.stdout.readline() == "ready\n"
+                process.send_signal(signal.SIGINT)
+            output, errors = process.communicate(timeout=100)
+        finally:
+            process.kill()
+    return process.returncode, output, errors

@@ -10,7 +10,7 @@ import pytest
 from yarl import URL
 
 from raftkv.client import Client, Fence, compare, op
-from tests.client.real_node import real_node
+from tests.support.embedded import embedded_node
 
 Call = Callable[[Client], Any]
 
@@ -18,7 +18,7 @@ Call = Callable[[Client], Any]
 @pytest.fixture(scope="module")
 def unused_node():
     """One node for all tests that must send nothing."""
-    with real_node() as running:
+    with embedded_node() as running:
         yield running
 
 

@@ -5,10 +5,10 @@ import asyncio
 import pytest
 
 from raftkv.client import Cache, Client, ClientError, StaleCacheError, op
-from tests.client.fault_relay import Fault
-from tests.client.real_node import real_node
 from tests.client.support import write_token_file
-from tests.server.waiting import until
+from tests.support.embedded import embedded_node
+from tests.support.http_relay import Fault
+from tests.support.waiting import until
 
 
 def contents(cache: Cache) -> dict[bytes, bytes]:
@@ -82,7 +82,7 @@ async def test_disconnected_cache_reports_it_and_recovers(status, tmp_path, capl
     monkeypatch.setattr("raftkv.client.cache._RETRY_SECONDS", 0.01)
     monkeypatch.setattr("raftkv.client.cache._CATCH_UP_SECONDS", 0.01)
     token_file = write_token_file(tmp_path / "tokens", ours="admin")
-    with real_node(auth_token_file=token_file) as node:
+    with embedded_node(auth_token_file=token_file) as node:
         node.headers = {"Authorization": "Bearer ours"}
         async with (
             # Without the relay, a stopped node refuses connections, and calls fail at once.

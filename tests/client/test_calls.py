@@ -25,12 +25,12 @@ from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.node.events import Consistency
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.server.http.parameters import key_of_base64url, key_of_path
-from tests.addresses import REFUSED
-from tests.client.fault_relay import Fault, Scripted, in_turn, refusal
-from tests.client.real_node import real_node
 from tests.client.support import open_session, write_token_file
 from tests.server.http.fake_driver import FakeDriver
 from tests.server.http.harness import Served, serving
+from tests.support.dead_addresses import REFUSED
+from tests.support.embedded import embedded_node
+from tests.support.http_relay import Fault, Scripted, in_turn, refusal
 
 
 @asynccontextmanager
@@ -285,7 +285,7 @@ async def test_outcome_stays_unknown_until_it_is_resolved(node):
 )
 async def test_only_an_applied_outcome_resolves_a_lost_attempt(tmp_path, token, error):
     token_file = write_token_file(tmp_path / "tokens", right="write")
-    with real_node(auth_token_file=token_file) as node:
+    with embedded_node(auth_token_file=token_file) as node:
         node.headers = {"Authorization": "Bearer right"}
         node.put("k", b"exists")
         async with connected_to(node, token=token) as client:

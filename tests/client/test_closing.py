@@ -11,8 +11,8 @@ import pytest
 
 from raftkv.client import Client, SyncClient
 from raftkv.client.transport.pool import Pool
+from tests.client.locking import aclient, client, queued
 from tests.client.support import until
-from tests.client.test_locks import aclient, client, queued
 
 __all__ = ["aclient", "client"]
 

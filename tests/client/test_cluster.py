@@ -9,11 +9,11 @@ import pytest
 
 from raftkv.client import Client, DamagedBackupError, OutcomeUnknownError, RequestFailedError
 from raftkv.client import backup as backup_module
-from tests.addresses import REFUSED
-from tests.client.fault_relay import Fault, Scripted, in_turn
-from tests.client.real_node import RealNode, real_cluster, real_node
-from tests.process.ports import free_port
-from tests.server.waiting import until
+from tests.support.dead_addresses import REFUSED
+from tests.support.embedded import EmbeddedNode, embedded_cluster, embedded_node
+from tests.support.http_relay import Fault, Scripted, in_turn
+from tests.support.ports import free_port
+from tests.support.waiting import until
 
 # A slow machine must not cause an election.
 STABLE = {"election_ms": 10_000}
@@ -40,7 +40,9 @@ def start_empty(tmp_path):
 
     async def start(name):
         port = free_port()
-        node = stack.enter_context(RealNode(tmp_path, name, peer_port=port, peers=None, **STABLE))
+        node = stack.enter_context(
+            EmbeddedNode(tmp_path, name, peer_port=port, peers=None, **STABLE)
+        )
         member_id = (await wait_until_empty(node))["member_id"]
         return member_id, {"name": name, "peer_url": f"127.0.0.1:{port}", "client_url": node.url}
 
@@ -65,7 +67,7 @@ def sent(node):
 
 
 async def test_membership_requests_match_the_api(start_empty):
-    with real_node(**STABLE) as node:
+    with embedded_node(**STABLE) as node:
         first = configuration(node)["leader"]
         (second, of_second), (third, of_third) = await start_empty("n2"), await start_empty("n3")
         async with client_of(node) as client:
@@ -155,7 +157,7 @@ async def test_members(node, client):
 
 
 async def test_health_of_an_unreachable_leader_is_unknown():
-    with real_cluster(3, **STABLE) as nodes:
+    with embedded_cluster(3, **STABLE) as nodes:
         follower, _, leader = sorted(nodes, key=lambda each: each.json("GET", "/v1/status")["role"])
         leader.relay.faults = lambda _: Fault(before=True)
         async with client_of(follower) as client:
@@ -166,7 +168,7 @@ async def test_health_of_an_unreachable_leader_is_unknown():
 
 
 async def test_another_cluster_at_the_advertised_address_is_ignored():
-    with real_node() as other, real_node(advertise_client=other.direct_url) as node:
+    with embedded_node() as other, embedded_node(advertise_client=other.direct_url) as node:
         for _ in range(5):
             other.put("k", "")
         async with Client(node.url, timeout_seconds=60) as client:
@@ -201,7 +203,7 @@ async def test_backup_download(node, client):
 async def test_backup_upload(node, tmp_path, monkeypatch):
     monkeypatch.setattr(backup_module, "_CHUNK_BYTES", 100_000)
     backup = backup_of(node, 768_000)
-    with RealNode(tmp_path, "empty", peers=None) as empty:
+    with EmbeddedNode(tmp_path, "empty", peers=None) as empty:
         await wait_until_empty(empty)
         async with client_of(empty, token="t") as client:
             with pytest.raises(RequestFailedError) as caught:

@@ -20,9 +20,8 @@ from raftkv.client import (
     RequestFailedError,
     SyncClient,
 )
-from tests.client.support import renew_often, skippable_clock, until
-from tests.client.test_locks import aclient, client, eventually, queued
-from tests.client.test_sync import run
+from tests.client.locking import aclient, client, eventually, queued
+from tests.client.support import renew_often, run, skippable_clock, until
 
 __all__ = ["aclient", "client"]
 

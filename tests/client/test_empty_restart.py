@@ -18,8 +18,8 @@ from raftkv.client import (
     op,
 )
 from raftkv.client.runtime import clock
-from tests.client.fault_relay import Fault
 from tests.client.support import lock_tokens, renew_often, until
+from tests.support.http_relay import Fault
 
 
 @pytest.fixture

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from tests.addresses import REFUSED
+from tests.support.dead_addresses import REFUSED
 
 SETTINGS = """
 import os, sys, threading

@@ -17,7 +17,7 @@ import pytest
 
 import raftkv.client
 from raftkv.client import AccessError, Client, Event, RequestFailedError, SyncClient, compare, op
-from tests.process.cluster import COMMAND
+from tests.support.cluster import COMMAND
 
 DOCS = Path(__file__).parents[2] / "docs"
 GUIDE = (DOCS / "client.md").read_text()

@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 from raftkv.client import Client, op
-from tests.client.real_node import real_node
-from tests.server.waiting import until
+from tests.support.embedded import embedded_node
+from tests.support.waiting import until
 
 ELSEWHERE = r"opened in another event loop.*open one with `async with Client\(\.\.\.\)`"
 
@@ -83,7 +83,7 @@ async def used(made: Any) -> None:
 @pytest.fixture(scope="module")
 def shared_node():
     """One node for all tests that send nothing."""
-    with real_node() as node:
+    with embedded_node() as node:
         yield node
 
 

@@ -9,10 +9,10 @@ from click.testing import CliRunner
 from raftkv.cli.main import main
 from raftkv.client import AccessError, Client, UnreachableError, ssl_context
 from raftkv.client.transport import identity as module
-from tests.addresses import REFUSED
-from tests.certificates import Authority
-from tests.client.real_node import real_node
 from tests.client.support import node_with_tokens, served_routes, shown, tls_flags
+from tests.support.certificates import Authority
+from tests.support.dead_addresses import REFUSED
+from tests.support.embedded import embedded_node
 
 
 @pytest.fixture
@@ -82,7 +82,7 @@ async def test_arguments_override_mounted_credentials(
         async with Client([node.url], timeout_seconds=60) as client:
             await client.put(b"first/k", b"v")
     theirs = Authority(tmp_path / "theirs", "theirs")
-    with real_node(**tls_flags(ca)) as node:
+    with embedded_node(**tls_flags(ca)) as node:
         given = ssl_context(cacert=theirs.cert)
         async with Client([node.url], ssl=given, fail_fast=True, timeout_seconds=60) as client:
             with pytest.raises(UnreachableError, match="certificate is not trusted"):

@@ -14,8 +14,8 @@ from raftkv.client import (
     LockLostError,
     NotFoundError,
 )
-from tests.client.fault_relay import Fault, in_turn, refusal
-from tests.server.waiting import until
+from tests.support.http_relay import Fault, in_turn, refusal
+from tests.support.waiting import until
 
 TTL_SECONDS = 600  # longer than a test may run
 

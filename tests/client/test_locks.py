@@ -11,36 +11,12 @@ from contextlib import AsyncExitStack, ExitStack, suppress
 import pytest
 
 from raftkv.client import ConditionFailedError, LeaseLostError, LockHeldError, LockLostError
-from tests.client.support import renew_often, skippable_clock, until
-from tests.client.test_sync import run
+from tests.client.locking import aclient, client, eventually, queued
+from tests.client.support import renew_often, run, skippable_clock, until
+
+__all__ = ["aclient", "client"]
 
 pytestmark = pytest.mark.process
-
-
-@pytest.fixture
-def client(raftkv_server):
-    return raftkv_server.client(timeout_seconds=30)
-
-
-@pytest.fixture
-async def aclient(raftkv_server):
-    async with raftkv_server.async_client(timeout_seconds=30) as opened:
-        yield opened
-
-
-async def eventually(read):
-    async with asyncio.timeout(60):
-        while not (found := await read()):  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
-    return found
-
-
-async def queued(client, name, count):
-    async def has_waiters():
-        lock = await client.get_lock(name)
-        return lock is not None and len(lock.waiters) == count
-
-    await eventually(has_waiters)
 
 
 # ---- shared objects -------------------------------------------------------------------------

@@ -1,33 +1,20 @@
 """Silence starts another attempt, and only a deadline ends the work. See also `test_silence`."""
 
 import asyncio
-import os
-from random import Random
 
 import pytest
 
 from raftkv.client import Client, DamagedBackupError, UnreachableError
-from raftkv.client.protocol.endpoints import Endpoints
-from raftkv.client.protocol.origin import parse_endpoint
 from raftkv.client.protocol.requests import Repeat, Request
 from raftkv.client.protocol.responses import Response
-from raftkv.client.protocol.retries import Call, NotSentError, connect_seconds
-from raftkv.client.protocol.slots import Slots
+from raftkv.client.protocol.retries import NotSentError, connect_seconds
 from tests.client.balancer import balancer
+from tests.client.outages import endpoints, fill, start
 
 OK = Response(200, {}, b"")
 GET = Request("GET", "/v1/kv/a")
 LARGE_PUT = Request("PUT", "/v1/kv/a", body=bytes(1 << 20), repeat=Repeat.KEYED)
 RENEWAL = Request("POST", "/v1/leases/1/keepalive", retry_seconds=0.25)
-
-
-def endpoints(count=1):
-    return Endpoints(tuple(parse_endpoint(f"n{n}:1") for n in range(count)), Random(0))
-
-
-def start(request, known, now=0.0, timeout_seconds=60):
-    call = Call(request, known, Slots(os.urandom), timeout_seconds, since=now, now=now)
-    return call, call.start_attempt(now)
 
 
 def next_attempt(call):
@@ -102,11 +89,6 @@ def test_time_to_connect_grows_once_every_endpoint_has_failed():
 
 
 # ---- on real connections --------------------------------------------------------------------
-
-
-def fill(node):
-    for number in range(24):
-        node.put(f"k{number}", os.urandom(1 << 19))
 
 
 @pytest.mark.long

@@ -19,11 +19,11 @@ from raftkv.client import (
 from raftkv.client.protocol.endpoints import Endpoints
 from raftkv.client.protocol.origin import parse_endpoint
 from raftkv.server.http.events import epoch_of
-from tests.addresses import REFUSED, blackhole
-from tests.client.fault_relay import Fault, Scripted, in_turn, refusal
-from tests.client.real_node import real_cluster, real_node
 from tests.client.support import open_session, write_token_file
-from tests.server.waiting import until
+from tests.support.dead_addresses import REFUSED, blackhole
+from tests.support.embedded import embedded_cluster, embedded_node
+from tests.support.http_relay import Fault, Scripted, in_turn, refusal
+from tests.support.waiting import until
 
 # Beyond every deadline, and longer than a test may run.
 MUCH_LATER = {"Retry-After": "3600"}
@@ -104,7 +104,7 @@ async def test_errors_carry_the_nodes_status_and_detail(token_file):
         _, problem = node.call("PUT", "/v1/kv/k", body, {"Authorization": f"Bearer {token}"})
         return json.loads(problem)["detail"]
 
-    with real_node(auth_token_file=token_file, quota_bytes=4096) as node:
+    with embedded_node(auth_token_file=token_file, quota_bytes=4096) as node:
         async with client_of(node, token="s3cret") as client:
             with pytest.raises(ConditionFailedError) as condition:
                 await client.put(b"k", b"v", if_match=7)
@@ -223,7 +223,7 @@ def test_failed_endpoints_rotate() -> None:
 @pytest.fixture
 def follower_and_leader():
     # A slow machine must not cause an election.
-    with real_cluster(3, election_ms=10_000) as nodes:
+    with embedded_cluster(3, election_ms=10_000) as nodes:
         follower, _, leader = sorted(nodes, key=lambda each: each.json("GET", "/v1/status")["role"])
         yield follower, leader
 
@@ -269,7 +269,7 @@ async def assert_no_leader_is_preferred(node):
     "url", [REFUSED, REFUSED.replace("http", "https")], ids=["closed", "https"]
 )
 async def test_unreachable_leader_address_is_ignored(url):
-    with real_node(advertise_client=url) as node:
+    with embedded_node(advertise_client=url) as node:
         assert node.json("GET", "/v1/cluster")["members"][0]["client_url"] == url
         await assert_no_leader_is_preferred(node)
 
@@ -286,7 +286,7 @@ async def test_invalid_leader_address_is_ignored(node):
 
 
 async def test_token_and_cluster_id_are_sent_with_every_request(token_file):
-    with real_node(auth_token_file=token_file) as node:
+    with embedded_node(auth_token_file=token_file) as node:
         node.headers = {"Authorization": "Bearer s3cret"}
         cluster_id = node.json("GET", "/v1/status")["cluster_id"]
         async with client_of(
@@ -329,7 +329,7 @@ async def test_read_your_writes(node):
 async def test_read_of_your_write_leaves_a_lagging_node(node, fault, monkeypatch):
     epoch = epoch_of(node.json("GET", "/v1/status")["cluster_id"])
     monkeypatch.setattr("raftkv.server.http.routes.epoch_of", lambda _: epoch)
-    with real_node() as behind:  # passes for a member of the same cluster, and never catches up
+    with embedded_node() as behind:  # passes for a member of the same cluster, and never catches up
         behind.relay.faults = lambda _: fault
         async with client_of(node, behind, read_your_writes=True) as client:
             await client.put(b"k", b"v")

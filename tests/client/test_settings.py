@@ -23,9 +23,9 @@ from raftkv.client import (
     op,
 )
 from raftkv.client.binding.model import parse_settings
-from tests.client.fault_relay import Fault
 from tests.client.support import node_with_tokens
-from tests.server.waiting import until
+from tests.support.http_relay import Fault
+from tests.support.waiting import until
 
 
 class Level(enum.Enum):

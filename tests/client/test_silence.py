@@ -12,8 +12,8 @@ import pytest
 
 from raftkv.client import Client
 from tests.client.balancer import balancer
+from tests.client.locking import eventually, queued
 from tests.client.support import skippable_clock
-from tests.client.test_locks import eventually, queued
 
 
 @pytest.fixture

@@ -9,9 +9,9 @@ import pytest
 
 from raftkv.client import Client, OutcomeUnknownError, RequestFailedError, SyncClient
 from raftkv.node.node import Node
-from tests.client.fault_relay import Fault, in_turn, refusal
-from tests.client.real_node import real_node
 from tests.client.support import NO_SESSION, open_session, skippable_clock, until
+from tests.support.embedded import embedded_node
+from tests.support.http_relay import Fault, in_turn, refusal
 
 MUCH_LATER = {"Retry-After": "3600"}
 
@@ -92,7 +92,7 @@ async def test_retry_whose_slot_a_clone_has_taken_has_an_unknown_outcome(node, c
 async def test_another_cluster_behind_the_same_address(node, client):
     """A new write moves to a session of that cluster. A retry cannot know what became of it."""
     await client.increment("n")
-    with real_node() as other, real_node() as third:
+    with embedded_node() as other, embedded_node() as third:
         node.relay._node_port = finalized(other).port
         node.relay.disconnect()
         await client.get("n")  # replaces the connection
@@ -139,7 +139,7 @@ def limited_node(monkeypatch):
         return Node(replace(settings, once_count_max=4), *rest)
 
     monkeypatch.setattr("raftkv.server.process.lifecycle.Node", create)
-    with real_node() as node:
+    with embedded_node() as node:
         yield finalized(node)
 
 

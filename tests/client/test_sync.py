@@ -5,9 +5,6 @@ import contextlib
 import gc
 import inspect
 import signal
-import subprocess
-import sys
-import textwrap
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -34,9 +31,17 @@ from raftkv.client import (
 )
 from raftkv.client.runtime.loop_thread import HeldBlock, LoopThread
 from raftkv.client.runtime.threads import ClosedError
-from tests.addresses import REFUSED
-from tests.client.fault_relay import Fault, in_turn
-from tests.client.support import break_lock, hold_lock, lock_tokens, renew_often, requests_to, until
+from tests.client.support import (
+    break_lock,
+    hold_lock,
+    lock_tokens,
+    renew_often,
+    requests_to,
+    run,
+    until,
+)
+from tests.support.dead_addresses import REFUSED
+from tests.support.http_relay import Fault, in_turn
 
 
 @pytest.fixture
@@ -57,30 +62,6 @@ def _note_earlier_threads() -> None:
 def loop_threads() -> int:
     gc.collect()  # closes clients left over from earlier tests
     return sum(thread.name == "raftkv" for thread in set(threading.enumerate()) - _EARLIER_THREADS)
-
-
-def run(node, program: str, *, stop: bool = False) -> tuple[int, str, str]:
-    """Run a program that has ``client``; return its exit code, stdout and stderr.
-
-    With ``stop``, interrupt it with Ctrl-C.
-    """
-    preamble = "import os, signal, sys\nfrom raftkv.client import SyncClient\n"
-    # A shell starts its background jobs with SIGINT ignored, which their children inherit.
-    preamble += "signal.signal(signal.SIGINT, signal.default_int_handler)\n"
-    preamble += f"client = SyncClient({node.url!r}, prefer_leader=False, timeout_seconds=60)\n"
-    command = [sys.executable, "-W", "ignore", "-c", preamble + textwrap.dedent(program)]
-    with subprocess.Popen(
-        command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
-    ) as process:
-        try:
-            if stop:
-                assert process.stdout is not None
-                assert process.stdout.readline() == "ready\n"
-                process.send_signal(signal.SIGINT)
-            output, errors = process.communicate(timeout=100)
-        finally:
-            process.kill()
-    return process.returncode, output, errors
 
 
 # ---- the same calls ------------------------------------------------------------------------

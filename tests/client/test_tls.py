@@ -14,9 +14,9 @@ from click.testing import CliRunner
 
 from raftkv.cli.main import main
 from raftkv.client import Client, OutcomeUnknownError, SyncClient, UnreachableError, ssl_context
-from tests.certificates import Authority, Issued, be_strict
-from tests.client.real_node import RealNode, real_node
 from tests.client.support import served_routes, skippable_clock, tls_flags
+from tests.support.certificates import Authority, Issued, be_strict
+from tests.support.embedded import EmbeddedNode, embedded_node
 
 
 @pytest.fixture
@@ -38,7 +38,7 @@ def theirs(tmp_path: Path) -> Authority:
 def mutual_node(ours: Authority, mine: Issued, tmp_path: Path):
     """A node that requires a client certificate."""
 
-    class MutualNode(RealNode):
+    class MutualNode(EmbeddedNode):
         def call(self, method, target, body=None):
             context = ours.client_context(mine)
             with closing(HTTPSConnection("127.0.0.1", self.port, context=context)) as connection:
@@ -77,7 +77,7 @@ with client.lock("jobs"):
 @pytest.mark.long
 @pytest.mark.parametrize("forks", [False, True])
 def test_given_context_is_used_after_its_class_was_replaced(ours: Authority, forks: bool) -> None:
-    with real_node(**tls_flags(ours)) as node:
+    with embedded_node(**tls_flags(ours)) as node:
         program = [sys.executable, "-Wignore", "-c", PATCHED_LATER]
         subprocess.run([*program, node.url, ours.cert, str(forks)], check=True, timeout=100)
         assert node.get("k") == b"v"
@@ -89,7 +89,7 @@ async def test_ca_without_key_identifiers_is_trusted(
     be_strict(monkeypatch)
     old = Authority(tmp_path, is_old=True)
     options = {"fail_fast": True, "timeout_seconds": 60}
-    with real_node(**tls_flags(old)) as node:
+    with embedded_node(**tls_flags(old)) as node:
         async with Client([node.url], ssl=ssl_context(cacert=old.cert), **options) as client:
             await client.increment(b"n")
         monkeypatch.setenv("SSL_CERT_FILE", str(old.cert))  # stands in for a system CA
@@ -99,7 +99,7 @@ async def test_ca_without_key_identifiers_is_trusted(
 
 
 async def test_untrusted_node_receives_no_request(ours: Authority, theirs: Authority) -> None:
-    with real_node(**tls_flags(theirs)) as node:
+    with embedded_node(**tls_flags(theirs)) as node:
         context = ssl_context(cacert=ours.cert)
         async with Client(
             [node.url], ssl=context, token="s3cret", fail_fast=True, timeout_seconds=60
@@ -111,7 +111,7 @@ async def test_untrusted_node_receives_no_request(ours: Authority, theirs: Autho
 
 async def test_http_to_an_https_port_fails_immediately_with_a_hint(ours: Authority) -> None:
     skip = skippable_clock()
-    with real_node(**tls_flags(ours)) as node:
+    with embedded_node(**tls_flags(ours)) as node:
         plain = node.url.replace("https", "http")
         pattern = f"{plain} requires https: use {node.url}"
         async with Client([plain], timeout_seconds=3600) as client:
@@ -143,7 +143,7 @@ async def test_missing_client_certificate_fails(ours: Authority, mutual_node) ->
 
 
 def test_closing_leaves_no_socket_of_an_interrupted_request(ours: Authority) -> None:
-    with real_node(**tls_flags(ours)) as node, warnings.catch_warnings(record=True) as caught:
+    with embedded_node(**tls_flags(ours)) as node, warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always", ResourceWarning)
         context = ssl_context(cacert=ours.cert)
         for _ in range(10):  # the node's side of the TLS shutdown can happen to be in time
@@ -159,7 +159,7 @@ def test_tls_works_with_uvloop(ours: Authority) -> None:
         async with Client(url, ssl=ssl_context(cacert=ours.cert), timeout_seconds=60) as client:
             return await client.get("k")
 
-    with real_node(**tls_flags(ours)) as node:
+    with embedded_node(**tls_flags(ours)) as node:
         node.put("k", "v")
         assert uvloop.run(read(node.url)).value == b"v"
 

@@ -17,12 +17,12 @@ from raftkv.client.runtime.threads import ClosedError
 from raftkv.client.transport.asynchronous import AsyncTransport
 from raftkv.client.transport.blocking import BlockingTransport
 from raftkv.server.http.fast.exchange import Exchanges
-from tests.addresses import REFUSED, blackhole
-from tests.certificates import Authority
 from tests.client.balancer import balancer
-from tests.client.real_node import real_node
 from tests.client.support import tls_flags
-from tests.server.waiting import until
+from tests.support.certificates import Authority
+from tests.support.dead_addresses import REFUSED, blackhole
+from tests.support.embedded import embedded_node
+from tests.support.waiting import until
 
 CONNECTIONS = 5
 
@@ -287,7 +287,7 @@ async def test_proxy_variables_are_ignored(node, connect, monkeypatch):
 
 async def test_large_values_and_wrong_schemes_with_tls(node, connect, tmp_path):
     ca, value = Authority(tmp_path / "ca"), bytes(range(256)) * 4096
-    with real_node(**tls_flags(ca)) as secure:
+    with embedded_node(**tls_flags(ca)) as secure:
         client = await connect(secure.url, ssl=ssl_context(cacert=ca.cert))
         await client.put("k", value)
         assert (await client.get("k")).value == value

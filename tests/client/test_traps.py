@@ -24,10 +24,7 @@ from raftkv.client import (
 )
 from raftkv.client.defaults import LOCAL_ENDPOINTS
 from raftkv.client.runtime.threads import ClosedError
-from tests.addresses import REFUSED
-from tests.certificates import Authority
-from tests.client.fault_relay import Fault, in_turn, refusal
-from tests.client.real_node import real_cluster
+from tests.client.locking import queued
 from tests.client.support import (
     break_lock,
     hold_lock,
@@ -35,13 +32,16 @@ from tests.client.support import (
     node_with_tokens,
     renew_often,
     requests_to,
+    run,
     shown,
     skippable_clock,
     tls_flags,
     until,
 )
-from tests.client.test_locks import queued
-from tests.client.test_sync import run
+from tests.support.certificates import Authority
+from tests.support.dead_addresses import REFUSED
+from tests.support.embedded import embedded_cluster
+from tests.support.http_relay import Fault, in_turn, refusal
 
 
 @pytest.fixture(autouse=True)
@@ -178,7 +178,7 @@ def test_lock_wait_ends_on_permanent_errors_and_at_its_deadline(tmp_path):
     ):
         client.lock("jobs").__enter__()
     assert denied.value.status == 403
-    with real_cluster(2) as (node, other), SyncClient(node.url, timeout_seconds=0.5) as client:
+    with embedded_cluster(2) as (node, other), SyncClient(node.url, timeout_seconds=0.5) as client:
         other.stop()
         until(lambda: node.json("GET", "/v1/cluster")["leader"] is None)
         with pytest.raises(ClientError) as caught, client.lock("jobs", wait_seconds=0.2):

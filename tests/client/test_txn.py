@@ -17,8 +17,8 @@ from raftkv.client.txn import (
     Txn,
 )
 from raftkv.quantities import parse_seconds
-from tests.client.fault_relay import Fault, in_turn, refusal
 from tests.client.support import transaction_sizes
+from tests.support.http_relay import Fault, in_turn, refusal
 
 
 async def test_transaction_runs_one_branch_and_returns_its_results(client):

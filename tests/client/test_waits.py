@@ -20,9 +20,9 @@ from raftkv.client.protocol.retries import InterruptedRequestError
 from raftkv.client.runtime.loop_thread import _Loop
 from raftkv.client.runtime.threads import start_thread
 from raftkv.client.transport.lock_waits import Place
+from tests.client.locking import aclient, client, eventually, queued
+from tests.client.outages import endpoints, start
 from tests.client.support import hold_lock, requests_to, skippable_clock, until
-from tests.client.test_locks import aclient, client, eventually, queued
-from tests.client.test_outages import endpoints, start
 
 __all__ = ["aclient", "client"]
 

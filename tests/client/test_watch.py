@@ -20,9 +20,9 @@ from raftkv.client import (
 from raftkv.client.protocol.sse import SseEvent, SseParser
 from raftkv.client.transport.streams import BrokenStreamError, lines
 from raftkv.testing import LocalCluster
-from tests.addresses import REFUSED
-from tests.client.fault_relay import Fault, in_turn, refusal
-from tests.client.real_node import real_node
+from tests.support.dead_addresses import REFUSED
+from tests.support.embedded import embedded_node
+from tests.support.http_relay import Fault, in_turn, refusal
 
 
 def client_of(*endpoints):
@@ -153,7 +153,7 @@ async def test_compaction_raises(node, client):
 
 
 async def test_epoch_change_raises(node):
-    with real_node() as of_another_cluster:
+    with embedded_node() as of_another_cluster:
         async with client_of(node, of_another_cluster) as client, client.watch(prefix=b"") as watch:
             for each in (node, of_another_cluster):
                 each.put("k", b"1")
@@ -256,7 +256,7 @@ def test_json_of_events_is_text() -> None:
 
 async def test_revision_with_more_than_10000_events_is_delivered():
     """Deleting a range changes any number of keys in one revision."""
-    with real_node(max_txn_ops=10_000) as node:
+    with embedded_node(max_txn_ops=10_000) as node:
         put_together(node, map(str, range(10_000)), "")
         start = node.put("one more", b"")
         node.json("DELETE", "/v1/kv?all=true")

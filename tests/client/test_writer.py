@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from raftkv.client import Client, OutcomeUnknownError, RequestFailedError, Writer
-from tests.client.fault_relay import Fault
 from tests.client.support import transaction_sizes
+from tests.support.http_relay import Fault
 
 
 def stored_keys(node):

@@ -12,8 +12,8 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from tests.process.cluster import wait_until
-from tests.process.ports import free_port
+from tests.support.cluster import wait_until
+from tests.support.ports import free_port
 
 
 def require(name: str, version_flag: str = "", minimum: tuple[int, ...] = ()) -> str:

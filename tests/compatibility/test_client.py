@@ -14,7 +14,7 @@ import pytest
 from aetcd import rpc
 
 from raftkv.server.tls.certificates import write_ca
-from tests.process.cluster import Cluster, NodeProcess, wait_until
+from tests.support.cluster import Cluster, NodeProcess, wait_until
 
 pytestmark = pytest.mark.process
 

@@ -17,7 +17,7 @@ from google.protobuf.message import Message
 
 from tests.compatibility.programs import real_etcd
 from tests.compatibility.random_requests import Requests
-from tests.process.cluster import Cluster
+from tests.support.cluster import Cluster
 
 REQUESTS = 1500
 WATCH_EVERY = 40

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from tests.compatibility.programs import require, run
-from tests.process.cluster import Cluster
-from tests.process.ports import free_port
+from tests.support.cluster import Cluster
+from tests.support.ports import free_port
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
 

@@ -16,9 +16,9 @@ import pytest
 
 from raftkv.server.tls.certificates import fingerprint, parse_certificates
 from tests.compatibility.programs import require
-from tests.process.cluster import Cluster, wait_until
-from tests.process.ports import free_port
-from tests.process.test_authority import make_authority
+from tests.process.credentials import make_authority
+from tests.support.cluster import Cluster, wait_until
+from tests.support.ports import free_port
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.timeout(900)]
 

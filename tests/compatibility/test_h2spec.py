@@ -6,7 +6,7 @@ from xml.etree import ElementTree as ET
 import pytest
 
 from tests.compatibility.programs import require, run
-from tests.process.cluster import Cluster
+from tests.support.cluster import Cluster
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
 

@@ -7,7 +7,7 @@ import aetcd
 import pytest
 
 from tests.compatibility.programs import require, run
-from tests.process.cluster import Cluster, wait_until
+from tests.support.cluster import Cluster, wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
 

@@ -17,7 +17,7 @@ from raftkv.kv import commands
 from raftkv.raft.messages import EntryType
 from raftkv.storage.wal import decode_frame, decode_record
 from tests.compatibility.programs import require
-from tests.process.cluster import Cluster, wait_until
+from tests.support.cluster import Cluster, wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.long, pytest.mark.timeout(900)]
 

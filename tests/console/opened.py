@@ -10,7 +10,7 @@ from yarl import URL
 
 from raftkv.client.protocol.wire import key_path
 from tests.console.browser import Browser
-from tests.process.cluster import Cluster, NodeProcess
+from tests.support.cluster import Cluster, NodeProcess
 
 
 class Keys:
@@ -69,3 +69,9 @@ def unexpected_errors(page: Browser) -> list[str]:
         and not (message.startswith("network:") and "?after=0&wait=" in message)
         and not any(part in message for part in page.expected)
     ]
+
+
+async def open_key(page: Browser, key: str) -> None:
+    await page.js(f"location.hash = '#keys?key={key}'")
+    await page.wait_text("#detail-title", key)
+    await page.wait("document.querySelector('#value')")

@@ -20,7 +20,7 @@ from raftkv.cli.cluster.top_app import Top
 from raftkv.client import Client
 from raftkv.client.protocol.wire import key_path
 from tests.console.browser import Browser, find_chromium
-from tests.process.cluster import Cluster, NodeProcess
+from tests.support.cluster import Cluster, NodeProcess
 
 IMAGES: Final = Path(__file__).parents[2] / "docs" / "images"
 # Length of the role timeline before the election.

@@ -6,7 +6,7 @@ import aiohttp
 import pytest
 
 from tests.console.browser import Browser, find_chromium
-from tests.process.cluster import Cluster
+from tests.support.cluster import Cluster
 
 pytestmark = [
     pytest.mark.browser,

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.console.browser import Browser, find_chromium
-from tests.console.opened import console
+from tests.console.browser import find_chromium
+from tests.console.opened import console, open_key
 
 pytestmark = [
     pytest.mark.browser,
@@ -110,12 +110,6 @@ async def test_bidi_controls_are_visible_in_fields_conflicts_and_errors(tmp_path
         shown = await page.js("document.body.innerText + document.title")
         assert not set(shown) & set("\u202e\u2067\x9b")
         page.errors = [each for each in page.errors if "412" not in each]
-
-
-async def open_key(page: Browser, key: str) -> None:
-    await page.js(f"location.hash = '#keys?key={key}'")
-    await page.wait_text("#detail-title", key)
-    await page.wait("document.querySelector('#value')")
 
 
 async def test_saving_keeps_the_lease(tmp_path: Path) -> None:

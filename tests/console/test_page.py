@@ -12,7 +12,7 @@ from yarl import URL
 
 from tests.console.browser import Browser, find_chromium
 from tests.console.opened import Keys, console
-from tests.process.cluster import Cluster, wait_until
+from tests.support.cluster import Cluster, wait_until
 
 pytestmark = [
     pytest.mark.browser,

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from raftkv.server.console import PAGE, origin_of_member, page_files, page_policy
-from tests.server.etcd.test_keys import two_tokens
+from tests.server.auth.support import two_tokens
 from tests.server.http.fake_driver import FakeDriver
 from tests.server.http.harness import Served, serving
 

@@ -7,9 +7,8 @@ from pathlib import Path
 import pytest
 
 from tests.console.browser import Browser, find_chromium
-from tests.console.opened import console
-from tests.console.test_keys import open_key
-from tests.process.cluster import Cluster
+from tests.console.opened import console, open_key
+from tests.support.cluster import Cluster
 
 pytestmark = [
     pytest.mark.browser,

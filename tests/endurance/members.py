@@ -13,10 +13,10 @@ import grpc
 
 from raftkv.server.etcd import rpc_pb2 as rpc
 from tests.compatibility.programs import run
-from tests.process.cluster import COMMAND, Cluster, NodeProcess, wait_until
 from tests.process.memory_group import MemoryGroup, memory_group
-from tests.process.ports import free_port
 from tests.process.volume import Volume
+from tests.support.cluster import COMMAND, Cluster, NodeProcess, wait_until
+from tests.support.ports import free_port
 
 MIB = 1 << 20
 VOLUME_BYTES = 400 * MIB

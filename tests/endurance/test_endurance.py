@@ -31,7 +31,7 @@ from raftkv.server.driver.volume import volume_bytes
 from raftkv.server.etcd import rpc_pb2 as rpc
 from tests.endurance.members import MIB, PATIENCE_SECONDS, Members, NoSpaceError, running_members
 from tests.endurance.observers import LEASE_DELAY_SECONDS_MAX, Observers, Usage, prefix
-from tests.process.cluster import wait_until
+from tests.support.cluster import wait_until
 
 SECONDS = float(os.environ.get("ENDURANCE_SECONDS", "3600"))
 SEED = int(os.environ.get("ENDURANCE_SEED", "1"))

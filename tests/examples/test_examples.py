@@ -17,10 +17,9 @@ from typing import Any
 import pytest
 
 from raftkv.client import ClientError, SyncClient, SyncTerm
+from tests.examples.support import EXAMPLES, until
 
 pytestmark = pytest.mark.process
-
-EXAMPLES = Path(__file__).parents[2] / "examples"
 
 
 @pytest.fixture
@@ -70,15 +69,6 @@ def worker(client: SyncClient, done: list[str]) -> threading.Thread:
 
     queue = example("work_queue")
     return started(work)
-
-
-def until(holds: Callable[[], object]) -> None:
-    """Poll until another thread makes the condition true."""
-    for _ in range(1000):
-        if holds():
-            return
-        threading.Event().wait(0.02)
-    raise AssertionError("not within 20 s")
 
 
 # ---- programs ------------------------------------------------------------------------------

@@ -11,7 +11,7 @@ from http.client import HTTPConnection
 
 import pytest
 
-from tests.examples.test_examples import EXAMPLES, until
+from tests.examples.support import EXAMPLES, until
 
 pytestmark = [pytest.mark.long, pytest.mark.process]
 

@@ -14,7 +14,7 @@ import pytest
 
 from raftkv.client import ConditionFailedError, NotFoundError
 from tests.client.support import until
-from tests.examples.test_examples import EXAMPLES
+from tests.examples.support import EXAMPLES
 
 pytestmark = [pytest.mark.long, pytest.mark.process, pytest.mark.timeout(300)]
 

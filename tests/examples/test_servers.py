@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.test_interchange import raftkv
+from tests.cli.support import raftkv
 
 pytestmark = [pytest.mark.long, pytest.mark.process]
 

@@ -1,6 +1,5 @@
 """Reading and writing each file format, without a cluster."""
 
-import codecs
 import io
 import os
 import stat
@@ -13,8 +12,17 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.interchange.files import open_source, open_target, stream_target
-from raftkv.interchange.records import Format, FormatError, Record
+from raftkv.interchange.files import open_source, open_target
+from raftkv.interchange.records import Format, FormatError
+from tests.interchange.support import (
+    ENCODINGS,
+    TEXT,
+    TEXT_KEYS,
+    make_files,
+    read,
+    write,
+    write_to,
+)
 
 TREE = {
     b"db/host": "München".encode(),
@@ -31,35 +39,7 @@ SAMPLES = {
     ".env": "# settings\nexport db/host=München\ndb/port = 007\ndebug='no' # off\n\nratio=1.10\n"
     'motd="one\ntwo\n"\n',
 }
-ENCODINGS = {
-    "clean": str.encode,
-    "notepad": lambda text: codecs.BOM_UTF8 + text.replace("\n", "\r\n").encode(),
-    "powershell": lambda text: text.replace("\n", "\r\n").encode("utf-16"),
-    "utf-16-be without a BOM": lambda text: text.encode("utf-16-be"),
-}
 DUMPS = (Format.RAFTKV, Format.CONSUL, Format.ETCD)
-
-
-def read(origin, file_format=None):
-    if isinstance(origin, str):
-        origin = origin.encode()
-    if isinstance(origin, bytes):
-        origin = io.BytesIO(origin)
-    with open_source(origin, file_format) as source:
-        return {record.key: record.value for record in source.read()}
-
-
-def write_to(create_writer, items):
-    writer = create_writer(7)
-    for key, value in sorted(items.items()):
-        writer.add(Record(key, value))
-    writer.finish()
-
-
-def write(items, file_format):
-    output = io.BytesIO()
-    write_to(stream_target(output.write, file_format), items)
-    return output.getvalue()
 
 
 @pytest.mark.parametrize("encoding", ENCODINGS)
@@ -76,11 +56,6 @@ def test_values_keep_their_spelling_in_any_encoding(tmp_path, name, encoding):
 def test_dumps_are_detected_in_any_encoding(tmp_path, file_format, encoding):
     (tmp_path / "a.json").write_bytes(ENCODINGS[encoding](write(TREE, file_format).decode()))
     assert read(tmp_path / "a.json") == TREE
-
-
-SPECIAL = st.sampled_from("ab/<# :'\"\\\n\r\t\x85\u2028\ufeff\0$~é")
-TEXT = st.text(SPECIAL) | st.text(st.characters(codec="utf-8"))
-TEXT_KEYS = TEXT.filter(bool).map(str.encode)
 
 
 @pytest.mark.parametrize(
@@ -323,12 +298,6 @@ def test_memory_follows_the_size_of_the_input(tmp_path, text):
         tracemalloc.stop()
     assert held < 10 * len(text)
     assert peak < 100 * len(text)
-
-
-def make_files(root, files):
-    for name, text in files.items():
-        (root / name).parent.mkdir(parents=True, exist_ok=True)
-        (root / name).write_text(text)
 
 
 def test_folder_follows_the_ignore_files_of_its_repository(tmp_path):

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftkv.interchange.records import Format, FormatError
-from tests.interchange.test_formats import ENCODINGS, TEXT, TEXT_KEYS, read, write
+from tests.interchange.support import ENCODINGS, TEXT, TEXT_KEYS, read, write
 
 PROPERTIES = r"""# settings
 ! a comment that ends in a backslash \

@@ -15,10 +15,10 @@ from raftkv.kv.rewrite import Rewrite
 from raftkv.kv.scrub import Scrub
 from raftkv.kv.slice import FIRST_CHUNK_KEYS
 from raftkv.kv.store import RevisionCompacted, Store
+from tests.kv.large_commands import DELETE_ALL, changes_after, do, etcd_txn, filled, read_all
 from tests.kv.memory_engine import MemoryEngine
 from tests.kv.random_logs import apply_entry, random_log
 from tests.kv.support import dump, open_engine, run
-from tests.kv.test_pausing import DELETE_ALL, changes_after, do, etcd_txn, filled, read_all
 
 KEYS = [b"k%06d" % number for number in range(1000)]
 

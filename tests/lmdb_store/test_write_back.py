@@ -12,7 +12,7 @@ import pytest
 
 from raftkv.disk_pacer import DiskPacer
 from raftkv.lmdb_store.write_back import WriteBack
-from tests.process.cluster import wait_until
+from tests.support.cluster import wait_until
 
 CACHESTAT = 451  # the system call's number on every architecture, since Linux 6.5
 

@@ -15,7 +15,7 @@ import subprocess
 from contextlib import ExitStack, closing, contextmanager
 from http.client import HTTPConnection, HTTPException
 
-from tests.process.cluster import COMMAND
+from tests.support.cluster import COMMAND
 
 _CLONE_NEWNET = 0x40000000
 _LIBC = ctypes.CDLL(None, use_errno=True)

@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 
 from raftkv.client import SyncClient
-from tests.network.test_impairments import is_ready, leader_of, members, pytestmark, until
+from tests.network.support import is_ready, leader_of, pytestmark, until
 
-__all__ = ["members", "pytestmark"]
+__all__ = ["pytestmark"]
 
 # Longer than the 30 s for which a client may leave a response unread.
 OUTAGE_SECONDS = 40

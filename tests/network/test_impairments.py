@@ -5,8 +5,6 @@ server and the client.
 """
 
 import os
-import shutil
-import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
@@ -16,17 +14,10 @@ from time import monotonic
 import pytest
 
 from raftkv.client import ClientError, SyncClient
-from tests.network.network import network
+from tests.network.support import is_ready, leader_of, pytestmark, until
 
-CAN_RUN = (
-    sys.platform == "linux" and os.geteuid() == 0 and shutil.which("ip") and shutil.which("tc")
-)
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.process,
-    pytest.mark.timeout(240),
-    pytest.mark.skipif(not CAN_RUN, reason="needs Linux, root and iproute2"),
-]
+__all__ = ["pytestmark"]
+
 
 RESUME_SECONDS = 10
 TTL_SECONDS = 10
@@ -42,27 +33,6 @@ CASES = [
     for impairment, sampled in SAMPLE.items()
     for role in ("leader", "follower")
 ]
-
-
-@pytest.fixture
-def members(tmp_path):
-    with network(tmp_path) as started:
-        yield started
-        for member in started:
-            print(member.name, member.log.read_text()[-4000:])  # noqa: T201 - shown after a failure
-        assert [member.process.poll() for member in started] == [None] * 3
-
-
-def until(read, seconds, is_right=bool):
-    deadline = monotonic() + seconds
-    while not is_right(found := read()):
-        assert monotonic() < deadline, f"after {seconds} s: {found}"
-        threading.Event().wait(0.1)
-    return found
-
-
-def leader_of(members):
-    return next((m for m in members if m.get_json("/v1/status").get("role") == "leader"), None)
 
 
 @contextmanager
@@ -92,10 +62,6 @@ def serves(member):
             return client.put("probe", "").revision <= client.get("probe").mod_revision
         except ClientError:
             return False
-
-
-def is_ready(member):
-    return member.get("/readyz")[0] == 200
 
 
 def is_healthy_for_etcd(member):

@@ -10,13 +10,12 @@ import psutil
 
 from raftkv.client import Client
 from raftkv.server.api.settings import ApiSettings
-from tests.client.conftest import node
-from tests.client.test_outages import fill
-from tests.network.test_impairments import pytestmark
+from tests.client.outages import fill
+from tests.network.support import pytestmark
 from tests.server.http.fake_driver import FakeDriver
 from tests.server.http.harness import serving, until
 
-__all__ = ["node", "pytestmark"]
+__all__ = ["pytestmark"]
 
 # Longer than the 3 s after which the kernel would end a connection.
 OUTAGE_SECONDS = 4.5

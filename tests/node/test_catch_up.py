@@ -3,7 +3,7 @@
 import pytest
 
 from raftkv.node.snapshots import catch_up
-from tests.node.test_snapshots import (
+from tests.node.snapshots import (
     NEVER,
     TINY,
     applied_of,

@@ -22,8 +22,8 @@ from raftkv.node.events import Consistency, Get, ReadRequest, ReadResult, Stale
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.node.space import deletes
 from raftkv.node.status import problems_of
-from tests.node.test_space import MIB, node, start, store  # noqa: F401
-from tests.node.test_upkeep import Leader
+from tests.node.upkeep import Leader
+from tests.node.volumes import MIB, node, store
 
 KEY_COUNT = 1500
 
@@ -51,7 +51,7 @@ def fill_with_long_keys(script, lease=0):
 
 @pytest.mark.long
 @pytest.mark.parametrize("through", ["leader", "follower"])
-def test_a_delete_that_does_not_fit_is_refused_with_advice_that_works(start, through):  # noqa: F811
+def test_a_delete_that_does_not_fit_is_refused_with_advice_that_works(start, through):
     script = start(3)
     fill_with_long_keys(script)
     if through == "follower":
@@ -73,7 +73,7 @@ def test_a_delete_that_does_not_fit_is_refused_with_advice_that_works(start, thr
 
 
 @pytest.mark.long
-def test_a_lease_whose_keys_do_not_fit_ends_only_when_there_is_space(start):  # noqa: F811
+def test_a_lease_whose_keys_do_not_fit_ends_only_when_there_is_space(start):
     script = start(3)
     lease = script.apply(GrantLease(15_000, 0xFFFF)).lease
     fill_with_long_keys(script, lease)
@@ -87,7 +87,7 @@ def test_a_lease_whose_keys_do_not_fit_ends_only_when_there_is_space(start):  # 
     script.until(lambda: store(script.first).key_count == 1, "the expiry")
 
 
-def test_a_full_member_that_the_majority_needs_stays_up(start):  # noqa: F811
+def test_a_full_member_that_the_majority_needs_stays_up(start):
     script = start(3)
     full = script.followers[0]
     script.apply(Put(b"kept", b""))
@@ -108,7 +108,7 @@ def test_a_full_member_that_the_majority_needs_stays_up(start):  # noqa: F811
     assert script.put(0)
 
 
-def test_a_leader_without_any_space_stops_logging(start):  # noqa: F811
+def test_a_leader_without_any_space_stops_logging(start):
     script = start()
     lease = script.apply(GrantLease(60_000, 1)).lease
     script.volumes.fill(script.first, 200 << 10)
@@ -122,7 +122,7 @@ def test_a_leader_without_any_space_stops_logging(start):  # noqa: F811
     assert not isinstance(script.apply(KeepLeaseAlive(lease)), Failure)
 
 
-def test_a_volume_that_is_half_empty_says_what_it_has_and_needs(start):  # noqa: F811
+def test_a_volume_that_is_half_empty_says_what_it_has_and_needs(start):
     script = start()
     script.fill()
     script.wait(1.0)

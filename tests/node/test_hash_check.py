@@ -6,7 +6,7 @@ from raftkv.node.events import Diverged
 from raftkv.node.messages import StateHash
 from raftkv.node.replica.hash_check import HashCheck
 from raftkv.node.status import cluster_of, status_of
-from tests.node.test_stalls_and_slices import Alone
+from tests.node.single_nodes import Alone
 
 LEADER, FOLLOWER = 1, 2
 

@@ -1,88 +1,19 @@
 """Which frames a node accepts, and when it becomes part of a cluster."""
 
-from collections.abc import Iterable
-
-from raftkv.node.cluster.bootstrap import initial_configuration
 from raftkv.node.events import (
     Bootstrapped,
     BootstrapRequest,
     DiskDone,
-    Effect,
-    Event,
-    FrameReceived,
     IdAssigned,
     Reply,
-    Send,
-    SubmitDisk,
     Tick,
 )
-from raftkv.node.messages import Failure, FailureCode, PeerFrame, PeerMessage
+from raftkv.node.messages import Failure, FailureCode
 from raftkv.node.node import Node
-from raftkv.raft import Append, AppendResp, Entry, EntryType, Heartbeat, Vote, VoteResp
-from raftkv.raft.messages import Member, encode_conf_state
+from raftkv.raft import AppendResp, Heartbeat, Vote, VoteResp
 from tests.kv.memory_engine import MemoryEngineFactory
-from tests.node.test_stalls_and_slices import SETTINGS
-from tests.simulation.disk import SimDisk
+from tests.node.single_nodes import LEADER, SETTINGS, THIRD, Empty
 from tests.simulation.world import World
-
-LEADER, THIRD = 77, 78
-
-
-class Empty:
-    """A node without a cluster, whose disk operations complete only on demand."""
-
-    def __init__(self) -> None:
-        self.disk = SimDisk()
-        self.waiting: list[SubmitDisk] = []
-        self.replies: list[Reply] = []
-        self.sent: list[PeerMessage] = []
-        self.node = Node(SETTINGS, MemoryEngineFactory(), World(1).rng)
-        self._take(self.node.start(0.0))
-        self.settle()
-
-    @property
-    def id(self) -> int:
-        assert self.node.identity is not None
-        return self.node.identity.member_id
-
-    @property
-    def cluster_id(self) -> str | None:
-        assert self.node.identity is not None
-        return self.node.identity.cluster_id
-
-    def handle(self, *events: Event) -> None:
-        """One turn."""
-        self._take(self.node.handle(events, 0.0))
-
-    def settle(self) -> None:
-        """Complete all pending disk operations."""
-        while self.waiting:
-            submission = self.waiting.pop(0)
-            self.handle(DiskDone(submission.submission, self.disk.perform(submission.ops)))
-
-    def hear(self, *messages: PeerMessage, cluster_id: str = "c1", receiver: int = 0) -> None:
-        """Deliver a frame that claims to come from the leader."""
-        frame = PeerFrame(cluster_id, LEADER, receiver or self.id, messages)
-        self.handle(FrameReceived(frame))
-
-    def append(self) -> Append:
-        """Return the first entry of a cluster that lists this node."""
-        members = (self.member(), *(Member(n, f"n{n}", f"n{n}:1", "") for n in (LEADER, THIRD)))
-        data = encode_conf_state(initial_configuration(members))
-        entry = Entry(1, 1, EntryType.CONFIG, data)
-        return Append(LEADER, self.id, 1, 1, 0, 0, 0, (entry,))
-
-    def member(self) -> Member:
-        return Member(self.id, "n1", "n1:1", "http://n1")
-
-    def _take(self, effects: Iterable[Effect]) -> None:
-        for effect in effects:
-            if isinstance(effect, SubmitDisk):
-                self.waiting.append(effect)
-            elif isinstance(effect, Reply):
-                self.replies.append(effect)
-            elif isinstance(effect, Send):
-                self.sent += effect.frame.messages
 
 
 def test_only_an_append_to_its_own_id_makes_a_node_join() -> None:

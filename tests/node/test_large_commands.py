@@ -4,7 +4,6 @@ import pytest
 
 from raftkv.kv.budget import Budget
 from raftkv.kv.commands import (
-    COMMAND_LEVEL,
     SHORT_KEY_BYTES_MAX,
     AcquireLock,
     Comparison,
@@ -28,50 +27,15 @@ from raftkv.node.events import (
     Get,
     LockRequest,
     ReadRequest,
-    Reply,
     Tick,
     WriteRequest,
 )
 from raftkv.node.messages import FailureCode
-from raftkv.node.tuning import SLOW_TICK_SECONDS
-from tests.node.test_stalls_and_slices import SETTINGS, Alone
+from tests.node.single_nodes import SETTINGS, Stepped
 
 KEY_COUNT = 200
 LEASE = 1  # the revision that grants it
 LONG_KEY = b"k" * (SHORT_KEY_BYTES_MAX + 1)
-
-
-class Stepped(Alone):
-    """A leader that pauses a command after every other key, and takes turns only on demand."""
-
-    def __init__(self, engines=None):
-        super().__init__(engines=engines)
-        self.store = self.node.core.store
-        self.store.chunk_keys, self.store.engine.budget = 1, Budget(1, overdraft=1)
-        while self.store.applied_index < 2:
-            self.tick()
-
-    def tick(self, *, probes=False):
-        self.now += SETTINGS.tick_seconds
-        self.handle(Tick(probes_members=probes))
-        self.settle()
-
-    def write(self, number, command, seconds=100.0):
-        self.handle(WriteRequest(number, encode_command(command), self.now + seconds))
-        self.settle()
-
-    def finish_entry(self):
-        while self.store.is_paused:
-            self.handle()
-
-    def raise_level(self):
-        for _ in range(round(SLOW_TICK_SECONDS / SETTINGS.tick_seconds) + 3):
-            self.tick(probes=True)
-        assert self.store.command_level == COMMAND_LEVEL
-
-    @property
-    def replies(self):
-        return {effect.id: effect.result for effect in self.effects if isinstance(effect, Reply)}
 
 
 @pytest.fixture

@@ -22,10 +22,10 @@ from raftkv.node.events import (
     Tick,
 )
 from raftkv.node.messages import Failure, FailureCode
+from tests.kv.large_commands import etcd_txn
 from tests.kv.memory_engine import _View
 from tests.kv.support import entry, run
-from tests.kv.test_pausing import etcd_txn
-from tests.node.test_large_commands import Stepped
+from tests.node.single_nodes import Stepped
 from tests.simulation.page_cache import run_fetch
 
 KEYS = [b"k%02d" % number for number in range(30)]

@@ -12,7 +12,7 @@ from raftkv.node.messages import PeerMessage, Report, ReportRequest
 from raftkv.node.status import cluster_of
 from raftkv.node.tuning import SLOW_TICK_SECONDS
 from raftkv.raft import Role
-from tests.node.test_stalls_and_slices import Alone
+from tests.node.single_nodes import Alone
 
 LEADER, FOLLOWER, SLOW = 1, 2, 3
 STORE: Any = SimpleNamespace(revision=7)

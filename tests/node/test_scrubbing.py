@@ -11,8 +11,7 @@ from raftkv.storage.layout import SNAPSHOTS
 from raftkv.storage.recovery import open_storage
 from raftkv.storage.snapshots import verify_snapshot
 from raftkv.storage.trailer import HEADER_BYTES
-from tests.node.test_large_commands import Stepped
-from tests.node.test_stalls_and_slices import SETTINGS
+from tests.node.single_nodes import SETTINGS, Stepped
 from tests.simulation.engines import LmdbEngines
 from tests.simulation.world import World
 

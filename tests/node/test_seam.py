@@ -12,7 +12,7 @@ from raftkv.kv.commands import Put, encode_command
 from raftkv.node.events import DiskDone, Effect, Event, SubmitDisk, Tick, WriteRequest
 from raftkv.node.node import Node
 from tests.kv.memory_engine import MemoryEngineFactory
-from tests.node.test_stalls_and_slices import SETTINGS, Alone
+from tests.node.single_nodes import SETTINGS, Alone
 from tests.simulation.disk import SimDisk
 from tests.simulation.world import World
 

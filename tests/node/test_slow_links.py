@@ -9,7 +9,7 @@ from raftkv.kv.outcomes import LeaseGranted
 from raftkv.node.events import WriteRequest
 from raftkv.node.messages import SnapshotChunk, SnapshotOffer
 from raftkv.node.snapshots import transfer
-from tests.node.test_snapshots import NEVER, leave_behind, snapshots_of
+from tests.node.snapshots import NEVER, leave_behind, snapshots_of
 from tests.simulation.cluster import Climate
 from tests.simulation.network import Weather
 from tests.simulation.scenarios import Script, member_id

@@ -5,7 +5,6 @@ from functools import partial
 
 import pytest
 
-from raftkv.kv.commands import Put, encode_command
 from raftkv.node.events import (
     BackupChunk,
     BackupEndRequest,
@@ -16,71 +15,28 @@ from raftkv.node.events import (
     SnapshotRequest,
     SnapshotTaken,
     SubmitDisk,
-    WriteRequest,
 )
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.node.snapshots import lifecycle as snapshots_module
-from raftkv.node.snapshots.lifecycle import BACKUPS_MAX, IDLE_SECONDS, Snapshots
+from raftkv.node.snapshots.lifecycle import BACKUPS_MAX, IDLE_SECONDS
 from raftkv.node.tuning import REQUEST_SECONDS
 from raftkv.raft import Input, InstallSnapshot
 from raftkv.storage.disk import DiskQueue
 from raftkv.storage.layout import SNAPSHOTS, WAL
 from raftkv.storage.trailer import HEADER_BYTES
-from tests.simulation.cluster import Climate, Machine, Process
-from tests.simulation.network import Weather
+from tests.node.snapshots import (
+    NEVER,
+    TINY,
+    applied_of,
+    converged,
+    files_in,
+    leave_behind,
+    put,
+    snapshots_of,
+    wait_for_ticks,
+)
+from tests.simulation.cluster import Machine, Process
 from tests.simulation.scenarios import Script
-
-VALUE = bytes(2000)
-#: A snapshot every hundred entries; who lags by ten needs one.
-TINY = Climate(Weather(), snapshot_bytes_min=200_000, log_bytes_max=20_000)
-#: No snapshot unless one is asked for.
-NEVER = Climate(Weather(), log_bytes_max=20_000)
-
-
-def snapshots_of(machine: Machine) -> Snapshots:
-    assert machine.process is not None
-    return machine.process.node.snapshots
-
-
-def applied_of(script: Script, machine: Machine) -> int:
-    assert machine.process is not None
-    core = machine.process.node.core
-    return 0 if core is None else core.store.applied_index
-
-
-def files_in(machine: Machine, directory: str) -> list[str]:
-    return [path for path in machine.disk.paths() if path.startswith(directory + "/")]
-
-
-def put(script: Script, machine: Machine, count: int, results: list[Result]) -> None:
-    """Write ``count`` values, a few at a time, and wait for all responses."""
-    for number in range(count):
-        command = encode_command(Put(b"key %d" % (number % 50), VALUE))
-        deadline = script.world.now + 5.0
-        script.cluster.request(
-            machine, partial(WriteRequest, command=command, deadline=deadline), results.append
-        )
-        if number % 5 == 4:
-            expected = len(results)
-            script.until(lambda expected=expected: len(results) > expected, "a response")  # type: ignore[misc]
-    script.until(lambda: len(results) == count, "all answers")
-    assert not any(isinstance(result, Failure) for result in results)
-
-
-def leave_behind(
-    script: Script, follower: Machine | None = None, writes: int = 60
-) -> tuple[Machine, Machine]:
-    """A leader and a follower that was cut off while it wrote."""
-    machines = script.cluster.machines
-    leader = script.elected(machines)
-    follower = follower or next(m for m in machines if m is not leader)
-    script.only_links([m for m in machines if m is not follower], [follower])
-    put(script, leader, writes, [])
-    return leader, follower
-
-
-def converged(script: Script, machines: list[Machine]) -> bool:
-    return len({applied_of(script, machine) for machine in machines}) == 1
 
 
 def test_snapshot_is_created_when_the_log_has_grown_and_frees_the_log() -> None:
@@ -106,10 +62,6 @@ def test_a_follower_that_is_far_behind_is_sent_a_snapshot() -> None:
     script.until(lambda: snapshots_of(follower).installed_count == 1, "the snapshot")
     script.until(lambda: converged(script, machines), "all to be alike")
     put(script, follower, 10, [])
-
-
-def wait_for_ticks(script: Script, seconds: float = 0.1) -> None:
-    script.world.run_until(script.world.now + seconds)
 
 
 def test_what_is_written_while_a_follower_installs_takes_no_second_snapshot() -> None:

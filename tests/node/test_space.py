@@ -8,14 +8,12 @@ import pytest
 
 from raftkv.kv.budget import Budget
 from raftkv.kv.commands import (
-    LEVEL_3,
     Compact,
     Condition,
     Delete,
     DeleteRange,
     Put,
     Txn,
-    encode_command,
 )
 from raftkv.kv.store import Store
 from raftkv.node.events import (
@@ -26,7 +24,6 @@ from raftkv.node.events import (
     SnapshotRequest,
     SnapshotTaken,
     VolumeMeasured,
-    WriteRequest,
 )
 from raftkv.node.messages import Failure, FailureCode, Pressure, SnapshotOffer
 from raftkv.node.space import budget
@@ -34,81 +31,15 @@ from raftkv.node.status import alarms_of, cluster_of, problems_of, status_of
 from raftkv.raft import AddLearner, PromoteLearner
 from raftkv.storage.disk import Pread, Run
 from tests.kv.support import dump
-from tests.node.test_large_commands import Stepped
-from tests.node.test_stalls_and_slices import SETTINGS
+from tests.node.single_nodes import SETTINGS, Stepped
+from tests.node.volumes import MIB, VOLUME_BYTES, node, store
 from tests.simulation.cluster import Climate, member_of
 from tests.simulation.engines import LmdbEngines
 from tests.simulation.network import Weather
-from tests.simulation.scenarios import Script
-from tests.simulation.volumes import Volumes
-
-MIB = 1 << 20
-VOLUME_BYTES = 32 * MIB
-
-
-class OnVolumes(Script):
-    """A cluster at the current command level, with real stores on small volumes."""
-
-    def __init__(self, directory, size, climate=None, spare=0):
-        super().__init__(
-            1, size, climate or Climate(Weather()), spare=spare, lmdb_directory=directory
-        )
-        self.cluster.probes_members = True
-        self.volumes = Volumes(self.cluster, VOLUME_BYTES)
-        self.first = self.elected(self.voters)
-        self.followers = [each for each in self.voters if each is not self.first]
-        self.until(lambda: all(store(m).command_level >= LEVEL_3 for m in self.voters), "level 3")
-
-    def apply(self, command):
-        data = encode_command(command)
-        return self.call(self.first, lambda request, until: WriteRequest(request, data, until))
-
-    def put(self, number, key_bytes=16, value_bytes=2100):
-        """Write about 100 kB, and return whether that was accepted."""
-        keys = range(min(128, 100_000 // (key_bytes + value_bytes)))
-        value = bytes(value_bytes)
-        puts = [Put((b"k%05d/%03d" % (number, each)).ljust(key_bytes), value) for each in keys]
-        result = self.apply(Txn((), tuple(puts), (), 1000, 0))
-        assert not isinstance(result, Failure) or result.code is FailureCode.QUOTA, result
-        return not isinstance(result, Failure)
-
-    def fill(self, *sizes):
-        return next(number for number in count() if not self.put(number, *sizes))
-
-    def delete_all(self):
-        self.apply(DeleteRange(b"k", b"l", 0xFFFF))
-        self.apply(Compact(store(self.first).revision))
-
-    def wait(self, seconds):
-        self.world.run_until(self.world.now + seconds)
-
-    def close(self):
-        for machine in self.cluster.machines:
-            machine.engines._close()
-
-
-def node(machine):
-    return machine.process.node
-
-
-def store(machine):
-    return node(machine).core.store
 
 
 def problems(machine):
     return [each.code for each in problems_of(node(machine))]
-
-
-@pytest.fixture
-def start(tmp_path):
-    started = []
-
-    def start(size=1, climate=None, spare=0):
-        started.append(OnVolumes(tmp_path, size, climate, spare))
-        return started[-1]
-
-    yield start
-    started[0].close()
 
 
 @pytest.mark.parametrize(

@@ -1,88 +1,21 @@
 """What a node does when its disk stalls or fails, and how it shares the loop with others."""
 
-from collections.abc import Iterable
-
 from raftkv.kv.budget import Budget
 from raftkv.kv.commands import DeleteRange, Put, encode_command
-from raftkv.kv.environment import EngineFactory
 from raftkv.node.events import (
-    BootstrapRequest,
     Continue,
     DiskDone,
     DrainRequest,
-    Effect,
-    Event,
     Reply,
-    Stop,
     SubmitDisk,
     Tick,
     WriteRequest,
 )
-from raftkv.node.node import Node
-from raftkv.node.settings import NodeSettings
 from raftkv.node.status import status_of
-from raftkv.raft.messages import Member
 from raftkv.storage.disk import DiskError, Fdatasync
-from tests.kv.memory_engine import MemoryEngineFactory
+from tests.node.single_nodes import SETTINGS, Alone
 from tests.simulation.cluster import Machine, Process
-from tests.simulation.disk import SimDisk
 from tests.simulation.scenarios import Script
-from tests.simulation.world import World
-
-SETTINGS = NodeSettings(
-    name="n1",
-    peer_url="n1:1",
-    client_url="http://n1",
-    version="test",
-    segment_bytes=1 << 20,
-    slice_commands_max=100,
-)
-
-
-class Alone:
-    """A single-node cluster whose disk operations complete only on demand."""
-
-    def __init__(self, seed: int = 1, engines: EngineFactory | None = None) -> None:
-        self.disk = SimDisk()
-        self.now = 0.0
-        self.waiting: list[SubmitDisk] = []
-        self.effects: list[Effect] = []
-        self.node = Node(SETTINGS, engines or MemoryEngineFactory(), World(seed).rng)
-        self._take(self.node.start(self.now))
-        self.settle()
-        identity = self.node.identity
-        assert identity is not None
-        member = Member(identity.member_id, "n1", "n1:1", "http://n1")
-        self.handle(BootstrapRequest(1, "c1", (member,)))
-        self.settle()
-        self.effects.clear()
-
-    def handle(self, *events: Event) -> None:
-        """One turn."""
-        self._take(self.node.handle(events, self.now))
-
-    def settle(self) -> None:
-        """Complete all pending disk operations."""
-        while self.waiting:
-            self.complete()
-
-    def complete(self) -> None:
-        """Complete the oldest pending submission."""
-        submission = self.waiting.pop(0)
-        try:
-            results = self.disk.perform(submission.ops)
-        except DiskError as error:
-            results = error
-        self.handle(DiskDone(submission.submission, results))
-
-    def _take(self, effects: Iterable[Effect]) -> None:
-        effects = list(effects)
-        self.effects += effects
-        self.waiting += [effect for effect in effects if isinstance(effect, SubmitDisk)]
-
-    def stops(self) -> list[str]:
-        """Return why the node stopped, if it did."""
-        return [effect.reason for effect in self.effects if isinstance(effect, Stop)]
 
 
 def _write(number: int) -> WriteRequest:

@@ -1,15 +1,10 @@
 """The order of work within a turn, and which work is deferred or skipped."""
 
-from collections.abc import Iterable
-
 import pytest
-from typing_extensions import override
 
-from raftkv.kv.commands import Put, encode_command, join_batch
 from raftkv.node.cluster.outbox import CommitNotices
 from raftkv.node.events import (
     Consistency,
-    Continue,
     DiskDone,
     Effect,
     Event,
@@ -22,7 +17,6 @@ from raftkv.node.events import (
     SetCommitTimer,
     SubmitDisk,
     Tick,
-    WriteRequest,
 )
 from raftkv.node.messages import ForwardReplies, PeerFrame
 from raftkv.node.status import status_of
@@ -35,15 +29,9 @@ from raftkv.raft import (
     ReadIndex,
     ReadIndexResp,
 )
-from raftkv.raft.rawnode import RawNode
-from tests.node.test_joining import LEADER, Empty
-from tests.node.test_stalls_and_slices import Alone
+from tests.node.single_nodes import LEADER, Alone, Follower, watched, write
 from tests.simulation.cluster import Machine, Process
 from tests.simulation.scenarios import Script
-
-
-def write(number: int) -> WriteRequest:
-    return WriteRequest(number, encode_command(Put(b"k%d" % number, b"v")), 100.0)
 
 
 def test_disk_write_starts_before_committed_entries_are_applied() -> None:
@@ -63,46 +51,6 @@ def test_disk_write_starts_before_committed_entries_are_applied() -> None:
 
 
 # ---- a follower -----------------------------------------------------------------------------
-
-
-class Follower(Empty):
-    """One of three members, holding the first entry. The test plays the leader."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.hear(self.append())
-        self.settle()
-        self.sent.clear()
-
-    @property
-    def must_continue(self) -> bool:
-        """Whether the last turn asked for another one."""
-        return isinstance(self.last_effect, Continue)
-
-    def go_on(self) -> None:
-        """Give it all the turns that it asks for."""
-        while self.must_continue:
-            self.handle()
-
-    @override
-    def _take(self, effects: Iterable[Effect]) -> None:
-        effects = list(effects)
-        self.last_effect = next((e for e in effects if isinstance(e, Continue)), None)
-        super()._take(effects)
-
-    @property
-    def raft(self) -> RawNode:
-        assert self.node.core is not None
-        return self.node.core.raft
-
-    def entry(self, index: int, commit: int) -> None:
-        """Send an entry and a commit index from the leader."""
-        put = encode_command(Put(b"k", b"v"))
-        entry = Entry(1, index, EntryType.NORMAL, join_batch([put]))
-        self.hear(Append(LEADER, self.id, 1, 1, 1, index - 1, commit, (entry,)))
-
-    def acknowledged(self) -> list[int]:
-        return [message.match for message in self.sent if isinstance(message, AppendResp)]
 
 
 def test_idle_follower_sleeps_until_just_before_its_election_timeout() -> None:
@@ -214,13 +162,6 @@ def test_client_that_was_just_served_can_share_the_next_round() -> None:
     (context,) = asked()
     confirm(context)
     assert [reply.id for reply in node.replies] == [1, 2, 3]
-
-
-def watched() -> Follower:
-    """Return a follower with watchers, which applies without delay."""
-    node = Follower()
-    node.handle(Tick(is_watched=True))
-    return node
 
 
 def test_a_follower_acknowledges_before_it_applies() -> None:

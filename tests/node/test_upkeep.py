@@ -1,13 +1,11 @@
 """The commands that the leader proposes automatically."""
 
 from collections import deque
-from typing import Any
 
 import pytest
 from msgspec import structs
 
 from raftkv.kv.commands import (
-    Command,
     Compact,
     DeleteRange,
     EnableEtcd,
@@ -18,66 +16,15 @@ from raftkv.kv.commands import (
     Stamp,
     Sweep,
     decode_command,
-    encode_command,
-    join_batch,
 )
-from raftkv.kv.store import Store
 from raftkv.node.requests.upkeep import (
     ENTRIES_IN_FLIGHT_MAX,
     EXPIRIES_PER_ENTRY_MAX,
     Housekeeping,
-    Upkeep,
 )
-from raftkv.node.settings import NodeSettings
-from raftkv.node.space.quota import Quota
-from raftkv.raft import Entry, EntryType
-from tests.kv.memory_engine import MemoryEngine
+from tests.node.upkeep import TICK, Leader
 
-TICK = 0.02
 LEASE_TTL_MS = 1000
-
-
-class Leader:
-    """A leader whose entries are applied on demand."""
-
-    def __init__(self, history_keep_ms: int = 0, **changes: Any) -> None:
-        settings = NodeSettings(
-            "n1", "n1:1", "http://n1", "test", history_keep_ms=history_keep_ms, **changes
-        )
-        self.quota = Quota(settings)
-        self.upkeep = Upkeep(settings, self.quota.retention, self.quota.has_headroom_for)
-        self.store = Store(MemoryEngine())
-        self.now = 0.0
-        self.term = 1
-        self.turn()
-
-    def turn(self, seconds: float = 0.0, *, has_batch: bool = False) -> Housekeeping:
-        """Advance the time and run a turn with a tick."""
-        self.now += seconds
-        self.upkeep.tick(self.now)
-        raft: Any = self
-        return self.upkeep.collect(raft, self.store, self.now, has_batch=has_batch)
-
-    def commands(self, seconds: float = 0.0, *, has_batch: bool = False) -> list[Command]:
-        """Return the commands that are due."""
-        housekeeping = self.turn(seconds, has_batch=has_batch)
-        return [decode_command(command) for command in housekeeping.commands]
-
-    def apply(self, *commands: Command) -> None:
-        """Apply these commands as one entry."""
-        data = join_batch([encode_command(command) for command in commands])
-        index = self.store.applied_index + 1
-        while not self.store.apply([Entry(self.term, index, EntryType.NORMAL, data)]):
-            pass
-        self.upkeep.applied(self.store, self.now)
-
-    def pass_time(self, seconds: float) -> None:
-        """Propose and apply the due commands, tick by tick."""
-        for _ in range(round(seconds / TICK)):
-            housekeeping = self.turn(TICK)
-            if housekeeping.commands:
-                self.upkeep.proposed(housekeeping, self.store.applied_index + 1)
-                self.apply(*[decode_command(command) for command in housekeeping.commands])
 
 
 def test_a_stamp_leads_a_batch_when_a_tick_has_passed_since_the_last() -> None:

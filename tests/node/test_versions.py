@@ -17,7 +17,7 @@ from raftkv.storage.disk import Close, DiskError, Mkdir, Pwrite, Unlink, run_tas
 from raftkv.storage.errors import DataTooNewError
 from raftkv.storage.identity import Identity, write_identity
 from raftkv.storage.recovery import open_storage
-from tests.node.test_stalls_and_slices import Alone
+from tests.node.single_nodes import Alone
 from tests.simulation.disk import SimDisk
 
 PERIOD = 200.0

@@ -6,9 +6,7 @@ from raftkv.kv.commands import Compact, Put, Sweep, encode_command, join_batch
 from raftkv.node.events import AwaitWatches, HistoryCompacted, PeerUp, Reply, Tick, WriteRequest
 from raftkv.node.messages import ForwardWrites
 from raftkv.raft import Append, Entry, EntryType
-from tests.node.test_joining import LEADER
-from tests.node.test_stalls_and_slices import Alone
-from tests.node.test_turns import watched, write
+from tests.node.single_nodes import LEADER, Alone, watched, write
 
 
 def test_slowed_leader_proposes_writes_ten_times_a_second():

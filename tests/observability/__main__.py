@@ -21,7 +21,6 @@ from time import monotonic
 
 import aiohttp
 
-from tests.certificates import DatedCertificate
 from tests.observability.clusters import FaultyCluster, Load, ask, job_of
 from tests.observability.panels import empty_panels, panel_values
 from tests.observability.prometheus import Job, Prometheus
@@ -33,8 +32,9 @@ from tests.observability.provocations import (
     overdue_backups,
     token_line,
 )
-from tests.process.cluster import Cluster, ClusterError
-from tests.process.ports import free_port
+from tests.support.certificates import DatedCertificate
+from tests.support.cluster import Cluster, ClusterError
+from tests.support.ports import free_port
 
 WARM_UP_SECONDS = 60.0
 FIRING_SECONDS_MAX = 240.0

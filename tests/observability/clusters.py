@@ -13,8 +13,8 @@ from typing_extensions import override
 
 from tests.observability.delay_proxy import DelayProxy
 from tests.observability.prometheus import Job
-from tests.process.cluster import Cluster, NodeProcess, wait_until
-from tests.process.ports import free_port
+from tests.support.cluster import Cluster, NodeProcess, wait_until
+from tests.support.ports import free_port
 
 
 @dataclass

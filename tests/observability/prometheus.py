@@ -14,8 +14,8 @@ import aiohttp
 import yaml
 
 from observability.alerts import ALERTS, rules
-from tests.process.cluster import ClusterError, wait_until
-from tests.process.ports import free_port
+from tests.support.cluster import ClusterError, wait_until
+from tests.support.ports import free_port
 
 SCRAPE_SECONDS = 2
 #: Replaces the production `for` durations. The rules are otherwise unchanged.

@@ -14,10 +14,10 @@ from pathlib import Path
 
 import aiohttp
 
-from tests.addresses import REFUSED
-from tests.certificates import DatedCertificate
 from tests.observability.clusters import FaultyCluster, ask, followers, wait_leads
-from tests.process.cluster import Cluster, NodeProcess, wait_until
+from tests.support.certificates import DatedCertificate
+from tests.support.cluster import Cluster, NodeProcess, wait_until
+from tests.support.dead_addresses import REFUSED
 
 _NEWCOMER = "00000000000abcde"
 

@@ -23,7 +23,7 @@ from tests.observability.__main__ import OperatorProcess, run_until_signalled, s
 from tests.observability.clusters import Load, ask, job_of
 from tests.observability.panels import expressions
 from tests.observability.prometheus import Job, Prometheus
-from tests.process.cluster import Cluster
+from tests.support.cluster import Cluster
 
 IMAGES = Path(__file__).parents[2] / "docs" / "images"
 SHOWN_SECONDS = 240.0

@@ -13,7 +13,7 @@ import pytest
 from observability.alerts import ALERTS
 from observability.health import NAME
 from tests.observability.panels import expressions, panels
-from tests.observability.test_rules import run
+from tests.observability.promtool import run
 
 pytestmark = [
     pytest.mark.long,

@@ -4,7 +4,6 @@ Each case lists the samples of three nodes in Prometheus notation; omitted serie
 values. Thresholds are tested from just above and just below.
 """
 
-import json
 import shutil
 import subprocess
 from collections.abc import Mapping
@@ -15,6 +14,7 @@ import pytest
 
 from observability.__main__ import RULES
 from observability.alerts import ALERTS
+from tests.observability.promtool import INTERVAL_SECONDS, run
 
 pytestmark = [
     pytest.mark.long,
@@ -26,7 +26,6 @@ pytestmark = [
 NODES = ("n1", "n2", "n3")
 # The alert's condition holds from the first sample, for over an hour.
 SAMPLES = 248
-INTERVAL_SECONDS = 15
 
 
 def node(name: str, labels: str = "", instance: str = "n1") -> str:
@@ -192,22 +191,6 @@ def case(
         "input_series": [{"series": series, "values": text} for series, text in inputs.items()],
         "promql_expr_test": expectations,
     }
-
-
-def run(
-    directory: Path, cases: list[dict[str, Any]], *, interval_seconds: int = INTERVAL_SECONDS
-) -> None:
-    document = {
-        "rule_files": [str(RULES)],
-        "evaluation_interval": f"{interval_seconds}s",
-        "tests": cases,
-    }
-    path = directory / "rules_test.yaml"
-    path.write_text(json.dumps(document))  # JSON is valid YAML, and much faster to write
-    done = subprocess.run(
-        ["promtool", "test", "rules", str(path)], capture_output=True, text=True, check=False
-    )
-    assert done.returncode == 0, done.stdout + done.stderr
 
 
 def test_promtool_accepts_the_rules() -> None:

@@ -3,7 +3,7 @@
 import json
 from pathlib import Path
 
-from tests.certificates import Authority
+from tests.support.certificates import Authority
 
 # `cat` is the plugin: it prints the credentials that the test put into a file.
 _API_VERSION = "client.authentication.k8s.io/v1"

@@ -2,16 +2,14 @@
 
 import re
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 from raftkv_operator.controller.metrics import Metrics
 from raftkv_operator.model.crd import PRINTER_COLUMNS, build_crd
 from raftkv_operator.model.reasons import Reason
 from raftkv_operator.model.status import ConditionType
+from tests.operator.pages import PAGE, ROOT
 
-ROOT = Path(__file__).parent.parent.parent
-PAGE = (ROOT / "docs" / "kubernetes.md").read_text()
 MONITORING = (ROOT / "docs" / "monitoring.md").read_text()
 SPEC = build_crd()["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["properties"]["spec"]
 

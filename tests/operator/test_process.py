@@ -14,11 +14,11 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from raftkv_operator.kube.lease import LEASE_NAME
-from tests.certificates import Authority
 from tests.operator.fake_kubernetes import FakeKubernetes
 from tests.operator.fake_node_server import serving_nodes
 from tests.operator.kubeconfig import Kubeconfig
 from tests.operator.world import World, new_world
+from tests.support.certificates import Authority
 
 pytestmark = pytest.mark.process
 

@@ -33,13 +33,13 @@ from raftkv.storage.dump import Record, SegmentReader, read_listing
 from raftkv.storage.os_disk import OsDisk
 from raftkv.storage.wal import SnapshotRecord
 from tests.linearizability.history import write_history
-from tests.process.cluster import NodeProcess, wait_until
 from tests.process.copies import Copying
-from tests.process.fault_proxy import Fault, Link, around, everywhere
 from tests.process.judge import check_history, summary
 from tests.process.load import Load
-from tests.process.proxied import ProxiedCluster
 from tests.process.sessions import Counting, Leasing, Locking, Session, Watching
+from tests.support.cluster import NodeProcess, wait_until
+from tests.support.proxied_cluster import ProxiedCluster
+from tests.support.proxy import Fault, Link, around, everywhere
 
 # Snapshot and drop segments constantly, but keep the history for the whole run.
 SETTINGS = ("--snapshot-min-bytes", "65536", "--history-keep", "3h", "--drain-seconds", "1")

@@ -29,7 +29,7 @@ from raftkv.client import Client, ClientError, Event, op
 from raftkv.kv.archive import read_segments
 from raftkv.kv.engine import Table
 from raftkv.node.settings import NodeSettings
-from tests.process.cluster import COMMAND, wait_until
+from tests.support.cluster import COMMAND, wait_until
 
 #: Each key's value, create revision, mod revision and version.
 State = dict[bytes, tuple[bytes, int, int, int]]

@@ -16,7 +16,7 @@ from typing import Any
 
 import aiohttp
 
-from tests.process.cluster import Cluster
+from tests.support.cluster import Cluster
 
 _CHECKS = (
     "not_a_server_error", "status_code_conformance", "content_type_conformance",

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from random import Random
+from time import monotonic_ns
 from types import TracebackType
 from typing import Self
 
@@ -16,7 +17,7 @@ import aiohttp
 
 from tests.linearizability.history import Certainty, Operation, OpKind
 from tests.linearizability.recorder import attempt, recording_session
-from tests.process.cluster import wait_until
+from tests.support.cluster import wait_until
 
 _WEIGHTS = {OpKind.PUT: 20, OpKind.GET: 40, OpKind.DELETE: 6, OpKind.APPEND: 16, OpKind.CAS: 18}
 _LEDGER_SHARE = 0.05
@@ -122,3 +123,23 @@ class Load:
         argument = "" if kind in (OpKind.GET, OpKind.DELETE) else f"{client}.{count};"
         expected = seen.get(key, 0) if kind is OpKind.CAS else 0
         return Operation(client, key, kind, 0, argument=argument, expected_revision=expected)
+
+
+async def wait_for_failover(load: Load) -> Operation:
+    """Wait for the first acknowledged write that was sent after this call."""
+    now_ns = monotonic_ns()
+
+    async def poll() -> Operation | None:
+        return load.first_write_called_after(now_ns)
+
+    return await wait_until("a write accepted by a new leader", poll, 15.0)
+
+
+async def wait_for_traffic(load: Load) -> None:
+    """Wait until every client has sent some requests, so that each kill hits a busy cluster."""
+    enough = len(load.history) + 20 * load.clients
+
+    async def poll() -> bool | None:
+        return len(load.history) >= enough or None
+
+    await wait_until("the load makes progress", poll, 15.0)

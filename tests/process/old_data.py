@@ -18,7 +18,7 @@ from typing import Any
 import aiohttp
 import msgspec
 
-from tests.process.cluster import Cluster, NodeProcess
+from tests.support.cluster import Cluster, NodeProcess
 
 # The files that a node cannot rebuild.
 _KEPT = ("identity", "wal", "snapshots")

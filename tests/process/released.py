@@ -1,12 +1,48 @@
 """Runs the code of released versions, which is taken from the git history."""
 
+import asyncio
 from pathlib import Path
 
-from tests.process.cluster import COMMAND
+import aiohttp
+
 from tests.releases import Release, extract
+from tests.support.cluster import COMMAND, Cluster, NodeProcess, wait_until
 
 
 def check_out(release: Release, directory: Path) -> tuple[str, ...]:
     """Return the command that runs a released version."""
     extract(release, directory, "node/raftkv")
     return ("env", f"PYTHONPATH={directory / 'node'}", *COMMAND)
+
+
+# Leadership moves only by transfer, even on a busy machine.
+FLAGS = ("--election-ms", "2000")
+
+
+def released_cluster(release: Release, directory: Path, count: int = 3) -> Cluster:
+    cluster = Cluster(directory, count, FLAGS)
+    command = check_out(release, directory / "source")
+    for node in cluster.nodes:
+        node.command = command
+    return cluster
+
+
+def bearer(token: str) -> dict[str, str]:
+    return {"Authorization": f"Bearer {token}"} if token else {}
+
+
+async def view(node: NodeProcess, token: str) -> dict:
+    async with aiohttp.request("GET", f"{node.url}/v1/cluster", headers=bearer(token)) as response:
+        return await response.json()
+
+
+async def assert_same_state(cluster: Cluster, token: str = "") -> None:
+    """Wait until all nodes have applied the same index, then compare their hashes."""
+
+    async def poll() -> list[dict] | None:
+        views = await asyncio.gather(*(view(node, token) for node in cluster.nodes))
+        return views if len({each["state_hash_index"] for each in views}) == 1 else None
+
+    views = await wait_until("all nodes have applied the same index", poll, 30)
+    assert len({each["state_hash"] for each in views}) == 1
+    assert [each["hash_mismatches"] for each in views] == [0, 0, 0]

@@ -4,49 +4,30 @@ import asyncio
 import json
 import signal
 import ssl
-import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 import aiohttp
-import jwt
 import pytest
-from cryptography.hazmat.primitives.asymmetric import rsa
 
-from tests.process.cluster import Cluster, NodeProcess, wait_until
-from tests.process.ports import free_port
-from tests.process.test_authority import curl, make_authority, metric
-from tests.server.auth.test_service_accounts import jwks
+from tests.process.credentials import (
+    AUDIENCE,
+    CHECKOUT,
+    ISSUER,
+    KEY,
+    OPERATOR,
+    AccessFile,
+    curl,
+    make_authority,
+    metric,
+    token,
+)
+from tests.server.auth.service_accounts import jwks
+from tests.support.cluster import Cluster, NodeProcess, wait_until
+from tests.support.ports import free_port
 
 pytestmark = pytest.mark.process
-
-ISSUER, AUDIENCE = "https://kubernetes.example", "raftkv.io/shop/demo"
-OPERATOR = "system:serviceaccount:ops:raftkv-operator"
-CHECKOUT = "system:serviceaccount:shop:checkout"
-KEY = rsa.generate_private_key(65537, 2048)
-
-
-class AccessFile:
-    """A file that is updated like a ConfigMap mount, by swapping a symlink."""
-
-    def __init__(self, directory: Path) -> None:
-        self.path = directory / "access" / "access.json"
-        self.path.parent.mkdir()
-        self.versions = 0
-        self.fields: dict[str, Any] = {}
-
-    def write(self, step: int, clients: str = "Optional", **fields: Any) -> None:
-        self.fields = {"tls": {"step": step, "clients": clients}, **fields}
-        self.versions += 1
-        made = self.path.parent / f"..v{self.versions}"
-        made.mkdir()
-        (made / "access.json").write_text(json.dumps(self.fields))
-        link = self.path.parent / "..new"
-        link.symlink_to(made.name)
-        link.rename(self.path.parent / "..data")
-        if not self.path.is_symlink():
-            self.path.symlink_to("..data/access.json")
 
 
 class Load:
@@ -221,12 +202,6 @@ async def test_nodes_without_the_flag_are_served_until_the_last_step(tmp_path: P
         await wait_until("plain text is refused and counted", counted, 20)
         assert curl(f"{old.url}/readyz").startswith("[-]")
         assert '"revision"' in curl("-X", "PUT", "-d", "1", f"{new[0].url}/v1/kv/a")
-
-
-def token(subject: str, audience: str = AUDIENCE, seconds: float = 600) -> str:
-    now = time.time()
-    claims = {"iss": ISSUER, "aud": [audience], "sub": subject, "iat": now, "exp": now + seconds}
-    return jwt.encode(claims, KEY, "RS256", headers={"kid": "one"})
 
 
 @pytest.mark.long

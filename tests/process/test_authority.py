@@ -10,23 +10,11 @@ import aiohttp
 import pytest
 
 from raftkv.server.tls.certificates import read_ca
-from tests.process.cluster import COMMAND, Cluster, wait_until
-from tests.process.ports import free_port
+from tests.process.credentials import curl, make_authority, metric
+from tests.support.cluster import COMMAND, Cluster, wait_until
+from tests.support.ports import free_port
 
 pytestmark = pytest.mark.process
-
-
-def make_authority(directory: Path, *hosts: str) -> Path:
-    subprocess.run([*COMMAND, "certs", str(directory), *hosts], check=True, timeout=60)
-    return directory
-
-
-def curl(*arguments: str) -> str:
-    ended = subprocess.run(
-        ["curl", "-sS", "--max-time", "10", *arguments],
-        check=False, capture_output=True, timeout=30, text=True,
-    )  # fmt: skip
-    return ended.stdout + ended.stderr
 
 
 @pytest.mark.long
@@ -81,11 +69,6 @@ async def test_peers_without_a_certificate_are_rejected(tmp_path: Path) -> None:
         victim.arguments = good
         victim.start()
         await cluster.wait_ready()
-
-
-def metric(url: str, name: str) -> float:
-    lines = curl(f"{url}/metrics").splitlines()
-    return next((float(line.split()[1]) for line in lines if line.startswith(name + " ")), 0.0)
 
 
 @pytest.mark.long

@@ -8,8 +8,8 @@ import aiohttp
 import pytest
 
 from raftkv.kv.restoring import REVISION_JUMP
-from tests.process.cluster import COMMAND, Cluster
-from tests.process.ports import free_port
+from tests.support.cluster import COMMAND, Cluster
+from tests.support.ports import free_port
 
 pytestmark = pytest.mark.process
 

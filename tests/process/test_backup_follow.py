@@ -4,9 +4,6 @@ import asyncio
 import json
 import os
 import signal
-import subprocess
-import sys
-from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import timedelta
 from io import BytesIO
@@ -16,28 +13,32 @@ from urllib.request import Request, urlopen
 
 import aiohttp
 import pytest
-from click.testing import CliRunner, Result
+from click.testing import CliRunner
 from moto.server import ThreadedMotoServer
 
 from raftkv.backup.archiver import Archiver, read_timeline
 from raftkv.backup.errors import BackupError
 from raftkv.backup.recorder import LAG_MS
 from raftkv.backup.repository import Repository
-from raftkv.backup.source import open_source
 from raftkv.backup.times import format_time, now_ms, parse_time
 from raftkv.cli.main import main
 from raftkv.client import Client, Watch, op
 from raftkv.kv.archive import read_segments
 from raftkv.kv.store import Store
 from raftkv.lmdb_store.environment import LmdbEngineFactory
-from tests.client.test_locks import eventually
-from tests.process.cluster import COMMAND, Cluster, wait_until
+from tests.client.locking import eventually
+from tests.process.archives import (
+    archiver,
+    restore,
+    source_revision,
+    wait_archived,
+)
 from tests.process.copies import restored_state, state_at
-from tests.process.ports import free_port
+from tests.support.cluster import COMMAND, Cluster, wait_until
+from tests.support.ports import free_port
 
 pytestmark = pytest.mark.process
 
-NEW_NODE = ("--id", "r1", "--peer-url", "127.0.0.1:1", "--client-url", "http://127.0.0.1:2")
 KEYS = (b"a", b"a/b", b"\xff\x00", b"\x80/c", "ü".encode(), b" ")
 S3_ENVIRONMENT = {
     "AWS_ENDPOINT_URL": "http://127.0.0.1:{port}",
@@ -45,38 +46,6 @@ S3_ENVIRONMENT = {
     "AWS_SECRET_ACCESS_KEY": "testtest",
     "AWS_REGION": "us-east-1",
 }
-# On a loaded machine, an archiver with the normal bounds would rightly report gaps.
-PATIENT = (
-    sys.executable,
-    "-c",
-    "from raftkv.__main__ import main; from raftkv.backup import archiver, recorder;"
-    "recorder.LAG_MS = 60_000; archiver._FINAL_WAIT_SECONDS = archiver._PROBE_TIMEOUT_SECONDS = 30;"
-    "main()",
-)
-
-
-@contextmanager
-def archiver(
-    url: str, archive: Path, *arguments: str, raftkv: tuple[str, ...] = PATIENT
-) -> Iterator[subprocess.Popen[str]]:
-    """Run `raftkv backup follow` until it is ready, and stop it with SIGTERM after the block."""
-    command = [*raftkv, "backup", "follow", "--to", str(archive), "--endpoint", url, *arguments]
-    process = subprocess.Popen(command, stderr=subprocess.PIPE, text=True)
-    assert process.stderr is not None
-    try:
-        output = ""
-        while "following from revision" not in output:
-            line = process.stderr.readline()
-            assert line, f"it exited: {output}"
-            output += line
-        yield process
-        if process.poll() is None:
-            process.terminate()
-            assert process.wait(60) == 0, process.stderr.read()
-    finally:
-        process.kill()
-        process.wait()
-        process.stderr.close()
 
 
 async def change(client: Client, random: Random) -> None:
@@ -98,27 +67,6 @@ async def change(client: Client, random: Random) -> None:
             await client.txn().then(*ops[: random.randint(1, 4)]).commit()
         case _:
             await client.put(key, value)
-
-
-def restore(archive: Path, data: Path, *arguments: str) -> Result:
-    command = ["restore", str(archive), "--data", str(data), *NEW_NODE, *arguments]
-    return CliRunner().invoke(main, command, catch_exceptions=False)
-
-
-def source_revision(archive: Path, before: str | None = None) -> int:
-    """Return the revision that a restore reaches."""
-    source = open_source(str(archive), None if before is None else parse_time(before))
-    with source.content:
-        list(source.segments)
-    assert source.revision is not None
-    return source.revision
-
-
-async def wait_archived(archive: Path, revision: int) -> None:
-    async def is_archived() -> bool | None:
-        return source_revision(archive) >= revision or None
-
-    await wait_until(f"revision {revision} is archived", is_archived, 60)
 
 
 def seen_at(archive: Path) -> dict[int, list[int]]:

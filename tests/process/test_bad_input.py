@@ -10,8 +10,8 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from tests.process.cluster import COMMAND, Cluster, NodeProcess
-from tests.process.ports import free_port
+from tests.support.cluster import COMMAND, Cluster, NodeProcess
+from tests.support.ports import free_port
 
 pytestmark = pytest.mark.process
 

@@ -10,7 +10,7 @@ from urllib.request import urlopen
 import pytest
 
 from raftkv.client import SyncClient
-from tests.process.ports import free_port
+from tests.support.ports import free_port
 
 pytestmark = pytest.mark.long
 

@@ -7,8 +7,8 @@ from itertools import count
 import pytest
 
 from raftkv.client import Client
-from tests.process.cluster import Cluster, wait_until
-from tests.process.test_rolling_upgrade import FLAGS, assert_same_state
+from tests.process.released import FLAGS, assert_same_state
+from tests.support.cluster import Cluster, wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.process]
 

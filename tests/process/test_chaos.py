@@ -21,7 +21,7 @@ from tests.process.chaos import (
     paused,
     stands_still,
 )
-from tests.process.cluster import Cluster
+from tests.support.cluster import Cluster
 
 pytestmark = pytest.mark.process
 

@@ -18,8 +18,8 @@ from raftkv.client import (
     op,
 )
 from tests.process import nursery
-from tests.process.cluster import Cluster, NodeProcess, wait_until
-from tests.process.ports import free_port
+from tests.support.cluster import Cluster, NodeProcess, wait_until
+from tests.support.ports import free_port
 
 pytestmark = pytest.mark.process
 

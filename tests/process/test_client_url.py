@@ -3,8 +3,8 @@
 import pytest
 
 from raftkv.client import Client
-from tests.process.cluster import Cluster, wait_until
-from tests.process.ports import free_port
+from tests.support.cluster import Cluster, wait_until
+from tests.support.ports import free_port
 
 pytestmark = [pytest.mark.long, pytest.mark.process]
 

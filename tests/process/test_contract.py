@@ -16,8 +16,8 @@ from yarl import URL
 from raftkv.server.api.settings import Listener
 from raftkv.server.http.routes import ROUTES, match_route
 from raftkv.server.web.calls import Route
-from tests.addresses import REFUSED
-from tests.process.cluster import Cluster, wait_until
+from tests.support.cluster import Cluster, wait_until
+from tests.support.dead_addresses import REFUSED
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(240)]
 

@@ -7,9 +7,9 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from tests.process.cluster import Cluster, NodeProcess
-from tests.process.ports import free_port
-from tests.process.test_membership import join
+from tests.process.joining import join
+from tests.support.cluster import Cluster, NodeProcess
+from tests.support.ports import free_port
 
 pytestmark = pytest.mark.process
 

@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from raftkv.client import Client
-from tests.process.cluster import Cluster
 from tests.process.copies import Copying
+from tests.support.cluster import Cluster
 
 pytestmark = [pytest.mark.long, pytest.mark.process]
 

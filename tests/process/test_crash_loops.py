@@ -13,9 +13,9 @@ from random import Random
 import aiohttp
 import pytest
 
-from tests.process.cluster import Cluster, NodeProcess, wait_until
 from tests.process.judge import check_history
 from tests.process.load import Load
+from tests.support.cluster import Cluster, NodeProcess, wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.timeout(1200)]
 

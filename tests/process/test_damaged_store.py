@@ -9,7 +9,7 @@ from random import Random
 import aiohttp
 import pytest
 
-from tests.process.cluster import Cluster, NodeProcess, wait_until
+from tests.support.cluster import Cluster, NodeProcess, wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(180)]
 

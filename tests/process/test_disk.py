@@ -18,11 +18,10 @@ import pytest
 from raftkv.kv.engine import Table
 from raftkv.lmdb_store.environment import Files, LmdbEngineFactory
 from raftkv.server.driver.volume import VolumeMonitor
-from tests.process.cluster import Cluster, NodeProcess, wait_until
 from tests.process.judge import check_history
-from tests.process.load import Load
-from tests.process.test_leader_kills import wait_for_failover, wait_for_traffic
+from tests.process.load import Load, wait_for_failover, wait_for_traffic
 from tests.process.volume import Volume, Volumes, resume, volumes
+from tests.support.cluster import Cluster, NodeProcess, wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.timeout(240)]
 

@@ -10,8 +10,8 @@ from time import monotonic
 import aiohttp
 import pytest
 
-from tests.process.cluster import Cluster, NodeProcess, wait_until
-from tests.process.ports import free_port
+from tests.support.cluster import Cluster, NodeProcess, wait_until
+from tests.support.ports import free_port
 
 pytestmark = pytest.mark.process
 

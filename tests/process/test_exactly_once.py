@@ -9,8 +9,8 @@ from itertools import cycle, islice
 import pytest
 
 from raftkv.client import Client, SyncClient
-from tests.process.cluster import Cluster, wait_until
 from tests.releases import WITH_LEVEL_3, WITH_RECEIPTS, extract
+from tests.support.cluster import Cluster, wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.process]
 

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.certificates import Authority
-from tests.process.cluster import COMMAND, Cluster, NodeProcess, wait_until
 from tests.process.memory_group import memory_group
+from tests.support.certificates import Authority
+from tests.support.cluster import COMMAND, Cluster, NodeProcess, wait_until
 
 pytestmark = pytest.mark.process
 

@@ -13,20 +13,20 @@ import pytest
 import pytest_asyncio
 
 from raftkv.kv.restoring import REVISION_JUMP
-from tests.process.cluster import COMMAND, Cluster, NodeProcess
-from tests.process.ports import free_port
-from tests.process.test_access_file import (
+from tests.process.archives import restore
+from tests.process.credentials import (
     AUDIENCE,
     CHECKOUT,
     ISSUER,
     KEY,
     OPERATOR,
     AccessFile,
+    make_authority,
     token,
 )
-from tests.process.test_authority import make_authority
-from tests.process.test_backup_follow import restore
-from tests.server.auth.test_service_accounts import jwks
+from tests.server.auth.service_accounts import jwks
+from tests.support.cluster import COMMAND, Cluster, NodeProcess
+from tests.support.ports import free_port
 
 pytestmark = pytest.mark.process
 NEW = "restored-1"

@@ -8,8 +8,8 @@ import pytest
 from tests.linearizability.checker import Violation, find_violation
 from tests.linearizability.history import Operation
 from tests.linearizability.witness import find_revision_violation
-from tests.process.cluster import Cluster, wait_until
 from tests.process.load import Load
+from tests.support.cluster import Cluster, wait_until
 
 pytestmark = pytest.mark.process
 

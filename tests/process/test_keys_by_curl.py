@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftkv.kv.engine import KEY_BYTES_MAX
-from tests.process.cluster import Cluster
+from tests.support.cluster import Cluster
 
 pytestmark = [
     pytest.mark.process,

@@ -7,8 +7,8 @@ import grpc
 import pytest
 
 from raftkv.server.etcd import rpc_pb2 as rpc
-from tests.process.cluster import COMMAND, Cluster
 from tests.process.memory_group import memory_group
+from tests.support.cluster import COMMAND, Cluster
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
 

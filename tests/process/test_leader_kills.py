@@ -10,10 +10,9 @@ from time import monotonic_ns
 
 import pytest
 
-from tests.linearizability.history import Operation
-from tests.process.cluster import Cluster, NodeProcess, wait_until
 from tests.process.judge import check_history, summary
-from tests.process.load import Load
+from tests.process.load import Load, wait_for_failover, wait_for_traffic
+from tests.support.cluster import Cluster, NodeProcess
 
 pytestmark = pytest.mark.process
 
@@ -52,23 +51,3 @@ async def kill_and_time(load: Load, leader: NodeProcess) -> float:
     accepted = await wait_for_failover(load)
     assert accepted.return_ns is not None
     return (accepted.return_ns - killed_ns) / 1e9
-
-
-async def wait_for_failover(load: Load) -> Operation:
-    """Wait for the first acknowledged write that was sent after this call."""
-    now_ns = monotonic_ns()
-
-    async def poll() -> Operation | None:
-        return load.first_write_called_after(now_ns)
-
-    return await wait_until("a write accepted by a new leader", poll, 15.0)
-
-
-async def wait_for_traffic(load: Load) -> None:
-    """Wait until every client has sent some requests, so that each kill hits a busy cluster."""
-    enough = len(load.history) + 20 * load.clients
-
-    async def poll() -> bool | None:
-        return len(load.history) >= enough or None
-
-    await wait_until("the load makes progress", poll, 15.0)

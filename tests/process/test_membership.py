@@ -1,6 +1,5 @@
 """Replacing and removing members through a follower's API while clients write."""
 
-import asyncio
 import signal
 from pathlib import Path
 from typing import Any
@@ -8,18 +7,12 @@ from typing import Any
 import aiohttp
 import pytest
 
-from tests.process.cluster import Cluster, NodeProcess, wait_until
+from tests.process.joining import ask, described, join
 from tests.process.judge import check_history
 from tests.process.load import Load
+from tests.support.cluster import Cluster, NodeProcess, wait_until
 
 pytestmark = pytest.mark.process
-
-
-async def ask(
-    session: aiohttp.ClientSession, method: str, url: str, body: dict[str, Any] | None = None
-) -> tuple[int, dict[str, Any]]:
-    async with session.request(method, url, json=body) as response:
-        return response.status, await response.json()
 
 
 async def members_by_id(session: aiohttp.ClientSession, node: NodeProcess) -> dict[str, Any]:
@@ -102,34 +95,9 @@ async def test_a_removed_member_comes_back_with_its_disk(tmp_path: Path) -> None
     check_history(load.history, tmp_path)
 
 
-def described(node: NodeProcess, member_id: str) -> dict[str, str]:
-    return {
-        "id": member_id,
-        "name": node.name,
-        "peer_url": f"127.0.0.1:{node.peer_port}",
-        "client_url": node.url,
-    }
-
-
 async def own_id(cluster: Cluster, node: NodeProcess) -> str | None:
     status = await cluster.status(node)
     return status["member_id"] if status and status["state"] == "uninitialised" else None
-
-
-async def join(
-    session: aiohttp.ClientSession, members: str, node: NodeProcess, member_id: str
-) -> None:
-    """Add the node as a learner, once the previous member of that name counts as unreachable."""
-
-    async def call() -> bool | None:
-        status, response = await ask(session, "POST", members, described(node, member_id))
-        if status in (200, 201):
-            return True
-        assert response["reason"] in {"already_member", "change_in_progress"}, response
-        await asyncio.sleep(0.1)
-        return None
-
-    await wait_until("the learner is added", call, 20.0)
 
 
 async def replace(session: aiohttp.ClientSession, members: str, old: str, new: str) -> bool | None:

@@ -11,11 +11,10 @@ import pytest
 from raftkv.client import Client
 from tests.linearizability.history import Operation, OpKind
 from tests.linearizability.recorder import attempt, recording_session
-from tests.process.cluster import Cluster, NodeProcess, wait_until
 from tests.process.judge import check_history, summary
-from tests.process.load import Load
+from tests.process.load import Load, wait_for_failover, wait_for_traffic
 from tests.process.memory_group import memory_group
-from tests.process.test_leader_kills import wait_for_failover, wait_for_traffic
+from tests.support.cluster import Cluster, NodeProcess, wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(180)]
 

@@ -10,9 +10,9 @@ import pytest
 
 from raftkv.client import Client
 from raftkv.kv.restoring import REVISION_JUMP
-from tests.process.cluster import COMMAND, Cluster, NodeProcess
-from tests.process.ports import free_port
-from tests.process.test_backup_follow import restore
+from tests.process.archives import restore
+from tests.support.cluster import COMMAND, Cluster, NodeProcess
+from tests.support.ports import free_port
 
 pytestmark = pytest.mark.process
 

@@ -9,10 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.process.cluster import Cluster
 from tests.process.judge import check_history
-from tests.process.load import Load
-from tests.process.test_leader_kills import wait_for_traffic
+from tests.process.load import Load, wait_for_traffic
+from tests.support.cluster import Cluster
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.timeout(240)]
 

@@ -5,8 +5,8 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from tests.process.cluster import Cluster
 from tests.process.old_data import ask, read_old, unpack
+from tests.support.cluster import Cluster
 
 pytestmark = pytest.mark.process
 

@@ -5,8 +5,8 @@ from base64 import b64encode
 import aiohttp
 import pytest
 
-from tests.process.cluster import Cluster
-from tests.process.ports import free_port
+from tests.support.cluster import Cluster
+from tests.support.ports import free_port
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
 

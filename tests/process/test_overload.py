@@ -15,7 +15,7 @@ import aiohttp
 import psutil
 import pytest
 
-from tests.process.cluster import Cluster, NodeProcess
+from tests.support.cluster import Cluster, NodeProcess
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.timeout(400)]
 

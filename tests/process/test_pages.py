@@ -22,8 +22,8 @@ from typing import Any, Final
 import aiohttp
 import pytest
 
-from tests.process.cluster import COMMAND, wait_until
-from tests.process.ports import free_ports
+from tests.support.cluster import COMMAND, wait_until
+from tests.support.ports import free_ports
 
 pytestmark = [
     pytest.mark.process,

@@ -6,7 +6,7 @@ import aiohttp
 import pytest
 
 from raftkv.client import Client
-from tests.process.cluster import Cluster
+from tests.support.cluster import Cluster
 
 pytestmark = [pytest.mark.long, pytest.mark.process]
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from tests.process.cluster import Cluster
+from tests.support.cluster import Cluster
 
 pytestmark = pytest.mark.process
 

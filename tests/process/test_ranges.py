@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from raftkv.client import Client
-from tests.process.cluster import Cluster
+from tests.support.cluster import Cluster
 
 pytestmark = pytest.mark.process
 

@@ -7,7 +7,7 @@ import aiohttp
 import pytest
 
 from raftkv.client import Client
-from tests.process.cluster import Cluster, wait_until
+from tests.support.cluster import Cluster, wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.process]
 

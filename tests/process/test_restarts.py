@@ -12,9 +12,9 @@ import pytest
 
 from tests.linearizability.history import Certainty, Operation, OpKind
 from tests.linearizability.recorder import attempt, recording_session
-from tests.process.cluster import Cluster, wait_until
 from tests.process.judge import check_history
 from tests.process.load import Load
+from tests.support.cluster import Cluster, wait_until
 
 pytestmark = pytest.mark.process
 

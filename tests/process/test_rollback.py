@@ -13,9 +13,9 @@ import pytest
 
 from raftkv.client import Client, RequestFailedError
 from raftkv.kv.commands import COMMAND_LEVEL, LEVEL_3, SHORT_KEY_BYTES_MAX
-from tests.process.cluster import COMMAND, Cluster, wait_until
-from tests.process.test_rolling_upgrade import assert_same_state, released_cluster
+from tests.process.released import assert_same_state, released_cluster
 from tests.releases import LATEST_TO_FINALIZE, RELEASES
+from tests.support.cluster import COMMAND, Cluster, wait_until
 
 pytestmark = pytest.mark.process
 

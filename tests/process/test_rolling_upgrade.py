@@ -1,6 +1,5 @@
 """A cluster of released nodes is upgraded one node at a time and keeps serving."""
 
-import asyncio
 from base64 import b64encode
 from pathlib import Path
 
@@ -10,41 +9,22 @@ import pytest
 from raftkv.client import Client, RequestFailedError
 from raftkv.kv.commands import LEVEL_WITHOUT_LIMITS
 from raftkv.server.etcd import rpc_pb2 as rpc
-from tests.process.cluster import COMMAND, Cluster, NodeProcess, metric, wait_until
-from tests.process.released import check_out
+from tests.process.released import assert_same_state, bearer, released_cluster, view
 from tests.releases import FIRST, WITH_LEVEL_3, Release, each_release, each_release_with_etcd
 from tests.server.etcd.client import RpcError, connected
+from tests.support.cluster import COMMAND, Cluster, NodeProcess, metric, wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.process]
 
-# Leadership moves only by transfer, even on a busy machine.
-FLAGS = ("--election-ms", "2000")
 # Megabytes of writes that exceed even the longer log that a leader keeps for a lagging follower:
 # 96 MiB, and an eighth more before it is trimmed.
 _BEYOND_THE_LOG = 112
-
-
-def released_cluster(release: Release, directory: Path, count: int = 3) -> Cluster:
-    cluster = Cluster(directory, count, FLAGS)
-    command = check_out(release, directory / "source")
-    for node in cluster.nodes:
-        node.command = command
-    return cluster
-
-
-def bearer(token: str) -> dict[str, str]:
-    return {"Authorization": f"Bearer {token}"} if token else {}
 
 
 async def post(node: NodeProcess, path: str, token: str = "", **fields: object) -> dict:
     url = node.url + path
     async with aiohttp.request("POST", url, json=fields, headers=bearer(token)) as response:
         assert response.ok, await response.text()
-        return await response.json()
-
-
-async def view(node: NodeProcess, token: str) -> dict:
-    async with aiohttp.request("GET", f"{node.url}/v1/cluster", headers=bearer(token)) as response:
         return await response.json()
 
 
@@ -67,18 +47,6 @@ async def upgrade(cluster: Cluster, node: NodeProcess) -> None:
 async def finalize(cluster: Cluster) -> None:
     async with Client(cluster.urls, timeout_seconds=30) as client:
         await client.finalize_upgrade()
-
-
-async def assert_same_state(cluster: Cluster, token: str = "") -> None:
-    """Wait until all nodes have applied the same index, then compare their hashes."""
-
-    async def poll() -> list[dict] | None:
-        views = await asyncio.gather(*(view(node, token) for node in cluster.nodes))
-        return views if len({each["state_hash_index"] for each in views}) == 1 else None
-
-    views = await wait_until("all nodes have applied the same index", poll, 30)
-    assert len({each["state_hash"] for each in views}) == 1
-    assert [each["hash_mismatches"] for each in views] == [0, 0, 0]
 
 
 async def roll(cluster: Cluster, use_node, token: str = "") -> None:

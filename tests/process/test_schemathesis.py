@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.process.cluster import Cluster
 from tests.process.fuzz_http import fuzz
+from tests.support.cluster import Cluster
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(300)]
 

@@ -16,10 +16,10 @@ from time import monotonic
 
 import pytest
 
-from tests.process.cluster import Cluster
 from tests.process.judge import check_history
 from tests.process.load import Load
 from tests.process.volume import resume, volumes
+from tests.support.cluster import Cluster
 
 SECONDS = float(os.environ.get("STABLE_SECONDS", "600"))
 STALL_SECONDS = 0.5

@@ -11,7 +11,7 @@ import pytest
 
 from benchmarks.fan_out import fan_out
 from raftkv.client import Client
-from tests.process.cluster import Cluster, NodeProcess, metric, wait_until
+from tests.support.cluster import Cluster, NodeProcess, metric, wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.long, pytest.mark.timeout(240)]
 

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.process.cluster import COMMAND, NodeProcess, wait_until
-from tests.process.ports import free_port
+from tests.support.cluster import COMMAND, NodeProcess, wait_until
+from tests.support.ports import free_port
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
 

@@ -5,7 +5,7 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from tests.process.cluster import Cluster, NodeProcess, wait_until
+from tests.support.cluster import Cluster, NodeProcess, wait_until
 
 pytestmark = pytest.mark.process
 KEYS = 40

@@ -15,9 +15,9 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from tests.certificates import Authority, Issued
-from tests.process.cluster import COMMAND, Cluster, NodeProcess, wait_until
-from tests.process.ports import free_port
+from tests.support.certificates import Authority, Issued
+from tests.support.cluster import COMMAND, Cluster, NodeProcess, wait_until
+from tests.support.ports import free_port
 
 pytestmark = pytest.mark.process
 

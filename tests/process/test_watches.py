@@ -11,7 +11,7 @@ import pytest
 
 from benchmarks.fan_out import fan_out
 from raftkv.client import Client, Event, Watch
-from tests.process.cluster import Cluster, NodeProcess
+from tests.support.cluster import Cluster, NodeProcess
 
 pytestmark = pytest.mark.process
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.process.cluster import Cluster, NodeProcess
+from tests.support.cluster import Cluster, NodeProcess
 
 _TOOLS = ("mkfs.ext4", "mount", "umount", "fsfreeze", "e2fsck")
 _STEP_BYTES = 256 << 10

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 
 import pytest
 
-from tests.server.event_loops import LoopFactory, VirtualLoop, loops_for
+from tests.support.event_loops import LoopFactory, VirtualLoop, loops_for
 
 
 def pytest_asyncio_loop_factories(

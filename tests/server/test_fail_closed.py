@@ -27,9 +27,9 @@ from raftkv.server.problems import Refused
 from raftkv.server.process.security import Security, SecurityError
 from raftkv.server.tls.certificates import write_ca
 from raftkv.server.tls.contexts import LiveContext, TlsMode
-from tests.certificates import DatedCertificate
 from tests.server.auth.support import authenticate
-from tests.server.tls.test_contexts import shake
+from tests.server.tls.support import shake
+from tests.support.certificates import DatedCertificate
 
 SETTINGS = [
     field.name

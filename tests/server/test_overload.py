@@ -21,8 +21,7 @@ from raftkv.server.api.shares import Share
 from raftkv.server.etcd import gateway, keys
 from raftkv.server.etcd import rpc_pb2 as rpc
 from tests.server.etcd.client import RpcError, connected, etcd
-from tests.server.etcd.test_gateway import post
-from tests.server.http.conftest import pytest_asyncio_loop_factories  # noqa: F401
+from tests.server.etcd.support import post
 from tests.server.http.fake_driver import FakeDriver
 from tests.server.http.harness import until
 

@@ -13,8 +13,8 @@ from raftkv_operator.kube.api_client import load_api_client
 from raftkv_operator.kube.rest import Kube
 from raftkv_operator.model.errors import ForbiddenError, KubeError
 from raftkv_operator.resources import CONFIG_MAP
-from tests.certificates import LOOPBACK, Authority, be_strict
 from tests.operator.kubeconfig import Kubeconfig
+from tests.support.certificates import LOOPBACK, Authority, be_strict
 
 
 class ApiServer:

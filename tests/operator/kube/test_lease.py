@@ -6,9 +6,10 @@ from contextlib import suppress
 
 import pytest
 
-from raftkv_operator.kube.lease import DURATION_SECONDS, LEASE_NAME, Gate, Lease, Leases, leases_of
+from raftkv_operator.kube.lease import DURATION_SECONDS, LEASE_NAME, Lease, Leases, leases_of
 from raftkv_operator.model.errors import NotFoundError
 from tests.operator.fake_kubernetes import RefusedError
+from tests.operator.kube.support import is_open
 from tests.operator.world import World
 
 
@@ -18,11 +19,6 @@ class Clock:
 
     def __call__(self) -> float:
         return self.now
-
-
-def is_open(gate: Gate) -> bool:
-    """Read the property through a call, or the type checker treats it as constant."""
-    return gate.is_open
 
 
 def lease(world: World, identity: str, clock: Clock) -> Lease:

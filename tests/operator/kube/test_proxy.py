@@ -14,7 +14,7 @@ from raftkv_operator.kube.rest import Kube
 from raftkv_operator.model.errors import KubeError, NodeError
 from raftkv_operator.nodes.client import HttpNodes, open_node_session
 from raftkv_operator.resources import CONFIG_MAP
-from tests.addresses import REFUSED
+from tests.support.dead_addresses import REFUSED
 
 PROXY = "http://proxy.example:3128"
 # Only the test's proxy sees this name, and it connects to nothing.

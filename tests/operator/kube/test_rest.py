@@ -1,7 +1,5 @@
 """REST operations and their error mapping."""
 
-from typing import Any
-
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
@@ -19,16 +17,8 @@ from raftkv_operator.model.errors import (
     RejectedError,
 )
 from raftkv_operator.resources import CONFIG_MAP, POD_MONITOR, SERVICE
+from tests.operator.kube.support import config_map
 from tests.operator.world import World
-
-
-def config_map(name: str = "a", **labels: str) -> dict[str, Any]:
-    return {
-        "apiVersion": "v1",
-        "kind": "ConfigMap",
-        "metadata": {"name": name, "namespace": "default", "labels": labels},
-        "data": {"key": name},
-    }
 
 
 async def test_apply_creates_and_then_updates_by_uid(world: World) -> None:

@@ -10,8 +10,7 @@ from raftkv_operator.kube.lease import DURATION_SECONDS, LEASE_NAME, Lease
 from raftkv_operator.kube.rest import Kube
 from raftkv_operator.model.errors import KubeError
 from raftkv_operator.resources import CONFIG_MAP
-from tests.operator.kube.test_lease import is_open
-from tests.operator.kube.test_rest import config_map
+from tests.operator.kube.support import config_map, is_open
 from tests.operator.slow_api import SlowApi, slow_api, until
 
 

@@ -13,8 +13,8 @@ from raftkv_operator.kube.watch import Cache, Caches
 from raftkv_operator.model import names
 from raftkv_operator.model.objects import JsonObject
 from raftkv_operator.resources import CONFIG_MAP, OWNED_KINDS, POD_MONITOR, SERVICE
-from tests.addresses import REFUSED
 from tests.operator.world import World
+from tests.support.dead_addresses import REFUSED
 
 
 def owned(name: str, cluster: str = "demo") -> JsonObject:

@@ -22,7 +22,7 @@ from raftkv_operator.nodes.ca import generate_ca
 from raftkv_operator.nodes.client import Channel, HttpNodes
 from raftkv_operator.planner.actions import CreateCa, describe
 from raftkv_operator.planner.encryption import fingerprint
-from tests.operator.nodes.test_client import STATUS
+from tests.operator.nodes.support import STATUS
 
 NOW = datetime.now(UTC)
 SERVICE = "demo.shop.svc"

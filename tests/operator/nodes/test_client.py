@@ -11,19 +11,8 @@ from aiohttp.test_utils import TestServer
 
 from raftkv_operator.model.errors import NodeError, NodeRefusedError
 from raftkv_operator.nodes.client import BootstrapTarget, HttpNodes
+from tests.operator.nodes.support import STATUS
 
-STATUS = {
-    "name": "demo-0",
-    "member_id": "00000000000000aa",
-    "cluster_id": None,
-    "state": "uninitialised",
-    "role": "follower",
-    "term": 0,
-    "leader": None,
-    "leader_name": None,
-    "version": "0.1.0",
-    "a_field_of_a_later_version": 1,
-}
 CLUSTER = {
     "cluster_id": "c",
     "leader": "00000000000000aa",

@@ -11,34 +11,11 @@ from raftkv_operator.model.schedule import due_times, schedule_error
 from raftkv_operator.model.spec import BackupSpec
 from raftkv_operator.resources import backup_job, network_policy
 from tests.operator.examples import cluster
+from tests.operator.planner.backup_pods import backup_pod
 from tests.operator.scenarios import formed
 from tests.operator.world import World
 
 REPORT = {"url": "s3://backups/default/demo/c/1.backup", "revision": 7, "size_bytes": 9}
-
-
-def backup_pod(name: str, at: str, *, code: int = 0, **ended: Any) -> JsonObject:
-    """Return a finished backup pod with a termination message."""
-    terminated = {"exitCode": code, "finishedAt": at, **ended}
-    return {
-        "apiVersion": "v1",
-        "kind": "Pod",
-        "metadata": {
-            "name": name,
-            "namespace": "default",
-            "labels": {
-                "app.kubernetes.io/name": "raftkv",
-                "app.kubernetes.io/instance": "demo",
-                "app.kubernetes.io/component": "backup",
-                "app.kubernetes.io/managed-by": "raftkv-operator",
-            },
-            "ownerReferences": [{"kind": "Job", "uid": f"job-{name}", "controller": True}],
-        },
-        "status": {
-            "conditions": [{"type": "Ready", "status": "False"}],
-            "containerStatuses": [{"state": {"terminated": terminated}}],
-        },
-    }
 
 
 def archive_pod(*, is_ready: bool = False, **ended: Any) -> JsonObject:

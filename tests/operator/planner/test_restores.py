@@ -8,7 +8,7 @@ import pytest
 
 from raftkv_operator.model.objects import JsonObject
 from raftkv_operator.nodes.client import BootstrapTarget
-from tests.operator.planner.test_backups import backup_pod
+from tests.operator.planner.backup_pods import backup_pod
 from tests.operator.scenarios import DISABLED, OPTIONAL, TEN_MINUTES, encrypted
 from tests.operator.scenarios import message as message_of
 from tests.operator.world import CrashError, Operator, World

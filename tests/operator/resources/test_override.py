@@ -10,8 +10,8 @@ from raftkv_operator.nodes.ca import generate_ca
 from raftkv_operator.resources import Targets, client_service, desired_objects, override
 from raftkv_operator.resources.stateful_set import pod_template, template_hash
 from tests.operator.examples import cluster, encrypted
+from tests.operator.pages import PAGE
 from tests.operator.scenarios import formed, uids
-from tests.operator.test_docs import PAGE
 from tests.operator.world import World
 
 

@@ -15,10 +15,10 @@ from raftkv_operator.model.crd import schema_of
 from raftkv_operator.model.spec import NodeSettings
 from raftkv_operator.resources import access_config_map, backup_job, client_service, config_map
 from raftkv_operator.resources.stateful_set import pod_template, template_hash
-from tests.certificates import Authority
 from tests.operator.examples import cluster, encrypted, record
+from tests.operator.pages import PAGE
 from tests.operator.scenarios import assert_settled, formed, message
-from tests.operator.test_docs import PAGE
+from tests.support.certificates import Authority
 
 TEAM = {"labels": {"team": "a", "app.kubernetes.io/name": "x"}, "annotations": {"mesh": "off"}}
 

@@ -11,9 +11,7 @@ from raftkv.server.api.process_state import ProcessState
 from raftkv.server.etcd import gateway
 from raftkv.server.process import removal
 from tests.server.etcd.client import RpcError, connected, etcd
-from tests.server.etcd.test_gateway import post
-from tests.server.etcd.test_watch import Watching
-from tests.server.http.conftest import pytest_asyncio_loop_factories  # noqa: F401
+from tests.server.etcd.support import Watching, post
 from tests.server.http.fake_driver import LEADER_ID, STATUS, FakeDriver
 from tests.server.http.harness import serving, until
 

@@ -17,7 +17,7 @@ from raftkv.kv.commands import (
 )
 from raftkv.kv.ranges import Range, read_range
 from raftkv.server.problems import DEADLINE, Refused
-from tests.server.api.test_watches import service_of
+from tests.server.api.support import service_of
 from tests.server.http.fake_driver import FakeDriver
 
 

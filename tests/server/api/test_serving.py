@@ -17,7 +17,7 @@ from raftkv.server.etcd.rpc_pb2 import (
     RangeRequest,
 )
 from tests.server.etcd.client import etcd
-from tests.server.etcd.test_watch import Watching
+from tests.server.etcd.support import Watching
 from tests.server.http.fake_driver import LEADER_ID, STATUS, FakeDriver, store_at
 from tests.server.http.harness import serving, until
 

@@ -29,12 +29,12 @@ from raftkv.server.api import feeds, watches
 from raftkv.server.api import hub as hubs
 from raftkv.server.api.feeds import EncodedEvent, Subscription
 from raftkv.server.api.service import Service
-from raftkv.server.api.settings import ApiSettings, Listener
+from raftkv.server.api.settings import Listener
 from raftkv.server.api.watches import Backlog, StreamedWatch
 from raftkv.server.http.events import encoder_of
 from raftkv.server.http.routes import Api
-from raftkv.server.metrics import Metrics
 from raftkv.server.web.calls import Request
+from tests.server.api.support import service_of
 from tests.server.http.fake_driver import FakeDriver
 from tests.server.http.harness import until
 
@@ -125,12 +125,6 @@ def target_of(subscription: WatchSpec, after: int | None) -> str:
     query = f"{name}={''.join(f'%{byte:02x}' for byte in subscription.key)}"
     query += "&prev=true" * subscription.with_previous
     return query if after is None else f"{query}&from={after}"
-
-
-def service_of(driver: FakeDriver) -> Service:
-    """Create a service whose streams send progress constantly."""
-    settings = ApiSettings(node_name="n1", watch_progress_seconds=0.0005)
-    return Service(driver, settings, Metrics())
 
 
 async def begin(service: Service, query: str, sink: Sink) -> asyncio.Future[None]:

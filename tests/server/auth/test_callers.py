@@ -13,7 +13,7 @@ from raftkv.server.auth.users import check_password, grants_of, issue_token
 from raftkv.server.config.declaration import SettingsError
 from raftkv.server.config.flags import parse_flags
 from raftkv.server.config.settings import resolve
-from tests.server.auth.test_every_call import PROOF, USER
+from tests.server.auth.protected_node import PROOF, USER
 
 USERS = Users(2, True, {"ann": USER})
 

@@ -18,8 +18,7 @@ from raftkv.server.etcd import users
 from raftkv.server.http.routes import ROUTES
 from raftkv.server.net.sockets import common_name
 from tests.server.etcd.client import etcd
-from tests.server.etcd.test_users import add_user, auth, enable, log_in
-from tests.server.http.conftest import pytest_asyncio_loop_factories  # noqa: F401
+from tests.server.etcd.support import add_user, auth, enable, log_in
 from tests.server.http.fake_driver import FakeDriver, store_at
 from tests.server.http.harness import serving, until
 

@@ -13,9 +13,8 @@ from raftkv.server.auth.access import Caller, WriteKey, prefix_to_revoke
 from raftkv.server.auth.callers import Callers
 from raftkv.server.etcd import rpc_pb2 as rpc
 from raftkv.server.problems import Refused
-from tests.server.auth.test_every_call import ENABLE, KEY, node, reset, token_of
+from tests.server.auth.protected_node import ENABLE, KEY, node, reset, token_of
 from tests.server.etcd.client import RpcError
-from tests.server.http.conftest import pytest_asyncio_loop_factories  # noqa: F401
 from tests.server.http.fake_driver import FakeDriver
 from tests.server.http.harness import until
 

@@ -28,7 +28,7 @@ from raftkv.storage.disk import (
 )
 from raftkv.storage.os_disk import Done, KernelSync, OsDisk, open_kernel_sync
 from tests.server.fakes import Observed
-from tests.server.waiting import until
+from tests.support.waiting import until
 
 BOTH_LOOPS = True
 

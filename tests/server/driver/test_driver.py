@@ -42,9 +42,9 @@ from raftkv.server.driver.driver import Driver
 from raftkv.server.net.addresses import Address
 from raftkv.server.peers.connection import PREAMBLE, Hello, encode
 from raftkv.storage.disk import DiskError, DiskOps, DiskQueue, DiskResult, Fdatasync, FsyncDir
-from tests.server.event_loops import VirtualLoop
 from tests.server.fakes import FakeDisk, FakeMetrics, FakeNode
-from tests.server.waiting import until
+from tests.support.event_loops import VirtualLoop
+from tests.support.waiting import until
 
 BOTH_LOOPS = True
 

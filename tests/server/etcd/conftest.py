@@ -2,8 +2,12 @@ import pytest
 
 from raftkv.kv.commands import COMMAND_LEVEL
 from tests.server.etcd.client import etcd
-from tests.server.http.conftest import pytest_asyncio_loop_factories  # noqa: F401
 from tests.server.http.fake_driver import FakeDriver, store_at
+from tests.support.event_loops import loops_for
+
+
+def pytest_asyncio_loop_factories(config, item):
+    return loops_for(item, "uvloop")
 
 
 @pytest.fixture

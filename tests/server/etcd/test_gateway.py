@@ -12,17 +12,10 @@ from raftkv.kv.commands import Put, encode_command
 from raftkv.server.api.settings import Listener
 from raftkv.server.etcd.json_requests import parse_requests
 from raftkv.server.etcd.rpc_pb2 import PutRequest, WatchRequest
-from tests.server.etcd.test_keys import two_tokens
+from tests.server.auth.support import two_tokens
+from tests.server.etcd.support import b64, post
 from tests.server.http.fake_driver import FakeDriver, store_at
 from tests.server.http.harness import serving, until
-
-
-def b64(data: bytes) -> str:
-    return base64.b64encode(data).decode()
-
-
-async def post(served, path: str, body: object, **headers: str):
-    return await served.ask("POST", f"/v3/{path}", body=json.dumps(body).encode(), headers=headers)
 
 
 async def test_keys_and_transactions():

@@ -1,7 +1,6 @@
 """The KV service: Range, Put, DeleteRange, Txn and Compact."""
 
 import asyncio
-import hashlib
 import json
 
 import pytest
@@ -11,9 +10,6 @@ from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.node.events import Consistency
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.server.api.settings import ApiSettings
-from raftkv.server.auth.access import AccessRole, Grant
-from raftkv.server.auth.access_file import AccessRules
-from raftkv.server.auth.tokens import Tokens
 from raftkv.server.config.flags import Flags
 from raftkv.server.etcd import service
 from raftkv.server.etcd.rpc_pb2 import (
@@ -25,6 +21,7 @@ from raftkv.server.etcd.rpc_pb2 import (
     RequestOp,
     TxnRequest,
 )
+from tests.server.auth.support import two_tokens
 from tests.server.etcd.client import RpcError, etcd
 from tests.server.http.fake_driver import FakeDriver, store_at
 from tests.server.http.harness import until
@@ -291,15 +288,6 @@ async def test_range_works_while_the_api_cannot_be_enabled(monkeypatch):
         assert (await client.get(b"k", serializable=True)).count == 1
         assert (await client.get(b"a", b"z")).count == 1
         assert not client.driver.etcd_enabled
-
-
-def two_tokens() -> Tokens:
-    """Return the tokens "all" and "some", which is limited to a prefix."""
-    grants = {b"all": Grant(AccessRole.ADMIN), b"some": Grant(AccessRole.WRITE, b"a/")}
-    tokens = Tokens(None)
-    digests = {hashlib.sha256(token).digest(): (grant,) for token, grant in grants.items()}
-    tokens.set_rules(AccessRules(needs_token=True, by_digest=digests))
-    return tokens
 
 
 async def test_tokens():

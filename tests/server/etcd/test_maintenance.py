@@ -8,8 +8,8 @@ import pytest
 from raftkv.kv.outcomes import Written
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.server.etcd import rpc_pb2 as rpc
+from tests.server.auth.support import two_tokens
 from tests.server.etcd.client import RpcError, etcd
-from tests.server.etcd.test_keys import two_tokens
 from tests.server.http.fake_driver import LEADER_ID, NODE_ID
 from tests.server.http.harness import until
 

@@ -24,10 +24,10 @@ from raftkv.server.metrics.etcd import ALIASES
 from raftkv.server.net.plain_clients import PlainClients
 from raftkv.server.problems import Refused
 from raftkv.server.tls.certificates import write_ca
-from tests.process.cluster import Cluster, wait_until
 from tests.server.etcd.client import Client, RpcError, connected, etcd
 from tests.server.http.fake_driver import FakeDriver
 from tests.server.http.harness import until
+from tests.support.cluster import Cluster, wait_until
 
 # Every metric that the dashboard and the alerts of etcd's monitoring mixin query.
 MIXIN = {

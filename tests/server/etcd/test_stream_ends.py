@@ -17,11 +17,9 @@ from raftkv.server.etcd import rpc_pb2 as rpc
 from raftkv.server.etcd.stream_ends import STREAM_ENDS, status_of_stream
 from raftkv.server.grpc.call import Call, Code
 from raftkv.server.problems import Refused, problem_of
-from tests.server.auth.test_every_call import ENABLE, KEY, reset, token_of
+from tests.server.auth.protected_node import ENABLE, KEY, reset, token_of
 from tests.server.etcd.client import RpcError, etcd
-from tests.server.etcd.test_gateway import b64, post
-from tests.server.etcd.test_users import enable
-from tests.server.etcd.test_watch import Watching
+from tests.server.etcd.support import Watching, b64, enable, post
 from tests.server.http.fake_driver import FakeDriver, store_at
 from tests.server.http.harness import until
 

@@ -11,24 +11,12 @@ from raftkv.kv.commands import ChangeUsers
 from raftkv.server.etcd import rpc_pb2 as rpc
 from raftkv.server.etcd.rpc_pb2 import Permission
 from raftkv.server.grpc.call import Code
+from tests.server.auth.support import two_tokens
 from tests.server.etcd.client import RpcError, etcd
-from tests.server.etcd.test_keys import two_tokens
+from tests.server.etcd.support import add_user, auth, enable, log_in
 from tests.server.http.fake_driver import FakeDriver, store_at
 
 WRONG = "authentication failed, invalid user ID or password"
-
-
-async def auth(client, method: str, request, **metadata: str):
-    return await client.call(f"Auth/{method}", request, **metadata)
-
-
-async def add_user(client, name: str, password: str = "", *roles: str) -> None:
-    options = rpc.UserAddOptions(no_password=not password)
-    await auth(
-        client, "UserAdd", rpc.AuthUserAddRequest(name=name, password=password, options=options)
-    )
-    for role in roles:
-        await auth(client, "UserGrantRole", rpc.AuthUserGrantRoleRequest(user=name, role=role))
 
 
 async def add_role(client, name: str, *permissions: tuple[int, bytes, bytes]) -> None:
@@ -37,18 +25,6 @@ async def add_role(client, name: str, *permissions: tuple[int, bytes, bytes]) ->
         given = Permission(permType=kind, key=key, range_end=end)
         request = rpc.AuthRoleGrantPermissionRequest(name=name, perm=given)
         await auth(client, "RoleGrantPermission", request)
-
-
-async def log_in(client, name: str, password: str) -> str:
-    request = rpc.AuthenticateRequest(name=name, password=password)
-    return (await auth(client, "Authenticate", request)).token
-
-
-async def enable(client) -> str:
-    """Enable authentication, and return root's token."""
-    await add_user(client, "root", "secret", "root")
-    await auth(client, "AuthEnable", rpc.AuthEnableRequest())
-    return await log_in(client, "root", "secret")
 
 
 async def is_refused(call, text: str) -> None:

@@ -18,56 +18,15 @@ from raftkv.server.etcd.rpc_pb2 import (
     KeyValue,
     LeaseGrantRequest,
     LeaseRevokeRequest,
-    WatchCancelRequest,
     WatchCreateRequest,
-    WatchProgressRequest,
-    WatchRequest,
-    WatchResponse,
 )
+from tests.server.auth.support import two_tokens
 from tests.server.etcd.client import RpcError, etcd
-from tests.server.etcd.test_keys import two_tokens
+from tests.server.etcd.support import Watching
 from tests.server.http.fake_driver import FakeDriver, store_at
 from tests.server.http.harness import until
 
 END = b"\0"
-
-
-class Watching:
-    """A watch stream."""
-
-    def __init__(self, client, **metadata):
-        self.stream = client.open("/etcdserverpb.Watch/Watch", WatchResponse, **metadata)
-
-    def ask(self, **create) -> None:
-        self.stream.send(WatchRequest(create_request=WatchCreateRequest(**create)))
-
-    async def create(self, **create) -> WatchResponse:
-        self.ask(**create)
-        response = await self.next()
-        assert response.created
-        return response
-
-    def cancel(self, number: int) -> None:
-        self.stream.send(WatchRequest(cancel_request=WatchCancelRequest(watch_id=number)))
-
-    def ask_progress(self) -> None:
-        self.stream.send(WatchRequest(progress_request=WatchProgressRequest()))
-
-    async def next(self) -> WatchResponse:
-        return await self.stream.next()
-
-    async def events(self, count: int) -> list[tuple[int, int, bytes, int]]:
-        """Return the next events as (watch ID, type, key, revision)."""
-        found = []
-        while len(found) < count:
-            response = await self.next()
-            assert response.events
-            assert response.header.revision >= response.events[-1].kv.mod_revision
-            found += [
-                (response.watch_id, e.type, e.kv.key, e.kv.mod_revision) for e in response.events
-            ]
-        assert len(found) == count
-        return found
 
 
 async def test_watch_starts_at_the_current_revision(client):

@@ -2,9 +2,9 @@ from collections.abc import AsyncIterator, Mapping
 
 import pytest
 
-from tests.server.event_loops import LoopFactory, loops_for
 from tests.server.http import harness
 from tests.server.http.harness import Served, serving
+from tests.support.event_loops import LoopFactory, loops_for
 
 
 def pytest_asyncio_loop_factories(

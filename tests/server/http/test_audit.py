@@ -19,7 +19,7 @@ from raftkv.server.auth.tokens import Tokens
 from raftkv.server.etcd import rpc_pb2 as rpc
 from raftkv.server.loop import line_queue
 from raftkv.server.loop.line_queue import LineQueue
-from tests.server.auth.test_every_call import ENABLE, KEY, reset, token_of
+from tests.server.auth.protected_node import ENABLE, KEY, reset, token_of
 from tests.server.etcd.client import RpcError, etcd
 from tests.server.http.fake_driver import FakeDriver, store_at
 from tests.server.http.harness import serving, until

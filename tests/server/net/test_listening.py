@@ -23,8 +23,8 @@ from raftkv.server.net.addresses import Address
 from raftkv.server.net.listening import Admit, ListeningSockets, bind, listen
 from raftkv.server.tls.certificates import CERTIFICATE_FILE, read_ca, write_ca
 from raftkv.server.tls.contexts import ServerTls, TlsFiles, TlsMode
-from tests.certificates import Authority
-from tests.server.waiting import until
+from tests.support.certificates import Authority
+from tests.support.waiting import until
 
 BOTH_LOOPS = True
 

@@ -9,7 +9,7 @@ import pytest
 
 from raftkv.server.net.addresses import Address
 from raftkv.server.peers import resolver
-from tests.server.waiting import until
+from tests.support.waiting import until
 
 BOTH_LOOPS = True
 

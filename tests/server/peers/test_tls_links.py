@@ -15,9 +15,9 @@ from raftkv.raft.messages import Append, Entry, EntryType, Member
 from raftkv.server.net import listening
 from raftkv.server.peers.connection import RejectReason, probe
 from raftkv.server.tls.contexts import PeerTls, TlsFiles
-from tests.certificates import Authority, Issued
-from tests.server.peers.test_transport import Host, connect, heartbeat
-from tests.server.waiting import until
+from tests.server.peers.support import Host, connect, heartbeat
+from tests.support.certificates import Authority, Issued
+from tests.support.waiting import until
 
 BOTH_LOOPS = True
 

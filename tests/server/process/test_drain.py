@@ -17,9 +17,9 @@ from raftkv.server.process.drain import (
     may_end,
     may_stop_listening,
 )
-from tests.server.event_loops import VirtualLoop
 from tests.server.fakes import cluster, status
-from tests.server.waiting import until
+from tests.support.event_loops import VirtualLoop
+from tests.support.waiting import until
 
 THREE = tuple(Member(n, f"n{n}", f"h{n}:1", "") for n in (1, 2, 3))
 

@@ -20,7 +20,7 @@ from raftkv.server.peers.peer_list import ListedPeer, PeerList, parse_bare, pars
 from raftkv.server.process import formation
 from raftkv.server.process.formation import Bootstrap, Decision, Refuse, Wait, decide, form_cluster
 from raftkv.storage.identity import Identity
-from tests.server.waiting import until
+from tests.support.waiting import until
 
 TEXT = "n1=h1:7401,n2=h2:7401,n3=h3:7401"
 N1 = ListedPeer("n1", Address("h1", 7401))

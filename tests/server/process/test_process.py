@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.process.ports import free_port
+from tests.support.ports import free_port
 
 # A node without a cluster, which prints its settings once it is serving, and exits.
 _PROBE = """

@@ -14,8 +14,8 @@ from raftkv.server.config.settings import resolve
 from raftkv.server.metrics import Metrics
 from raftkv.server.process.security import Security, SecurityError
 from raftkv.server.tls.certificates import CERTIFICATE_FILE, write_ca
-from tests.certificates import Authority
-from tests.server.tls.test_contexts import shake
+from tests.server.tls.support import shake
+from tests.support.certificates import Authority
 
 DAY = 86_400.0
 

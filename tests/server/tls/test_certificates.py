@@ -16,7 +16,7 @@ from raftkv.server.tls.certificates import (
     read_ca,
     write_ca,
 )
-from tests.certificates import Authority as OpensslAuthority
+from tests.support.certificates import Authority as OpensslAuthority
 
 NOW = 1_800_000_000.0
 DAY = 86_400.0

@@ -21,9 +21,9 @@ from raftkv.server.process.security import Security
 from raftkv.server.tls.certificates import CaError, create_ca, read_ca
 from raftkv.server.tls.contexts import ServerTls, TlsFiles
 from raftkv_operator.nodes.ca import generate_ca
-from tests.certificates import DatedCertificate
-from tests.process.cluster import Cluster
-from tests.server.tls.test_contexts import name_of, shake
+from tests.server.tls.support import name_of, shake
+from tests.support.certificates import DatedCertificate
+from tests.support.cluster import Cluster
 
 create = DatedCertificate.create
 

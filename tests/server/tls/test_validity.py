@@ -13,8 +13,8 @@ from raftkv.server.config.settings import resolve
 from raftkv.server.metrics import Metrics
 from raftkv.server.process.security import Security
 from raftkv.server.tls.validity import Validity
-from tests.certificates import DatedCertificate
-from tests.server.tls.test_contexts import name_of, shake
+from tests.server.tls.support import name_of, shake
+from tests.support.certificates import DatedCertificate
 
 pytestmark = pytest.mark.long
 

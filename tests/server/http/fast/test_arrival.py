@@ -24,12 +24,12 @@ from raftkv.server.loop.turns import Turns
 from raftkv.server.net.addresses import Address
 from raftkv.server.net.listening import listen
 from raftkv.server.tls.contexts import LiveContext
-from tests.certificates import Authority
 from tests.server.grpc.support import headers, message
 from tests.server.http import harness
 from tests.server.http.fake_driver import FakeDriver, store_at
-from tests.server.http.fast.test_differential import answer, request
+from tests.server.http.fast.support import answer, request
 from tests.server.http.harness import SECONDS_MAX, Raw, serving
+from tests.support.certificates import Authority
 
 # Enough iterations of the event loop for it to read what was sent, and to run a turn.
 ITERATIONS = 4

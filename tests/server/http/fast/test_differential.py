@@ -1,7 +1,6 @@
 """Given the same bytes, the fast path and aiohttp make the same node requests and responses."""
 
 import asyncio
-import re
 from collections.abc import Iterator
 from contextlib import AsyncExitStack
 from itertools import pairwise
@@ -33,11 +32,10 @@ from raftkv.server.config.flags import Flags
 from raftkv.server.loop.turns import Work
 from tests.server.http import harness
 from tests.server.http.fake_driver import FakeDriver, store_at
+from tests.server.http.fast.support import TOKEN, answer, request
 from tests.server.http.harness import SECONDS_MAX, Served, serving
 
-DATE = re.compile(rb"[a-z]{3}, \d\d [a-z]{3} \d{4} \d\d:\d\d:\d\d gmt")
 LIMITS = ApiSettings("n1", Flags(max_value_bytes=1000), linger_seconds=0.05)
-TOKEN = "abc"
 
 # The chunks to send, and the number of responses to wait for.
 Step = tuple[list[bytes], int]
@@ -108,19 +106,6 @@ async def exchange(served: Served, steps: list[Step]) -> list[bytes]:
         except (asyncio.IncompleteReadError, ConnectionError) as error:
             got.append(b"closed" + getattr(error, "partial", b""))
     return got
-
-
-async def answer(reader: asyncio.StreamReader) -> bytes:
-    """Read the next response with its headers sorted, skipping interim ones."""
-    head = b"HTTP/1.1 100 "
-    while head.startswith(b"HTTP/1.1 100 "):
-        head = await reader.readuntil(b"\r\n\r\n")
-    status_line, *lines = head[:-4].split(b"\r\n")
-    fields = dict(line.lower().split(b": ", 1) for line in lines)
-    body = await reader.readexactly(int(fields.get(b"content-length", b"0")))
-    assert DATE.fullmatch(fields[b"date"])
-    lines = [line for line in lines if not line.startswith(b"Date: ")]
-    return b"\n".join([status_line, *sorted(lines), b"", body])
 
 
 class Both:
@@ -196,21 +181,6 @@ HEADERS = (
     "Content-Type: text/plain", f"Authorization: Bearer {TOKEN}", "Authorization: Bearer x",
     "Host: localhost", "Transfer-Encoding: chunked", "Bad Header: x", "Upgrade: h2c",
 )  # fmt: skip
-
-
-def request(
-    method: str, path: str, headers: list[str], body: bytes | None, *, has_token: bool
-) -> bytes:
-    """One request, framed as its headers say."""
-    lines = [f"{method} /v1/{path} HTTP/1.1", "Host: localhost:7400", *headers]
-    if has_token:
-        lines.append(f"Authorization: Bearer {TOKEN}")
-    framed = body or b""
-    if "Transfer-Encoding: chunked" in headers:
-        framed = (b"%x\r\n%b\r\n" % (len(body), body) if body else b"") + b"0\r\n\r\n"
-    elif body is not None:
-        lines.append(f"Content-Length: {len(body)}")
-    return "\r\n".join([*lines, "", ""]).encode() + framed
 
 
 paths = st.builds(

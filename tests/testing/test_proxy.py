@@ -6,9 +6,9 @@ from collections.abc import AsyncIterator
 import pytest
 
 from raftkv.server.peers.connection import PREAMBLE, Hello, encode
-from tests.process.cluster import wait_until
-from tests.process.fault_proxy import Fault, FaultProxy, Link, around, everywhere
-from tests.process.ports import free_port
+from tests.support.cluster import wait_until
+from tests.support.ports import free_port
+from tests.support.proxy import Fault, FaultProxy, Link, around, everywhere
 
 pytestmark = pytest.mark.long  # tests only the test harness
 

@@ -4,7 +4,7 @@ from itertools import islice
 
 import pytest
 
-from tests.process.ports import cycle, free_port, free_ports, share
+from tests.support.ports import cycle, free_port, free_ports, share
 
 pytestmark = pytest.mark.long  # tests only the test harness
 

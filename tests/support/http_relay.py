@@ -76,12 +76,12 @@ def refusal(status, code, *, retryable=True, outcome="not_committed", headers=No
 
 
 def in_turn(*faults):
-    """Return a value for `FaultRelay.faults` that affects only the next requests, one each."""
+    """Return a value for `HttpRelay.faults` that affects only the next requests, one each."""
     remaining = iter(faults)
     return lambda _request: next(remaining, None)
 
 
-class FaultRelay:
+class HttpRelay:
     """Passes on the bytes of HTTP/1.1 unchanged, unless ``faults`` returns something for a request.
 
     Each connection of the client has its own connection to the node, and they close together.

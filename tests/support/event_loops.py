@@ -2,8 +2,11 @@
 
 import asyncio
 import selectors
-from collections.abc import Callable, Mapping
-from typing import Final
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import Future
+from contextlib import AbstractAsyncContextManager, contextmanager
+from typing import Final, TypeVar
 
 import pytest
 import uvloop
@@ -56,3 +59,34 @@ def loops_for(item: pytest.Item, usual: str) -> Mapping[str, LoopFactory]:
     if module is not None and getattr(module.obj, "BOTH_LOOPS", False):
         return _LOOPS
     return {usual: _LOOPS[usual]}
+
+
+Server = TypeVar("Server")
+
+# Enough iterations of the event loop to accept a connection, and to see that its client has left.
+ACCEPT_ITERATIONS = 10
+
+
+@contextmanager
+def in_a_thread(serve: Callable[[], AbstractAsyncContextManager[Server]]) -> Iterator[Server]:
+    """Run a server in another thread, because each command runs its own event loop."""
+    ready: Future[tuple[asyncio.AbstractEventLoop, asyncio.Event, Server]] = Future()
+
+    async def run() -> None:
+        done = asyncio.Event()
+        async with serve() as running:
+            ready.set_result((asyncio.get_running_loop(), done, running))
+            await done.wait()
+            # asyncio leaks a connection that it is still accepting when the server closes. The
+            # warning would fail whichever test collects the garbage.
+            for _ in range(ACCEPT_ITERATIONS):
+                await asyncio.sleep(0)
+
+    thread = threading.Thread(target=asyncio.run, args=(run(),), name="server")
+    thread.start()
+    loop, done, running = ready.result(timeout=60)
+    try:
+        yield running
+    finally:
+        loop.call_soon_threadsafe(done.set)
+        thread.join(timeout=60)

@@ -20,7 +20,7 @@ from typing import Any, Self, TypeVar
 import aiohttp
 
 from tests.process import nursery
-from tests.process.ports import free_port
+from tests.support.ports import free_port
 
 COMMAND = (sys.executable, "-m", "raftkv")
 _POLL_SECONDS = 0.02

@@ -2,7 +2,7 @@
 
 A node has its own thread and event loop, so blocking and async tests use it in the same way:
 
-    with real_node() as node:
+    with embedded_node() as node:
         node.relay.faults = in_turn(Fault(after=True))  # the first response is lost
         with SyncClient(node.url) as client:
             client.increment("n")
@@ -34,8 +34,8 @@ from raftkv.server.config.settings import resolve
 from raftkv.server.process.lifecycle import NodeProcess
 from raftkv.server.process.logs import LogContext
 from raftkv.storage.layout import WAL
-from tests.client.fault_relay import FaultRelay
-from tests.process.ports import free_port
+from tests.support.http_relay import HttpRelay
+from tests.support.ports import free_port
 
 _WAIT_SECONDS = 60
 _POLL_SECONDS = 0.002
@@ -74,7 +74,7 @@ class _EmbeddedProcess(NodeProcess):
                 os.close(file.fd)
 
 
-class RealNode:
+class EmbeddedNode:
     """A running node. Clients reach it at `url`, through a relay that can inject faults.
 
     The methods bypass both the relay and the client under test. ``flags`` are fields of `Flags`.
@@ -82,7 +82,7 @@ class RealNode:
 
     def __init__(self, directory, name="n1", **flags):
         self.port, peer_port = free_port(), flags.pop("peer_port", None) or free_port()
-        self.relay = FaultRelay(self.port)
+        self.relay = HttpRelay(self.port)
         self.headers = {}  # for the requests of this object, such as a token
         self._flags = {
             "id": name,
@@ -143,7 +143,7 @@ class RealNode:
 
     def add_relay(self):
         """Return another relay to this node, which a client takes for a second endpoint."""
-        return self._in_loop(self._relays.enter_async_context(FaultRelay(self.port)))
+        return self._in_loop(self._relays.enter_async_context(HttpRelay(self.port)))
 
     def start(self):
         """Start the node, also after `stop`. It is not ready yet."""
@@ -223,13 +223,13 @@ class RealNode:
 
 
 @contextmanager
-def real_cluster(size, **flags):
+def embedded_cluster(size, **flags):
     """Yield the nodes of a new cluster, once all are ready."""
     ports = {f"n{number}": free_port() for number in range(1, size + 1)}
     flags.setdefault("peers", ",".join(f"{name}=127.0.0.1:{port}" for name, port in ports.items()))
     with tempfile.TemporaryDirectory() as directory, ExitStack() as stack:
         nodes = [
-            stack.enter_context(RealNode(Path(directory), name, peer_port=port, **flags))
+            stack.enter_context(EmbeddedNode(Path(directory), name, peer_port=port, **flags))
             for name, port in ports.items()
         ]
         for node in nodes:
@@ -238,7 +238,7 @@ def real_cluster(size, **flags):
 
 
 @contextmanager
-def real_node(**flags):
+def embedded_node(**flags):
     """Yield a new cluster's only node, once it is ready."""
-    with real_cluster(1, **flags) as (node,):
+    with embedded_cluster(1, **flags) as (node,):
         yield node

@@ -7,9 +7,9 @@ from typing import Self
 
 from typing_extensions import override
 
-from tests.process.cluster import Cluster, NodeProcess, wait_until
-from tests.process.fault_proxy import FaultProxy
-from tests.process.ports import free_port
+from tests.support.cluster import Cluster, NodeProcess, wait_until
+from tests.support.ports import free_port
+from tests.support.proxy import FaultProxy
 
 
 class ProxiedCluster(Cluster):

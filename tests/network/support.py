@@ -1,0 +1,35 @@
+"""The marks of the network tests, and what they ask the members."""
+
+import os
+import shutil
+import sys
+import threading
+from time import monotonic
+
+import pytest
+
+CAN_RUN = (
+    sys.platform == "linux" and os.geteuid() == 0 and shutil.which("ip") and shutil.which("tc")
+)
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.process,
+    pytest.mark.timeout(240),
+    pytest.mark.skipif(not CAN_RUN, reason="needs Linux, root and iproute2"),
+]
+
+
+def until(read, seconds, is_right=bool):
+    deadline = monotonic() + seconds
+    while not is_right(found := read()):
+        assert monotonic() < deadline, f"after {seconds} s: {found}"
+        threading.Event().wait(0.1)
+    return found
+
+
+def leader_of(members):
+    return next((m for m in members if m.get_json("/v1/status").get("role") == "leader"), None)
+
+
+def is_ready(member):
+    return member.get("/readyz")[0] == 200
