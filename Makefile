@@ -33,7 +33,7 @@ PIP ?=
 WORKERS ?= $(shell $(PYTHON) -c 'import os; print(1 + (os.cpu_count() or 1))')
 
 PYTEST = -m pytest -n $(WORKERS) --dist worksteal
-DEFAULT_TESTS := not e2e and not browser and not slow and not long
+DEFAULT_TESTS := not e2e and not browser and not own_target and not long
 PROTO := node/raftkv/server/etcd/rpc.proto
 # Mounts in a private namespace disappear with its last process, even if a test crashes.
 UNSHARE = $(shell unshare --mount true 2>/dev/null && echo unshare --mount)
@@ -61,7 +61,7 @@ test: $(DEV) ## lint, and run the tests that need no Kubernetes: under four minu
 
 # Modules without any default test are not even imported.
 test-default: IGNORED = $(addprefix --ignore=,$(shell grep -rlE --include='*.py' \
-  '^pytestmark = .*mark\.(e2e|browser|slow|long)' tests))
+  '^pytestmark = .*mark\.(e2e|browser|own_target|long)' tests))
 test-default: $(COMPILED)
 	@$(BIN)/python $(PYTEST) --durations=20 -m "$(DEFAULT_TESTS)" $(IGNORED) tests
 
@@ -117,29 +117,29 @@ simulate: $(DEV) ## simulate clusters under faults: SEEDS=200
 	$(BIN)/python -m tests.simulation --seeds $(SEEDS) $(SIMULATE_ARGS)
 
 chaos: $(DEV) ## inject faults into real nodes and check all histories: CHAOS_SECONDS=300
-	$(BIN)/python -m pytest -m slow tests/process/test_leader_kills.py tests/process/test_crash_loops.py tests/process/test_old_copy.py tests/process/test_overload.py tests/process/test_memory.py tests/client/test_contention.py tests/client/test_waits.py
-	$(BIN)/python -m tests.process.chaos --seconds $(CHAOS_SECONDS) --seed $(CHAOS_SEED)
+	$(BIN)/python -m pytest -m own_target tests/process/members/test_leader_kills.py tests/process/storage/test_crash_loops.py tests/process/members/test_old_copy.py tests/process/limits/test_overload.py tests/process/limits/test_memory.py tests/client/test_contention.py tests/client/test_waits.py
+	$(BIN)/python -m tests.process.chaos.run --seconds $(CHAOS_SECONDS) --seed $(CHAOS_SEED)
 
 test-disk: $(DEV) ## test full, hanging and failing disks (needs root): three minutes
-	$(UNSHARE) $(BIN)/python -m pytest --some-must-run -m slow tests/process/test_disk.py
+	$(UNSHARE) $(BIN)/python -m pytest --some-must-run -m own_target tests/process/storage/test_disk.py
 
 test-rollback: $(DEV) ## upgrade from every release, roll back and finalize, under load
-	$(BIN)/python -m pytest -m "" tests/process/test_rollback.py tests/test_install.py
+	$(BIN)/python -m pytest -m "" tests/process/upgrades/test_rollback.py tests/test_install.py
 
 test-stable: $(DEV) ## check that CPU and disk load cause no election (needs root): STABLE_SECONDS=600
-	$(UNSHARE) $(BIN)/python -m pytest --some-must-run -m slow tests/process/test_stable.py
+	$(UNSHARE) $(BIN)/python -m pytest --some-must-run -m own_target tests/process/limits/test_stable.py
 
 endurance: $(DEV) ## drive three nodes to their quota and back (needs root): ENDURANCE_SECONDS=3600
-	ENDURANCE_SECONDS=$(ENDURANCE_SECONDS) $(UNSHARE) $(BIN)/python -m pytest --some-must-run -s -m slow tests/endurance
+	ENDURANCE_SECONDS=$(ENDURANCE_SECONDS) $(UNSHARE) $(BIN)/python -m pytest --some-must-run -s -m own_target tests/endurance
 
 test-network: $(DEV) ## impair one member's link or process (needs root): four minutes; NETWORK_ARGS="-k sample" takes a third
-	$(BIN)/python -m pytest --some-must-run -m slow tests/network $(NETWORK_ARGS)
+	$(BIN)/python -m pytest --some-must-run -m own_target tests/network $(NETWORK_ARGS)
 
 test-go-client: $(DEV) ## change a cluster in every way under etcd's Go client (needs Go): one minute
-	$(BIN)/python -m pytest --some-must-run -m slow tests/compatibility/test_go_client.py
+	$(BIN)/python -m pytest --some-must-run -m own_target tests/compatibility/test_go_client.py
 
 test-operator: $(DEV) ## crash the operator before and after each action of each change
-	$(BIN)/python -m pytest -n auto -m slow tests/operator
+	$(BIN)/python -m pytest -n auto -m own_target tests/operator
 
 e2e-long: $(DEV) ## crash the operator and scale repeatedly on a real Kubernetes: two hours
 	$(BIN)/python -m tests.e2e --long --report build/e2e-long.md
@@ -150,7 +150,7 @@ fuzz: $(DEV) ## fuzz the decoders of log, snapshots, peer protocol and HTTP: FUZ
 	$(BIN)/python -m tests.fuzz --seconds $(FUZZ_SECONDS)
 
 fuzz-http: $(DEV) ## send generated requests to three nodes: FUZZ_SECONDS=600
-	$(BIN)/python -m tests.process.fuzz_http --seconds $(FUZZ_SECONDS)
+	$(BIN)/python -m tests.process.api.fuzz_http --seconds $(FUZZ_SECONDS)
 
 ##@ Console and monitoring
 
@@ -234,7 +234,7 @@ dist: $(VENV)-release/.installed ## build the packages, the chart, install.yaml 
 	cd dist && shasum -a 256 * > SHA256SUMS
 
 test-dist: $(DEV) dist ## install the output of `make dist` outside the checkout, and use it
-	$(BIN)/python -m pytest -m slow tests/test_dist.py
+	$(BIN)/python -m pytest -m own_target tests/test_dist.py
 
 # Both targets can be repeated. The GitHub release keeps the files of the first attempt, and PyPI gets
 # those, so that they match SHA256SUMS.

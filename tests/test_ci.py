@@ -74,7 +74,7 @@ def test_only_the_steps_that_need_root_have_it(tmp_path):
     (with_cgroups,) = re.findall(r"^make test-long .*LONG_ARGS=(.*)", calls, re.MULTILINE)
     assert set(with_cgroups.split()) == {
         str(file.relative_to(ROOT))
-        for file in (ROOT / "tests/process").glob("test_*.py")
+        for file in (ROOT / "tests/process").rglob("test_*.py")
         if "memory_group" in file.read_text()
     }
     lines = (tmp_path / "calls.env").read_text().splitlines()

@@ -16,7 +16,7 @@ from raftkv import __version__ as version
 from tests.support.cluster import wait_until
 from tests.support.ports import free_port
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.own_target, pytest.mark.timeout(600)]
 
 DIST = Path(__file__).parent.parent / "dist"
 USE_THE_FIXTURE = """

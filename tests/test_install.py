@@ -10,7 +10,7 @@ import pytest
 
 from tests.releases import ROOT, WITH_LEVEL_2, extract
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.own_target, pytest.mark.timeout(600)]
 
 
 def modules(directory):

@@ -7,7 +7,7 @@ from io import BytesIO
 import pytest
 
 from raftkv.backup import bbolt, etcd_files
-from tests.process.archives import restore
+from tests.process.backups.archives import restore
 
 # The key "k" with the value "v", created at revision 2.
 RECORD = (2).to_bytes(8) + b"_" + bytes(8), b"\x0a\x01k\x10\x02\x18\x02\x20\x01\x2a\x01v"

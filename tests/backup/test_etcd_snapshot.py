@@ -26,7 +26,7 @@ from raftkv.kv.store import Store
 from tests.compatibility.programs import require
 from tests.kv.memory_engine import MemoryEngineFactory
 from tests.kv.support import counted_bytes
-from tests.process.archives import restore
+from tests.process.backups.archives import restore
 from tests.support.cluster import COMMAND, Cluster, wait_until
 from tests.support.ports import free_port
 from tests.support.s3 import bucket

@@ -8,9 +8,9 @@ import pytest
 from raftkv.backup.repository import Repository
 from raftkv.backup.times import format_time
 from raftkv.client import Client
-from tests.process.archives import PATIENT, archiver, restore, wait_archived
-from tests.process.copies import restored_state, state_at
-from tests.process.released import check_out
+from tests.process.backups.archives import PATIENT, archiver, restore, wait_archived
+from tests.process.chaos.copies import restored_state, state_at
+from tests.process.upgrades.released import check_out
 from tests.releases import Release, each_release, each_release_with_etcd
 from tests.support.cluster import Cluster
 

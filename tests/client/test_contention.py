@@ -25,7 +25,7 @@ def test_sample(raftkv_cluster):
     assert contend(raftkv_cluster, SEED, url_count=1, faults=FAULTS).violations == {}
 
 
-@pytest.mark.slow
+@pytest.mark.own_target
 @pytest.mark.parametrize("url_count", [1, 3])
 def test_full_run(raftkv_cluster, url_count):
     ledger = contend(raftkv_cluster, SEED + url_count, url_count=url_count, faults=FAULTS * 4)
@@ -70,7 +70,7 @@ MUTANTS = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.own_target
 @pytest.mark.parametrize("check", MUTANTS)
 def test_mutant_is_caught(raftkv_server, monkeypatch, check):
     owner, name, replacement = MUTANTS[check]

@@ -57,7 +57,8 @@ asyncio.run(main())
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("has_one_name", [True, False], ids=["one lock", "a lock each"])
 @pytest.mark.parametrize(
-    "count", [pytest.param(300, marks=pytest.mark.long), pytest.param(3000, marks=pytest.mark.slow)]
+    "count",
+    [pytest.param(300, marks=pytest.mark.long), pytest.param(3000, marks=pytest.mark.own_target)],
 )
 def test_two_programs_share_locks_with_256_files(raftkv_server, client, count, has_one_name):
     name_count = 1 if has_one_name else count

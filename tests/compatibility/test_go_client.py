@@ -16,11 +16,11 @@ import pytest
 
 from raftkv.server.tls.certificates import fingerprint, parse_certificates
 from tests.compatibility.programs import require
-from tests.process.credentials import make_authority
+from tests.process.security.credentials import make_authority
 from tests.support.cluster import Cluster, wait_until
 from tests.support.ports import free_port
 
-pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.process, pytest.mark.own_target, pytest.mark.timeout(900)]
 
 PASSWORD = "secret"
 SECONDS_MAX = 120

@@ -45,7 +45,7 @@ LEFT_BYTES = 12 * MIB  # beside the other program's file
 # Whatever the sizes are, this much of the quota can be used for keys, values and their metadata.
 USABLE_PART_MIN = 0.25
 
-pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.timeout(SECONDS + 900)]
+pytestmark = [pytest.mark.process, pytest.mark.own_target, pytest.mark.timeout(SECONDS + 900)]
 
 
 @dataclass(frozen=True)

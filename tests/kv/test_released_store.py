@@ -16,7 +16,7 @@ from raftkv.kv.store import Store
 from raftkv.lmdb_store.environment import LmdbEngineFactory
 from tests.kv.random_logs import apply_entry, random_log
 from tests.kv.support import DETERMINISTIC, all_commands, dump, entry, open_engine, pausing_store
-from tests.process.released import check_out
+from tests.process.upgrades.released import check_out
 from tests.releases import each_release_with_etcd
 
 pytestmark = pytest.mark.long

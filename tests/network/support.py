@@ -12,7 +12,7 @@ CAN_RUN = (
     sys.platform == "linux" and os.geteuid() == 0 and shutil.which("ip") and shutil.which("tc")
 )
 pytestmark = [
-    pytest.mark.slow,
+    pytest.mark.own_target,
     pytest.mark.process,
     pytest.mark.timeout(240),
     pytest.mark.skipif(not CAN_RUN, reason="needs Linux, root and iproute2"),

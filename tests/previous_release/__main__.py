@@ -30,7 +30,8 @@ def main(arguments):
     here = Path(__file__).parent
     shutil.copy(here / "differences.py", directory / "expected_differences.py")
     shutil.copy(here / "differences.toml", directory / "expected_differences.toml")
-    options = ("-p", "expected_differences", "-m", "not slow and not e2e and not browser")
+    markers = "not (own_target or slow or e2e or browser)"  # 0.5 calls the first one "slow"
+    options = ("-p", "expected_differences", "-m", markers)
     command = [sys.executable, "-m", "pytest", *options, *arguments, *TESTS]
     environment = os.environ | {"PYTHONPATH": str(directory)}
     return subprocess.run(command, cwd=directory, env=environment, check=False).returncode

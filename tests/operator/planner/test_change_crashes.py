@@ -36,7 +36,7 @@ def samples(names, *, quick):
     """
     for name in names:
         yield pytest.param(name, 6, marks=[] if name in quick else [pytest.mark.long])
-        yield pytest.param(name, 1, marks=[pytest.mark.slow, pytest.mark.timeout(600)])
+        yield pytest.param(name, 1, marks=[pytest.mark.own_target, pytest.mark.timeout(600)])
 
 
 @pytest.mark.parametrize(("name", "step"), list(samples(SCENARIOS, quick={"up", "volume-lost"})))

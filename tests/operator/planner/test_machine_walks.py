@@ -153,7 +153,9 @@ async def start(world: World, seed: int, count: int) -> Walk:
 
 def seeds(in_ci=range(12)):
     for seed in range(200):
-        yield pytest.param(seed, marks=pytest.mark.long if seed in in_ci else pytest.mark.slow)
+        yield pytest.param(
+            seed, marks=pytest.mark.long if seed in in_ci else pytest.mark.own_target
+        )
 
 
 @pytest.mark.parametrize("seed", list(seeds()))

@@ -212,7 +212,7 @@ def cases():
     for number, (mistake, fault) in enumerate(product(MISTAKES, FAULTS)):
         for seed in range(8):
             is_sampled = seed == (number + number // len(FAULTS) * 2) % 4
-            mark = pytest.mark.long if is_sampled else pytest.mark.slow
+            mark = pytest.mark.long if is_sampled else pytest.mark.own_target
             marks = [] if (mistake, fault, seed) in QUICK else [mark]
             yield pytest.param(mistake, fault, seed, marks=marks)
 

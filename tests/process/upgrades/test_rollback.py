@@ -1,0 +1,196 @@
+"""Until an upgrade is finalized, every member can return to the previous release with its data."""
+
+import asyncio
+import re
+import signal
+from contextlib import asynccontextmanager
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from itertools import count
+
+import aiohttp
+import pytest
+
+from raftkv.client import Client, RequestFailedError
+from raftkv.kv.commands import COMMAND_LEVEL, LEVEL_3, SHORT_KEY_BYTES_MAX
+from tests.process.upgrades.released import assert_same_state, released_cluster
+from tests.releases import LATEST_TO_FINALIZE, RELEASES
+from tests.support.cluster import COMMAND, Cluster, wait_until
+
+pytestmark = pytest.mark.process
+
+
+@asynccontextmanager
+async def settled_cluster(release, directory, count=3):
+    """Start a cluster of ``release``, and wait until it has raised its command level."""
+    async with released_cluster(release, directory, count) as cluster:
+        if release.level >= LEVEL_3:  # earlier releases do not report it
+            await cluster.wait_upgrade("finalized")
+        elif release.level:
+            await wait_until("it accepts long keys", partial(accepts_long_keys, cluster), 60)
+        yield cluster
+
+
+async def accepts_long_keys(cluster):
+    url = f"{cluster.nodes[0].url}/v1/kv/{'k' * (SHORT_KEY_BYTES_MAX + 1)}"
+    async with aiohttp.request("PUT", url) as response:
+        return response.ok or None
+
+
+async def restart(cluster, node, command, *flags):
+    node.send_signal(signal.SIGINT)
+    assert await cluster.wait_exit(node, 60) == 0
+    node.command, node.arguments = command, [*node.arguments, *flags]
+    node.start()
+    await cluster.wait_ready()
+
+
+async def roll(cluster, command, *flags):
+    for node in cluster.nodes:
+        await restart(cluster, node, command, *flags)
+
+
+async def raftkv(node, *arguments):
+    process = await asyncio.create_subprocess_exec(
+        *COMMAND, *arguments, "--endpoint", node.url, stdout=asyncio.subprocess.PIPE
+    )
+    output, _ = await process.communicate()
+    assert process.returncode == 0
+    return output.decode()
+
+
+@asynccontextmanager
+async def load(cluster):
+    """Write with puts, deletes, leases and compaction. No request may fail or be lost."""
+    written, is_over = {}, asyncio.Event()
+    async with Client(cluster.urls, timeout_seconds=60) as client:
+        lease = await client.grant_lease(3600)
+
+        async def write():
+            for number in count(1):
+                key, value = b"k/%d" % (number % 200), b"%d" % number * 50
+                done = await client.put(key, value, lease=lease.id if number % 2 else None)
+                written[key] = value
+                assert await client.increment(b"counter") == number
+                if number % 7 == 0:
+                    await client.delete(key)
+                    del written[key]
+                if number % 50 == 0:
+                    await client.put(b"short-lived", b"", ttl_seconds=1)
+                    await client.compact(done.revision)
+                if is_over.is_set():
+                    return
+                await asyncio.sleep(0.01)
+
+        async with asyncio.TaskGroup() as group:
+            group.create_task(write())
+            yield
+            is_over.set()
+        for key, value in written.items():
+            assert (await client.get(key)).value == value
+        await client.revoke_lease(lease.id)
+    await assert_same_state(cluster)
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize(
+    "release",
+    [
+        pytest.param(
+            each, marks=pytest.mark.long if each is LATEST_TO_FINALIZE else pytest.mark.own_target
+        )
+        for each in RELEASES
+        if each.level < COMMAND_LEVEL
+    ],
+    ids=str,
+)
+async def test_upgrade_hold_roll_back_upgrade_and_finalize_under_load(tmp_path, release):
+    async with settled_cluster(release, tmp_path) as cluster, load(cluster):
+        released = cluster.nodes[0].command
+        first, second, third = cluster.nodes
+        await restart(cluster, third, COMMAND)
+        async with Client(cluster.urls, timeout_seconds=30) as client:
+            assert (await client.hold_upgrade())["waiting_for"] == ["n1", "n2"]
+            with pytest.raises(RequestFailedError, match="not upgraded yet: n1, n2"):
+                await client.finalize_upgrade()
+        others = ("--endpoint", first.url, "--endpoint", second.url)
+        assert "waiting for n1, n2" in await raftkv(third, "upgrade", "status", *others)
+        for node in (first, second):
+            await restart(cluster, node, COMMAND)
+        held = await cluster.wait_upgrade("held")
+        assert (held["level"], held["rollback_possible"]) == (release.level, True)
+        oldest = next(each for each in RELEASES if each.level == release.level)
+        assert oldest.version.startswith(held["rollback_to"])
+        async with Client(cluster.urls, timeout_seconds=30) as client:
+            for node in cluster.nodes:
+                await client.snapshot(node.url)
+
+        # The first member has only its snapshot and log to return with.
+        await restart(cluster, first, released, "--rebuild")
+        first.arguments = first.arguments[:-1]
+        for node in (second, third):
+            await restart(cluster, node, released)
+
+        await roll(cluster, COMMAND)
+        pending = await cluster.wait_upgrade("pending")
+        remaining = datetime.fromisoformat(pending["finalizes_at"]) - datetime.now(UTC)
+        assert timedelta(hours=23.9) < remaining <= timedelta(hours=24)
+        assert "until 20" in await raftkv(second, "upgrade", "status")
+        assert f"finalized at level {COMMAND_LEVEL}" in await raftkv(second, "upgrade", "finalize")
+        assert not (await cluster.wait_upgrade("finalized"))["rollback_possible"]
+
+        # The released version now refuses the data, says why, and changes nothing.
+        await restart(cluster, first, COMMAND)
+        first.kill()
+        first.command = released
+        first.start()
+        assert await cluster.wait_exit(first, 60) == 1
+        assert re.search("raftkv[- ]0.5[- ]or[- ]later", first.log_tail())
+        first.command = COMMAND
+        first.start()
+        await cluster.wait_ready()
+
+
+@pytest.mark.long
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize(
+    "release", [each for each in RELEASES if each.level == COMMAND_LEVEL], ids=str
+)
+async def test_a_release_of_the_same_level_can_return_at_any_time(tmp_path, release):
+    async with settled_cluster(release, tmp_path) as cluster, load(cluster):
+        released = cluster.nodes[0].command
+        first, second, third = cluster.nodes
+        await roll(cluster, COMMAND)
+        await cluster.wait_upgrade("finalized")
+        async with Client(cluster.urls, timeout_seconds=30) as client:
+            for node in cluster.nodes:
+                await client.snapshot(node.url)
+        await restart(cluster, first, released, "--rebuild")
+        for node in (second, third):
+            await restart(cluster, node, released)
+
+
+@pytest.mark.long
+async def test_an_upgrade_is_finalized_after_the_period_unless_it_is_held(tmp_path):
+    async with settled_cluster(LATEST_TO_FINALIZE, tmp_path, count=1) as cluster:
+        (node,) = cluster.nodes
+        await restart(cluster, node, COMMAND)
+        assert "held by `raftkv upgrade hold`" in await raftkv(node, "upgrade", "hold")
+        node.kill()
+        node.arguments = [*node.arguments, "--finalize-after", "0"]
+        node.start()
+        await cluster.wait_ready()
+        await cluster.wait_upgrade("held")
+        await restart(cluster, node, COMMAND, "--finalize-after", "never")
+        assert "held by --finalize-after never" in await raftkv(node, "upgrade", "resume")
+        await restart(cluster, node, COMMAND, "--finalize-after", "5s")
+        await cluster.wait_upgrade("finalized")
+        async with Client(cluster.urls) as client:
+            with pytest.raises(RequestFailedError, match="no upgrade to hold"):
+                await client.hold_upgrade()
+
+
+@pytest.mark.long
+async def test_a_new_cluster_has_no_upgrade_to_wait_for(tmp_path):
+    async with Cluster(tmp_path, 3, ("--finalize-after", "never")) as cluster:
+        assert (await cluster.wait_upgrade("finalized"))["level"] == COMMAND_LEVEL
