@@ -22,8 +22,9 @@ from typing_extensions import override
 
 from benchmarks.samples import ETCD, JSON, OURS
 from raftkv.server.tls.certificates import CERTIFICATE_FILE, read_ca, write_ca
-from tests.support.cluster import Cluster, NodeProcess, wait_until
+from tests.support.cluster import Cluster, NodeProcess
 from tests.support.ports import free_port
+from tests.support.waiting import until
 
 NODES: Final = 3
 _START_SECONDS_MAX: Final = 60.0
@@ -281,7 +282,7 @@ class Etcd:
         return node.url if port is None else f"https://127.0.0.1:{port}"
 
     async def leader(self) -> NodeProcess:
-        return await wait_until("etcd has a leader", self._find_leader, _START_SECONDS_MAX)
+        return await until(self._find_leader, _START_SECONDS_MAX, what="etcd has a leader")
 
     async def stop(self) -> None:
         await _stop(self.nodes, signal.SIGTERM)
@@ -293,7 +294,7 @@ class Etcd:
                     return None
             return True
 
-        await wait_until("etcd responds", poll, seconds)
+        await until(poll, seconds, what="etcd responds")
 
     async def count(self, prefix: str) -> int:
         if prefix:

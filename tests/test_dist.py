@@ -13,8 +13,8 @@ import pytest
 import yaml
 
 from raftkv import __version__ as version
-from tests.support.cluster import wait_until
 from tests.support.ports import free_port
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.own_target, pytest.mark.timeout(600)]
 
@@ -87,7 +87,7 @@ def test_both_wheels_write_to_a_local_cluster(programs: Path, tmp_path: Path) ->
     command = [programs / "raftkv", "local", "--nodes", "1", "--port", str(port)]
     with subprocess.Popen(command, cwd=tmp_path) as cluster:
         try:
-            asyncio.run(wait_until("it is ready", lambda: asyncio.to_thread(read, "/readyz"), 60))
+            asyncio.run(until(lambda: asyncio.to_thread(read, "/readyz"), 60, what="it is ready"))
             subprocess.run([client / "python", "-c", put], cwd=tmp_path, check=True)
             assert read("/v1/kv/k") == b"v"
             assert b"<html" in read("/")

@@ -27,9 +27,10 @@ from tests.compatibility.programs import require
 from tests.kv.memory_engine import MemoryEngineFactory
 from tests.kv.support import counted_bytes
 from tests.process.backups.archives import restore
-from tests.support.cluster import COMMAND, Cluster, wait_until
+from tests.support.cluster import COMMAND, Cluster
 from tests.support.ports import free_port
 from tests.support.s3 import bucket
+from tests.support.waiting import until
 
 __all__ = ["bucket"]
 
@@ -74,11 +75,11 @@ async def running_etcd(data: Path, snapshot: Path | None = None) -> AsyncIterato
         stderr=subprocess.DEVNULL,
     )
 
-    async def is_ready() -> bool | None:
-        return etcdctl(url, "get", "k", check=False) == "" or None
+    async def is_ready() -> bool:
+        return etcdctl(url, "get", "k", check=False) == ""
 
     try:
-        await wait_until("etcd serves", is_ready, 60)
+        await until(is_ready, 60, what="etcd serves")
         yield url
     finally:
         process.kill()
@@ -236,17 +237,17 @@ async def test_make_mirror_copies_the_keys_back_to_etcd(etcd: str, tmp_path: Pat
     async with Cluster(tmp_path, 1) as cluster:
         (url,) = cluster.urls
 
-        async def is_mirrored() -> bool | None:
-            return pairs(etcd) == pairs(url) or None
+        async def is_mirrored() -> bool:
+            return pairs(etcd) == pairs(url)
 
         etcdctl(url, "put", "before", stdin=bytes(range(256)))
         command = ("etcdctl", "--endpoints", url, "make-mirror", etcd)
         mirror = await asyncio.create_subprocess_exec(*command, env=ENVIRONMENT)
         try:
-            await wait_until("the existing keys are copied", is_mirrored, 30)
+            await until(is_mirrored, 30, what="the existing keys are copied")
             etcdctl(url, "put", "after", "1")
             etcdctl(url, "del", "before")
-            await wait_until("later changes are copied", is_mirrored, 30)
+            await until(is_mirrored, 30, what="later changes are copied")
         finally:
             mirror.kill()
             await mirror.wait()
@@ -318,10 +319,10 @@ async def test_the_way_back_keeps_revisions_leases_and_roles(tmp_path: Path) -> 
         etcdctl(etcd, "lease", "revoke", lease)
         assert etcdctl(etcd, "get", "leased") == ""
 
-        async def has_expired() -> bool | None:
-            return etcdctl(etcd, "get", "expiring") == "" or None
+        async def has_expired() -> bool:
+            return etcdctl(etcd, "get", "expiring") == ""
 
-        await wait_until("a key with a TTL of the HTTP API expires", has_expired, 60)
+        await until(has_expired, 60, what="a key with a TTL of the HTTP API expires")
         # etcd rebalances the tree that we wrote.
         deleted = json.loads(etcdctl(etcd, "del", "/app/", "--prefix", "-w", "json"))
         etcdctl(etcd, "compact", "--physical", str(deleted["header"]["revision"]))

@@ -11,6 +11,7 @@ from raftkv.backup.recorder import Instant
 from raftkv.client import Client
 from raftkv.client import watch as watch_module
 from tests.support.embedded import embedded_node
+from tests.support.waiting import until
 
 # A watch and a probe take different numbers of iterations to reach the recorder, so the test also
 # tries every small distance. Zero means the same iteration.
@@ -80,10 +81,8 @@ class Rig:
                 await self.task
 
     async def until(self, condition):
-        async with asyncio.timeout(60):
-            while not condition():
-                assert not self.task.done(), self.task.result()
-                await asyncio.sleep(0.001)
+        await until(lambda: condition() or self.task.done(), 60)
+        assert condition(), self.task.result()
 
     def archived(self):
         """Return the numbers of all changes, each of which must be in its own segment's range."""

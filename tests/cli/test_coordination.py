@@ -10,8 +10,9 @@ from click.testing import CliRunner, Result
 
 from raftkv.cli.main import main
 from tests.cli.support import RAFTKV, keys_of, restore_signals, writes_to
-from tests.client.support import WAIT_SECONDS, break_lock, lock_tokens, until, write_token_file
+from tests.client.support import WAIT_SECONDS, break_lock, lock_tokens, write_token_file
 from tests.support.embedded import embedded_node
+from tests.support.waiting import until_sync
 
 pytestmark = pytest.mark.long
 
@@ -196,7 +197,7 @@ def test_watch_ends_with_ctrl_c(node) -> None:
         stderr=subprocess.PIPE,
         preexec_fn=restore_signals,  # noqa: PLW1509
     ) as process:
-        until(lambda: watches_of(node))
+        until_sync(lambda: watches_of(node))
         process.send_signal(signal.SIGINT)
         assert process.wait(timeout=WAIT_SECONDS) == 130
 
@@ -306,7 +307,7 @@ def test_a_lost_lock_ends_the_command(node) -> None:
         text=True,
     ) as process:
         # If slowness lets the lock expire first, it is lost all the same.
-        until(lambda: lock_tokens(node) or process.poll() is not None)
+        until_sync(lambda: lock_tokens(node) or process.poll() is not None)
         break_lock(node, "jobs")
         _, stderr = process.communicate(timeout=WAIT_SECONDS)
         assert process.returncode == 1

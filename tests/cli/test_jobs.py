@@ -15,7 +15,8 @@ import psutil
 import pytest
 
 from tests.cli.support import RAFTKV, restore_signals
-from tests.client.support import WAIT_SECONDS, break_lock, hold_lock, lock_tokens, until
+from tests.client.support import WAIT_SECONDS, break_lock, hold_lock, lock_tokens
+from tests.support.waiting import until_sync
 
 pytestmark = [pytest.mark.long, pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")]
 
@@ -77,7 +78,7 @@ def test_program_of_a_script_ends_before_the_release(node, cause, wrapper):
         pid = int(process.stdout.readline())
         try:
             # The script, and the guard that kills its group if raftkv is killed.
-            until(lambda: len(psutil.Process(process.pid).children()) == 2)
+            until_sync(lambda: len(psutil.Process(process.pid).children()) == 2)
             node.relay.faults = on_request
             if cause == "loss":
                 break_lock(node, "jobs")
@@ -86,7 +87,7 @@ def test_program_of_a_script_ends_before_the_release(node, cause, wrapper):
             else:
                 process.send_signal(signal.Signals[cause])
             process.wait(WAIT_SECONDS)
-            until(lambda: not is_running(pid))
+            until_sync(lambda: not is_running(pid))
         finally:
             process.kill()
             if is_running(pid):
@@ -94,7 +95,7 @@ def test_program_of_a_script_ends_before_the_release(node, cause, wrapper):
     if cause == "SIGKILL":
         assert (was_running, len(lock_tokens(node))) == ([], 1)
     else:
-        until(lambda: was_running)
+        until_sync(lambda: was_running)
         assert (set(was_running), lock_tokens(node)) == ({False}, {})
     if cause == "loss":
         assert any(request.path.endswith("/keepalive") for request in node.relay.requests)
@@ -221,7 +222,7 @@ def test_ctrl_c_stops_the_calling_script(node, tmp_path, shell_name, job, redire
             preexec_fn=restore_signals,  # noqa: PLW1509
         ) as process:
             try:
-                until((folder / "running").exists)
+                until_sync((folder / "running").exists)
                 os.write(ours, b"\x03")
                 assert os.read(ours, 2) == b"^C"  # the echo follows the signal
                 (folder / "typed").touch()
@@ -234,14 +235,14 @@ def test_ctrl_c_stops_the_calling_script(node, tmp_path, shell_name, job, redire
     for name, raftkv in (("raftkv", RAFTKV), ("late", LATE)):
         wrapper = (*raftkv, "lock", "jobs", "--ttl", "1h", "--")
         assert outcome(name, *wrapper) == (-signal.SIGINT, False), name
-        until(lambda: not lock_tokens(node))
+        until_sync(lambda: not lock_tokens(node))
 
 
 def test_ctrl_c_while_waiting_for_the_lock_ends_by_that_signal(node):
     hold_lock(node, "jobs")
     command = [*RAFTKV, "lock", "jobs", "--", "true"]
     with subprocess.Popen(command, preexec_fn=restore_signals) as process:  # noqa: PLW1509
-        until(lambda: node.json("GET", "/v1/locks/jobs").get("waiters"))
+        until_sync(lambda: node.json("GET", "/v1/locks/jobs").get("waiters"))
         process.send_signal(signal.SIGINT)
         assert process.wait(WAIT_SECONDS) == -signal.SIGINT
 

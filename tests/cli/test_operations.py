@@ -14,11 +14,11 @@ from click.testing import CliRunner, Result
 from raftkv.backup.folder import temporary_file
 from raftkv.cli.main import main
 from tests.cli.support import keys_of, record_response, writes_to
-from tests.client.support import until
 from tests.support.dead_addresses import REFUSED
 from tests.support.embedded import EmbeddedNode, embedded_node
 from tests.support.http_relay import Fault, in_turn
 from tests.support.ports import free_port
+from tests.support.waiting import until_sync
 
 ID = "00000000000000b2"
 OTHER = "00000000000000c3"
@@ -45,7 +45,7 @@ def add_absent_learner(node, member_id):
 
 def test_members_list(node):
     assert add_absent_learner(node, ID)
-    until(lambda: not members_of(node)["n2"]["healthy"])
+    until_sync(lambda: not members_of(node)["n2"]["healthy"])
     body = record_response(node)
     lines = raftkv("members", "list").stdout.splitlines()
     learner, leader = json.loads(body)["members"]
@@ -85,7 +85,7 @@ def nodes(tmp_path, monkeypatch):
             port = free_port()
             spare = EmbeddedNode(tmp_path, name, peer_port=port, peers=None, **flags)
             running[name], peers[name] = stack.enter_context(spare), f"127.0.0.1:{port}"
-        until(lambda: all(map(id_of, running.values())))
+        until_sync(lambda: all(map(id_of, running.values())))
         monkeypatch.setenv("RAFTKV_ENDPOINTS", running["n1"].url)
         yield running, peers
 
@@ -116,7 +116,7 @@ def wait_for_members(leader, **are_voters):
             and leader.json("GET", "/v1/status")["applied_index"] >= cluster["config_index"]
         )
 
-    until(has_settled)
+    until_sync(has_settled)
 
 
 @pytest.mark.long
@@ -143,10 +143,10 @@ def test_a_learner_is_promoted_and_takes_over(nodes):
     change("members", "promote", "n2")
     wait_for_members(n1, n1=True, n2=True)
     change("transfer", "n2")
-    until(lambda: cluster_of(n1)["leader_name"] == "n2")
+    until_sync(lambda: cluster_of(n1)["leader_name"] == "n2")
     wait_for_members(n2, n1=True, n2=True)
     change("transfer")
-    until(lambda: cluster_of(n1)["leader_name"] == "n1")
+    until_sync(lambda: cluster_of(n1)["leader_name"] == "n1")
 
     n1.stop()  # only the leader knows the other members' progress
     lines = raftkv("members", "list", "--endpoint", n2.url).stdout.splitlines()
@@ -165,7 +165,7 @@ def test_unknown_or_ambiguous_member_name(node):
     assert missing.exit_code == 3
     assert "'n9'" in missing.stderr
     assert add_absent_learner(node, ID)
-    until(lambda: add_absent_learner(node, OTHER))  # only a silent member shares its name
+    until_sync(lambda: add_absent_learner(node, OTHER))  # only a silent member shares its name
     assert f"{ID}, {OTHER}" in raftkv("members", "remove", "n2").stderr
     assert not writes_to(node)
 

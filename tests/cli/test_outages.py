@@ -13,9 +13,10 @@ from raftkv.cli.main import main
 from raftkv.cli.support.session import Session
 from raftkv.cli.support.streams import OutputFormat
 from raftkv.client.protocol.retries import NotSentError
-from tests.client.support import WAIT_SECONDS, until
+from tests.client.support import WAIT_SECONDS
 from tests.support.http_relay import Fault, in_turn, refusal
 from tests.support.ports import free_port
+from tests.support.waiting import until_sync
 
 pytestmark = pytest.mark.long
 
@@ -50,7 +51,7 @@ def outage(node, refusals):
     has_ended = threading.Event()
 
     def restart():
-        until(lambda: len(refusals) > 2 or has_ended.is_set())
+        until_sync(lambda: len(refusals) > 2 or has_ended.is_set())
         node.start()
 
     node.stop()
@@ -107,7 +108,7 @@ def keepalive(node, monkeypatch):
     monkeypatch.setattr("raftkv.client.keepalive.retry_seconds_for", lambda _: 0.05)
     lease = node.json("POST", "/v1/leases", {"ttl": "1h"})["id"]
     running = in_background(f"lease keepalive {lease} --forever")
-    until(lambda: any("X-RaftKV-Epoch" in each.headers for each in node.relay.requests))
+    until_sync(lambda: any("X-RaftKV-Epoch" in each.headers for each in node.relay.requests))
     return running, lease
 
 
@@ -117,12 +118,12 @@ def test_keepalive_outlasts_an_outage_and_ends_with_its_lease(node, keepalive, m
     monkeypatch.setattr(leases, "print_note", notes.append)
     # A refusal that the client does not retry by itself, which would take until its timeout.
     node.relay.faults = in_turn(refusal(503, "no_leader", retryable=False))
-    until(lambda: notes or running.done())
+    until_sync(lambda: notes or running.done())
     node.stop()
     node.start()
     node.wait_ready()
     count = len(node.relay.requests)
-    until(lambda: (len(node.relay.requests) > count + 2 and len(notes) > 1) or running.done())
+    until_sync(lambda: (len(node.relay.requests) > count + 2 and len(notes) > 1) or running.done())
     assert "renewed again" in notes[1]
     assert not running.done()
     node.json("DELETE", f"/v1/leases/{lease}")

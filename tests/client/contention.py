@@ -9,7 +9,6 @@ import gc
 import os
 import signal
 import threading
-import time
 import weakref
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
@@ -20,6 +19,7 @@ from random import Random
 from raftkv.client import Client, ClientError, SyncClient
 from tests.client.balancer import balancer
 from tests.support.event_loops import in_a_thread
+from tests.support.waiting import WaitError, until_sync
 
 TTL_SECONDS = 1.5
 LASTING_SECONDS = 600
@@ -263,12 +263,6 @@ def contend(cluster, seed, *, url_count, faults, cleanup_seconds=30):
     healed, stopping = threading.Event(), threading.Event()
     groups = [cluster.endpoints] if url_count == 1 else [[url] for url in cluster.endpoints]
 
-    def wait_until(holds, seconds=90):
-        deadline = time.monotonic() + seconds
-        while not holds() and time.monotonic() < deadline:
-            threading.Event().wait(0.05)
-        return holds()
-
     with ExitStack() as stack:
         fronts = [stack.enter_context(in_a_thread(partial(balancer, *urls))) for urls in groups]
         threads_before = set(threading.enumerate())
@@ -287,26 +281,31 @@ def contend(cluster, seed, *, url_count, faults, cleanup_seconds=30):
                     "cancellations",
                     "dropped references",
                 )
-                assert wait_until(lambda: all(map(ledger.counts.get, needed))), ledger.counts
+                until_sync(lambda: all(map(ledger.counts.get, needed)), 90, what=ledger.counts)
                 healed.set()
                 before = ledger.counts.copy()
                 holds = (f"{LOCK} holds", f"{ELECTION} holds")
-                assert wait_until(lambda: all(ledger.counts[n] > before[n] for n in holds))
+                until_sync(lambda: all(ledger.counts[n] > before[n] for n in holds), 90)
             finally:
                 healed.set()
                 stopping.set()
             for job in jobs:
                 job.result()
         gc.collect()  # closes the clients that are no longer used
-        if not wait_until(lambda: set(threading.enumerate()) <= threads_before, cleanup_seconds):
+        try:
+            until_sync(lambda: set(threading.enumerate()) <= threads_before, cleanup_seconds)
+        except WaitError:
             ledger.violations["threads left"] = repr(set(threading.enumerate()) - threads_before)
 
     with SyncClient(cluster.endpoints, timeout_seconds=30) as client:
         # An outage can prevent a release, so short TTLs get the time to run out.
-        wait_until(
-            lambda: all(lease.ttl_seconds == LASTING_SECONDS for lease in client.list_leases()), 45
-        )
-        wait_until(lambda: not client.list_leases(), cleanup_seconds)
+        with suppress(WaitError):
+            until_sync(
+                lambda: all(lease.ttl_seconds == LASTING_SECONDS for lease in client.list_leases()),
+                45,
+            )
+        with suppress(WaitError):
+            until_sync(lambda: not client.list_leases(), cleanup_seconds)
         locks = client.list_locks()
         if locks:
             ledger.violations["locks left"] = repr(locks)

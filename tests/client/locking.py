@@ -1,8 +1,8 @@
 """Clients of a node process, for the tests of locks and elections."""
 
-import asyncio
-
 import pytest
+
+from tests.support.waiting import until
 
 
 @pytest.fixture
@@ -16,16 +16,9 @@ async def aclient(raftkv_server):
         yield opened
 
 
-async def eventually(read):
-    async with asyncio.timeout(60):
-        while not (found := await read()):  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
-    return found
-
-
 async def queued(client, name, count):
     async def has_waiters():
         lock = await client.get_lock(name)
         return lock is not None and len(lock.waiters) == count
 
-    await eventually(has_waiters)
+    await until(has_waiters, 60)

@@ -8,8 +8,6 @@ import signal
 import subprocess
 import sys
 import textwrap
-import threading
-import time
 from contextlib import contextmanager
 
 from tests.support.embedded import embedded_node
@@ -17,15 +15,6 @@ from tests.support.embedded import embedded_node
 WAIT_SECONDS = 60
 
 NO_SESSION = "raftkv:" + "0" * 20
-
-
-def until(condition):
-    """Poll until another thread or process makes the condition true."""
-    ends_at = time.monotonic() + WAIT_SECONDS
-    pause = threading.Event()
-    while not condition():
-        assert time.monotonic() < ends_at
-        pause.wait(0.01)
 
 
 def skippable_clock():

@@ -34,7 +34,7 @@ async def test_cache_follows_changes_under_its_prefix(client: Client) -> None:
 async def test_cache_reloads_after_compaction(node, client):
     async with client.cache(b"") as cache:
         node.put("a", b"1")
-        await until("the cache follows", lambda: cache.get("a"), 60)
+        await until(lambda: cache.get("a"), 60, what="the cache follows")
         # Compact the changes that happen while the cache is disconnected.
         node.relay.faults = lambda _: Fault(before=True)
         node.relay.disconnect()
@@ -43,7 +43,7 @@ async def test_cache_reloads_after_compaction(node, client):
         node.json("POST", "/v1/maintenance/compact", {"revision": revision})
         node.relay.requests.clear()
         node.relay.faults = lambda _: None
-        await until("the cache catches up", lambda: cache.revision >= revision, 60)
+        await until(lambda: cache.revision >= revision, 60, what="the cache catches up")
         assert contents(cache) == {b"a": b"2", b"b": b"3"}
         assert "/v1/kv" in [request.path for request in node.relay.requests]
 
@@ -91,14 +91,16 @@ async def test_disconnected_cache_reports_it_and_recovers(status, tmp_path, capl
             client.cache("", max_stale_seconds=0) as strict,
         ):
             revision = node.put("a", b"1")
-            await until("both follow", lambda: cache.revision == strict.revision == revision, 60)
+            await until(
+                lambda: cache.revision == strict.revision == revision, 60, what="both follow"
+            )
             assert strict.get("a").text == "1"
             if status == 401:
                 restart_with_token(node, token_file, "another")
             else:
                 node.stop()
-            await until("both are stale", lambda: cache.state == strict.state == "stale", 60)
-            await until("the reason", lambda: cache.error.status == status, 60)
+            await until(lambda: cache.state == strict.state == "stale", 60, what="both are stale")
+            await until(lambda: cache.error.status == status, 60, what="the reason")
             assert 0 < cache.age_seconds < 600
             assert cache.get("a").text == "1"
             with pytest.raises(StaleCacheError):
@@ -111,7 +113,7 @@ async def test_disconnected_cache_reports_it_and_recovers(status, tmp_path, capl
             restart_with_token(node, token_file, "ours")
             node.put("a", b"2")
             await until(
-                "recovery", lambda: strict.state == "live" and strict.get("a").text == "2", 60
+                lambda: strict.state == "live" and strict.get("a").text == "2", 60, what="recovery"
             )
             assert strict.error is None
 
@@ -119,6 +121,6 @@ async def test_disconnected_cache_reports_it_and_recovers(status, tmp_path, capl
 async def test_cache_of_a_closed_client_raises(node):
     async with Client(node.url, timeout_seconds=60) as client:
         cache = await client.cache("").__aenter__()
-    await until("the cache notices", lambda: cache.state == "closed", 60)
+    await until(lambda: cache.state == "closed", 60, what="the cache notices")
     with pytest.raises(RuntimeError, match="not open"):
         cache.get("a")

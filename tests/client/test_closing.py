@@ -12,7 +12,7 @@ import pytest
 from raftkv.client import Client, SyncClient
 from raftkv.client.transport.pool import Pool
 from tests.client.locking import aclient, client, queued
-from tests.client.support import until
+from tests.support.waiting import until_sync
 
 __all__ = ["aclient", "client"]
 
@@ -42,9 +42,9 @@ def test_an_open_block_keeps_its_client_until_it_ends(raftkv_server, client, kin
     unreferenced = weakref.ref(unreferenced)
     gc.collect()
     assert unreferenced() is not None
-    until(lambda: kind == "callback" or client.list_leases())
+    until_sync(lambda: kind == "callback" or client.list_leases())
     block().__exit__(None, None, None)
-    until(lambda: (gc.collect(), unreferenced())[1] is None)
+    until_sync(lambda: (gc.collect(), unreferenced())[1] is None)
 
 
 def test_a_client_needs_no_collection_after_its_lease(raftkv_server):
@@ -53,7 +53,7 @@ def test_a_client_needs_no_collection_after_its_lease(raftkv_server):
     try:
         with unreferenced.lease(600):
             unreferenced = weakref.ref(unreferenced)
-        until(lambda: unreferenced() is None)
+        until_sync(lambda: unreferenced() is None)
     finally:
         gc.enable()
 
@@ -289,7 +289,7 @@ def test_a_blocking_lock_stays_usable(client, is_held):
         if not is_held:
             lock.release()
         client.close()
-        until(lambda: not client.list_locks())
+        until_sync(lambda: not client.list_locks())
         assert not is_held or lock.lost.wait(30)
 
 

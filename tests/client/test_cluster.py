@@ -30,7 +30,7 @@ async def wait_until_empty(node):
         with suppress(ConnectionError):
             return node.json("GET", "/v1/status")["state"] == "uninitialised"
 
-    await until("the node waits for a cluster", is_waiting, 60)
+    await until(is_waiting, 60, what="the node waits for a cluster")
     return node.json("GET", "/v1/status")
 
 
@@ -59,7 +59,7 @@ async def wait_until_caught_up(leader):
         members = configuration(leader)["members"]
         return all(each["healthy"] and each["lag_entries"] == 0 for each in members)
 
-    await until("all members have caught up", is_current, 60)
+    await until(is_current, 60, what="all members have caught up")
 
 
 def sent(node):
@@ -82,7 +82,7 @@ async def test_membership_requests_match_the_api(start_empty):
             await wait_until_caught_up(node)
             await client.replace_member(second, by=third)
             assert json.loads(node.relay.requests[-1].body) == {"by": third}
-            await until("the replacement", lambda: not configuration(node)["joint"], 60)
+            await until(lambda: not configuration(node)["joint"], 60, what="the replacement")
             assert set(configuration(node)["voters"]) == {first, third}
 
             await wait_until_caught_up(node)
@@ -115,7 +115,7 @@ async def test_member_is_added_conditionally_and_promoted_automatically(node, cl
     assert caught.value.code == "config_changed"
     await client.add_member(added, **fields, promote=True, config_index=index)
     assert json.loads(node.relay.requests[-1].body) == {"id": added, **fields, "promote": "auto"}
-    await until("the promotion", lambda: added in configuration(node)["voters"], 60)
+    await until(lambda: added in configuration(node)["voters"], 60, what="the promotion")
 
 
 async def test_maintenance_requests_match_the_api(node, client):

@@ -20,8 +20,9 @@ from raftkv.client import (
     RequestFailedError,
     SyncClient,
 )
-from tests.client.locking import aclient, client, eventually, queued
-from tests.client.support import renew_often, run, skippable_clock, until
+from tests.client.locking import aclient, client, queued
+from tests.client.support import renew_often, run, skippable_clock
+from tests.support.waiting import until, until_sync
 
 __all__ = ["aclient", "client"]
 
@@ -35,7 +36,7 @@ pytestmark = pytest.mark.process
 def test_watch_is_closed_while_threads_read_it(client, how):
     with ThreadPoolExecutor(2) as pool, client.watch(prefix="") as watch:
         readers = [pool.submit(list, watch), pool.submit(list, watch.groups())]
-        until(lambda: watch._inner._fetching)
+        until_sync(lambda: watch._inner._fetching)
         if how == "close":
             watch.close()
             readers[0].result(30)
@@ -109,8 +110,8 @@ def test_registration_restores_its_key(client):
             lambda: client.revoke_lease(client.get("web/a").lease),
         ):
             damage()
-            until(lambda: (item := client.get("web/a")) and item.text == "address")
-            until(lambda: registration.is_registered)
+            until_sync(lambda: (item := client.get("web/a")) and item.text == "address")
+            until_sync(lambda: registration.is_registered)
     assert not registration.is_registered
     assert (client.get("web/a"), client.list_leases()) == (None, [])
 
@@ -118,9 +119,9 @@ def test_registration_restores_its_key(client):
 def test_two_registrations_of_one_key_do_not_compete(client):
     with client.register("web/a", "old") as old:
         with client.register("web/a", "new"):
-            until(lambda: not old.is_registered)
+            until_sync(lambda: not old.is_registered)
             assert (client.get("web/a").text, client.get("web/a").version) == ("new", 2)
-        until(lambda: old.is_registered)
+        until_sync(lambda: old.is_registered)
         assert client.get("web/a").text == "old"
 
 
@@ -153,7 +154,7 @@ async def test_outage_cancels_a_lease_block_but_not_a_registration(raftkv_server
             async def are_back():
                 return before.is_registered and during.is_registered and await client.count() == 2
 
-            await eventually(are_back)
+            await until(are_back, 60)
 
 
 # ---- elections ------------------------------------------------------------------------------
@@ -183,7 +184,7 @@ async def test_campaigns_hand_over_and_observers_follow(aclient):
                 await aclient.put("k", "", fence=first.fence)
 
             await aclient.delete("leader")
-            assert await eventually(election.leader) == Leader(b"b", second.token)
+            assert await until(election.leader, 60) == Leader(b"b", second.token)
             await queued(aclient, "leader", 1)
         assert second.is_over
         assert (await leaders.get(30)).text == "a"
@@ -263,13 +264,13 @@ def test_blocking_lead_keeps_the_leadership_until_it_returns(raftkv_server, monk
             campaign.close()
         else:
             client.close()
-        until(lambda: term.is_over)
+        until_sync(lambda: term.is_over)
         expires_at = term._inner._lock._lost.expires_at
-        until(lambda: expires_at < term._inner._lock._lost.expires_at < float("inf"))
+        until_sync(lambda: expires_at < term._inner._lock._lost.expires_at < float("inf"))
         assert other.get_lock("leader").token == term.token
         assert client.get("leader")
         may_return.set()
-    until(lambda: other.get_lock("leader") is None)
+    until_sync(lambda: other.get_lock("leader") is None)
     if how == "client.close":
         campaign.close()  # removes its handler for SIGTERM, which later tests would find
 

@@ -18,8 +18,9 @@ from raftkv.client import (
     op,
 )
 from raftkv.client.runtime import clock
-from tests.client.support import lock_tokens, renew_often, until
+from tests.client.support import lock_tokens, renew_often
 from tests.support.http_relay import Fault
+from tests.support.waiting import until_sync
 
 
 @pytest.fixture
@@ -127,7 +128,7 @@ def test_reads_and_caches_follow_the_new_cluster(node, connect):
         node.restart_empty()
         revision = node.put("new", "")
         assert (client.get("old", consistency="local"), client.revision) == (None, revision)
-        until(lambda: [item.key for item in cache.items()] == [b"new"])
+        until_sync(lambda: [item.key for item in cache.items()] == [b"new"])
     with pytest.raises(RequestFailedError) as refused:
         pinned.get("new")
     assert refused.value.status == 421

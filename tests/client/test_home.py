@@ -180,7 +180,7 @@ def test_objects_opened_in_one_loop_raise_in_another(node, home: asyncio.Runner,
     made = make(client)
     entered = home.run(made.__aenter__())
     if name == "cache":  # its watch request may still be in flight
-        home.run(until("a watch", lambda: node.relay.requests[-1].path == "/v1/watch", 60))
+        home.run(until(lambda: node.relay.requests[-1].path == "/v1/watch", 60, what="a watch"))
     asked = len(node.relay.requests)
 
     async def resume() -> None:

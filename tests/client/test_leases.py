@@ -42,7 +42,7 @@ async def forever():
 async def test_lease_is_renewed_in_the_block_and_revoked_on_exit(node, client):
     async with client.lease(TTL_SECONDS) as lease:
         await client.put(b"k", b"v", lease=lease.id)
-        await until("two renewals", lambda: keepalives(node) >= 2, 60)
+        await until(lambda: keepalives(node) >= 2, 60, what="two renewals")
         found = await client.get_lease(lease.id)
         assert found is not None
         assert (found.ttl_seconds, found.keys) == (TTL_SECONDS, (b"k",))
@@ -82,11 +82,11 @@ async def test_unrenewed_lease_is_lost_before_nodes_expire_it(node, client):
 
     started_at = loop.time()
     holding = asyncio.create_task(hold())
-    await until("the grant", lambda: lease.id, 60)
-    await until("the loss or the expiry", lambda: lease.is_lost or not leases(node), 60)
+    await until(lambda: lease.id, 60, what="the grant")
+    await until(lambda: lease.is_lost or not leases(node), 60, what="the loss or the expiry")
     assert lease.is_lost
     assert loop.time() - started_at >= 0.5
-    await until("the expiry", lambda: not leases(node), 60)
+    await until(lambda: not leases(node), 60, what="the expiry")
     node.relay.faults = lambda _: None
     with pytest.raises(LeaseLostError, match="could not be kept alive"):
         await holding
@@ -97,7 +97,9 @@ async def test_renewal_survives_transient_failures(node, client):
     async with client.lease(6) as lease:  # long enough to outlast a pause on a busy machine
         every_other = itertools.cycle([refusal(503, "no_leader"), None])
         node.relay.faults = lambda _: next(every_other)
-        await until("three renewals, which take a whole TTL", lambda: keepalives(node) >= 6, 60)
+        await until(
+            lambda: keepalives(node) >= 6, 60, what="three renewals, which take a whole TTL"
+        )
         node.relay.faults = lambda _: None
         assert [each["id"] for each in leases(node)] == [lease.id]
     assert not leases(node)
@@ -127,7 +129,7 @@ async def test_cancelled_block_revokes_the_lease(node, client):
         await task
     assert task.cancelled()
     # A canceled task waits only briefly for the revocation, which then continues without it.
-    await until("the revocation", lambda: not leases(node), 60)
+    await until(lambda: not leases(node), 60, what="the revocation")
 
 
 async def test_exception_in_the_block_propagates(node, client):
@@ -150,7 +152,7 @@ async def test_lock_fences_writes_and_is_released(node, client):
         assert held is not None
         assert (held.token, held.owner) == (lock.token, lock.owner)
         assert [each.name for each in await client.list_locks()] == ["my jobs/1"]
-        await until("two renewals", lambda: keepalives(node) >= 2, 60)
+        await until(lambda: keepalives(node) >= 2, 60, what="two renewals")
     assert await client.get_lock("my jobs/1") is None
     with pytest.raises(ConditionFailedError) as caught:
         await client.put(b"k", b"w", fence=lock.fence)
@@ -181,7 +183,9 @@ async def test_long_lock_wait_spans_several_requests(node, client, monkeypatch):
 
     waiting = asyncio.create_task(wait())
     await until(
-        "five requests", lambda: sum(b'"two"' in each.body for each in node.relay.requests) >= 5, 60
+        lambda: sum(b'"two"' in each.body for each in node.relay.requests) >= 5,
+        60,
+        what="five requests",
     )
     await client.release_lock("jobs", first.token)
     async with asyncio.timeout(60):

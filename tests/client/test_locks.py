@@ -11,8 +11,9 @@ from contextlib import AsyncExitStack, ExitStack, suppress
 import pytest
 
 from raftkv.client import ConditionFailedError, LeaseLostError, LockHeldError, LockLostError
-from tests.client.locking import aclient, client, eventually, queued
-from tests.client.support import renew_often, run, skippable_clock, until
+from tests.client.locking import aclient, client, queued
+from tests.client.support import renew_often, run, skippable_clock
+from tests.support.waiting import until, until_sync
 
 __all__ = ["aclient", "client"]
 
@@ -84,7 +85,7 @@ def test_dispatcher_waits_for_the_worker_that_has_its_lock(client, how, is_share
     shared, tokens = client.lock("jobs"), []
 
     def work(release):
-        until(lambda: len(tokens) == 2 or is_shared or client.get_lock("jobs").waiters)
+        until_sync(lambda: len(tokens) == 2 or is_shared or client.get_lock("jobs").waiters)
         release()
 
     with ThreadPoolExecutor(2) as pool:
@@ -129,7 +130,7 @@ async def test_possible_deadlock_is_logged(aclient, caplog, monkeypatch, is_shar
     async with aclient.lock("jobs") as lock:
         waiter = lock if is_shared else aclient.lock("jobs")
         waiting = asyncio.create_task(waiter.acquire())
-        await eventually(has_warned)
+        await until(has_warned, 60)
     assert await waiting
     await waiter.release()
     assert len(caplog.records) == 1
@@ -337,7 +338,7 @@ async def test_cancellation_at_any_step_leaves_nothing(raftkv_server, aclient, k
             async def is_clean():
                 return not client._check_loop()._background and not await aclient.list_leases()
 
-            await eventually(is_clean)
+            await until(is_clean, 60)
         if has_finished:
             break
         steps += 1 + steps // 30
@@ -382,7 +383,7 @@ async def test_waiters_keep_their_places_across_requests(aclient, monkeypatch):
         assert (await aclient.get_lock("jobs")).waiters == order
         return all(ended.count(owner) >= 2 for owner in order)
 
-    await eventually(has_outlived_requests)
+    await until(has_outlived_requests, 60)
     await aclient.release_lock("jobs", held.token)
     await asyncio.gather(*tasks)
     assert served == [0, 1, 2, 3]

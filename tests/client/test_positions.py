@@ -9,7 +9,7 @@ import pytest
 from raftkv.client import SyncClient
 from raftkv.client.binding import model as parser
 from raftkv.client.runtime import loop_thread
-from tests.client.support import until
+from tests.support.waiting import until_sync
 
 
 def put_together(node, keys):
@@ -107,7 +107,7 @@ def test_the_position_of_an_idle_watch_follows_the_store(node, blocking_client):
         with pytest.raises(TimeoutError):
             watch.get(0)
         revision = node.put("other", b"")
-        until(lambda: watch.revision == revision)
+        until_sync(lambda: watch.revision == revision)
 
 
 @pytest.mark.parametrize("by_group", [False, True])
@@ -142,7 +142,7 @@ def test_threads_that_share_a_watch_get_each_group_once(node, blocking_client):
     with ThreadPoolExecutor(4) as pool, blocking_client.watch(prefix="") as watch:
         readers = [pool.submit(lambda: [*map(groups.append, watch.groups())]) for _ in range(4)]
         revisions = [put_together(node, "ab") for _ in range(50)]
-        until(lambda: len(groups) >= len(revisions))
+        until_sync(lambda: len(groups) >= len(revisions))
     for reader in readers:
         reader.result()
     assert sorted([e.revision for e in group] for group in groups) == [[r, r] for r in revisions]

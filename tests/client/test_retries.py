@@ -154,7 +154,7 @@ async def test_a_429_delays_only_the_call_that_got_it(node, refused, count):
             )
             for _ in range(count)
         ]
-        await until("the refusals", lambda: len(node.relay.requests) >= sent + min(count, 90))
+        await until(lambda: len(node.relay.requests) >= sent + min(count, 90), what="the refusals")
         async with asyncio.timeout(15):
             for _ in range(20):  # most of them start after the refusals have arrived
                 assert (await client.get(b"small")).value == b"v"
@@ -261,7 +261,7 @@ async def test_failed_leader_is_no_longer_preferred(follower_and_leader):
 async def assert_no_leader_is_preferred(node):
     async with client_of(node, prefer_leader=True) as client:
         await client.put(b"k", b"1")
-        await until("the search to end", lambda: 0 < client._next_search_at < inf, 60)
+        await until(lambda: 0 < client._next_search_at < inf, 60, what="the search to end")
         assert client._transport.context.endpoints.leader is None
 
 

@@ -196,7 +196,7 @@ async def test_start_from_the_default_during_an_outage(tmp_path):
                 with pytest.raises(StaleCacheError):
                     settings.get("app/low")
                 node.relay.faults = lambda _: None
-                await until("it is live", lambda: settings.state == "live" and changes, 60)
+                await until(lambda: settings.state == "live" and changes, 60, what="it is live")
                 assert changes == [(Range(0), Range(1))]
 
 

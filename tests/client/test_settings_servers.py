@@ -5,7 +5,6 @@ import os
 import socket
 import subprocess
 import sys
-import time
 from contextlib import closing
 from dataclasses import dataclass
 from http.client import HTTPConnection
@@ -13,6 +12,7 @@ from http.client import HTTPConnection
 import pytest
 
 from raftkv.client import SyncClient
+from tests.support.waiting import until_sync
 
 pytestmark = pytest.mark.process
 
@@ -48,14 +48,16 @@ def test_every_process_of_uvicorn_follows_a_change(raftkv_client, tmp_path, flag
     log = tmp_path / "log"
 
     def wait_until_all_have(workers):
-        found, deadline = set(), time.monotonic() + 90
-        while len(found) < processes:
-            assert time.monotonic() < deadline, log.read_text()
+        found = set()
+
+        def have_all_responded():
             with closing(HTTPConnection(*listener.getsockname(), timeout=60)) as connection:
                 connection.request("GET", "/")
                 process, value = json.loads(connection.getresponse().read())
-            found |= {process} if value == workers else set()
-            time.sleep(0.01)  # noqa: TID251
+            found.update({process} if value == workers else ())
+            return len(found) >= processes
+
+        until_sync(have_all_responded, 90, what=f"all processes have the setting; see {log}")
 
     with socket.create_server(("127.0.0.1", 0)) as listener, log.open("w") as output:
         command = f"uvicorn main:app --fd {listener.fileno()} --lifespan off --no-access-log"

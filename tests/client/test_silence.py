@@ -12,8 +12,9 @@ import pytest
 
 from raftkv.client import Client
 from tests.client.balancer import balancer
-from tests.client.locking import eventually, queued
+from tests.client.locking import queued
 from tests.client.support import skippable_clock
+from tests.support.waiting import until
 
 
 @pytest.fixture
@@ -108,7 +109,7 @@ async def test_slow_response_still_counts(node, monkeypatch):
         async def has_hedged():
             return len(front._handlers) == 3
 
-        await eventually(has_hedged)
+        await until(has_hedged, 60)
         front.silent.clear()
         assert await adding == 1
         assert await client.increment("n") == 2

@@ -9,9 +9,10 @@ import pytest
 
 from raftkv.client import Client, OutcomeUnknownError, RequestFailedError, SyncClient
 from raftkv.node.node import Node
-from tests.client.support import NO_SESSION, open_session, skippable_clock, until
+from tests.client.support import NO_SESSION, open_session, skippable_clock
 from tests.support.embedded import embedded_node
 from tests.support.http_relay import Fault, in_turn, refusal
+from tests.support.waiting import until_sync
 
 MUCH_LATER = {"Retry-After": "3600"}
 
@@ -21,7 +22,7 @@ def status(node):
 
 
 def finalized(node):
-    until(lambda: status(node)["upgrade"]["state"] == "finalized")
+    until_sync(lambda: status(node)["upgrade"]["state"] == "finalized")
     return node
 
 

@@ -31,17 +31,10 @@ from raftkv.client import (
 )
 from raftkv.client.runtime.loop_thread import HeldBlock, LoopThread
 from raftkv.client.runtime.threads import ClosedError
-from tests.client.support import (
-    break_lock,
-    hold_lock,
-    lock_tokens,
-    renew_often,
-    requests_to,
-    run,
-    until,
-)
+from tests.client.support import break_lock, hold_lock, lock_tokens, renew_often, requests_to, run
 from tests.support.dead_addresses import REFUSED
 from tests.support.http_relay import Fault, in_turn
+from tests.support.waiting import until_sync
 
 
 @pytest.fixture
@@ -144,7 +137,7 @@ def test_items_before_an_error_are_yielded(node, client: SyncClient) -> None:
     items = client.range("k/", page_size=3)
     with ThreadPoolExecutor(1) as pool:
         first_page = pool.submit(lambda: [next(items).key for _ in range(3)])
-        until(lambda: first_page.done() or "cursor" in node.relay.requests[-1].query)
+        until_sync(lambda: first_page.done() or "cursor" in node.relay.requests[-1].query)
         node.json("POST", "/v1/maintenance/compact", {"revision": node.put("k/4", "newer")})
         node.stop()  # until then, the node keeps the revision for the next page
         node.start()
@@ -188,7 +181,7 @@ def test_watch_resumes_after_a_broken_connection(node, client: SyncClient) -> No
 def test_cache_reads_send_no_requests(node, client: SyncClient) -> None:
     client.put("a/1", "old")
     with client.cache("a/") as cache:
-        until(lambda: requests_to(node, "/v1/watch"))
+        until_sync(lambda: requests_to(node, "/v1/watch"))
         written = client.put("a/1", "new")
         cache.wait_for(written.revision)
         asked = len(node.relay.requests)
@@ -207,7 +200,7 @@ def test_lock_is_renewed_and_released(node, client: SyncClient, monkeypatch) -> 
     with client.lock("jobs", ttl_seconds=600) as lock, client.lease(600) as lease:
         client.put("report", "1", fence=lock.fence)
         client.put("worker", "1", lease=lease.id)
-        until(lambda: len(requests_to(node, "/v1/locks/jobs/keepalive")) > 3)
+        until_sync(lambda: len(requests_to(node, "/v1/locks/jobs/keepalive")) > 3)
         assert not lock.is_lost
         assert not lock.lost.wait(0.01)
         assert lock_tokens(node) == {"jobs": lock.token}
@@ -259,7 +252,7 @@ def test_close_releases_locks_and_interrupts_calls(node, client: SyncClient) -> 
 
     with ThreadPoolExecutor(1) as pool:
         following = pool.submit(follow)
-        until(lambda: requests_to(node, "/v1/watch"))
+        until_sync(lambda: requests_to(node, "/v1/watch"))
         client.close()
         with pytest.raises(RuntimeError, match="the client was closed"):
             following.result(60)
@@ -306,7 +299,7 @@ def test_unreferenced_client_is_closed(node) -> None:
         assert lock_tokens(node)
     del lock
     gc.collect()
-    until(lambda: not loop_threads())
+    until_sync(lambda: not loop_threads())
 
 
 def test_failed_open_is_retried(client: SyncClient, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -128,7 +128,7 @@ async def gate(monkeypatch):
 async def test_renewals_and_waits_do_not_queue_behind_other_calls(gate, connect):
     client = await connect(gate.url)
     reads = asyncio.gather(*(client.get("k") for _ in range(3 * CONNECTIONS)))
-    await until("all permits to be taken", lambda: gate.waiting.qsize() == CONNECTIONS, 60)
+    await until(lambda: gate.waiting.qsize() == CONNECTIONS, 60, what="all permits to be taken")
     assert (await client.keep_lease_alive("1")).id == "1"
     assert await client.wait_for_change("k", after=1) is None
     assert gate.waiting.qsize() == CONNECTIONS
@@ -350,7 +350,7 @@ async def test_close_ends_the_calls_of_other_threads(gate, monkeypatch):
     transport = client._direct._transport
     calls = [asyncio.create_task(asyncio.to_thread(client.get, "k")) for _ in range(2)]
     await gate.waiting.get()
-    await until("one call to queue", lambda: bool(transport._permits[0]._waiting), 60)
+    await until(lambda: bool(transport._permits[0]._waiting), 60, what="one call to queue")
     client.close()
     errors = await asyncio.gather(*calls, return_exceptions=True)
     assert [type(error) for error in errors] == [ClosedError] * 2

@@ -36,12 +36,12 @@ from tests.client.support import (
     shown,
     skippable_clock,
     tls_flags,
-    until,
 )
 from tests.support.certificates import Authority
 from tests.support.dead_addresses import REFUSED
 from tests.support.embedded import embedded_cluster
 from tests.support.http_relay import Fault, in_turn, refusal
+from tests.support.waiting import until_sync
 
 
 @pytest.fixture(autouse=True)
@@ -161,10 +161,12 @@ async def test_lock_waiter_outlives_an_outage(node, fault, fail_fast, monkeypatc
         node.relay.faults = lambda _: fault
         node.relay.requests.clear()
         node.relay.disconnect()
-        await asyncio.to_thread(until, is_retrying)
+        await asyncio.to_thread(until_sync, is_retrying)
         if fault is not NO_LEADER:
             skip(100)  # beyond the deadline of the call
-        await asyncio.to_thread(until, lambda: "still waiting" in caplog.text)  # a call has failed
+        await asyncio.to_thread(
+            until_sync, lambda: "still waiting" in caplog.text
+        )  # a call has failed
         break_lock(node, "jobs")
         node.relay.faults = lambda _: None
         await waiting
@@ -180,7 +182,7 @@ def test_lock_wait_ends_on_permanent_errors_and_at_its_deadline(tmp_path):
     assert denied.value.status == 403
     with embedded_cluster(2) as (node, other), SyncClient(node.url, timeout_seconds=0.5) as client:
         other.stop()
-        until(lambda: node.json("GET", "/v1/cluster")["leader"] is None)
+        until_sync(lambda: node.json("GET", "/v1/cluster")["leader"] is None)
         with pytest.raises(ClientError) as caught, client.lock("jobs", wait_seconds=0.2):
             pass
     assert (caught.value.code, caught.value.is_transient) == ("no_leader", True)
@@ -246,7 +248,7 @@ def test_closing_the_client_marks_its_locks_as_lost(client):
     with pytest.raises(LockHeldError):
         refused.__enter__()
     client.close()
-    until(lambda: held.is_lost)
+    until_sync(lambda: held.is_lost)
     assert not refused.is_lost
 
 

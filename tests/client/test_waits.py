@@ -20,9 +20,10 @@ from raftkv.client.protocol.retries import InterruptedRequestError
 from raftkv.client.runtime.loop_thread import _Loop
 from raftkv.client.runtime.threads import start_thread
 from raftkv.client.transport.lock_waits import Place
-from tests.client.locking import aclient, client, eventually, queued
+from tests.client.locking import aclient, client, queued
 from tests.client.outages import endpoints, start
-from tests.client.support import hold_lock, requests_to, skippable_clock, until
+from tests.client.support import hold_lock, requests_to, skippable_clock
+from tests.support.waiting import until, until_sync
 
 __all__ = ["aclient", "client"]
 
@@ -69,7 +70,7 @@ def test_two_programs_share_locks_with_256_files(raftkv_server, client, count, h
     ]
     with subprocess.Popen(commands[0]) as a, subprocess.Popen(commands[1]) as b:
         try:
-            until(lambda: len(client.get_lock("0").waiters) == (8 if has_one_name else 2))
+            until_sync(lambda: len(client.get_lock("0").waiters) == (8 if has_one_name else 2))
             client.release_lock("0", first.token)
             assert (a.wait(380), b.wait(380)) == (0, 0)
         finally:
@@ -144,7 +145,7 @@ async def pass_over(other, name):
     held = await other.get_lock(name)
     owner = f"after {held.token}"
     following = asyncio.create_task(other.acquire_lock(name, 600, owner=owner, wait_seconds=60))
-    await eventually(lambda: has_waiter(other, name, owner))
+    await until(lambda: has_waiter(other, name, owner), 60)
     if (await other.get_lock(name)).waiters[0] == owner:
         await other.release_lock(name, held.token)
         await following
@@ -178,7 +179,7 @@ async def test_a_waiter_that_is_passed_over_gets_a_connection(
             while not await has_waiter(other, name, "ours"):
                 if name != "idle":
                     await pass_over(other, name)
-        await eventually(lambda: has_waiter(other, "idle", "ours"))
+        await until(lambda: has_waiter(other, "idle", "ours"), 60)
         for name, waiter in zip(names, waiters, strict=True):
             await other.release_lock(name, (await other.get_lock(name)).token)
             assert await waiter
@@ -272,7 +273,7 @@ def test_threads_that_call_acquire_lock_take_few_places(eight_connections, clien
 
     with ThreadPoolExecutor(20) as pool:
         counts = pool.map(hold, range(20))
-        until(lambda: len(client.get_lock("jobs").waiters) == 8)
+        until_sync(lambda: len(client.get_lock("jobs").waiters) == 8)
         client.release_lock("jobs", held.token)
         assert max(counts) <= 8
 
@@ -303,7 +304,7 @@ async def test_a_wait_ends_as_usual_after_its_node_has_failed(node, call):
             path, waiting = "/v1/locks/a", client.acquire_lock("a", 9, owner="me", wait_seconds=500)
         node.relay.requests.clear()
         waiting = asyncio.create_task(waiting)
-        await asyncio.to_thread(until, lambda: requests_to(node, path))
+        await asyncio.to_thread(until_sync, lambda: requests_to(node, path))
         skip(500)
         node.relay.disconnect()
         (outcome,) = await asyncio.gather(waiting, return_exceptions=True)
@@ -367,7 +368,7 @@ def time_limit(is_waiting):
         raise TimeoutError("the time limit")
 
     def send():
-        until(is_waiting)
+        until_sync(is_waiting)
         signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
 
     previous = signal.signal(signal.SIGUSR1, handle)
@@ -385,7 +386,7 @@ def test_a_time_limit_interrupts_the_wait_for_a_lock(client):
         lock = client.lock("jobs", 600)
         with time_limit(lambda: client.get_lock("jobs").waiters):
             lock.acquire()
-        until(lambda: not client.get_lock("jobs").waiters)
+        until_sync(lambda: not client.get_lock("jobs").waiters)
         client.release_lock("jobs", held.token)
         assert (lock.locked(), another.is_lost) == (False, False)
         assert [each.name for each in client.list_locks()] == ["another"]

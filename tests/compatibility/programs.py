@@ -12,8 +12,8 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from tests.support.cluster import wait_until
 from tests.support.ports import free_port
+from tests.support.waiting import until
 
 
 def require(name: str, version_flag: str = "", minimum: tuple[int, ...] = ()) -> str:
@@ -71,7 +71,7 @@ async def real_etcd(directory: Path) -> AsyncIterator[str]:
                 except aiohttp.ClientError:
                     return None
 
-            await wait_until("etcd is healthy", is_healthy, 30)
+            await until(is_healthy, 30, what="etcd is healthy")
         yield client.removeprefix("http://")
     finally:
         if process.returncode is None:

@@ -14,7 +14,8 @@ import pytest
 from aetcd import rpc
 
 from raftkv.server.tls.certificates import write_ca
-from tests.support.cluster import Cluster, NodeProcess, wait_until
+from tests.support.cluster import Cluster, NodeProcess
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.process
 
@@ -128,14 +129,14 @@ async def test_first_call_succeeds_after_the_leader_has_stopped(tmp_path: Path) 
         series = f'etcd_network_peer_received_bytes_total{{From="{status["member_id"].lstrip("0")}"'
         seen: set[str] = set()
 
-        async def has_probed() -> bool | None:
+        async def has_probed() -> bool:
             """Followers exchange nothing but probes, so their traffic shows each round."""
             async with session.get(f"{first.url}/metrics") as response:
                 lines = (await response.text()).splitlines()
             seen.update(line for line in lines if line.startswith(series))
-            return len(seen) > 4 or None
+            return len(seen) > 4
 
-        await wait_until("the followers have probed the members", has_probed, 30.0)
+        await until(has_probed, 30.0, what="the followers have probed the members")
         leader.kill()
         await cluster.wait_leader()
         async with connect(first) as writer, connect(second) as reader:

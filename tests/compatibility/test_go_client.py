@@ -17,8 +17,9 @@ import pytest
 from raftkv.server.tls.certificates import fingerprint, parse_certificates
 from tests.compatibility.programs import require
 from tests.process.security.credentials import make_authority
-from tests.support.cluster import Cluster, wait_until
+from tests.support.cluster import Cluster
 from tests.support.ports import free_port
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.process, pytest.mark.own_target, pytest.mark.timeout(900)]
 
@@ -55,7 +56,7 @@ class Administrator:
             assert response.ok or response.status == 503, result
             return result if response.ok else None
 
-        return await wait_until(path, attempt, SECONDS_MAX)
+        return await until(attempt, SECONDS_MAX, what=path)
 
     async def check(self, step):
         """Require that the client has survived ``step``, and compact all history so far."""
@@ -83,9 +84,9 @@ class Administrator:
             urls = {
                 url for m in members if not m.get("isLearner") for url in m.get("clientURLs", ())
             }
-            return urls == {node.url for node in self.members} or None
+            return urls == {node.url for node in self.members}
 
-        await wait_until("all members vote, at their addresses", all_vote, SECONDS_MAX)
+        await until(all_vote, SECONDS_MAX, what="all members vote, at their addresses")
 
     # ---- the changes ------------------------------------------------------------------------
 
@@ -156,7 +157,7 @@ class Administrator:
                             return None
                 return True
 
-            await wait_until(step, poll, SECONDS_MAX)
+            await until(poll, SECONDS_MAX, what=step)
             await self.check(step)
 
         replace_file(current / "ca.crt", old_ca + new_ca)

@@ -6,8 +6,9 @@ from pathlib import Path
 import aetcd
 import pytest
 
-from tests.support.cluster import Cluster, NodeProcess, wait_until
+from tests.support.cluster import Cluster, NodeProcess
 from tests.support.ports import free_port
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
 
@@ -30,7 +31,7 @@ async def wait_voter(cluster: Cluster, node: NodeProcess) -> int:
         status = await cluster.status(node)
         return int(status["member_id"], 16) if status and status["is_voter"] else None
 
-    return await wait_until(f"{node.name} votes", poll, 60)
+    return await until(poll, 60, what=f"{node.name} votes")
 
 
 async def test_a_member_is_added_before_it_starts_and_replaced_after_losing_its_disk(
@@ -59,10 +60,10 @@ async def test_a_member_is_added_before_it_starts_and_replaced_after_losing_its_
         shutil.rmtree(new.data)
         new.start()
 
-        async def was_contacted() -> bool | None:
-            return "wrong_receiver" in new.log.read_text().rpartition("serves clients")[2] or None
+        async def was_contacted() -> bool:
+            return "wrong_receiver" in new.log.read_text().rpartition("serves clients")[2]
 
-        await wait_until("the members contact the empty node", was_contacted, 60)
+        await until(was_contacted, 60, what="the members contact the empty node")
         status = await cluster.wait_recovered(new)
         assert status["cluster_id"] is None
         await client.remove_member(added.id)

@@ -7,7 +7,8 @@ import aetcd
 import pytest
 
 from tests.compatibility.programs import require, run
-from tests.support.cluster import Cluster, wait_until
+from tests.support.cluster import Cluster
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
 
@@ -58,10 +59,10 @@ async def test_etcds_procedure_for_a_full_store_works_step_by_step(tmp_path, ret
         assert (await etcdctl("del", "--prefix", "job/")).strip() == "10"
 
         async def is_freed():
-            return await etcdctl("alarm", "list") == "" or None
+            return await etcdctl("alarm", "list") == ""
 
         if not retention:  # the leader is faster than the administrator
-            await wait_until("the alarm has ended by itself", is_freed, 30)
+            await until(is_freed, 30, what="the alarm has ended by itself")
         revision = (await status())["header"]["revision"]
         assert "compacted revision" in await etcdctl("compact", "--physical", str(revision))
         assert "has been compacted" in await etcdctl("compact", str(revision), succeeds=False)

@@ -17,7 +17,8 @@ from raftkv.kv import commands
 from raftkv.raft.messages import EntryType
 from raftkv.storage.wal import decode_frame, decode_record
 from tests.compatibility.programs import require
-from tests.support.cluster import Cluster, wait_until
+from tests.support.cluster import Cluster
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.process, pytest.mark.long, pytest.mark.timeout(900)]
 
@@ -91,11 +92,11 @@ async def wait_for_writes(cluster: Cluster) -> None:
 
     goal = await revision() + REVISIONS_BETWEEN_FAULTS
 
-    async def has_advanced() -> bool | None:
+    async def has_advanced() -> bool:
         await asyncio.sleep(0.1)
-        return await revision() >= goal or None
+        return await revision() >= goal
 
-    await wait_until("clients write", has_advanced, 60)
+    await until(has_advanced, 60, what="clients write")
 
 
 async def inject_faults(cluster: Cluster) -> None:

@@ -12,7 +12,8 @@ from yarl import URL
 
 from tests.console.browser import Browser, find_chromium
 from tests.console.opened import Keys, console
-from tests.support.cluster import Cluster, wait_until
+from tests.support.cluster import Cluster
+from tests.support.waiting import until
 
 pytestmark = [
     pytest.mark.browser,
@@ -118,7 +119,7 @@ async def test_learner_and_its_promotion_are_shown(tmp_path: Path) -> None:
                 found = await cluster.status(extra)
                 return found if found and found["state"] == "uninitialised" else None
 
-            status = await wait_until("n4 waits to be added", waits, 30)
+            status = await until(waits, 30, what="n4 waits to be added")
             leader = await cluster.wait_leader()
             member = {
                 "id": status["member_id"],
@@ -139,7 +140,7 @@ async def test_learner_and_its_promotion_are_shown(tmp_path: Path) -> None:
                     async with session.post(f"{base}/{member['id']}/promote") as response:
                         return True if response.status == 200 else None
 
-                await wait_until("n4 may vote", promoted, 30)
+                await until(promoted, 30, what="n4 may vote")
             await page.wait_text("#events", "n4 was promoted")
             await page.wait_text("#config", "4 voters")
             await page.wait("document.querySelector('#change').hidden")

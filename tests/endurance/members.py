@@ -15,8 +15,9 @@ from raftkv.server.etcd import rpc_pb2 as rpc
 from tests.compatibility.programs import run
 from tests.process.memory_group import MemoryGroup, memory_group
 from tests.process.volume import Volume
-from tests.support.cluster import COMMAND, Cluster, NodeProcess, wait_until
+from tests.support.cluster import COMMAND, Cluster, NodeProcess
 from tests.support.ports import free_port
+from tests.support.waiting import until
 
 MIB = 1 << 20
 VOLUME_BYTES = 400 * MIB
@@ -115,7 +116,7 @@ class Members:
 
     async def status(self, member: Member) -> dict:
         name = f"the status of {member.node.name}"
-        return await wait_until(name, lambda: self.cluster.status(member.node), PATIENCE_SECONDS)
+        return await until(lambda: self.cluster.status(member.node), PATIENCE_SECONDS, what=name)
 
     async def stop(self, number: signal.Signals) -> Member:
         """Stop one of the younger members. Half of the time, make it the leader first."""
@@ -148,7 +149,7 @@ class Members:
             status = await self.status(new)
             return status["member_id"] if status["state"] == "uninitialised" else None
 
-        member_id = await wait_until(f"the ID of {name}", own_id, PATIENCE_SECONDS)
+        member_id = await until(own_id, PATIENCE_SECONDS, what=f"the ID of {name}")
         addresses = ("--peer-url", f"127.0.0.1:{node.peer_port}", "--client-url", node.url)
         await self.command("members", "add", member_id, "--name", name, *addresses)
         await self.cluster.wait_ready([node], PATIENCE_SECONDS)

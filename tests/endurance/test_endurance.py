@@ -31,7 +31,7 @@ from raftkv.server.driver.volume import volume_bytes
 from raftkv.server.etcd import rpc_pb2 as rpc
 from tests.endurance.members import MIB, PATIENCE_SECONDS, Members, NoSpaceError, running_members
 from tests.endurance.observers import LEASE_DELAY_SECONDS_MAX, Observers, Usage, prefix
-from tests.support.cluster import wait_until
+from tests.support.waiting import until
 
 SECONDS = float(os.environ.get("ENDURANCE_SECONDS", "3600"))
 SEED = int(os.environ.get("ENDURANCE_SEED", "1"))
@@ -119,7 +119,7 @@ async def delete_from(members: Members, shape: Shape, batch: int) -> None:
         with suppress(NoSpaceError):
             return await members.call("KV/Txn", shape.batch(0))
 
-    await wait_until("writes resume", write, RESUME_SECONDS_MAX)
+    await until(write, RESUME_SECONDS_MAX, what="writes resume")
 
 
 async def overwrite(members: Members, shape: Shape, batches: int, written: list[int]) -> None:
@@ -156,10 +156,10 @@ async def scatter(members: Members, shape: Shape, keys: int, written: list[int])
 async def wait_for_writes(written: list[int], size_bytes: int) -> None:
     goal = written[0] + size_bytes
 
-    async def has_written_enough() -> bool | None:
-        return written[0] > goal or None
+    async def has_written_enough() -> bool:
+        return written[0] > goal
 
-    await wait_until("writes continue", has_written_enough, PATIENCE_SECONDS)
+    await until(has_written_enough, PATIENCE_SECONDS, what="writes continue")
 
 
 async def fill_a_volume(members: Members, written: list[int]) -> None:
@@ -169,7 +169,7 @@ async def fill_a_volume(members: Members, written: list[int]) -> None:
     if members.random.random() < 0.5:
         await members.command("transfer", member.node.name)
 
-    async def is_full() -> bool | None:
+    async def is_full() -> bool:
         # The member may free space by itself, for example by completing a snapshot.
         if member.volume.free_bytes > 2 * LEFT_BYTES:
             # One large allocation could wait for the disk, and then leave less than intended.
@@ -180,11 +180,11 @@ async def fill_a_volume(members: Members, written: list[int]) -> None:
                 member.foreign_bytes += taken_bytes
                 member.volume.take(taken_bytes)
         problems = (await members.status(member))["problems"]
-        return any(problem["code"] == "DiskFull" for problem in problems) or None
+        return any(problem["code"] == "DiskFull" for problem in problems)
 
     # A load balancer would do the same, because the member is no longer ready.
     member.is_serving = False
-    await wait_until(f"{member.node.name} reports DiskFull", is_full, PATIENCE_SECONDS)
+    await until(is_full, PATIENCE_SECONDS, what=f"{member.node.name} reports DiskFull")
     await wait_for_writes(written, 8 * MIB)
     assert member.node.is_running, member.node.log_tail()
     member.volume.free()
@@ -206,11 +206,11 @@ async def defragment(members: Members) -> None:
     await members.command("compact", str(response.header.revision))
     for member in members.all:
 
-        async def has_shrunk(member=member) -> bool | None:
+        async def has_shrunk(member=member) -> bool:
             await member.call("Maintenance/Defragment", rpc.DefragmentRequest())
-            return (await members.status(member))["db_bytes"] < 8 * MIB or None
+            return (await members.status(member))["db_bytes"] < 8 * MIB
 
-        await wait_until(f"the store of {member.node.name} shrinks", has_shrunk, PATIENCE_SECONDS)
+        await until(has_shrunk, PATIENCE_SECONDS, what=f"the store of {member.node.name} shrinks")
 
 
 async def run_cycle(members: Members, shape: Shape, disruption: str, backup: Path) -> None:

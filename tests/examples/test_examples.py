@@ -17,7 +17,8 @@ from typing import Any
 import pytest
 
 from raftkv.client import ClientError, SyncClient, SyncTerm
-from tests.examples.support import EXAMPLES, until
+from tests.examples.support import EXAMPLES
+from tests.support.waiting import until_sync
 
 pytestmark = pytest.mark.process
 
@@ -145,7 +146,7 @@ def test_leader_election(client: SyncClient) -> None:
     with client.election("leader/ticks").observe() as leaders, running("leader_election") as first:
         assert leaders.get(60).text.endswith(f":{first.pid}")
         with running("leader_election") as second:
-            until(lambda: client.get("ticks") and client.get_lock("leader/ticks").waiters)
+            until_sync(lambda: client.get("ticks") and client.get_lock("leader/ticks").waiters, 20)
             first.terminate()
             assert first.wait(30) == 143
             assert leaders.get(60).text.endswith(f":{second.pid}")
@@ -196,16 +197,16 @@ def test_work_queue(client: SyncClient, other: SyncClient) -> None:
     assert done == ["0", "1"]
 
     workers = [worker(each, done) for each in (client, other)]
-    until(lambda: client.count("mail/tasks/") == 0)
+    until_sync(lambda: client.count("mail/tasks/") == 0, 20)
     queue.add(client, "mail", "late")  # idle workers pick up new tasks
-    until(lambda: "late" in done)
+    until_sync(lambda: "late" in done, 20)
     assert sorted(done[1:-1]) == [str(number) for number in range(10)]  # task 0 ran twice
 
     def have_stopped() -> bool:
         queue.add(client, "mail", "stop")
         return not any(thread.is_alive() for thread in workers)
 
-    until(have_stopped)
+    until_sync(have_stopped, 20)
 
 
 @pytest.mark.long
@@ -230,14 +231,16 @@ def test_every_recipe_survives_an_outage(raftkv_cluster, monkeypatch, caplog) ->
     registration = client.register("services/a", ttl_seconds=2).open()
     cache = client.cache("settings/").open()
     settings = example("cached_settings").Settings(cache)
-    until(lambda: tokens and admin.get_lock("leader/cron").waiters and admin.count("services/"))
+    until_sync(
+        lambda: tokens and admin.get_lock("leader/cron").waiters and admin.count("services/"), 20
+    )
 
     for node in raftkv_cluster.nodes[:2]:
         node.stop()
     with pytest.raises(ClientError):
         example("counter").count(client, "a")
     for warning in ("no longer the leader", "still waiting", "retrying", "will be retried"):
-        until(lambda warning=warning: warning in caplog.text)
+        until_sync(lambda warning=warning: warning in caplog.text, 20)
     assert settings.get("colour", "blue") == "blue"
     raftkv_cluster.nodes[0].start()
 
@@ -245,13 +248,13 @@ def test_every_recipe_survives_an_outage(raftkv_cluster, monkeypatch, caplog) ->
     assert example("counter").count(admin, "a") == 1
     queue.add(admin, "mail", "after")
     admin.put("settings/colour", "red")
-    until(lambda: "after" in done and settings.get("colour", "blue") == "red")
-    until(lambda: registration.is_registered and admin.count("services/") == 1)
+    until_sync(lambda: "after" in done and settings.get("colour", "blue") == "red", 20)
+    until_sync(lambda: registration.is_registered and admin.count("services/") == 1, 20)
     finished.set()
-    until(lambda: not any(thread.is_alive() for thread in leaders))
+    until_sync(lambda: not any(thread.is_alive() for thread in leaders), 20)
     assert len(tokens) >= 3  # both led again after the first term was interrupted
     queue.add(admin, "mail", "stop")
-    until(lambda: not others[0].is_alive())
+    until_sync(lambda: not others[0].is_alive(), 20)
 
 
 @pytest.mark.long
@@ -275,7 +278,7 @@ def test_lock_command_waits_through_an_outage(raftkv_server, raftkv_client) -> N
         command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
     ) as waiter:
         try:
-            until(lambda: raftkv_client.get_lock("jobs").waiters)
+            until_sync(lambda: raftkv_client.get_lock("jobs").waiters, 20)
             raftkv_server.nodes[0].stop()
             assert "still waiting" in waiter.stderr.readline()
             raftkv_server.nodes[0].start()

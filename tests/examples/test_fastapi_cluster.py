@@ -11,7 +11,8 @@ from http.client import HTTPConnection
 
 import pytest
 
-from tests.examples.support import EXAMPLES, until
+from tests.examples.support import EXAMPLES
+from tests.support.waiting import until_sync
 
 pytestmark = [pytest.mark.long, pytest.mark.process]
 
@@ -57,8 +58,8 @@ def test_replicas_recover_and_hand_over(raftkv_server, tmp_path):
         return lock is not None and lock.waiters and election.leader() is not None
 
     def seconds_to_hand_over():
-        until(are_registered)
-        until(has_standby)
+        until_sync(are_registered, 20)
+        until_sync(has_standby, 20)
         leader = election.leader()
         signaled_at = time.monotonic()
         replicas.pop(leader.text).process.terminate()
@@ -69,18 +70,20 @@ def test_replicas_recover_and_hand_over(raftkv_server, tmp_path):
     with ExitStack() as stack:
         add_replica()
         add_replica()
-        until(are_registered)
+        until_sync(are_registered, 20)
         leaders = stack.enter_context(election.observe())
         first = leaders.get(60)
 
         raftkv_server.nodes[0].stop()
         logs = [each.log for each in replicas.values()]
-        until(lambda: all("the lease could not be kept alive" in log.read_text() for log in logs))
-        until(lambda: any("no longer the leader" in log.read_text() for log in logs))
+        until_sync(
+            lambda: all("the lease could not be kept alive" in log.read_text() for log in logs), 20
+        )
+        until_sync(lambda: any("no longer the leader" in log.read_text() for log in logs), 20)
         raftkv_server.nodes[0].start()
         assert leaders.get(60).token > first.token
         client.delete("ticks")
-        until(lambda: client.get("ticks"))
+        until_sync(lambda: client.get("ticks"), 20)
 
         # Waiting for the TTL would take at least 2 s every time. A busy machine is not always slow.
         attempts = [seconds_to_hand_over()]
@@ -88,5 +91,5 @@ def test_replicas_recover_and_hand_over(raftkv_server, tmp_path):
             assert len(attempts) < 8, attempts
             add_replica()
             attempts.append(seconds_to_hand_over())
-        until(are_registered)
+        until_sync(are_registered, 20)
     assert not [log for log in tmp_path.glob("*.log") if "Traceback" in log.read_text()]

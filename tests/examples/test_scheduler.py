@@ -13,8 +13,8 @@ import psutil
 import pytest
 
 from raftkv.client import ConditionFailedError, NotFoundError
-from tests.client.support import until
 from tests.examples.support import EXAMPLES
+from tests.support.waiting import until_sync
 
 pytestmark = [pytest.mark.long, pytest.mark.process, pytest.mark.timeout(300)]
 
@@ -74,8 +74,8 @@ class Deployment:
         """Wait until each worker is a candidate, and one of them runs its job."""
         running = [workers for master, workers in self.replicas.items() if master.poll() is None]
         count = len(running) if "--preload" in self._server else sum(running)
-        until(lambda: len(found := self.candidates()) == count and not found & without)
-        until(lambda: self.events()[-1:] and self.events()[-1][1] == "ticks")
+        until_sync(lambda: len(found := self.candidates()) == count and not found & without)
+        until_sync(lambda: self.events()[-1:] and self.events()[-1][1] == "ticks")
 
     def terminate(self, pid):
         """Send SIGTERM, and wait for a successor that does not need the lock to expire."""
@@ -100,7 +100,7 @@ class Deployment:
                     self._client.keep_lock_alive(LOCK, lock.token)
             return condition()
 
-        until(renew_and_check)
+        until_sync(renew_and_check)
 
 
 def kill_group(group):
@@ -117,11 +117,11 @@ def test_only_one_scheduler_runs(raftkv_client, tmp_path, server):
 
         workers = {each.pid for each in psutil.Process(first.pid).children()}
         if is_preloaded:
-            until(lambda: len(psutil.Process(first.pid).children()) == 4)
+            until_sync(lambda: len(psutil.Process(first.pid).children()) == 4)
             workers = {each.pid for each in psutil.Process(first.pid).children()}
         first.send_signal(signal.SIGHUP)
         if is_preloaded:
-            until(lambda: not any(map(psutil.pid_exists, workers)))
+            until_sync(lambda: not any(map(psutil.pid_exists, workers)))
         deployment.settle(without=workers)
         if not is_preloaded:
             deployment.terminate(deployment.leader())
@@ -134,7 +134,7 @@ def test_only_one_scheduler_runs(raftkv_client, tmp_path, server):
         killed = deployment.leader()
         kill_group(second.pid)
         second.wait()
-        until(lambda: deployment.leader() != killed)
+        until_sync(lambda: deployment.leader() != killed)
         deployment.settle(without={killed})
         events = deployment.events()
 

@@ -5,7 +5,6 @@ import os
 import socket
 import subprocess
 import sys
-import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from http.client import HTTPConnection
@@ -14,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.cli.support import raftkv
+from tests.support.waiting import until_sync
 
 pytestmark = [pytest.mark.long, pytest.mark.process]
 
@@ -37,22 +37,16 @@ def test_every_worker_follows_an_apply(raftkv_server, tmp_path, server):
             connection.request(method, path, body)
             return json.loads(connection.getresponse().read())
 
-    def until(holds):
-        deadline = time.monotonic() + 60
-        with ThreadPoolExecutor(4) as pool:
-            while not holds(pool):
-                assert time.monotonic() < deadline, log.read_text()
-                time.sleep(0.05)  # noqa: TID251
-
     def workers_with(title):
         found = set()
 
-        def both_responded(pool):
+        def both_responded():
             pages = pool.map(request, ["GET"] * 8, ["/"] * 8)
             found.update(page["process"] for page in pages if page["title"] == title)
             return len(found) == 2
 
-        until(both_responded)
+        with ThreadPoolExecutor(4) as pool:
+            until_sync(both_responded, what=f"both workers respond; see {log}")
         return found
 
     def apply(title):
@@ -75,7 +69,7 @@ def test_every_worker_follows_an_apply(raftkv_server, tmp_path, server):
                 workers = workers_with("Notes")
                 apply("Errands")
                 reports = [f"process {worker} has the title Errands" for worker in workers]
-                until(lambda _: all(report in log.read_text() for report in reports))
+                until_sync(lambda: all(report in log.read_text() for report in reports))
                 assert workers_with("Errands") == workers
                 with ThreadPoolExecutor(8) as pool:
                     written = pool.map(request, ["PUT"] * 16, ["/notes/a"] * 16, ["x"] * 16)

@@ -12,7 +12,7 @@ import pytest
 
 from raftkv.disk_pacer import DiskPacer
 from raftkv.lmdb_store.write_back import WriteBack
-from tests.support.cluster import wait_until
+from tests.support.waiting import until
 
 CACHESTAT = 451  # the system call's number on every architecture, since Linux 6.5
 
@@ -40,17 +40,17 @@ async def test_changed_pages_are_written_before_the_kernel_would(tmp_path: Path)
     if not dirty_pages(path):
         pytest.skip("this file system has no write-back")
 
-    async def is_clean() -> bool | None:
-        return dirty_pages(path) == 0 or None
+    async def is_clean() -> bool:
+        return dirty_pages(path) == 0
 
     write_back = WriteBack(path)
     errors = []
     write_back.start(lambda: errors.append(1), pause_seconds=0.02)
     try:
-        await wait_until("the new pages are written", is_clean, 10)
+        await until(is_clean, 10, what="the new pages are written")
         with path.open("r+b") as file:
             file.write(b"changed")
-        await wait_until("the changed page is written", is_clean, 10)
+        await until(is_clean, 10, what="the changed page is written")
     finally:
         write_back.close()
     assert not errors

@@ -3,8 +3,6 @@
 import os
 import shutil
 import sys
-import threading
-from time import monotonic
 
 import pytest
 
@@ -17,14 +15,6 @@ pytestmark = [
     pytest.mark.timeout(240),
     pytest.mark.skipif(not CAN_RUN, reason="needs Linux, root and iproute2"),
 ]
-
-
-def until(read, seconds, is_right=bool):
-    deadline = monotonic() + seconds
-    while not is_right(found := read()):
-        assert monotonic() < deadline, f"after {seconds} s: {found}"
-        threading.Event().wait(0.1)
-    return found
 
 
 def leader_of(members):

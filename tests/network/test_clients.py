@@ -13,7 +13,8 @@ from pathlib import Path
 import pytest
 
 from raftkv.client import SyncClient
-from tests.network.support import is_ready, leader_of, pytestmark, until
+from tests.network.support import is_ready, leader_of, pytestmark
+from tests.support.waiting import until_sync
 
 __all__ = ["pytestmark"]
 
@@ -22,8 +23,8 @@ OUTAGE_SECONDS = 40
 
 
 def roles(members):
-    until(lambda: all(map(is_ready, members)), 60)
-    leader = until(lambda: leader_of(members), 60)
+    until_sync(lambda: all(map(is_ready, members)), 60)
+    leader = until_sync(lambda: leader_of(members), 60)
     return leader, *(each for each in members if each is not leader)
 
 

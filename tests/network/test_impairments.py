@@ -14,7 +14,8 @@ from time import monotonic
 import pytest
 
 from raftkv.client import ClientError, SyncClient
-from tests.network.support import is_ready, leader_of, pytestmark, until
+from tests.network.support import is_ready, leader_of, pytestmark
+from tests.support.waiting import until_sync
 
 __all__ = ["pytestmark"]
 
@@ -91,8 +92,9 @@ def opinions(members):
 def wait_for_agreement(members, seconds, *allowed):
     """Wait until all opinions name the same members, which are one of the ``allowed`` groups."""
 
-    def do_agree(found):
-        well, tolerance = found
+    def do_agree():
+        well, tolerance = opinions(members)
+        print(well, tolerance)  # noqa: T201 - shown after a failure
         served = well["serves"]
         return (
             served in [{member.name for member in group} for group in allowed]
@@ -100,13 +102,13 @@ def wait_for_agreement(members, seconds, *allowed):
             and tolerance == len(served) - 2
         )
 
-    until(lambda: opinions(members), seconds, do_agree)
+    until_sync(do_agree, seconds, interval_seconds=0.1)
 
 
 @pytest.mark.parametrize(("impairment", "role"), CASES)
 def test_majority_carries_on(members, impairment, role):
-    until(lambda: all(map(is_ready, members)), 60)
-    leader = until(lambda: leader_of(members), 60)
+    until_sync(lambda: all(map(is_ready, members)), 60)
+    leader = until_sync(lambda: leader_of(members), 60)
     victim = leader if role == "leader" else next(each for each in members if each is not leader)
     others = [each for each in members if each is not victim]
     members = [*others, victim]
@@ -138,7 +140,7 @@ def test_majority_carries_on(members, impairment, role):
             may_serve = (impairment, role) == ("slow_link", "leader")
             wait_for_agreement(members, 10, others, *[members] * may_serve)
             writer.put("small/latest", "")
-            until(lambda: cache.get("small/latest"), 4)
+            until_sync(lambda: cache.get("small/latest"), 4)
 
         wait_for_agreement(members, 60, members)
         acknowledged = len(written_at)

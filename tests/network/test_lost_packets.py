@@ -13,7 +13,8 @@ from raftkv.server.api.settings import ApiSettings
 from tests.client.outages import fill
 from tests.network.support import pytestmark
 from tests.server.http.fake_driver import FakeDriver
-from tests.server.http.harness import serving, until
+from tests.server.http.harness import serving
+from tests.support.waiting import until
 
 __all__ = ["pytestmark"]
 

@@ -35,6 +35,7 @@ from tests.observability.provocations import (
 from tests.support.certificates import DatedCertificate
 from tests.support.cluster import Cluster, ClusterError
 from tests.support.ports import free_port
+from tests.support.waiting import WaitError
 
 WARM_UP_SECONDS = 60.0
 FIRING_SECONDS_MAX = 240.0
@@ -218,7 +219,7 @@ async def ended(at: Setting, names: Sequence[str], healed_at: float) -> list[str
         job = PROVOCATIONS[name].job
         try:
             await at.prometheus.wait_state(name, job, "inactive", INACTIVE_SECONDS_MAX)
-        except ClusterError as error:
+        except (ClusterError, WaitError) as error:
             failures.append(str(error))
             say(f"FAILED {error}")
         else:

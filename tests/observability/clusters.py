@@ -13,8 +13,9 @@ from typing_extensions import override
 
 from tests.observability.delay_proxy import DelayProxy
 from tests.observability.prometheus import Job
-from tests.support.cluster import Cluster, NodeProcess, wait_until
+from tests.support.cluster import Cluster, NodeProcess
 from tests.support.ports import free_port
+from tests.support.waiting import until
 
 
 @dataclass
@@ -157,4 +158,4 @@ async def wait_leads(cluster: Cluster, other_than: NodeProcess) -> NodeProcess:
         leader = await cluster.leader()
         return leader if leader is not None and leader is not other_than else None
 
-    return await wait_until("another leader", look, 30.0)
+    return await until(look, 30.0, what="another leader")

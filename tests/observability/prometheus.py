@@ -14,8 +14,9 @@ import aiohttp
 import yaml
 
 from observability.alerts import ALERTS, rules
-from tests.support.cluster import ClusterError, wait_until
+from tests.support.cluster import ClusterError
 from tests.support.ports import free_port
+from tests.support.waiting import until
 
 SCRAPE_SECONDS = 2
 #: Replaces the production `for` durations. The rules are otherwise unchanged.
@@ -78,7 +79,7 @@ class Prometheus:
         config_path.write_text(yaml.safe_dump(config))
         self._start(config_path)
         self._session = aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=20.0))
-        await wait_until("Prometheus is ready", self._ready, 60.0)
+        await until(self._ready, 60.0, what="Prometheus is ready")
         return self
 
     def _start(self, config_path: Path) -> None:
@@ -131,7 +132,7 @@ class Prometheus:
             found = await self._ask("query", query="up == 1")
             return len(found["result"]) == sum(len(job.targets) for job in self._jobs) or None
 
-        await wait_until("every target is scraped", look, 60.0)
+        await until(look, 60.0, what="every target is scraped")
 
     async def query_range(
         self,

@@ -16,8 +16,9 @@ import aiohttp
 
 from tests.observability.clusters import FaultyCluster, ask, followers, wait_leads
 from tests.support.certificates import DatedCertificate
-from tests.support.cluster import Cluster, NodeProcess, wait_until
+from tests.support.cluster import Cluster, NodeProcess
 from tests.support.dead_addresses import REFUSED
+from tests.support.waiting import until
 
 _NEWCOMER = "00000000000abcde"
 
@@ -118,14 +119,14 @@ async def full_disk(lab: Lab) -> AsyncIterator[None]:
             return None
         return (await ask(lab.session, "POST", url))[0] == 409 or None
 
-    await wait_until("a snapshot is refused", refused, 10.0)
+    await until(refused, 10.0, what="a snapshot is refused")
     yield
     node.fail()
 
-    async def taken() -> bool | None:
-        return (await ask(lab.session, "POST", url))[0] == 200 or None
+    async def taken() -> bool:
+        return (await ask(lab.session, "POST", url))[0] == 200
 
-    await wait_until("a snapshot is made", taken, 90.0)
+    await until(taken, 90.0, what="a snapshot is made")
 
 
 @asynccontextmanager

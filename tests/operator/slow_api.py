@@ -14,8 +14,6 @@ from kubernetes.aio.client import Configuration
 from raftkv_operator.kube.api_client import ApiClient
 from tests.operator.fake_kubernetes import FakeKubernetes
 
-_PATIENCE_SECONDS = 20.0
-
 
 class Held:
     """A request that waits, as it does for an admission webhook."""
@@ -59,13 +57,6 @@ class SlowApi:
         self.skipped_seconds += seconds
         for _ in range(10):
             await asyncio.sleep(0)
-
-
-async def until(fact: Callable[[], object]) -> None:
-    deadline = time.perf_counter() + _PATIENCE_SECONDS  # not affected by `skip`
-    while not fact():
-        assert time.perf_counter() < deadline, "the condition never held"
-        await asyncio.sleep(0.002)
 
 
 @asynccontextmanager

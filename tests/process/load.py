@@ -17,7 +17,7 @@ import aiohttp
 
 from tests.linearizability.history import Certainty, Operation, OpKind
 from tests.linearizability.recorder import attempt, recording_session
-from tests.support.cluster import wait_until
+from tests.support.waiting import until
 
 _WEIGHTS = {OpKind.PUT: 20, OpKind.GET: 40, OpKind.DELETE: 6, OpKind.APPEND: 16, OpKind.CAS: 18}
 _LEDGER_SHARE = 0.05
@@ -94,7 +94,7 @@ class Load:
             url = self.urls[(client + place) % len(self.urls)]
             what = f"{url} responds for {key}"
             self.history.append(
-                await wait_until(what, partial(read, url, key), _READ_BACK_SECONDS_MAX)
+                await until(partial(read, url, key), _READ_BACK_SECONDS_MAX, what=what)
             )
 
     async def _client(self, client: int) -> None:
@@ -132,14 +132,14 @@ async def wait_for_failover(load: Load) -> Operation:
     async def poll() -> Operation | None:
         return load.first_write_called_after(now_ns)
 
-    return await wait_until("a write accepted by a new leader", poll, 15.0)
+    return await until(poll, 15.0, what="a write accepted by a new leader")
 
 
 async def wait_for_traffic(load: Load) -> None:
     """Wait until every client has sent some requests, so that each kill hits a busy cluster."""
     enough = len(load.history) + 20 * load.clients
 
-    async def poll() -> bool | None:
-        return len(load.history) >= enough or None
+    async def poll() -> bool:
+        return len(load.history) >= enough
 
-    await wait_until("the load makes progress", poll, 15.0)
+    await until(poll, 15.0, what="the load makes progress")

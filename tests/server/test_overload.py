@@ -23,7 +23,7 @@ from raftkv.server.etcd import rpc_pb2 as rpc
 from tests.server.etcd.client import RpcError, connected, etcd
 from tests.server.etcd.support import post
 from tests.server.http.fake_driver import FakeDriver
-from tests.server.http.harness import until
+from tests.support.waiting import until
 
 MIB = 1 << 20
 KEYS, VALUE, LARGE = 1200, bytes(2000), bytes(MIB)

@@ -10,48 +10,30 @@ import signal
 import ssl
 import subprocess
 import sys
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from time import monotonic
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 import aiohttp
 
 from tests.process import nursery
 from tests.support.ports import free_port
+from tests.support.waiting import until
 
 COMMAND = (sys.executable, "-m", "raftkv")
-_POLL_SECONDS = 0.02
 _LOG_TAIL_LINES = 25
 
 
-Found = TypeVar("Found")
-
-
 class ClusterError(AssertionError):
-    """The cluster did not reach the expected state in time."""
+    """The cluster is not in the expected state."""
 
 
 async def metric(node: "NodeProcess", name: str) -> float:
     async with aiohttp.ClientSession() as session, session.get(f"{node.url}/metrics") as response:
         text = await response.text()
     return sum(float(line.split()[1]) for line in text.splitlines() if line.startswith(f"{name} "))
-
-
-async def wait_until(
-    what: str, poll: Callable[[], Awaitable[Found | None]], seconds: float
-) -> Found:
-    """Poll until ``poll`` returns something other than None, or raise ClusterError."""
-    deadline = monotonic() + seconds
-    while True:
-        found = await poll()
-        if found is not None:
-            return found
-        if monotonic() > deadline:
-            raise ClusterError(f"not within {seconds} s: {what}")
-        await asyncio.sleep(_POLL_SECONDS)
 
 
 @dataclass
@@ -211,7 +193,7 @@ class Cluster:
         return max(leaders)[2] if leaders else None
 
     async def wait_leader(self, seconds: float = 10.0) -> NodeProcess:
-        return await wait_until("some node leads", self.leader, seconds)
+        return await until(self.leader, seconds, what="some node leads")
 
     async def wait_recovered(self, node: NodeProcess) -> dict[str, Any]:
         """Return a node's status once it has read its disk. It listens before that."""
@@ -220,7 +202,7 @@ class Cluster:
             status = await self.status(node)
             return status if status and int(status["member_id"], 16) else None
 
-        return await wait_until(f"{node.name} has read its disk", poll, 60.0)
+        return await until(poll, 60.0, what=f"{node.name} has read its disk")
 
     async def wait_ready(self, nodes: Sequence[NodeProcess] = (), seconds: float = 60.0) -> None:
         """Wait until /readyz returns 200 on ``nodes``, by default all of them."""
@@ -231,7 +213,7 @@ class Cluster:
             ready = await asyncio.gather(*(self._is_ready(node) for node in waited_for))
             return all(ready) or None
 
-        await wait_until(f"{', '.join(node.name for node in waited_for)} ready", poll, seconds)
+        await until(poll, seconds, what=f"{', '.join(node.name for node in waited_for)} ready")
 
     async def wait_upgrade(self, state: str) -> dict[str, Any]:
         """Wait until all members report ``state``, and return the first one's report.
@@ -244,7 +226,7 @@ class Cluster:
             found = [status and status["upgrade"] for status in statuses]
             return found[0] if all(each and each["state"] == state for each in found) else None
 
-        return await wait_until(f"the upgrade is {state}", poll, 60)
+        return await until(poll, 60, what=f"the upgrade is {state}")
 
     async def _is_ready(self, node: NodeProcess) -> bool:
         assert self._session is not None
@@ -263,10 +245,6 @@ class Cluster:
 
     async def wait_exit(self, node: NodeProcess, seconds: float) -> int:
         """Wait for the node to exit and return its exit code."""
-        process = node.process
-        assert process is not None
-
-        async def poll() -> int | None:
-            return process.poll()
-
-        return await wait_until(f"{node.name} ended", poll, seconds)
+        assert node.process is not None
+        await until(lambda: not node.is_running, seconds, what=f"{node.name} exits")
+        return node.process.poll()

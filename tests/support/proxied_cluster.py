@@ -7,9 +7,10 @@ from typing import Self
 
 from typing_extensions import override
 
-from tests.support.cluster import Cluster, NodeProcess, wait_until
+from tests.support.cluster import Cluster, NodeProcess
 from tests.support.ports import free_port
 from tests.support.proxy import FaultProxy
+from tests.support.waiting import until
 
 
 class ProxiedCluster(Cluster):
@@ -89,7 +90,7 @@ class ProxiedCluster(Cluster):
                 return str(status["member_id"]) if status else None
 
             # Wait for slow nodes too: an unidentified node would get no faults.
-            member_id = await wait_until(f"the id of {node.name}", poll, 60.0)
+            member_id = await until(poll, 60.0, what=f"the id of {node.name}")
             self.proxy.names[int(member_id, 16)] = node.name
 
     @property

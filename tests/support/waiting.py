@@ -1,13 +1,45 @@
-"""Waiting for a condition, the only way in which these tests wait."""
+"""Waiting for a condition. Each function returns the condition's first true result.
+
+    await until(lambda: watch.events)
+    item = await until(lambda: client.get("k"), 60, what="the key is written")
+    until_sync(lambda: not node.is_running)
+
+The time is a limit for a test that fails, so make it generous.
+"""
 
 import asyncio
-from collections.abc import Callable
+import inspect
+import time
+
+from tests.support.event_loops import VirtualLoop
 
 
-async def until(what: str, condition: Callable[[], object], seconds: float = 10.0) -> None:
-    """Return when ``condition`` holds; fail the test if it does not within ``seconds``."""
+class WaitError(AssertionError):
+    """The condition did not hold in time."""
+
+
+async def until(condition, seconds=10.0, *, what="the condition holds"):
+    """Poll ``condition``, which may be async. A test in virtual time waits in that time."""
     loop = asyncio.get_running_loop()
-    deadline = loop.time() + seconds
-    while not condition():
-        assert loop.time() < deadline, f"not within {seconds} s: {what}"
-        await asyncio.sleep(0.002)
+    # Some tests advance the clock of a real loop, which must not shorten the wait.
+    now = loop.time if isinstance(loop, VirtualLoop) else time.perf_counter
+    deadline = now() + seconds
+    while True:
+        found, interval_seconds = condition(), 0.001
+        if inspect.iscoroutine(found):  # it probably sends a request, so poll less often
+            found, interval_seconds = await found, 0.02
+        if found:
+            return found
+        if now() > deadline:
+            raise WaitError(f"not within {seconds} s: {what}")
+        await asyncio.sleep(interval_seconds)
+
+
+def until_sync(condition, seconds=60.0, *, what="the condition holds", interval_seconds=0.01):
+    """Block while another thread or process makes ``condition`` true."""
+    deadline = time.monotonic() + seconds
+    while not (found := condition()):
+        if time.monotonic() > deadline:
+            raise WaitError(f"not within {seconds} s: {what}")
+        time.sleep(interval_seconds)  # noqa: TID251 - this is the wait for a condition
+    return found

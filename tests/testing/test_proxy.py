@@ -6,9 +6,9 @@ from collections.abc import AsyncIterator
 import pytest
 
 from raftkv.server.peers.connection import PREAMBLE, Hello, encode
-from tests.support.cluster import wait_until
 from tests.support.ports import free_port
 from tests.support.proxy import Fault, FaultProxy, Link, around, everywhere
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.long  # tests only the test harness
 
@@ -57,10 +57,10 @@ class Ends:
     async def done(self, kind: str, link: Link) -> None:
         """Wait until the fault has been applied to the link."""
 
-        async def poll() -> bool | None:
-            return self.proxy.done[kind, link] > 0 or None
+        async def poll() -> bool:
+            return self.proxy.done[kind, link] > 0
 
-        await wait_until(f"{kind} of {link}", poll, 10.0)
+        await until(poll, 10.0, what=f"{kind} of {link}")
 
 
 @pytest.fixture

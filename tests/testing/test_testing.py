@@ -11,7 +11,7 @@ import pytest
 
 from raftkv.client import RequestFailedError, SyncClient
 from raftkv.testing import LocalCluster, NodeStartError
-from tests.client.support import until
+from tests.support.waiting import until_sync
 
 pytestmark = pytest.mark.process
 
@@ -89,7 +89,7 @@ input()
         node, helper, directory = process.stdout.readline().split()
         assert is_alive(node)
         os.kill(process.pid if victim == "tests" else int(helper), signal.SIGKILL)
-        until(lambda: not is_alive(node) and not is_alive(helper))
+        until_sync(lambda: not is_alive(node) and not is_alive(helper))
         assert victim == "launcher" or not Path(directory).exists()
         process.kill()
 

@@ -13,7 +13,8 @@ from raftkv_operator.controller.failpoints import Failpoints
 from raftkv_operator.kube.lease import LEASE_NAME
 from raftkv_operator.model.objects import JsonObject, is_controlled_by
 from tests.operator.examples import body
-from tests.operator.slow_api import SlowApi, slow_api, until
+from tests.operator.slow_api import SlowApi, slow_api
+from tests.support.waiting import until
 
 SETTINGS = runtime.Settings(
     namespaces=(),
@@ -71,7 +72,7 @@ async def hold_a_write(api: SlowApi) -> JsonObject:
     """Create the cluster `demo`, and wait until its StatefulSet is being written."""
     api.is_slow = lambda request: creates_pods_of_demo(request) and not api.held
     cluster = create(api)
-    await until(lambda: api.held)
+    await until(lambda: api.held, 20)
     return cluster
 
 
@@ -82,7 +83,7 @@ async def skip_while_renewing(api: SlowApi, seconds: int) -> None:
     for _ in range(seconds // 3):
         before = renewals()
         await api.skip(3)
-        await until(lambda: renewals() > before)  # noqa: B023 - called in this iteration
+        await until(lambda: renewals() > before, 20)  # noqa: B023 - called in this iteration
         await api.skip(0)
 
 
@@ -91,10 +92,12 @@ async def test_slow_list_is_awaited(api: SlowApi, plural: str) -> None:
     api.is_slow = lambda request: request.path.endswith(plural) and "watch" not in request.query
     cluster = create(api)
     async with operating(api):
-        await until(lambda: api.held)
+        await until(lambda: api.held, 20)
         await api.skip(59)
         api.held[0].release()
-        await until(lambda: is_handled(api, cluster) or api.held[0].is_abandoned or api.held[1:])
+        await until(
+            lambda: is_handled(api, cluster) or api.held[0].is_abandoned or api.held[1:], 20
+        )
         assert is_handled(api, cluster)
 
 
@@ -102,11 +105,11 @@ async def test_slow_write_holds_up_neither_other_clusters_nor_the_lease(api: Slo
     async with operating(api):
         slow = await hold_a_write(api)
         other = create(api, "other")
-        await until(lambda: is_handled(api, other))
+        await until(lambda: is_handled(api, other), 20)
         await skip_while_renewing(api, 54)
         assert not api.held[0].is_abandoned
         api.held[0].release()
-        await until(lambda: is_handled(api, slow))
+        await until(lambda: is_handled(api, slow), 20)
 
 
 async def test_write_is_abandoned_when_the_lease_is_lost(api: SlowApi) -> None:
@@ -116,11 +119,11 @@ async def test_write_is_abandoned_when_the_lease_is_lost(api: SlowApi) -> None:
         assert lease is not None
         api.kubernetes.put("leases", {**lease, "spec": {**lease["spec"], "holderIdentity": "two"}})
         await api.skip(3)
-        await until(lambda: api.held[0].is_abandoned)
+        await until(lambda: api.held[0].is_abandoned, 20)
         assert not is_handled(api, cluster)
         api.kubernetes.remove("leases", LEASE_NAME)
         await api.skip(3)
-        await until(lambda: is_handled(api, cluster))
+        await until(lambda: is_handled(api, cluster), 20)
 
 
 async def test_write_is_abandoned_before_the_lease_is_released(api: SlowApi) -> None:
@@ -148,12 +151,12 @@ async def test_late_events_of_a_deleted_cluster_spare_its_successor(api: SlowApi
             if is_controlled_by(item, old["metadata"]["uid"]):
                 kubernetes.remove(plural, name)
         new = create(api)
-        await until(lambda: api.held[0].is_abandoned)
+        await until(lambda: api.held[0].is_abandoned, 20)
         for change in ("MODIFIED", "DELETED"):
             kubernetes._version += 1
             kubernetes._notify("raftkvclusters", change, old)
         other = create(api, "other")
-        await until(lambda: is_handled(api, other))  # so the late events have arrived
-        await until(lambda: is_handled(api, new))
+        await until(lambda: is_handled(api, other), 20)  # so the late events have arrived
+        await until(lambda: is_handled(api, new), 20)
         kubernetes.remove("statefulsets", "demo")
-        await until(lambda: is_handled(api, new))
+        await until(lambda: is_handled(api, new), 20)

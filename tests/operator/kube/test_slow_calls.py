@@ -11,7 +11,8 @@ from raftkv_operator.kube.rest import Kube
 from raftkv_operator.model.errors import KubeError
 from raftkv_operator.resources import CONFIG_MAP
 from tests.operator.kube.support import config_map, is_open
-from tests.operator.slow_api import SlowApi, slow_api, until
+from tests.operator.slow_api import SlowApi, slow_api
+from tests.support.waiting import until
 
 
 @pytest.fixture
@@ -29,7 +30,7 @@ async def kube(api: SlowApi) -> AsyncIterator[Kube]:
 async def test_calls_may_take_as_long_as_kubernetes_allows(api: SlowApi, kube: Kube) -> None:
     api.is_slow = lambda _request: True
     calls = asyncio.gather(kube.apply(CONFIG_MAP, config_map()), kube.list(CONFIG_MAP, None))
-    await until(lambda: len(api.held) == 2)
+    await until(lambda: len(api.held) == 2, 20)
     await api.skip(60)
     for request in api.held:
         request.release()
@@ -39,7 +40,7 @@ async def test_calls_may_take_as_long_as_kubernetes_allows(api: SlowApi, kube: K
 async def test_call_without_a_response_ends(api: SlowApi, kube: Kube) -> None:
     api.is_slow = lambda _request: True
     call = asyncio.create_task(kube.list(CONFIG_MAP, None))
-    await until(lambda: api.held)
+    await until(lambda: api.held, 20)
     await api.skip(90)
     with pytest.raises(KubeError, match="Timeout"):
         await call
@@ -48,7 +49,7 @@ async def test_call_without_a_response_ends(api: SlowApi, kube: Kube) -> None:
 async def test_slow_calls_do_not_delay_another(api: SlowApi, kube: Kube) -> None:
     api.is_slow = lambda request: request.method == "PATCH"
     slow = asyncio.gather(*(kube.apply(CONFIG_MAP, config_map(f"c{i}")) for i in range(150)))
-    await until(lambda: len(api.held) == 150)
+    await until(lambda: len(api.held) == 150, 20)
     assert (await kube.list(CONFIG_MAP, None))[0] == []
     for request in api.held:
         request.release()
@@ -64,7 +65,7 @@ async def renew_slowly(api: SlowApi, holder: Lease, seconds: float) -> None:
     api.is_slow = lambda request: request.method != "GET"
     api.held.clear()
     attempt = asyncio.create_task(holder._take_or_renew())
-    await until(lambda: api.held)
+    await until(lambda: api.held, 20)
     for _ in range(int(seconds)):
         if not attempt.done():
             await api.skip(1)
@@ -83,12 +84,12 @@ def duration_seconds(api: SlowApi) -> int:
 async def test_hung_renewal_is_repeated_before_the_gate_closes(api: SlowApi, kube: Kube) -> None:
     one = lease(kube)
     task = asyncio.create_task(one.run())
-    await until(lambda: one.is_open)
+    await until(lambda: one.is_open, 20)
     api.is_slow = lambda _request: not api.held
     await api.skip(3)
-    await until(lambda: api.held)
+    await until(lambda: api.held, 20)
     await api.skip(5)
-    await until(lambda: api.held[0].is_abandoned and "PUT" in api.kubernetes.requests[-1])
+    await until(lambda: api.held[0].is_abandoned and "PUT" in api.kubernetes.requests[-1], 20)
     assert is_open(one)
     task.cancel()
     await asyncio.wait([task])
@@ -131,7 +132,7 @@ async def test_hung_release_does_not_delay_the_exit(api: SlowApi, kube: Kube) ->
     await one._take_or_renew()
     api.is_slow = lambda _request: True
     release = asyncio.create_task(one._release())
-    await until(lambda: api.held)
+    await until(lambda: api.held, 20)
     await api.skip(5)
     assert release.done()
     await release

@@ -18,8 +18,9 @@ from raftkv.client import (
     op,
 )
 from tests.process import nursery
-from tests.support.cluster import Cluster, NodeProcess, wait_until
+from tests.support.cluster import Cluster, NodeProcess
 from tests.support.ports import free_port
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.process
 
@@ -250,7 +251,7 @@ async def join_and_lead(cluster: Cluster, joining: NodeProcess) -> None:
         is_ready = status is not None and status["state"] == "uninitialised"
         return str(status["member_id"]) if status is not None and is_ready else None
 
-    member_id = await wait_until("n4 has an id", id_of_it, 20)
+    member_id = await until(id_of_it, 20, what="n4 has an id")
     code, _ = await raftkv(
         cluster,
         *("members", "add", member_id, "--name", "n4", "--promote"),
@@ -258,12 +259,12 @@ async def join_and_lead(cluster: Cluster, joining: NodeProcess) -> None:
     )
     assert code == 0
 
-    async def leads() -> bool | None:
+    async def leads() -> bool:
         # Rejected until the node has caught up and become a voter.
         code, _ = await raftkv(cluster, "transfer", "n4")
-        return code == 0 or None
+        return code == 0
 
-    await wait_until("n4 leads", leads, 30)
+    await until(leads, 30, what="n4 leads")
     status = await cluster.status(joining)
     assert status is not None
     assert status["role"] == "leader"

@@ -16,8 +16,9 @@ from yarl import URL
 from raftkv.server.api.settings import Listener
 from raftkv.server.http.routes import ROUTES, match_route
 from raftkv.server.web.calls import Route
-from tests.support.cluster import Cluster, wait_until
+from tests.support.cluster import Cluster
 from tests.support.dead_addresses import REFUSED
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(240)]
 
@@ -150,10 +151,10 @@ async def keys(nodes: Nodes, at: str, other: str) -> None:
     short = await nodes.ask(at, "PUT", key + "?ttl=1s", b"soon gone")
     assert short.status == 201
 
-    async def is_gone() -> bool | None:
-        return (await nodes.ask(other, "GET", key)).status == 404 or None
+    async def is_gone() -> bool:
+        return (await nodes.ask(other, "GET", key)).status == 404
 
-    await wait_until("a key with a ttl vanishes", is_gone, 20)
+    await until(is_gone, 20, what="a key with a ttl vanishes")
 
 
 async def ranges(nodes: Nodes, at: str, other: str) -> None:
@@ -229,11 +230,11 @@ async def locks(nodes: Nodes, at: str, other: str) -> None:
         nodes.ask(other, "POST", lock, {"ttl": "1m", "wait": "20s", "owner": "c"})
     )
 
-    async def is_queued() -> bool | None:
+    async def is_queued() -> bool:
         waiters = (await nodes.ask(at, "GET", lock)).json["waiters"]
-        return [each["owner"] for each in waiters] == ["c"] or None
+        return [each["owner"] for each in waiters] == ["c"]
 
-    await wait_until("the second owner waits", is_queued, 20)
+    await until(is_queued, 20, what="the second owner waits")
     assert (await nodes.ask(at, "DELETE", f"{lock}?token={held['token']}")).json["released"]
     granted = (await waiting).json
     assert granted["token"] > held["token"]

@@ -7,8 +7,9 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from tests.support.cluster import Cluster, NodeProcess, wait_until
+from tests.support.cluster import Cluster, NodeProcess
 from tests.support.ports import free_port
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
 
@@ -52,7 +53,7 @@ async def test_member_moves_to_another_peer_address(tmp_path: Path) -> None:
         async def write() -> object:
             return (await post(moved, "kv/put", key="YQ==")).get("header")
 
-        await wait_until("the moved member writes", write, 30)
+        await until(write, 30, what="the moved member writes")
 
 
 async def test_leader_hands_over_before_it_is_removed(tmp_path: Path) -> None:

@@ -8,7 +8,8 @@ from contextlib import AsyncExitStack
 import aiohttp
 import pytest
 
-from tests.support.cluster import Cluster, wait_until
+from tests.support.cluster import Cluster
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
 
@@ -65,10 +66,10 @@ async def test_member_that_was_removed_while_down_turns_clients_away(tmp_path):
             node.start()
         await cluster.wait_ready(cluster.running)
         gone.start()
-        await wait_until("it responds", lambda: cluster.status(gone), 60)
+        await until(lambda: cluster.status(gone), 60, what="it responds")
 
         async def is_turned_away():
             result = await call(session, gone, "cluster/member/list")
-            return result.get("message") == "etcdserver: server stopped" or None
+            return result.get("message") == "etcdserver: server stopped"
 
-        await wait_until("clients are turned away", is_turned_away, 60)
+        await until(is_turned_away, 60, what="clients are turned away")

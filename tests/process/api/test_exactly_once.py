@@ -10,7 +10,8 @@ import pytest
 
 from raftkv.client import Client, SyncClient
 from tests.releases import WITH_LEVEL_3, WITH_RECEIPTS, extract
-from tests.support.cluster import Cluster, wait_until
+from tests.support.cluster import Cluster
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.process]
 
@@ -32,9 +33,9 @@ async def test_increments_add_up_exactly_while_nodes_are_killed(tmp_path):
         target = len(sums) + 200
 
         async def poll():
-            return len(sums) >= target or None
+            return len(sums) >= target
 
-        await wait_until("more increments", poll, 60)
+        await until(poll, 60, what="more increments")
 
     async with Cluster(tmp_path) as cluster, Client(cluster.urls, timeout_seconds=60) as client:
         await cluster.wait_upgrade("finalized")  # until then, each write leaves a record

@@ -22,8 +22,9 @@ from typing import Any, Final
 import aiohttp
 import pytest
 
-from tests.support.cluster import COMMAND, wait_until
+from tests.support.cluster import COMMAND
 from tests.support.ports import free_ports
+from tests.support.waiting import until
 
 pytestmark = [
     pytest.mark.process,
@@ -298,16 +299,16 @@ async def until_n1_leads(first_port: int) -> None:
                 return None
             return True
 
-        await wait_until("all are ready, and n1 leads", poll, 30)
+        await until(poll, 30, what="all are ready, and n1 leads")
 
 
 async def wait_for_pids(log: Path) -> dict[str, str]:
     """Return the node PIDs once `raftkv local` has printed its table."""
 
     async def poll() -> dict[str, str] | None:
-        return node_pids(log) or None
+        return node_pids(log)
 
-    return await wait_until("raftkv local prints its table", poll, 30)
+    return await until(poll, 30, what="raftkv local prints its table")
 
 
 @pytest.mark.long

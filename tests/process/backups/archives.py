@@ -11,7 +11,7 @@ from click.testing import CliRunner, Result
 from raftkv.backup.source import open_source
 from raftkv.backup.times import parse_time
 from raftkv.cli.main import main
-from tests.support.cluster import wait_until
+from tests.support.waiting import until
 
 NEW_NODE = ("--id", "r1", "--peer-url", "127.0.0.1:1", "--client-url", "http://127.0.0.1:2")
 
@@ -64,7 +64,7 @@ def source_revision(archive: Path, before: str | None = None) -> int:
 
 
 async def wait_archived(archive: Path, revision: int) -> None:
-    async def is_archived() -> bool | None:
-        return source_revision(archive) >= revision or None
+    async def is_archived() -> bool:
+        return source_revision(archive) >= revision
 
-    await wait_until(f"revision {revision} is archived", is_archived, 60)
+    await until(is_archived, 60, what=f"revision {revision} is archived")

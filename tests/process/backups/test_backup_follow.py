@@ -26,7 +26,6 @@ from raftkv.client import Client, Watch, op
 from raftkv.kv.archive import read_segments
 from raftkv.kv.store import Store
 from raftkv.lmdb_store.environment import LmdbEngineFactory
-from tests.client.locking import eventually
 from tests.process.backups.archives import (
     archiver,
     restore,
@@ -34,8 +33,9 @@ from tests.process.backups.archives import (
     wait_archived,
 )
 from tests.process.chaos.copies import restored_state, state_at
-from tests.support.cluster import COMMAND, Cluster, wait_until
+from tests.support.cluster import COMMAND, Cluster
 from tests.support.ports import free_port
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.process
 
@@ -182,12 +182,12 @@ async def test_an_outage_of_the_object_store_leaves_no_gap(tmp_path, monkeypatch
                 await task
         if when == "starting":
             restarted, stop, task = start_archiver()
-            await eventually(lambda: asyncio.sleep(0, len(restarted._probes) > 1))
+            await until(lambda: asyncio.sleep(0, len(restarted._probes) > 1), 60)
         written = await client.put(b"k", b"during")
         if when == "streaming":
             await until_logged("Note: archiving is interrupted")
         else:
-            await eventually(lambda: asyncio.sleep(0, restarted._probes[-1][0].revision))
+            await until(lambda: asyncio.sleep(0, restarted._probes[-1][0].revision), 60)
         during_ms = now_ms()
         with object_store():
             await until_logged("following" if when == "starting" else "the repository is available")
@@ -376,10 +376,10 @@ async def test_a_time_at_which_the_archiver_was_paused_is_not_restored(tmp_path:
             await asyncio.sleep(1.5 * LAG_MS / 1000)  # the pause itself
             process.send_signal(signal.SIGCONT)
 
-            async def is_current() -> bool | None:
+            async def is_current() -> bool:
                 timeline = read_timeline(Repository(str(archive)), cluster_id)
-                return (timeline is not None and timeline.extent[1] > parse_time(during)) or None
+                return timeline is not None and timeline.extent[1] > parse_time(during)
 
-            await wait_until("the archive is complete again", is_current, 60)
+            await until(is_current, 60, what="the archive is complete again")
     assert "has a gap" in restore(archive, tmp_path / "new", "--before", during).stderr
     assert source_revision(archive) == written.revision

@@ -5,7 +5,8 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from tests.support.cluster import Cluster, NodeProcess, wait_until
+from tests.support.cluster import Cluster, NodeProcess
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.process
 KEYS = 40
@@ -40,10 +41,10 @@ async def test_survivor_continues_alone(tmp_path: Path) -> None:
         assert (await recover(session, survivor, "another"))[0] == 421
         assert (await recover(session, survivor, lost, "two words"))[0] == 400
 
-        async def take_leave() -> bool | None:
-            return (await recover(session, survivor, lost))[0] == 200 or None
+        async def take_leave() -> bool:
+            return (await recover(session, survivor, lost))[0] == 200
 
-        await wait_until("the leader is long gone", take_leave, 60)
+        await until(take_leave, 60, what="the leader is long gone")
         assert await cluster.wait_exit(survivor, 30) == 0
         survivor.start()
         await cluster.wait_ready([survivor])
@@ -60,7 +61,7 @@ async def test_survivor_continues_alone(tmp_path: Path) -> None:
             found = await cluster.status(others[0])
             return None if found is None or found["cluster_id"] is None else found["cluster_id"]
 
-        assert await wait_until("it is back", answers, 60) == lost
+        assert await until(answers, 60, what="it is back") == lost
         async with session.put(f"{others[0].url}/v1/kv/x?timeout=2s", data=b"1") as response:
             assert response.status == 503
         async with session.get(f"{survivor.url}/v1/cluster") as response:

@@ -29,7 +29,8 @@ from raftkv.client import Client, ClientError, Event, op
 from raftkv.kv.archive import read_segments
 from raftkv.kv.engine import Table
 from raftkv.node.settings import NodeSettings
-from tests.support.cluster import COMMAND, wait_until
+from tests.support.cluster import COMMAND
+from tests.support.waiting import until
 
 #: Each key's value, create revision, mod revision and version.
 State = dict[bytes, tuple[bytes, int, int, int]]
@@ -62,7 +63,7 @@ class ArchiverService:
                 self._start()
             return b"following from" in self.log.read_bytes()[self._log_offset :] or None
 
-        await wait_until("the archiver follows the cluster", poll, _WAIT_SECONDS)
+        await until(poll, _WAIT_SECONDS, what="the archiver follows the cluster")
 
     def _start(self) -> None:
         command = [*_ARCHIVER, "backup", "follow", "--to", str(self.folder)]
@@ -201,7 +202,7 @@ class Copying:
             self._timeline = await asyncio.to_thread(read_timeline, repository, cluster_id)
             return self._timeline.revision >= self._end_revision or None
 
-        await wait_until("the archive is complete", poll, _WAIT_SECONDS)
+        await until(poll, _WAIT_SECONDS, what="the archive is complete")
 
     # ---- the comparisons --------------------------------------------------------------------
 

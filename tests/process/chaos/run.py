@@ -37,9 +37,10 @@ from tests.process.chaos.copies import Copying
 from tests.process.chaos.sessions import Counting, Leasing, Locking, Session, Watching
 from tests.process.judge import check_history, summary
 from tests.process.load import Load
-from tests.support.cluster import NodeProcess, wait_until
+from tests.support.cluster import NodeProcess
 from tests.support.proxied_cluster import ProxiedCluster
 from tests.support.proxy import Fault, Link, around, everywhere
+from tests.support.waiting import until
 
 # Snapshot and drop segments constantly, but keep the history for the whole run.
 SETTINGS = ("--snapshot-min-bytes", "65536", "--history-keep", "3h", "--drain-seconds", "1")
@@ -92,7 +93,7 @@ class Run:
             status = leader and await self.cluster.status(leader)
             return (leader, status["term"]) if leader and status else None
 
-        return await wait_until("some node leads", poll, READY_SECONDS)
+        return await until(poll, READY_SECONDS, what="some node leads")
 
     async def other_leads(self, than: NodeProcess | None, term: int) -> None:
         """Wait until a member other than ``than`` leads a term after ``term``."""
@@ -104,16 +105,16 @@ class Run:
                     return True
             return None
 
-        await wait_until(f"another leader in a term after {term}", poll, READY_SECONDS)
+        await until(poll, READY_SECONDS, what=f"another leader in a term after {term}")
 
     async def wait_for_write(self) -> None:
         """Wait until a write sent after this call is acknowledged."""
         now_ns = monotonic_ns()
 
-        async def poll() -> bool | None:
-            return self.load.first_write_called_after(now_ns) is not None or None
+        async def poll() -> bool:
+            return self.load.first_write_called_after(now_ns) is not None
 
-        await wait_until("writes succeed", poll, READY_SECONDS)
+        await until(poll, READY_SECONDS, what="writes succeed")
 
     async def suffer(
         self,
@@ -127,10 +128,10 @@ class Run:
         proxy.set_faults(faults)
         await self.hold()
 
-        async def poll() -> bool | None:
-            return enough(proxy.done[kind, link] > before[kind, link] for link in faults) or None
+        async def poll() -> bool:
+            return enough(proxy.done[kind, link] > before[kind, link] for link in faults)
 
-        await wait_until(f"{kind} on {sorted(faults)}", poll, READY_SECONDS)
+        await until(poll, READY_SECONDS, what=f"{kind} on {sorted(faults)}")
 
 
 # ---- harms ---------------------------------------------------------------------------------
@@ -195,12 +196,12 @@ async def pause_one(run: Run) -> None:
 async def paused(node: NodeProcess) -> AsyncIterator[None]:
     """Stop the node's process for the duration of the block."""
 
-    async def poll() -> bool | None:
-        return stands_still(node) or None
+    async def poll() -> bool:
+        return stands_still(node)
 
     node.send_signal(signal.SIGSTOP)
     try:
-        await wait_until(f"{node.name} is paused", poll, READY_SECONDS)
+        await until(poll, READY_SECONDS, what=f"{node.name} is paused")
         yield
         assert stands_still(node), f"{node.name} did not stay paused"
     finally:
@@ -298,10 +299,10 @@ async def behind_a_snapshot(run: Run) -> None:
     gone(run, node)
     node.start()
 
-    async def poll() -> bool | None:
-        return bool(await asyncio.to_thread(installs, node) - before) or None
+    async def poll() -> bool:
+        return bool(await asyncio.to_thread(installs, node) - before)
 
-    await wait_until(f"{node.name} installs a snapshot", poll, READY_SECONDS)
+    await until(poll, READY_SECONDS, what=f"{node.name} installs a snapshot")
     run.seen["install"] += 1
 
 
@@ -337,7 +338,7 @@ async def replace_member(run: Run) -> None:
         status = await cluster.status(spare)
         return status["member_id"] if status and status["state"] == "uninitialised" else None
 
-    new_id = await wait_until("the spare's id", own_id, 60.0)
+    new_id = await until(own_id, 60.0, what="the spare's id")
     await cluster.wait_ready(run.members(), READY_SECONDS)
     victim = await run.some(leader=False)
     status = await cluster.status(victim)

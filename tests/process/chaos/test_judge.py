@@ -9,7 +9,8 @@ from tests.linearizability.checker import Violation, find_violation
 from tests.linearizability.history import Operation
 from tests.linearizability.witness import find_revision_violation
 from tests.process.load import Load
-from tests.support.cluster import Cluster, wait_until
+from tests.support.cluster import Cluster
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.process
 
@@ -21,11 +22,11 @@ async def test_local_reads_of_a_healthy_cluster_are_found_stale(tmp_path: Path) 
         Load(cluster.urls, pause_seconds=0.0, consistency="local") as load,
     ):
         # The search checks one key at a time, so it may need a longer history than the witness.
-        await wait_until("the witness", lambda: refused(find_revision_violation, load), 30.0)
-        await wait_until("the search", lambda: refused(find_violation, load), 30.0)
+        await until(lambda: refused(find_revision_violation, load), 30.0, what="the witness")
+        await until(lambda: refused(find_violation, load), 30.0, what="the search")
 
 
-async def refused(find: Callable[[list[Operation]], Violation | None], load: Load) -> bool | None:
-    """Return True once a checker rejects the history so far, and None until then."""
+async def refused(find: Callable[[list[Operation]], Violation | None], load: Load) -> bool:
+    """Return whether a checker rejects the history so far."""
     found = len(load.history) > 500 and find(load.history) is not None
-    return found or None
+    return found

@@ -3,8 +3,9 @@
 import pytest
 
 from raftkv.client import Client
-from tests.support.cluster import Cluster, wait_until
+from tests.support.cluster import Cluster
 from tests.support.ports import free_port
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.process]
 
@@ -20,7 +21,7 @@ async def test_a_follower_that_has_moved_is_listed_at_its_new_url(tmp_path):
         async with Client([leader.url], timeout_seconds=30) as client:
 
             async def is_listed():
-                return [each.client_url for each in await client.members()].count(moved.url) or None
+                return [each.client_url for each in await client.members()].count(moved.url)
 
-            await wait_until("the new URL is listed", is_listed, 60)
+            await until(is_listed, 60, what="the new URL is listed")
             assert {each.client_url for each in await client.members()} == set(cluster.urls)

@@ -10,8 +10,9 @@ from time import monotonic
 import aiohttp
 import pytest
 
-from tests.support.cluster import Cluster, NodeProcess, wait_until
+from tests.support.cluster import Cluster, NodeProcess
 from tests.support.ports import free_port
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.process
 
@@ -32,11 +33,11 @@ async def steady(directory: Path, *flags: str) -> AsyncIterator[tuple[Cluster, N
     async with cluster, aiohttp.ClientSession() as client:
         target = {"target": (await cluster.wait_recovered(leader))["member_id"]}
 
-        async def has_taken_over() -> bool | None:
+        async def has_taken_over() -> bool:
             async with client.post(f"{first.url}/v1/cluster/leader", json=target):
-                return await cluster.leader() is leader or None
+                return await cluster.leader() is leader
 
-        await wait_until(f"{leader.name} leads", has_taken_over, WAIT_SECONDS)
+        await until(has_taken_over, WAIT_SECONDS, what=f"{leader.name} leads")
         # Its short timeout was needed only for the first election.
         first.kill()
         first.arguments = [*first.arguments, *NO_ELECTIONS]
@@ -46,11 +47,11 @@ async def steady(directory: Path, *flags: str) -> AsyncIterator[tuple[Cluster, N
 
 
 async def wait_draining(cluster: Cluster, node: NodeProcess) -> None:
-    async def poll() -> bool | None:
+    async def poll() -> bool:
         status = await cluster.status(node)
-        return (status is not None and status["state"] == "draining") or None
+        return status is not None and status["state"] == "draining"
 
-    await wait_until(f"{node.name} drains", poll, WAIT_SECONDS)
+    await until(poll, WAIT_SECONDS, what=f"{node.name} drains")
 
 
 @pytest.mark.long
@@ -64,9 +65,9 @@ async def test_drain_of_the_leader(tmp_path: Path) -> None:
             assert response.headers.get("Connection") != "close"
         leader.send_signal(signal.SIGTERM)
 
-        async def not_ready() -> bool | None:
+        async def not_ready() -> bool:
             async with client.get(f"{leader.url}/readyz") as response:
-                return response.status == 503 or None
+                return response.status == 503
 
         async def write() -> None:
             # Each write needs a new connection, so the listener must still be open.
@@ -78,8 +79,8 @@ async def test_drain_of_the_leader(tmp_path: Path) -> None:
             found = await cluster.leader()
             return None if found is leader else found
 
-        await wait_until("not ready", not_ready, WAIT_SECONDS)
-        successor = await wait_until("another node leads", successor_while_writing, WAIT_SECONDS)
+        await until(not_ready, WAIT_SECONDS, what="not ready")
+        successor = await until(successor_while_writing, WAIT_SECONDS, what="another node leads")
         for _ in range(20):
             await write()
         leader.send_signal(signal.SIGINT)
@@ -108,10 +109,10 @@ async def test_drain_finishes_although_clients_reconnect(tmp_path: Path) -> None
 
             clients = [asyncio.create_task(come_back(number)) for number in range(64)]
 
-            async def is_loaded() -> bool | None:
-                return served[0] > 500 or None
+            async def is_loaded() -> bool:
+                return served[0] > 500
 
-            await wait_until("the load runs", is_loaded, WAIT_SECONDS)
+            await until(is_loaded, WAIT_SECONDS, what="the load runs")
             signalled_at = monotonic()
             leader.send_signal(signal.SIGTERM)
             assert await cluster.wait_exit(leader, WAIT_SECONDS) == 0
@@ -126,7 +127,7 @@ async def test_node_that_was_never_ready_exits_immediately(tmp_path: Path) -> No
         lonely = cluster.new_node("lonely", (free_port(), free_port()), LONG_DRAIN)
         cluster.nodes.append(lonely)
         lonely.start()
-        await wait_until("it answers", lambda: cluster.status(lonely), WAIT_SECONDS)
+        await until(lambda: cluster.status(lonely), WAIT_SECONDS, what="it answers")
         lonely.send_signal(signal.SIGTERM)
         assert await cluster.wait_exit(lonely, WAIT_SECONDS) == 0
         assert "draining for 0 s" in lonely.log.read_text()
@@ -143,11 +144,11 @@ async def test_requests_pending_at_the_end_get_a_response(tmp_path: Path) -> Non
                 client.put(f"{node.url}/v1/kv/a?timeout=60s", data=b"1").__aenter__()
             )
 
-            async def is_pending() -> bool | None:
+            async def is_pending() -> bool:
                 status = await cluster.status(node)
-                return (status is not None and status["pending_requests"] > 0) or None
+                return status is not None and status["pending_requests"] > 0
 
-            await wait_until("the write is pending", is_pending, WAIT_SECONDS)
+            await until(is_pending, WAIT_SECONDS, what="the write is pending")
             for number in (signal.SIGTERM, signal.SIGINT):
                 node.send_signal(number)
             assert await cluster.wait_exit(node, WAIT_SECONDS) == 0

@@ -6,8 +6,9 @@ from typing import Any
 
 import pytest
 
-from tests.support.cluster import Cluster, NodeProcess, wait_until
+from tests.support.cluster import Cluster, NodeProcess
 from tests.support.ports import free_port
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.process
 
@@ -21,10 +22,10 @@ async def test_wiped_node_does_not_bootstrap_a_second_cluster(tmp_path: Path) ->
         shutil.rmtree(founder.data)
         founder.start()
 
-        async def refused() -> bool | None:
-            return "which does not list this node" in founder.log.read_text() or None
+        async def refused() -> bool:
+            return "which does not list this node" in founder.log.read_text()
 
-        await wait_until("the refusal is logged", refused, 10)
+        await until(refused, 10, what="the refusal is logged")
         wiped = await status(cluster, founder)
         assert (wiped["state"], wiped["cluster_id"]) == ("uninitialised", None)
         assert wiped["member_id"] != before["member_id"]
@@ -65,4 +66,4 @@ async def status(cluster: Cluster, node: NodeProcess) -> dict[str, Any]:
     async def poll() -> dict[str, Any] | None:
         return await cluster.status(node)
 
-    return await wait_until(f"{node.name} answers", poll, 10)
+    return await until(poll, 10, what=f"{node.name} answers")

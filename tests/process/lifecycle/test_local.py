@@ -15,8 +15,9 @@ from time import monotonic
 
 import pytest
 
-from tests.support.cluster import COMMAND, wait_until
+from tests.support.cluster import COMMAND
 from tests.support.ports import free_ports
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.process
 
@@ -46,7 +47,7 @@ class Local:
         async def poll() -> re.Match[str] | None:
             return re.search(pattern, self.text())
 
-        return await wait_until(f"{pattern!r} in the output", poll, seconds)
+        return await until(poll, seconds, what=f"{pattern!r} in the output")
 
     def pids(self) -> list[int]:
         return [int(pid) for pid in _PIDS.findall(self.text())]
@@ -239,8 +240,8 @@ async def test_no_node_is_left_behind_when_it_is_killed(local: Local) -> None:
     await local.wait_for("Ctrl-C stops everything")
     local.process.kill()
 
-    async def have_stopped() -> bool | None:
+    async def have_stopped() -> bool:
         logs = [(data / f"n{number}.log").read_text().rstrip() for number in (1, 2, 3)]
-        return all("stopped" in log.splitlines()[-1] for log in logs) or None
+        return all("stopped" in log.splitlines()[-1] for log in logs)
 
-    await wait_until("all nodes ended, in order", have_stopped, 10)
+    await until(have_stopped, 10, what="all nodes ended, in order")

@@ -6,8 +6,9 @@ import sys
 import pytest
 
 from raftkv.client import Client, RequestFailedError
-from tests.support.cluster import Cluster, wait_until
+from tests.support.cluster import Cluster
 from tests.support.ports import free_port
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.process]
 
@@ -26,7 +27,7 @@ async def wait_for_problems(cluster, *expected):
         found = status and [(each["code"], each["severity"]) for each in status["problems"]]
         return status if found == list(expected) else None
 
-    return await wait_until(f"the problems are {expected}", poll, 30)
+    return await until(poll, 30, what=f"the problems are {expected}")
 
 
 @pytest.mark.parametrize("value_bytes", [2_000, 300_000])

@@ -11,8 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.cluster import COMMAND, NodeProcess, wait_until
+from tests.support.cluster import COMMAND, NodeProcess
 from tests.support.ports import free_port
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
 
@@ -61,9 +62,10 @@ class Machines:
 
     async def succeed(self, start, member_id="ID"):
         async def attempt():
-            return self.run(start, member_id)
+            output = self.run(start, member_id)
+            return output is not None and [output]  # the output may be empty
 
-        return await wait_until(start, attempt, 90)
+        return (await until(attempt, 90, what=start))[0]
 
     def copy_ca(self, machine):
         shutil.copytree(self.root / "n1/etc", self.root / machine / "etc", dirs_exist_ok=True)
@@ -101,7 +103,7 @@ class Machines:
             return status if status and "uninitialised" in status else None
 
         self.export()
-        status = await wait_until("the new node has an ID", new_status, 90)
+        status = await until(new_status, 90, what="the new node has an ID")
         (member_id,) = set(re.findall(r'"member_id": ?"(\w+)"', status))
         await self.succeed("raftkv members add", member_id)
 
@@ -111,7 +113,7 @@ class Machines:
         async def listed():
             return re.search(row, self.run("raftkv members list") or "", re.MULTILINE)
 
-        await wait_until(row, listed, 90)
+        await until(listed, 90, what=row)
 
 
 async def test_three_machines_are_set_up_and_one_is_replaced(tmp_path):

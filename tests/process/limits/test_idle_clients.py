@@ -13,7 +13,8 @@ import pytest
 
 from tests.process.memory_group import memory_group
 from tests.support.certificates import Authority
-from tests.support.cluster import COMMAND, Cluster, NodeProcess, wait_until
+from tests.support.cluster import COMMAND, Cluster, NodeProcess
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.process
 
@@ -77,7 +78,7 @@ async def let_in(node: NodeProcess) -> Client:
         client.close()
         return None
 
-    return await wait_until(f"{node.name} takes a client", poll, 10)
+    return await until(poll, 10, what=f"{node.name} takes a client")
 
 
 def more_files(held: ExitStack) -> None:
@@ -177,11 +178,11 @@ async def test_a_snapshot_is_refused_and_the_log_waits_while_no_file_can_be_open
                 status, _ = await client.ask("PUT", "/v1/kv/a", bytes(MEBIBYTE))
                 assert status == 200
 
-        async def waits() -> bool | None:
-            return "file descriptor: open" in node.log.read_text() or None
+        async def waits() -> bool:
+            return "file descriptor: open" in node.log.read_text()
 
         writing = asyncio.create_task(write())
-        await wait_until("the log needs another file", waits, 60)
+        await until(waits, 60, what="the log needs another file")
         assert not writing.done()
         resource.prlimit(node.pid, resource.RLIMIT_NOFILE, limits)
         async with asyncio.timeout(60):

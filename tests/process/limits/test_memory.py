@@ -14,7 +14,8 @@ from tests.linearizability.recorder import attempt, recording_session
 from tests.process.judge import check_history, summary
 from tests.process.load import Load, wait_for_failover, wait_for_traffic
 from tests.process.memory_group import memory_group
-from tests.support.cluster import Cluster, NodeProcess, wait_until
+from tests.support.cluster import Cluster, NodeProcess
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(180)]
 
@@ -171,8 +172,8 @@ async def wait_until_caught_up(cluster: Cluster, node: NodeProcess, other: NodeP
     ahead = await cluster.status(other)
     assert ahead is not None
 
-    async def poll() -> bool | None:
+    async def poll() -> bool:
         status = await cluster.status(node)
-        return (status is not None and status["applied_index"] >= ahead["applied_index"]) or None
+        return status is not None and status["applied_index"] >= ahead["applied_index"]
 
-    await wait_until(f"{node.name} has caught up", poll, 60.0)
+    await until(poll, 60.0, what=f"{node.name} has caught up")

@@ -11,7 +11,8 @@ import pytest
 
 from benchmarks.fan_out import fan_out
 from raftkv.client import Client
-from tests.support.cluster import Cluster, NodeProcess, metric, wait_until
+from tests.support.cluster import Cluster, NodeProcess, metric
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.process, pytest.mark.long, pytest.mark.timeout(240)]
 
@@ -92,10 +93,10 @@ class Stalled:
 
 
 async def until_all_watch(node: NodeProcess) -> None:
-    async def poll() -> bool | None:
-        return await metric(node, "raftkv_watchers") >= WATCHERS or None
+    async def poll() -> bool:
+        return await metric(node, "raftkv_watchers") >= WATCHERS
 
-    await wait_until("all watch", poll, 2 * END_SECONDS_MAX)
+    await until(poll, 2 * END_SECONDS_MAX, what="all watch")
 
 
 async def write_until_all_are_cut(node: NodeProcess) -> list[int]:

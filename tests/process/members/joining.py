@@ -5,7 +5,8 @@ from typing import Any
 
 import aiohttp
 
-from tests.support.cluster import NodeProcess, wait_until
+from tests.support.cluster import NodeProcess
+from tests.support.waiting import until
 
 
 async def ask(
@@ -37,4 +38,4 @@ async def join(
         await asyncio.sleep(0.1)
         return None
 
-    await wait_until("the learner is added", call, 20.0)
+    await until(call, 20.0, what="the learner is added")

@@ -8,7 +8,8 @@ import pytest
 
 from raftkv.client import Client
 from tests.process.upgrades.released import FLAGS, assert_same_state
-from tests.support.cluster import Cluster, wait_until
+from tests.support.cluster import Cluster
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.process]
 
@@ -44,18 +45,18 @@ async def test_one_snapshot_is_enough_under_sustained_load(tmp_path):
 
         async def has_caught_up():
             goal, status = revision, await cluster.status(late)
-            return (status is not None and status["revision"] >= goal - 10) or None
+            return status is not None and status["revision"] >= goal - 10
 
         async with Client([leader.url], timeout_seconds=60) as client:
             first_segment = min((leader.data / "wal").glob("0*")).stem
 
             async def needs_a_snapshot():
-                return not any((leader.data / "wal").glob(f"{first_segment}.*")) or None
+                return not any((leader.data / "wal").glob(f"{first_segment}.*"))
 
             load = asyncio.create_task(write(client, count()))
-            await wait_until("the leader has removed the start of its log", needs_a_snapshot, 60)
+            await until(needs_a_snapshot, 60, what="the leader has removed the start of its log")
             late.start()
-            await wait_until("the member has caught up", has_caught_up, 60)
+            await until(has_caught_up, 60, what="the member has caught up")
             assert not load.done()
             load.cancel()
         await assert_same_state(cluster)

@@ -10,7 +10,8 @@ import pytest
 from tests.process.judge import check_history
 from tests.process.load import Load
 from tests.process.members.joining import ask, described, join
-from tests.support.cluster import Cluster, NodeProcess, wait_until
+from tests.support.cluster import Cluster, NodeProcess
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.process
 
@@ -34,14 +35,14 @@ async def test_a_member_that_lost_its_disk_is_replaced_in_one_step(tmp_path: Pat
             await cluster.wait_exit(lost, 5.0)
             newcomer.start()
             try:
-                new_id = await wait_until("its new id", lambda: own_id(cluster, newcomer), 20.0)
+                new_id = await until(lambda: own_id(cluster, newcomer), 20.0, what="its new id")
                 assert new_id != before["member_id"]
                 members = f"{asked.url}/v1/cluster/members"
                 await join(session, members, newcomer, new_id)
-                await wait_until(
-                    "the replacement",
+                await until(
                     lambda: replace(session, members, before["member_id"], new_id),
                     30.0,
+                    what="the replacement",
                 )
                 after = await members_by_id(session, leader)
                 assert before["member_id"] not in after
@@ -75,19 +76,19 @@ async def test_a_removed_member_comes_back_with_its_disk(tmp_path: Path) -> None
             leaving.start()
             body = {**described(leaving, member_id), "rejoin": True}
 
-            async def rejoin() -> bool | None:
+            async def rejoin() -> bool:
                 status, response = await ask(session, "POST", members, body)
                 assert status == 200 or response["reason"] == "change_in_progress", response
-                return status == 200 or None
+                return status == 200
 
-            async def promote() -> bool | None:
+            async def promote() -> bool:
                 status, response = await ask(session, "POST", f"{members}/{member_id}/promote")
                 known = {"learner_lags", "change_in_progress"}
                 assert status == 200 or response["reason"] in known, response
-                return status == 200 or None
+                return status == 200
 
-            await wait_until("it is a learner", rejoin, 20.0)
-            await wait_until("it votes", promote, 30.0)
+            await until(rejoin, 20.0, what="it is a learner")
+            await until(promote, 30.0, what="it votes")
             await cluster.wait_ready([leaving])
             after = await members_by_id(session, leader)
             assert after[member_id]["voter"]

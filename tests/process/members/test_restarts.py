@@ -14,7 +14,8 @@ from tests.linearizability.history import Certainty, Operation, OpKind
 from tests.linearizability.recorder import attempt, recording_session
 from tests.process.judge import check_history
 from tests.process.load import Load
-from tests.support.cluster import Cluster, wait_until
+from tests.support.cluster import Cluster
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.process
 
@@ -26,7 +27,7 @@ EXIT_SECONDS_MAX = DRAIN_SECONDS + 8.0
 async def test_killing_all_nodes_under_load_loses_nothing(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         async with Load(cluster.urls, pause_seconds=0.002) as load:
-            await wait_until("enough writes", lambda: many(load, 400), 30.0)
+            await until(lambda: many(load, 400), 30.0, what="enough writes")
             for node in cluster.nodes:
                 node.send_signal(signal.SIGKILL)
             for node in cluster.nodes:
@@ -40,7 +41,7 @@ async def test_killing_all_nodes_under_load_loses_nothing(tmp_path: Path) -> Non
 async def test_terminating_all_nodes_loses_nothing(tmp_path: Path) -> None:
     async with Cluster(tmp_path, extra=("--drain-seconds", "0")) as cluster:
         async with Load(cluster.urls, pause_seconds=0.002) as load:
-            await wait_until("enough writes", lambda: many(load, 400), 30.0)
+            await until(lambda: many(load, 400), 30.0, what="enough writes")
         for node in cluster.nodes:
             node.send_signal(signal.SIGTERM)
         for node in cluster.nodes:
@@ -56,8 +57,8 @@ async def start_again(cluster: Cluster) -> None:
     await cluster.wait_ready()
 
 
-async def many(load: Load, count: int) -> bool | None:
-    return len(load.acknowledged_writes()) >= count or None
+async def many(load: Load, count: int) -> bool:
+    return len(load.acknowledged_writes()) >= count
 
 
 @pytest.mark.long
@@ -89,10 +90,10 @@ class PatientClients:
         """Wait until ``count`` more requests have succeeded, or one has failed."""
         enough = self.done + count
 
-        async def poll() -> bool | None:
-            return self.done >= enough or bool(self.failed) or None
+        async def poll() -> bool:
+            return self.done >= enough or bool(self.failed)
 
-        await wait_until("requests go on", poll, 15.0)
+        await until(poll, 15.0, what="requests go on")
 
     async def run(self, client: int) -> None:
         async with recording_session(7.0) as session:

@@ -24,8 +24,9 @@ from tests.process.security.credentials import (
     token,
 )
 from tests.server.auth.service_accounts import jwks
-from tests.support.cluster import Cluster, NodeProcess, wait_until
+from tests.support.cluster import Cluster, NodeProcess
 from tests.support.ports import free_port
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.process
 
@@ -67,11 +68,11 @@ def tls_of(status: dict[str, Any] | None) -> dict[str, Any]:
 
 
 async def reached(cluster: Cluster, step: int, nodes: Sequence[NodeProcess] = ()) -> None:
-    async def poll() -> bool | None:
+    async def poll() -> bool:
         statuses = [await cluster.status(node) for node in nodes or cluster.nodes]
-        return all(each and tls_of(each)["step"] == step for each in statuses) or None
+        return all(each and tls_of(each)["step"] == step for each in statuses)
 
-    await wait_until(f"step {step} everywhere", poll, 20)
+    await until(poll, 20, what=f"step {step} everywhere")
 
 
 async def restart(cluster: Cluster, node: NodeProcess, load: Load) -> None:
@@ -133,17 +134,17 @@ async def test_ca_rotation_without_a_failed_request(tmp_path: Path) -> None:
         load = Load(cluster, ssl.create_default_context(cadata="".join(trust)))
         workers = [asyncio.create_task(load.run(number)) for number in range(3)]
 
-        async def trusted(count: int) -> bool | None:
+        async def trusted(count: int) -> bool:
             said = [tls_of(await cluster.status(node)) for node in cluster.nodes]
-            return all(len(each["authorities"]) == count for each in said) or None
+            return all(len(each["authorities"]) == count for each in said)
 
         access.write(3, authorities="".join(trust))
-        await wait_until("all trust both", lambda: trusted(2), 20)
+        await until(lambda: trusted(2), 20, what="all trust both")
         for node in cluster.nodes:
             node.arguments = [str(new) if each == str(old) else each for each in node.arguments]
             await restart(cluster, node, load)
         access.write(3, authorities=trust[1])
-        await wait_until("the old one is forgotten", lambda: trusted(1), 20)
+        await until(lambda: trusted(1), 20, what="the old one is forgotten")
         said = [tls_of(await cluster.status(node)) for node in cluster.nodes]
         assert all([each["issued_by"]] == each["authorities"] for each in said)
         await restart(cluster, cluster.nodes[0], load)  # it reconnects using only the new CA
@@ -184,11 +185,11 @@ async def test_nodes_without_the_flag_are_served_until_the_last_step(tmp_path: P
         old.start()
         await cluster.wait_ready()
 
-        async def encrypted() -> bool | None:
+        async def encrypted() -> bool:
             statuses = [tls_of(await cluster.status(node)) for node in cluster.nodes]
-            return not any(status["plain_links"] for status in statuses) or None
+            return not any(status["plain_links"] for status in statuses)
 
-        await wait_until("all links are encrypted", encrypted, 10)
+        await until(encrypted, 10, what="all links are encrypted")
         access.write(3)
         await reached(cluster, 3)
         old.kill()
@@ -196,10 +197,10 @@ async def test_nodes_without_the_flag_are_served_until_the_last_step(tmp_path: P
         old.start()
         refused = 'raftkv_peer_connections_refused_total{reason="tls"}'
 
-        async def counted() -> bool | None:
-            return metric(new[0].url, refused) > 0 or None
+        async def counted() -> bool:
+            return metric(new[0].url, refused) > 0
 
-        await wait_until("plain text is refused and counted", counted, 20)
+        await until(counted, 20, what="plain text is refused and counted")
         assert curl(f"{old.url}/readyz").startswith("[-]")
         assert '"revision"' in curl("-X", "PUT", "-d", "1", f"{new[0].url}/v1/kv/a")
 
@@ -237,10 +238,10 @@ async def test_service_account_tokens_work_on_both_ports(tmp_path: Path) -> None
 
         access.write(3, **said, grants=[{"subject": CHECKOUT, "role": "write", "prefix": "a/"}])
 
-        async def closed() -> bool | None:
-            return ask(f"{secure}/v1/kv/a/b", None, *put) == 401 or None
+        async def closed() -> bool:
+            return ask(f"{secure}/v1/kv/a/b", None, *put) == 401
 
-        await wait_until("a token is needed", closed, 10)
+        await until(closed, 10, what="a token is needed")
         assert ask(f"{secure}/v1/kv/a/b", CHECKOUT, *put) == 200
         assert ask(f"{secure}/v1/kv/b", CHECKOUT, *put) == 403
         assert ask(f"{secure}/v1/kv/a/b", CHECKOUT, *put, audience="raftkv.io/shop/other") == 401
@@ -253,10 +254,10 @@ async def test_service_account_tokens_work_on_both_ports(tmp_path: Path) -> None
         access.write(3, "Required", **said)
         plain = f"{node.url}/v1/kv/a/b"
 
-        async def told() -> bool | None:
-            return "requires TLS" in curl(*put, plain) or None
+        async def told() -> bool:
+            return "requires TLS" in curl(*put, plain)
 
-        await wait_until("plain text is refused", told, 10)
+        await until(told, 10, what="plain text is refused")
         assert ask(f"{secure}/v1/kv/a/b", None, *put) == 200
         lines = [line for line in node.log.read_text().splitlines() if "raftkv.audit" in line]
         told_of = [(each["who"], each["status"]) for each in map(json.loads, lines)]

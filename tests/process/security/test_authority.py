@@ -11,8 +11,9 @@ import pytest
 
 from raftkv.server.tls.certificates import read_ca
 from tests.process.security.credentials import curl, make_authority, metric
-from tests.support.cluster import COMMAND, Cluster, wait_until
+from tests.support.cluster import COMMAND, Cluster
 from tests.support.ports import free_port
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.process
 
@@ -58,7 +59,7 @@ async def test_peers_without_a_certificate_are_rejected(tmp_path: Path) -> None:
                     f"127.0.0.1:{cluster.nodes[1].peer_port}: {output}" in victim.log_tail() or None
                 )
 
-            await wait_until("the victim says why", is_told, 20)
+            await until(is_told, 20, what="the victim says why")
             assert curl(f"{victim.url}/readyz").startswith("[-]")
             leader = await cluster.wait_leader()
             assert '"revision"' in curl("-X", "PUT", "-d", "1", f"{leader.url}/v1/kv/a")

@@ -16,8 +16,9 @@ import aiohttp
 import pytest
 
 from tests.support.certificates import Authority, Issued
-from tests.support.cluster import COMMAND, Cluster, NodeProcess, wait_until
+from tests.support.cluster import COMMAND, Cluster, NodeProcess
 from tests.support.ports import free_port
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.process
 
@@ -135,10 +136,10 @@ async def metric(node: NodeProcess, caller: Caller, name: str) -> float:
 async def wait_metric(
     node: NodeProcess, caller: Caller, name: str, least: float, seconds: float = 10.0
 ) -> None:
-    async def poll() -> bool | None:
-        return (await metric(node, caller, name)) >= least or None
+    async def poll() -> bool:
+        return (await metric(node, caller, name)) >= least
 
-    await wait_until(f"{name} of {node.name} is {least}", poll, seconds)
+    await until(poll, seconds, what=f"{name} of {node.name} is {least}")
 
 
 @pytest.mark.long
@@ -313,10 +314,10 @@ async def test_rotating_all_credentials_under_load_loses_nothing(
                     )
             goal = len(load.acknowledged) + 50
 
-            async def poll() -> bool | None:
-                return len(load.acknowledged) >= goal or bool(load.failures) or None
+            async def poll() -> bool:
+                return len(load.acknowledged) >= goal or bool(load.failures)
 
-            await wait_until("50 more writes", poll, 20)
+            await until(poll, 20, what="50 more writes")
 
         async with asyncio.TaskGroup() as group:
             workers = [group.create_task(load.run(number)) for number in range(4)]
@@ -371,7 +372,7 @@ async def wait_ready(node: NodeProcess, caller: Caller) -> None:
         except (aiohttp.ClientError, OSError):
             return None
 
-    await wait_until(f"{node.name} ready", poll, 20)
+    await until(poll, 20, what=f"{node.name} ready")
 
 
 @pytest.mark.long

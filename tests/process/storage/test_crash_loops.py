@@ -15,7 +15,8 @@ import pytest
 
 from tests.process.judge import check_history
 from tests.process.load import Load
-from tests.support.cluster import Cluster, NodeProcess, wait_until
+from tests.support.cluster import Cluster, NodeProcess
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.process, pytest.mark.own_target, pytest.mark.timeout(1200)]
 
@@ -82,10 +83,10 @@ async def ask_for_snapshot(session: aiohttp.ClientSession, node: NodeProcess) ->
 async def wait_for_responses(load: Load, count: int) -> None:
     enough = len(load.history) + count
 
-    async def poll() -> bool | None:
-        return len(load.history) >= enough or None
+    async def poll() -> bool:
+        return len(load.history) >= enough
 
-    await wait_until("the load makes progress", poll, 120.0)
+    await until(poll, 120.0, what="the load makes progress")
 
 
 async def test_kills_while_a_snapshot_is_received_and_installed(tmp_path: Path) -> None:

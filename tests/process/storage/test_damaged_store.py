@@ -9,7 +9,8 @@ from random import Random
 import aiohttp
 import pytest
 
-from tests.support.cluster import Cluster, NodeProcess, wait_until
+from tests.support.cluster import Cluster, NodeProcess
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(180)]
 
@@ -53,12 +54,12 @@ async def starts(cluster: Cluster, node: NodeProcess) -> int:
     for attempt in range(1, 4):
         node.start()
 
-        async def poll() -> bool | None:
+        async def poll() -> bool:
             status = await cluster.status(node) if node.is_running else None
             serves = status is not None and status["state"] == "running"
-            return (serves or not node.is_running) or None
+            return serves or not node.is_running
 
-        await wait_until("it serves or ends", poll, 60.0)
+        await until(poll, 60.0, what="it serves or ends")
         if node.is_running:
             return attempt
     raise AssertionError(f"it ends again and again: {node.log_tail()}")

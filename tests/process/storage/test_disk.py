@@ -21,7 +21,8 @@ from raftkv.server.driver.volume import VolumeMonitor
 from tests.process.judge import check_history
 from tests.process.load import Load, wait_for_failover, wait_for_traffic
 from tests.process.volume import Volume, Volumes, resume, volumes
-from tests.support.cluster import Cluster, NodeProcess, wait_until
+from tests.support.cluster import Cluster, NodeProcess
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.process, pytest.mark.own_target, pytest.mark.timeout(240)]
 
@@ -78,10 +79,10 @@ async def write_until_refused(node: NodeProcess) -> dict[str, bytes]:
 
 
 async def wait_for_writes(node: NodeProcess) -> None:
-    async def is_written() -> bool | None:
-        return (await put(node, "after", VALUE))[0] in (200, 201) or None
+    async def is_written() -> bool:
+        return (await put(node, "after", VALUE))[0] in (200, 201)
 
-    await wait_until("writes resume", is_written, 60.0)
+    await until(is_written, 60.0, what="writes resume")
 
 
 def fatal_error(node: NodeProcess) -> str:
@@ -109,10 +110,10 @@ async def test_other_files_lower_the_quota_until_they_are_removed(tmp_path: Path
 
 
 async def wait_for_quota_below(cluster: Cluster, node: NodeProcess, size_bytes: int) -> None:
-    async def is_lower() -> bool | None:
-        return (await cluster.status(node))["quota_bytes"] < size_bytes or None
+    async def is_lower() -> bool:
+        return (await cluster.status(node))["quota_bytes"] < size_bytes
 
-    await wait_until("the quota falls", is_lower, 60.0)
+    await until(is_lower, 60.0, what="the quota falls")
 
 
 @pytest.mark.parametrize("has_reserve", [True, False])
@@ -202,7 +203,7 @@ async def test_an_install_waits_for_space_that_another_program_has_taken(tmp_pat
 
     async def is_waiting():
         assert not copying.done(), copying.result()
-        return "installing a snapshot waits" in caplog.text or None
+        return "installing a snapshot waits" in caplog.text
 
     with ExitStack() as stack:
         volume = Volume(tmp_path / "data", 100 * MIB, can_stall=False)
@@ -212,7 +213,7 @@ async def test_an_install_waits_for_space_that_another_program_has_taken(tmp_pat
         data, target = VALUE * 120, volume.place / "copy"
         copy = Files(monitor.wait_for_space).copy_from
         copying = asyncio.create_task(asyncio.to_thread(copy, Snapshot(data), len(data), target))
-        await wait_until("the install waits", is_waiting, 60.0)
+        await until(is_waiting, 60.0, what="the install waits")
         assert volume.free_bytes > MIB
         volume.free()
         assert await copying == len(data)
@@ -227,11 +228,11 @@ async def purge(cluster: Cluster, node: NodeProcess, prefix: str) -> None:
         async with session.post("/v1/maintenance/compact", json={"revision": revision}):
             pass
 
-    async def is_swept() -> bool | None:
+    async def is_swept() -> bool:
         status = await cluster.status(node)
-        return status["logical_bytes"] < (status["keys"] + 1) * len(VALUE) or None
+        return status["logical_bytes"] < (status["keys"] + 1) * len(VALUE)
 
-    await wait_until("the history is removed", is_swept, 60.0)
+    await until(is_swept, 60.0, what="the history is removed")
     assert (await snapshot(node))[0] == 200
 
 
@@ -269,12 +270,12 @@ async def test_a_member_with_a_full_disk_fails_alone_and_catches_up(tmp_path: Pa
         assert (await put(leader, "before", b"1"))[0] == 201
         made.of(full).fill(4 * MIB)
 
-        async def is_reported() -> bool | None:
+        async def is_reported() -> bool:
             assert (await put(leader, "during", VALUE))[0] in (200, 201)
             problems = (await cluster.status(full))["problems"]
-            return any(problem["code"] == "DiskFull" for problem in problems) or None
+            return any(problem["code"] == "DiskFull" for problem in problems)
 
-        await wait_until("the member reports DiskFull", is_reported, 60.0)
+        await until(is_reported, 60.0, what="the member reports DiskFull")
         assert (await put(leader, "after", VALUE))[0] == 201
         made.of(full).free()
         await cluster.wait_ready()
@@ -349,7 +350,7 @@ async def test_a_leaders_disk_that_hangs_over_3_s_moves_the_leadership(
             frozen = asyncio.create_task(hold(made.of(leader), Volume.stall, 12.0))
             await asyncio.sleep(0.1)
             began_at = monotonic()
-            await wait_until("another one leads", lambda: other_leader(cluster, leader), 11.0)
+            await until(lambda: other_leader(cluster, leader), 11.0, what="another one leads")
             moved_seconds = monotonic() - began_at
             await wait_for_failover(load)
             assert not frozen.done(), "it moved only once the disk was back"
@@ -388,10 +389,10 @@ async def test_disk_that_hangs_over_20_s_stops_the_node(
             term = await term_of(cluster)
             stopped = asyncio.create_task(hold(made.of(node), stop, 35.0))
 
-            async def gave_up() -> bool | None:
-                return "cannot continue" in node.log.read_text() or not node.is_running or None
+            async def gave_up() -> bool:
+                return "cannot continue" in node.log.read_text() or not node.is_running
 
-            await wait_until("it gives up", gave_up, 34.0)
+            await until(gave_up, 34.0, what="it gives up")
             assert not stopped.done()
             await wait_for_failover(load)
             if role == "follower":

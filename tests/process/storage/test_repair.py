@@ -7,7 +7,8 @@ import aiohttp
 import pytest
 
 from raftkv.client import Client
-from tests.support.cluster import Cluster, wait_until
+from tests.support.cluster import Cluster
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.process]
 
@@ -28,16 +29,16 @@ async def test_damaged_value_is_repaired(tmp_path: Path, finder: str) -> None:
         node.is_forked = False  # it restarts with its own command line
         node.start()
 
-        async def repaired() -> bool | None:
+        async def repaired() -> bool:
             if finder != "scrub":
                 try:
                     async with aiohttp.request("GET", node.url + finder) as response:
                         assert b"balance=9000" not in await response.read()
                 except aiohttp.ClientError:
                     pass
-            return "was rebuilt" in node.log_tail() or None
+            return "was rebuilt" in node.log_tail()
 
-        await wait_until("the store is rebuilt", repaired, 60)
+        await until(repaired, 60, what="the store is rebuilt")
         await cluster.wait_ready()
         async with Client(cluster.urls) as client:
             assert (await client.get(b"account")).value == b"balance=1000"

@@ -6,7 +6,8 @@ from pathlib import Path
 import aiohttp
 
 from tests.releases import Release, extract
-from tests.support.cluster import COMMAND, Cluster, NodeProcess, wait_until
+from tests.support.cluster import COMMAND, Cluster, NodeProcess
+from tests.support.waiting import until
 
 
 def check_out(release: Release, directory: Path) -> tuple[str, ...]:
@@ -43,6 +44,6 @@ async def assert_same_state(cluster: Cluster, token: str = "") -> None:
         views = await asyncio.gather(*(view(node, token) for node in cluster.nodes))
         return views if len({each["state_hash_index"] for each in views}) == 1 else None
 
-    views = await wait_until("all nodes have applied the same index", poll, 30)
+    views = await until(poll, 30, what="all nodes have applied the same index")
     assert len({each["state_hash"] for each in views}) == 1
     assert [each["hash_mismatches"] for each in views] == [0, 0, 0]

@@ -15,7 +15,8 @@ from raftkv.client import Client, RequestFailedError
 from raftkv.kv.commands import COMMAND_LEVEL, LEVEL_3, SHORT_KEY_BYTES_MAX
 from tests.process.upgrades.released import assert_same_state, released_cluster
 from tests.releases import LATEST_TO_FINALIZE, RELEASES
-from tests.support.cluster import COMMAND, Cluster, wait_until
+from tests.support.cluster import COMMAND, Cluster
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.process
 
@@ -27,14 +28,14 @@ async def settled_cluster(release, directory, count=3):
         if release.level >= LEVEL_3:  # earlier releases do not report it
             await cluster.wait_upgrade("finalized")
         elif release.level:
-            await wait_until("it accepts long keys", partial(accepts_long_keys, cluster), 60)
+            await until(partial(accepts_long_keys, cluster), 60, what="it accepts long keys")
         yield cluster
 
 
 async def accepts_long_keys(cluster):
     url = f"{cluster.nodes[0].url}/v1/kv/{'k' * (SHORT_KEY_BYTES_MAX + 1)}"
     async with aiohttp.request("PUT", url) as response:
-        return response.ok or None
+        return response.ok
 
 
 async def restart(cluster, node, command, *flags):

@@ -12,7 +12,8 @@ from raftkv.server.etcd import rpc_pb2 as rpc
 from tests.process.upgrades.released import assert_same_state, bearer, released_cluster, view
 from tests.releases import FIRST, WITH_LEVEL_3, Release, each_release, each_release_with_etcd
 from tests.server.etcd.client import RpcError, connected
-from tests.support.cluster import COMMAND, Cluster, NodeProcess, metric, wait_until
+from tests.support.cluster import COMMAND, Cluster, NodeProcess, metric
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.process]
 
@@ -167,21 +168,21 @@ async def test_snapshots_cross_versions_and_long_keys_wait_for_their_level(
             async with aiohttp.request("POST", f"{leader.url}/v1/maintenance/snapshot") as response:
                 assert response.ok, await response.text()
 
-            async def is_trimmed() -> bool | None:
-                return await metric(leader, "raftkv_first_log_index") > missed or None
+            async def is_trimmed() -> bool:
+                return await metric(leader, "raftkv_first_log_index") > missed
 
-            await wait_until("the leader's memory lacks what the node has missed", is_trimmed, 30)
+            await until(is_trimmed, 30, what="the leader's memory lacks what the node has missed")
             node.command = command
             node.start()
             await cluster.wait_ready()
             await assert_same_state(cluster)
             assert list((tmp_path / node.name).rglob("snapshots/*"))
 
-        async def has_its_level() -> bool | None:
-            return (await cluster.status(first))["upgrade"]["level"] == release.level or None
+        async def has_its_level() -> bool:
+            return (await cluster.status(first))["upgrade"]["level"] == release.level
 
         if release.level >= WITH_LEVEL_3.level:  # these finalize a new cluster after a moment
-            await wait_until("the cluster has the level of its release", has_its_level, 30)
+            await until(has_its_level, 30, what="the cluster has the level of its release")
         await catch_up_by_snapshot(first, COMMAND)
         await upgrade(cluster, second)
         await catch_up_by_snapshot(third, third.command)

@@ -13,7 +13,8 @@ from raftkv.server.process import removal
 from tests.server.etcd.client import RpcError, connected, etcd
 from tests.server.etcd.support import Watching, post
 from tests.server.http.fake_driver import LEADER_ID, STATUS, FakeDriver
-from tests.server.http.harness import serving, until
+from tests.server.http.harness import serving
+from tests.support.waiting import until
 
 
 def make_unready(driver, state):

@@ -19,7 +19,8 @@ from raftkv.server.etcd.rpc_pb2 import (
 from tests.server.etcd.client import etcd
 from tests.server.etcd.support import Watching
 from tests.server.http.fake_driver import LEADER_ID, STATUS, FakeDriver, store_at
-from tests.server.http.harness import serving, until
+from tests.server.http.harness import serving
+from tests.support.waiting import until
 
 
 def facts(*, of_node=None, **changes):

@@ -36,7 +36,7 @@ from raftkv.server.http.routes import Api
 from raftkv.server.web.calls import Request
 from tests.server.api.support import service_of
 from tests.server.http.fake_driver import FakeDriver
-from tests.server.http.harness import until
+from tests.support.waiting import until
 
 
 class WatchSpec(NamedTuple):

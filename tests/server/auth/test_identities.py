@@ -20,7 +20,8 @@ from raftkv.server.net.sockets import common_name
 from tests.server.etcd.client import etcd
 from tests.server.etcd.support import add_user, auth, enable, log_in
 from tests.server.http.fake_driver import FakeDriver, store_at
-from tests.server.http.harness import serving, until
+from tests.server.http.harness import serving
+from tests.support.waiting import until
 
 REVISION = 987_654
 

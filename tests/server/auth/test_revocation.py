@@ -16,7 +16,7 @@ from raftkv.server.problems import Refused
 from tests.server.auth.protected_node import ENABLE, KEY, node, reset, token_of
 from tests.server.etcd.client import RpcError
 from tests.server.http.fake_driver import FakeDriver
-from tests.server.http.harness import until
+from tests.support.waiting import until
 
 REVOCATIONS = pytest.mark.parametrize(
     "change",

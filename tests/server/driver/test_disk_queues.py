@@ -135,7 +135,7 @@ async def test_kernel_syncs_log_writes(setting: Setting) -> None:
     assert setting.kernel.started == [Fdatasync(HANDLE)]
     assert (setting.queue.is_idle, setting.ended) == (False, [])
     setting.kernel.end()
-    await until("it is durable", lambda: setting.done)
+    await until(lambda: setting.done, what="it is durable")
     assert setting.done == [DiskDone(1, [None, None])]
     assert setting.queue.is_idle
     assert len(setting.synced) == 1
@@ -143,7 +143,7 @@ async def test_kernel_syncs_log_writes(setting: Setting) -> None:
 
 async def test_a_sync_that_also_evicts_goes_to_the_thread(setting: Setting) -> None:
     setting.queue.submit(SubmitDisk(1, (log_write(1).ops[0], Fdatasync(HANDLE, 4096))))
-    await until("it is durable", lambda: setting.done)
+    await until(lambda: setting.done, what="it is durable")
     assert [where for where, _ in setting.disk.seen] == ["thread", "thread"]
 
 
@@ -153,13 +153,13 @@ async def test_nothing_is_written_while_the_fdatasync_runs(setting: Setting) -> 
     assert len(setting.disk.seen) == 1
     setting.kernel.end()
     # The second goes to the thread, and so does the next, which must not overtake it.
-    await until("all done", lambda: setting.queue.is_idle)
+    await until(lambda: setting.queue.is_idle, what="all done")
     assert setting.ended == [1, 2, 3, 4]
     assert [where for where, _ in setting.disk.seen] == ["loop", *["thread"] * 5]
     setting.queue.submit(log_write(5))
     assert setting.disk.seen[-1] == ("loop", log_write(5).ops[0])
     setting.kernel.end()
-    await until("the last is done", lambda: setting.queue.is_idle)
+    await until(lambda: setting.queue.is_idle, what="the last is done")
 
 
 async def test_write_waits_for_the_busy_thread(setting: Setting) -> None:
@@ -168,7 +168,7 @@ async def test_write_waits_for_the_busy_thread(setting: Setting) -> None:
     setting.queue.submit(log_write(2))
     assert setting.disk.seen == []
     setting.disk.gate.set()
-    await until("both done", lambda: setting.ended == [1, 2])
+    await until(lambda: setting.ended == [1, 2], what="both done")
     assert setting.kernel.started == []
 
 
@@ -178,10 +178,10 @@ async def test_large_and_non_log_writes_go_to_the_thread(setting: Setting) -> No
     segment = SubmitDisk(3, (Open("wal/1"), *log_write(3).ops))
     setting.queue.submit(longest)
     setting.kernel.end()
-    await until("the longest", lambda: setting.queue.is_idle)
+    await until(lambda: setting.queue.is_idle, what="the longest")
     for submission in (too_long, segment):
         setting.queue.submit(submission)
-        await until("in the thread", lambda: setting.queue.is_idle)
+        await until(lambda: setting.queue.is_idle, what="in the thread")
     assert [where for where, _ in setting.disk.seen] == ["loop", *["thread"] * 5]
     assert len(setting.synced) == 3
 
@@ -190,7 +190,7 @@ async def test_without_kernel_support_everything_goes_to_the_thread() -> None:
     disk, done = Recorder(), list[DiskDone]()
     queue = WalQueue(disk, done.append, Observed().observe)
     queue.submit(log_write(1))
-    await until("done", lambda: done == [DiskDone(1, [None, None])])
+    await until(lambda: done == [DiskDone(1, [None, None])], what="done")
     assert [where for where, _ in disk.seen] == ["thread", "thread"]
     queue.close()
 
@@ -198,29 +198,29 @@ async def test_without_kernel_support_everything_goes_to_the_thread() -> None:
 async def test_sync_declined_by_the_kernel_goes_to_the_thread(setting: Setting) -> None:
     setting.kernel.takes = False
     setting.queue.submit(log_write(1))
-    await until("done", lambda: setting.done == [DiskDone(1, [None, None])])
+    await until(lambda: setting.done == [DiskDone(1, [None, None])], what="done")
     assert [where for where, _ in setting.disk.seen] == ["loop", "thread", "thread"]
 
 
 async def test_full_disk_is_reported_to_the_node(setting: Setting) -> None:
     setting.disk.fails = NO_SPACE
     setting.queue.submit(log_write(1))
-    await until("told", lambda: setting.done == [DiskDone(1, NO_SPACE)])
+    await until(lambda: setting.done == [DiskDone(1, NO_SPACE)], what="told")
     assert setting.kernel.started == []
 
 
 async def test_failed_fdatasync_is_reported_to_the_node(setting: Setting) -> None:
     setting.queue.submit(log_write(1))
     setting.kernel.end(BROKEN)
-    await until("told", lambda: setting.done == [DiskDone(1, BROKEN)])
+    await until(lambda: setting.done == [DiskDone(1, BROKEN)], what="told")
 
 
 async def test_age_of_a_kernel_sync_is_tracked(setting: Setting) -> None:
     assert setting.queue.oldest_age_seconds() == 0.0
     setting.queue.submit(log_write(1))
-    await until("it ages", lambda: setting.queue.oldest_age_seconds() > 0.01)
+    await until(lambda: setting.queue.oldest_age_seconds() > 0.01, what="it ages")
     setting.kernel.end()
-    await until("it ended", lambda: setting.queue.is_idle)
+    await until(lambda: setting.queue.is_idle, what="it ended")
     assert setting.queue.oldest_age_seconds() == 0.0
 
 
@@ -256,7 +256,7 @@ async def test_the_kernel_makes_writes_durable_one_after_the_other(tmp_path: Pat
     for number in range(50):
         write = Pwrite(handle, number, [b"%d" % (number % 10)])
         queue.submit(SubmitDisk(number, (write, Fdatasync(handle))))
-    await until("all are durable", lambda: len(done) == 50)
+    await until(lambda: len(done) == 50, what="all are durable")
     assert done == [DiskDone(number, [None, None]) for number in range(50)]
     assert (tmp_path / "log").read_bytes() == b"0123456789" * 5
     queue.close()
@@ -275,7 +275,7 @@ async def test_invalid_handle_is_declined(file: Handle) -> None:
     ended: list[DiskError | None] = []
     assert sync.start(Fdatasync(file), ended.append)
     asyncio.get_running_loop().add_reader(sync.fileno, sync.collect)
-    await until("the next one is", lambda: ended == [None])
+    await until(lambda: ended == [None], what="the next one is")
     asyncio.get_running_loop().remove_reader(sync.fileno)
 
 
@@ -323,7 +323,7 @@ async def test_signal_is_not_a_failure(file: Handle, monkeypatch: pytest.MonkeyP
     ended: list[DiskError | None] = []
     assert sync.start(Fdatasync(file), ended.append)
     asyncio.get_running_loop().add_reader(sync.fileno, sync.collect)
-    await until("it ended", lambda: ended)
+    await until(lambda: ended, what="it ended")
     asyncio.get_running_loop().remove_reader(sync.fileno)
     assert ended == [None]
 
@@ -337,7 +337,7 @@ async def test_exception_in_a_sync_callback_is_not_lost(file: Handle) -> None:
 
     assert sync.start(Fdatasync(file), done)
     with pytest.raises(ZeroDivisionError):
-        await until("it is raised", sync.collect)
+        await until(sync.collect, what="it is raised")
 
 
 @needs_linux

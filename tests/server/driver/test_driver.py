@@ -144,7 +144,7 @@ async def test_inputs_are_handled_while_the_disk_works(setting: Setting) -> None
     assert await write(driver) == WRITTEN
     assert node.events(DiskDone) == []
     release.set()
-    await until("the disk's answer", lambda: node.events(DiskDone) == [DiskDone(1, [None])])
+    await until(lambda: node.events(DiskDone) == [DiskDone(1, [None])], what="the disk's answer")
 
 
 async def test_continue_calls_the_node_again_without_an_event(setting: Setting) -> None:
@@ -152,7 +152,7 @@ async def test_continue_calls_the_node_again_without_an_event(setting: Setting) 
     node = FakeNode(react=lambda event: effects.get(type(event), ()))
     driver = setting.driver(node)
     driver.post(Tick())
-    await until("two turns", lambda: len(node.turns) == 2)
+    await until(lambda: len(node.turns) == 2, what="two turns")
     assert node.turns == [[Tick()], []]
 
 
@@ -164,7 +164,7 @@ async def test_event_without_consequences_waits_for_the_next_one(setting: Settin
     await asyncio.sleep(0)
     assert node.turns == []
     driver.post(Tick())
-    await until("a turn", lambda: node.turns)
+    await until(lambda: node.turns, what="a turn")
     assert node.turns == [[PollMembers(), Tick()]]
 
 
@@ -201,7 +201,7 @@ async def test_postponed_timer_does_not_spin(
     for _ in range(300):
         driver.post(Tick())
         await asyncio.sleep(0.0013)
-    await until("it expires", lambda: node.events(CommitTimerExpired))
+    await until(lambda: node.events(CommitTimerExpired), what="it expires")
     assert max(Counter(fired).values()) <= 2
 
 
@@ -209,7 +209,7 @@ async def test_role_changes_are_reported(setting: Setting) -> None:
     change = RoleChanged("leader", 3, 1)
     driver = setting.driver(FakeNode(react=lambda _: [change]))
     driver.post(Tick())
-    await until("told", lambda: setting.roles == [change])
+    await until(lambda: setting.roles == [change], what="told")
 
 
 # ---- requests -------------------------------------------------------------------------------
@@ -249,11 +249,11 @@ async def test_cancelled_caller_cancels_its_request(setting: Setting) -> None:
     node = FakeNode()
     driver = setting.driver(node)
     waiting = asyncio.ensure_future(write(driver))
-    await until("the request", lambda: node.turns)
+    await until(lambda: node.turns, what="the request")
     [request] = node.turns[0]
     assert isinstance(request, WriteRequest)
     waiting.cancel()
-    await until("the cancellation", lambda: len(node.turns) == 2)
+    await until(lambda: len(node.turns) == 2, what="the cancellation")
     assert node.turns[1] == [CancelRequest(request.id)]
     assert driver.pending_count == 0
     with pytest.raises(asyncio.CancelledError):
@@ -264,11 +264,11 @@ async def test_completed_request_is_not_cancelled(setting: Setting) -> None:
     node = FakeNode(react=answering(WRITTEN))
     driver = setting.driver(node)
     waiting = asyncio.ensure_future(write(driver))
-    await until("the answer", lambda: node.turns and driver.pending_count == 0)
+    await until(lambda: node.turns and driver.pending_count == 0, what="the answer")
     waiting.cancel()
     await asyncio.wait([waiting])
     driver.post(Tick())
-    await until("another turn", lambda: len(node.turns) == 2)
+    await until(lambda: len(node.turns) == 2, what="another turn")
     assert node.events(CancelRequest) == []
 
 
@@ -286,7 +286,7 @@ async def test_submissions_are_performed_in_order_by_one_thread(setting: Setting
     node = FakeNode(starting=submissions)
     driver = setting.driver(node, FakeDisk(perform))
     await driver.start()
-    await until("all done", lambda: len(node.events(DiskDone)) == 50)
+    await until(lambda: len(node.events(DiskDone)) == 50, what="all done")
     assert [ops for _, ops in seen] == [submission.ops for submission in submissions]
     assert len({thread for thread, _ in seen}) == 1
     assert seen[0][0] != threading.get_ident()
@@ -302,7 +302,7 @@ async def test_failed_operation_is_passed_to_the_node(setting: Setting) -> None:
     node = FakeNode(starting=[SYNC])
     driver = setting.driver(node, FakeDisk(perform))
     await driver.start()
-    await until("told", lambda: node.events(DiskDone) == [DiskDone(1, error)])
+    await until(lambda: node.events(DiskDone) == [DiskDone(1, error)], what="told")
     assert not driver.stopped.done()
 
 
@@ -310,7 +310,7 @@ async def test_only_durable_writes_are_measured(setting: Setting) -> None:
     node = FakeNode(starting=[SubmitDisk(1, (FsyncDir("."),)), SubmitDisk(2, (Fdatasync(3),))])
     driver = setting.driver(node)
     await driver.start()
-    await until("both done", lambda: len(node.events(DiskDone)) == 2)
+    await until(lambda: len(node.events(DiskDone)) == 2, what="both done")
     assert len(setting.metrics.wal_fsync_seconds) == 1
 
 
@@ -327,9 +327,9 @@ async def test_hung_disk_marks_the_node_as_stuck(
     await driver.start()
     assert driver.is_stuck() is None
     monkeypatch.setattr(driver_module, "STUCK_SECONDS", 0.01)
-    await until("stuck", lambda: "disk" in (driver.is_stuck() or ""))
+    await until(lambda: "disk" in (driver.is_stuck() or ""), what="stuck")
     release.set()
-    await until("not stuck", lambda: driver.is_stuck() is None)
+    await until(lambda: driver.is_stuck() is None, what="not stuck")
 
 
 async def test_the_log_does_not_wait_behind_a_snapshot(setting: Setting) -> None:
@@ -350,11 +350,11 @@ async def test_the_log_does_not_wait_behind_a_snapshot(setting: Setting) -> None
     node = FakeNode(starting=submissions)
     driver = setting.driver(node, FakeDisk(perform))
     await driver.start()
-    await until("the log is written", lambda: len(node.events(DiskDone)) == 3)
+    await until(lambda: len(node.events(DiskDone)) == 3, what="the log is written")
     assert node.events(DiskDone) == [DiskDone(number, []) for number in (3, 4, 5)]
-    await until("the snapshot waits in a thread of its own", lambda: len(threads) == 2)
+    await until(lambda: len(threads) == 2, what="the snapshot waits in a thread of its own")
     release.set()
-    await until("all done", lambda: len(node.events(DiskDone)) == 5)
+    await until(lambda: len(node.events(DiskDone)) == 5, what="all done")
     # The time of a snapshot says nothing about the log.
     assert len(setting.metrics.wal_fsync_seconds) == 3
 
@@ -374,9 +374,9 @@ async def test_snapshot_may_take_longer_than_the_log(
     monkeypatch.setattr(driver_module, "STUCK_SECONDS", 0.0)
     assert driver.is_stuck() is None
     monkeypatch.setattr(driver_module, "BULK_STUCK_SECONDS", 0.01)
-    await until("stuck", lambda: "disk" in (driver.is_stuck() or ""))
+    await until(lambda: "disk" in (driver.is_stuck() or ""), what="stuck")
     release.set()
-    await until("not stuck", lambda: driver.is_stuck() is None)
+    await until(lambda: driver.is_stuck() is None, what="not stuck")
 
 
 # ---- ticks ----------------------------------------------------------------------------------
@@ -387,7 +387,7 @@ async def test_ticks_come_at_their_interval(setting: Setting) -> None:
     driver = setting.driver(node, tick_seconds=0.005)
     started_at = asyncio.get_running_loop().time()
     await driver.start()
-    await until("twenty ticks", lambda: len(node.events(Tick)) >= 20)
+    await until(lambda: len(node.events(Tick)) >= 20, what="twenty ticks")
     elapsed = asyncio.get_running_loop().time() - started_at
     assert elapsed >= 20 * 0.005 - 0.002
     assert len(setting.metrics.event_loop_lag_seconds) >= 20
@@ -397,14 +397,18 @@ async def test_idle_node_gets_its_ticks_together_and_before_any_input(setting: S
     node = FakeNode(sleeps=4)
     driver = setting.driver(node, tick_seconds=0.005)
     await driver.start()
-    await until("it has slept", lambda: [tick.count for tick in node.events(Tick)][-2:] == [4, 4])
+    await until(
+        lambda: [tick.count for tick in node.events(Tick)][-2:] == [4, 4], what="it has slept"
+    )
     threading.Event().wait(0.1)  # a pause of the process counts no further than the planned sleep
     node.sleeps, request = 0, reading(driver)
     driver.submit(request, lambda _: None)
-    await until("the request arrives", lambda: request in node.events(ReadRequest))
+    await until(lambda: request in node.events(ReadRequest), what="the request arrives")
     turn = next(turn for turn in node.turns if request in turn)
     assert (turn[0].count, turn[1:]) == (4, [request])
-    await until("it is awake", lambda: [tick.count for tick in node.events(Tick)][-2:] == [1, 1])
+    await until(
+        lambda: [tick.count for tick in node.events(Tick)][-2:] == [1, 1], what="it is awake"
+    )
 
 
 async def test_a_late_tick_counts_once(setting: Setting, virtual_time: VirtualLoop) -> None:
@@ -441,7 +445,7 @@ async def test_peer_frames_are_handled_before_a_late_tick(setting: Setting) -> N
     address = await driver.transport.listen(Address("127.0.0.1", 0), lambda _: None)
     with socket.create_connection((address.host, address.port)) as peer:
         peer.sendall(PREAMBLE + b"".join(encode(Hello("c1", 2, 1, 1))))
-        await until("greeted", lambda: driver.transport._latest)
+        await until(lambda: driver.transport._latest, what="greeted")
         (incoming,) = driver.transport._latest.values()
 
         def stand_still() -> None:
@@ -454,7 +458,7 @@ async def test_peer_frames_are_handled_before_a_late_tick(setting: Setting) -> N
         loop.add_reader(ours, stand_still)
         await driver.start()
         theirs.send(b"x")
-        await until("ten rounds", lambda: len(seen) >= 20)
+        await until(lambda: len(seen) >= 20, what="ten rounds")
         loop.remove_reader(ours)
     assert seen[:20] == ["heartbeat", "tick"] * 10
     await driver.close()
@@ -470,7 +474,7 @@ async def test_stop_fails_everything_and_reports_the_reason(setting: Setting) ->
     driver = setting.driver(node)
     writing = asyncio.ensure_future(write(driver))
     asking = asyncio.ensure_future(driver.ask(reading(driver)))
-    await until("both wait", lambda: driver.pending_count == 2)
+    await until(lambda: driver.pending_count == 2, what="both wait")
     driver.post(Tick())
     assert await driver.stopped == "fsync failed"
     lost, refused = await writing, await asking
@@ -564,7 +568,7 @@ async def test_start_returns_when_the_node_has_its_identity(setting: Setting) ->
     node = FakeNode(identity=None, starting=[SYNC])
     driver = setting.driver(node)
     starting = asyncio.ensure_future(driver.start())
-    await until("recovery goes on", lambda: node.events(DiskDone))
+    await until(lambda: node.events(DiskDone), what="recovery goes on")
     before = driver.view.identity
     assert not starting.done()
     node.identity = FakeNode().identity

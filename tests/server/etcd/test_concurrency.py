@@ -10,7 +10,7 @@ from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.server.etcd import concurrency
 from raftkv.server.etcd import rpc_pb2 as rpc
 from tests.server.etcd.client import RpcError
-from tests.server.http.harness import until
+from tests.support.waiting import until
 
 
 async def lease(client, number: int) -> int:

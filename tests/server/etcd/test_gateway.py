@@ -15,7 +15,8 @@ from raftkv.server.etcd.rpc_pb2 import PutRequest, WatchRequest
 from tests.server.auth.support import two_tokens
 from tests.server.etcd.support import b64, post
 from tests.server.http.fake_driver import FakeDriver, store_at
-from tests.server.http.harness import serving, until
+from tests.server.http.harness import serving
+from tests.support.waiting import until
 
 
 async def test_keys_and_transactions():

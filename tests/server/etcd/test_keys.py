@@ -24,7 +24,7 @@ from raftkv.server.etcd.rpc_pb2 import (
 from tests.server.auth.support import two_tokens
 from tests.server.etcd.client import RpcError, etcd
 from tests.server.http.fake_driver import FakeDriver, store_at
-from tests.server.http.harness import until
+from tests.support.waiting import until
 
 SORTED = {"sort_order": RangeRequest.ASCEND, "sort_target": RangeRequest.CREATE}
 

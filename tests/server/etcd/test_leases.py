@@ -19,7 +19,7 @@ from raftkv.server.etcd.rpc_pb2 import (
 )
 from tests.server.etcd.client import RpcError
 from tests.server.grpc.support import message
-from tests.server.http.harness import until
+from tests.support.waiting import until
 
 GREATEST = (1 << 63) - 1
 

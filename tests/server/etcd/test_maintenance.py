@@ -11,7 +11,7 @@ from raftkv.server.etcd import rpc_pb2 as rpc
 from tests.server.auth.support import two_tokens
 from tests.server.etcd.client import RpcError, etcd
 from tests.server.http.fake_driver import LEADER_ID, NODE_ID
-from tests.server.http.harness import until
+from tests.support.waiting import until
 
 
 async def test_status_and_alarm(client):

@@ -26,8 +26,8 @@ from raftkv.server.problems import Refused
 from raftkv.server.tls.certificates import write_ca
 from tests.server.etcd.client import Client, RpcError, connected, etcd
 from tests.server.http.fake_driver import FakeDriver
-from tests.server.http.harness import until
-from tests.support.cluster import Cluster, wait_until
+from tests.support.cluster import Cluster
+from tests.support.waiting import until
 
 # Every metric that the dashboard and the alerts of etcd's monitoring mixin query.
 MIXIN = {
@@ -173,7 +173,7 @@ async def test_real_cluster_exports_the_metrics_and_lists_safe_urls(tmp_path):
             text = await metrics()
             return text if "round_trip_time_seconds_bucket" in text else None
 
-        text = await wait_until("a round trip is measured", with_round_trips, 20)
+        text = await until(with_round_trips, 20, what="a round trip is measured")
         for name in MIXIN:
             assert total(text, name) > 0, name
         assert all(total(text, name) >= 0 for name in FAILURES)
@@ -185,9 +185,9 @@ async def test_real_cluster_exports_the_metrics_and_lists_safe_urls(tmp_path):
         victim.kill()
 
         async def failures_grow():
-            return total(await metrics(), name, **labels) > before or None
+            return total(await metrics(), name, **labels) > before
 
-        await wait_until("sends to the dead peer fail", failures_grow, 20)
+        await until(failures_grow, 20, what="sends to the dead peer fail")
 
 
 def rendered(metrics):
@@ -230,9 +230,9 @@ async def test_an_abandoned_write_is_a_failed_proposal(tmp_path):
 
         async def is_counted():
             async with session.get(f"{leader.url}/metrics") as response:
-                return total(await response.text(), "etcd_server_proposals_failed_total") or None
+                return total(await response.text(), "etcd_server_proposals_failed_total")
 
-        assert await wait_until("the write is counted", is_counted, 30) == 1
+        assert await until(is_counted, 30, what="the write is counted") == 1
 
 
 def test_the_last_round_trip_of_a_silent_member_is_not_sampled_again():

@@ -5,7 +5,7 @@ import pytest
 from raftkv.kv.commands import Put, encode_command
 from raftkv.server.etcd.rpc_pb2 import RangeRequest, RangeStreamResponse
 from tests.server.etcd.client import RpcError
-from tests.server.http.harness import until
+from tests.support.waiting import until
 
 
 def open_stream(client, **fields):

@@ -21,7 +21,7 @@ from tests.server.auth.protected_node import ENABLE, KEY, reset, token_of
 from tests.server.etcd.client import RpcError, etcd
 from tests.server.etcd.support import Watching, b64, enable, post
 from tests.server.http.fake_driver import FakeDriver, store_at
-from tests.server.http.harness import until
+from tests.support.waiting import until
 
 ONLY_KEY = ChangeUsers(2, True, {}, {"reader": (Permission(KEY, KEY + b"\0", True, False),)})
 

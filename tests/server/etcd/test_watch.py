@@ -24,7 +24,7 @@ from tests.server.auth.support import two_tokens
 from tests.server.etcd.client import RpcError, etcd
 from tests.server.etcd.support import Watching
 from tests.server.http.fake_driver import FakeDriver, store_at
-from tests.server.http.harness import until
+from tests.support.waiting import until
 
 END = b"\0"
 

@@ -16,7 +16,7 @@ from raftkv.server.grpc.call import Code, Method
 from raftkv.server.grpc.connection import CALLS_MAX, GrpcConnection
 from raftkv.server.grpc.stream import IncomingMessages
 from tests.server.grpc.support import Client, Server, headers, message
-from tests.server.http.harness import until
+from tests.support.waiting import until
 
 MESSAGE_BYTES_MAX = 2 << 20
 ECHO, EACH, HOLD = "/test.T/Echo", "/test.T/EchoEach", "/test.T/Hold"

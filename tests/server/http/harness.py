@@ -2,7 +2,7 @@
 
 import asyncio
 import json
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from typing import Any
@@ -169,10 +169,3 @@ async def serving(
         listening.close()
         server.pre_shutdown()
         await server.shutdown(0.1)
-
-
-async def until(condition: Callable[[], object]) -> None:
-    """Wait until ``condition()`` holds; fails after `SECONDS_MAX`."""
-    async with asyncio.timeout(SECONDS_MAX):
-        while not condition():  # noqa: ASYNC110 the server under test has no event for it
-            await asyncio.sleep(0.001)

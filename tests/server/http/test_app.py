@@ -10,7 +10,8 @@ from raftkv.node.messages import Failure, FailureCode
 from raftkv.node.status import State
 from raftkv.server.api.settings import Listener
 from tests.server.http.fake_driver import LEADER_ID, NODE_ID, FakeDriver
-from tests.server.http.harness import Served, serving, until
+from tests.server.http.harness import Served, serving
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.usefixtures("both_ways")
 BOTH_LOOPS = True

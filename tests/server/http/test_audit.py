@@ -22,7 +22,8 @@ from raftkv.server.loop.line_queue import LineQueue
 from tests.server.auth.protected_node import ENABLE, KEY, reset, token_of
 from tests.server.etcd.client import RpcError, etcd
 from tests.server.http.fake_driver import FakeDriver, store_at
-from tests.server.http.harness import serving, until
+from tests.server.http.harness import serving
+from tests.support.waiting import until
 
 BOTH_LOOPS = True
 

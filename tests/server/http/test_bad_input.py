@@ -12,7 +12,8 @@ from raftkv.server.http.fast import exchange
 from raftkv.server.http.fast.connection import PIPELINED_MAX
 from raftkv.server.web.connection import READ_BUFFER_BYTES
 from tests.server.http.fake_driver import FakeDriver
-from tests.server.http.harness import Raw, Served, serving, until
+from tests.server.http.harness import Raw, Served, serving
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("both_ways")]
 BOTH_LOOPS = True

@@ -11,7 +11,8 @@ import pytest
 from raftkv.server.api.settings import ApiSettings
 from raftkv.server.web import connection
 from tests.server.http.fake_driver import FakeDriver
-from tests.server.http.harness import Raw, Served, serving, until
+from tests.server.http.harness import Raw, Served, serving
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.usefixtures("both_ways")
 BOTH_LOOPS = True

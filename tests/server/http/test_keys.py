@@ -11,7 +11,8 @@ from raftkv.kv.commands import Append, Condition, Delete, Put
 from raftkv.node.events import Consistency
 from raftkv.server.api.settings import ApiSettings
 from raftkv.server.config.flags import Flags
-from tests.server.http.harness import Served, serving, until
+from tests.server.http.harness import Served, serving
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.usefixtures("both_ways")
 BOTH_LOOPS = True

@@ -12,7 +12,8 @@ from raftkv.kv.listing import GetLock, ListLocks, LockFound, LockInfo, LocksFoun
 from raftkv.kv.outcomes import LockBusy, LockHeld, LockLost, LockQueued, LockReleased, Replayed
 from raftkv.node.status import State
 from tests.server.http.fake_driver import LEADER_ID, FakeDriver
-from tests.server.http.harness import Served, serving, until
+from tests.server.http.harness import Served, serving
+from tests.support.waiting import until
 
 HELD = LockHeld(300, 255, 30_000)
 

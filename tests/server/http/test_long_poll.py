@@ -14,7 +14,8 @@ from raftkv.server.api import watches
 from raftkv.server.api.settings import ApiSettings
 from raftkv.server.api.watches import WatchHub
 from raftkv.server.config.flags import Flags
-from tests.server.http.harness import Answer, Served, serving, until
+from tests.server.http.harness import Answer, Served, serving
+from tests.support.waiting import until
 
 BOTH_LOOPS = True
 

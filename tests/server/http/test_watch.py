@@ -19,7 +19,8 @@ from raftkv.server.config.flags import Flags
 from raftkv.server.http import watch as watch_calls
 from raftkv.server.http.events import epoch_of
 from tests.server.http.fake_driver import FakeDriver
-from tests.server.http.harness import SECONDS_MAX, Raw, Served, serving, until
+from tests.server.http.harness import SECONDS_MAX, Raw, Served, serving
+from tests.support.waiting import until
 
 BOTH_LOOPS = True
 

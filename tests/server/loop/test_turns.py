@@ -6,7 +6,8 @@ import pytest
 
 from raftkv.server.loop.turns import Turns
 from tests.server.http.fake_driver import FakeDriver
-from tests.server.http.harness import serving, until
+from tests.server.http.harness import serving
+from tests.support.waiting import until
 
 BOTH_LOOPS = True
 

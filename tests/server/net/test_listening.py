@@ -101,7 +101,7 @@ async def test_without_a_descriptor_connections_wait_and_the_process_does_not_sp
             for client in clients:
                 client.connect(("127.0.0.1", found.port))
                 client.sendall(b"hello")
-            await until("several attempts to accept", lambda: len(attempts) >= 5)
+            await until(lambda: len(attempts) >= 5, what="several attempts to accept")
             pauses = [later - earlier for earlier, later in pairwise(attempts)]
             assert min(pauses) > listening.PAUSE_SECONDS / 2
         for client in clients:
@@ -131,7 +131,7 @@ async def test_waiting_connections_are_admitted_in_order() -> None:
 async def test_waiting_connection_is_closed_with_the_listener() -> None:
     async with echoing(lambda _: None) as found:
         waiting = asyncio.create_task(echo(found.port))
-        await until("accepted", lambda: found._next is not None)
+        await until(lambda: found._next is not None, what="accepted")
     with suppress(ConnectionError):
         assert await waiting == b""
 
@@ -147,7 +147,7 @@ async def test_admit_gets_the_number_of_opening_connections() -> None:
     async with echoing(admit) as found:
         clients = [socket.create_connection(("127.0.0.1", found.port)) for _ in range(5)]
         try:
-            await until("all are open", lambda: len(heard) == 5 and not found._opening)
+            await until(lambda: len(heard) == 5 and not found._opening, what="all are open")
             assert heard == [0, 1, 2, 3, 4]
             assert await echo(found.port) == b"hello"
             assert heard[-1] == 0
@@ -261,7 +261,7 @@ async def test_silent_client_does_not_block_others(own: tuple[ServerTls, ssl.SSL
             assert await silent[0][0].read() == b""
         for _, writer in silent:
             writer.transport.abort()
-        await until("all are gone", lambda: not found._opening)
+        await until(lambda: not found._opening, what="all are gone")
         assert not silences, "they left by themselves"
 
 
@@ -281,9 +281,9 @@ async def test_silent_client_is_disconnected(
             async with asyncio.timeout(5):
                 assert await reader.read() == b""
             writer.transport.abort()
-        await until("all are gone", lambda: not found._opening)
+        await until(lambda: not found._opening, what="all are gone")
         assert len(silences) == 40
-        await until("no descriptor is held", lambda: open_descriptors() <= before)
+        await until(lambda: open_descriptors() <= before, what="no descriptor is held")
 
 
 async def test_oldest_silent_client_is_evicted(
@@ -341,7 +341,7 @@ async def test_an_idle_connection_is_probed_within_half_a_minute() -> None:
     protocol = Echo()
     async with echoing(lambda _: protocol) as found:
         with socket.create_connection(("127.0.0.1", found.port)):
-            await until("the connection", lambda: hasattr(protocol, "transport"))
+            await until(lambda: hasattr(protocol, "transport"), what="the connection")
             sock = protocol.transport.get_extra_info("socket")
             idle = getattr(socket, "TCP_KEEPIDLE", None) or socket.TCP_KEEPALIVE
             assert sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)

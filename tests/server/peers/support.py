@@ -74,7 +74,7 @@ async def connect(left: Host, right: Host) -> None:
     """Give ``left`` its links to ``right``."""
     assert right.node.member_id is not None
     left.transport.set_peers("c1", [right.member()])
-    await until("up", lambda: PeerUp(right.node.member_id or 0) in left.node.events)
+    await until(lambda: PeerUp(right.node.member_id or 0) in left.node.events, what="up")
 
 
 def heartbeat(number: int, sender: int = 1, receiver: int = 2) -> PeerFrame:

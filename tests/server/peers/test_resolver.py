@@ -66,7 +66,7 @@ async def test_a_name_that_times_out_has_one_lookup_and_delays_no_other(names):
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(reached("gone.test"), 0.001)
     assert await reached("n1.test") == names.first
-    await until("the lookup", lambda: names.lookups["gone.test"])
+    await until(lambda: names.lookups["gone.test"], what="the lookup")
     assert names.lookups["gone.test"] == 1
 
 
@@ -78,7 +78,7 @@ async def test_a_late_result_is_used_by_the_next_attempt(names, monkeypatch):
     responds = names.stalled["n1.test"] = threading.Event()
     assert await reached("n1.test") == names.first
     responds.set()
-    await until("the result", resolver._name(Address("n1.test", 7401))._lookup.done)
+    await until(resolver._name(Address("n1.test", 7401))._lookup.done, what="the result")
     responds.clear()
     assert await reached("n1.test") == names.second
 

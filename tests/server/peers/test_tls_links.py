@@ -86,9 +86,9 @@ async def test_frames_pass_between_peers_of_one_ca(peers: Peers) -> None:
     await connect(right, left)
     for number in range(3):
         left.transport.send(Channel.CONTROL, heartbeat(number))
-    await until("frames", lambda: right.node.frames() == [heartbeat(n) for n in range(3)])
+    await until(lambda: right.node.frames() == [heartbeat(n) for n in range(3)], what="frames")
     right.transport.send(Channel.BULK, heartbeat(9, sender=2, receiver=1))
-    await until("answer", lambda: left.node.frames() == [heartbeat(9, sender=2, receiver=1)])
+    await until(lambda: left.node.frames() == [heartbeat(9, sender=2, receiver=1)], what="answer")
     assert left.refused == right.refused == []
 
 
@@ -103,7 +103,7 @@ async def test_large_frames_pass_and_a_full_queue_drops(peers: Peers) -> None:
         left.transport.send(Channel.BULK, frame)
         sent += 1
         assert sent < 100
-    await until("all", lambda: len(right.node.frames()) == sent - 1)
+    await until(lambda: len(right.node.frames()) == sent - 1, what="all")
     assert all(each == frame for each in right.node.frames())
 
 
@@ -116,10 +116,10 @@ async def test_certificate_from_another_ca_is_rejected(
     other = Authority(peers.directory / "other", "other")
     right = await peers.start(2)
     async with trying(await peers.start(1, peers.authority.issue("n1"), other), right):
-        await until("told", lambda: "cannot reach n2" in caplog.text)
+        await until(lambda: "cannot reach n2" in caplog.text, what="told")
     assert "TLS: self-signed certificate in certificate chain" in caplog.text
     async with trying(await peers.start(3, other.issue("spy"), peers.authority), right):
-        await until("refused", lambda: RejectReason.TLS in right.refused)
+        await until(lambda: RejectReason.TLS in right.refused, what="refused")
 
 
 @pytest.mark.long
@@ -130,7 +130,7 @@ async def test_invalid_certificate_is_rejected(peers: Peers, usage: str, days: i
     left = await peers.start(1, peers.authority.issue("bad", usage=usage, days=days))
     right = await peers.start(2)
     async with trying(left, right):
-        await until("refused", lambda: RejectReason.TLS in right.refused)
+        await until(lambda: RejectReason.TLS in right.refused, what="refused")
 
 
 def stranger(authority: Authority) -> PeerTls:
@@ -146,12 +146,12 @@ async def test_missing_certificate_and_plain_text_are_rejected(peers: Peers) -> 
     peers.hosts.append(plain)
     await plain.listen()
     async with trying(plain, right):
-        await until("refused", lambda: RejectReason.TLS in right.refused)
+        await until(lambda: RejectReason.TLS in right.refused, what="refused")
     plain.transport.set_peers("c1", [])
     right.refused.clear()
     with pytest.raises(OSError, match=r"TLS|reset|disconnected"):
         await probe(str(right.address), 1, stranger(peers.authority))
-    await until("refused", lambda: RejectReason.TLS in right.refused)
+    await until(lambda: RejectReason.TLS in right.refused, what="refused")
     with pytest.raises(OSError, match="disconnected during the TLS handshake"):
         await probe(str(plain.address), 1, stranger(peers.authority))
 
@@ -163,7 +163,7 @@ async def test_certificate_for_another_host_cannot_pose_as_a_member(peers: Peers
     right = await peers.start(2)
     right.transport.set_peers("c1", [left.member()])
     async with trying(left, right):
-        await until("refused", lambda: RejectReason.WRONG_CERTIFICATE in right.refused)
+        await until(lambda: RejectReason.WRONG_CERTIFICATE in right.refused, what="refused")
 
 
 @pytest.mark.long
@@ -174,7 +174,7 @@ async def test_certificate_must_match_the_dialed_host(
     left = await peers.start(1)
     right = await peers.start(2, peers.authority.issue("n2", names="DNS:n2.example.org"))
     async with trying(left, right):
-        await until("told", lambda: "IP address mismatch" in caplog.text)
+        await until(lambda: "IP address mismatch" in caplog.text, what="told")
     assert "cannot reach n2" in caplog.text
 
 
@@ -184,7 +184,7 @@ async def test_a_host_name_is_checked_as_a_name(peers: Peers) -> None:
     left = await peers.start(1)
     right = await peers.start(2, peers.authority.issue("n2", names=names))
     left.transport.set_peers("c1", [Member(2, "n2", f"localhost:{right.address.port}", "")])
-    await until("up", lambda: left.node.links() == [PeerUp(2)])
+    await until(lambda: left.node.links() == [PeerUp(2)], what="up")
 
 
 @pytest.mark.long
@@ -204,11 +204,11 @@ async def test_links_outlive_the_replacement_of_all_certificates(peers: Peers) -
         peers.put(member_id, other.issue(f"new{member_id}"), other)
         reload(host)
     left.transport.send(Channel.CONTROL, heartbeat(1))
-    await until("frame", lambda: right.node.frames() == [heartbeat(1)])
+    await until(lambda: right.node.frames() == [heartbeat(1)], what="frame")
     assert left.node.links() == [PeerUp(2)]
     # A broken link reconnects with the current files.
     left.transport.set_peers("c1", [])
-    await until("down", lambda: left.node.links()[-1] == PeerDown(2))
+    await until(lambda: left.node.links()[-1] == PeerDown(2), what="down")
     left.node.events.clear()
     await connect(left, right)
     assert left.transport.tls is not None
@@ -236,7 +236,7 @@ async def test_ca_is_rotated_without_interruption(peers: Peers) -> None:
             left.node.events.clear()
             await connect(left, right)
             left.transport.set_peers("c1", [])
-            await until("down", lambda: PeerDown(2) in left.node.events)
+            await until(lambda: PeerDown(2) in left.node.events, what="down")
     assert left.refused == right.refused == []
 
 

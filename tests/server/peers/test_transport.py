@@ -105,7 +105,7 @@ async def test_frames_arrive_in_order_on_both_channels(start: StartHost) -> None
     await connect(left, right)
     for number in range(100):
         left.transport.send(Channel(number % 2), heartbeat(number))
-    await until("all frames", lambda: len(right.node.frames()) == 100)
+    await until(lambda: len(right.node.frames()) == 100, what="all frames")
     for channel in (Channel.BULK, Channel.CONTROL):
         numbers = [f.messages[0].round for f in right.node.frames()]  # type: ignore[union-attr]
         assert [n for n in numbers if n % 2 == channel] == list(range(channel, 100, 2))
@@ -125,20 +125,20 @@ async def test_a_large_frame_arrives_whole(start: StartHost) -> None:
     entry = Entry(1, 1, EntryType.NORMAL, bytes(range(256)) * 16_384)
     frame = PeerFrame("c1", 1, 2, (Append(1, 2, 1, 0, 0, 0, 0, (entry,)),))
     left.transport.send(Channel.BULK, frame)
-    await until("the frame", lambda: right.node.frames() == [frame])
+    await until(lambda: right.node.frames() == [frame], what="the frame")
 
 
 async def test_links_come_back_after_the_peer_restarted(start: StartHost) -> None:
     left, right = await start(1), await start(2)
     await connect(left, right)
     await right.transport.close()
-    await until("down", lambda: left.node.links() == [PeerUp(2), PeerDown(2)])
+    await until(lambda: left.node.links() == [PeerUp(2), PeerDown(2)], what="down")
     left.transport.send(Channel.CONTROL, heartbeat(1))
     assert left.transport.frames_dropped == 1
     again = await start(2, port=right.address.port)
-    await until("up again", lambda: left.node.links() == [PeerUp(2), PeerDown(2), PeerUp(2)])
+    await until(lambda: left.node.links() == [PeerUp(2), PeerDown(2), PeerUp(2)], what="up again")
     left.transport.send(Channel.CONTROL, heartbeat(2))
-    await until("the frame", lambda: again.node.frames() == [heartbeat(2)])
+    await until(lambda: again.node.frames() == [heartbeat(2)], what="the frame")
 
 
 async def test_removed_peers_are_disconnected_and_moved_ones_reconnected(
@@ -147,12 +147,14 @@ async def test_removed_peers_are_disconnected_and_moved_ones_reconnected(
     left, right, other = await start(1), await start(2), await start(3)
     await connect(left, right)
     left.transport.set_peers("c1", [right.member(), other.member()])
-    await until("both up", lambda: left.node.links() == [PeerUp(2), PeerUp(3)])
+    await until(lambda: left.node.links() == [PeerUp(2), PeerUp(3)], what="both up")
     moved = await start(2)
     left.transport.set_peers("c1", [moved.member()])
-    await until("moved", lambda: left.node.links()[2:] == [PeerDown(2), PeerDown(3), PeerUp(2)])
+    await until(
+        lambda: left.node.links()[2:] == [PeerDown(2), PeerDown(3), PeerUp(2)], what="moved"
+    )
     left.transport.send(Channel.BULK, heartbeat(1))
-    await until("the frame", lambda: moved.node.frames() == [heartbeat(1)])
+    await until(lambda: moved.node.frames() == [heartbeat(1)], what="the frame")
 
 
 async def test_retries_are_at_most_half_a_second_apart(start: StartHost) -> None:
@@ -188,7 +190,7 @@ async def test_a_frame_is_dropped_when_the_queue_is_full(
     assert link is not None
     assert link.queued_bytes() <= (1 << 20) + (300 << 10)
     left.transport.send(Channel.CONTROL, heartbeat(1))
-    await until("control traffic", lambda: right.node.frames() == [heartbeat(1)])
+    await until(lambda: right.node.frames() == [heartbeat(1)], what="control traffic")
 
 
 async def test_node_without_configuration_replies_on_the_incoming_connection(
@@ -197,7 +199,7 @@ async def test_node_without_configuration_replies_on_the_incoming_connection(
     leader, newcomer = await start(1), await start(2, cluster_id=None)
     await connect(leader, newcomer)
     newcomer.transport.send(Channel.BULK, heartbeat(5, sender=2, receiver=1))
-    await until("the answer", lambda: leader.node.frames() == [heartbeat(5, 2, 1)])
+    await until(lambda: leader.node.frames() == [heartbeat(5, 2, 1)], what="the answer")
 
 
 async def test_loss_of_an_incoming_connection_is_reported(start: StartHost) -> None:
@@ -207,10 +209,10 @@ async def test_loss_of_an_incoming_connection_is_reported(start: StartHost) -> N
     hello = Hello("c1", 2, 1, Channel.BULK, right.transport.incarnation)
     superseded, latest = await greet(left, hello), await greet(left, hello)
     superseded.close()
-    await until("one connection", lambda: len(left.transport._incoming) == 1)
+    await until(lambda: len(left.transport._incoming) == 1, what="one connection")
     assert left.node.links() == [PeerUp(2)]
     latest.close()
-    await until("told", lambda: left.node.links() == [PeerUp(2), PeerDown(2), PeerUp(2)])
+    await until(lambda: left.node.links() == [PeerUp(2), PeerDown(2), PeerUp(2)], what="told")
 
 
 # ---- admission ------------------------------------------------------------------------------
@@ -244,7 +246,7 @@ async def test_node_without_cluster_accepts_any_sender_that_knows_its_id(
     sock = await greet(host, Hello("any", 1, 2, 0))
     frame = PeerFrame("any", 1, 2, ())
     await asyncio.get_running_loop().sock_sendall(sock, b"".join(encode(frame)))
-    await until("the frame", lambda: host.node.frames() == [frame])
+    await until(lambda: host.node.frames() == [frame], what="the frame")
     sock.close()
 
 
@@ -305,8 +307,8 @@ async def test_flipped_bit_closes_the_connection_and_peers_reconnect(
     link = left.transport._peers[2].links[Channel.BULK].connection
     assert link is not None
     link.write((flipped(),))
-    await until("cut", lambda: right.refused == [RejectReason.CHECKSUM])
-    await until("up again", lambda: left.node.links() == [PeerUp(2), PeerDown(2), PeerUp(2)])
+    await until(lambda: right.refused == [RejectReason.CHECKSUM], what="cut")
+    await until(lambda: left.node.links() == [PeerUp(2), PeerDown(2), PeerUp(2)], what="up again")
     assert right.node.frames() == []
 
 
@@ -315,10 +317,10 @@ async def test_reset_in_the_middle_of_a_frame(start: StartHost) -> None:
     sock = await greet(host, Hello("c1", 1, 2, 0))
     whole = b"".join(encode(heartbeat(1)))
     await asyncio.get_running_loop().sock_sendall(sock, whole + whole[: len(whole) // 2])
-    await until("the whole frame", lambda: len(host.node.frames()) == 1)
+    await until(lambda: len(host.node.frames()) == 1, what="the whole frame")
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\x01\x00\x00\x00\x00\x00\x00\x00")
     sock.close()
-    await until("closed", lambda: not host.transport._incoming)
+    await until(lambda: not host.transport._incoming, what="closed")
     assert host.node.frames() == [heartbeat(1)]
 
 
@@ -328,7 +330,7 @@ async def test_unidentified_connections_are_bounded(
     monkeypatch.setattr(transport, "UNIDENTIFIED_MAX", 3)
     host = await start(2)
     waiting = [await raw(host) for _ in range(3)]
-    await until("three strangers", lambda: len(host.transport._incoming) == 3)
+    await until(lambda: len(host.transport._incoming) == 3, what="three strangers")
     assert await read_to_end(await raw(host)) == b""
     assert host.refused == [RejectReason.TOO_MANY]
     for sock in waiting:
@@ -345,7 +347,7 @@ async def test_half_open_connections_are_closed_without_keepalives(start: StartH
         [connection] = [
             each for each in host.transport._incoming if each.hello and each.hello.sender == 3
         ]
-        await until("heard", lambda c=connection: c._silent_sweeps == 0)  # type: ignore[misc]
+        await until(lambda c=connection: c._silent_sweeps == 0, what="heard")  # type: ignore[misc]
         assert host.refused == []
         host.transport._sweep()
     assert host.refused == [RejectReason.SILENT]
@@ -359,7 +361,7 @@ async def test_sweeps_send_keepalives(start: StartHost) -> None:
     for connection in right.transport._incoming:
         connection._silent_sweeps = 3
     left.transport._sweep()
-    await until("heard", lambda: all(c._silent_sweeps == 0 for c in right.transport._incoming))
+    await until(lambda: all(c._silent_sweeps == 0 for c in right.transport._incoming), what="heard")
     assert right.node.events == []
 
 
@@ -370,14 +372,16 @@ async def test_a_link_is_closed_when_its_receipts_stop(start: StartHost) -> None
     links = [link.connection for link in left.transport._peers[2].links.values()]
     for _ in range(2 * peer_connection.SILENT_SWEEPS_MAX):
         left.transport._sweep()
-        await until("heard", lambda: all(c._silent_sweeps == 0 for c in right.transport._incoming))
+        await until(
+            lambda: all(c._silent_sweeps == 0 for c in right.transport._incoming), what="heard"
+        )
         for connection in right.transport._incoming:
             connection.sweep()
-        await until("receipts", lambda: all(link._silent_sweeps == 0 for link in links))
+        await until(lambda: all(link._silent_sweeps == 0 for link in links), what="receipts")
     assert left.node.links() == [PeerUp(2)]
     for _ in range(peer_connection.SILENT_SWEEPS_MAX + 1):
         left.transport._sweep()
-    await until("down", lambda: PeerDown(2) in left.node.links())
+    await until(lambda: PeerDown(2) in left.node.links(), what="down")
 
 
 async def test_a_peer_that_sends_no_receipts_gets_everything_and_stays_up(
@@ -391,7 +395,7 @@ async def test_a_peer_that_sends_no_receipts_gets_everything_and_stays_up(
     entry = Entry(1, 1, EntryType.NORMAL, bytes(1 << 20))
     frame = PeerFrame("c1", 1, 2, (Append(1, 2, 1, 0, 0, 0, 0, (entry,)),))
     left.transport.send(Channel.BULK, frame)
-    await until("the frame", lambda: right.node.frames() == [frame])
+    await until(lambda: right.node.frames() == [frame], what="the frame")
     assert left.node.links() == [PeerUp(2)]
 
 
@@ -474,12 +478,12 @@ async def test_copy_is_rejected_while_the_member_is_running(start: StartHost) ->
     left, member, copy = await start(1), await start(2), await start(2)
     await connect(left, member)
     copy.transport.set_peers("c1", [left.member()])
-    await until("refused", lambda: RejectReason.COPY in left.refused)
+    await until(lambda: RejectReason.COPY in left.refused, what="refused")
     assert not copy.node.events
     # The member itself is accepted.
     await connect(member, left)
     member.transport.send(Channel.BULK, heartbeat(1, sender=2, receiver=1))
-    await until("heard", lambda: left.node.frames() == [heartbeat(1, sender=2, receiver=1)])
+    await until(lambda: left.node.frames() == [heartbeat(1, sender=2, receiver=1)], what="heard")
 
 
 async def test_copy_that_connects_first_is_paused_and_closed_when_the_member_appears(
@@ -496,9 +500,9 @@ async def test_copy_that_connects_first_is_paused_and_closed_when_the_member_app
     left.transport.send(Channel.BULK, heartbeat(2))
     member = await start(2, port=member.address.port)
     await connect(member, left)
-    await until("cut", lambda: RejectReason.COPY in left.refused)
+    await until(lambda: RejectReason.COPY in left.refused, what="cut")
     member.transport.send(Channel.BULK, heartbeat(3, sender=2, receiver=1))
-    await until("heard", lambda: bool(left.node.frames()))
+    await until(lambda: bool(left.node.frames()), what="heard")
     assert left.node.frames() == [heartbeat(3, sender=2, receiver=1)]
     assert not copy.node.frames()
 
@@ -513,7 +517,7 @@ async def test_unconfirmed_connection_is_closed_eventually(
     left.transport.set_peers("c1", [place])
     copy = await start(2)
     copy.transport.set_peers("c1", [left.member()])
-    await until("cut", lambda: RejectReason.UNCONFIRMED in left.refused)
+    await until(lambda: RejectReason.UNCONFIRMED in left.refused, what="cut")
     assert not left.node.frames()
 
 
@@ -525,7 +529,7 @@ async def test_member_that_sends_no_incarnation_is_accepted(
     await connect(left, member)
     await connect(member, left)
     member.transport.send(Channel.BULK, heartbeat(1, sender=2, receiver=1))
-    await until("heard", lambda: left.node.frames() == [heartbeat(1, sender=2, receiver=1)])
+    await until(lambda: left.node.frames() == [heartbeat(1, sender=2, receiver=1)], what="heard")
 
 
 def test_handshake_is_compatible_with_the_previous_version() -> None:
@@ -569,6 +573,6 @@ async def test_canceled_attempt_leaves_no_socket_that_would_be_closed_again(star
     monkeypatch.setattr(peer_connection, "connect", connect_and_cancel)
     attempt = asyncio.create_task(probe(str(host.address), 2))
     await asyncio.wait([attempt])
-    await until("the socket has given up its descriptor", lambda: connected[0].fileno() == -1)
+    await until(lambda: connected[0].fileno() == -1, what="the socket has given up its descriptor")
     monkeypatch.undo()
     assert (await probe(str(host.address), 2)).member_id == 1

@@ -156,13 +156,15 @@ async def test_the_sequence(node: DrainingNode, listeners: Listeners) -> None:
     clock = asyncio.get_running_loop().time
     started_at = clock()
     draining = asyncio.ensure_future(drain(node, listeners, 0.05, ForcedExit()))
-    await until("not ready", lambda: node.draining_since is not None)
-    await until("the time has passed", lambda: clock() > started_at + 0.06)
+    await until(lambda: node.draining_since is not None, what="not ready")
+    await until(lambda: clock() > started_at + 0.06, what="the time has passed")
     await some_polls()
     assert listeners.closed_at is None, "closed while it leads"
     node.role = "follower"
-    await until("the listeners are closed", lambda: listeners.closed_at is not None)
-    await until("more than the shortest time", lambda: clock() > (listeners.closed_at or 0) + 0.11)
+    await until(lambda: listeners.closed_at is not None, what="the listeners are closed")
+    await until(
+        lambda: clock() > (listeners.closed_at or 0) + 0.11, what="more than the shortest time"
+    )
     await some_polls()
     assert not draining.done(), "ended before it had answered"
     node.pending_count = 0
@@ -195,9 +197,9 @@ async def test_drain_cancelled_during_shutdown_restarts(
     node: DrainingNode, listeners: Listeners
 ) -> None:
     draining = asyncio.ensure_future(drain(node, listeners, 8.0, ForcedExit()))
-    await until("not ready", lambda: node.draining_since is not None)
+    await until(lambda: node.draining_since is not None, what="not ready")
     node.draining_since = None
-    await until("not ready again", lambda: node.draining_since is not None)
+    await until(lambda: node.draining_since is not None, what="not ready again")
     draining.cancel()
 
 
@@ -214,7 +216,7 @@ async def test_second_signal_shortens_the_drain(node: DrainingNode, listeners: L
     node.role = "leader"
     force = ForcedExit()
     draining = asyncio.ensure_future(drain(node, listeners, 8.0, force))
-    await until("not ready", lambda: node.draining_since is not None)
+    await until(lambda: node.draining_since is not None, what="not ready")
     assert not draining.done()
     force.record()
     since = force.since
@@ -229,7 +231,7 @@ async def test_a_node_that_stops_while_draining_ends_the_drain(
 ) -> None:
     listeners.owed = 1
     draining = asyncio.ensure_future(drain(node, listeners, 8.0, ForcedExit()))
-    await until("not ready", lambda: node.draining_since is not None)
+    await until(lambda: node.draining_since is not None, what="not ready")
     node.stopped.set_result("fsync failed")
     async with asyncio.timeout(5):
         await draining

@@ -222,7 +222,7 @@ async def test_cluster_is_bootstrapped_once_when_the_last_peer_starts(
     node = FormingNode()
     forming = run(node)
     network.replies["h2:7401"] = reply(N2)
-    await until("some rounds", lambda: network.rounds > 5)
+    await until(lambda: network.rounds > 5, what="some rounds")
     assert node.calls == []
     waits = [text for text in caplog.messages if "no reply yet from n3" in text]
     assert len(waits) == 1, "an unchanged reason is not logged again every round"
@@ -239,7 +239,7 @@ async def test_node_also_probes_its_own_address(network: Network) -> None:
     network.replies["h1:7401"] = reply(N1, member_id=77)
     node = FormingNode()
     forming = run(node)
-    await until("some rounds", lambda: network.rounds > 5)
+    await until(lambda: network.rounds > 5, what="some rounds")
     assert node.calls == []
     network.replies["h1:7401"] = reply(N1)
     await forming
@@ -262,7 +262,7 @@ async def test_conflict_is_logged_once_and_ends_with_its_cause(
     network.replies = {"h2:7401": reply(N2, peers_digest="old"), "h3:7401": reply(N3)}
     node = FormingNode()
     forming = run(node)
-    await until("some rounds", lambda: network.rounds > 5)
+    await until(lambda: network.rounds > 5, what="some rounds")
     [record] = caplog.records
     assert record.levelno == logging.ERROR
     assert "--peers" in record.getMessage()
@@ -274,7 +274,7 @@ async def test_conflict_is_logged_once_and_ends_with_its_cause(
 async def test_forming_ends_when_the_node_is_adopted(network: Network) -> None:
     node = FormingNode()
     forming = run(node)
-    await until("some rounds", lambda: network.rounds > 2)
+    await until(lambda: network.rounds > 2, what="some rounds")
     node.identity = Identity(1, "c1")
     await forming
     assert node.calls == []

@@ -15,7 +15,8 @@ from raftkv.server.api.settings import ApiSettings
 from raftkv.server.driver.driver import Done
 from raftkv.server.http.fast.connection import PIPELINED_MAX, FastConnection
 from tests.server.http.fake_driver import FakeDriver
-from tests.server.http.harness import Raw, Served, serving, until
+from tests.server.http.harness import Raw, Served, serving
+from tests.support.waiting import until
 
 BOTH_LOOPS = True
 

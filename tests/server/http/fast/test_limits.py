@@ -23,7 +23,8 @@ from raftkv.server.http.fast.connection import FastConnection
 from raftkv.server.listener import create_server
 from raftkv.server.metrics import Metrics
 from tests.server.fakes import FakeDisk, FakeMetrics, FakeNode
-from tests.server.http.harness import SECONDS_MAX, serving, until
+from tests.server.http.harness import SECONDS_MAX, serving
+from tests.support.waiting import until
 
 BOTH_LOOPS = True
 
