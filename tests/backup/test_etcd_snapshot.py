@@ -172,7 +172,7 @@ async def test_keys_leases_and_users_move_to_a_running_node(etcd: str, tmp_path:
             await cluster.wait_recovered(node)
             command = ["restore", "run", "--from", str(file), "--endpoint", node.url]
             sending = await asyncio.create_subprocess_exec(*COMMAND, *command)
-            await cluster.wait_exit(node, 60)
+            await node.wait_exit(60)
             node.start()
             assert await asyncio.wait_for(sending.wait(), 60) == 0
             found = everything(node.url, root)

@@ -248,8 +248,8 @@ def inject(random, cluster, fronts, fault):
             node.stop()
             repairs.callback(node.start)
         elif fault == "freeze":
-            os.kill(node._pid, signal.SIGSTOP)
-            repairs.callback(os.kill, node._pid, signal.SIGCONT)
+            os.kill(node._process.pid, signal.SIGSTOP)
+            repairs.callback(os.kill, node._process.pid, signal.SIGCONT)
         else:
             for front in fronts:
                 front.silent.add(node.url)

@@ -332,11 +332,11 @@ async def test_an_outage_prolongs_a_timeout_only_briefly(raftkv_server, outage):
 
 @contextmanager
 def frozen(node):
-    os.kill(node._pid, signal.SIGSTOP)
+    os.kill(node._process.pid, signal.SIGSTOP)
     try:
         yield
     finally:
-        os.kill(node._pid, signal.SIGCONT)
+        os.kill(node._process.pid, signal.SIGCONT)
 
 
 @contextmanager

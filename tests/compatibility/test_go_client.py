@@ -72,7 +72,7 @@ class Administrator:
 
     async def stop(self, node):
         node.send_signal(signal.SIGTERM)
-        assert await self.cluster.wait_exit(node, SECONDS_MAX) == 0
+        assert await node.wait_exit(SECONDS_MAX) == 0
 
     async def start(self, node):
         node.start()

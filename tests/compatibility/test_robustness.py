@@ -104,7 +104,7 @@ async def inject_faults(cluster: Cluster) -> None:
         await wait_for_writes(cluster)
         leader = await cluster.wait_leader(30)
         leader.send_signal(number)
-        await cluster.wait_exit(leader, 60)
+        await leader.wait_exit(60)
         await wait_for_writes(cluster)
         leader.start()
         await cluster.wait_ready()

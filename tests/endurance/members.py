@@ -125,7 +125,7 @@ class Members:
             await self.command("transfer", member.node.name)
         member.is_serving = False
         member.node.send_signal(number)
-        code = await self.cluster.wait_exit(member.node, PATIENCE_SECONDS)
+        code = await member.node.wait_exit(PATIENCE_SECONDS)
         assert code == (0 if number == signal.SIGTERM else -number), member.node.log_tail()
         return member
 

@@ -110,7 +110,7 @@ async def run(directory: Path) -> int:
             await asyncio.sleep(SHOWN_SECONDS * 0.25)
             leader = await cluster.wait_leader()
             leader.send_signal(signal.SIGKILL)
-            await cluster.wait_exit(leader, 10.0)
+            await leader.wait_exit(10.0)
             operator.faults.write_text('{"refuses": "demo"}')
             say(f"killed {leader.name}, the leader")
             await asyncio.sleep(SHOWN_SECONDS * 0.2)

@@ -44,6 +44,7 @@ MOVED = {
         'setattr(common, "LOCAL_ENDPOINTS", (REFUSED,)); '
         'monkeypatch.setattr("raftkv.cli.support.session.LOCAL_ENDPOINTS", (REFUSED,))'
     ),
+    "._pid": "._process.pid",
     "transport._turns": "transport._permits",
     # A lock object no longer sends its requests through the public method.
     "acquire = aclient.acquire_lock": "acquire = aclient._request_lock",

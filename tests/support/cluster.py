@@ -1,5 +1,11 @@
 """Real `raftkv node` processes on loopback, for tests and benchmarks.
 
+    async with Cluster(tmp_path, 3, ["--quota-bytes", "1MiB"]) as cluster:
+        (await cluster.wait_leader()).kill()
+        async with Client(cluster.urls, timeout_seconds=60) as client:
+            await client.put("k", "v")
+
+The nodes are called n1, n2 and so on, and are forked by the launcher of `raftkv.testing`.
 A `Cluster` always kills its processes on exit, and prints the end of their logs if the test failed.
 Every wait polls a condition with a deadline.
 """
@@ -18,9 +24,9 @@ from typing import Any, Self
 
 import aiohttp
 
-from tests.process import nursery
+from raftkv.testing.launcher import ForkedNode, launcher
 from tests.support.ports import free_port
-from tests.support.waiting import until
+from tests.support.waiting import until, until_sync
 
 COMMAND = (sys.executable, "-m", "raftkv")
 _LOG_TAIL_LINES = 25
@@ -46,10 +52,11 @@ class NodeProcess:
     data: Path
     log: Path
     arguments: Sequence[str] = ()
-    process: subprocess.Popen[bytes] | nursery.Forked | None = field(default=None, repr=False)
+    process: subprocess.Popen[bytes] | ForkedNode | None = field(default=None, repr=False)
     scheme: str = "http"
-    command: Sequence[str] = COMMAND
-    is_forked: bool = True  # skips the import time; see `tests.process.nursery`
+    command: Sequence[str] = COMMAND  # another one can run a release, or enter a cgroup
+    # A fork skips the imports, but has neither the test's environment nor its working directory.
+    is_forked: bool = True
 
     @property
     def url(self) -> str:
@@ -67,10 +74,10 @@ class NodeProcess:
     def start(self) -> None:
         """Start the process without waiting for it to be ready."""
         assert not self.is_running, f"{self.name} is already running"
+        if self.is_forked and self.command is COMMAND:
+            self.process = launcher().start(["node", *self.arguments], self.log)
+            return
         with self.log.open("ab") as log:
-            if self.is_forked and self.command is COMMAND:
-                self.process = nursery.start(["node", *self.arguments], log, log)
-                return
             self.process = subprocess.Popen(
                 [*self.command, "node", *self.arguments],
                 stdin=subprocess.DEVNULL,
@@ -85,7 +92,13 @@ class NodeProcess:
         """Send SIGKILL and wait for the process to exit."""
         if self.process is not None:
             self.process.kill()
-            self.process.wait()
+            until_sync(lambda: not self.is_running, interval_seconds=0.001)
+
+    async def wait_exit(self, seconds: float) -> int:
+        """Wait for the process to exit, and return its exit code."""
+        assert self.process is not None, f"{self.name} was never started"
+        await until(lambda: not self.is_running, seconds, what=f"{self.name} exits")
+        return self.process.poll()
 
     def log_tail(self) -> str:
         lines = self.log.read_text(errors="replace").splitlines() if self.log.exists() else []
@@ -240,11 +253,5 @@ class Cluster:
         """Raise ClusterError if one of the nodes has exited."""
         for node in nodes:
             if not node.is_running and node.process is not None:
-                code = node.process.returncode
+                code = node.process.poll()
                 raise ClusterError(f"{node.name} exited unexpectedly with code {code}")
-
-    async def wait_exit(self, node: NodeProcess, seconds: float) -> int:
-        """Wait for the node to exit and return its exit code."""
-        assert node.process is not None
-        await until(lambda: not node.is_running, seconds, what=f"{node.name} exits")
-        return node.process.poll()

@@ -76,7 +76,8 @@ def test_no_node_outlives_a_kill(victim, tmp_path):
     program = """
 from raftkv.testing import LocalCluster, launcher
 cluster = LocalCluster().__enter__()
-print(cluster.nodes[0]._pid, launcher.launcher()._process.pid, cluster.directory, flush=True)
+node, helper = cluster.nodes[0]._process, launcher.launcher()._process
+print(node.pid, helper.pid, cluster.directory, flush=True)
 input()
 """
     with subprocess.Popen(

@@ -16,7 +16,7 @@ from typing import Any, Final, Self, TypeVar
 
 from raftkv.client import Client, NotFoundError, SyncClient
 from raftkv.client.runtime.clock import monotonic
-from raftkv.testing.launcher import launcher
+from raftkv.testing.launcher import ForkedNode, launcher
 
 Found = TypeVar("Found")
 
@@ -44,11 +44,11 @@ class LocalNode:
             *("--data", str(cluster.directory / name), "--runtime-dir", str(cluster.directory)),
             *flags,
         ]
-        self._pid: int | None = None
+        self._process: ForkedNode | None = None
 
     @property
     def is_running(self) -> bool:
-        return self._pid is not None and launcher().is_running(self._pid)
+        return self._process is not None and self._process.poll() is None
 
     @property
     def log(self) -> str:
@@ -57,9 +57,8 @@ class LocalNode:
 
     def stop(self) -> None:
         """Kill the node, as in a crash. Does nothing if it is already stopped."""
-        if self._pid is not None:
-            launcher().kill(self._pid)
-            self._pid = None
+        if self._process is not None:
+            self._process.kill()
 
     def start(self) -> None:
         """Start a stopped node. If a majority is then running, wait until the node is ready."""
@@ -68,7 +67,7 @@ class LocalNode:
 
     def _launch(self) -> None:
         if not self.is_running:
-            self._pid = launcher().start(self._arguments, self._log)
+            self._process = launcher().start(self._arguments, self._log)
 
     def _get(self, path: str) -> tuple[int, bytes]:
         """Return the status and body, or status 0. This also works inside an event loop."""

@@ -15,13 +15,32 @@ import subprocess
 import sys
 import tempfile
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
 _launchers: Final[dict[int, "Launcher"]] = {}  # by PID, because a forked process needs its own
 _creating: Final = threading.Lock()
+
+
+class ForkedNode:
+    """A node's process, with the same `pid`, `poll` and `kill` as `subprocess.Popen`."""
+
+    def __init__(self, pid: int, call: Callable[[str, int], int | None]) -> None:
+        self.pid = pid
+        self._call = call
+        self._exit_code: int | None = None
+
+    def poll(self) -> int | None:
+        if self._exit_code is None:
+            self._exit_code = self._call("poll", self.pid)
+        return self._exit_code
+
+    def kill(self) -> None:
+        """Kill the process and wait until it has exited."""
+        if self._exit_code is None:
+            self._exit_code = self._call("kill", self.pid)
 
 
 class Launcher:
@@ -44,16 +63,9 @@ class Launcher:
         #: A temporary directory that the helper deletes when it exits.
         self.directory = Path(self._call("directory"))
 
-    def start(self, arguments: Sequence[str], log: Path) -> int:
-        """Run `raftkv` with ``arguments``, appending its output to ``log``; return its PID."""
-        return int(self._call("start", list(arguments), str(log)))
-
-    def is_running(self, pid: int) -> bool:
-        return bool(self._call("poll", pid))
-
-    def kill(self, pid: int) -> None:
-        """Kill a node and wait until it has exited."""
-        self._call("kill", pid)
+    def start(self, arguments: Sequence[str], log: Path) -> ForkedNode:
+        """Run `raftkv` with ``arguments``, appending its output to ``log``."""
+        return ForkedNode(self._call("start", list(arguments), str(log)), self._call)
 
     def _call(self, *request: object) -> Any:  # noqa: ANN401 - JSON
         requests, responses = self._process.stdin, self._process.stdout
@@ -86,7 +98,7 @@ def launcher() -> Launcher:
 def serve() -> None:
     """Run the helper process."""
     import raftkv.cli.main  # noqa: PLC0415 - preloaded here, but not in the test process
-    import raftkv.server.process.lifecycle  # noqa: F401, PLC0415
+    import raftkv.cli.start.node  # noqa: F401, PLC0415
     from raftkv.__main__ import main  # noqa: PLC0415
 
     gc.freeze()  # otherwise garbage collection in a node would copy the shared pages
@@ -97,7 +109,7 @@ def serve() -> None:
 def _handle_requests() -> bool:
     """Return True in each forked node, and False in the helper once it has cleaned up."""
     directory = tempfile.mkdtemp(prefix="raftkv-test-")
-    running: set[int] = set()
+    exit_codes: dict[int, int | None] = {}  # by PID; None while the node runs
     # This pipe is the nodes' standard input, so they stop even if this process is killed.
     lifeline, keep_alive = os.pipe()
     with suppress(BrokenPipeError):
@@ -113,27 +125,32 @@ def _handle_requests() -> bool:
                         os.close(keep_alive)
                         _become_node(arguments, lifeline, log)
                         return True
-                    running.add(pid)
+                    exit_codes[pid] = None
                 case ["poll", pid]:
-                    if pid in running and os.waitpid(pid, os.WNOHANG)[0]:
-                        running.remove(pid)
-                    result = pid in running
+                    result = _reap(exit_codes, pid, os.WNOHANG)
                 case ["kill", pid]:
-                    _kill(running, pid)
+                    result = _kill(exit_codes, pid)
                 case _:
                     break
             os.write(1, json.dumps([sequence, result]).encode() + b"\n")
-    for pid in list(running):
-        _kill(running, pid)
+    for pid in exit_codes:
+        _kill(exit_codes, pid)
     shutil.rmtree(directory, ignore_errors=True)
     return False
 
 
-def _kill(running: set[int], pid: int) -> None:
-    if pid in running:  # not reaped yet, so the PID cannot have been reused
+def _reap(exit_codes: dict[int, int | None], pid: int, options: int = 0) -> int | None:
+    if exit_codes[pid] is None:
+        has_exited, status = os.waitpid(pid, options)
+        if has_exited:
+            exit_codes[pid] = os.waitstatus_to_exitcode(status)
+    return exit_codes[pid]
+
+
+def _kill(exit_codes: dict[int, int | None], pid: int) -> int | None:
+    if exit_codes[pid] is None:  # not reaped yet, so the PID cannot have been reused
         os.kill(pid, signal.SIGKILL)
-        os.waitpid(pid, 0)
-        running.remove(pid)
+    return _reap(exit_codes, pid)
 
 
 def _become_node(arguments: list[str], lifeline: int, log: str) -> None:

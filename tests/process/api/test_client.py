@@ -2,9 +2,7 @@
 
 import asyncio
 import json
-import sys
 from pathlib import Path
-from tempfile import TemporaryFile
 
 import pytest
 
@@ -17,8 +15,7 @@ from raftkv.client import (
     compare,
     op,
 )
-from tests.process import nursery
-from tests.support.cluster import Cluster, NodeProcess
+from tests.support.cluster import COMMAND, Cluster, NodeProcess
 from tests.support.ports import free_port
 from tests.support.waiting import until
 
@@ -31,11 +28,11 @@ KILLS = (30, 70)
 async def raftkv(cluster: Cluster, *arguments: str) -> tuple[int, bytes]:
     """Exit code and standard output of a command."""
     endpoints = [part for url in cluster.urls for part in ("--endpoint", url)]
-    with TemporaryFile() as output:
-        process = nursery.start([*arguments, *endpoints], output, sys.stderr.buffer)
-        code = await asyncio.to_thread(process.wait, 60)
-        output.seek(0)
-        return code, output.read()
+    process = await asyncio.create_subprocess_exec(
+        *COMMAND, *arguments, *endpoints, stdout=asyncio.subprocess.PIPE
+    )
+    output, _ = await asyncio.wait_for(process.communicate(), 60)
+    return process.returncode, output
 
 
 async def write_while_leaders_die(cluster: Cluster, client: Client) -> None:

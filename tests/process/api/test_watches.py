@@ -125,7 +125,7 @@ async def kill(_cluster: Cluster, node: NodeProcess) -> None:
 
 async def drain(cluster: Cluster, node: NodeProcess) -> None:
     node.send_signal(signal.SIGTERM)
-    assert await cluster.wait_exit(node, 10) == 0
+    assert await node.wait_exit(10) == 0
     node.start()
 
 

@@ -269,8 +269,7 @@ async def test_a_running_node_is_restored_to_a_point_in_time(tmp_path: Path) -> 
             command = [*COMMAND, "restore", "run", "--from", str(archive), "--before", before]
             command += ["--endpoint", node.url, "--timeout", "30s"]
             sending = await asyncio.create_subprocess_exec(*command)
-            assert node.process is not None
-            await asyncio.to_thread(node.process.wait, 60)
+            await node.wait_exit(60)
             node.start()
             assert await sending.wait() == 0
             item = await client.get(b"k")

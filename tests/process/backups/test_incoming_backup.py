@@ -86,8 +86,7 @@ async def send(node: NodeProcess, body: bytes, cluster_id: str = NEW) -> tuple[i
 
 
 async def wait_exit(node: NodeProcess) -> int:
-    assert node.process is not None
-    return await asyncio.to_thread(node.process.wait, 90)
+    return await node.wait_exit(90)
 
 
 async def check_restored(node: NodeProcess, member_id: object) -> None:

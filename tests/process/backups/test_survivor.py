@@ -45,7 +45,7 @@ async def test_survivor_continues_alone(tmp_path: Path) -> None:
             return (await recover(session, survivor, lost))[0] == 200
 
         await until(take_leave, 60, what="the leader is long gone")
-        assert await cluster.wait_exit(survivor, 30) == 0
+        assert await survivor.wait_exit(30) == 0
         survivor.start()
         await cluster.wait_ready([survivor])
         after = await cluster.status(survivor)

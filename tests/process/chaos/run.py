@@ -142,7 +142,7 @@ def gone(run: Run, node: NodeProcess) -> None:
     run.cluster.check_alive([node])
     node.kill()
     assert node.process is not None
-    assert node.process.returncode == -signal.SIGKILL, f"{node.name} exited unexpectedly"
+    assert node.process.poll() == -signal.SIGKILL, f"{node.name} exited unexpectedly"
     run.seen["kill"] += 1
 
 
@@ -168,7 +168,7 @@ async def kill_all(run: Run) -> None:
     for node in run.members():
         node.send_signal(signal.SIGKILL)
     for node in run.members():
-        assert await run.cluster.wait_exit(node, 30.0) == -signal.SIGKILL
+        assert await node.wait_exit(30.0) == -signal.SIGKILL
         run.seen["kill"] += 1
     for node in run.members():
         node.start()
@@ -180,7 +180,7 @@ async def drain_one(run: Run) -> None:
     codes = {0} if await run.cluster.status(node) else {0, -signal.SIGTERM}
     node.send_signal(signal.SIGTERM)
     # Even without a successor, the wait for its disk and clients is bounded.
-    assert await run.cluster.wait_exit(node, 30.0) in codes
+    assert await node.wait_exit(30.0) in codes
     run.seen["drain"] += 1
     node.start()
 
@@ -209,7 +209,7 @@ async def paused(node: NodeProcess) -> AsyncIterator[None]:
 
 
 def stands_still(node: NodeProcess) -> bool:
-    # Only a parent can use `waitid`, and a forked node is a child of the nursery.
+    # Only a parent can use `waitid`, and a forked node is a child of the launcher.
     return psutil.Process(node.pid).status() == psutil.STATUS_STOPPED
 
 

@@ -84,7 +84,7 @@ async def test_drain_of_the_leader(tmp_path: Path) -> None:
         for _ in range(20):
             await write()
         leader.send_signal(signal.SIGINT)
-        assert await cluster.wait_exit(leader, WAIT_SECONDS) == 0
+        assert await leader.wait_exit(WAIT_SECONDS) == 0
         async with client.get(f"{successor.url}/v1/kv/a") as response:
             assert await response.read() == b"2"
 
@@ -115,7 +115,7 @@ async def test_drain_finishes_although_clients_reconnect(tmp_path: Path) -> None
             await until(is_loaded, WAIT_SECONDS, what="the load runs")
             signalled_at = monotonic()
             leader.send_signal(signal.SIGTERM)
-            assert await cluster.wait_exit(leader, WAIT_SECONDS) == 0
+            assert await leader.wait_exit(WAIT_SECONDS) == 0
             assert "draining for 1 s" in leader.log.read_text()
             # Every client stopped on a refused connection; none had a request interrupted.
             refused_at = await asyncio.gather(*clients)
@@ -129,7 +129,7 @@ async def test_node_that_was_never_ready_exits_immediately(tmp_path: Path) -> No
         lonely.start()
         await until(lambda: cluster.status(lonely), WAIT_SECONDS, what="it answers")
         lonely.send_signal(signal.SIGTERM)
-        assert await cluster.wait_exit(lonely, WAIT_SECONDS) == 0
+        assert await lonely.wait_exit(WAIT_SECONDS) == 0
         assert "draining for 0 s" in lonely.log.read_text()
 
 
@@ -151,7 +151,7 @@ async def test_requests_pending_at_the_end_get_a_response(tmp_path: Path) -> Non
             await until(is_pending, WAIT_SECONDS, what="the write is pending")
             for number in (signal.SIGTERM, signal.SIGINT):
                 node.send_signal(number)
-            assert await cluster.wait_exit(node, WAIT_SECONDS) == 0
+            assert await node.wait_exit(WAIT_SECONDS) == 0
             response = await asked
             problem = await response.json(content_type=None)
             response.release()
@@ -179,7 +179,7 @@ async def test_leadership_does_not_bounce_between_draining_nodes(tmp_path: Path)
         for node in cluster.nodes:
             node.send_signal(signal.SIGINT)
         for node in cluster.nodes:
-            assert await cluster.wait_exit(node, WAIT_SECONDS) == 0
+            assert await node.wait_exit(WAIT_SECONDS) == 0
         # A node signalled slightly later may have taken over first.
         assert terms[-1] - terms[0] <= 2
 
@@ -191,6 +191,6 @@ async def test_second_signal_skips_the_drain(tmp_path: Path) -> None:
         node.send_signal(signal.SIGTERM)
         await wait_draining(cluster, node)
         node.send_signal(signal.SIGINT)
-        assert await cluster.wait_exit(node, WAIT_SECONDS) == 0
+        assert await node.wait_exit(WAIT_SECONDS) == 0
         assert "draining for 40 s" in node.log.read_text()
         assert node.log.read_text().rstrip().splitlines()[-1].count("stopped") == 1

@@ -59,7 +59,7 @@ async def test_recovery_fits_in_the_memory_that_sufficed_for_serving(
                 began_at = monotonic()
                 await kill_amid_writes(node, value_bytes)
                 writing_seconds += monotonic() - began_at
-                await cluster.wait_exit(node, 10.0)
+                await node.wait_exit(10.0)
                 node.start()
                 # A kill amid an entry makes it rebuild all that was written, so the baseline is
                 # the time that this run has taken to write it.
@@ -163,7 +163,7 @@ async def write_until_it_ends(cluster: Cluster, node: NodeProcess) -> list[Opera
 
     async with recording_session(20.0) as session:
         await asyncio.gather(*(write(session, writer) for writer in range(LARGE_WRITERS)))
-    await cluster.wait_exit(node, 10.0)
+    await node.wait_exit(10.0)
     return done
 
 

@@ -48,7 +48,10 @@ async def test_no_leader_changes_at_full_cpu_and_with_stalled_disks(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with volumes(tmp_path, 3, 640 << 20) as made:
-        async with Cluster(tmp_path) as cluster:
+        cluster = Cluster(tmp_path)
+        for node in cluster.nodes:
+            node.is_forked = False  # the launcher's session would have its own share of the CPU
+        async with cluster:
             try:
                 await cluster.wait_leader()
                 await asyncio.sleep(SETTLE_SECONDS)

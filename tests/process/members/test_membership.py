@@ -32,7 +32,7 @@ async def test_a_member_that_lost_its_disk_is_replaced_in_one_step(tmp_path: Pat
         newcomer = cluster.new_node(lost.name, (lost.port, lost.peer_port), (), tmp_path / "new")
         async with Load(survivors, pause_seconds=0.005) as load:
             lost.send_signal(signal.SIGKILL)
-            await cluster.wait_exit(lost, 5.0)
+            await lost.wait_exit(5.0)
             newcomer.start()
             try:
                 new_id = await until(lambda: own_id(cluster, newcomer), 20.0, what="its new id")
@@ -72,7 +72,7 @@ async def test_a_removed_member_comes_back_with_its_disk(tmp_path: Path) -> None
             status, response = await ask(session, "DELETE", f"{members}/{member_id}")
             assert status == 200, response
             leaving.send_signal(signal.SIGKILL)
-            await cluster.wait_exit(leaving, 5.0)
+            await leaving.wait_exit(5.0)
             leaving.start()
             body = {**described(leaving, member_id), "rejoin": True}
 

@@ -36,7 +36,7 @@ async def test_member_with_an_outdated_disk_is_detected_and_exits(
             await asyncio.to_thread(shutil.rmtree, member.data)
             await asyncio.to_thread(shutil.copytree, copy, member.data)
             member.start()
-            assert await cluster.wait_exit(member, 60.0) == 1
+            assert await member.wait_exit(60.0) == 1
             assert "this node acknowledged its log up to" in member.log.read_text()
             # The others continue without it.
             await wait_for_traffic(load)

@@ -31,7 +31,7 @@ async def test_killing_all_nodes_under_load_loses_nothing(tmp_path: Path) -> Non
             for node in cluster.nodes:
                 node.send_signal(signal.SIGKILL)
             for node in cluster.nodes:
-                assert await cluster.wait_exit(node, 5.0) == -signal.SIGKILL
+                assert await node.wait_exit(5.0) == -signal.SIGKILL
         await start_again(cluster)
         await load.read_back()
     check_history(load.history, tmp_path)
@@ -45,7 +45,7 @@ async def test_terminating_all_nodes_loses_nothing(tmp_path: Path) -> None:
         for node in cluster.nodes:
             node.send_signal(signal.SIGTERM)
         for node in cluster.nodes:
-            assert await cluster.wait_exit(node, EXIT_SECONDS_MAX) == 0
+            assert await node.wait_exit(EXIT_SECONDS_MAX) == 0
         await start_again(cluster)
         await load.read_back()
     check_history(load.history, tmp_path)
@@ -68,7 +68,7 @@ async def test_rolling_restart_needs_at_most_one_retry(tmp_path: Path) -> None:
             for node in cluster.nodes:
                 await clients.wait_for_more(100)
                 node.send_signal(signal.SIGTERM)
-                assert await cluster.wait_exit(node, EXIT_SECONDS_MAX) == 0
+                assert await node.wait_exit(EXIT_SECONDS_MAX) == 0
                 node.start()
                 await cluster.wait_ready([node])
         assert not clients.failed, clients.failed[:5]

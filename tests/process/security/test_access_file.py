@@ -79,7 +79,7 @@ async def restart(cluster: Cluster, node: NodeProcess, load: Load) -> None:
     """Restart a node gracefully after moving its clients elsewhere, as Kubernetes does."""
     load.restarting.add(node.name)
     node.send_signal(signal.SIGTERM)
-    await cluster.wait_exit(node, 30)
+    await node.wait_exit(30)
     node.start()
     await cluster.wait_ready()
     load.restarting.discard(node.name)

@@ -89,6 +89,6 @@ async def test_store_corrupted_while_running_is_rebuilt_on_the_next_start(
         damage(node, kind)
         with pytest.raises((aiohttp.ClientError, OSError, TimeoutError, AssertionError)):
             assert await read_all(node) == KEYS
-        await cluster.wait_exit(node, 20.0)
+        await node.wait_exit(20.0)
         assert await starts(cluster, node) == 1
         assert await read_all(node) == KEYS

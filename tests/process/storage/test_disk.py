@@ -129,7 +129,7 @@ async def test_a_node_starts_on_a_full_disk(tmp_path: Path, has_reserve: bool) -
                 await put(node, f"old/{key}", VALUE)
             await purge(cluster, node, "old/")
         node.kill()
-        await cluster.wait_exit(node, 60.0)
+        await node.wait_exit(60.0)
         if not has_reserve:
             (node.data / "reserve").unlink()
         made.of(node).fill(0)
@@ -290,13 +290,13 @@ async def test_read_only_disk_stops_the_leader_and_the_quorum_survives(
         async with Load(cluster.urls, clients=4, pause_seconds=0.02) as load:
             await wait_for_traffic(load)
             made.of(leader).fail()
-            assert await cluster.wait_exit(leader, 60.0) == 1
+            assert await leader.wait_exit(60.0) == 1
             words = fatal_error(leader)
             assert "Read-only file system" in words or "Input/output error" in words
             await wait_for_failover(load)
             # Restarted on that disk, it reports the error and exits without writing elsewhere.
             leader.start()
-            assert await cluster.wait_exit(leader, 60.0) == 1
+            assert await leader.wait_exit(60.0) == 1
             made.of(leader).repair()
             leader.start()
             await cluster.wait_ready()
@@ -402,7 +402,7 @@ async def test_disk_that_hangs_over_20_s_stops_the_node(
                 )
             await stopped
             # A process blocked in the kernel can exit only once the disk resumes.
-            assert await cluster.wait_exit(node, 60.0) == 1
+            assert await node.wait_exit(60.0) == 1
             assert "20 s" in fatal_error(node)
             node.start()
             await cluster.wait_ready()

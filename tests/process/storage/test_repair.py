@@ -20,8 +20,7 @@ async def test_damaged_value_is_repaired(tmp_path: Path, finder: str) -> None:
         async with Client(cluster.urls) as client:
             await client.put(b"account", b"balance=1000")
         node.send_signal(signal.SIGINT)
-        assert node.process is not None
-        assert node.process.wait(60) == 0
+        assert await node.wait_exit(60) == 0
         store = tmp_path / node.name / "store" / "env" / "data.mdb"
         content = store.read_bytes()
         assert b"balance=1000" in content

@@ -40,7 +40,7 @@ async def accepts_long_keys(cluster):
 
 async def restart(cluster, node, command, *flags):
     node.send_signal(signal.SIGINT)
-    assert await cluster.wait_exit(node, 60) == 0
+    assert await node.wait_exit(60) == 0
     node.command, node.arguments = command, [*node.arguments, *flags]
     node.start()
     await cluster.wait_ready()
@@ -145,7 +145,7 @@ async def test_upgrade_hold_roll_back_upgrade_and_finalize_under_load(tmp_path, 
         first.kill()
         first.command = released
         first.start()
-        assert await cluster.wait_exit(first, 60) == 1
+        assert await first.wait_exit(60) == 1
         assert re.search("raftkv[- ]0.5[- ]or[- ]later", first.log_tail())
         first.command = COMMAND
         first.start()
