@@ -17,8 +17,8 @@ from functools import partial
 from random import Random
 
 from raftkv.client import Client, ClientError, SyncClient
-from tests.client.balancer import balancer
 from tests.support.event_loops import in_a_thread
+from tests.support.proxy import CLIENT, Proxy
 from tests.support.waiting import WaitError, until_sync
 
 TTL_SECONDS = 1.5
@@ -252,8 +252,8 @@ def inject(random, cluster, fronts, fault):
             repairs.callback(os.kill, node._process.pid, signal.SIGCONT)
         else:
             for front in fronts:
-                front.silent.add(node.url)
-                repairs.callback(front.silent.clear)
+                front.links.cut(CLIENT, node.url)
+                repairs.callback(front.links.heal)
         threading.Event().wait(random.uniform(1, 3))
 
 
@@ -264,7 +264,7 @@ def contend(cluster, seed, *, url_count, faults, cleanup_seconds=30):
     groups = [cluster.endpoints] if url_count == 1 else [[url] for url in cluster.endpoints]
 
     with ExitStack() as stack:
-        fronts = [stack.enter_context(in_a_thread(partial(balancer, *urls))) for urls in groups]
+        fronts = [stack.enter_context(in_a_thread(partial(Proxy, *urls))) for urls in groups]
         threads_before = set(threading.enumerate())
         urls = [front.url for front in fronts]
         with ThreadPoolExecutor(4) as pool:

@@ -8,8 +8,8 @@ from raftkv.client import Client, DamagedBackupError, UnreachableError
 from raftkv.client.protocol.requests import Repeat, Request
 from raftkv.client.protocol.responses import Response
 from raftkv.client.protocol.retries import NotSentError, connect_seconds
-from tests.client.balancer import balancer
 from tests.client.outages import endpoints, fill, start
+from tests.support.proxy import CLIENT, Proxy
 
 OK = Response(200, {}, b"")
 GET = Request("GET", "/v1/kv/a")
@@ -103,13 +103,13 @@ async def test_streams_end_when_the_silence_lasts(node, monkeypatch):
                 pass
 
     async with (
-        balancer(node.direct_url) as front,
+        Proxy(node.direct_url) as front,
         Client(front.url, timeout_seconds=2) as client,
         client.backup() as backup,
     ):
         items = client.stream(b"k")
         await anext(items)
-        front.silent.add(node.direct_url)
+        front.links.cut(CLIENT, node.direct_url)
         await asyncio.gather(fails(backup, DamagedBackupError), fails(items, UnreachableError))
 
 

@@ -11,16 +11,16 @@ import psutil
 import pytest
 
 from raftkv.client import Client
-from tests.client.balancer import balancer
 from tests.client.locking import queued
 from tests.client.support import skippable_clock
+from tests.support.proxy import CLIENT, Proxy
 from tests.support.waiting import until
 
 
 @pytest.fixture
 async def front(node):
     """A balancer whose first backend will go silent."""
-    async with balancer(node.url) as doomed, balancer(doomed.url) as made:
+    async with Proxy(node.url) as doomed, Proxy(doomed.url) as made:
         yield made
 
 
@@ -29,8 +29,8 @@ async def service(node, front):
     """A client, and a function that silences all connections that it has made so far."""
 
     def silence():
-        front.silent.update(front.backends)
-        front.backends = [node.url]
+        front.links.cut(CLIENT, *front.targets)
+        front.targets = [node.url]
 
     async with Client(front.url, timeout_seconds=600, prefer_leader=False) as client:
         yield client, silence
@@ -48,7 +48,7 @@ async def test_calls_move(service, front):
     assert await asyncio.gather(client.increment("n"), client.get("k")) == [1, None]
     for number in range(2, 20):
         assert await client.increment("n") == number
-    assert front.delayed == 2  # no later call has tried another dead connection
+    assert front.links.effects()["cut"] == 2  # no later call has tried another dead connection
 
 
 async def test_short_locks_and_leases_survive(service, front, node, monkeypatch):
@@ -64,7 +64,7 @@ async def test_short_locks_and_leases_survive(service, front, node, monkeypatch)
             skip(10)
             await asyncio.to_thread(node.put, "tick", "")
         assert (lock.is_lost, lease.is_lost) == (False, False)
-    assert front.delayed
+    assert front.links.effects()["cut"]
 
 
 @pytest.mark.long
@@ -90,27 +90,27 @@ async def test_waiters_and_watches_move(service, node, monkeypatch):
 
 @pytest.mark.long
 async def test_heartbeats_keep_an_idle_watch_on_its_connection(node):
-    async with balancer(node.url) as front, Client(front.url) as client:
+    async with Proxy(node.url) as front, Client(front.url) as client:
         async with client.watch(key="k") as watch:
             with pytest.raises(TimeoutError):
                 await watch.get(4)
-        assert next(front._turns) == 1
+        assert front.accepted_count == 1
 
 
 async def test_slow_response_still_counts(node, monkeypatch):
     monkeypatch.setattr("raftkv.client.protocol.retries._HEDGE_SECONDS", 0.02)
     async with (
-        balancer(node.url) as front,
+        Proxy(node.url) as front,
         Client(front.url, timeout_seconds=600, prefer_leader=False) as client,
     ):
-        front.silent.add(node.url)
+        front.links.cut(CLIENT, node.url)
         adding = asyncio.create_task(client.increment("n"))
 
         async def has_hedged():
-            return len(front._handlers) == 3
+            return len(front.connections) == 3
 
         await until(has_hedged, 60)
-        front.silent.clear()
+        front.links.heal()
         assert await adding == 1
         assert await client.increment("n") == 2
 

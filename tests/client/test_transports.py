@@ -17,11 +17,11 @@ from raftkv.client.runtime.threads import ClosedError
 from raftkv.client.transport.asynchronous import AsyncTransport
 from raftkv.client.transport.blocking import BlockingTransport
 from raftkv.server.http.fast.exchange import Exchanges
-from tests.client.balancer import balancer
 from tests.client.support import tls_flags
 from tests.support.certificates import Authority
 from tests.support.dead_addresses import REFUSED, blackhole
 from tests.support.embedded import embedded_node
+from tests.support.proxy import CLIENT, Proxy
 from tests.support.waiting import until
 
 CONNECTIONS = 5
@@ -57,19 +57,15 @@ async def connect(request, monkeypatch):
         yield create
 
 
-def connections_made(front):
-    return next(front._turns)
-
-
 # ---- permits ------------------------------------------------------------------------------------
 
 
 async def test_calls_that_start_together_share_a_few_connections(node, connect):
-    async with balancer(node.direct_url) as front:
+    async with Proxy(node.direct_url) as front:
         client = await connect(front.url)
         sums = await asyncio.gather(*(client.increment("n") for _ in range(300)))
         assert sorted(sums) == list(range(1, 301))
-        assert connections_made(front) <= CONNECTIONS
+        assert front.accepted_count <= CONNECTIONS
 
 
 @pytest.mark.long
@@ -207,11 +203,11 @@ async def test_gets_and_puts_stay_on_the_fast_path_whatever_else_is_sent(
 
 async def test_call_leaves_a_silent_node_behind_one_address(node, connect, monkeypatch):
     monkeypatch.setattr("raftkv.client.protocol.retries._HEDGE_SECONDS", 0.05)
-    async with balancer(node.url) as doomed, balancer(doomed.url) as front:
+    async with Proxy(node.url) as doomed, Proxy(doomed.url) as front:
         client = await connect(front.url, timeout_seconds=600)
         await asyncio.gather(*(client.increment("n") for _ in range(CONNECTIONS)))
-        front.silent.update(front.backends)
-        front.backends = [node.url]
+        front.links.cut(CLIENT, *front.targets)
+        front.targets = [node.url]
         assert await client.increment("n") == CONNECTIONS + 1
 
 

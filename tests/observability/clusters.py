@@ -11,10 +11,10 @@ from typing import Any
 import aiohttp
 from typing_extensions import override
 
-from tests.observability.delay_proxy import DelayProxy
 from tests.observability.prometheus import Job
 from tests.support.cluster import Cluster, NodeProcess
 from tests.support.ports import free_port
+from tests.support.proxy import Proxy
 from tests.support.waiting import until
 
 
@@ -43,8 +43,8 @@ class FaultyCluster(Cluster):
         super().__init__(directory, extra=extra)
         slow = self.nodes[-1]
         port = free_port()
-        self.proxy = DelayProxy(port, slow.peer_port)
         there, shown = f"127.0.0.1:{slow.peer_port}", f"127.0.0.1:{port}"
+        self.proxy = Proxy(there, port=port)
         for node in self.nodes:
             at = list(node.arguments).index("--peers") + 1
             node.arguments = [

@@ -18,6 +18,8 @@ from tests.observability.clusters import FaultyCluster, ask, followers, wait_lea
 from tests.support.certificates import DatedCertificate
 from tests.support.cluster import Cluster, NodeProcess
 from tests.support.dead_addresses import REFUSED
+from tests.support.links import LinkFault, everywhere
+from tests.support.proxy import CLIENT
 from tests.support.waiting import until
 
 _NEWCOMER = "00000000000abcde"
@@ -159,9 +161,10 @@ async def nearly_full_disk(lab: Lab) -> AsyncIterator[None]:
 @asynccontextmanager
 async def slow_network(lab: Lab) -> AsyncIterator[None]:
     """Delay peer traffic to one node by 0.3 s."""
-    lab.faults.proxy.delay_seconds = 0.3
+    proxy = lab.faults.proxy
+    proxy.links.set_faults(everywhere(LinkFault(delay_seconds=0.3), [CLIENT, *proxy.targets]))
     yield
-    lab.faults.proxy.delay_seconds = 0.0
+    proxy.links.heal()
 
 
 @asynccontextmanager

@@ -1,4 +1,4 @@
-"""A relay between a client and a node, which records requests and injects faults at the socket."""
+"""A proxy between a client and a node, which records requests and injects faults at the socket."""
 
 import asyncio
 import io
@@ -8,6 +8,8 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from http.client import HTTPMessage, parse_headers
 from urllib.parse import parse_qsl
+
+from tests.support.proxy import Proxy, connect
 
 _END_OF_HEADERS = b"\r\n\r\n"
 _TLS_HANDSHAKE = b"\x16"
@@ -81,52 +83,19 @@ def in_turn(*faults):
     return lambda _request: next(remaining, None)
 
 
-class HttpRelay:
+class HttpRelay(Proxy):
     """Passes on the bytes of HTTP/1.1 unchanged, unless ``faults`` returns something for a request.
 
     Each connection of the client has its own connection to the node, and they close together.
     """
 
     def __init__(self, node_port):
+        super().__init__(f"127.0.0.1:{node_port}")
         self.requests = []  # in order of arrival, also those that the node never got
         self.faults = lambda _request: None  # returns a Fault, a Scripted or None
-        self.port = 0
-        self._node_port = node_port
-        self._connections = set()
 
-    @property
-    def url(self):
-        return f"http://127.0.0.1:{self.port}"
-
-    async def __aenter__(self):
-        self._loop = asyncio.get_running_loop()
-        self._server = await asyncio.start_server(self._accept, "127.0.0.1", 0)
-        self.port = self._server.sockets[0].getsockname()[1]
-        return self
-
-    async def __aexit__(self, *_):
-        self._server.close()
-        await self._disconnect()
-
-    def disconnect(self):
-        """Drop all open connections. Call it from another thread than the relay's."""
-        asyncio.run_coroutine_threadsafe(self._disconnect(), self._loop).result()
-
-    async def _disconnect(self):
-        while connections := list(self._connections):
-            for connection in connections:
-                connection.cancel()
-            await asyncio.wait(connections)
-
-    def _accept(self, reader, writer):
-        connection = asyncio.create_task(self._serve(reader, writer))
-        self._connections.add(connection)
-        connection.add_done_callback(lambda _: writer.transport.abort())
-        connection.add_done_callback(self._connections.discard)
-
-    async def _serve(self, reader, writer):
-        with suppress(OSError, asyncio.IncompleteReadError):
-            node_reader, node_writer = await asyncio.open_connection("127.0.0.1", self._node_port)
+    async def forward(self, reader, writer, target):
+        async with connect(target) as (node_reader, node_writer):
             responses = _Responses(node_reader, writer)
             responding = asyncio.create_task(responses.pass_on())
             try:
@@ -143,7 +112,6 @@ class HttpRelay:
                         node_writer.write(raw)
             finally:
                 responding.cancel()
-                node_writer.transport.abort()
 
 
 class _Responses:

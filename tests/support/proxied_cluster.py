@@ -1,20 +1,30 @@
-"""A cluster whose nodes reach each other through a `FaultProxy`."""
+"""A cluster whose nodes reach each other through proxies, so that a test can impair their links.
+
+    async with ProxiedCluster(tmp_path) as cluster:
+        cluster.links.cut("n1", "n2")  # both still reach n3
+        cluster.links.heal()
+
+Clients connect directly, so they also reach a node that is cut off from its peers.
+"""
 
 from collections.abc import Sequence
+from contextlib import AsyncExitStack
 from pathlib import Path
 from types import TracebackType
 from typing import Self
 
 from typing_extensions import override
 
+from raftkv.server.peers.connection import FrameReader, Hello, ProtocolError, decode_opening
 from tests.support.cluster import Cluster, NodeProcess
+from tests.support.links import Links
 from tests.support.ports import free_port
-from tests.support.proxy import FaultProxy
+from tests.support.proxy import CHUNK_BYTES, Proxy, connect
 from tests.support.waiting import until
 
 
 class ProxiedCluster(Cluster):
-    """A `Cluster` with a fault ``proxy``. ``spares`` are extra nodes that can join later."""
+    """A `Cluster` in which each node advertises a proxy's port instead of its own."""
 
     def __init__(
         self,
@@ -30,8 +40,9 @@ class ProxiedCluster(Cluster):
         peers = ",".join(f"{name}=127.0.0.1:{port}" for name, port in self._advertised.items())
         for node in self.nodes:
             node.arguments = self._arguments(node, "--peers", peers)
-        self._seed = seed
-        self.proxy: FaultProxy
+        self.links = Links(seed)
+        self._names_by_id: dict[int, str] = {}
+        self._proxies = AsyncExitStack()
 
     def _arguments(self, node: NodeProcess, *more: str) -> list[str]:
         kept = list(node.arguments)
@@ -42,14 +53,13 @@ class ProxiedCluster(Cluster):
 
     @override
     async def __aenter__(self) -> Self:
-        self.proxy = FaultProxy(self._seed)
         try:
             for node in self.nodes:
                 await self._forward(node)
             await super().__aenter__()
             await self.learn_names()
         except BaseException:
-            await self.proxy.close()
+            await self._proxies.aclose()
             raise
         return self
 
@@ -61,10 +71,12 @@ class ProxiedCluster(Cluster):
         trace: TracebackType | None,
     ) -> None:
         await super().__aexit__(kind, error, trace)
-        await self.proxy.close()
+        await self._proxies.aclose()
 
     async def _forward(self, node: NodeProcess) -> None:
-        await self.proxy.forward(node.name, self._advertised[node.name], node.peer_port)
+        port = self._advertised[node.name]
+        proxy = PeerProxy(node.name, node.peer_port, self._names_by_id, port=port, links=self.links)
+        await self._proxies.enter_async_context(proxy)
 
     def advertised(self, node: NodeProcess) -> str:
         """Return the node's advertised peer address, which is on the proxy."""
@@ -82,7 +94,7 @@ class ProxiedCluster(Cluster):
         return node
 
     async def learn_names(self) -> None:
-        """Map member IDs to node names in the proxy."""
+        """Map member IDs to node names for the proxies. Call it again after a member has joined."""
         for node in self.running:
 
             async def poll(node: NodeProcess = node) -> str | None:
@@ -91,8 +103,44 @@ class ProxiedCluster(Cluster):
 
             # Wait for slow nodes too: an unidentified node would get no faults.
             member_id = await until(poll, 60.0, what=f"the id of {node.name}")
-            self.proxy.names[int(member_id, 16)] = node.name
+            self._names_by_id[int(member_id, 16)] = node.name
 
     @property
     def names(self) -> list[str]:
         return [node.name for node in self.nodes]
+
+
+class PeerProxy(Proxy):
+    """The proxy of the node ``name``. It identifies each sender from the first frame."""
+
+    def __init__(self, name, peer_port, names_by_id, **options):
+        super().__init__(f"127.0.0.1:{peer_port}", **options)
+        self._name, self._names_by_id = name, names_by_id
+
+    @override
+    async def forward(self, reader, writer, target):
+        try:
+            received, sender = await _read_opening(reader)
+        except ProtocolError:
+            return
+
+        # This is looked up for each chunk, because most connections are older than the names.
+        def link():
+            return self._names_by_id.get(sender, ""), self._name
+
+        await self.links.wait_while_cut(link())
+        async with connect(target) as far:
+            far[1].write(received)
+            await self.join((reader, writer), far, link)
+
+
+async def _read_opening(reader):
+    """Read through the first frame, and return the bytes and the sender's ID."""
+    received, frames = b"", FrameReader(expects_preamble=True)
+    while chunk := await reader.read(CHUNK_BYTES):
+        received += chunk
+        for body in frames.feed(chunk):
+            opening = decode_opening(body)
+            # Probes do not belong to any link.
+            return received, opening.sender if isinstance(opening, Hello) else 0
+    raise EOFError

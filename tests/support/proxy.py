@@ -1,226 +1,155 @@
-"""A TCP proxy that injects network faults between nodes.
+"""A TCP proxy on loopback, which applies the faults of `Links`.
 
-Each node advertises a proxy port instead of its own. The proxy identifies the sender from a
-connection's first frame (`Hello` or `Probe`), so each *direction* can have its own faults. Bytes
-are delayed, held or corrupted, and connections are reset. As in TCP, a live connection never drops
-bytes.
+    async with Proxy(node.url) as proxy, Client(proxy.url) as client:
+        proxy.links.cut(CLIENT, node.url)
+
+Bytes are delayed, held or corrupted, and connections are reset. As in TCP, a live connection never
+drops bytes. Two subclasses read the traffic: see `proxied_cluster` and `http_relay`.
 """
 
 import asyncio
 import socket
 import struct
-from collections import Counter
-from collections.abc import Callable, Iterable
-from contextlib import suppress
-from dataclasses import dataclass, field
-from random import Random
-from typing import cast
+from contextlib import asynccontextmanager, suppress
+from time import perf_counter
 
-from raftkv.server.peers.connection import FrameReader, Hello, ProtocolError, decode_opening
+from tests.support.links import Links
 
-_CHUNK_BYTES = 64 << 10
+#: In a link, the name of whatever connects to a proxy. A target's name is its URL.
+CLIENT = "client"
+CHUNK_BYTES = 64 << 10
+_DELAYED_CHUNKS_MAX = 1000
 # Only this many bytes of a chunk are sent singly; otherwise nothing would get through in time.
 _SLICED_BYTES = 64
 
-#: The names of the sending and the receiving node.
-Link = tuple[str, str]
 
+class Proxy:
+    """Like a Kubernetes Service, it passes each new connection to the next of its ``targets``."""
 
-@dataclass(frozen=True)
-class Fault:
-    """The faults of one direction."""
+    def __init__(self, *targets, port=0, links=None):
+        self.targets = list(targets)  # URLs or HOST:PORT, on loopback
+        self.port = port
+        self.links = links or Links()
+        self.accepted_count = 0
+        self.connections = set()
 
-    is_cut: bool = False  # hold all data, like a firewall that drops packets
-    delay_seconds: float = 0.0  # per chunk
-    clog_chance: float = 0.0  # chance that a chunk waits `clog_seconds`, as in a retransmission
-    clog_seconds: float = 0.2
-    reset_chance: float = 0.0  # chance of a reset in the middle of a chunk
-    flip_chance: float = 0.0  # chance that one bit of a chunk is flipped
-    is_sliced: bool = False  # a byte at a time
-    bytes_per_second: int = 0  # 0 is unlimited
+    @property
+    def url(self):
+        return f"http://127.0.0.1:{self.port}"
 
+    async def __aenter__(self):
+        self._loop = asyncio.get_running_loop()
+        self._server = await asyncio.start_server(self._accept, "127.0.0.1", self.port)
+        self.port = self._server.sockets[0].getsockname()[1]
+        return self
 
-WELL = Fault()
+    async def __aexit__(self, *_):
+        self._server.close()
+        await self._disconnect()
 
+    def disconnect(self):
+        """Drop all open connections. Call it from another thread than the proxy's."""
+        asyncio.run_coroutine_threadsafe(self._disconnect(), self._loop).result()
 
-def around(names: Iterable[str], among: Iterable[str]) -> dict[Link, Fault]:
-    """Partition ``names`` from the others in both directions."""
-    inside, nodes = set(names), list(among)
-    return {
-        (a, b): Fault(is_cut=True)
-        for a in nodes
-        for b in nodes
-        if (a in inside) is not (b in inside)
-    }
+    async def _disconnect(self):
+        while connections := list(self.connections):
+            for connection in connections:
+                connection.cancel()
+            await asyncio.wait(connections)
 
+    def _accept(self, reader, writer):
+        target = self.targets[self.accepted_count % len(self.targets)]
+        self.accepted_count += 1
 
-def everywhere(fault: Fault, among: Iterable[str]) -> dict[Link, Fault]:
-    """Apply the same faults to every direction."""
-    names = list(among)
-    return {(a, b): fault for a in names for b in names if a != b}
+        async def serve():
+            with suppress(OSError, EOFError):
+                await self.forward(reader, writer, target)
 
+        connection = asyncio.create_task(serve())
+        self.connections.add(connection)
+        connection.add_done_callback(lambda _: writer.transport.abort())
+        connection.add_done_callback(self.connections.discard)
 
-@dataclass
-class FaultProxy:
-    """Forwards connections to the nodes' peer ports and applies ``faults``."""
+    async def forward(self, reader, writer, target):
+        """Serve one connection."""
+        async with connect(target) as far:
+            await self.join((reader, writer), far, lambda: (CLIENT, target))
 
-    seed: int = 0
-    faults: dict[Link, Fault] = field(default_factory=dict)
-    #: member id -> name. Who is not known suffers nothing until it is: names are learned from
-    #: nodes that are up, and their links are older.
-    names: dict[int, str] = field(default_factory=dict)
-    #: What was done to which link, for tests that must not pass because nothing happened.
-    done: Counter[tuple[str, Link]] = field(default_factory=Counter)
-
-    def __post_init__(self) -> None:
-        self._random = Random(self.seed)
-        self._changed = asyncio.Event()
-        self._servers: list[asyncio.Server] = []
-        self._tasks: set[asyncio.Task[None]] = set()
-
-    async def forward(self, name: str, port: int, target_port: int) -> None:
-        """Listen at ``port`` for the node ``name``, whose own peer port is ``target_port``."""
-
-        async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            await self._serve(name, target_port, reader, writer)
-
-        self._servers.append(await asyncio.start_server(serve, "127.0.0.1", port))
-
-    async def close(self) -> None:
-        for server in self._servers:
-            server.close()
-        for task in list(self._tasks):
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
-
-    # ---- faults ----------------------------------------------------------------------------
-
-    def set_faults(self, faults: dict[Link, Fault]) -> None:
-        """Replace the current faults."""
-        self.faults = faults
-        changed, self._changed = self._changed, asyncio.Event()
-        changed.set()
-
-    def heal(self) -> None:
-        """Remove all faults and release held data."""
-        self.set_faults({})
-
-    def effects(self) -> Counter[str]:
-        """Count the injected faults by kind, over all links."""
-        total: Counter[str] = Counter()
-        for (kind, _), count in self.done.items():
-            total[kind] += count
-        return total
-
-    # ---- connections -----------------------------------------------------------------------
-
-    async def _serve(
-        self,
-        name: str,
-        target_port: int,
-        reader: asyncio.StreamReader,
-        writer: asyncio.StreamWriter,
-    ) -> None:
-        task = cast("asyncio.Task[None]", asyncio.current_task())
-        self._tasks.add(task)
-        onward: asyncio.StreamWriter | None = None
+    async def join(self, near, far, link):
+        """Pass data both ways until one end closes. ``link()`` names the near and the far end."""
+        there, back = asyncio.Queue(_DELAYED_CHUNKS_MAX), asyncio.Queue(_DELAYED_CHUNKS_MAX)
+        work = (
+            self._receive(near[0], there, link),
+            self._deliver(there, far[1]),
+            self._receive(far[0], back, lambda: link()[::-1]),
+            self._deliver(back, near[1]),
+        )
+        tasks = [asyncio.create_task(each) for each in work]
         try:
-            wait_started, sender = await self._introduction(reader)
-
-            # Look it up per chunk, because most connections open before their members are
-            # identified.
-            def to_node() -> Link:
-                return self.names.get(sender, ""), name
-
-            def to_sender() -> Link:
-                return name, self.names.get(sender, "")
-
-            await self._pass(to_node)
-            back, onward = await asyncio.open_connection("127.0.0.1", target_port)
-            onward.write(wait_started)
-            there = asyncio.create_task(self._pump(reader, onward, to_node))
-            here = asyncio.create_task(self._pump(back, writer, to_sender))
-            try:
-                await asyncio.wait({there, here}, return_when=asyncio.FIRST_COMPLETED)
-            finally:
-                there.cancel()
-                here.cancel()
-                await asyncio.gather(there, here, return_exceptions=True)
-        except (OSError, EOFError, ProtocolError, asyncio.CancelledError):
-            pass  # the connection or the proxy was closed
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            done.pop().result()
         finally:
-            self._tasks.discard(task)
-            for each in (writer, onward):
-                if each is not None:
-                    each.transport.abort()
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _introduction(self, reader: asyncio.StreamReader) -> tuple[bytes, int]:
-        """Read through the first frame, and return the bytes and the sender's ID."""
-        wait_started, frames = b"", FrameReader(expects_preamble=True)
+    async def _receive(self, reader, queue, link):
+        while data := await reader.read(CHUNK_BYTES):
+            await queue.put((data, link(), perf_counter()))
+            # Only a delay needs data in flight. Every other fault pushes back on the sender.
+            if not self.links.fault_of(link()).delay_seconds:
+                await queue.join()
+        await queue.join()
+        await self.links.wait_while_cut(link(), has_data=False)
+
+    async def _deliver(self, queue, writer):
+        random, done = self.links.random, self.links.done
+        writer.transport.set_write_buffer_limits(0)  # so that closing loses nothing
         while True:
-            chunk = await reader.read(_CHUNK_BYTES)
-            if not chunk:
-                raise EOFError
-            wait_started += chunk
-            for body in frames.feed(chunk):
-                opening = decode_opening(body)
-                # Probes do not belong to any link.
-                return wait_started, opening.sender if isinstance(opening, Hello) else 0
-
-    async def _pass(self, direction: Callable[[], Link]) -> tuple[Fault, Link]:
-        """Wait until the direction is not cut, then return it and its faults."""
-        while (fault := self.faults.get(link := direction(), WELL)).is_cut:
-            self.done["cut", link] += 1
-            await self._changed.wait()
-        return fault, link
-
-    async def _pump(
-        self,
-        reader: asyncio.StreamReader,
-        writer: asyncio.StreamWriter,
-        direction: Callable[[], Link],
-    ) -> None:
-        random = self._random
-        with suppress(ConnectionError):
-            while data := await reader.read(_CHUNK_BYTES):
-                fault, link = await self._pass(direction)
-                if fault is WELL:
-                    writer.write(data)
-                    await writer.drain()
-                    continue
-                wait_seconds = fault.delay_seconds
-                if wait_seconds:
-                    self.done["delay", link] += 1
-                if random.random() < fault.clog_chance:
-                    self.done["clog", link] += 1
-                    wait_seconds += fault.clog_seconds
-                if fault.bytes_per_second:
-                    self.done["thin", link] += 1
-                    wait_seconds += len(data) / fault.bytes_per_second
-                if wait_seconds:
-                    await asyncio.sleep(wait_seconds)
-                if random.random() < fault.flip_chance:
-                    self.done["flip", link] += 1
-                    changed = bytearray(data)
-                    changed[random.randrange(len(data))] ^= 1 << random.randrange(8)
-                    data = bytes(changed)
-                if random.random() < fault.reset_chance:
-                    self.done["reset", link] += 1
-                    writer.write(data[: len(data) // 2])
-                    await writer.drain()
-                    _reset(writer)
-                    return
-                if fault.is_sliced:
-                    self.done["slice", link] += 1
-                    for place in range(min(len(data), _SLICED_BYTES)):
-                        writer.write(data[place : place + 1])
-                        await asyncio.sleep(0)
-                    data = data[_SLICED_BYTES:]
-                writer.write(data)
+            data, link, received_at = await queue.get()
+            await self.links.wait_while_cut(link)
+            fault = self.links.fault_of(link)
+            if fault.delay_seconds:
+                done["delay", link] += 1
+                await asyncio.sleep(received_at + fault.delay_seconds - perf_counter())
+            if random.random() < fault.clog_chance:
+                done["clog", link] += 1
+                await asyncio.sleep(fault.clog_seconds)
+            if fault.bytes_per_second:
+                done["thin", link] += 1
+                await asyncio.sleep(len(data) / fault.bytes_per_second)
+            if random.random() < fault.flip_chance:
+                done["flip", link] += 1
+                data = bytearray(data)
+                data[random.randrange(len(data))] ^= 1 << random.randrange(8)
+            if random.random() < fault.reset_chance:
+                done["reset", link] += 1
+                writer.write(data[: len(data) // 2])
                 await writer.drain()
+                _reset(writer)
+                return
+            if fault.is_sliced:
+                done["slice", link] += 1
+                for place in range(min(len(data), _SLICED_BYTES)):
+                    writer.write(data[place : place + 1])
+                    await asyncio.sleep(0)
+                data = data[_SLICED_BYTES:]
+            writer.write(data)
+            await writer.drain()
+            queue.task_done()
 
 
-def _reset(writer: asyncio.StreamWriter) -> None:
+@asynccontextmanager
+async def connect(target):
+    """Yield the reader and the writer of a new connection."""
+    reader, writer = await asyncio.open_connection("127.0.0.1", int(target.rpartition(":")[2]))
+    try:
+        yield reader, writer
+    finally:
+        writer.transport.abort()
+
+
+def _reset(writer):
     """Close with a RST, discarding any data that the peer has not read."""
     sock = writer.get_extra_info("socket")
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))

@@ -38,8 +38,8 @@ from tests.process.chaos.sessions import Counting, Leasing, Locking, Session, Wa
 from tests.process.judge import check_history, summary
 from tests.process.load import Load
 from tests.support.cluster import NodeProcess
+from tests.support.links import Link, LinkFault, around, everywhere
 from tests.support.proxied_cluster import ProxiedCluster
-from tests.support.proxy import Fault, Link, around, everywhere
 from tests.support.waiting import until
 
 # Snapshot and drop segments constantly, but keep the history for the whole run.
@@ -67,7 +67,7 @@ class Run:
 
     def effects(self) -> Counter[str]:
         """The effects observed so far."""
-        return self.seen + self.cluster.proxy.effects()
+        return self.seen + self.cluster.links.effects()
 
     def members(self) -> list[NodeProcess]:
         """The current members."""
@@ -119,17 +119,17 @@ class Run:
     async def suffer(
         self,
         kind: str,
-        faults: dict[Link, Fault],
+        faults: dict[Link, LinkFault],
         enough: Callable[[Iterable[bool]], bool] = all,
     ) -> None:
         """Apply link faults until ``kind`` has been injected on ``enough`` links."""
-        proxy = self.cluster.proxy
-        before = proxy.done.copy()
-        proxy.set_faults(faults)
+        links = self.cluster.links
+        before = links.done.copy()
+        links.set_faults(faults)
         await self.hold()
 
         async def poll() -> bool:
-            return enough(proxy.done[kind, link] > before[kind, link] for link in faults)
+            return enough(links.done[kind, link] > before[kind, link] for link in faults)
 
         await until(poll, READY_SECONDS, what=f"{kind} on {sorted(faults)}")
 
@@ -227,7 +227,7 @@ async def isolate_follower(run: Run) -> None:
 
 
 async def no_majority(run: Run) -> None:
-    await run.suffer("cut", everywhere(Fault(is_cut=True), run.names()))
+    await run.suffer("cut", everywhere(LinkFault(is_cut=True), run.names()))
 
 
 async def one_way(run: Run) -> None:
@@ -235,7 +235,7 @@ async def one_way(run: Run) -> None:
     node = (await run.some(leader=run.random.random() < 0.6)).name
     is_deaf = run.random.random() < 0.5
     cut = {
-        (other, node) if is_deaf else (node, other): Fault(is_cut=True)
+        (other, node) if is_deaf else (node, other): LinkFault(is_cut=True)
         for other in run.names()
         if other != node
     }
@@ -246,35 +246,35 @@ async def one_way(run: Run) -> None:
 async def bridge(run: Run) -> None:
     """Cut the link between two nodes that can both still reach a third."""
     first, second = run.random.sample(run.names(), 2)
-    cut = Fault(is_cut=True)
+    cut = LinkFault(is_cut=True)
     await run.suffer("cut", {(first, second): cut, (second, first): cut})
     await run.wait_for_write()
 
 
 async def slow_links(run: Run) -> None:
-    fault = Fault(delay_seconds=run.random.choice([0.005, 0.02, 0.08]))
+    fault = LinkFault(delay_seconds=run.random.choice([0.005, 0.02, 0.08]))
     await run.suffer("delay", everywhere(fault, run.names()))
 
 
 async def lossy_links(run: Run) -> None:
-    fault = Fault(clog_chance=0.1, clog_seconds=0.2)
+    fault = LinkFault(clog_chance=0.1, clog_seconds=0.2)
     await run.suffer("clog", everywhere(fault, run.names()), any)
 
 
 async def thin_links(run: Run) -> None:
-    await run.suffer("thin", everywhere(Fault(bytes_per_second=100_000), run.names()))
+    await run.suffer("thin", everywhere(LinkFault(bytes_per_second=100_000), run.names()))
 
 
 async def broken_links(run: Run) -> None:
-    await run.suffer("reset", everywhere(Fault(reset_chance=0.03), run.names()), any)
+    await run.suffer("reset", everywhere(LinkFault(reset_chance=0.03), run.names()), any)
 
 
 async def sliced_links(run: Run) -> None:
-    await run.suffer("slice", everywhere(Fault(is_sliced=True), run.names()))
+    await run.suffer("slice", everywhere(LinkFault(is_sliced=True), run.names()))
 
 
 async def flipped_bits(run: Run) -> None:
-    await run.suffer("flip", everywhere(Fault(flip_chance=0.05), run.names()), any)
+    await run.suffer("flip", everywhere(LinkFault(flip_chance=0.05), run.names()), any)
 
 
 async def behind_a_snapshot(run: Run) -> None:
@@ -294,7 +294,7 @@ async def behind_a_snapshot(run: Run) -> None:
             other.start()
             await cluster.wait_ready([other], READY_SECONDS)
     before = await asyncio.to_thread(installs, node)
-    cluster.proxy.heal()
+    cluster.links.heal()
     await run.hold(0.2, 1.0)
     gone(run, node)
     node.start()
@@ -451,14 +451,14 @@ async def _do(run: Run, harms: Callable[[Random], Harm | None]) -> None:
         effect, before = EFFECTS[harm], run.effects()
         await harm(run)
         assert run.effects()[effect] > before[effect], f"{harm.__name__}: no {effect}"
-        run.cluster.proxy.heal()
+        run.cluster.links.heal()
         if run.random.random() < 0.7:
             await run.cluster.wait_ready(run.members(), READY_SECONDS)
             await run.hold(0.1, 0.8)
 
 
 async def _heal(run: Run) -> None:
-    run.cluster.proxy.heal()
+    run.cluster.links.heal()
     for node in run.members():
         if not node.is_running:
             node.start()
