@@ -73,6 +73,7 @@ lint: $(DEV) ## run ruff, mypy and import-linter, and check the generated protob
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
 	$(BIN)/lint-imports --no-cache
+	$(BIN)/python -m tests.check_imports
 
 lint-macos: $(DEV) ## run mypy as on macOS
 	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/macos

@@ -18,7 +18,7 @@ import msgspec
 import pytest
 from typing_extensions import override
 
-from raftkv.kv.commands import Delete, Put
+from raftkv.kv.commands import Put
 from raftkv.kv.engine import Engine, EngineError
 from raftkv.kv.environment import (
     Circumstances,
@@ -35,6 +35,7 @@ from raftkv.lmdb_store.write_back import WriteBack
 from tests.kv.memory_engine import MemoryEngine
 from tests.kv.support import dump, entry
 from tests.lmdb_store import kill_child
+from tests.lmdb_store.support import LOG
 
 
 @pytest.fixture(autouse=True)
@@ -238,9 +239,6 @@ class Scene:
         assert dump(engine) == dump(expected.engine)
         engine.close()
         return store.applied_index
-
-
-LOG: Final = [entry(1, Put(b"a", b"1")), entry(2, Put(b"a", b"2")), entry(3, Delete(b"a"))]
 
 
 @pytest.fixture(scope="module")
@@ -604,7 +602,7 @@ def test_a_fault_within_the_store_makes_the_next_process_rebuild_it(
         "import os, signal, sys\n"
         "from raftkv.lmdb_store.environment import LmdbEngineFactory\n"
         "from raftkv.kv.store import Store\n"
-        "from tests.lmdb_store.test_environment import LOG\n"
+        "from tests.lmdb_store.support import LOG\n"
         "factory = LmdbEngineFactory(sys.argv[1], sys.argv[2], catches_faults=True)\n"
         "engine = factory.open()\n"
         "Store(engine).apply(LOG)\n"

@@ -85,10 +85,6 @@ async def send(node: NodeProcess, body: bytes, cluster_id: str = NEW) -> tuple[i
         return response.status, await response.text()
 
 
-async def wait_exit(node: NodeProcess) -> int:
-    return await node.wait_exit(90)
-
-
 async def check_restored(node: NodeProcess, member_id: object) -> None:
     """Check the keys, the cluster id and the member id."""
     status = await until_status(node, "running")
@@ -115,7 +111,7 @@ async def test_a_node_that_receives_a_backup_creates_a_cluster(
     assert (await send(empty, content, "two words"))[0] == 400
     status, text = await send(empty, content)
     assert status == 200, text
-    assert await wait_exit(empty) == 0
+    assert await empty.wait_exit(90) == 0
     empty.start()
     await check_restored(empty, member_id)
     # A retry succeeds, and a different request changes nothing.
@@ -136,7 +132,7 @@ async def test_restore_run_uploads_a_backup(
         *("--endpoint", empty.url),
         stdout=subprocess.PIPE,
     )
-    assert await wait_exit(empty) == 0
+    assert await empty.wait_exit(90) == 0
     empty.start()
     printed, _ = await sending.communicate()
     assert sending.returncode == 0
@@ -167,7 +163,7 @@ async def test_restore_run_authenticates(backup: Path, tmp_path: Path) -> None:
             *("--endpoint", f"https://127.0.0.1:{admin_port}"),
             env={**os.environ, "RAFTKV_IDENTITY": str(identity)},
         )
-        assert await wait_exit(node) == 0
+        assert await node.wait_exit(90) == 0
         node.start()
         assert await sending.wait() == 0
         await check_restored(node, member_id)
@@ -199,7 +195,7 @@ async def test_a_restore_survives_a_crash_at_each_step(
     if left not in ("a request", "half of the new cluster"):
         await until_status(empty, "uninitialised")
         assert (await send(empty, content))[0] == 200
-        assert await wait_exit(empty) == 0
+        assert await empty.wait_exit(90) == 0
         empty.start()
     await check_restored(empty, member_id)
 
@@ -239,7 +235,7 @@ async def test_restore_run_does_not_discard_the_backups_of_a_later_cluster(
     assert refused["code"] == "newer_backups"
     assert str(folder / "second") in str(refused["error"])
     confirmed = asyncio.create_task(run(empty, *stale, "--discard-newer", "second"))
-    assert await wait_exit(empty) == 0
+    assert await empty.wait_exit(90) == 0
     empty.start()
     result = await confirmed
     assert (result["restored"], result["url"]) == (True, str(backup))

@@ -28,5 +28,4 @@ async def test_local_reads_of_a_healthy_cluster_are_found_stale(tmp_path: Path) 
 
 async def refused(find: Callable[[list[Operation]], Violation | None], load: Load) -> bool:
     """Return whether a checker rejects the history so far."""
-    found = len(load.history) > 500 and find(load.history) is not None
-    return found
+    return len(load.history) > 500 and find(load.history) is not None

@@ -91,7 +91,7 @@ async def test_drain_of_the_leader(tmp_path: Path) -> None:
 
 @pytest.mark.long
 async def test_drain_finishes_although_clients_reconnect(tmp_path: Path) -> None:
-    async with steady(tmp_path, "--drain-seconds", "1") as (cluster, leader):
+    async with steady(tmp_path, "--drain-seconds", "1") as (_, leader):
         connector = aiohttp.TCPConnector(limit=0)
         async with aiohttp.ClientSession(connector=connector) as client:
             served = [0]

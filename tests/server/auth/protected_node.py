@@ -21,7 +21,7 @@ from raftkv.server.auth.access_file import AccessRules, Step
 from raftkv.server.auth.tokens import Tokens
 from raftkv.server.auth.users import check_password, issue_token, with_bcrypt_hash
 from raftkv.server.etcd.messages import lease_from_wire
-from tests.server.auth import test_service_accounts as accounts
+from tests.server.auth import service_accounts as accounts
 from tests.server.etcd.client import connected
 from tests.server.http.fake_driver import FakeDriver, store_at
 from tests.server.http.harness import serving
