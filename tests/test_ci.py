@@ -102,11 +102,10 @@ def test_the_long_tests_that_are_left_out_run_later_and_can_fail_the_run(tmp_pat
     python = tmp_path / "home/raftkv/build/python/bin/python"
     done, calls = run_ci(tmp_path, f"make test-long PYTHON={python} VENV=.venv-image PIP= WORKERS")
     assert done.returncode == 7
-    first, later, last = (
-        re.findall(r"tests/\S+", call)
-        for call in re.findall("(?m)^raftkv-ci: make test-long .*", calls)
-    )
-    assert sorted(first) == sorted(later + last) != []
+    # Some run in the background, so the calls have no fixed order.
+    arguments = " ".join(re.findall("(?m)^raftkv-ci: make test-long .*", calls))
+    left_out = re.findall(r"--ignore=(tests/\S+)", arguments)
+    assert sorted(left_out) == sorted(re.findall(r" (tests/\S+)", arguments)) != []
 
 
 @pytest.mark.parametrize("is_repeated", [False, True])

@@ -5,7 +5,7 @@
 A seed selects a sequence of kills, pauses, partitions, degraded links, leadership transfers, member
 replacements and snapshots. Each fault lasts until its effect is observed, and the run fails if it
 never is. Clients use keys (`tests.process.load`), counters, locks, leases and watches
-(`tests.process.chaos.sessions`) throughout, and keep copies of the data (`tests.process.chaos.copies`). At the
+(`sessions`) throughout, and keep copies of the data (`copies`). At the
 end the cluster is healed, and the histories and copies are checked.
 """
 
