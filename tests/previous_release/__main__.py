@@ -30,7 +30,7 @@ def main(arguments):
     here = Path(__file__).parent
     shutil.copy(here / "differences.py", directory / "expected_differences.py")
     shutil.copy(here / "differences.toml", directory / "expected_differences.toml")
-    markers = "not (own_target or slow or e2e or browser)"  # 0.5 calls the first one "slow"
+    markers = "not (slow or e2e or browser)"  # the release's own; "slow" is our "own_target"
     options = ("-p", "expected_differences", "-m", markers)
     command = [sys.executable, "-m", "pytest", *options, *arguments, *TESTS]
     environment = os.environ | {"PYTHONPATH": str(directory)}
