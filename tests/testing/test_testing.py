@@ -11,6 +11,7 @@ import pytest
 
 from raftkv.client import RequestFailedError, SyncClient
 from raftkv.testing import LocalCluster, NodeStartError
+from tests.support.users import enable_users
 from tests.support.waiting import until_sync
 
 pytestmark = pytest.mark.process
@@ -55,6 +56,30 @@ def test_members_can_be_stopped_and_restarted(raftkv_cluster, raftkv_client):
     assert [node.is_running for node in (first, second)] == [True, False]
     with SyncClient(first.url) as client:
         assert client.get("a").text == "1"
+
+
+@pytest.mark.long
+def test_a_stopped_cluster_starts_again(raftkv_cluster):
+    client = raftkv_cluster.client(timeout_seconds=60)
+    client.put("a", "1")
+    for node in raftkv_cluster.nodes:
+        node.stop()
+    for node in raftkv_cluster.nodes:
+        node.start()
+    assert client.get("a").text == "1"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("log_format", ["text", "json"])
+def test_the_leader_is_found_although_users_are_enabled(log_format):
+    with LocalCluster(3, flags=["--log-format", log_format]) as cluster:
+        enable_users(cluster.url)
+        first = cluster.leader()
+        first.stop()
+        second = cluster.leader()
+        assert second is not first
+        for node in (first, second):
+            assert f"led by {node.name}" in node.log
 
 
 def test_flags_apply_and_everything_is_removed():

@@ -3,6 +3,7 @@
 import asyncio
 import http.client
 import json
+import re
 import shutil
 import socket
 import sys
@@ -24,6 +25,7 @@ Found = TypeVar("Found")
 _WAIT_SECONDS: Final = 60.0
 _POLL_SECONDS: Final = 0.01
 _LOG_LINES: Final = 20
+_LOGGED_ROLE: Final = re.compile(r'(?: role=|"role": ")(\w+)')  # in every line, as text or JSON
 
 
 class NodeStartError(RuntimeError):
@@ -81,6 +83,8 @@ class LocalNode:
 
     def _is_leader(self) -> bool:
         status, body = self._get("/v1/status")
+        if status == 401:  # the test has enabled users or tokens
+            return _LOGGED_ROLE.findall(self.log)[-1:] == ["leader"]
         return status == 200 and json.loads(body)["role"] == "leader"
 
 
@@ -201,7 +205,7 @@ class LocalCluster:
 
     def _wait_started(self, nodes: Sequence[LocalNode]) -> None:
         has_majority = len(self._running()) > self._size // 2
-        path = "/readyz" if has_majority else "/healthz"
+        path = "/readyz" if has_majority else "/livez"
         _wait(nodes, "start", lambda: all(n._get(path)[0] == 200 for n in nodes) or None)  # noqa: SLF001
 
 

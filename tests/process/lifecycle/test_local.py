@@ -17,6 +17,7 @@ import pytest
 
 from tests.support.cluster import COMMAND
 from tests.support.ports import free_ports
+from tests.support.users import enable_users
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.process
@@ -245,3 +246,22 @@ async def test_no_node_is_left_behind_when_it_is_killed(local: Local) -> None:
         return all("stopped" in log.splitlines()[-1] for log in logs)
 
     await until(have_stopped, 10, what="all nodes ended, in order")
+
+
+@pytest.mark.long
+async def test_nodes_that_require_a_user_are_not_taken_for_dead(local: Local) -> None:
+    port = ports_of(3)
+    arguments = ("--port", str(port), "--data", str(local.directory / "data"))
+    local.start(*arguments)
+    await local.wait_for("Ctrl-C stops everything")
+    await asyncio.to_thread(enable_users, f"http://127.0.0.1:{port}")
+    for name in ("n1", "n2", "n3"):
+        await local.wait_for(
+            f"{name} .*is ready; its role is hidden, because it requires credentials"
+        )
+    local.end()
+
+    local.start(*arguments, "--restart-after", "0")
+    await local.wait_for(r"require credentials(.|\n)*Ctrl-C stops everything")
+    os.kill(local.pids()[0], signal.SIGKILL)
+    await local.wait_for(r"n1 restarted(.|\n)*n1 (is up and )?is ready")

@@ -6,6 +6,7 @@ failover and catch-up can be observed; a node that failed on its own stays down.
 """
 
 import asyncio
+import http.client
 import json
 import shlex
 import signal
@@ -14,7 +15,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Coroutine, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any, Final
 
@@ -23,7 +24,7 @@ import click
 from raftkv.cli.support.options import note_unused
 from raftkv.cli.support.printing import one_line, print_table
 from raftkv.cli.support.quantity_types import duration
-from raftkv.client import Client, ClientError
+from raftkv.client import AccessError, Client, ClientError
 from raftkv.client.model import JsonObject
 from raftkv.ownership import note_foreign_data
 
@@ -51,7 +52,8 @@ class LocalNode:
         ]  # fmt: skip
         self.process: asyncio.subprocess.Process | None = None
         self.exited_at: float | None = None  # time.monotonic(); None while running
-        self.status: JsonObject | None = None  # None if it does not respond
+        # None if it does not respond. If it requires credentials, this has only "is_ready".
+        self.status: JsonObject | None = None
 
     @property
     def url(self) -> str:
@@ -102,6 +104,16 @@ class LocalNode:
         except TimeoutError:
             self.process.kill()
             await self.process.wait()
+
+    def probe(self) -> JsonObject | None:
+        """Return what the node reveals without credentials, or None if it does not respond."""
+        link = http.client.HTTPConnection("127.0.0.1", self.port, timeout=STATUS_TIMEOUT_SECONDS)
+        try:
+            with closing(link):
+                link.request("GET", "/readyz")
+                return {"is_ready": link.getresponse().status == 200}
+        except (OSError, http.client.HTTPException):
+            return None
 
     def last_log_line(self) -> str:
         lines = self.log.read_text(errors="replace").strip().splitlines()
@@ -263,7 +275,7 @@ async def _supervise(
     client: Client, members: Sequence[LocalNode], restart_seconds: float | None
 ) -> None:
     deadline = time.monotonic() + STARTUP_SECONDS_MAX
-    while not any(_is_leading(member.status) for member in members):
+    while not any(_shows_a_leader(member.status) for member in members):
         for member in members:
             if member.has_exited:
                 raise click.ClickException(f"{member.name} exited: {member.exit_reason()}")
@@ -301,25 +313,38 @@ async def _restart_if_due(member: LocalNode, restart_seconds: float | None) -> N
 
 async def _poll(client: Client, members: Sequence[LocalNode]) -> None:
     async def fetch_status(number: int, member: LocalNode) -> None:
-        try:
-            member.status = await client.status(client.endpoints[number])
-        except ClientError:
-            member.status = None
+        if not _is_hidden(member.status):  # each denied request would add an audit line
+            try:
+                member.status = await client.status(client.endpoints[number])
+            except AccessError:
+                member.status = {"is_ready": False}
+            except ClientError:
+                member.status = None
+        if _is_hidden(member.status):
+            member.status = await asyncio.to_thread(member.probe)
 
     await asyncio.gather(*(fetch_status(number, member) for number, member in enumerate(members)))
 
 
+def _is_hidden(status: JsonObject | None) -> bool:
+    return status is not None and "role" not in status
+
+
+def _shows_a_leader(status: JsonObject | None) -> bool:
+    return _is_leading(status) or status == {"is_ready": True}
+
+
 def _is_leading(status: JsonObject | None) -> bool:
-    return status is not None and status["role"] == "leader" and status["state"] == "running"
+    return status is not None and status.get("role") == "leader" and status["state"] == "running"
 
 
 def _print_introduction(members: Sequence[LocalNode], restart_seconds: float | None) -> None:
-    leader = next(member for member in members if _is_leading(member.status))
+    leader = next(member for member in members if _shows_a_leader(member.status))
     reader = members[-1]
     rows = [
         (
             member.name,
-            None if member.status is None else member.status["role"],
+            None if member.status is None else member.status.get("role", "hidden"),
             member.url,
             f"127.0.0.1:{member.port + 1}",
             member.pid,
@@ -334,6 +359,10 @@ def _print_introduction(members: Sequence[LocalNode], restart_seconds: float | N
         if restart_seconds is None
         else f"it restarts after {restart_seconds:g} s"
     )
+    if _is_hidden(leader.status):
+        click.echo("The nodes require credentials, so their roles are hidden.")
+        click.echo("Ctrl-C stops everything.\n")
+        return
     for line in (
         "Write and read a key, through any node:",
         # curl -d would strip newlines from a file.
@@ -389,6 +418,9 @@ def _own_command() -> str:
 
 
 def _describe_role(status: JsonObject) -> str:
+    if _is_hidden(status):
+        state = "ready" if status["is_ready"] else "not ready"
+        return f"is {state}; its role is hidden, because it requires credentials"
     role, term, leader = status["role"], status["term"], status["leader_name"]
     if term == 0:
         return "is starting"
