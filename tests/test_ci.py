@@ -100,9 +100,10 @@ def test_a_failure_ends_the_run_and_is_shown(tmp_path, fail):
 @needs_linux
 def test_the_long_tests_that_are_left_out_run_later_and_can_fail_the_run(tmp_path):
     python = tmp_path / "home/raftkv/build/python/bin/python"
-    done, calls = run_ci(tmp_path, f"make test-long PYTHON={python} VENV=.venv-image PIP= WORKERS")
+    done, _ = run_ci(tmp_path, f"make test-long PYTHON={python} VENV=.venv-image PIP= WORKERS")
     assert done.returncode == 7
-    # Some run in the background, so the calls have no fixed order.
+    # Background jobs start in no fixed order, and a failure may end one before it has started.
+    _, calls = run_ci(tmp_path / "passing")
     arguments = " ".join(re.findall("(?m)^raftkv-ci: make test-long .*", calls))
     left_out = re.findall(r"--ignore=(tests/\S+)", arguments)
     assert sorted(left_out) == sorted(re.findall(r" (tests/\S+)", arguments)) != []

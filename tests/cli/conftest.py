@@ -11,6 +11,7 @@ from tests.support.event_loops import in_a_thread
 
 @pytest.fixture
 def driver(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeDriver]:
+    """Only for a failure or a status that a real `node` cannot be made to have."""
     fake = FakeDriver()
     with in_a_thread(lambda: serving(fake)) as running:
         monkeypatch.setenv("RAFTKV_ENDPOINTS", f"http://127.0.0.1:{running.port}")

@@ -1,13 +1,13 @@
 """What the tests of several commands ask a real node."""
 
+import asyncio
 import signal
 import sys
 
 from click.testing import CliRunner, Result
 
 from raftkv.cli.main import main
-from raftkv.kv.commands import Put, encode_command
-from tests.server.http.fake_driver import FakeDriver
+from raftkv.client import Client
 from tests.support.http_relay import Fault, in_turn
 
 
@@ -51,13 +51,13 @@ def raftkv(*arguments: object, stdin: str | bytes | None = None) -> Result:
     return CliRunner().invoke(main, list(map(str, arguments)), input=stdin, catch_exceptions=False)
 
 
-def store(driver: FakeDriver, items: dict[bytes, bytes]) -> None:
-    driver.apply(*(encode_command(Put(key, value)) for key, value in items.items()))
-
-
-def stored(driver: FakeDriver) -> dict[bytes, bytes]:
-    return {key: item.value for key, item in driver.items.items()}
-
-
 def apply(text: str, *options: str) -> Result:
     return raftkv("apply", "-", "--prefix", "app", "--format", "yaml", *options, stdin=text)
+
+
+def store(node, items):
+    async def write():
+        async with Client(node.direct_url, timeout_seconds=60) as client:
+            await asyncio.gather(*(client.put(key, value) for key, value in items.items()))
+
+    asyncio.run(write())

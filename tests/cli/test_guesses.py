@@ -10,7 +10,6 @@ from click.testing import CliRunner, Result
 
 from raftkv.cli.main import main
 from tests.cli.support import keys_of
-from tests.server.http.fake_driver import FakeDriver
 
 # A command line, and either its exit code 0 or a part of the hint that it must print.
 GUESSES = {
@@ -134,11 +133,11 @@ def test_reading_from_a_terminal_prompts(node, capfd: pytest.CaptureFixture[str]
         ("del a/* --prefix", "raftkv search 'a/*'"),
     ],
 )
-def test_likely_mistake_gets_a_hint(driver: FakeDriver, line: str, hint: str) -> None:
+def test_likely_mistake_gets_a_hint(node, line: str, hint: str) -> None:
     assert hint in raftkv(line).stderr
 
 
-def test_hints_change_no_result(driver: FakeDriver) -> None:
+def test_hints_change_no_result(node) -> None:
     raftkv("put a/* @file.txt")
     assert raftkv("get a/*").output == "@file.txt"
     assert raftkv("ls a/*").output == "a/*\n"

@@ -5,55 +5,55 @@ import json
 import pytest
 
 from raftkv.interchange import plans
-from tests.cli.support import apply, raftkv, store, stored
+from tests.cli.support import apply, raftkv, store
 
 
 @pytest.mark.parametrize("file_format", ["raftkv", "etcd"])
-def test_binary_round_trip_over_several_pages(driver, tmp_path, file_format):
+def test_binary_round_trip_over_several_pages(node, tmp_path, file_format):
     items = {b"k%04d\xff" % n: bytes([n % 256]) * (n % 7) for n in range(1100)}
     items |= {b"\0" * 511: bytes(range(256)), b"a/../b//": "é\r\n".encode()}
-    store(driver, items)
+    store(node, items)
     path = tmp_path / "dump"
     assert raftkv("export", "--to", path, "--format", file_format).stdout == "1102\n"
     raftkv("del", "--all")
     assert raftkv("import", path).stdout == "1102\n"
-    assert stored(driver) == items
+    assert node.values() == items
 
 
-def test_largest_values_round_trip_despite_json_escapes(driver):
+def test_largest_values_round_trip_despite_json_escapes(node):
     items = {b"nul": b"\0" * (1 << 20), b"quotes": b'"' * (1 << 20), b"raw": b"\xff" * (1 << 20)}
-    store(driver, items)
+    store(node, items)
     exported = raftkv("export").stdout_bytes
     raftkv("del", "--all")
     result = raftkv("import", "-", stdin=exported)
     assert result.exit_code == 0, result.stderr
-    assert stored(driver) == items
+    assert node.values() == items
 
 
 @pytest.mark.parametrize("name", ["a.json", "a.yaml", "a.toml", "a.env", "a.properties", "folder/"])
-def test_trees_are_relative_to_the_prefix(driver, tmp_path, name):
-    store(driver, {b"app/db/port": b"007", b"apple": b"no"})
+def test_trees_are_relative_to_the_prefix(node, tmp_path, name):
+    store(node, {b"app/db/port": b"007", b"apple": b"no"})
     assert raftkv("export", "app", "--to", f"{tmp_path}/{name}").stdout == "1\n"
     assert raftkv("import", tmp_path / name, "--prefix", "copy").exit_code == 0
-    assert stored(driver)[b"copy/db/port"] == b"007"
+    assert node.values()[b"copy/db/port"] == b"007"
     assert raftkv("export", "app", "--to", f"{tmp_path}/{name}").exit_code != 0  # it exists
 
 
-def test_prefix_is_not_doubled(driver):
-    store(driver, {b"app/a": b"1"})
+def test_prefix_is_not_doubled(node):
+    store(node, {b"app/a": b"1"})
     result = raftkv("apply", "-", "--prefix", "app/", "--prune", stdin=raftkv("export").stdout)
     assert (result.exit_code, result.stderr) == (0, "")
     raftkv("import", "-", "--prefix", "b/", stdin=raftkv("export", "app/", "--strip-prefix").stdout)
-    assert stored(driver) == {b"app/a": b"1", b"b/a": b"1"}
+    assert node.values() == {b"app/a": b"1", b"b/a": b"1"}
 
 
-def test_output_of_ls_can_be_imported(driver):
-    store(driver, {b"a": b"\xff"})
+def test_output_of_ls_can_be_imported(node):
+    store(node, {b"a": b"\xff"})
     raftkv("import", "-", "--prefix", "b/", stdin=raftkv("ls", "-o", "json").stdout)
-    assert stored(driver) == {b"a": b"\xff", b"b/a": b"\xff"}
+    assert node.values() == {b"a": b"\xff", b"b/a": b"\xff"}
 
 
-def test_leased_keys_do_not_become_permanent(driver):
+def test_leased_keys_do_not_become_permanent(node):
     raftkv("put", "worker", "up", "--ttl", "90s")
     exported = raftkv("export").stdout
     assert "TTL" in raftkv("export", "--format", "json").stderr
@@ -63,9 +63,9 @@ def test_leased_keys_do_not_become_permanent(driver):
     assert 0 < details["expires_in_seconds"] <= 90
     from_etcd = '{"header":{"cluster_id":1},"kvs":[{"key":"bG9jaw==","lease":7}],"count":1}'
     assert "--keep-leased" in raftkv("import", "-", stdin=from_etcd).stderr
-    assert b"lock" not in stored(driver)
+    assert b"lock" not in node.values()
     raftkv("import", "-", "--keep-leased", stdin=from_etcd)
-    assert stored(driver)[b"lock"] == b""
+    assert node.values()[b"lock"] == b""
 
 
 @pytest.mark.parametrize(
@@ -77,17 +77,17 @@ def test_leased_keys_do_not_become_permanent(driver):
     ],
     ids=["syntax", "long key", "value above the cluster's limit"],
 )
-def test_invalid_last_entry_changes_nothing(driver, last_line, named):
+def test_invalid_last_entry_changes_nothing(node, last_line, named):
     text = "".join(f"k{n}=v\n" for n in range(300)) + last_line
     result = raftkv("import", "-", stdin=text)
     assert result.exit_code == 1
     assert named in result.stderr
-    assert not stored(driver)
+    assert not node.values()
 
 
-def test_dry_runs_change_nothing(driver):
+def test_dry_runs_change_nothing(node):
     before = {b"app/same": b"1", b"app/text": b"one\ntwo", b"app/old": b"1", b"apple": b"1"}
-    store(driver, before)
+    store(node, before)
     result = apply('same: 1\ntext: "one\\n2\\e"\nnew: no', "--prune", "--dry-run")
     assert result.stdout.splitlines() == [
         "+ app/new", "    +no",
@@ -96,30 +96,31 @@ def test_dry_runs_change_nothing(driver):
         "1 to create, 1 to update, 1 to delete, 1 unchanged (dry run)",
     ]  # fmt: skip
     assert raftkv("import", "-", "--dry-run", stdin="a=1").stdout == "1\n"
-    assert not driver.commands
+    assert (node.values(), node.revision) == (before, len(before))
 
 
-def test_apply_is_atomic_and_idempotent(driver):
-    store(driver, {b"app/a": b"0", b"app/old": b"1", b"apple": b"1"})
+def test_apply_is_atomic_and_idempotent(node):
+    store(node, {b"app/a": b"0", b"app/old": b"1", b"apple": b"1"})
     assert apply("a: 1").exit_code == 0
-    assert b"app/old" in stored(driver)
+    assert b"app/old" in node.values()
     result = apply("a: 2\nb: secret", "--prune")
     assert (result.exit_code, result.stderr) == (0, "")
     assert "secret" not in result.stdout
-    assert stored(driver) == {b"app/a": b"2", b"app/b": b"secret", b"apple": b"1"}
-    assert driver.items[b"app/a"].mod_revision == driver.items[b"app/b"].mod_revision
+    assert node.values() == {b"app/a": b"2", b"app/b": b"secret", b"apple": b"1"}
+    first, second = node.json("GET", "/v1/kv?prefix=app/")["items"]
+    assert first["mod_revision"] == second["mod_revision"]
     assert json.loads(apply("a: 2\nb: secret", "--prune", "-o", "json").stdout)["changes"] == []
 
 
-def test_apply_reports_when_it_is_not_atomic(driver):
+def test_apply_reports_when_it_is_not_atomic(node):
     text = "".join(f"k{n}: v\n" for n in range(129))
     assert apply(text, "--atomic").exit_code == 1
-    assert not stored(driver)
+    assert not node.values()
     assert "not atomic" in apply(text).stderr
-    assert len(stored(driver)) == 129
+    assert len(node.values()) == 129
 
 
-def test_apply_does_not_overwrite_a_concurrent_change(driver, monkeypatch):
+def test_apply_does_not_overwrite_a_concurrent_change(node, monkeypatch):
     plan_apply = plans.plan_apply
 
     async def plan_then_interfere(client, *arguments, **options):
@@ -129,17 +130,17 @@ def test_apply_does_not_overwrite_a_concurrent_change(driver, monkeypatch):
 
     monkeypatch.setattr(plans, "plan_apply", plan_then_interfere)
     assert apply("a: mine\nb: 1").exit_code == 4
-    assert stored(driver) == {b"app/a": b"theirs"}
+    assert node.values() == {b"app/a": b"theirs"}
 
 
-def test_prune_rejects_an_empty_prefix_or_input(driver):
-    store(driver, {b"app/a": b"1"})
+def test_prune_rejects_an_empty_prefix_or_input(node):
+    store(node, {b"app/a": b"1"})
     assert raftkv("apply", "-f", "-", "--prefix", "", "--prune", stdin="b: 1").exit_code == 2
     assert apply("# nothing", "--prune").exit_code == 1
-    assert stored(driver) == {b"app/a": b"1"}
+    assert node.values() == {b"app/a": b"1"}
 
 
-def test_quotes_in_properties_are_stored_and_reported(driver):
+def test_quotes_in_properties_are_stored_and_reported(node):
     result = raftkv("import", "-", "--format", "properties", stdin='a="x"\nb=say "y"\n')
     assert "the quotes are part of the value of 1 key." in result.stderr
-    assert stored(driver) == {b"a": b'"x"', b"b": b'say "y"'}
+    assert node.values() == {b"a": b'"x"', b"b": b'say "y"'}

@@ -16,10 +16,9 @@ from raftkv.cli.support import options, session
 from raftkv.cli.support.printing import printable
 from raftkv.client import Client, Page, UnreachableError
 from raftkv.client.transport.base import Transport
-from raftkv.kv.commands import Append, Condition, Delete, Once, Put, encode_command
 from raftkv.kv.engine import KEY_BYTES_MAX
-from raftkv.node.events import Consistency
 from raftkv.node.messages import Failure, FailureCode
+from tests.cli.support import writes_to
 from tests.server.http.fake_driver import FakeDriver
 from tests.support.dead_addresses import REFUSED
 
@@ -30,39 +29,32 @@ def raftkv(*arguments: str, stdin: bytes | None = None) -> Result:
     return CliRunner().invoke(main, arguments, input=stdin, catch_exceptions=False)
 
 
-def executed(driver: FakeDriver) -> list[object]:
-    """Return the executed commands, checking that each had its own idempotency key."""
-    once = [command for command in driver.commands if isinstance(command, Once)]
-    assert len({command.key for command in once}) == len(driver.commands)
-    return [command.command for command in once]
-
-
-def test_put_and_get_through_pipes(driver: FakeDriver) -> None:
+def test_put_and_get_through_pipes(node) -> None:
     stored = raftkv("put", "greeting", "hello")
-    assert (stored.exit_code, stored.stdout) == (0, "101\n")
+    assert (stored.exit_code, stored.stdout) == (0, "1\n")
     got = raftkv("get", "greeting")
     assert (got.exit_code, got.stdout_bytes) == (0, b"hello")
-    assert driver.reads[-1][1] is Consistency.LINEARIZABLE
+    assert node.relay.requests[-1].query.get("consistency", "linearizable") == "linearizable"
 
 
 @pytest.mark.parametrize("arguments", [(), ("-",)])
-def test_values_from_standard_input_are_byte_exact(
-    driver: FakeDriver, arguments: tuple[str, ...]
-) -> None:
+def test_values_from_standard_input_are_byte_exact(node, arguments: tuple[str, ...]) -> None:
     value = bytes(range(256)) + b"\r\n\n"
     assert raftkv("put", "k", *arguments, stdin=value).exit_code == 0
-    assert executed(driver) == [Put(b"k", value)]
+    assert (node.get("k"), node.revision) == (value, 1)
     assert raftkv("get", "k").stdout_bytes == value
 
 
-def test_append(driver: FakeDriver) -> None:
+def test_append(node) -> None:
     raftkv("append", "k", "one")
     raftkv("append", "k", stdin=b"two")
     assert raftkv("get", "k").stdout == "onetwo"
-    assert isinstance(executed(driver)[0], Append)
+    # Each command has its own idempotency key, and sends only the new part.
+    sent = {each.headers["Idempotency-Key"]: each.body for each in writes_to(node)}
+    assert set(sent.values()) == {b"one", b"two"}
 
 
-def test_del(driver: FakeDriver) -> None:
+def test_del(node) -> None:
     raftkv("put", "k", "v")
     deleted = raftkv("del", "k")
     assert (deleted.exit_code, deleted.stdout) == (0, "1\n")
@@ -71,13 +63,13 @@ def test_del(driver: FakeDriver) -> None:
     assert "'k'" in again.stderr
 
 
-def test_an_absent_key_exits_with_3(driver: FakeDriver) -> None:
+def test_an_absent_key_exits_with_3(node) -> None:
     got = raftkv("get", "k")
     assert (got.exit_code, got.stdout) == (3, "")
     assert "'k'" in got.stderr
 
 
-def test_a_failed_condition_exits_with_4(driver: FakeDriver) -> None:
+def test_a_failed_condition_exits_with_4(node) -> None:
     assert raftkv("put", "k", "1", "--create-only").exit_code == 0
     for arguments in (
         ("put", "k", "2", "--create-only"),
@@ -87,28 +79,29 @@ def test_a_failed_condition_exits_with_4(driver: FakeDriver) -> None:
     ):
         failed = raftkv(*arguments)
         assert failed.exit_code == 4
-        assert "revision 101" in failed.stderr
-    assert raftkv("put", "k", "2", "--if-match", "101").exit_code == 0
-    assert raftkv("del", "k", "--if-match", "102").exit_code == 0
-    assert executed(driver)[-1] == Delete(b"k", Condition(revisions=(102,)))
+        assert "revision 1" in failed.stderr
+    assert raftkv("put", "k", "2", "--if-match", "1").exit_code == 0
+    assert raftkv("del", "k", "--if-match", "2").exit_code == 0
+    assert writes_to(node)[-1].headers["If-Match"] == '"2"'
 
 
-def test_get_local(driver: FakeDriver) -> None:
+def test_get_local(node) -> None:
     raftkv("get", "k", "--consistency", "local")
-    assert driver.reads[0][1] is Consistency.LOCAL
+    assert node.relay.requests[-1].query["consistency"] == "local"
 
 
-def test_get_as_of_a_revision(driver: FakeDriver) -> None:
+def test_get_as_of_a_revision(node) -> None:
+    raftkv("put", "earlier", "v")
     raftkv("put", "k", "one")
     raftkv("put", "k", "two")
-    assert raftkv("get", "k", "--revision", "101").stdout == "one"
-    assert raftkv("get", "k", "--revision", "100").exit_code == 3
-    future = raftkv("get", "k", "--revision", "103")
+    assert raftkv("get", "k", "--revision", "2").stdout == "one"
+    assert raftkv("get", "k", "--revision", "1").exit_code == 3
+    future = raftkv("get", "k", "--revision", "4")
     assert future.exit_code == 1
     assert "in the future" in future.stderr
 
 
-def test_incr(driver: FakeDriver) -> None:
+def test_incr(node) -> None:
     assert raftkv("incr", "n").stdout == "1\n"
     assert raftkv("incr", "n", "--by", "-3").stdout == "-2\n"
     assert json.loads(raftkv("incr", "n", "-o", "json").stdout)["value"] == -1
@@ -118,19 +111,19 @@ def test_incr(driver: FakeDriver) -> None:
     assert "number" in refused.stderr or "integer" in refused.stderr
 
 
-def test_ls(driver: FakeDriver) -> None:
+def test_ls(node) -> None:
     for key in ("a/1", "a/2", "b"):
         raftkv("put", key, "v")
     assert raftkv("ls").stdout == "a/1\na/2\nb\n"
     assert raftkv("ls", "a/", "--reverse").stdout == "a/2\na/1\n"
     assert raftkv("ls", "--delimiter", "/").stdout == "a/\nb\n"
-    assert raftkv("ls", "--revision", "101").stdout == "a/1\n"
+    assert raftkv("ls", "--revision", "1").stdout == "a/1\n"
     shown = json.loads(raftkv("ls", "-o", "json").stdout)
-    assert (shown["revision"], shown["items"][2]["value"]) == (103, "v")
+    assert (shown["revision"], shown["items"][2]["value"]) == (3, "v")
     assert "value" not in json.loads(raftkv("ls", "-o", "json", "--keys-only").stdout)["items"][0]
 
 
-def test_search(driver: FakeDriver) -> None:
+def test_search(node) -> None:
     for key, value in {"a/port": "80", "b/Port": "[1]*", "b/porter": "x"}.items():
         raftkv("put", key, value)
     assert raftkv("search", "port").stdout == "a/port\nb/porter\n"
@@ -143,7 +136,7 @@ def test_search(driver: FakeDriver) -> None:
 
 @pytest.mark.parametrize("form", ["raw", "json", "table"])
 def test_a_long_list_is_printed_page_by_page(
-    driver: FakeDriver, monkeypatch: pytest.MonkeyPatch, form: str
+    node, monkeypatch: pytest.MonkeyPatch, form: str
 ) -> None:
     monkeypatch.setattr(ls, "_PAGE_SIZE", 2)
     for number in range(5):
@@ -175,37 +168,37 @@ def test_a_long_list_is_printed_page_by_page(
         assert keys[-5:] == ["k0", "k1", "k2", "k3", "k4"]
 
 
-def test_an_empty_list(driver: FakeDriver) -> None:
+def test_an_empty_list(node) -> None:
     assert raftkv("ls").stdout == ""
     shown = json.loads(raftkv("ls", "-o", "json").stdout)
-    assert shown == {"revision": 100, "items": [], "prefixes": []}
+    assert shown == {"revision": 0, "items": [], "prefixes": []}
     assert raftkv("ls", "-o", "table").stdout == "key  revision  version  value\n"
 
 
-def test_json_everywhere(driver: FakeDriver) -> None:
+def test_json_everywhere(node) -> None:
     stored = json.loads(raftkv("put", "k", "-", "-o", "json", stdin=b"\xff").stdout)
-    assert stored == {"key": "k", "key_encoding": "utf-8", "revision": 101, "version": 1}
+    assert stored == {"key": "k", "key_encoding": "utf-8", "revision": 1, "version": 1}
     assert json.loads(raftkv("get", "k", "-o", "json").stdout) == {
         "key": "k",
         "key_encoding": "utf-8",
         "value": "/w==",
         "value_encoding": "base64",
-        "create_revision": 101,
-        "mod_revision": 101,
+        "create_revision": 1,
+        "mod_revision": 1,
         "version": 1,
-        "revision": 101,
+        "revision": 1,
     }
     deleted = json.loads(raftkv("del", "k", "-o", "json").stdout)
-    assert deleted == {"deleted": 1, "revision": 102}
+    assert deleted == {"deleted": 1, "revision": 2}
 
 
 @pytest.mark.usefixtures("terminal")
-def test_terminal_output_is_messages_and_tables(driver: FakeDriver) -> None:
-    assert raftkv("put", "k", "v").stdout == "created 'k' at revision 101\n"
-    assert raftkv("append", "k", "w").stdout == "stored 'k' at revision 102\n"
+def test_terminal_output_is_messages_and_tables(node) -> None:
+    assert raftkv("put", "k", "v").stdout == "created 'k' at revision 1\n"
+    assert raftkv("append", "k", "w").stdout == "stored 'k' at revision 2\n"
     assert raftkv("get", "k").stdout == "vw\n"
     assert raftkv("put", "k", "x", "--prev").stdout.splitlines()[1:] == ["previous value: vw"]
-    assert raftkv("del", "k").stdout == "deleted 'k' at revision 104\n"
+    assert raftkv("del", "k").stdout == "deleted 'k' at revision 4\n"
 
 
 @pytest.mark.usefixtures("terminal")
@@ -221,7 +214,7 @@ def test_terminal_output_is_messages_and_tables(driver: FakeDriver) -> None:
     ],
 )
 def test_value_is_printed_whole_and_unchanged(
-    driver: FakeDriver, monkeypatch: pytest.MonkeyPatch, value: str, shown: str | None
+    node, monkeypatch: pytest.MonkeyPatch, value: str, shown: str | None
 ) -> None:
     monkeypatch.setenv("COLUMNS", "20")
     raftkv("put", "k", "-", stdin=value.encode())
@@ -236,7 +229,7 @@ def test_control_characters_are_escaped() -> None:
 
 
 @pytest.mark.usefixtures("terminal")
-def test_escaped_value_comes_with_a_hint(driver: FakeDriver) -> None:
+def test_escaped_value_comes_with_a_hint(node) -> None:
     raftkv("put", "k", "-", stdin=b"\x00\x1b[2J\xff")
     got = raftkv("get", "k")
     assert got.stdout == "\\x00\\x1b[2J\\xff\n"
@@ -244,36 +237,36 @@ def test_escaped_value_comes_with_a_hint(driver: FakeDriver) -> None:
     assert raftkv("get", "k", "-o", "raw").stdout_bytes == b"\x00\x1b[2J\xff"
 
 
-def test_details_on_request(driver: FakeDriver) -> None:
+def test_details_on_request(node) -> None:
     raftkv("put", "k", "v")
     shown = raftkv("get", "k", "--details").stdout.splitlines()
     assert [line.split() for line in shown] == [
-        ["key", "k"], ["revision", "101"], ["created", "at", "101"], ["version", "1"], [], ["v"],
+        ["key", "k"], ["revision", "1"], ["created", "at", "1"], ["version", "1"], [], ["v"],
     ]  # fmt: skip
 
 
 @pytest.mark.usefixtures("terminal")
-def test_table_is_never_truncated(driver: FakeDriver, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_table_is_never_truncated(node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", "20")
     raftkv("put", "a", "one\n" + "x" * 2000)
     raftkv("put", "k" * 300, "v")
     assert [line.split() for line in raftkv("ls").stdout.splitlines()] == [
         ["key", "revision", "version", "value"],
-        ["a", "101", "1", "one\\n" + "x" * 2000],
-        ["k" * 300, "102", "1", "v"],
+        ["a", "1", "1", "one\\n" + "x" * 2000],
+        ["k" * 300, "2", "1", "v"],
     ]
 
 
 @pytest.mark.usefixtures("terminal")
-def test_markup_in_a_value_is_text(driver: FakeDriver) -> None:
+def test_markup_in_a_value_is_text(node) -> None:
     raftkv("put", "k", "[red]x[/red]")
     assert "[red]x[/red]" in raftkv("get", "k").stdout
 
 
-def test_keys_that_are_not_text(driver: FakeDriver) -> None:
+def test_keys_that_are_not_text(node) -> None:
     key = os.fsdecode(b"a/../\xff//")
     assert raftkv("put", key, "v").exit_code == 0
-    assert list(driver.items) == [b"a/../\xff//"]
+    assert list(node.values()) == [b"a/../\xff//"]
 
 
 def test_an_unknown_outcome_is_reported_as_unknown(driver: FakeDriver) -> None:
@@ -289,7 +282,7 @@ def test_an_unknown_outcome_is_reported_as_unknown(driver: FakeDriver) -> None:
     )
 
 
-@pytest.mark.usefixtures("driver")
+@pytest.mark.usefixtures("node")
 def test_several_endpoints(monkeypatch: pytest.MonkeyPatch) -> None:
     endpoint = os.environ["RAFTKV_ENDPOINTS"]
     assert raftkv("put", "k", "v", "--endpoint", REFUSED, "--endpoint", endpoint).exit_code == 0
@@ -349,7 +342,7 @@ def test_wrong_usage_exits_with_2(arguments: tuple[str, ...], named: str) -> Non
     assert named in failed.stderr
 
 
-def test_invalid_key_is_a_one_line_error(driver: FakeDriver) -> None:
+def test_invalid_key_is_a_one_line_error(node) -> None:
     failed = raftkv("get", "x" * (KEY_BYTES_MAX + 1))
     assert failed.exit_code == 1
     (line,) = failed.stderr.splitlines()
@@ -365,8 +358,8 @@ def test_help_and_version() -> None:
     assert raftkv("--version").stdout.startswith("raftkv, version ")
 
 
-def test_process_prints_only_the_value(driver: FakeDriver) -> None:
-    driver.apply(encode_command(Put(b"k", b"\x00\xff\n")))
+def test_process_prints_only_the_value(node) -> None:
+    node.put(b"k", b"\x00\xff\n")
     done = subprocess.run(
         [sys.executable, "-m", "raftkv", "get", "k"],
         capture_output=True,

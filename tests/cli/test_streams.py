@@ -7,9 +7,6 @@ import sys
 
 import pytest
 
-from raftkv.kv.commands import Put, encode_command
-from tests.server.http.fake_driver import FakeDriver
-
 pytestmark = pytest.mark.long
 
 RAFTKV = f"{sys.executable} -m raftkv"
@@ -32,33 +29,33 @@ def outcome(done: subprocess.CompletedProcess[bytes]) -> tuple[int, list[str]]:
 
 
 @pytest.mark.parametrize("encoding", ["cp1252", "ascii", "utf-16"])
-def test_json_is_utf_8_whatever_the_locale(driver: FakeDriver, encoding: str) -> None:
+def test_json_is_utf_8_whatever_the_locale(node, encoding: str) -> None:
     value = "ü\U0001f600"
-    driver.apply(encode_command(Put(b"k", value.encode())))
+    node.put(b"k", value.encode())
     got = shell("raftkv get k -o json", PYTHONIOENCODING=encoding)
     assert json.loads(got.stdout.decode("utf-8"))["value"] == value
     listed = shell("raftkv ls -o json", PYTHONIOENCODING=encoding)
     assert json.loads(listed.stdout.decode("utf-8"))["items"][0]["value"] == value
 
 
-def test_unencodable_characters_are_escaped(driver: FakeDriver) -> None:
-    driver.apply(encode_command(Put(b"k", "ü\U0001f600".encode())))
+def test_unencodable_characters_are_escaped(node) -> None:
+    node.put(b"k", "ü\U0001f600".encode())
     got = shell("raftkv get k -o table", PYTHONIOENCODING="latin-1")
     assert (got.returncode, got.stdout) == (0, b"\xfc\\U0001f600\n")
 
 
 @pytest.mark.parametrize("command", ["get k", "get k -o json", "ls -o table", "status", "--help"])
 @needs_dev_full
-def test_full_disk_is_a_one_line_error(driver: FakeDriver, command: str) -> None:
-    driver.apply(encode_command(Put(b"k", b"v")))
+def test_full_disk_is_a_one_line_error(node, command: str) -> None:
+    node.put(b"k", b"v")
     assert outcome(shell(f"raftkv {command} > /dev/full")) == (1, [f"Error: {NO_SPACE}"])
 
 
 @needs_dev_full
-def test_successful_write_is_reported_despite_an_output_error(driver: FakeDriver) -> None:
+def test_successful_write_is_reported_despite_an_output_error(node) -> None:
     done = shell("raftkv put k v > /dev/full")
     assert outcome(done) == (1, [f"Error: the operation succeeded, but raftkv {NO_SPACE}"])
-    assert list(driver.items) == [b"k"]
+    assert list(node.values()) == [b"k"]
 
 
 @pytest.mark.parametrize(
@@ -73,33 +70,33 @@ def test_successful_write_is_reported_despite_an_output_error(driver: FakeDriver
         "txn <<<'then put k v' >&-",
     ],
 )
-def test_write_succeeds_without_a_reader(driver: FakeDriver, command: str) -> None:
-    driver.apply(encode_command(Put(b"k", b"1")))
+def test_write_succeeds_without_a_reader(node, command: str) -> None:
+    node.put(b"k", b"1")
     assert outcome(shell(f"set -o pipefail; raftkv {command}")) == (0, [])
-    assert len(driver.commands) == 1
+    assert node.revision == 2
 
 
-def test_read_with_closed_output_is_a_one_line_error(driver: FakeDriver) -> None:
-    driver.apply(encode_command(Put(b"k", b"v")))
+def test_read_with_closed_output_is_a_one_line_error(node) -> None:
+    node.put(b"k", b"v")
     message = "Error: cannot write to standard output: it is closed"
     assert outcome(shell("raftkv get k >&-")) == (1, [message])
 
 
-def test_pipe_closed_early_is_not_an_error(driver: FakeDriver) -> None:
+def test_pipe_closed_early_is_not_an_error(node) -> None:
     for number in range(3000):
-        driver.apply(encode_command(Put(b"k%04d" % number, b"v" * 100)))
+        node.put(b"k%04d" % number, b"v" * 100)
     done = shell("raftkv ls -o table | head -2")
     assert (len(done.stdout.splitlines()), done.stderr) == (2, b"")
 
 
 @needs_dev_full
-def test_exit_code_survives_an_unwritable_stderr(driver: FakeDriver) -> None:
+def test_exit_code_survives_an_unwritable_stderr(node) -> None:
     for nowhere in ("2>/dev/full", "2>&-"):
         assert shell(f"raftkv get absent {nowhere}").returncode == 3
 
 
-def test_non_blocking_pipe(driver: FakeDriver) -> None:
-    driver.apply(encode_command(Put(b"k", b"v" * 1_000_000)))
+def test_non_blocking_pipe(node) -> None:
+    node.put(b"k", b"v" * 1_000_000)
     reader, writer = os.pipe()
     os.set_blocking(writer, False)
     with subprocess.Popen([*RAFTKV.split(), "get", "k"], stdout=writer) as process:

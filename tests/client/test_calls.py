@@ -22,7 +22,6 @@ from raftkv.client.errors import (
 from raftkv.client.protocol.origin import parse_endpoint
 from raftkv.client.protocol.wire import key_path
 from raftkv.kv.engine import KEY_BYTES_MAX
-from raftkv.node.events import Consistency
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.server.http.parameters import key_of_base64url, key_of_path
 from tests.client.support import open_session, write_token_file
@@ -47,40 +46,41 @@ async def client_of(
 # ---- plain use ------------------------------------------------------------------------------
 
 
-async def test_put_get_append_delete() -> None:
-    async with serving() as served, client_of(served) as client:
+async def test_put_get_append_delete(node) -> None:
+    async with Client(node.url, timeout_seconds=60) as client:
         assert await client.get(b"k") is None
-        assert await client.put(b"k", b"one") == Written(101, 1)
-        assert await client.append(b"k", b"\xff") == Written(102, 2)
-        item = await client.get(b"k", consistency="local", min_revision=102)
+        assert await client.put(b"k", b"one") == Written(1, 1)
+        assert await client.append(b"k", b"\xff") == Written(2, 2)
+        item = await client.get(b"k", consistency="local", min_revision=2)
         assert item is not None
-        assert (item.value, item.create_revision, item.mod_revision) == (b"one\xff", 101, 102)
-        assert (item.version, item.revision) == (2, 102)
-        assert served.driver.reads[-1][1:3] == (Consistency.LOCAL, 102)
-        assert await client.delete(b"k") == Deleted(1, 103)
-        assert await client.delete(b"k") == Deleted(0, 103)
-        assert await client.put(b"empty", b"") == Written(104, 1)
+        assert (item.value, item.create_revision, item.mod_revision) == (b"one\xff", 1, 2)
+        assert (item.version, item.revision) == (2, 2)
+        query = node.relay.requests[-1].query
+        assert (query["consistency"], query["min_revision"]) == ("local", "2")
+        assert await client.delete(b"k") == Deleted(1, 3)
+        assert await client.delete(b"k") == Deleted(0, 3)
+        assert await client.put(b"empty", b"") == Written(4, 1)
         empty = await client.get(b"empty")
         assert empty is not None
         assert empty.value == b""
 
 
-async def test_conditions() -> None:
-    async with serving() as served, client_of(served) as client:
+async def test_conditions(node) -> None:
+    async with Client(node.url, timeout_seconds=60) as client:
         await client.put(b"k", b"one", create_only=True)
         with pytest.raises(ConditionFailedError) as caught:
             await client.put(b"k", b"two", create_only=True)
-        assert caught.value.mod_revision == 101
+        assert caught.value.mod_revision == 1
         with pytest.raises(ConditionFailedError):
             await client.append(b"k", b"two", if_match=7)
-        await client.put(b"k", b"two", if_match=101)
+        await client.put(b"k", b"two", if_match=1)
         with pytest.raises(ConditionFailedError) as caught:
             await client.delete(b"absent", if_match=7)
         assert caught.value.mod_revision is None
 
 
-async def test_status_and_cluster() -> None:
-    async with serving() as served, client_of(served) as client:
+async def test_status_and_cluster(node) -> None:
+    async with Client(node.url, timeout_seconds=60) as client:
         assert (await client.status(client.endpoints[0]))["name"] == "n1"
         assert (await client.cluster())["fault_tolerance"] == 0
 
@@ -102,11 +102,11 @@ def test_keys_that_proxies_would_normalize_use_base64url(key: bytes) -> None:
 
 
 @pytest.mark.parametrize("key", [b"a", b"a/b", b"...", b".a", b"a%2Fb", b"\xff", b"a b+c?d#e"])
-async def test_readable_keys_are_sent_verbatim(key: bytes) -> None:
+async def test_readable_keys_are_sent_verbatim(node, key: bytes) -> None:
     assert key_path(key).startswith("/v1/kv/")
-    async with serving() as served, client_of(served) as client:
+    async with Client(node.url, timeout_seconds=60) as client:
         await client.put(key, b"v")
-        assert list(served.driver.items) == [key]
+        assert list(node.values()) == [key]
 
 
 @pytest.mark.parametrize(
@@ -136,12 +136,10 @@ def test_a_client_needs_an_endpoint() -> None:
 # ---- failures and retries -------------------------------------------------------------------
 
 
-async def test_fails_over_when_connection_is_refused() -> None:
-    async with serving() as served:
-        endpoints = [REFUSED, f"http://127.0.0.1:{served.port}"]
-        async with Client(endpoints, timeout_seconds=60) as client:
-            assert await client.put(b"k", b"v") == Written(101, 1)
-            assert len(served.driver.commands) == 1
+async def test_fails_over_when_connection_is_refused(node) -> None:
+    async with Client([REFUSED, node.url], timeout_seconds=60) as client:
+        assert await client.put(b"k", b"v") == Written(1, 1)
+    assert node.revision == 1
 
 
 async def test_fail_fast_raises_immediately_when_no_endpoint_listens() -> None:
@@ -185,14 +183,14 @@ async def test_unknown_outcome_is_not_retried_without_idempotency_key() -> None:
         assert (len(unknown.commands), len(second.driver.commands)) == (3, 0)
 
 
-async def test_rejection_is_not_retried() -> None:
-    async with serving() as served, client_of(served) as client:
+async def test_rejection_is_not_retried(node) -> None:
+    async with Client(node.url, timeout_seconds=60) as client:
         with pytest.raises(RequestFailedError) as caught:
             await client.put(b"k", b"x" * ((1 << 20) + 1))
         assert (caught.value.status, caught.value.code) == (413, "too_large")
         with pytest.raises(RequestFailedError, match=f"1 to {KEY_BYTES_MAX} bytes"):
             await client.get(b"x" * (KEY_BYTES_MAX + 1))
-        assert not served.driver.commands
+        assert node.revision == 0
 
 
 async def test_retry_after_is_honoured() -> None:

@@ -94,14 +94,14 @@ async def test_another_cluster_behind_the_same_address(node, client):
     """A new write moves to a session of that cluster. A retry cannot know what became of it."""
     await client.increment("n")
     with embedded_node() as other, embedded_node() as third:
-        node.relay._node_port = finalized(other).port
+        node.relay.targets = [finalized(other).direct_url]
         node.relay.disconnect()
         await client.get("n")  # replaces the connection
         assert await client.increment("n") == 1
 
         def fail_over(_request):
             node.relay.faults = lambda _: None
-            node.relay._node_port = third.port
+            node.relay.targets = [third.direct_url]
             return Fault(after=True)
 
         finalized(third)

@@ -17,6 +17,7 @@ import ssl
 import sys
 import tempfile
 import threading
+from base64 import b64decode
 from contextlib import AsyncExitStack, ExitStack, closing, contextmanager, suppress
 from http.client import HTTPConnection, HTTPSConnection
 from pathlib import Path
@@ -136,6 +137,14 @@ class EmbeddedNode:
         status, value = self.call("GET", f"/v1/kv/{quote(key)}")
         assert status in (200, 404), value
         return value if status == 200 else None
+
+    def values(self):
+        """Return all keys and values, as bytes."""
+        found = self.json("POST", "/v3/kv/range", {"key": "AA==", "range_end": "AA=="})
+        return {
+            b64decode(each["key"]): b64decode(each.get("value", ""))
+            for each in found.get("kvs", ())
+        }
 
     @property
     def revision(self):

@@ -1,4 +1,8 @@
-"""A stand-in for `Driver`, backed by an in-memory store, whose results a test can override."""
+"""A stand-in for `Driver`, backed by an in-memory store, whose results a test can override.
+
+Use it to script a failure or a state, or to see which request a handler has made. Any other test
+should use a real node (`tests.support`).
+"""
 
 import asyncio
 from collections.abc import Callable
