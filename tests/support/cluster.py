@@ -205,8 +205,16 @@ class Cluster:
         ]
         return max(leaders)[2] if leaders else None
 
-    async def wait_leader(self, seconds: float = 10.0) -> NodeProcess:
-        return await until(self.leader, seconds, what="some node leads")
+    async def wait_leader(
+        self, seconds: float = 10.0, *, other_than: NodeProcess | None = None
+    ) -> NodeProcess:
+        """A leader that is cut off keeps its role for a moment, so pass it as ``other_than``."""
+
+        async def poll() -> NodeProcess | None:
+            leader = await self.leader()
+            return None if leader is other_than else leader
+
+        return await until(poll, seconds, what="some node leads")
 
     async def wait_recovered(self, node: NodeProcess) -> dict[str, Any]:
         """Return a node's status once it has read its disk. It listens before that."""

@@ -56,6 +56,7 @@ class Links:
 
     def cut(self, name: str, *others: str) -> None:
         """Hold all data between ``name`` and each of ``others``, in both directions."""
+        assert others, "a link has two ends"
         self.set_faults(self._faults | around([name], [name, *others]))
 
     def set_faults(self, faults: dict[Link, LinkFault]) -> None:

@@ -2,9 +2,11 @@
 
     async with ProxiedCluster(tmp_path) as cluster:
         cluster.links.cut("n1", "n2")  # both still reach n3
+        cluster.isolate(await cluster.wait_leader())
         cluster.links.heal()
 
 Clients connect directly, so they also reach a node that is cut off from its peers.
+`tests/process/members/test_partitions.py` is a complete example.
 """
 
 from collections.abc import Sequence
@@ -77,6 +79,10 @@ class ProxiedCluster(Cluster):
         port = self._advertised[node.name]
         proxy = PeerProxy(node.name, node.peer_port, self._names_by_id, port=port, links=self.links)
         await self._proxies.enter_async_context(proxy)
+
+    def isolate(self, node: NodeProcess) -> None:
+        """Cut all links between a node and its peers."""
+        self.links.cut(node.name, *self.names)
 
     def advertised(self, node: NodeProcess) -> str:
         """Return the node's advertised peer address, which is on the proxy."""

@@ -4,7 +4,8 @@
     item = await until(lambda: client.get("k"), 60, what="the key is written")
     until_sync(lambda: not node.is_running)
 
-The time is a limit for a test that fails, so make it generous.
+To compare the result of an async call, pass an `async def`: a lambda cannot await it. The time only
+limits a test that fails. Allow 60 s for anything that involves another process.
 """
 
 import asyncio
