@@ -1,5 +1,5 @@
 # charts/raftkv-operator with its default values, rendered by `make manifests`.
-# Digest of the chart's sources: 427c4457f9c501644a638bd4fdd171980c452084ca2fad2f0826a612b4c4912b
+# Digest of the chart's sources: 4bc5d383fecf28b990600163513339cd2521657ba39a4d4cbe652b89d3601213
 ---
 apiVersion: v1
 kind: Namespace

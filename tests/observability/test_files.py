@@ -63,6 +63,7 @@ def test_every_metric_is_on_a_dashboard_or_in_an_alert() -> None:
     assert unseen == {
         # Intended for ad hoc queries.
         "raftkv_build_info",
+        "raftkv_handler_wait_seconds_total",
         "raftkv_operator_build_info",
         "raftkv_state",
         "raftkv_is_leader",
