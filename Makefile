@@ -46,7 +46,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 ##@ Every day
 
-help: ## list the targets
+help:
 	@awk -F ':.*## ' '/^##@/ { printf "\n%s\n", substr($$0, 5) } \
 	  /^[a-z0-9-]+:.*## / { printf "  make %-23s %s\n", $$1, $$2 }' Makefile
 
@@ -65,6 +65,15 @@ test-default: IGNORED = $(addprefix --ignore=,$(shell grep -rlE --include='*.py'
 test-default: $(COMPILED)
 	@$(BIN)/python $(PYTEST) --durations=20 -m "$(DEFAULT_TESTS)" $(IGNORED) tests
 
+test-long: $(COMPILED) ## run the slower tests: crashes, real processes, real etcd clients
+	$(BIN)/python $(PYTEST) --durations=20 -m long $(LONG_ARGS)
+
+format: $(DEV) ## format the source
+	$(BIN)/ruff check --fix .
+	$(BIN)/ruff format .
+
+##@ Other checks that CI runs
+
 lint: $(DEV) ## run ruff, mypy and import-linter, and check the generated protobuf code
 	@rm -rf build/proto && mkdir -p build/proto
 	@$(BIN)/python -m grpc_tools.protoc -I node --python_out=build/proto --pyi_out=build/proto $(PROTO)
@@ -77,15 +86,6 @@ lint: $(DEV) ## run ruff, mypy and import-linter, and check the generated protob
 
 lint-macos: $(DEV) ## run mypy as on macOS
 	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/macos
-
-format: $(DEV) ## format the source
-	$(BIN)/ruff check --fix .
-	$(BIN)/ruff format .
-
-##@ Longer tests that CI also runs
-
-test-long: $(COMPILED) ## run the slower tests: crashes, real processes, real etcd clients
-	$(BIN)/python $(PYTEST) --durations=20 -m long $(LONG_ARGS)
 
 # These tests use the dependencies. The store and the planner hardly do, so a sample is enough.
 LOWEST_LONG := tests/cli tests/client tests/lmdb_store tests/operator/test_process.py tests/server
