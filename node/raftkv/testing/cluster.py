@@ -134,7 +134,10 @@ class LocalCluster:
         return Client(self.endpoints, **options)
 
     def leader(self) -> LocalNode:
-        """Return the current leader, waiting for an election if necessary."""
+        """Return the current leader, waiting for an election if necessary.
+
+        If the nodes require credentials, this reads their logs, and needs the default log level.
+        """
         running = self._running()
         if len(running) <= self._size // 2:
             raise RuntimeError(f"no leader: only {len(running)} of {self._size} nodes are running")
@@ -145,7 +148,10 @@ class LocalCluster:
         return _wait(running, "elect a leader", find)
 
     def reset(self) -> None:
-        """Delete all keys, leases and locks. Clients stay connected and see the deletes."""
+        """Delete all keys, leases and locks. Clients stay connected and see the deletes.
+
+        Raises `AccessError` if the nodes require credentials.
+        """
         with SyncClient(self.endpoints, timeout_seconds=_WAIT_SECONDS) as client:
             # A lock ends with its lease, and then passes to its next waiter.
             while leases := client.list_leases():

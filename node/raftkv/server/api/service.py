@@ -358,7 +358,7 @@ class Service:
             # A crowd of lists arrives here together, so each may keep its page only if it fits.
             if not (is_kept := is_kept and share.keep(page_bytes)):
                 first = msgspec.structs.replace(first, found=(page := Page(0)))
-            is_large = probe is query  # after a sample, the list may still permit out to be small
+            is_large = probe is query  # after a sample, the list may still turn out to be small
             self._lists_being_counted += is_large
             try:
                 keys = await self._keys_in(query, limit, how, caller)

@@ -83,7 +83,7 @@ class Setting:
         is_large_enough = self.minimum is None or value >= self._parse(self.minimum)
         is_small_enough = self.maximum is None or value <= self._parse(self.maximum)
         if not (is_large_enough and is_small_enough):
-            raise SettingsError(f"{label} must be {self._describe_bounds()}{or_word}")
+            raise SettingsError(f"{label} must be {self._describe_bounds()}{or_word}, not {given}")
         return value
 
     def _parse(self, given: object) -> Any:  # noqa: ANN401 - typed by `Flags`
