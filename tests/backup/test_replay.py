@@ -151,7 +151,9 @@ def state_of(store):
     return [store.get(key) for key in KEYS]
 
 
-@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.parametrize(
+    "seed", [*range(6), *(pytest.param(n, marks=pytest.mark.long) for n in range(6, 30))]
+)
 def test_archivers_overlap_and_backups_lie_in_between(tmp_path, seed):
     random, world = Random(seed), World(tmp_path)
     while world.store.revision < 30:

@@ -7,6 +7,8 @@ import sys
 
 import pytest
 
+from tests.cli.support import store
+
 pytestmark = pytest.mark.long
 
 RAFTKV = f"{sys.executable} -m raftkv"
@@ -83,8 +85,7 @@ def test_read_with_closed_output_is_a_one_line_error(node) -> None:
 
 
 def test_pipe_closed_early_is_not_an_error(node) -> None:
-    for number in range(3000):
-        node.put(b"k%04d" % number, b"v" * 100)
+    store(node, {b"k%04d" % number: b"v" * 100 for number in range(3000)})
     done = shell("raftkv ls -o table | head -2")
     assert (len(done.stdout.splitlines()), done.stderr) == (2, b"")
 

@@ -77,6 +77,7 @@ def restart_with_token(node, token_file, token):
     node.wait_ready()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("status", [0, 401], ids=["outage", "revoked"])
 async def test_disconnected_cache_reports_it_and_recovers(status, tmp_path, caplog, monkeypatch):
     monkeypatch.setattr("raftkv.client.cache._RETRY_SECONDS", 0.01)

@@ -176,6 +176,7 @@ async def test_a_storm_of_lists_is_served_two_at_a_time():
         assert min(running) > 0, "no page was read without a permit"
 
 
+@pytest.mark.long
 async def test_a_request_that_cannot_start_in_time_is_refused_before_its_deadline():
     async with etcd(filled()) as client:
         served, both = client.served, lanes(client)
