@@ -1,4 +1,4 @@
-"""The event loops that a node may run on, and which of them a test uses."""
+"""Event loops for tests: those of a node, one in virtual time, and one in a thread."""
 
 import asyncio
 import selectors
