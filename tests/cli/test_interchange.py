@@ -144,3 +144,50 @@ def test_quotes_in_properties_are_stored_and_reported(node):
     result = raftkv("import", "-", "--format", "properties", stdin='a="x"\nb=say "y"\n')
     assert "the quotes are part of the value of 1 key." in result.stderr
     assert node.values() == {b"a": b'"x"', b"b": b'say "y"'}
+
+
+@pytest.mark.parametrize("command", ["import", "apply"])
+@pytest.mark.parametrize(
+    ("text", "assumed", "others"),
+    [
+        ("a=1\nb=Your order #42\n", "env", "properties"),
+        ("a=1\nb=jdbc\\:h2\n", "env", "properties"),
+        ("a = 1\nb = 1_000\n", "env", "toml"),
+        ("a = 1\nb = [1,2] # ports\n", "env", "properties or toml"),
+        ("a: 1\nb: Your order #42\n", "yaml", "properties"),
+        ("a: 1\n! b: a comment\n", "yaml", "properties"),
+        ("a: 1\nb: Gr\\u00fc\\u00dfe\n", "yaml", "properties"),
+    ],
+)
+def test_guess_that_decides_a_value_is_reported(node, tmp_path, *, command, text, assumed, others):
+    path = tmp_path / "app.properties.example"
+    path.write_text(text)
+    for origin in ("-", path):
+        result = raftkv(command, origin, "--prefix", "app", stdin=text)
+        assert result.exit_code == 0
+        assert result.stderr == (
+            f"Note: assuming the {assumed} format. As {others}, the input would store other"
+            " values, for example for 'b'; use --format to choose.\n"
+        )
+    guessed = node.values()
+    result = raftkv(command, "-", "--prefix", "app", "--format", assumed, stdin=text)
+    assert (result.stderr, node.values()) == ("", guessed)
+
+
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [
+        ("-", "# settings\nA=1\nURL=http://a/b?c=d#e\nEMPTY=\n"),
+        ("-", "a: 1\nb: some text\n"),
+        ("-", "db:\n  port: '5432' # the default\nhosts:\n- a\n"),
+        ("-", "---\na: 'x'\n"),
+        ("-", '{"a": "x #1"}'),
+        (".env.example", "A='x' # a comment\n"),
+        ("a.yaml", "a: 'x' # a comment\n"),
+    ],
+)
+def test_format_is_not_mentioned_unless_it_is_in_doubt(node, tmp_path, monkeypatch, name, text):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / name).write_text(text)
+    result = raftkv("import", name, stdin=text)
+    assert (result.exit_code, result.stderr) == (0, "")

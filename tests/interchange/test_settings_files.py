@@ -82,13 +82,83 @@ def test_file_is_read_by_the_rules_of_its_format(read_file, name, encoding):
     assert read_file(name, ENCODINGS[encoding](text)) == values
 
 
-def test_properties_may_be_in_latin_1(read_file):
-    assert read_file("a.properties", "a=Grüße".encode("latin-1")) == {"a": "Grüße"}
+@pytest.mark.parametrize(
+    "text",
+    [
+        "Grüße",
+        # In each of these, a letter and the marks after it happen to be valid UTF-8.
+        "»groß«",
+        "Fuß\xadbälle",
+        "gemäß\xa0§\xa05",
+        "«\xa0Accès refusé\xa0»",
+        "«\xa0déjà\xa0»",
+        "RÉSUMÉ\xa0: à lire",
+        "«CAFÉ®»",
+        "Ø\xa012\xa0\xd7\xa040",
+    ],
+)
+def test_properties_may_be_in_latin_1(read_file, text):
+    assert read_file("a.properties", f"a={text}".encode("latin-1")) == {"a": text}
 
 
-def test_equal_times_do_not_take_each_others_spelling(read_file):
+@pytest.mark.parametrize("text", ["für", "voilà", "«a»", "5\xa0kg", "Škoda", "λ", "мил", "中", "€"])
+def test_utf_8_with_stray_bytes_is_not_taken_for_latin_1(read_file, text):
+    with pytest.raises(FormatError, match="line 2 is not UTF-8"):
+        read_file("a.properties", f"a={text}\n".encode() + "b=»groß«, müde".encode("latin-1"))
+
+
+def test_toml_1_1_is_read(read_file):
+    text = rb"""limits = {
+      cpu = "1",  # a comment
+      memory = "1Gi",
+    }
+    bold = "\e[1m\xe9"
+    at = [07:32, 1979-05-27 07:32Z]"""
+    assert read_file("a.toml", text) == {
+        "limits/cpu": "1",
+        "limits/memory": "1Gi",
+        "bold": "\x1b[1mé",
+        "at": '["07:32", "1979-05-27 07:32Z"]',
+    }
+
+
+# Many of these differ only in their spelling, or in digits that Python's times cannot hold.
+CLOCKS = st.sampled_from(["", ":00", ":00.0", ":00.1234561", ":00.1234562"]).map("07:32{}".format)
+TIMES = CLOCKS | st.builds(
+    "1979-05-27{}{}{}".format,
+    st.sampled_from("Tt "),
+    CLOCKS,
+    st.sampled_from(["", "Z", "z", "+00:00", "-07:00"]),
+)
+# Places for a time: a line, and the key and value that it defines.
+PLACES = [
+    ("k = TIME", "k", "TIME"),
+    ("k=TIME#'", "k", "TIME"),
+    ('k = [TIME,1979-05-27] # "TIME', "k", '["TIME", "1979-05-27"]'),
+    ("k.1979-05-27 = {a = TIME}", "k/1979-05-27/a", "TIME"),
+    ("k.'TIME' = TIME", "k/TIME", "TIME"),
+    (r'k = "\" # TIME \\"', "k", '" # TIME \\'),
+    (r"k = ['\', TIME, '']", "k", r'["\\", "TIME", ""]'),
+    ('k = """"TIME""\\"\\\n TIME"""""', "k", '"TIME"""TIME""'),
+    ("k = ''''TIME''\nTIME\\'''''", "k", "'TIME''\nTIME\\''"),
+    ('k = ["""a"""", TIME, ""]', "k", r'["a\"", "TIME", ""]'),
+    ("k = ['''a'''', TIME, '']", "k", """["a'", "TIME", ""]"""),
+]
+
+
+@given(st.lists(st.tuples(st.sampled_from(PLACES), TIMES), min_size=1, max_size=8))
+def test_toml_time_is_stored_as_written_whatever_the_other_lines_hold(entries):
+    lines, expected = [], {}
+    for number, (place, time) in enumerate(entries):
+        line, key, value = (each.replace("TIME", time) for each in place)
+        lines.append(f"n{number}{line}")
+        expected[f"n{number}{key}".encode()] = value.encode()
+    assert read("\n".join(lines), Format.TOML) == expected
+
+
+def test_similar_times_keep_their_own_digits(read_file):
     values = read_file("a.toml", b"a = 07:32:00.1234561\nb = 07:32:00.1234562")
-    assert values == {"a": "07:32:00.123456", "b": "07:32:00.123456"}
+    assert values == {"a": "07:32:00.1234561", "b": "07:32:00.1234562"}
 
 
 @pytest.mark.parametrize("name", EXPECTED)
@@ -101,7 +171,11 @@ def test_dump_is_detected_whatever_its_name(read_file, name):
     [
         ("a.toml", b"a = 1\nb = text\n", "TOML.*line 2"),
         ("a.toml", b"a = 1\na = 2\n", "TOML.*line 2"),
+        ("a.toml", b"a = 07:32:00\nb = 25:00:00\n", "TOML.*line 2"),
+        ("a.toml", b"07:32:00 = 1\n", "TOML.*line 1"),
         ("a.toml", b"a = " + b"[" * 5000, "nested"),
+        ("a.example", b"a=1\nb: 2\n", "line 2: .*assuming the env format.*--format"),
+        ("a.example", b"a=Gr\xfc\xdfe\n", "line 1 is not UTF-8.*assuming the env format"),
         ("a.properties", b"a=1\\\n2\nb=C:\\users\n", r"line 3: \\users"),
         ("a.properties", b"a=1\nb=\\ud800\n", "line 2.*surrogate"),
         ("a.properties", "a=1\nb=5 €".encode("cp1252"), "line 2 is not UTF-8"),

@@ -15,6 +15,7 @@ from typing import BinaryIO, Final
 
 from raftkv.interchange import dumps
 from raftkv.interchange.folders import FolderWriter, open_folder
+from raftkv.interchange.guessing import read_by_guess
 from raftkv.interchange.patterns import Patterns
 from raftkv.interchange.records import (
     Format,
@@ -37,11 +38,6 @@ _RAFTKV_LINES: Final = re.compile(
 _LISTING: Final = re.compile(r'\{"revision":\d+,"items":\[(\]|\{"key":.*"key_encoding")')
 _ETCD: Final = re.compile(r'\{(.*,)?("header":\{[^}]*"(revision|cluster_id)":|"kvs":\[\{)')
 _CONSUL: Final = re.compile(r"\[[\]{]")
-_TREES: Final = {
-    Format.JSON: re.compile(r"\{|/\*"),
-    Format.ENV: re.compile(r"[\w./-]+="),
-    Format.YAML: re.compile(r"---|%YAML|[^=:]+:"),
-}
 
 
 @contextmanager
@@ -71,9 +67,11 @@ def open_source(
         start = re.sub(r"(?m)^[ \t]*(#|//).*|\s", "", file.read(1 << 16).decode(errors="replace"))
         path = origin if isinstance(origin, Path) else Path()
         # Dumps are usually saved as .json, so their content takes precedence over the name.
-        chosen = file_format or _detect_dump(file, start) or format_of_name(path) or _detect(start)
+        chosen = file_format or _detect_dump(file, start) or format_of_name(path)
         file.seek(0)
-        if not chosen.is_dump:
+        if chosen is None:
+            yield read_by_guess(file, start)
+        elif not chosen.is_dump:
             values = read_tree(file, chosen, is_json5=path.suffix.lower() == ".json5")
             yield Source(chosen, lambda: starmap(Record, values.items()))
         elif chosen is Format.CONSUL:
@@ -114,13 +112,6 @@ def _ambiguous(command: str, candidate: Format) -> FormatError:
         f"this resembles the output of `{command}`, but may be a tree of settings;"
         f" use --format json or --format {candidate}"
     )
-
-
-def _detect(start: str) -> Format:
-    detected = next((each for each, regex in _TREES.items() if regex.match(start)), None)
-    if detected is None:
-        raise FormatError("unknown format; specify --format" if start else "the input is empty")
-    return detected
 
 
 def _copy_as_utf8(source: BinaryIO, target: BinaryIO) -> None:

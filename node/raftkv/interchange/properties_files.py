@@ -11,6 +11,9 @@ from raftkv.text_files import decode_text
 
 # Control characters in Latin-1. They indicate another encoding, such as Windows-1252.
 _NOT_LATIN_1: Final = re.compile(rb"[\x00\x80-\x9f]")
+# In Latin-1, a letter and the marks after a word can be valid UTF-8 by chance, like `ß«` in
+# `»groß«`. The excluded letters are the first bytes of Latin, Greek and Cyrillic letters in UTF-8.
+_UTF8_BY_CHANCE: Final = re.compile("[^ÂÃÄÅÎÐ][\xa0«»\xad§©®°¹²³\xb4·]+")
 
 
 def decode_properties(data: bytes) -> str:
@@ -18,10 +21,14 @@ def decode_properties(data: bytes) -> str:
     try:
         return decode_text(data)
     except ValueError:
-        is_partly_utf8 = not data.decode(errors="ignore").isascii()
-        if is_partly_utf8 or _NOT_LATIN_1.search(data):
+        if _NOT_LATIN_1.search(data) or _is_partly_utf8(data):
             raise
     return data.decode("latin-1")
+
+
+def _is_partly_utf8(data: bytes) -> bool:
+    sequences = (each.encode().decode("latin-1") for each in set(data.decode(errors="ignore")))
+    return any(len(each) > 1 and not _UTF8_BY_CHANCE.fullmatch(each) for each in sequences)
 
 
 def parse_properties(text: str) -> Tree:

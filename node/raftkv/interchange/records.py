@@ -85,6 +85,13 @@ class SkippedFile(NamedTuple):
     is_ignored: bool = False  # `--no-ignore` would include it
 
 
+class Doubt(NamedTuple):
+    """Another format that a file may have, and a key that it would read differently."""
+
+    format: Format
+    key: bytes
+
+
 @dataclass(frozen=True, slots=True)
 class Source:
     """An open file or folder."""
@@ -94,6 +101,7 @@ class Source:
     skipped_files: tuple[SkippedFile, ...] = ()
     #: Opens a folder again, including the ignored files and subfolders with the given paths.
     including: "Callable[[tuple[str, ...]], Source] | None" = None
+    doubts: tuple[Doubt, ...] = ()  # only if the format was guessed
 
 
 class RecordWriter(Protocol):

@@ -1,43 +1,36 @@
 """Parsing of TOML files. Floats, dates and times keep their spelling, and integers are decimal."""
 
 import re
-import tomllib
-from collections import defaultdict
-from contextlib import suppress
-from datetime import date, time
 from typing import Final
+
+import tomli
 
 from raftkv.interchange.records import FormatError
 from raftkv.interchange.tree_model import Tree
 
-_TIME: Final = r"\d\d:\d\d:\d\d(?:\.\d+)?"
-_DATE_OR_TIME: Final = re.compile(
-    rf"\d{{4}}-\d\d-\d\d(?:[Tt ]{_TIME}(?:[Zz]|[+-]\d\d:\d\d)?)?|{_TIME}", re.ASCII
+# Outside of comments and strings, a valid file has colons only in times.
+_COMMENT_STRING_OR_TIME: Final = re.compile(
+    r"""
+      \#[^\n]*+
+    | "{3} (?:[^"\\]++ | \\. | "(?!""))*+ "{3,5}
+    | '{3} (?:[^']++ | '(?!''))*+ '{3,5}
+    | " (?:[^"\\]++ | \\.)*+ "
+    | ' [^']*+ '
+    | (?P<time> (?:\d{4}-\d\d-\d\d[Tt ])? \d\d:[\d:.Zz+-]++ )
+    """,
+    re.VERBOSE | re.DOTALL | re.ASCII,
 )
 
 
 def parse_toml(text: str) -> Tree:
     try:
-        document = tomllib.loads(text, parse_float=_keep_spelling)
-    except tomllib.TOMLDecodeError as error:
+        document = tomli.loads(text, parse_float=_keep_spelling)
+    except tomli.TOMLDecodeError as error:
         raise FormatError(f"invalid TOML: {error}") from None
-    spellings = _time_spellings(text)
-
-    def convert(value: object) -> Tree:
-        match value:
-            case str() | bytes():
-                return value
-            case dict():
-                return {name: convert(child) for name, child in value.items()}
-            case list():
-                return [convert(child) for child in value]
-            case date() | time():
-                written = spellings[value.isoformat()]
-                return next(iter(written)) if len(written) == 1 else value.isoformat()
-            case _:  # an integer or a boolean
-                return str(value).lower().encode()
-
-    return convert(document)
+    # The parser has no hook for times, and drops their nanoseconds. Now that they are known to be
+    # valid, they are read again as strings: `at = 07:32:00.5` becomes `at = '07:32:00.5'`.
+    quoted = _COMMENT_STRING_OR_TIME.sub(_quote_time, text)
+    return _tree(document if quoted == text else tomli.loads(quoted, parse_float=_keep_spelling))
 
 
 def _keep_spelling(number: str) -> bytes:
@@ -45,10 +38,19 @@ def _keep_spelling(number: str) -> bytes:
     return number.replace("_", "").removeprefix("+").encode()
 
 
-def _time_spellings(text: str) -> defaultdict[str, set[str]]:
-    """Return how each date or time is written, by its ISO form. `tomllib` has no hook for them."""
-    spellings = defaultdict(set)
-    for written in set(_DATE_OR_TIME.findall(text)):
-        with suppress(tomllib.TOMLDecodeError):  # it is part of a string or a comment
-            spellings[tomllib.loads(f"value = {written}")["value"].isoformat()].add(written)
-    return spellings
+def _quote_time(match: re.Match[str]) -> str:
+    return f"'{match[0]}'" if match["time"] else match[0]
+
+
+def _tree(value: object) -> Tree:
+    match value:
+        case str() | bytes():
+            return value
+        case dict():
+            return {name: _tree(child) for name, child in value.items()}
+        case list():
+            return [_tree(child) for child in value]
+        case int():  # or a boolean
+            return str(value).lower().encode()
+        case _:  # a date, which has only one spelling
+            return str(value)

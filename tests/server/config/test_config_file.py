@@ -57,6 +57,10 @@ def test_invalid_entry_is_rejected_with_its_line(text: str, says: str) -> None:
         parse_config(text)
 
 
+def test_toml_1_1_is_read() -> None:
+    assert parse_config(r'data = "/srv/caf\xe9"') == {"data": Entry("/srv/café", 1)}
+
+
 def test_durations_and_sizes_are_parsed_like_flags() -> None:
     text = """
 quota-bytes = "4Gi"

@@ -123,6 +123,12 @@ def open_input(
 
 
 def _print_notes(records: Input) -> None:
+    if doubts := records.source.doubts:
+        others = " or ".join(doubt.format for doubt in doubts)
+        print_note(
+            f"Note: assuming the {records.source.format} format. As {others}, the input would store"
+            f" other values, for example for {quoted(doubts[0].key)}; use --format to choose."
+        )
     paths_by_reason = defaultdict(list)
     for file in records.source.skipped_files:
         paths_by_reason[file.reason].append(file.path)

@@ -10,10 +10,11 @@ with their line number. Flags and environment variables override the file.
 
 import json
 import re
-import tomllib
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final, NamedTuple
+
+import tomli
 
 from raftkv.server.config.declaration import DURATION, Syntax, Value
 from raftkv.server.config.flags import SETTINGS
@@ -40,8 +41,8 @@ class Entry(NamedTuple):
 def parse_config(text: str) -> dict[str, Entry]:
     """Return the entries, keyed by the field names of `Flags`. Raises ConfigError."""
     try:
-        table = tomllib.loads(text + "\n")  # gives errors at the end a line number
-    except tomllib.TOMLDecodeError as error:
+        table = tomli.loads(text + "\n")  # gives errors at the end a line number
+    except tomli.TOMLDecodeError as error:
         raise ConfigError(f"invalid TOML: {error}") from None
     names = {each: name for name, setting in SETTINGS.items() for each in setting.names(name)}
     entries: dict[str, Entry] = {}
@@ -88,7 +89,7 @@ def _type_name(value: object) -> str:
 
 
 def _line_of(key: str, text: str) -> int:
-    """Return the line of a top-level key, which tomllib does not report."""
+    """Return the line of a top-level key, which tomli does not report."""
     pattern = re.compile(rf"""\s*(?:\[+\s*)?["']?{re.escape(key)}["']?\s*[=.\]]""")
     for number, line in enumerate(text.splitlines(), start=1):
         if pattern.match(line):

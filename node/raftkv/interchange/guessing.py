@@ -1,0 +1,55 @@
+"""Reading a configuration file whose format neither its name nor the user has given.
+
+The first line decides. But `subject=Your order #42` is valid both as `.env`, where `#` starts a
+comment, and as properties, where it does not. So the other formats are tried too, and the user is
+told if the choice matters.
+"""
+
+import re
+from itertools import starmap
+from typing import BinaryIO, Final
+
+from raftkv.interchange.records import Doubt, Format, FormatError, Record, Source
+from raftkv.interchange.trees import read_tree
+
+_STARTS: Final = {
+    Format.JSON: re.compile(r"\{|/\*"),
+    Format.ENV: re.compile(r"[\w./-]+="),
+    Format.YAML: re.compile(r"---|%YAML|[^=:]+:"),
+}
+_SIMILAR: Final = {
+    Format.ENV: (Format.PROPERTIES, Format.TOML),
+    Format.YAML: (Format.PROPERTIES,),
+}
+
+
+def read_by_guess(file: BinaryIO, start: str) -> Source:
+    """Read a file, given its start without comment lines and white space."""
+    guess = next((each for each, regex in _STARTS.items() if regex.match(start)), None)
+    if guess is None:
+        raise FormatError("unknown format; specify --format" if start else "the input is empty")
+    try:
+        values = read_tree(file, guess)
+    except FormatError as error:
+        hint = f"assuming the {guess} format; use --format for another"
+        raise FormatError(f"{error} ({hint})") from None
+    doubts = [
+        Doubt(other, key)
+        for other in _SIMILAR.get(guess, ())
+        if (key := _first_difference(file, other, guess, values)) is not None
+    ]
+    return Source(guess, lambda: starmap(Record, values.items()), doubts=tuple(doubts))
+
+
+def _first_difference(
+    file: BinaryIO, other: Format, guess: Format, values: dict[bytes, bytes]
+) -> bytes | None:
+    """Return a key that the other format reads differently, unless the file cannot have it."""
+    try:
+        other_values = read_tree(file, other)
+    except FormatError:
+        return None
+    # Any text is valid as properties, but YAML's nesting and lists add names such as `-` there.
+    if guess is Format.YAML and other_values.keys() - values.keys():
+        return None
+    return next((key for key, value in values.items() if other_values.get(key) != value), None)
