@@ -5,5 +5,11 @@
 - `scenarios`, `failover` and `volumes` measure one round each, and `samples` collects the figures;
 - `results` saves them, and `report` writes `docs/benchmarks.md` and the README's table from that.
 
-Run them with `make bench`. `cost`, `fan_out` and `large_requests` are separate commands.
+Run them with `make bench`. These measure other things, and write no page:
+
+    make bench BENCH_ARGS="--only python"       one scenario
+    python -m benchmarks.large_requests         single requests over very many keys
+    python -m benchmarks.fan_out                many watchers
+    python -m benchmarks.overload               up to ten times the capacity; needs root
+    make cost COMMITS="A B"                     function calls of two commits; ignores other load
 """

@@ -20,6 +20,10 @@ from tests.support.cluster import NodeProcess
 PART: Final = "Loss of the leader"
 FIRST_WRITE: Final = Metric(PART, "first write after the leader is killed", "ms", "lower")
 FAILED: Final = Metric(PART, "writes that fail during failover", "", "lower")
+CAVEAT: Final = (
+    "The lead in failover comes mostly from the default election timeout: 300 ms, against etcd's "
+    "1,000 ms."
+)
 RATE: Final = 500
 _BEFORE_SECONDS: Final = 1.0
 _AFTER_SECONDS: Final = 4.0
@@ -29,7 +33,7 @@ _PREFIX: Final = "kill/"
 async def run(kind: SystemType, directory: Path, recorder: Recorder) -> None:
     recorder.note(
         f"The followers receive {RATE} puts a second, and the leader gets SIGKILL. Afterward, the "
-        "history must be linearizable, and every acknowledged key must exist.",
+        f"history must be linearizable, and every acknowledged key must exist. {CAVEAT}",
         PART,
     )
     async with kind(directory) as system:

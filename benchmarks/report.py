@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from math import floor, log10
 from typing import Final
 
-from benchmarks.failover import FIRST_WRITE
+from benchmarks.failover import CAVEAT, FIRST_WRITE
 from benchmarks.results import ROOT, Result
 from benchmarks.samples import ETCD, MARGIN, OURS, Row, standing
 from benchmarks.scenarios import STEADY_ROUNDS
@@ -18,7 +18,6 @@ _IN_README: Final = re.compile(r"\*\*Performance\.\*\*.*?\(docs/benchmarks\.md\)
 _HEADLINES: Final = (
     "puts, 1,000 keys of 256 bytes",
     "puts, 100,000 keys of 256 bytes",
-    "puts, 20,000 keys of 3,000 bytes",
     "99th percentile at 500 puts a second, 20,000 keys of 3,000 bytes",
     "disk writes per put, 100,000 keys of 256 bytes",
     "gets",
@@ -34,17 +33,8 @@ _REPEATING: Final = """\
 
 `make bench` takes 50 minutes, and writes this page from `docs/benchmarks/results.json`, which also
 has the ranges. It needs `go`, `etcd` 3.7 (or set `ETCD`), and root for the CPU limit. A scenario
-counts only if no request failed and no unplanned election took place.
-
-| To measure | Run |
-|---|---|
-| one scenario, without writing the page | `make bench BENCH_ARGS="--only python"` |
-| more rounds, for narrower intervals | `make bench BENCH_ARGS="--rounds 10"` |
-| a volume per member, also with a cold cache | `make bench VOLUMES="/mnt/a /mnt/b /mnt/c"` |
-| single requests over very many keys | `python -m benchmarks.large_requests` |
-| many watchers | `python -m benchmarks.fan_out` |
-| [overload](operations.md#a-node-is-overloaded), as root | `python -m benchmarks.overload` |
-| the function calls of two commits, also on a busy machine | `make cost COMMITS="A B"` |"""
+counts only if no request failed and no unplanned election took place. `BENCH_ARGS=--help` lists its
+options, and `benchmarks/__init__.py` the other benchmarks."""
 
 
 def write(result: Result) -> None:
@@ -74,9 +64,9 @@ def page(result: Result) -> str:
         reading += _BUSY
     blocks = ["# Benchmarks", _wrapped(conditions), _wrapped(reading)]
     if losses := [row for row in rows if standing(row) == "behind"]:
-        blocks += "RaftKV is behind etcd in these workloads:", _bullets(map(_loss, losses))
+        blocks += "RaftKV is behind etcd in these rows:", _names(losses)
     if doubts := [row for row in rows if standing(row) == "unclear" and _seems_worse(row)]:
-        blocks += "These are unclear, but its median is worse:", _bullets(map(_loss, doubts))
+        blocks += "RaftKV may be behind in these, which varied too much to be sure:", _names(doubts)
     if result.faults:
         blocks.append("These measurements failed, and are omitted:")
         blocks.append(_bullets(f"{fault.system}: {fault.what}" for fault in result.faults))
@@ -91,14 +81,14 @@ def with_headlines(readme: str, result: Result) -> str:
     rows = _compared(result)
     before = (
         f"**Performance.** Three members share {result.machine.cores} cores with their clients, "
-        f"at commit {result.commit}. A member uses one core and etcd uses all, so etcd gains on a "
-        "larger machine. The first rows have gRPC clients in Go, whose puts go to a store that "
-        "compacts all the time. The Python rows compare our own client with etcd's, on a new "
-        "store. The ratio is a 95 % confidence interval."
+        f"at commit {result.commit}. A member uses one core, so etcd gains on a larger machine. "
+        "Clients use gRPC from Go, and their puts go to a store that compacts all the time. The "
+        "Python rows compare each system's client on a new store. The ratio is a 95 % confidence "
+        "interval."
     )
     if not result.machine.is_quiet:
         before += _BUSY
-    after = "The [benchmarks](docs/benchmarks.md) start with the workloads in which etcd is faster."
+    after = f"{CAVEAT} The [benchmarks](docs/benchmarks.md) first list where etcd is faster."
     table = _table(row for what in _HEADLINES for row in rows if row.metric.what == what)
     text = f"{_wrapped(before)}\n\n{table}\n\n{_wrapped(after)}\n\n"
     replaced, count = _IN_README.subn(lambda _: text, readme)
@@ -117,9 +107,8 @@ def _seems_worse(row: Row) -> bool:
     return ours > (1 + MARGIN) * theirs
 
 
-def _loss(row: Row) -> str:
-    ours, theirs = _figures(row)
-    return f"{row.metric.what}: {ours}, against {theirs} on etcd"
+def _names(rows: Iterable[Row]) -> str:
+    return _bullets(row.metric.what for row in rows)
 
 
 def _table(rows: Iterable[Row]) -> str:

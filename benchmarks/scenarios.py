@@ -56,8 +56,7 @@ async def plain(kind: SystemType, setup: Setup, recorder: Recorder) -> None:
         "64 clients send puts or linearizable gets to the leader, over 1,000 keys with values of "
         f"256 bytes, for {setup.seconds:g} s. The store is new, and does not compact yet. Both "
         "systems get the same gRPC requests from etcd's Go client. The HTTP rows compare RaftKV's "
-        "own API with etcd's gRPC. A member of RaftKV uses one core, so the leader's CPU time per "
-        "request sets its ceiling.",
+        "own API with etcd's gRPC. The leader's CPU time per request limits RaftKV's rate.",
         SMALL,
     )
     async with kind(setup.directory) as system:
@@ -141,8 +140,8 @@ async def applications(kind: SystemType, setup: Setup, recorder: Recorder) -> No
 
 async def distant(round_trip_ms: int, kind: SystemType, setup: Setup, recorder: Recorder) -> None:
     recorder.note(
-        "A relay adds this round-trip time between the members. Clients have no delay, and use "
-        "gRPC. The 64 clients are spread over all members.",
+        "A relay delays the traffic between the members, and each row names their round-trip time. "
+        "Clients use gRPC, without a delay. For `puts`, 64 clients are spread over all members.",
         DISTANCE,
     )
     relays = [free_port() for _ in range(NODES)]
@@ -154,7 +153,7 @@ async def distant(round_trip_ms: int, kind: SystemType, setup: Setup, recorder: 
         async with cluster as system:
             urls = map(system.load_url, await leader_first(system))
             for each in await run_client([*setup.command("one-put,follower-get,grpc-put"), *urls]):
-                metric = each.metric(DISTANCE, f", {round_trip_ms} ms apart")
+                metric = each.metric(DISTANCE, f", round trip of {round_trip_ms} ms")
                 recorder.add(metric, kind.name, each.value)
 
 

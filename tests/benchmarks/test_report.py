@@ -5,6 +5,7 @@ from benchmarks.judge import Operation
 from benchmarks.machine import Machine, cpu_model
 from benchmarks.results import Result
 from benchmarks.samples import ETCD, OURS, Fault, Metric, Sample, rows
+from raftkv.server.config.flags import SETTINGS
 
 PUTS = Metric("Small requests", "puts", "/s", "higher")
 
@@ -22,7 +23,7 @@ def result(*ours, faults=(), busy_share=0.01, steal_share=0.0):
 def test_a_loss_is_marked_and_named_at_the_top():
     page = report.page(result(480, 500, 520))
     assert "| puts | 500/s | 1,000/s | 0.46 to 0.54 | **behind, 2.0 times** |" in page
-    assert page.index("- puts: 500/s, against 1,000/s on etcd") < page.index("## Small requests")
+    assert page.index("behind etcd in these rows:\n\n- puts\n") < page.index("## Small requests")
 
 
 def test_noisy_rounds_are_neither_a_win_nor_level():
@@ -32,8 +33,8 @@ def test_noisy_rounds_are_neither_a_win_nor_level():
 
 
 def test_a_likely_loss_is_named_at_the_top_even_if_it_is_unclear():
-    assert "median is worse:\n\n- puts: 500/s" in report.page(result(200, 500, 1100))
-    assert "median is worse" not in report.page(result(1000, 2000, 3000))
+    assert "too much to be sure:\n\n- puts\n" in report.page(result(200, 500, 1100))
+    assert "may be behind" not in report.page(result(1000, 2000, 3000))
 
 
 def test_faults_are_listed_before_the_results():
@@ -47,6 +48,11 @@ def test_run_on_a_busy_machine_is_flagged():
         assert "unreliable" in report.page(busy)
         assert "unreliable" in report.with_headlines(report.README.read_text(), busy)
     assert "unreliable" not in report.page(result(20))
+
+
+def test_the_lead_in_failover_is_explained_by_todays_default():
+    assert f"election timeout: {SETTINGS['election_ms'].default} ms" in failover.CAVEAT
+    assert failover.CAVEAT in " ".join(report.README.read_text().split())
 
 
 def test_the_page_and_the_readme_match_the_saved_results():
