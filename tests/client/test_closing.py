@@ -2,16 +2,21 @@
 
 import asyncio
 import gc
+import subprocess
+import sys
 import threading
 import weakref
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass
 
 import pytest
 
 from raftkv.client import Client, SyncClient
+from raftkv.client.protocol.requests import CallKind
 from raftkv.client.transport.pool import Pool
 from tests.client.locking import aclient, client, queued
+from tests.client.support import renew_often
 from tests.support.waiting import until_sync
 
 __all__ = ["aclient", "client"]
@@ -56,6 +61,17 @@ def test_a_client_needs_no_collection_after_its_lease(raftkv_server):
         until_sync(lambda: unreferenced() is None)
     finally:
         gc.enable()
+
+
+def test_a_lost_lock_does_not_keep_its_client(raftkv_server, client, monkeypatch):
+    renew_often(monkeypatch)
+    unreferenced = SyncClient(raftkv_server.url, timeout_seconds=60)
+    lock = unreferenced.lock("jobs", 600)
+    assert lock.acquire()
+    client.release_lock("jobs", lock.token)
+    assert lock.lost.wait(60)
+    unreferenced, lock = weakref.ref(unreferenced), None
+    until_sync(lambda: (gc.collect(), unreferenced())[1] is None)
 
 
 def test_an_acquired_lock_outlives_every_reference(raftkv_server, client):
@@ -264,6 +280,138 @@ async def test_closing_does_not_wait_for_a_suspended_generator(raftkv_server, ac
     await generator.aclose()
 
 
+async def survive_a_cancellation():
+    """Leave `cancelling` raised, as a failed TaskGroup does before Python 3.13."""
+    asyncio.current_task().cancel()
+    with suppress(asyncio.CancelledError):
+        await asyncio.sleep(0)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kind", ["lock", "election"])
+@pytest.mark.parametrize("ignored", ["an earlier one", "that of closing"])
+async def test_closing_cancels_a_block_again_that_has_ignored_a_cancellation(
+    raftkv_server, aclient, monkeypatch, kind, ignored
+):
+    monkeypatch.setattr("raftkv.client.runtime.closing._BLOCK_SECONDS_MAX", 3600)
+
+    async def work(_term=None):
+        if ignored == "an earlier one":
+            await survive_a_cancellation()
+        else:
+            is_held.set()
+            with suppress(asyncio.CancelledError):  # as `wait_for` can in Python 3.11
+                await asyncio.Event().wait()
+        is_held.set()
+        await asyncio.Event().wait()
+
+    async def hold():
+        async with closing.lock("jobs", 600):
+            await work()
+
+    is_held = asyncio.Event()
+    async with asyncio.timeout(30), Client(raftkv_server.url, timeout_seconds=60) as closing:
+        election = closing.election("jobs")
+        holder = asyncio.create_task(
+            hold() if kind == "lock" else election.run(work, ttl_seconds=600)
+        )
+        await is_held.wait()
+    assert (holder.cancelled(), await aclient.list_leases()) == (True, [])
+
+
+@pytest.mark.parametrize(
+    "place", ["block", "task", "gather", "wait_for", "group", "generator", "context manager"]
+)
+async def test_closing_does_not_interrupt_a_long_cleanup(
+    raftkv_server, aclient, monkeypatch, place
+):
+    monkeypatch.setattr("raftkv.client.runtime.closing._CHECK_SECONDS", 0.001)
+
+    async def clean_up():
+        await asyncio.sleep(0.1)
+        await closing.put("cleaned", "")
+
+    async def work():
+        try:
+            is_held.set()
+            await asyncio.Event().wait()
+        finally:
+            await clean_up()
+
+    async def generator():
+        yield await work()
+
+    async def in_group():
+        async with asyncio.TaskGroup() as group:
+            group.create_task(work())
+
+    async def in_context_manager():
+        async with AsyncExitStack() as stack:
+            stack.push_async_callback(clean_up)
+            is_held.set()
+            await asyncio.Event().wait()
+
+    places = {
+        "block": work,
+        "task": lambda: asyncio.create_task(work()),
+        "gather": lambda: asyncio.gather(work()),
+        "wait_for": lambda: asyncio.wait_for(work(), 600),
+        "group": in_group,
+        "generator": lambda: anext(generator(), None),
+        "context manager": in_context_manager,
+    }
+
+    async def hold():
+        async with closing.lock("jobs", 600):
+            await places[place]()
+
+    is_held = asyncio.Event()
+    async with Client(raftkv_server.url, timeout_seconds=60) as closing:
+        holder = asyncio.create_task(hold())
+        await is_held.wait()
+    assert (await aclient.count("cleaned"), await aclient.list_leases()) == (1, [])
+    assert holder.cancelling() == 1
+
+
+async def test_closing_spares_the_consumer_of_an_abandoned_generator(raftkv_server, aclient):
+    async def locked(client):
+        async with client.lock("jobs", 600):
+            yield
+
+    async def connected():
+        try:
+            async with Client(raftkv_server.url, timeout_seconds=60) as closing:
+                async for _ in locked(closing):
+                    yield
+        finally:
+            is_closed.set()
+
+    async def consume():
+        async for _ in connected():
+            break
+        return await is_closed.wait()
+
+    is_closed = asyncio.Event()
+    assert await asyncio.gather(consume(), return_exceptions=True) == [True]
+    assert await aclient.list_leases() == []
+
+
+async def test_closing_releases_on_all_files_that_are_free(raftkv_server, aclient, monkeypatch):
+    """Closing takes only a few seconds, which on a slow link is a few round trips."""
+    monkeypatch.setattr("raftkv.client.transport.base.open_files_max", lambda: 256)
+    closing, counts = Client(raftkv_server.url, timeout_seconds=60, prefer_leader=False), [0]
+    permits, execute = closing._transport._permits[CallKind.CONTROL], closing._transport._execute
+
+    def counted(*arguments):
+        counts.append(permits.running_count)
+        return execute(*arguments)
+
+    async with closing:
+        await asyncio.gather(*(closing.lock(str(n), 600).acquire() for n in range(60)))
+        monkeypatch.setattr(closing._transport, "_execute", counted)
+    assert (max(counts), permits.size, await aclient.list_leases()) == (60, 25, [])
+
+
 async def test_a_block_that_is_never_canceled_learns_of_the_close(raftkv_server, aclient):
     async def hold():
         async with closing.lock("jobs", 600, cancel_on_loss=False) as lock:
@@ -291,6 +439,25 @@ def test_a_blocking_lock_stays_usable(client, is_held):
         client.close()
         until_sync(lambda: not client.list_locks())
         assert not is_held or lock.lost.wait(30)
+
+
+WATCHDOG = """
+import os, sys, threading
+from raftkv.client import SyncClient
+
+lock = SyncClient(sys.argv[1], timeout_seconds=60).lock("jobs", 600)
+lock.acquire()
+watchdog = threading.Thread(target=lambda: lock.lost.wait() and os._exit(1), daemon=True)
+watchdog.start()
+"""
+
+
+def test_the_end_of_the_program_is_no_loss(raftkv_server, client):
+    # This runs after the client's own exit handler, and gives the watchdog the time that it needs.
+    program = "import atexit; atexit.register(lambda: watchdog.join())" + WATCHDOG
+    command = [sys.executable, "-c", program, raftkv_server.url]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stderr, client.list_locks()) == (0, "", [])
 
 
 def test_no_thread_gets_a_lock_object_while_an_interrupted_block_runs(client):

@@ -195,6 +195,7 @@ class KeptAlive(LoopBound):
         self._raises = False
         # A thread cannot be canceled, so the block that stands in for it must not be either.
         self._is_for_thread = False
+        self._on_loss: Callable[[], object] = bool  # for the current hold only
         self._error_type = LeaseLostError
         self._loss: LeaseLostError | None = None
         self._lost = _LostEvent()
@@ -237,6 +238,7 @@ class KeptAlive(LoopBound):
             self._lost.set()
         else:
             self._lose(self._loss_of(error))
+        self._on_loss()
 
     def _loss_of(self, error: Exception | None) -> LeaseLostError:
         if _is_gone(error):
@@ -307,7 +309,7 @@ class KeptAlive(LoopBound):
         if self._block is not None:
             self._check_loop().holders.exit(self._block)
         self._release = self._renewer = self._holder = self._block = None
-        self._is_in_block = False
+        self._is_in_block, self._on_loss = False, bool
 
     async def _wait_briefly(self, cleanup: asyncio.Task[Any]) -> None:
         """Wait for a task of `Home.start`, but do not delay a cancellation during an outage."""

@@ -1,8 +1,9 @@
 """Blocking leases, locks and registrations."""
 
 import asyncio
+import threading
 from concurrent.futures import Future
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, suppress
 from math import inf
 from types import TracebackType
 from typing import Any, NamedTuple, Self, TypeVar
@@ -45,6 +46,9 @@ class Lost:
         try:
             return self._thread.run(self._wait, timeout)
         except ClosedError:
+            # The client is closed because the program ends. A watchdog must not report a failure.
+            if threading.current_thread().daemon and not threading.main_thread().is_alive():
+                raise SystemExit from None  # ends only this thread, silently
             if self._held is not None and self._held.is_open:
                 return True
             raise
@@ -67,6 +71,12 @@ class _RenewedBlock(BlockWrapper[Kept]):
     """
 
     _works_unattended = True
+
+    @override
+    def _enter(self, thread: LoopThread, block: AbstractAsyncContextManager[Any]) -> None:
+        super()._enter(thread, block)
+        # Once it is lost, there is nothing left to keep the client for.
+        self._inner._on_loss = self._held.let_go  # noqa: SLF001
 
     @property
     def lost(self) -> Lost:

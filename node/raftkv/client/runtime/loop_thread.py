@@ -291,6 +291,10 @@ class HeldBlock(Generic[Entered]):
         if self._task is not None:
             self._task.cancel()
 
+    def let_go(self) -> None:
+        """Allow the garbage collection of ``keeps_alive``."""
+        self._kept_alive = None
+
     def leave(self, *, has_failed: bool, seconds: float = inf) -> bool:
         """Exit the block, and return False if that has not finished within ``seconds``.
 
@@ -324,7 +328,7 @@ class HeldBlock(Generic[Entered]):
             is_canceled = isinstance(error, asyncio.CancelledError)
             self._entered.set_exception(ClosedError() if is_canceled else error)
         finally:
-            self._kept_alive = None
+            self.let_go()
 
     def _propagate_failure(self) -> None:
         if self._has_failed:
