@@ -23,6 +23,8 @@ from raftkv.client.transport.lock_waits import Place
 from tests.client.locking import aclient, client, queued
 from tests.client.outages import endpoints, start
 from tests.client.support import hold_lock, requests_to, skippable_clock
+from tests.support.links import LinkFault
+from tests.support.proxy import CLIENT, Proxy
 from tests.support.waiting import until, until_sync
 
 __all__ = ["aclient", "client"]
@@ -231,6 +233,21 @@ async def test_a_wait_with_a_timeout_gets_a_place_after_earlier_ones(eight_conne
         waiter.cancel()
 
 
+async def test_a_wait_with_a_timeout_lets_the_waiters_that_it_wakes_go_first(aclient, monkeypatch):
+    monkeypatch.setattr("raftkv.client.transport.lock_waits._HEAD_START_SECONDS", 600)
+    skip = skippable_clock()
+    await aclient.acquire_lock("jobs", 600, owner="first")
+    waiters = [asyncio.create_task(aclient.lock("jobs", label="early").acquire()) for _ in range(6)]
+    await queued(aclient, "jobs", 4)
+    waiters.append(asyncio.create_task(aclient.lock("jobs", label="late").acquire(timeout=3000)))
+    await queued(aclient, "jobs", 6)
+    assert not await has_waiter(aclient, "jobs", "late")
+    skip(600)
+    await until(lambda: has_waiter(aclient, "jobs", "late"), 60)
+    for waiter in waiters:
+        waiter.cancel()
+
+
 async def test_reading_waiters_leave_connections_for_releases(aclient):
     transport, reading, counts = aclient._transport, [], []
 
@@ -355,6 +372,26 @@ async def test_a_single_attempt_has_the_time_of_any_call(node):
     async with Client(node.url, timeout_seconds=600) as client:
         node.relay.faults = slow_link
         assert await client.lock("jobs", 600).acquire(blocking=False)
+
+
+@pytest.mark.long
+async def test_timeouts_on_a_slow_link_need_one_request_and_no_error(node):
+    hold_lock(node, "a")
+    async with Proxy(node.url) as proxy, Client(proxy.url, prefer_leader=False) as client:
+        proxy.links.set_faults({(CLIENT, node.url): LinkFault(delay_seconds=1.5)})
+        await client.get("k")
+        lock = client.lock("a")
+        assert [await lock.acquire(timeout=0.1) for _ in range(2)] == [False, False]
+    methods = [each.method for each in requests_to(node, "/v1/locks/a")]
+    assert methods.count("POST") == 2
+
+
+@pytest.mark.long
+async def test_a_long_timeout_of_the_client_allows_for_a_slow_first_response(node):
+    async with Proxy(node.url) as proxy, Client(proxy.url, timeout_seconds=60) as client:
+        proxy.links.set_faults({(CLIENT, node.url): LinkFault(delay_seconds=3.5)})
+        assert await client.lock("jobs", 600).acquire(timeout=0.1)
+        proxy.links.heal()
 
 
 # ---- signals --------------------------------------------------------------------------------

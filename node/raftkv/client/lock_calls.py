@@ -26,6 +26,8 @@ from raftkv.quantities import parse_seconds
 
 # How long a call may outlast the wait that it belongs to. That covers a change of leader.
 _LAST_SECONDS: Final = 1.25
+# A client with a longer timeout than the default expects a slower link, and gets up to this.
+_LAST_SECONDS_MAX: Final = 5.0
 _CHECK_RETRY_SECONDS: Final = 0.5
 
 
@@ -36,6 +38,7 @@ class LockRequests(NamedTuple):
     read: Callable[[], Awaitable[LockInfo | None]]
     place_for: Callable[..., Place]
     upkeep_of: Callable[[int], Upkeep]  # takes the token
+    link_seconds: Callable[[], float]  # how much longer a response may take on a slow link
     grants: Grants
     identity: Hashable  # equal for the clients of one process that have the same endpoints
 
@@ -153,9 +156,13 @@ class ManualLockCalls(ClientBase):
         context = self._transport.context
         if seconds_left >= context.timeout_seconds:
             return context.timeout_seconds
+        last_seconds = min(max(_LAST_SECONDS, context.timeout_seconds / 4), _LAST_SECONDS_MAX)
+        seconds = max(seconds_left, 0.0) + last_seconds + self._link_seconds()
+        return min(context.timeout_seconds, seconds)
+
+    def _link_seconds(self) -> float:
         self._transport.at_home()
-        link_seconds = context.endpoints.patience_seconds(self._transport.now())
-        return min(context.timeout_seconds, max(seconds_left, 0.0) + _LAST_SECONDS + link_seconds)
+        return self._transport.context.endpoints.patience_seconds(self._transport.now())
 
     def _place_for_lock(
         self, name: str, owner: str, *, is_owner_unique: bool, wait_seconds: float
@@ -182,6 +189,7 @@ class ManualLockCalls(ClientBase):
             partial(self._get_lock, name, _CHECK_RETRY_SECONDS),
             partial(self._place_for_lock, name),
             partial(self._upkeep_of_lock, name),
+            self._link_seconds,
             context.grants,
             (context.origins, name),
         )

@@ -123,7 +123,7 @@ class Waiter:
         latest = asyncio.create_task(self._request(wait_seconds))
         self._requests.add(latest)
         if wait_seconds < _WAIT_SECONDS_MAX:
-            ends_at = deadline + _RESPONSE_SECONDS
+            ends_at = deadline + _RESPONSE_SECONDS + self._calls.link_seconds()
         else:
             ends_at = self._now() + wait_seconds * (1 - _OVERLAP)
         # Most locks are granted at once, and need no check.

@@ -5,7 +5,8 @@ connection. Two limits keep their number small:
 
 - Only a few waiters for one name have a place. The others queue here, and send nothing. They join
   the end of the node's queue, so they overtake no other client. A wait with a timeout could fail
-  here while other clients overtake it, so it raises this limit to the next one.
+  here while other clients overtake it, so it raises this limit to the next one. The waiters that
+  this lets in get a head start, so that newcomers do not reach the node before them.
 - Only so many waiters have a connection. The others read their lock regularly, and take it if it
   is free. One that sees it change hands is *passed over*, because that lock may never be free. It
   borrows a connection from a reserve: briefly, and for twice as long each time that was too short.
@@ -27,6 +28,7 @@ from raftkv.client.transport.pool import Permits
 
 # More than one, so that a lock passes on without waiting for the next request to arrive.
 _PLACES_PER_NAME: Final = 4
+_HEAD_START_SECONDS: Final = 0.1
 _FIRST_LOAN_SECONDS: Final = 2.0
 _SHORT_WAIT_SECONDS: Final = 30.0
 _READ_SECONDS_MIN: Final = 0.2
@@ -51,7 +53,8 @@ class Place:
         self._waits = transport.lock_waits
         self._of_name = self._waits.by_name.setdefault(name, Permits(_PLACES_PER_NAME))
         if 0 < wait_seconds < inf:
-            self._of_name.widen(self._waits.connections.size)
+            self._of_name.widen(self._waits.connections.size, transport.now())
+        self._starts_at = self._of_name.widened_at + _HEAD_START_SECONDS
         self._is_short = wait_seconds <= _SHORT_WAIT_SECONDS
         self._is_new = True  # until it first asks for a connection
         self._owner = owner
@@ -68,7 +71,7 @@ class Place:
         return self._loan_ends_at - self._transport.now()
 
     def take_if_free(self) -> bool:
-        if not self._of_name.enter(self):
+        if self._transport.now() < self._starts_at or not self._of_name.enter(self):
             return False
         # A burst of long waits must leave some of the reserve to the short ones.
         reserve = self._waits.reserve
@@ -89,6 +92,7 @@ class Place:
         """
         transport = self._transport
         deadline = transport.now() + seconds
+        await transport.sleep(min(self._starts_at, deadline) - transport.now())
         if self.seconds_left <= 0:
             self._move_to(self._waits.connections)
             self._loan_seconds, self._loan_ends_at, self._token = 2 * self._loan_seconds, inf, None

@@ -31,6 +31,8 @@ class Permits:
     def __init__(self, size: float) -> None:
         #: When a call last ended with a response. Waiting counts against a timeout only from then.
         self.progress_at = -inf
+        #: When `widen` last let waiting calls in.
+        self.widened_at = -inf
         self.size = size
         self._running: set[object] = set()
         self._waiting: OrderedDict[object, Callable[[], object]] = OrderedDict()
@@ -53,8 +55,10 @@ class Permits:
                 self._waiting[call] = wake
             return False
 
-    def widen(self, size: float) -> None:
+    def widen(self, size: float, now: float) -> None:
         if size > self.size:
+            if self._waiting:
+                self.widened_at = now
             self.size = size
             self.leave(None)  # lets the waiting calls in
 
