@@ -7,6 +7,7 @@ import pytest
 
 from raftkv.node.events import Consistency
 from raftkv.node.messages import Failure, FailureCode
+from raftkv.server.api import availability
 from raftkv.server.api.process_state import ProcessState
 from raftkv.server.etcd import gateway
 from raftkv.server.process import removal
@@ -134,3 +135,13 @@ async def test_member_without_a_leader_asks_whether_it_was_removed(
     assert (asked[0], check.is_unlisted()) == ("n2:7401", is_unlisted)
     driver.state = STATUS
     assert not check.is_unlisted()
+
+
+async def test_a_stopping_node_no_longer_polls_its_store(monkeypatch):
+    """The store is about to be closed, so a poll would log a traceback."""
+    monkeypatch.setattr(availability, "POLL_SECONDS", 0)
+    monkeypatch.setattr(availability, "_SERVING_POLL_SECONDS", 0)
+    async with etcd() as client:
+        await client.put(b"k")
+        client.served.server.end_watches()
+        await until(lambda: client.served.server._availability._timer is None)

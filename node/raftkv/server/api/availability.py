@@ -44,4 +44,5 @@ class AvailabilityMonitor:
 
     def _on_timer(self) -> None:
         self._timer = None
-        self.poll()
+        if not self._service.is_stopping:  # nothing changes any more, and the store is closing
+            self.poll()

@@ -147,7 +147,7 @@ class Service:
         self._lists_being_counted = 0  # those of several pages, which will soon ask for a permit
         self.started_at = time.monotonic()
         self._written_revision = 0  # the newest that a writer has been told
-        self._is_stopping = False
+        self.is_stopping = False
         self._rechecks: set[Callable[[], None]] = set()
         driver.on_users.append(self._recheck_waiting)
 
@@ -178,13 +178,13 @@ class Service:
             knows_users=view.knows_users(),
             is_warming=view.is_warming,
             is_unlisted=self.process.is_unlisted(),
-            is_stopping=self._is_stopping,
+            is_stopping=self.is_stopping,
         )
         return serving_of(facts)
 
     def stop(self) -> None:
         """Send all watches and etcd's clients elsewhere, because the listeners have closed."""
-        self._is_stopping = True
+        self.is_stopping = True
         self.watches.close()
 
     def problems(self) -> tuple[list[NodeProblem], list[NodeProblem]]:

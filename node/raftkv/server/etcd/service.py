@@ -229,6 +229,8 @@ class EtcdService:
                 self._leader_timer = loop.call_later(_LEADER_POLL_SECONDS, self._check_leader)
 
     def _check_leader(self) -> None:
+        if self.service.is_stopping:  # its streams have ended, and the store is closing
+            return
         loop = asyncio.get_running_loop()
         status = self.driver.view.status()
         for call, opened_at in list(self._need_leader.items()):
