@@ -253,7 +253,7 @@ async def test_the_values_of_a_sorted_result_count_toward_its_limit(
     driver = filled(600)
     driver.apply(*(encode_command(Put(b"k9%d" % n, b"x" * 60_000)) for n in range(2)))
     async with etcd(driver) as client:
-        with pytest.raises(RpcError, match="sort"):
+        with pytest.raises(RpcError, match="at most 98 KiB can be sorted"):
             await client.call("KV/Range", rpc.RangeRequest(**ALL, min_mod_revision=601))
 
 

@@ -7,6 +7,7 @@ from google.protobuf.message import DecodeError
 
 from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.kv.outcomes import EtcdReason
+from raftkv.quantities import format_bytes
 from raftkv.raft.errors import RefusalReason
 from raftkv.server import problems
 from raftkv.server.auth.access import OLD_USERS_REVISION, USER_NEEDED
@@ -51,10 +52,6 @@ TOO_MANY_KEYS: Final = RpcStatus(
 RESPONSE_TOO_LARGE: Final = RpcStatus(
     Code.RESOURCE_EXHAUSTED,
     "etcdserver: response is too large: above 2 GiB, set a limit or narrow the range",
-)
-SORT_TOO_LARGE: Final = RpcStatus(
-    Code.RESOURCE_EXHAUSTED,
-    "etcdserver: response is too large: at most 256 MiB can be sorted or filtered, so set a limit",
 )
 COMPACTED: Final = RpcStatus(
     Code.OUT_OF_RANGE, "etcdserver: mvcc: required revision has been compacted"
@@ -248,3 +245,8 @@ def status_of(error: BaseException) -> RpcStatus | None:
             return RpcStatus(Code.INTERNAL, "grpc: failed to unmarshal the received message")
         case _:
             return None
+
+
+def sort_too_large(bytes_max: int) -> RpcStatus:
+    limit = f"at most {format_bytes(bytes_max)} can be sorted or filtered, so set a limit"
+    return RpcStatus(Code.RESOURCE_EXHAUSTED, f"etcdserver: response is too large: {limit}")
