@@ -55,10 +55,10 @@ def page(result: Result) -> str:
     if result.rounds > STEADY_ROUNDS:
         rounds += f", or of {STEADY_ROUNDS} in the long scenarios"
     reading = (
-        f"Each figure is the median of {rounds}. The systems run back to back in each round, and "
-        "the ratio is the 95 % confidence interval of RaftKV's figure divided by etcd's. A row is "
-        f'"level" if that whole interval is within {100 * MARGIN:.0f} % of 1. Otherwise it is '
-        '"unclear" if the interval includes 1, because the rounds varied too much to tell.'
+        f"Each figure is the median of {rounds}. The systems run back to back, and the ratio is "
+        "the 95 % confidence interval of RaftKV's figure divided by etcd's. A row is "
+        f'"level" if that interval is within {100 * MARGIN:.0f} % of 1, and otherwise "unclear" '
+        "if it includes 1."
     )
     if not machine.is_quiet:
         reading += _BUSY
