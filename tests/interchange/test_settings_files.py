@@ -179,6 +179,7 @@ def test_dump_is_detected_whatever_its_name(read_file, name):
         ("a.properties", b"a=1\\\n2\nb=C:\\users\n", r"line 3: \\users"),
         ("a.properties", b"a=1\nb=\\ud800\n", "line 2.*surrogate"),
         ("a.properties", "a=1\nb=5 €".encode("cp1252"), "line 2 is not UTF-8"),
+        ("a.properties", "a=1\nb=Нажмите «ПУСК»".encode("cp1251"), "line 2 is not UTF-8"),
         ("a.properties", "a=ü\n".encode() + b"b=\xfc", "line 2 is not UTF-8"),
         ("a.env", b"A=1\nOPTS=-Xmx1g \\\n  -Dmode=prod\n", "line 2: .*'OPTS'.*backslash"),
         ("a.env", b"OPTS=-Xmx1g \\ \r\n  -Dmode=prod\r\n", "line 1: .*'OPTS'.*backslash"),

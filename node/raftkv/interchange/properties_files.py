@@ -14,6 +14,8 @@ _NOT_LATIN_1: Final = re.compile(rb"[\x00\x80-\x9f]")
 # In Latin-1, a letter and the marks after a word can be valid UTF-8 by chance, like `ß«` in
 # `»groß«`. The excluded letters are the first bytes of Latin, Greek and Cyrillic letters in UTF-8.
 _UTF8_BY_CHANCE: Final = re.compile("[^ÂÃÄÅÎÐ][\xa0«»\xad§©®°¹²³\xb4·]+")
+# Whole words without an ASCII letter, as in Windows-1251 or EUC-KR.
+_FOREIGN_WORD: Final = re.compile(rb"[\xa1-\xff]{4,}")
 
 
 def decode_properties(data: bytes) -> str:
@@ -27,8 +29,12 @@ def decode_properties(data: bytes) -> str:
 
 
 def _is_partly_utf8(data: bytes) -> bool:
-    sequences = (each.encode().decode("latin-1") for each in set(data.decode(errors="ignore")))
-    return any(len(each) > 1 and not _UTF8_BY_CHANCE.fullmatch(each) for each in sequences)
+    """Return whether the valid UTF-8 in a file is more than Latin-1 would produce by chance."""
+    valid = {each.encode() for each in set(data.decode(errors="ignore")) if not each.isascii()}
+    if not all(_UTF8_BY_CHANCE.fullmatch(each.decode("latin-1")) for each in valid):
+        return True
+    foreign_bytes = sum(map(len, _FOREIGN_WORD.findall(data)))
+    return bool(valid) and 2 * foreign_bytes > len(data) - len(data.decode("ascii", "ignore"))
 
 
 def parse_properties(text: str) -> Tree:

@@ -6,8 +6,7 @@ need another lock.
 """
 
 import asyncio
-import gc
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from enum import Enum, auto
 from typing import Any, Final
@@ -17,11 +16,6 @@ from raftkv.client.runtime.threads import ClosedError
 # A block may be waiting for something that the program does only after it has closed the client.
 _BLOCK_SECONDS_MAX: Final = 10.0
 _CANCEL_SECONDS: Final = 0.2
-_CHECK_SECONDS: Final = 0.1
-# A canceled task that is not handling its cancellation in so many checks in a row has ignored it.
-_CHECKS_MAX: Final = 10
-# The loop closes each level of nested generators that the program has dropped in two turns.
-_SETTLING_TURNS: Final = 10
 
 
 class Kind(Enum):
@@ -91,13 +85,10 @@ class Holders:
 
     async def close(self) -> None:
         """End the blocks, including those that start meanwhile."""
-        # Let a block that was just opened start, and one in a generator that was just dropped end.
-        for _ in range(_SETTLING_TURNS):
-            await asyncio.sleep(0)
         loop = asyncio.get_running_loop()
         deadline = loop.time() + _BLOCK_SECONDS_MAX
         # A second cancellation would interrupt the cleanup that the first one has started.
-        canceled = {block.task: _CHECKS_MAX for block in self._blocks if block.cancellations > 0}
+        canceled = {block.task for block in self._blocks if block.cancellations > 0}
         patient = [
             block.ended()
             for block in self._blocks
@@ -105,56 +96,26 @@ class Holders:
             and (block.kind is Kind.BACKGROUND or (block.kind is Kind.LEAD and block.cancellations))
         ]
         # The other blocks go last, because a cleanup may be waiting for one of them.
-        for kinds in ((Kind.LEAD, Kind.BACKGROUND), (Kind.LEAD, Kind.BACKGROUND, Kind.GUARDED)):
-            while (ends := self._interrupt(kinds, canceled)) and (
-                loop.time() < deadline or not all(each.done() for each in patient)
-            ):
-                await asyncio.wait(ends, timeout=_CHECK_SECONDS)
+        for kinds in ((Kind.LEAD, Kind.BACKGROUND), (Kind.GUARDED,)):
+            while (ends := self._interrupt(kinds, canceled)) and loop.time() < deadline:
+                await asyncio.wait(ends, timeout=deadline - loop.time())
+            if patient:
+                await asyncio.wait(patient)
 
     def _interrupt(
-        self, kinds: tuple[Kind, ...], canceled: dict[asyncio.Task[Any], int]
+        self, kinds: tuple[Kind, ...], canceled: set[asyncio.Task[Any]]
     ) -> list[asyncio.Future[None]]:
-        """Cancel the tasks of some blocks, unless in ``canceled``. Return what to wait for.
-
-        ``canceled`` has the checks that each task has left to show that it is cleaning up.
-        """
+        """Cancel the tasks of some blocks, unless in ``canceled``. Return what to wait for."""
         blocks = [block for block in self._blocks if block.runs_elsewhere]
         for block in self._blocks:
             block.on_close()
-        for task, checks in canceled.items():
-            canceled[task] = _CHECKS_MAX if _is_handling_cancellation(task) else max(checks - 1, 0)
         for block in blocks:
-            if block.cancellations > 0:
-                canceled.setdefault(block.task, _CHECKS_MAX)
-            if block.kind in kinds and not canceled.get(block.task):
-                block.task.cancel()
-                canceled[block.task] = _CHECKS_MAX
-        return [block.ended() for block in blocks if canceled.get(block.task)]
-
-
-def _is_handling_cancellation(task: asyncio.Task[Any]) -> bool:
-    """Return whether a task, or one that it awaits, is suspended in an ``except`` or ``finally``.
-
-    `Task.cancelling` cannot tell. It stays raised after a failed TaskGroup before Python 3.13, and
-    after `wait_for` has swallowed a cancellation in 3.11. Only the garbage collector shows which
-    exception a suspended coroutine holds.
-    """
-    pending: list[Any] = [task]
-    seen = {id(asyncio.current_task())}
-    while pending:
-        each = pending.pop()
-        kind = type(each)  # `isinstance` would evaluate a lazy proxy among a coroutine's variables
-        if issubclass(kind, asyncio.CancelledError):
-            return True
-        if issubclass(kind, asyncio.Future):
-            is_suspended = not each.done()
-        else:
-            is_suspended = issubclass(kind, Coroutine | Generator | AsyncGenerator)
-        if is_suspended and id(each) not in seen:
-            seen.add(id(each))
-            pending += gc.get_referents(each)
-            pending += getattr(each, "_children", ())  # the tasks of `gather`
-    return False
+            if block.task not in canceled:
+                if block.kind in kinds and not block.cancellations:
+                    block.task.cancel()
+                if block.cancellations:
+                    canceled.add(block.task)
+        return [block.ended() for block in blocks if block.task in canceled]
 
 
 class Acquisitions:
