@@ -7,7 +7,7 @@ import sys
 import threading
 import weakref
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AsyncExitStack, suppress
+from contextlib import suppress
 from dataclasses import dataclass
 
 import pytest
@@ -280,100 +280,42 @@ async def test_closing_does_not_wait_for_a_suspended_generator(raftkv_server, ac
     await generator.aclose()
 
 
-async def survive_a_cancellation():
-    """Leave `cancelling` raised, as a failed TaskGroup does before Python 3.13."""
-    asyncio.current_task().cancel()
-    with suppress(asyncio.CancelledError):
-        await asyncio.sleep(0)
-
-
-@pytest.mark.long
 @pytest.mark.parametrize("kind", ["lock", "election"])
-@pytest.mark.parametrize("ignored", ["an earlier one", "that of closing"])
-async def test_closing_cancels_a_block_again_that_has_ignored_a_cancellation(
-    raftkv_server, aclient, monkeypatch, kind, ignored
+@pytest.mark.parametrize("shape", ["after except", "after uncancel", "during another error"])
+async def test_closing_does_not_interrupt_a_cleanup_outside_of_finally(
+    raftkv_server, aclient, kind, shape
 ):
-    monkeypatch.setattr("raftkv.client.runtime.closing._BLOCK_SECONDS_MAX", 3600)
-
     async def work(_term=None):
-        if ignored == "an earlier one":
-            await survive_a_cancellation()
-        else:
-            is_held.set()
-            with suppress(asyncio.CancelledError):  # as `wait_for` can in Python 3.11
-                await asyncio.Event().wait()
         is_held.set()
-        await asyncio.Event().wait()
+        with suppress(asyncio.CancelledError):
+            await asyncio.Event().wait()
+        if shape == "after uncancel":
+            asyncio.current_task().uncancel()
+        try:
+            if shape == "during another error":
+                raise ConnectionError
+        finally:
+            for _ in range(5):
+                await closing.increment("steps")
 
     async def hold():
         async with closing.lock("jobs", 600):
             await work()
 
     is_held = asyncio.Event()
-    async with asyncio.timeout(30), Client(raftkv_server.url, timeout_seconds=60) as closing:
+    async with Client(raftkv_server.url, timeout_seconds=60) as closing:
         election = closing.election("jobs")
         holder = asyncio.create_task(
             hold() if kind == "lock" else election.run(work, ttl_seconds=600)
         )
         await is_held.wait()
-    assert (holder.cancelled(), await aclient.list_leases()) == (True, [])
+        holder.cancel()
+    await asyncio.gather(holder, return_exceptions=True)
+    assert ((await aclient.get("steps")).text, await aclient.list_leases()) == ("5", [])
 
 
-@pytest.mark.parametrize(
-    "place", ["block", "task", "gather", "wait_for", "group", "generator", "context manager"]
-)
-async def test_closing_does_not_interrupt_a_long_cleanup(
-    raftkv_server, aclient, monkeypatch, place
-):
-    monkeypatch.setattr("raftkv.client.runtime.closing._CHECK_SECONDS", 0.001)
-
-    async def clean_up():
-        await asyncio.sleep(0.1)
-        await closing.put("cleaned", "")
-
-    async def work():
-        try:
-            is_held.set()
-            await asyncio.Event().wait()
-        finally:
-            await clean_up()
-
-    async def generator():
-        yield await work()
-
-    async def in_group():
-        async with asyncio.TaskGroup() as group:
-            group.create_task(work())
-
-    async def in_context_manager():
-        async with AsyncExitStack() as stack:
-            stack.push_async_callback(clean_up)
-            is_held.set()
-            await asyncio.Event().wait()
-
-    places = {
-        "block": work,
-        "task": lambda: asyncio.create_task(work()),
-        "gather": lambda: asyncio.gather(work()),
-        "wait_for": lambda: asyncio.wait_for(work(), 600),
-        "group": in_group,
-        "generator": lambda: anext(generator(), None),
-        "context manager": in_context_manager,
-    }
-
-    async def hold():
-        async with closing.lock("jobs", 600):
-            await places[place]()
-
-    is_held = asyncio.Event()
-    async with Client(raftkv_server.url, timeout_seconds=60) as closing:
-        holder = asyncio.create_task(hold())
-        await is_held.wait()
-    assert (await aclient.count("cleaned"), await aclient.list_leases()) == (1, [])
-    assert holder.cancelling() == 1
-
-
-async def test_closing_spares_the_consumer_of_an_abandoned_generator(raftkv_server, aclient):
+@pytest.mark.parametrize("is_kept", [False, True])
+async def test_closing_spares_the_consumer_of_a_dropped_generator(raftkv_server, aclient, is_kept):
     async def locked(client):
         async with client.lock("jobs", 600):
             yield
@@ -381,7 +323,8 @@ async def test_closing_spares_the_consumer_of_an_abandoned_generator(raftkv_serv
     async def connected():
         try:
             async with Client(raftkv_server.url, timeout_seconds=60) as closing:
-                async for _ in locked(closing):
+                kept.append(locked(closing))
+                async for _ in kept[0] if is_kept else kept.pop():
                     yield
         finally:
             is_closed.set()
@@ -391,9 +334,12 @@ async def test_closing_spares_the_consumer_of_an_abandoned_generator(raftkv_serv
             break
         return await is_closed.wait()
 
-    is_closed = asyncio.Event()
+    is_closed, kept = asyncio.Event(), []
     assert await asyncio.gather(consume(), return_exceptions=True) == [True]
-    assert await aclient.list_leases() == []
+    assert len(await aclient.list_locks()) == is_kept  # its block has not ended
+    for generator in kept:
+        with pytest.raises(RuntimeError, match="not open"):
+            await generator.aclose()
 
 
 async def test_closing_releases_on_all_files_that_are_free(raftkv_server, aclient, monkeypatch):
@@ -457,7 +403,8 @@ def test_the_end_of_the_program_is_no_loss(raftkv_server, client):
     program = "import atexit; atexit.register(lambda: watchdog.join())" + WATCHDOG
     command = [sys.executable, "-c", program, raftkv_server.url]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert (done.returncode, done.stderr, client.list_locks()) == (0, "", [])
+    assert (done.returncode, client.list_locks()) == (0, [])
+    assert "the client was closed" in done.stderr
 
 
 def test_no_thread_gets_a_lock_object_while_an_interrupted_block_runs(client):

@@ -256,9 +256,10 @@ class KeptAlive(LoopBound):
 
     def _on_client_closed(self) -> None:
         block = self._block
-        if block is not None and block.runs_elsewhere and block.cancellations:
-            return  # its cleanup has outlasted the wait, and is protected until the TTL ends
-        if self._loss is None and not (block is not None and block.runs_elsewhere):
+        other = block if block is not None and block.runs_elsewhere else None
+        if other is not None and (other.cancellations or other.kind is Kind.SPARED):
+            return  # its cleanup may outlast the closing, and is protected until the TTL ends
+        if self._loss is None and other is None:
             self._holder = None  # it has ended, or is closing the client itself
         self._lose(self._error_type(f"{self._what} was given up, because the client was closed"))
         _ = self._start_releasing()

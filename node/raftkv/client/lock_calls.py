@@ -157,7 +157,7 @@ class ManualLockCalls(ClientBase):
         if seconds_left >= context.timeout_seconds:
             return context.timeout_seconds
         last_seconds = min(max(_LAST_SECONDS, context.timeout_seconds / 4), _LAST_SECONDS_MAX)
-        seconds = max(seconds_left, 0.0) + last_seconds + self._link_seconds()
+        seconds = max(seconds_left + self._link_seconds(), 0.0) + last_seconds
         return min(context.timeout_seconds, seconds)
 
     def _link_seconds(self) -> float:

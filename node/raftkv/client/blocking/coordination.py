@@ -1,10 +1,10 @@
 """Blocking leases, locks and registrations."""
 
 import asyncio
-import threading
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, suppress
 from math import inf
+from threading import current_thread, main_thread
 from types import TracebackType
 from typing import Any, NamedTuple, Self, TypeVar
 
@@ -46,10 +46,9 @@ class Lost:
         try:
             return self._thread.run(self._wait, timeout)
         except ClosedError:
-            # The client is closed because the program ends. A watchdog must not report a failure.
-            if threading.current_thread().daemon and not threading.main_thread().is_alive():
-                raise SystemExit from None  # ends only this thread, silently
-            if self._held is not None and self._held.is_open:
+            # If the client is closed because the program ends, a watchdog must not report a loss.
+            is_exiting = current_thread().daemon and not main_thread().is_alive()
+            if self._held is not None and self._held.is_open and not is_exiting:
                 return True
             raise
 

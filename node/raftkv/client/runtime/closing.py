@@ -6,6 +6,7 @@ need another lock.
 """
 
 import asyncio
+import sys
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from enum import Enum, auto
@@ -25,6 +26,7 @@ class Kind(Enum):
     UNGUARDED = auto()  # waits only if the program has canceled it
     LEAD = auto()  # cancels it; waits without a limit if the program has done so
     BACKGROUND = auto()  # cancels it, and waits without a limit
+    SPARED = auto()  # leaves it alone, and so its lock to the TTL
 
 
 class Block:
@@ -66,6 +68,7 @@ class Holders:
 
     def __init__(self) -> None:
         self._blocks: dict[Block, None] = {}
+        self._opener = asyncio.current_task()  # of the client
 
     def enter(self, block: Block) -> Block:
         self._blocks[block] = None
@@ -85,15 +88,21 @@ class Holders:
 
     async def close(self) -> None:
         """End the blocks, including those that start meanwhile."""
+        # A second cancellation would interrupt the cleanup that the first one has started. Nothing
+        # tells a cleanup from a task that has ignored its cancellation, so that is waited for too.
+        canceled = {block.task for block in self._blocks if block.cancellations > 0}
+        await asyncio.sleep(0)  # a block that was just opened starts its task
+        if isinstance(sys.exception(), GeneratorExit):
+            await self._spare_consumer()
+        canceled |= {block.task for block in self._blocks if block.cancellations > 0}
         loop = asyncio.get_running_loop()
         deadline = loop.time() + _BLOCK_SECONDS_MAX
-        # A second cancellation would interrupt the cleanup that the first one has started.
-        canceled = {block.task for block in self._blocks if block.cancellations > 0}
         patient = [
             block.ended()
             for block in self._blocks
             if block.runs_elsewhere
-            and (block.kind is Kind.BACKGROUND or (block.kind is Kind.LEAD and block.cancellations))
+            and block.kind in (Kind.BACKGROUND, Kind.LEAD)
+            and (block.kind is Kind.BACKGROUND or block.task in canceled)
         ]
         # The other blocks go last, because a cleanup may be waiting for one of them.
         for kinds in ((Kind.LEAD, Kind.BACKGROUND), (Kind.GUARDED,)):
@@ -101,6 +110,17 @@ class Holders:
                 await asyncio.wait(ends, timeout=deadline - loop.time())
             if patient:
                 await asyncio.wait(patient)
+
+    async def _spare_consumer(self) -> None:
+        """The client is in a generator that was dropped, and the loop is closing that.
+
+        The task that read the generator has moved on. Its blocks are in inner generators, so
+        canceling it would hit unrelated code.
+        """
+        await asyncio.sleep(0)  # the loop closes the next generator too
+        for block in self._blocks:
+            if block.task is self._opener and block.kind is Kind.GUARDED:
+                block.kind = Kind.SPARED
 
     def _interrupt(
         self, kinds: tuple[Kind, ...], canceled: set[asyncio.Task[Any]]

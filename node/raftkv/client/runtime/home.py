@@ -84,7 +84,6 @@ class Home:
     async def finish(self, seconds: float) -> None:
         """Release all that is held. The tasks of `start` get some time, and are then canceled."""
         try:
-            await asyncio.sleep(0)  # a block that was just opened starts its task
             await self.holders.close()
             await self.acquisitions.close()
             while self.holds:

@@ -28,7 +28,7 @@ from raftkv.client.transport.pool import Permits
 
 # More than one, so that a lock passes on without waiting for the next request to arrive.
 _PLACES_PER_NAME: Final = 4
-_HEAD_START_SECONDS: Final = 0.1
+_HEAD_START_SECONDS: Final = 0.001  # enough for them to take their connections first
 _FIRST_LOAN_SECONDS: Final = 2.0
 _SHORT_WAIT_SECONDS: Final = 30.0
 _READ_SECONDS_MIN: Final = 0.2
