@@ -9,13 +9,11 @@ import threading
 import weakref
 from base64 import b64encode
 from contextlib import AsyncExitStack, ExitStack, closing, contextmanager
-from random import Random
 
 import aiohttp
 import pytest
 
-from raftkv.kv.commands import Compact, Put, RaiseLevel, Sweep, encode_command
-from raftkv.kv.ranges import GetEach
+from raftkv.kv.commands import Put, RaiseLevel, encode_command
 from raftkv.server.api import admission, service
 from raftkv.server.api.fair_queue import Client
 from raftkv.server.api.settings import ApiSettings
@@ -484,50 +482,28 @@ async def test_a_slow_reader_gives_its_pages_back_and_still_gets_its_response():
         await is_idle(reads)
 
 
-@pytest.mark.parametrize(
-    "options",
-    [{}, {"range_end": b"m"}, {"range_end": b"m", "sort_target": "MOD"}, {"revision": "last"}],
-    ids=["key", "range", "sorted", "revision"],
-)
-async def test_slow_readers_of_a_large_value_leave_memory_for_others(options):
-    """Together, they read more than the budget. Meanwhile the value is replaced and compacted."""
-    driver, value = filled(), Random(1).randbytes(MIB)
-    driver.apply(encode_command(Put(b"large", value)))
-    if "revision" in options:
-        options = {"revision": driver.revision}
-        driver.apply(encode_command(Put(b"large", b"later")))
+@pytest.mark.parametrize("range_end", [b"", b"m"], ids=["key", "range"])
+async def test_slow_readers_of_large_values_delay_only_each_other(range_end):
+    """Together, they read more than the budget."""
+    driver, request = filled(), rpc.RangeRequest(key=b"large", range_end=range_end)
+    driver.apply(encode_command(Put(b"medium", bytes(200_000))))
     async with etcd(driver, settings=SMALL_BUDGET) as client, AsyncExitStack() as stack:
-        reads, request = lanes(client).reads, rpc.RangeRequest(key=b"large", **options)
+        reads = lanes(client).reads
         lose_patience(reads, 3600)
         expected = await client.call("KV/Range", request)
-        assert expected.kvs[0].value == value
         slow = [await stack.enter_async_context(connected(client.served.port)) for _ in range(30)]
         for each in slow:
             each.transport.pause_reading()
         getting = asyncio.gather(*(each.call("KV/Range", request) for each in slow))
-        await until(lambda: len(lanes(client)._heard_at) == len(slow))
+        await until(lambda: len(lanes(client)._heard_at) + reads.waiting_count == len(slow))
         assert len((await client.call("KV/Range", LIST)).kvs) == KEYS
+        assert len((await client.get(b"medium")).kvs[0].value) == 200_000
+        assert reads.waiting_count
         assert reads.held_bytes < SMALL_BUDGET.admission_bytes
-        commands = Put(b"large", b""), Compact(driver.revision + 1), Sweep(1000)
-        driver.apply(*map(encode_command, commands))
         for each in slow:
             each.transport.resume_reading()
         assert await getting == [expected] * len(slow)
         await is_idle(reads)
-
-
-async def test_a_large_value_is_sent_if_it_is_compacted_right_after_it_was_read(monkeypatch):
-    async def compact_and_read(driver, request):
-        if isinstance(request.query, GetEach):
-            commands = Put(b"large", b""), Compact(driver.revision + 1), Sweep(1000)
-            driver.apply(*map(encode_command, commands))
-        return await read(driver, request)
-
-    read = FakeDriver.read
-    monkeypatch.setattr(FakeDriver, "read", compact_and_read)
-    async with etcd(filled()) as client:
-        assert (await client.get(b"large")).kvs[0].value == LARGE
-        assert client.driver.items[b"large"].value == b""
 
 
 async def test_without_memory_a_page_ends_early_and_a_large_value_waits():

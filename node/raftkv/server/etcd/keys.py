@@ -76,6 +76,7 @@ from raftkv.server.etcd.ranges import (
     scan_of,
     send_parts,
     simplified,
+    size_of,
 )
 from raftkv.server.etcd.rpc_pb2 import (
     CompactionRequest,
@@ -161,12 +162,12 @@ class Keys:
             else:
                 item = item if query.with_values else replace(item, value=b"")
                 if item != self._last_read[0]:
-                    self._last_read = item, encode_items(KVS, (item,))
+                    self._last_read = item, encode_items(KVS, (item,)) + _COUNT_ONE
                 if len(item.value) <= SMALL_BYTES:
-                    call.respond(header + self._last_read[1] + _COUNT_ONE)
+                    call.respond(header + self._last_read[1])
                 else:
-                    chunks = [self._last_read[1]]  # a list, so that the task can let go of it
-                    call.run(self._respond_with_value(call, query, caller, result.revision, chunks))
+                    parts: Parts = [header, self._last_read[1]]
+                    call.run(self._respond_with_value(call, query, caller, parts))
         except Exception as error:  # noqa: BLE001 - reported to the client
             call.failed(error)
 
@@ -174,15 +175,12 @@ class Keys:
         return self._service.shares.for_read(call.client, call.timeout_seconds)
 
     async def _respond_with_value(
-        self, call: Call, query: EtcdRange, caller: Caller, revision: int, chunks: list[bytes]
+        self, call: Call, query: EtcdRange, caller: Caller, parts: Parts
     ) -> None:
         """Send a large value, or read it again later if there is no memory for it now."""
         with closing(self._share_of(call)) as share:
-            read_at = query.revision or revision
-            held = await self._ranges.try_hold_item(query.start, read_at, chunks.pop(), share)
-            if held is not None:
-                parts: Parts = [self._etcd.header_field(revision), held, _COUNT_ONE]
-            else:
+            if not share.try_hold(size_of(parts)):
+                parts.clear()
                 await share.wait()
                 how = HowToRead(Consistency.LOCAL, 0, self._etcd.timeout_of(call))
                 parts = await self._read(query, how, caller, share)

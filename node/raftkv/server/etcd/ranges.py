@@ -3,8 +3,7 @@
 Concatenated protobuf messages parse as one, with their repeated fields merged, so a response is a
 list of parts. gRPC needs a message's size first, so the whole range is read before any is sent.
 The pages for which the request's share has no memory (`raftkv.server.api.admission`) are only
-measured, and are read again when they are sent. The same goes for the unsent rest of a large value,
-so a slow client needs only the memory of the part that is on its way.
+measured, and are read again when they are sent.
 """
 
 import asyncio
@@ -13,7 +12,6 @@ from collections import deque
 from collections.abc import AsyncIterator, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice
-from math import ceil
 from typing import Final, NamedTuple, cast
 
 from msgspec.structs import replace
@@ -32,16 +30,12 @@ from raftkv.server.etcd import errors
 from raftkv.server.etcd.errors import EtcdError
 from raftkv.server.etcd.wire import MESSAGE_BYTES_MAX, encode_items, encode_packed, field_header
 from raftkv.server.grpc.call import Call
-from raftkv.server.problems import Refused
 
 # The keys in a page, which takes about two milliseconds.
 _PAGE_KEYS: Final = 500
 _PAGE_KEYS_WITHOUT_VALUES: Final = 3000
 _PAGE_KEYS_SORTED: Final = 1500
 _PAGE_BYTES: Final = 400 << 10  # about 15 ms if none of it is in the page cache
-# A page with a large value is sent in parts of at least this size. Each may have to read it again.
-_PART_BYTES: Final = 256 << 10
-_PARTS_MAX: Final = 16
 
 # A sort holds all its keys, so one at a time may take this many times the budget.
 _SORTED_BUDGETS: Final = 2
@@ -59,11 +53,6 @@ class _Measured:
     count: int
     size: int
     chunk: bytes | None = None  # None if it is not kept in memory
-    sent_bytes: int = 0
-
-    @property
-    def part_bytes(self) -> int:
-        return ceil(self.size / min(max(self.size // _PART_BYTES, 1), _PARTS_MAX))
 
     @property
     def held_bytes(self) -> int:
@@ -72,7 +61,7 @@ class _Measured:
 
 
 class _Items:
-    """The encoded items of a range that can be read again, because its revision is pinned."""
+    """The encoded items of a range that continues after its first page, which has pinned it."""
 
     def __init__(self, service: Service, scan: Range, number: int, share: Share) -> None:
         self.size = 0
@@ -100,41 +89,16 @@ class _Items:
             page.chunk = chunk
             self._kept.append(page)
 
-    async def try_hold_only(
-        self, keys: list[bytes] | None, count: int, chunk: bytes
-    ) -> "bytes | _Items | None":
-        """Return a result of one page as a part, or None if the share has to wait for memory."""
-        share, scan = self._share, self._scan
-        if len(chunk) >= 2 * _PART_BYTES:
-            if not share.try_hold(_PART_BYTES):
-                return None
-            pin = GetEach((), scan.revision, scan.sub_revision, 0)  # reads nothing
-            local = HowToRead(Consistency.LOCAL, scan.revision)
-            try:
-                await self._service.read(pin, local, Page, NODE)
-            except Refused:  # it was compacted just now, so this is the only copy
-                share.let_go(_PART_BYTES)
-            else:
-                self.add(keys, count, chunk)
-                return self
-        return chunk if share.try_hold(len(chunk)) else None
-
     async def next_part(self) -> bytes | None:
-        """Return the next page, or the next part of a large one."""
+        """Remove the first page that has not been sent, and return it."""
         if not self._pages:
             return None
-        page = self._pages[0]
-        start, page.sent_bytes = page.sent_bytes, page.sent_bytes + page.part_bytes
-        chunk = await self._read_again(page) if page.chunk is None else page.chunk
-        if page.sent_bytes >= page.size:
-            self._pages.popleft()
-            self.held_bytes -= page.held_bytes
-            if page.chunk is not None:
-                self._share.drop(self._kept.popleft().size)
-        elif page.chunk is None and self._share.keep(page.size):
-            page.chunk = chunk
-            self._kept.appendleft(page)
-        return chunk[start : page.sent_bytes]
+        page = self._pages.popleft()
+        self.held_bytes -= page.held_bytes
+        if page.chunk is None:
+            return await self._read_again(page)
+        self._share.drop(self._kept.popleft().size)
+        return page.chunk
 
     async def _read_again(self, measured: _Measured) -> bytes:
         """Encode the same items as before, together, because that determines their size.
@@ -207,26 +171,14 @@ class Ranges:
                 return await self._measure(scan, first, limit, number, share)
             if is_sorted:
                 found, has_more = select(first.items, query)
-                chunk, keys = encode_items(number, found), [item.key for item in found]
+                chunk = encode_items(number, found)
             else:
-                chunk, keys, has_more = encode_packed(number, first.packed), None, False
-            fixed = replace(
-                scan, revision=first.revision, is_continued=True, with_values=query.with_values
-            )
-            items = _Items(service, fixed, number, share)
-            if (held := await items.try_hold_only(keys, first.count, chunk)) is not None:
+                chunk, has_more = encode_packed(number, first.packed), False
+            if share.try_hold(len(chunk)):
                 total = await service.counts.total(scan, first, first.count, share=share)
-                return Selection(first.revision, [held], total, has_more or total > first.count)
-            # It must hold nothing while it waits.
-            chunk, found, keys, first = b"", (), None, Page(0)
+                return Selection(first.revision, [chunk], total, has_more or total > first.count)
+            chunk, found, first = b"", (), Page(0)  # it must hold nothing while it waits
             await share.wait()
-
-    async def try_hold_item(
-        self, key: bytes, revision: int, chunk: bytes, share: Share
-    ) -> bytes | _Items | None:
-        """Return the encoded item of one key as a part, or None if ``share`` has to wait."""
-        items = _Items(self._service, Range(revision=revision), KVS, share)
-        return await items.try_hold_only([key], 1, chunk)
 
     async def _measure(
         self, scan: Range, first: Page, limit: int, number: int, share: Share
