@@ -483,15 +483,16 @@ async def test_a_slow_reader_gives_its_pages_back_and_still_gets_its_response():
 
 
 @pytest.mark.parametrize("range_end", [b"", b"m"], ids=["key", "range"])
-async def test_slow_readers_of_large_values_delay_only_each_other(range_end):
+@pytest.mark.parametrize("size", [MIB, 500_000])
+async def test_slow_readers_of_large_values_delay_only_each_other(range_end, size):
     """Together, they read more than the budget."""
     driver, request = filled(), rpc.RangeRequest(key=b"large", range_end=range_end)
-    driver.apply(encode_command(Put(b"medium", bytes(200_000))))
+    driver.apply(*map(encode_command, (Put(b"large", bytes(size)), Put(b"medium", bytes(200_000)))))
     async with etcd(driver, settings=SMALL_BUDGET) as client, AsyncExitStack() as stack:
         reads = lanes(client).reads
         lose_patience(reads, 3600)
         expected = await client.call("KV/Range", request)
-        slow = [await stack.enter_async_context(connected(client.served.port)) for _ in range(30)]
+        slow = [await stack.enter_async_context(connected(client.served.port)) for _ in range(60)]
         for each in slow:
             each.transport.pause_reading()
         getting = asyncio.gather(*(each.call("KV/Range", request) for each in slow))

@@ -11,7 +11,6 @@ from aiohappyeyeballs import start_connection
 from typing_extensions import override
 
 from raftkv.client.protocol.endpoints import Endpoint
-from raftkv.client.protocol.requests import CallKind
 from raftkv.client.runtime.home import Home
 from raftkv.client.transport.base import Result, Transport
 from raftkv.client.transport.connection import Connection
@@ -53,10 +52,8 @@ class AsyncTransport(Transport):
             self._home = None
             return
         try:
-            self._widen(CallKind.CONTROL)  # for the releases, which have only ``seconds``
             await home.finish(seconds)
         finally:
-            self._permits[CallKind.CONTROL].size = self._share
             self._home = None
             for connection in list(self.connections):
                 connection.close()

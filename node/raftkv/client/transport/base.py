@@ -73,7 +73,7 @@ class Transport(ABC):
         timeout_seconds = request.timeout_seconds or context.timeout_seconds
         of_kind, ticket = self._permits[request.kind], object()
         if request.kind is CallKind.RENEWAL:
-            self._widen(CallKind.RENEWAL)  # a late one loses its lock
+            self._widen_renewals()
         is_bulk = request.kind is CallKind.DATA and request.is_bulk
         of_bulk = self._bulk_writes if request.body else self._lists
         needed = (of_bulk, of_kind) if is_bulk else (of_kind,)
@@ -231,11 +231,11 @@ class Transport(ABC):
     def _running_count(self) -> int:
         return sum(permits.running_count for permits in self._permits)
 
-    def _widen(self, kind: CallKind) -> None:
-        """Give one kind of calls the files that the others leave."""
-        permits = self._permits[kind]
-        unused = self._files_max * 3 / 4 - (self._running_count - permits.running_count)
-        permits.size = int(max(self._share, min(CONNECTIONS_MAX, unused)))
+    def _widen_renewals(self) -> None:
+        """Give renewals the files that other calls leave, because a late one loses its lock."""
+        renewals = self._permits[CallKind.RENEWAL]
+        unused = self._files_max * 3 / 4 - (self._running_count - renewals.running_count)
+        renewals.size = int(max(self._share, min(CONNECTIONS_MAX, unused)))
 
     def _send_one(self, request: Request, attempt: Attempt) -> Connection:
         self.at_home()

@@ -11,7 +11,8 @@ immediately, including renewals.
    its permit.
 2. **Quick requests do not wait behind lengthy ones.** A list queues with those of a similar size:
    up to 16 pages, up to 32, and so on. Two of each size run at a time, and 6 MiB of writes. Short
-   lists, longer lists, streams, large values, writes and slow uploads each have a pool of memory.
+   lists, longer lists, streams, writes and slow uploads each have their own pool of memory, and
+   so does each size of single pages.
 3. **Clients are served in rotation** (`fair_queue`). A request that has waited for three quarters
    of its timeout goes behind the others; otherwise each would start too late to finish.
 4. **A grant is enough to finish** (`memory_budget`), except for a result that keeps growing, such
@@ -58,9 +59,11 @@ class Admission:
         self._write_permits = Permits(inf)
         self._short_lists, self._long_lists = Pool(_SLOW_SECONDS), Pool(_SLOW_SECONDS)
         self._uploads, self._slow_uploads = Pool(_SLOW_SECONDS), Pool(_SLOW_SECONDS)
-        self._streams, self._large_values = Pool(_PAUSE_SECONDS), Pool(_PAUSE_SECONDS)
+        self._streams = Pool(_PAUSE_SECONDS)
+        # For results of one page, such as single values: up to 256 KiB, up to 512 KiB, and more.
+        self._pages = [Pool(_SLOW_SECONDS), Pool(_SLOW_SECONDS), Pool(_PAUSE_SECONDS)]
         by_size = [Permits(SHORT_PAGES << size) for size in range(_LIST_SIZES)]
-        read_pools = [self._short_lists, self._long_lists, self._streams, self._large_values]
+        read_pools = [self._short_lists, self._long_lists, self._streams, *self._pages]
         self.reads = Lane("large reads", by_size, read_pools)
         self.writes = Lane(
             "large writes", [self._write_permits], [self._uploads, self._slow_uploads]
@@ -116,8 +119,9 @@ class Admission:
                 seconds = (now - ticket.first_heard_at) * size_bytes / max(ticket.used_bytes, 1)
                 if seconds > _SLOW_SECONDS and not self._has_backlog:
                     self.budget.transfer(ticket, self._slow_uploads)
-                elif ticket.pool is self._short_lists and size_bytes > READ_BYTES // 2:
-                    self.budget.transfer(ticket, self._large_values)  # more than a page of a list
+                elif ticket.pool is self._short_lists:
+                    size = min(size_bytes // (4 * SMALL_BYTES), len(self._pages) - 1)
+                    self.budget.transfer(ticket, self._pages[size])
                 self._wait(ticket, ticket.pool.queue, now, wants_permit=False)
             elif not self.budget.try_to_grow(ticket, size_bytes):
                 self._wait(ticket, self._for_growth, now, wants_permit=False)
