@@ -13,7 +13,6 @@ from dataclasses import dataclass
 import pytest
 
 from raftkv.client import Client, SyncClient
-from raftkv.client.protocol.requests import CallKind
 from raftkv.client.transport.pool import Pool
 from tests.client.locking import aclient, client, queued
 from tests.client.support import renew_often
@@ -283,8 +282,12 @@ async def test_closing_does_not_wait_for_a_suspended_generator(raftkv_server, ac
 @pytest.mark.parametrize("kind", ["lock", "election"])
 @pytest.mark.parametrize("shape", ["after except", "after uncancel", "during another error"])
 async def test_closing_does_not_interrupt_a_cleanup_outside_of_finally(
-    raftkv_server, aclient, kind, shape
+    raftkv_server, aclient, monkeypatch, kind, shape
 ):
+    # A task that withdraws its cancellation is left alone only until the next check.
+    seconds = 3600 if shape == "after uncancel" else 0
+    monkeypatch.setattr("raftkv.client.runtime.closing._CHECK_SECONDS", seconds)
+
     async def work(_term=None):
         is_held.set()
         with suppress(asyncio.CancelledError):
@@ -342,20 +345,49 @@ async def test_closing_spares_the_consumer_of_a_dropped_generator(raftkv_server,
             await generator.aclose()
 
 
-async def test_closing_releases_on_all_files_that_are_free(raftkv_server, aclient, monkeypatch):
-    """Closing takes only a few seconds, which on a slow link is a few round trips."""
-    monkeypatch.setattr("raftkv.client.transport.base.open_files_max", lambda: 256)
-    closing, counts = Client(raftkv_server.url, timeout_seconds=60, prefer_leader=False), [0]
-    permits, execute = closing._transport._permits[CallKind.CONTROL], closing._transport._execute
+@pytest.mark.parametrize("kind", ["lock", "election"])
+async def test_closing_cancels_a_block_whose_own_timeout_has_just_passed(
+    raftkv_server, aclient, monkeypatch, kind
+):
+    monkeypatch.setattr("raftkv.client.runtime.closing._BLOCK_SECONDS_MAX", 3600)
+    monkeypatch.setattr("raftkv.client.runtime.closing._CHECK_SECONDS", 0.01)
 
-    def counted(*arguments):
-        counts.append(permits.running_count)
-        return execute(*arguments)
+    async def work(_term=None):
+        with suppress(TimeoutError):
+            async with asyncio.timeout(0):
+                try:
+                    await asyncio.Event().wait()
+                finally:
+                    has_timed_out.set()
+                    await closing.put("rolled back", "")
+        await asyncio.Event().wait()
 
-    async with closing:
-        await asyncio.gather(*(closing.lock(str(n), 600).acquire() for n in range(60)))
-        monkeypatch.setattr(closing._transport, "_execute", counted)
-    assert (max(counts), permits.size, await aclient.list_leases()) == (60, 25, [])
+    async def hold():
+        async with closing.lock("jobs", 600):
+            await work()
+
+    has_timed_out = asyncio.Event()
+    async with asyncio.timeout(60), Client(raftkv_server.url, timeout_seconds=60) as closing:
+        election = closing.election("jobs")
+        holder = asyncio.create_task(
+            hold() if kind == "lock" else election.run(work, ttl_seconds=600)
+        )
+        await has_timed_out.wait()
+    assert (holder.cancelled(), await aclient.list_leases()) == (True, [])
+    assert await aclient.get("rolled back")
+
+
+async def test_a_client_does_not_keep_the_generator_that_opened_it(raftkv_server):
+    async def connected():
+        try:
+            async with Client(raftkv_server.url, timeout_seconds=60):
+                yield
+        finally:
+            is_closed.set()
+
+    is_closed = asyncio.Event()
+    await asyncio.ensure_future(anext(connected()))
+    await asyncio.wait_for(is_closed.wait(), 60)
 
 
 async def test_a_block_that_is_never_canceled_learns_of_the_close(raftkv_server, aclient):

@@ -197,7 +197,7 @@ class Lock(KeptAlive):
         self._mutex, self._has_unanswered_cleanup = asyncio.Lock(), False
 
     async def _acquire_mutex(self, seconds: float | None) -> None:
-        if self._has_unanswered_cleanup and seconds is not None:
+        if self._has_unanswered_cleanup and seconds:
             seconds += self._requests.link_seconds()
         try:
             async with asyncio.timeout(None if seconds == inf else seconds):

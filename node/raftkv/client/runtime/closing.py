@@ -17,6 +17,9 @@ from raftkv.client.runtime.threads import ClosedError
 # A block may be waiting for something that the program does only after it has closed the client.
 _BLOCK_SECONDS_MAX: Final = 10.0
 _CANCEL_SECONDS: Final = 0.2
+# How often closing looks for cancellations that were withdrawn, as `asyncio.timeout` does. A round
+# number could keep coinciding with a timeout in a loop.
+_CHECK_SECONDS: Final = 0.937
 
 
 class Kind(Enum):
@@ -68,7 +71,6 @@ class Holders:
 
     def __init__(self) -> None:
         self._blocks: dict[Block, None] = {}
-        self._opener = asyncio.current_task()  # of the client
 
     def enter(self, block: Block) -> Block:
         self._blocks[block] = None
@@ -90,11 +92,11 @@ class Holders:
         """End the blocks, including those that start meanwhile."""
         # A second cancellation would interrupt the cleanup that the first one has started. Nothing
         # tells a cleanup from a task that has ignored its cancellation, so that is waited for too.
-        canceled = {block.task for block in self._blocks if block.cancellations > 0}
+        canceled = self._canceled_tasks()
         await asyncio.sleep(0)  # a block that was just opened starts its task
         if isinstance(sys.exception(), GeneratorExit):
-            await self._spare_consumer()
-        canceled |= {block.task for block in self._blocks if block.cancellations > 0}
+            await self._spare_consumers()
+        canceled |= self._canceled_tasks()
         loop = asyncio.get_running_loop()
         deadline = loop.time() + _BLOCK_SECONDS_MAX
         patient = [
@@ -106,24 +108,30 @@ class Holders:
         ]
         # The other blocks go last, because a cleanup may be waiting for one of them.
         for kinds in ((Kind.LEAD, Kind.BACKGROUND), (Kind.GUARDED,)):
-            while (ends := self._interrupt(kinds, canceled)) and loop.time() < deadline:
-                await asyncio.wait(ends, timeout=deadline - loop.time())
-            if patient:
-                await asyncio.wait(patient)
+            while (ends := self._interrupt(kinds, canceled)) and (
+                loop.time() < deadline or not all(each.done() for each in patient)
+            ):
+                await asyncio.wait(ends, timeout=_CHECK_SECONDS)
+                canceled = {task: at for task, at in canceled.items() if task.cancelling() >= at}
 
-    async def _spare_consumer(self) -> None:
+    def _canceled_tasks(self) -> dict[asyncio.Task[Any], int]:
+        """Return the tasks that were canceled inside a block, and their counts of cancellations."""
+        tasks = (block.task for block in self._blocks if block.cancellations > 0)
+        return {task: task.cancelling() for task in tasks}
+
+    async def _spare_consumers(self) -> None:
         """The client is in a generator that was dropped, and the loop is closing that.
 
         The task that read the generator has moved on. Its blocks are in inner generators, so
-        canceling it would hit unrelated code.
+        canceling it would hit unrelated code. It could be any task.
         """
         await asyncio.sleep(0)  # the loop closes the next generator too
         for block in self._blocks:
-            if block.task is self._opener and block.kind is Kind.GUARDED:
+            if block.kind is Kind.GUARDED:
                 block.kind = Kind.SPARED
 
     def _interrupt(
-        self, kinds: tuple[Kind, ...], canceled: set[asyncio.Task[Any]]
+        self, kinds: tuple[Kind, ...], canceled: dict[asyncio.Task[Any], int]
     ) -> list[asyncio.Future[None]]:
         """Cancel the tasks of some blocks, unless in ``canceled``. Return what to wait for."""
         blocks = [block for block in self._blocks if block.runs_elsewhere]
@@ -134,7 +142,7 @@ class Holders:
                 if block.kind in kinds and not block.cancellations:
                     block.task.cancel()
                 if block.cancellations:
-                    canceled.add(block.task)
+                    canceled[block.task] = block.task.cancelling()
         return [block.ended() for block in blocks if block.task in canceled]
 
 
