@@ -165,6 +165,7 @@ ALIAS_BOMB = "a0: &a0 [" + "x" * 1000 + "]\n" + "".join(
         (b"A=1\nB=\xfc\n", None, "line 2.*UTF-8"),
         ("A=1\nB='open\n", None, "line 2.*quotes"),
         ('{"a": 1,\n"home": "C:\\Users\\me"}', None, r"line 2: \\U is not a JSON escape"),
+        ('{"a": 1,\n"home": "C:\\users"}', None, r"line 2: \\u is not a JSON escape"),
         ("// c:\\\n{a: 'D:\\video'}", Format.JSON, r"line 2: \\v"),
         ('{"a": [,]}', None, "line 1"),
         ("db:\n\xa0\xa0port: 1\n", None, r"line 2.*U\+00A0"),

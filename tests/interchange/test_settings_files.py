@@ -3,7 +3,7 @@
 import tomllib
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from raftkv.interchange.records import Format, FormatError
@@ -147,6 +147,7 @@ PLACES = [
 
 
 @given(st.lists(st.tuples(st.sampled_from(PLACES), TIMES), min_size=1, max_size=8))
+@example([(place, "07:32") for place in PLACES])
 def test_toml_time_is_stored_as_written_whatever_the_other_lines_hold(entries):
     lines, expected = [], {}
     for number, (place, time) in enumerate(entries):

@@ -22,7 +22,8 @@ _STRING_OR_TRAILING_COMMA: Final = re.compile(
     rf"({_STRING}|[\[{{]\s*+,)|,(?=\s*+[\]}}])", re.DOTALL
 )
 # Matches up to the first backslash that escapes no quote or line break and is not valid in JSON.
-_UNTIL_BAD_ESCAPE: Final = re.compile(r"""(?:[^\\]++|\\["'\\/bfnrt\n]|\\u[0-9a-fA-F]{4})*+""")
+# The group is atomic, or Python before 3.11.5 would consume the `\u` of `C:\users`.
+_UNTIL_BAD_ESCAPE: Final = re.compile(r"""(?>[^\\]++|\\["'\\/bfnrt\n]|\\u[0-9a-fA-F]{4})*+""")
 
 
 def parse_json(text: str, *, is_json5: bool) -> Tree:
