@@ -16,6 +16,8 @@ from enum import Enum, auto
 from msgspec import Struct, structs
 
 from raftkv_operator.model.cluster import Cluster
+from raftkv_operator.model.machines import Finding
+from raftkv_operator.model.objects import is_deleting
 from raftkv_operator.model.observed import DISK_FULL, Observed, PodView
 from raftkv_operator.model.pod_status import LASTING_SECONDS
 from raftkv_operator.model.reasons import Reason
@@ -74,7 +76,7 @@ class Rollout(Struct, frozen=True, kw_only=True):
     candidate: PodView | None = None  # a pod that is unready anyway, and should be the canary
     canaries: tuple[PodView, ...] = ()  # updated pods that have yet to work, the worst first
     pinned: Mapping[str, str] = {}  # why these pods must not restart with the new template
-    is_needed_early: bool = False  # the StatefulSet keeps the new template while it is TRYING
+    is_needed_early: bool = False  # the StatefulSet has the new template for a lost member
     problem: Fault | None = None
     record: TemplateStatus | None = None  # for the status
 
@@ -131,11 +133,16 @@ def _assess(
     stage, problem = _stage_of(cluster, observed, led, canaries)
     if canaries or stage is Stage.STOPPED:
         # With the working template, a lost member would get its new volume on an old machine.
-        is_needed = (
-            is_moving
-            and stage is Stage.TRYING
-            and any(_may_lose_volume(observed, name) for name in voters)
-        )
+        if is_moving:
+            is_needed = stage is Stage.TRYING and any(
+                _may_lose_volume(observed, name) for name in voters
+            )
+        else:
+            is_needed = (
+                bool(pinned)
+                and stage is not Stage.STOPPED
+                and any(_awaits_new_volume(observed, pod) for pod in canaries)
+            )
         return Rollout(
             stage=stage,
             working=working,
@@ -159,6 +166,13 @@ def _may_lose_volume(observed: Observed, name: str) -> bool:
     pod = observed.pod(name)
     lacks_machine = pod is not None and (pod.is_unschedulable or is_lost(pod))
     return lacks_machine or observed.is_claim_terminating(name)
+
+
+def _awaits_new_volume(observed: Observed, pod: PodView) -> bool:
+    """Return whether the pod has no machine, and could not use its volume with any template."""
+    is_out_of_reach = pod.facts.is_lost is not None and pod.facts.is_lost.finding is Finding.YES
+    claim = observed.claim_of(pod.name)
+    return pod.is_unschedulable and (is_out_of_reach or claim is None or is_deleting(claim))
 
 
 # ---- judging the canary ---------------------------------------------------------------------

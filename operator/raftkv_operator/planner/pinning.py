@@ -1,4 +1,4 @@
-"""Keep a running member from being restarted where its volume cannot follow.
+"""Keep a member from being restarted where its volume cannot follow.
 
 An update may select other machines. A member with a local volume would then stay Pending, so it is
 pinned: it keeps its pod until the spec is corrected, or its volume is replaced.
@@ -14,6 +14,7 @@ from raftkv_operator.model.observed import Observed
 from raftkv_operator.model.reasons import Reason
 from raftkv_operator.planner.claims import is_being_moved
 from raftkv_operator.planner.pod_settings import working_cluster
+from raftkv_operator.planner.pods import is_lost
 from raftkv_operator.planner.step import Fault
 from raftkv_operator.resources.stateful_set import template_hash
 
@@ -48,11 +49,14 @@ def pinned_pods(cluster: Cluster, observed: Observed) -> dict[str, str]:
     pinned = {}
     for pod in observed.pods:
         fact = pod.facts.can_update  # present only after a `scheduling_change`
-        if fact is None or pod.node is None or observed.is_claim_terminating(pod.name):
+        if fact is None or observed.is_claim_terminating(pod.name):
             continue
+        is_moved = is_being_moved(cluster, observed, pod.name)
+        if pod.node is None and (is_moved or is_lost(pod)):
+            continue  # its volume is replaced anyway; a node that only restarts needs its pod
         # A move that cannot proceed must not hold up a restart that is known to be safe.
         may_restart = fact.finding is Finding.YES and not _is_move_under_way(cluster, observed)
-        if is_being_moved(cluster, observed, pod.name) and not may_restart:
+        if is_moved and not may_restart:
             pinned[pod.name] = "it moves to the new machines when its volume is replaced"
         elif fact.finding in (Finding.NO, Finding.UNDECIDED):
             pinned[pod.name] = fact.why

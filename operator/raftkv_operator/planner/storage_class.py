@@ -36,6 +36,7 @@ from raftkv_operator.planner.rolling import await_others, next_to_stop
 from raftkv_operator.planner.scaling import remove_voter
 from raftkv_operator.planner.step import Fault, Operation, Step, StepName, acting, waiting
 from raftkv_operator.planner.storage import has_old_template
+from raftkv_operator.resources.backup_job import scratch_class
 
 _KIND = Reason.CHANGE_STORAGE_CLASS
 
@@ -246,11 +247,20 @@ def _discard_extra_member(led: LedCluster, extra: str) -> Step:
 
 
 def backup_storage(cluster: Cluster, observed: Observed) -> StorageSpec | None:
-    """Keep the backups' scratch volumes on the previous class for as long as a member uses it."""
-    for name in with_wrong_class(cluster, observed) if cluster.status.storage_class_change else ():
-        _, previous = created_for(observed.claims[names.claim(name)])
-        return structs.replace(cluster.spec.storage, storage_class_name=previous)
-    return None
+    """Keep the backups' scratch volumes on the previous class for as long as a member uses it.
+
+    The new class may be misspelled, but the previous one may also be retired. So backups that
+    cannot start get the new class, and keep it.
+    """
+    wrong = with_wrong_class(cluster, observed) if cluster.status.storage_class_change else ()
+    if not wrong or observed.stalled:
+        return None
+    storage = cluster.spec.storage
+    cron_job = observed.get("CronJob", names.backup_job(cluster.name))
+    if cron_job is not None and scratch_class(cron_job) == storage.storage_class_name:
+        return None
+    _, previous = created_for(observed.claims[names.claim(wrong[0])])
+    return structs.replace(storage, storage_class_name=previous)
 
 
 def classes_kept(cluster: Cluster, observed: Observed) -> str | None:

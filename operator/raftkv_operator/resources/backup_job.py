@@ -338,6 +338,15 @@ def _scratch(cluster: Cluster, backup: BackupSpec) -> JsonObject:
     return {"name": "scratch", "ephemeral": {"volumeClaimTemplate": template}}
 
 
+def scratch_class(cron_job: JsonObject) -> str | None:
+    """Return the storage class that the CronJob's scratch volumes ask for."""
+    volumes = cron_job["spec"]["jobTemplate"]["spec"]["template"]["spec"].get("volumes", ())
+    scratch: JsonObject = next((item for item in volumes if item["name"] == "scratch"), {})
+    claim = scratch.get("ephemeral", {}).get("volumeClaimTemplate", {}).get("spec", {})
+    name: str | None = claim.get("storageClassName")
+    return name
+
+
 def _client_urls(cluster: Cluster) -> str:
     """Return the Service URL, or pod URLs if the Service's certificate is from another CA."""
     if not cluster.spec.tls.secret_for_services:

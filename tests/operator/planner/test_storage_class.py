@@ -1,6 +1,7 @@
 """Changing the storage class. `test_machine_walks.py` combines it with faults."""
 
 import re
+from datetime import timedelta
 
 import pytest
 
@@ -183,11 +184,12 @@ async def test_no_volume_is_replaced_while_a_member_is_down(world: World) -> Non
     assert classes(world) == ["local"] * 3
 
 
-async def test_backups_keep_their_class_until_the_new_one_works(world: World) -> None:
-    def scratch_classes() -> list[str]:
-        users = [world.kubernetes.of(plural) for plural in ("cronjobs", "deployments")]
-        return re.findall(r"'storageClassName': '(\w+)'", str(users))
+def scratch_classes(world: World) -> list[str]:
+    users = [world.kubernetes.of(plural) for plural in ("cronjobs", "deployments")]
+    return re.findall(r"'storageClassName': '(\w+)'", str(users))
 
+
+async def test_backups_keep_their_class_until_the_new_one_works(world: World) -> None:
     backup = {"to": "s3://backups", "continuous": True}
     operator, machines = await on_machines(
         world, storage={"storageClassName": "cloud"}, backup=backup
@@ -196,10 +198,27 @@ async def test_backups_keep_their_class_until_the_new_one_works(world: World) ->
     set_class(world, "lcoal")
     for _ in range(10):
         await machines.run(operator, 1)
-        assert scratch_classes() == ["cloud"] * 2
+        assert scratch_classes(world) == ["cloud"] * 2
     set_class(world, "local")
     await finish(machines, operator)
-    assert scratch_classes() == ["local"] * 2
+    assert scratch_classes(world) == ["local"] * 2
+
+
+async def test_backups_leave_a_class_that_is_retired_while_the_change_waits(world: World) -> None:
+    spec = {"storage": {"storageClassName": "cloud"}, "backup": {"to": "s3://backups"}}
+    operator, _ = await on_machines(world, replicas=4, **spec)
+    world.apply_cluster(replicas=3, storage={"storageClassName": "local"})
+    await world.settle(operator)
+    assert world.condition("Degraded") == ("True", "StorageClassBlocked")
+    assert scratch_classes(world) == ["cloud"]
+    world.kubernetes.start_backup()
+    world.kubernetes.remove("pods", "now-x7k2p")
+    world.kubernetes.refused_pods["now"] = "exceeded quota: cloud.storageclass.storage.k8s.io"
+    for _ in range(3):
+        world.now += timedelta(minutes=1)
+        await world.settle(operator)
+        assert scratch_classes(world) == ["local"]
+    assert world.kubernetes.get("jobs", "now") is None, "it would block the schedule"
 
 
 # ---- other machines -------------------------------------------------------------------------
@@ -262,6 +281,42 @@ async def test_no_member_is_restarted_where_its_volume_cannot_follow(world: Worl
     set_class(world, "nvme")
     await finish(machines, operator)
     assert pools(machines) == {"fast"}
+
+
+@pytest.mark.parametrize("replaced_by", ["operator", "user"])
+async def test_members_move_to_the_new_pool_as_the_old_machines_are_drained_in_turn(
+    world: World, replaced_by: str
+) -> None:
+    operator, machines = await on_machines(
+        world,
+        default_class="local",
+        podTemplate=in_pool("main"),
+        nodeFailure={"replaceAfter": "1m", "maxPerHour": 3} if replaced_by == "operator" else {},
+    )
+    machines.add("f0", "fast")
+    world.apply_cluster(podTemplate=in_pool("fast"))
+    await machines.run(operator, 3)
+    for name, machine in machines.placement().items():
+        await machines.drain(operator, machine)
+        await machines.run(operator, 5)
+        if replaced_by == "user":
+            world.kubernetes.remove("persistentvolumeclaims", f"data-{name}")
+            world.kubernetes.remove("pods", name)
+        await machines.run(operator, 25)
+        assert machines.placement()[name] == "f0"
+    assert world.condition("Ready") == ("True", "AsSpecified")
+
+
+async def test_member_whose_process_restarts_keeps_a_pod_that_reaches_its_volume(
+    world: World,
+) -> None:
+    operator, machines = await with_two_pools(world)
+    before = uids(world)
+    world.apply_cluster(podTemplate=in_pool("fast"))
+    await machines.run(operator, 3)
+    machines.restart_container("demo-1")
+    await machines.run(operator, 10)
+    assert uids(world) == before
 
 
 async def test_blocked_move_does_not_hold_up_members_whose_volumes_can_follow(world: World) -> None:
