@@ -250,16 +250,18 @@ def backup_storage(cluster: Cluster, observed: Observed) -> StorageSpec | None:
     """Keep the backups' scratch volumes on the previous class for as long as a member uses it.
 
     The new class may be misspelled, but the previous one may also be retired. So backups that
-    cannot start get the new class, and keep it.
+    cannot start because of it get the new class, and keep it.
     """
     wrong = with_wrong_class(cluster, observed) if cluster.status.storage_class_change else ()
-    if not wrong or observed.stalled:
+    if not wrong:
         return None
     storage = cluster.spec.storage
     cron_job = observed.get("CronJob", names.backup_job(cluster.name))
     if cron_job is not None and scratch_class(cron_job) == storage.storage_class_name:
         return None
     _, previous = created_for(observed.claims[names.claim(wrong[0])])
+    if previous and any(previous in reason for reason in observed.stalled.values()):
+        return None
     return structs.replace(storage, storage_class_name=previous)
 
 

@@ -204,7 +204,17 @@ async def test_backups_keep_their_class_until_the_new_one_works(world: World) ->
     assert scratch_classes(world) == ["local"] * 2
 
 
-async def test_backups_leave_a_class_that_is_retired_while_the_change_waits(world: World) -> None:
+@pytest.mark.parametrize(
+    ("refusal", "expected"),
+    [
+        ('storageclass.storage.k8s.io "cloud" not found', "local"),
+        ("exceeded quota: cloud.storageclass.storage.k8s.io/persistentvolumeclaims", "local"),
+        ("exceeded quota: pods", "cloud"),
+    ],
+)
+async def test_backups_leave_a_class_that_is_retired_while_the_change_waits(
+    world: World, refusal: str, expected: str
+) -> None:
     spec = {"storage": {"storageClassName": "cloud"}, "backup": {"to": "s3://backups"}}
     operator, _ = await on_machines(world, replicas=4, **spec)
     world.apply_cluster(replicas=3, storage={"storageClassName": "local"})
@@ -213,12 +223,13 @@ async def test_backups_leave_a_class_that_is_retired_while_the_change_waits(worl
     assert scratch_classes(world) == ["cloud"]
     world.kubernetes.start_backup()
     world.kubernetes.remove("pods", "now-x7k2p")
-    world.kubernetes.refused_pods["now"] = "exceeded quota: cloud.storageclass.storage.k8s.io"
+    world.kubernetes.refused_pods["now"] = refusal
     for _ in range(3):
         world.now += timedelta(minutes=1)
         await world.settle(operator)
-        assert scratch_classes(world) == ["local"]
-    assert world.kubernetes.get("jobs", "now") is None, "it would block the schedule"
+        assert scratch_classes(world) == [expected]
+    is_job_deleted = world.kubernetes.get("jobs", "now") is None
+    assert is_job_deleted == (expected == "local"), "a Job on the old class blocks the schedule"
 
 
 # ---- other machines -------------------------------------------------------------------------
