@@ -63,7 +63,7 @@ def upgrade(suite: Suite, release: Release) -> None:
                 cluster.wait_condition("RollbackPossible", "True", "Held", seconds=60)
             level = cluster.status()["upgrade"]["supportedLevel"]
             cluster.patch_spec(upgrade={"finalizeLevel": level})
-            cluster.wait_condition("RollbackPossible", "False", "Finalized", seconds=60)
+            _wait_finalized(cluster, seconds=60)
             suite.client.wait_for_writes(WRITES_BETWEEN)
         if release == FIRST:
             _require_formed_without_tls(suite.cluster("released"), image)
@@ -162,7 +162,7 @@ def too_old(suite: Suite) -> None:
     suite.operator.upgrade_chart()
     cluster = suite.cluster("finalized")
     cluster.apply()
-    cluster.wait_condition("RollbackPossible", "False", "Finalized", seconds=90)
+    _wait_finalized(cluster, seconds=90)
     wait_changed(cluster)
     pods = pod_uids(cluster)
     cluster.patch_spec(image=released[1])
@@ -227,6 +227,13 @@ def _set_image(cluster: RaftCluster, image: str) -> None:
     wait_changed(cluster)
     if {pod["spec"]["containers"][0]["image"] for pod in cluster.pods()} != {image}:
         raise E2EError(f"not all pods have the image {image}")
+
+
+def _wait_finalized(cluster: RaftCluster, seconds: float) -> None:
+    """A finalized cluster can return to 0.5, which has the same command level, but no further."""
+    said = cluster.wait_condition("RollbackPossible", "True", "Finalized", seconds=seconds)
+    if "release 0.5 or later" not in said["message"]:
+        raise E2EError(f"the wrong release is offered for a rollback: {said['message']}")
 
 
 def _roll_chart_back(suite: Suite, cluster: RaftCluster) -> None:
