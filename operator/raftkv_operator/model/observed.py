@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from msgspec import Struct
 
 from raftkv_operator.model import names
-from raftkv_operator.model.machines import Fact
+from raftkv_operator.model.machines import Fact, Finding
 from raftkv_operator.model.objects import (
     JsonObject,
     ObjectKey,
@@ -157,6 +157,10 @@ class MachineFacts(Struct, frozen=True, kw_only=True):
     is_lost: Fact | None = None
     can_spread: Fact | None = None
     can_update: Fact | None = None
+
+    @property
+    def is_known_lost(self) -> bool:
+        return self.is_lost is not None and self.is_lost.finding is Finding.YES
 
 
 class PodView(Struct, frozen=True, kw_only=True):

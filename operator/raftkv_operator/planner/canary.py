@@ -16,7 +16,6 @@ from enum import Enum, auto
 from msgspec import Struct, structs
 
 from raftkv_operator.model.cluster import Cluster
-from raftkv_operator.model.machines import Finding
 from raftkv_operator.model.objects import is_deleting
 from raftkv_operator.model.observed import DISK_FULL, Observed, PodView
 from raftkv_operator.model.pod_status import LASTING_SECONDS
@@ -170,9 +169,8 @@ def _may_lose_volume(observed: Observed, name: str) -> bool:
 
 def _awaits_new_volume(observed: Observed, pod: PodView) -> bool:
     """Return whether the pod has no machine, and could not use its volume with any template."""
-    is_out_of_reach = pod.facts.is_lost is not None and pod.facts.is_lost.finding is Finding.YES
     claim = observed.claim_of(pod.name)
-    return pod.is_unschedulable and (is_out_of_reach or claim is None or is_deleting(claim))
+    return pod.is_unschedulable and (pod.facts.is_known_lost or claim is None or is_deleting(claim))
 
 
 # ---- judging the canary ---------------------------------------------------------------------

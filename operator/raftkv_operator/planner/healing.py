@@ -106,8 +106,7 @@ def _is_lost(led: LedCluster, voter: NodeMember, pod: PodView) -> bool:
     A response from the node overrides what the API server says. If the operator cannot see the
     machines, it assumes that a volume which has moved before is only waiting for one.
     """
-    is_known = pod.facts.is_lost is not None and pod.facts.is_lost.finding is Finding.YES
-    if pod.machine is None and not is_known and is_movable(led.cluster, voter.id):
+    if pod.machine is None and not pod.facts.is_known_lost and is_movable(led.cluster, voter.id):
         return False
     after = led.cluster.spec.node_failure.replace_after
     return after is not None and pod.node is None and pod.lost_seconds >= duration_seconds(after)
