@@ -17,7 +17,7 @@ from raftkv.client.runtime.threads import ClosedError
 # A block may be waiting for something that the program does only after it has closed the client.
 _BLOCK_SECONDS_MAX: Final = 10.0
 _CANCEL_SECONDS: Final = 0.2
-# How often closing looks for cancellations that were withdrawn, as `asyncio.timeout` does. A round
+# How often closing polls for cancellations that were withdrawn, as `asyncio.timeout` does. A round
 # number could keep coinciding with a timeout in a loop.
 _CHECK_SECONDS: Final = 0.937
 
@@ -90,8 +90,8 @@ class Holders:
 
     async def close(self) -> None:
         """End the blocks, including those that start meanwhile."""
-        # A second cancellation would interrupt the cleanup that the first one has started. Nothing
-        # tells a cleanup from a task that has ignored its cancellation, so that is waited for too.
+        # A second cancellation would interrupt the cleanup that the first one has started. A task
+        # that has ignored its cancellation is indistinguishable, so closing waits for it too.
         canceled = self._canceled_tasks()
         await asyncio.sleep(0)  # a block that was just opened starts its task
         if isinstance(sys.exception(), GeneratorExit):
