@@ -74,7 +74,12 @@ format: $(DEV) ## format the source
 
 ##@ Other checks that CI runs
 
-lint: $(DEV) ## run ruff, mypy and import-linter, and check the generated protobuf code
+# ruff skips whatever git ignores. A source archive has no index to compare with.
+lint-ignored:
+	@if test -e .git && git ls-files --cached --ignored --exclude-per-directory=.gitignore | grep .; then \
+	  echo ".gitignore matches these tracked files, which hides them from lint" >&2; exit 1; fi
+
+lint: lint-ignored $(DEV) ## run ruff, mypy and import-linter, and check the generated protobuf code
 	@rm -rf build/proto && mkdir -p build/proto
 	@$(BIN)/python -m grpc_tools.protoc -I node --python_out=build/proto --pyi_out=build/proto $(PROTO)
 	diff -r build/proto/raftkv/server/etcd node/raftkv/server/etcd | (! grep -v "^Only in node")

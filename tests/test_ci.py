@@ -124,6 +124,21 @@ def test_each_package_has_its_own_environment_for_pypi():
     assert "${{ matrix.package }}" in job["environment"]
 
 
+@pytest.mark.parametrize(("pattern", "is_hidden"), [("data/", True), ("/data/", False)])
+def test_lint_fails_if_a_tracked_file_is_ignored(tmp_path, pattern, is_hidden):
+    (tmp_path / "cli/data").mkdir(parents=True)
+    (tmp_path / "cli/data/backup.py").touch()
+    (tmp_path / ".gitignore").write_text(pattern)
+    for name in ("Makefile", "pyproject.toml"):
+        shutil.copy(ROOT / name, tmp_path)
+    script = "git init --quiet && git add --force . && make lint-ignored"
+    variables = {"PATH": os.environ["PATH"]}  # in a git hook, others would select our own index
+    done = subprocess.run(
+        script, shell=True, cwd=tmp_path, env=variables, capture_output=True, text=True, check=False
+    )
+    assert (done.returncode != 0, "cli/data/backup.py" in done.stdout) == (is_hidden, is_hidden)
+
+
 def test_every_test_that_the_makefile_names_exists():
     paths = re.findall(r"\btests/[\w/.]+", (ROOT / "Makefile").read_text())
     assert [path for path in paths if not (ROOT / path).exists()] == []

@@ -8,14 +8,12 @@ from typing import Final
 
 import click
 
-from raftkv.cli.support.errors import CommandError
-from raftkv.cli.support.streams import OutputFormat
-from raftkv.cli.support.session import Session
-from raftkv.cli.support.options import client_options
-from raftkv.cli.support.options import note_unused
 from raftkv.cli.data.interchange_input import WriteProgress, input_options, keys_text, open_input
-from raftkv.cli.support.options import fence_option
+from raftkv.cli.support.errors import CommandError
+from raftkv.cli.support.options import client_options, fence_option, note_unused
 from raftkv.cli.support.printing import one_line, print_json, print_note, text_fields
+from raftkv.cli.support.session import Session
+from raftkv.cli.support.streams import OutputFormat
 from raftkv.client import Client, Fence
 from raftkv.interchange import plans
 from raftkv.interchange.inputs import KeyForm

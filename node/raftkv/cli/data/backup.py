@@ -18,18 +18,16 @@ from raftkv.backup.lineage import find_histories
 from raftkv.backup.repository import Repository, plain_backup_name
 from raftkv.backup.times import format_time, now_ms
 from raftkv.backup.verify import back_up, download
-from raftkv.cli.support.errors import CommandError
-from raftkv.cli.support.streams import OutputFormat
-from raftkv.cli.support.session import Session
-from raftkv.cli.support.options import client_options
-from raftkv.cli.support.options import note_unused
-from raftkv.cli.support.options import output_option
-from raftkv.cli.support.new_names import check_new_name
 from raftkv.cli.data.output_names import is_stdout, is_stream, open_stream, refuse_terminal
+from raftkv.cli.data.report import report_option, report_result, reporting_errors, write_report
+from raftkv.cli.support.errors import CommandError
+from raftkv.cli.support.new_names import check_new_name
+from raftkv.cli.support.options import client_options, note_unused, output_option
 from raftkv.cli.support.printing import print_listing, print_note, print_outcome
 from raftkv.cli.support.progress import bar
 from raftkv.cli.support.quantity_types import duration
-from raftkv.cli.data.report import report_option, report_result, reporting_errors, write_report
+from raftkv.cli.support.session import Session
+from raftkv.cli.support.streams import OutputFormat
 from raftkv.client import AccessError, Client
 from raftkv.interchange.records import format_of_name
 from raftkv.storage.snapshots import decode_header

@@ -7,11 +7,6 @@ from typing import Final
 
 import click
 
-from raftkv.cli.support.session import Session
-from raftkv.cli.support.options import bytes_of
-from raftkv.cli.support.options import client_options
-from raftkv.cli.support.streams import is_terminal
-from raftkv.cli.support.options import note_unused
 from raftkv.cli.data.interchange_input import (
     WriteProgress,
     file_errors,
@@ -20,10 +15,12 @@ from raftkv.cli.data.interchange_input import (
     keys_text,
     open_input,
 )
-from raftkv.cli.support.options import fence_option
 from raftkv.cli.data.output_names import is_stdout, is_stream, open_stream
+from raftkv.cli.support.options import bytes_of, client_options, fence_option, note_unused
 from raftkv.cli.support.printing import print_note, print_outcome, printable
 from raftkv.cli.support.progress import key_counter
+from raftkv.cli.support.session import Session
+from raftkv.cli.support.streams import is_terminal
 from raftkv.client import AccessError, Client, Fence, UnreachableError
 from raftkv.interchange import plans, transfer
 from raftkv.interchange.files import open_target, stream_target

@@ -10,13 +10,11 @@ from typing import Final, get_args
 
 import click
 
-from raftkv.cli.support.errors import CommandError
-from raftkv.cli.support.errors import ConditionError
-from raftkv.cli.support.session import Session
-from raftkv.cli.support.options import bytes_of
-from raftkv.cli.support.options import with_options
+from raftkv.cli.support.errors import CommandError, ConditionError
+from raftkv.cli.support.options import bytes_of, with_options
 from raftkv.cli.support.printing import print_note
 from raftkv.cli.support.progress import key_counter
+from raftkv.cli.support.session import Session
 from raftkv.client import Client, UnreachableError
 from raftkv.interchange.files import open_source
 from raftkv.interchange.inputs import Input, KeyForm, as_folder, detect_key_form

@@ -3,9 +3,9 @@
 import click
 
 from raftkv.cli.support.errors import CommandError
-from raftkv.cli.support.session import Session
 from raftkv.cli.support.options import client_options
 from raftkv.cli.support.printing import print_note, print_outcome, print_results
+from raftkv.cli.support.session import Session
 from raftkv.client import Client
 from raftkv.client.model import JsonObject
 

@@ -9,11 +9,11 @@ from typing import Any, Final
 import click
 
 from raftkv.backup.errors import BackupError
-from raftkv.cli.support.errors import CommandError
-from raftkv.cli.support.streams import OutputFormat
-from raftkv.cli.support.session import Session
 from raftkv.cli.data.output_names import is_stream, open_stream
+from raftkv.cli.support.errors import CommandError
 from raftkv.cli.support.printing import print_json_line, print_note, print_outcome
+from raftkv.cli.support.session import Session
+from raftkv.cli.support.streams import OutputFormat
 from raftkv.ownership import keeping_owner
 
 report_option: Final = click.option(

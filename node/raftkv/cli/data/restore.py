@@ -26,15 +26,14 @@ from raftkv.backup.restore import (
 from raftkv.backup.source import Source, find_latest, find_newer, open_file, open_source
 from raftkv.backup.times import format_time, parse_time
 from raftkv.cli.data.backup import access_wait_option, run_with_access
-from raftkv.cli.support.errors import CommandError
-from raftkv.cli.support.streams import OutputFormat
-from raftkv.cli.support.session import Session
-from raftkv.cli.support.options import client_options
-from raftkv.cli.support.options import note_unused
 from raftkv.cli.data.output_names import is_stdout, is_stream, open_stream, refuse_terminal
+from raftkv.cli.data.report import report_option, report_result, reporting_errors
+from raftkv.cli.support.errors import CommandError
+from raftkv.cli.support.options import client_options, note_unused
 from raftkv.cli.support.printing import print_note, print_outcome
 from raftkv.cli.support.progress import bar
-from raftkv.cli.data.report import report_option, report_result, reporting_errors
+from raftkv.cli.support.session import Session
+from raftkv.cli.support.streams import OutputFormat
 from raftkv.client import Client, ClientError
 from raftkv.node.settings import NodeSettings
 from raftkv.ownership import keeping_owner
