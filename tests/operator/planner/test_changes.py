@@ -273,6 +273,7 @@ async def test_growth_restarts_no_pod(world: World) -> None:
     before = uids(world)
     world.apply_cluster(storage={"size": "2Gi"})
     await world.settle(operator)
+    assert grown(world)
     assert uids(world) == before
 
 
