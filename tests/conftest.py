@@ -6,7 +6,10 @@ import os
 from collections.abc import Generator
 
 import pytest
+import pytest_timeout
 from hypothesis import HealthCheck, settings
+
+from tests.support.timing import time_limit
 
 # pytest shows the operands of failed assertions in helper modules only if they are registered.
 pytest.register_assert_rewrite("tests.kv.against_model", "tests.operator.scenarios")
@@ -16,7 +19,7 @@ settings.register_profile("untimed", deadline=None, suppress_health_check=[Healt
 settings.load_profile("untimed")
 
 _STDERR = pytest.StashKey[int]()
-_TEARDOWN_SECONDS = 120
+_TEARDOWN_SECONDS = time_limit(120)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -70,9 +73,12 @@ def pytest_runtest_logfinish() -> None:
 
 
 @pytest.hookimpl(tryfirst=True, optionalhook=True)
-def pytest_timeout_set_timer(item: pytest.Item) -> bool | None:
-    """Let `--timeout=0` override the markers too, for runs that get only idle CPU time."""
-    return item.config.getoption("timeout") == 0 or None
+def pytest_timeout_set_timer(item: pytest.Item, settings: pytest_timeout.Settings) -> bool:
+    """Apply `TIME_FACTOR`. `--timeout=0` overrides the markers too, for runs on idle CPU time."""
+    if item.config.getoption("timeout") != 0:
+        scaled = settings._replace(timeout=time_limit(settings.timeout))
+        pytest_timeout.pytest_timeout_set_timer(item, scaled)
+    return True
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

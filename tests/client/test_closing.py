@@ -16,6 +16,7 @@ from raftkv.client import Client, SyncClient
 from raftkv.client.transport.pool import Pool
 from tests.client.locking import aclient, client, queued
 from tests.client.support import renew_often
+from tests.support.timing import time_limit
 from tests.support.waiting import until_sync
 
 __all__ = ["aclient", "client"]
@@ -416,7 +417,7 @@ def test_a_blocking_lock_stays_usable(client, is_held):
             lock.release()
         client.close()
         until_sync(lambda: not client.list_locks())
-        assert not is_held or lock.lost.wait(30)
+        assert not is_held or lock.lost.wait(time_limit(30))
 
 
 WATCHDOG = """

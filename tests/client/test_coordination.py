@@ -22,6 +22,7 @@ from raftkv.client import (
 )
 from tests.client.locking import aclient, client, queued
 from tests.client.support import renew_often, run, skippable_clock
+from tests.support.timing import time_limit
 from tests.support.waiting import until, until_sync
 
 __all__ = ["aclient", "client"]
@@ -39,7 +40,7 @@ def test_watch_is_closed_while_threads_read_it(client, how):
         until_sync(lambda: watch._inner._fetching)
         if how == "close":
             watch.close()
-            readers[0].result(30)
+            readers[0].result(time_limit(30))
     assert [reader.result() for reader in readers] == [[], []]
     assert watch.get() is None
 
@@ -178,7 +179,7 @@ async def test_campaigns_hand_over_and_observers_follow(aclient):
 
             await aclient.release_lock("leader", first.token)  # deposes a, which queues again
             second = await terms.get()
-            assert await first.wait(30)
+            assert await first.wait(time_limit(30))
             assert await leaders.get(30) == Leader(b"b", second.token)
             with pytest.raises(ConditionFailedError):
                 await aclient.put("k", "", fence=first.fence)
@@ -216,7 +217,7 @@ def test_run_repeats_a_lost_term_and_returns_the_result(client):
         assert election.leader().text == f"{socket.gethostname()}:{os.getpid()}"
         if len(tokens) == 1:
             client.release_lock("leader", term.token)
-            assert term.wait(30)
+            assert term.wait(time_limit(30))
         return len(tokens)
 
     assert election.run(lead, ttl_seconds=600) == 2
@@ -236,7 +237,7 @@ def test_blocking_campaign_hands_over_only_after_its_function_returns(client):
 
     election = client.election("leader")
     with election.observe() as leaders, election.campaign(lead, value="a") as campaign:
-        assert leading.wait(30)
+        assert leading.wait(time_limit(30))
         assert (campaign.is_leader, next(iter(leaders)).text) == (True, "a")
     assert (len(seen), client.list_leases()) == (1, [])
 

@@ -13,6 +13,7 @@ import pytest
 from raftkv.client import ConditionFailedError, LeaseLostError, LockHeldError, LockLostError
 from tests.client.locking import aclient, client, queued
 from tests.client.support import renew_often, run, skippable_clock
+from tests.support.timing import time_limit
 from tests.support.waiting import until, until_sync
 
 __all__ = ["aclient", "client"]
@@ -57,7 +58,7 @@ def test_thread_that_lost_a_shared_lock_never_sees_the_next_token(client, monkey
     lock = client.lock("jobs", 600, wait_seconds=0)
     with ThreadPoolExecutor(1) as pool, suppress(LockLostError), lock:
         client.release_lock("jobs", lock.token)
-        assert lock.lost.wait(30)
+        assert lock.lost.wait(time_limit(30))
         assert isinstance(pool.submit(lock.__enter__).exception(), LockHeldError)
         with pytest.raises(ConditionFailedError):
             client.put("k", "", fence=lock.fence)

@@ -23,6 +23,7 @@ from tests.client.support import open_session, write_token_file
 from tests.support.dead_addresses import REFUSED, blackhole
 from tests.support.embedded import embedded_cluster, embedded_node
 from tests.support.http_relay import Fault, Scripted, in_turn, refusal
+from tests.support.timing import time_limit
 from tests.support.waiting import until
 
 # Beyond every deadline, and longer than a test may run.
@@ -155,7 +156,7 @@ async def test_a_429_delays_only_the_call_that_got_it(node, refused, count):
             for _ in range(count)
         ]
         await until(lambda: len(node.relay.requests) >= sent + min(count, 90), what="the refusals")
-        async with asyncio.timeout(15):
+        async with asyncio.timeout(time_limit(15)):
             for _ in range(20):  # most of them start after the refusals have arrived
                 assert (await client.get(b"small")).value == b"v"
         assert not any(call.done() for call in calls)

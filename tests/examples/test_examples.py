@@ -18,6 +18,7 @@ import pytest
 
 from raftkv.client import ClientError, SyncClient, SyncTerm
 from tests.examples.support import EXAMPLES
+from tests.support.timing import time_limit
 from tests.support.waiting import until_sync
 
 pytestmark = pytest.mark.process
@@ -148,7 +149,7 @@ def test_leader_election(client: SyncClient) -> None:
         with running("leader_election") as second:
             until_sync(lambda: client.get("ticks") and client.get_lock("leader/ticks").waiters, 20)
             first.terminate()
-            assert first.wait(30) == 143
+            assert first.wait(time_limit(30)) == 143
             assert leaders.get(60).text.endswith(f":{second.pid}")
 
 
@@ -283,7 +284,10 @@ def test_lock_command_waits_through_an_outage(raftkv_server, raftkv_client) -> N
             assert "still waiting" in waiter.stderr.readline()
             raftkv_server.nodes[0].start()
             raftkv_client.release_lock("jobs", held.token)
-            assert (waiter.communicate(timeout=30)[0], waiter.returncode) == ("ran\n", 0)
+            assert (waiter.communicate(timeout=time_limit(30))[0], waiter.returncode) == (
+                "ran\n",
+                0,
+            )
         finally:
             waiter.kill()
 

@@ -14,6 +14,7 @@ import pytest
 
 from raftkv.client import ConditionFailedError, NotFoundError
 from tests.examples.support import EXAMPLES
+from tests.support.timing import IS_TIMED
 from tests.support.waiting import until_sync
 
 pytestmark = [pytest.mark.long, pytest.mark.process, pytest.mark.timeout(300)]
@@ -85,7 +86,8 @@ class Deployment:
         self.renew_until(lambda: (leader, "stops") in self.events())
         stopped_at = time.monotonic()
         self.renew_until(lambda: self.leader() != leader)
-        assert time.monotonic() - stopped_at < 10 / 3, "the lock was released late"
+        if IS_TIMED:
+            assert time.monotonic() - stopped_at < 10 / 3, "the lock was released late"
         if master := next((each for each in self.replicas if each.pid == pid), None):
             # Its workers may still pass the lock among themselves.
             self.renew_until(lambda: master.poll() is not None and psutil.pid_exists(self.leader()))

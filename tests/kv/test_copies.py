@@ -21,6 +21,7 @@ from raftkv.lmdb_store.engine import LmdbEngine
 from raftkv.lmdb_store.environment import LmdbEngineFactory
 from tests.kv.memory_engine import MemoryEngineFactory
 from tests.kv.support import dump, entry
+from tests.support.timing import time_limit
 
 ENGINES: Final = ("memory", "lmdb")
 LOG: Final = [
@@ -128,7 +129,7 @@ def test_copy_in_another_thread_does_not_block_apply(tmp_path: Path) -> None:
         @override
         def write(self, data: Buffer, /) -> int:
             is_begun.set()
-            assert may_go_on.wait(30)
+            assert may_go_on.wait(time_limit(30))
             return super().write(data)
 
     is_begun, may_go_on = threading.Event(), threading.Event()
@@ -150,7 +151,7 @@ def test_copy_in_another_thread_does_not_block_apply(tmp_path: Path) -> None:
 
         thread = threading.Thread(target=write)
         thread.start()
-        assert is_begun.wait(30)
+        assert is_begun.wait(time_limit(30))
         index = 3
         # More than half of the map: without the open copy it would grow and move.
         while store.engine.size_bytes() <= 600_000:
@@ -163,7 +164,7 @@ def test_copy_in_another_thread_does_not_block_apply(tmp_path: Path) -> None:
         with pytest.raises(EngineError):
             store.get(b"a")
         may_go_on.set()
-        thread.join(30)
+        thread.join(time_limit(30))
         assert failures == []
         copy.close()
         copy.close()

@@ -17,6 +17,7 @@ from raftkv.lmdb_store import page_cache
 from raftkv.lmdb_store.engine import LmdbEngine
 from raftkv.lmdb_store.page_cache import PageCache
 from tests.kv.support import entry, run
+from tests.support.timing import time_limit
 
 KEYS = [b"k%03d" % number for number in range(200)]
 FEW = 20  # faults that the interpreter's own pages may cause
@@ -43,7 +44,7 @@ def evicted(tmp_path):
 def attached(store, tmp_path, memory_bytes):
     cache = PageCache(memory_bytes, DiskPacer())
     cache.attach(tmp_path / "data.mdb", store.engine)
-    cache._warming.join(30)
+    cache._warming.join(time_limit(30))
     assert not cache.is_warming
     return cache
 
@@ -57,7 +58,7 @@ def faults_of_reading(store):
 def prefetch(cache, fetch):
     done = threading.Event()
     cache.prefetch(fetch, Urgency.READ, done.set)
-    assert done.wait(30)
+    assert done.wait(time_limit(30))
 
 
 def test_a_store_that_fits_in_memory_is_warmed(evicted, tmp_path):
@@ -79,7 +80,7 @@ def test_warming_is_repeated_after_a_pause_that_grows_with_its_cost(
         now[0] += seconds
         faults[0] += 100
         cache.residency()
-        cache._warming.join(30)
+        cache._warming.join(time_limit(30))
         return len(passes)
 
     monkeypatch.setattr(page_cache, "monotonic", lambda: now[0])
@@ -147,7 +148,7 @@ def test_closing_waits_for_a_thread_that_is_reading(tmp_path):
         closer.start()
         closer.join(0.05)
         assert closer.is_alive()
-    closer.join(30)
+    closer.join(time_limit(30))
     assert not closer.is_alive()
 
 

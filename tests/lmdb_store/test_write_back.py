@@ -12,6 +12,7 @@ import pytest
 
 from raftkv.disk_pacer import DiskPacer
 from raftkv.lmdb_store.write_back import WriteBack
+from tests.support.timing import time_limit
 from tests.support.waiting import until
 
 CACHESTAT = 451  # the system call's number on every architecture, since Linux 6.5
@@ -98,7 +99,7 @@ def test_an_error_that_the_thread_sees_is_passed_on(
     write_back = WriteBack(path)
     write_back.start(failed.set, pause_seconds=0.001)
     try:
-        assert failed.wait(10)
+        assert failed.wait(time_limit(10))
     finally:
         write_back.close()
 
@@ -112,6 +113,6 @@ def test_closing_ends_the_thread(tmp_path: Path) -> None:
     started = set(threading.enumerate()) - before
     write_back.close()
     for thread in started:
-        thread.join(10)
+        thread.join(time_limit(10))
     assert len(started) == (sys.platform == "linux")
     assert not any(thread.is_alive() for thread in started)

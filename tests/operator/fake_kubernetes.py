@@ -32,6 +32,7 @@ from raftkv_operator.resources import (
     POD_MONITOR,
     SECRET,
 )
+from tests.support.timing import time_limit
 
 LEASE = ResourceKind("coordination.k8s.io/v1", "Lease", "leases")
 MACHINE = ResourceKind("v1", "Node", "nodes")
@@ -252,7 +253,7 @@ class FakeKubernetes:
 
     async def wait_for_request(self, text: str) -> None:
         """Wait until a request like ``PUT leases/x`` has come."""
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(time_limit(20)):
             while text not in self.requests:
                 self._asked.clear()
                 await self._asked.wait()

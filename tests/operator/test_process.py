@@ -19,11 +19,12 @@ from tests.operator.fake_node_server import serving_nodes
 from tests.operator.kubeconfig import Kubeconfig
 from tests.operator.world import World, new_world
 from tests.support.certificates import Authority
+from tests.support.timing import time_limit
 
 pytestmark = pytest.mark.process
 
 _TURN_SECONDS = 0.05  # interval of the fake controllers
-_PATIENCE_SECONDS = 90.0  # generous, for a loaded machine
+_PATIENCE_SECONDS = time_limit(90.0)  # generous, for a loaded machine
 _TOKEN = "hunter2"
 
 

@@ -23,6 +23,7 @@ from raftkv.server.etcd import rpc_pb2 as rpc
 from tests.server.etcd.client import RpcError, connected, etcd
 from tests.server.etcd.support import post
 from tests.server.http.fake_driver import FakeDriver
+from tests.support.timing import time_limit
 from tests.support.waiting import until
 
 MIB = 1 << 20
@@ -334,7 +335,7 @@ async def test_a_refusal_reaches_a_client_that_reads_only_after_its_upload(path)
             connection.putheader("Grpc-Timeout", "100m")
             connection.putheader("Content-Length", MIB)
             connection.endheaders(bytes(100_000))
-            assert is_refused.wait(30)
+            assert is_refused.wait(time_limit(30))
             connection.send(bytes(MIB - 100_000))
             return connection.getresponse().status
 

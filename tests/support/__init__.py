@@ -7,6 +7,7 @@
     cut or slow links between those            `proxied_cluster.ProxiedCluster`, and its `links`
     a cut or slow link to any other server     `proxy.Proxy`, and its `links`
     to wait for something                      `waiting.until`, `waiting.until_sync`
+    a deadline, or a bound on real time        `timing`
     virtual time; a server in a thread         `event_loops`
     a port; an address where nobody responds   `ports`; `dead_addresses`
     certificates; a bucket; etcd's users       `certificates`; `s3`; `users`

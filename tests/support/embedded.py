@@ -37,8 +37,9 @@ from raftkv.server.process.logs import LogContext
 from raftkv.storage.layout import WAL
 from tests.support.http_relay import HttpRelay
 from tests.support.ports import free_port
+from tests.support.timing import time_limit
 
-_WAIT_SECONDS = 60
+_WAIT_SECONDS = time_limit(60)
 _POLL_SECONDS = 0.002
 
 

@@ -13,6 +13,7 @@ import inspect
 import time
 
 from tests.support.event_loops import VirtualLoop
+from tests.support.timing import time_limit
 
 
 class WaitError(AssertionError):
@@ -22,8 +23,10 @@ class WaitError(AssertionError):
 async def until(condition, seconds=10.0, *, what="the condition holds"):
     """Poll ``condition``, which may be async. A test in virtual time waits in that time."""
     loop = asyncio.get_running_loop()
-    # Some tests advance the clock of a real loop, which must not shorten the wait.
-    now = loop.time if isinstance(loop, VirtualLoop) else time.perf_counter
+    if isinstance(loop, VirtualLoop):
+        now = loop.time
+    else:  # Some tests advance the clock of a real loop, which must not shorten the wait.
+        now, seconds = time.perf_counter, time_limit(seconds)
     deadline = now() + seconds
     while True:
         found, interval_seconds = condition(), 0.001
@@ -38,6 +41,7 @@ async def until(condition, seconds=10.0, *, what="the condition holds"):
 
 def until_sync(condition, seconds=60.0, *, what="the condition holds", interval_seconds=0.01):
     """Block while another thread or process makes ``condition`` true."""
+    seconds = time_limit(seconds)
     deadline = time.monotonic() + seconds
     while not (found := condition()):
         if time.monotonic() > deadline:

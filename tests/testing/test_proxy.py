@@ -9,6 +9,7 @@ import pytest
 from raftkv.server.peers.connection import PREAMBLE, Hello, encode
 from tests.support.links import Link, LinkFault, Links, around, everywhere
 from tests.support.proxied_cluster import PeerProxy
+from tests.support.timing import time_limit
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.long  # tests only the test harness
@@ -41,7 +42,7 @@ class Ends:
         self.sender = await asyncio.open_connection("127.0.0.1", proxy.port)
         opening = PREAMBLE + b"".join(encode(Hello("c1", 1, 2, 0)))
         self.sender[1].write(opening)
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(time_limit(10)):
             self.node = await accepted
             assert await self.node[0].readexactly(len(opening)) == opening
         server.close()
@@ -84,7 +85,7 @@ async def test_link_opened_before_identification_is_cut(ends: Ends, link: Link) 
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(reader.read(1), 0.1)
     ends.links.heal()
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(time_limit(10)):
         assert await reader.readexactly(len(MESSAGE)) == MESSAGE
 
 
@@ -103,7 +104,7 @@ async def test_delays_do_not_change_the_data(
 ) -> None:
     ends.links.set_faults({link: fault})
     reader = await ends.say(link)
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(time_limit(10)):
         assert await reader.readexactly(len(MESSAGE)) == MESSAGE
     assert ends.links.effects() == {kind: ends.links.done[kind, link]}
 
@@ -112,7 +113,7 @@ async def test_delays_do_not_change_the_data(
 async def test_one_bit_of_a_chunk_is_flipped(ends: Ends, link: Link) -> None:
     ends.links.set_faults(everywhere(LinkFault(flip_chance=1.0), NAMES))
     reader = await ends.say(link)
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(time_limit(10)):
         heard = await reader.readexactly(len(MESSAGE))
     flipped = int.from_bytes(heard, "big") ^ int.from_bytes(MESSAGE, "big")
     # A chunk is the result of one read, usually the whole message.
@@ -125,7 +126,7 @@ async def test_connection_is_reset_within_a_chunk(ends: Ends, link: Link) -> Non
     reader = await ends.say(link)
     await ends.done("reset", link)
     heard = b""
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(time_limit(10)):
         try:
             while chunk := await reader.read(len(MESSAGE)):
                 heard += chunk
@@ -138,6 +139,6 @@ async def test_connection_is_reset_within_a_chunk(ends: Ends, link: Link) -> Non
 async def test_direction_without_faults_is_unaffected(ends: Ends) -> None:
     ends.links.set_faults({BACK: LinkFault(is_cut=True)})
     reader = await ends.say(THERE)
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(time_limit(10)):
         assert await reader.readexactly(len(MESSAGE)) == MESSAGE
     assert not ends.links.done

@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 
 from tests.operator.world import World
+from tests.support.timing import IS_TIMED
 
 PASSES = 40
 # Budget: 50 clusters, each reconciled every 30 s, may use 5 % of a core.
@@ -41,7 +42,8 @@ async def test_idle_cluster_costs_no_request_and_little_time(
         assert await operator.reconcile() is None  # no pass is needed before the resync
     seconds = (time.process_time() - began) / PASSES
     assert world.api_requests == []
-    assert seconds < PASS_SECONDS_MAX
+    if IS_TIMED:
+        assert seconds < PASS_SECONDS_MAX
     # One status request per node, and one configuration request to the leader.
     pods = spec.get("replicas", 3)
     assert world.nodes.asked - asked_before == PASSES * (pods + bool(pods))

@@ -10,6 +10,7 @@ from raftkv_operator.controller.work_queue import WorkQueue
 from raftkv_operator.kube.clusters import ClusterKey, Clusters
 from raftkv_operator.model.errors import KubeError
 from tests.operator.examples import body
+from tests.support.timing import time_limit
 
 ONE, TWO = ClusterKey("default", "one"), ClusterKey("default", "two")
 
@@ -40,7 +41,7 @@ class Passes:
         self.errors += 1
 
     async def until(self, count: int) -> None:
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(time_limit(20)):
             while len(self.keys) < count:
                 self._changed.clear()
                 await self._changed.wait()
@@ -117,7 +118,7 @@ async def test_removed_cluster_is_not_processed_again_until_woken() -> None:
     await passes.until(len(passes.keys) + 3)
     assert set(passes.keys[-3:]) == {TWO}
     queue.wake(ONE)
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(time_limit(20)):
         while passes.keys[-1] != ONE:
             await passes.until(len(passes.keys) + 1)
     await queue.close()

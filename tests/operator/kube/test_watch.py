@@ -15,6 +15,7 @@ from raftkv_operator.model.objects import JsonObject
 from raftkv_operator.resources import CONFIG_MAP, OWNED_KINDS, POD_MONITOR, SERVICE
 from tests.operator.world import World
 from tests.support.dead_addresses import REFUSED
+from tests.support.timing import time_limit
 
 
 def owned(name: str, cluster: str = "demo") -> JsonObject:
@@ -34,7 +35,7 @@ class Woken:
         self._event.set()
 
     async def until(self, fact: Callable[[], object]) -> None:
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(time_limit(20)):
             while not fact():
                 self._event.clear()
                 await self._event.wait()
@@ -88,7 +89,7 @@ async def test_cache_without_its_watch_is_not_current_until_it_lists_again() -> 
     async with kube, running(cache) as task:
         for _ in range(2):
             tried.clear()
-            async with asyncio.timeout(20):
+            async with asyncio.timeout(time_limit(20)):
                 await tried.wait()
         assert not task.done()
         assert not cache.is_current
@@ -114,7 +115,7 @@ async def test_absent_kind_is_empty_and_is_discovered_on_demand(
     world.kubernetes.was_asked_for_absent.clear()
     assert cache.is_current
     assert not cache.is_served
-    async with running(cache), asyncio.timeout(20):
+    async with running(cache), asyncio.timeout(time_limit(20)):
         await world.kubernetes.was_asked_for_absent.wait()
         world.kubernetes.absent.clear()
         cache.check_kind()

@@ -21,6 +21,7 @@ from raftkv_operator.model.errors import KubeError, RejectedError
 from raftkv_operator.model.objects import JsonObject, ResourceKind
 from raftkv_operator.status.report import build_status
 from tests.operator.examples import NOW, cluster, encrypted, make_plan, observed, running_pods
+from tests.support.timing import time_limit
 
 pytestmark = [
     pytest.mark.e2e,
@@ -82,7 +83,7 @@ async def server() -> AsyncIterator[Server]:
 
 async def _until_served(kube: Kube, namespace: str) -> None:
     """Wait until the CRD is established. Until then, requests return 404 or 429."""
-    async with asyncio.timeout(30):
+    async with asyncio.timeout(time_limit(30)):
         while True:
             try:
                 await kube.list(CLUSTER, namespace)

@@ -17,6 +17,7 @@ from raftkv.client import (
 )
 from tests.support.cluster import COMMAND, Cluster, NodeProcess
 from tests.support.ports import free_port
+from tests.support.timing import time_limit
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.process
@@ -72,7 +73,7 @@ async def test_watch_delivers_each_event_once_while_leaders_die(
         # Replaying the history gives the same events as the live watch.
         async with client.watch(prefix=b"w/", from_revision=0) as again:
             history: list[tuple[int, bytes]] = []
-            async with asyncio.timeout(20):
+            async with asyncio.timeout(time_limit(20)):
                 async for event in again:
                     history.append((event.revision, event.key))
                     if event.key == b"w/last":

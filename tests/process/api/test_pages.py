@@ -24,6 +24,7 @@ import pytest
 
 from tests.support.cluster import COMMAND
 from tests.support.ports import free_ports
+from tests.support.timing import time_limit
 from tests.support.waiting import until
 
 pytestmark = [
@@ -75,7 +76,7 @@ LISTS_OF_MEMBERS: Final = ("members",)
 _PAGE_PORT: Final = 7400
 _OFFSETS: Final = (0, 1, 10, 11, 20, 21, 30, 31, 40, 41, 43)
 _COLUMNS: Final = 90
-_SECONDS_MAX: Final = 60
+_SECONDS_MAX: Final = time_limit(60)
 _END: Final = "----- end of example -----"
 
 
@@ -270,7 +271,7 @@ def shell(tmp_path: Path) -> Iterator[Shell]:
     yield made
     local.send_signal(signal.SIGINT)
     try:
-        local.wait(15)
+        local.wait(time_limit(15))
     finally:
         local.kill()
         sys.stdout.write((tmp_path / "local.log").read_text())  # shown with a failure

@@ -15,8 +15,9 @@ from typing import Protocol
 
 from raftkv.client import Client, ClientError, Event, LeaseLostError
 from tests.linearizability.history import Certainty, Operation, OpKind, describe
+from tests.support.timing import time_limit
 
-_LAST_SECONDS = 60.0  # to resolve unknown outcomes once the cluster has healed
+_LAST_SECONDS = time_limit(60.0)  # to resolve unknown outcomes once the cluster has healed
 
 
 class Session(Protocol):

@@ -11,6 +11,7 @@ import pytest
 
 from raftkv.client import SyncClient
 from tests.support.ports import free_port
+from tests.support.timing import time_limit
 
 pytestmark = pytest.mark.long
 
@@ -72,14 +73,14 @@ def test_a_node_serves_counts_its_lost_lines_and_stops(start, tmp_path):
     assert float(metrics[b"raftkv_log_lines_lost_total"]) >= 1
     assert float(metrics[b"raftkv_audit_lines_lost_total"]) >= 4
     process.terminate()
-    assert process.wait(30) == 0
+    assert process.wait(time_limit(30)) == 0
 
 
 def test_a_node_that_cannot_start_exits(start, tmp_path):
     with socket.create_server(("127.0.0.1", 0)) as taken:
-        assert start(*node(tmp_path, taken.getsockname()[1])).wait(30) == 1
+        assert start(*node(tmp_path, taken.getsockname()[1])).wait(time_limit(30)) == 1
 
 
 @pytest.mark.parametrize("holds_lock", [False, True])
 def test_the_watchdog_exits(start, holds_lock):
-    assert start(HUNG_WHILE_LOGGING.format(holds_lock=holds_lock)).wait(30) == 1
+    assert start(HUNG_WHILE_LOGGING.format(holds_lock=holds_lock)).wait(time_limit(30)) == 1

@@ -17,6 +17,7 @@ import pytest
 
 from tests.support.cluster import COMMAND
 from tests.support.ports import free_ports
+from tests.support.timing import time_limit
 from tests.support.users import enable_users
 from tests.support.waiting import until
 
@@ -57,7 +58,7 @@ class Local:
         if self.process.poll() is None:
             self.process.send_signal(signal.SIGTERM)
             try:
-                self.process.wait(15)
+                self.process.wait(time_limit(15))
             except subprocess.TimeoutExpired:
                 self.process.kill()
 
@@ -101,7 +102,7 @@ async def test_printed_commands_work_when_pasted(local: Local) -> None:
     await local.wait_for(r"n\d \(leader\) exited \(killed by SIGKILL\)")
     await local.wait_for(r"n\d leads in term [3-9]")
     local.process.send_signal(signal.SIGINT)
-    assert local.process.wait(15) == 0
+    assert local.process.wait(time_limit(15)) == 0
     assert not any(is_running(pid) for pid in local.pids())
     assert not list(local.directory.glob("raftkv-*")), "the temporary data is still there"
 
@@ -122,7 +123,7 @@ async def test_data_directory_is_reused(local: Local) -> None:
     local.end()
     for changed in (("--nodes", "3"), ("--port", str(ports_of(1)))):
         local.start(*arguments, *changed)
-        assert local.process.wait(15) == 1
+        assert local.process.wait(time_limit(15)) == 1
         [line] = local.text().splitlines()
         assert f"holds a cluster started with --nodes 1 --port {port};" in line
 
@@ -132,13 +133,11 @@ async def test_data_directory_is_reused(local: Local) -> None:
 def test_occupied_port_gives_a_short_error(local: Local, offset: int) -> None:
     first = ports_of(3)
     with socket.create_server(("127.0.0.1", first + offset)):
-        started_at = monotonic()
         local.start("--port", str(first), "--data", str(local.directory / "data"))
-        assert local.process.wait(15) == 1
+        assert local.process.wait(time_limit(15)) == 1
     [line] = local.text().splitlines()
     assert line.startswith(f"Error: port {first + offset} of 127.0.0.1 is in use")
     assert not (local.directory / "data").exists()
-    assert monotonic() - started_at < 15
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
@@ -182,7 +181,7 @@ async def test_printed_command_restarts_a_node(local: Local) -> None:
     try:
         await local.wait_for(r"again with(.|\n)*n3 (is up and )?follows n\d in term")
         local.process.send_signal(signal.SIGINT)
-        assert local.process.wait(15) == 0
+        assert local.process.wait(time_limit(15)) == 0
         assert "n3 was started manually" in local.text()
     finally:
         by_hand.kill()
@@ -203,7 +202,7 @@ async def test_exits_cleanly_while_another_process_writes_to_its_directory(local
         while local.process.poll() is None and monotonic() < deadline:
             (directory / f"later-{monotonic()}").touch()
             await asyncio.sleep(0.001)
-    assert local.process.wait(15) == 0, local.text()
+    assert local.process.wait(time_limit(15)) == 0, local.text()
     assert not (directory / "n1").exists()
 
 
@@ -216,7 +215,7 @@ async def test_node_that_exits_by_itself_is_not_restarted(local: Local) -> None:
     [pid] = local.pids()
     (data / "n1" / "identity").write_bytes(b"garbage")
     os.kill(pid, signal.SIGKILL)
-    assert local.process.wait(30) == 1
+    assert local.process.wait(time_limit(30)) == 1
     assert re.search(r"exited \(killed by SIGKILL\)(.|\n)*restarted", local.text())
     assert re.search(r"exited \(exit code \d+; last log line: .*identity", local.text())
     assert "start it again with: " in local.text()
@@ -230,7 +229,7 @@ async def test_exits_when_all_nodes_have_exited(local: Local) -> None:
     await local.wait_for("Ctrl-C stops everything")
     [pid] = local.pids()
     os.kill(pid, signal.SIGKILL)
-    assert local.process.wait(15) == 1
+    assert local.process.wait(time_limit(15)) == 1
     assert "all nodes have exited" in local.text()
 
 

@@ -18,6 +18,7 @@ import pytest
 from tests.support.certificates import Authority, Issued
 from tests.support.cluster import COMMAND, Cluster, NodeProcess
 from tests.support.ports import free_port
+from tests.support.timing import time_limit
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.process
@@ -202,7 +203,7 @@ async def watched(url: str, tls: ssl.SSLContext, writer: Caller) -> None:
         for number in range(3):
             path = f"/v1/kv/app/watched-{number}"
             assert await writer("PUT", url + path, b"x" * 100_000) == 201
-            async with asyncio.timeout(10):
+            async with asyncio.timeout(time_limit(10)):
                 while f'"app/watched-{number}"' not in (await stream.content.readline()).decode():
                     pass
 

@@ -36,6 +36,7 @@ from raftkv.server.http.routes import Api
 from raftkv.server.web.calls import Request
 from tests.server.api.support import service_of
 from tests.server.http.fake_driver import FakeDriver
+from tests.support.timing import time_limit
 from tests.support.waiting import until
 
 
@@ -162,7 +163,7 @@ async def run(seed: int) -> int:
             followed.append((sink, subscription))
             await serving
 
-    async with asyncio.timeout(20), asyncio.TaskGroup() as group:
+    async with asyncio.timeout(time_limit(20)), asyncio.TaskGroup() as group:
         for _ in range(60):
             if rng.random() < 0.2:
                 group.create_task(follow())
@@ -223,7 +224,7 @@ async def test_failed_feed_aborts_all_streams(monkeypatch: pytest.MonkeyPatch) -
     serving = await begin(service_of(driver), "prefix=", sink)
     monkeypatch.setattr(feeds.Feed, "collect", lambda *_, **__: 1 / 0)
     driver.apply(encode_command(Put(b"a", b"")))
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(time_limit(5)):
         await serving
     assert sink.is_aborted
 
@@ -232,7 +233,7 @@ async def test_watches_continue_after_a_gap_while_long_polls_overlap() -> None:
     """A snapshot replaced the feed's next changes, and a long poll is always open."""
     driver = FakeDriver()
     service = service_of(driver)
-    async with asyncio.timeout(5), AsyncExitStack() as stack:
+    async with asyncio.timeout(time_limit(5)), AsyncExitStack() as stack:
         looking = stack.enter_context(service.watches.poll(b"a", b"a\0", driver.revision))
         gap = (encode_command(Put(b"b", b"%d" % number)) for number in range(9))
         driver.apply(*gap, encode_command(Compact(driver.revision + 9)), encode_command(Sweep(99)))

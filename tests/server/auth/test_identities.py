@@ -21,6 +21,7 @@ from tests.server.etcd.client import etcd
 from tests.server.etcd.support import add_user, auth, enable, log_in
 from tests.server.http.fake_driver import FakeDriver, store_at
 from tests.server.http.harness import serving
+from tests.support.timing import time_limit
 from tests.support.waiting import until
 
 REVISION = 987_654
@@ -182,7 +183,7 @@ async def test_abandoned_logins_keep_their_place_until_their_hash_ends(monkeypat
 
     def hash_slowly(_user, password):
         started.append(password)
-        may_end.wait(30)
+        may_end.wait(time_limit(30))
 
     async with etcd(FakeDriver(store=store_at(0))) as client:
         await enable(client)
@@ -205,7 +206,7 @@ async def test_abandoned_logins_keep_their_place_until_their_hash_ends(monkeypat
 async def test_a_recovery_whose_client_disconnects_still_stops_the_node(monkeypatch, tmp_path):
     started, may_end, stops = threading.Event(), threading.Event(), []
     monkeypatch.setattr(
-        new_cluster.restore, "schedule", lambda *_: (started.set(), may_end.wait(30))
+        new_cluster.restore, "schedule", lambda *_: (started.set(), may_end.wait(time_limit(30)))
     )
     driver = FakeDriver()
     driver.change(leader=None, seconds_since_leader=60.0)

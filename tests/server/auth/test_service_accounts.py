@@ -29,6 +29,7 @@ from tests.server.auth.service_accounts import (
     token,
 )
 from tests.server.auth.support import authenticate, authenticate_admin
+from tests.support.timing import IS_TIMED
 
 OPERATOR = "system:serviceaccount:ops:raftkv-operator"
 
@@ -264,6 +265,7 @@ def test_listed_token_may_resemble_a_jwt(clock: Clock) -> None:
     assert authenticate(tokens, bearer("a.b.c"))() == (Grant(AccessRole.READ),)
 
 
+@pytest.mark.skipif(not IS_TIMED, reason="needs a quiet machine, and TIME_FACTOR=1")
 def test_verification_is_fast_enough_for_the_event_loop(accounts: ServiceAccounts) -> None:
     presented, began_at = token(), time.process_time()
     for _ in range(100):

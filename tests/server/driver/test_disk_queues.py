@@ -28,6 +28,7 @@ from raftkv.storage.disk import (
 )
 from raftkv.storage.os_disk import Done, KernelSync, OsDisk, open_kernel_sync
 from tests.server.fakes import Observed
+from tests.support.timing import time_limit
 from tests.support.waiting import until
 
 BOTH_LOOPS = True
@@ -95,7 +96,7 @@ class Recorder:
 
     def perform(self, ops: DiskOps) -> list[DiskResult]:
         is_loop = threading.get_ident() == self._loop_thread
-        assert is_loop or self.gate.wait(10)
+        assert is_loop or self.gate.wait(time_limit(10))
         self.seen += [("loop" if is_loop else "thread", op) for op in ops]
         if self.fails is not None:
             raise self.fails

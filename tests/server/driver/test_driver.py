@@ -44,6 +44,7 @@ from raftkv.server.peers.connection import PREAMBLE, Hello, encode
 from raftkv.storage.disk import DiskError, DiskOps, DiskQueue, DiskResult, Fdatasync, FsyncDir
 from tests.server.fakes import FakeDisk, FakeMetrics, FakeNode
 from tests.support.event_loops import VirtualLoop
+from tests.support.timing import time_limit
 from tests.support.waiting import until
 
 BOTH_LOOPS = True
@@ -135,7 +136,7 @@ async def test_inputs_are_handled_while_the_disk_works(setting: Setting) -> None
     release = threading.Event()
 
     def perform(_: DiskOps) -> list[DiskResult]:
-        assert release.wait(10)
+        assert release.wait(time_limit(10))
         return [None]
 
     node = FakeNode(react=answering(WRITTEN), starting=[SYNC])
@@ -320,7 +321,7 @@ async def test_hung_disk_marks_the_node_as_stuck(
     release = threading.Event()
 
     def perform(_: DiskOps) -> list[DiskResult]:
-        assert release.wait(10)
+        assert release.wait(time_limit(10))
         return []
 
     driver = setting.driver(FakeNode(starting=[SYNC]), FakeDisk(perform))
@@ -339,7 +340,7 @@ async def test_the_log_does_not_wait_behind_a_snapshot(setting: Setting) -> None
     def perform(ops: DiskOps) -> list[DiskResult]:
         threads.add(threading.get_ident())
         if isinstance(ops[0], FsyncDir):
-            assert release.wait(10)
+            assert release.wait(time_limit(10))
         return []
 
     submissions = [
@@ -365,7 +366,7 @@ async def test_snapshot_may_take_longer_than_the_log(
     release = threading.Event()
 
     def perform(_: DiskOps) -> list[DiskResult]:
-        assert release.wait(10)
+        assert release.wait(time_limit(10))
         return []
 
     node = FakeNode(starting=[SubmitDisk(1, (FsyncDir("."),), DiskQueue.BULK)])
@@ -523,13 +524,13 @@ async def test_close_does_not_wait_for_a_disk_that_hangs(
     release = threading.Event()
 
     def perform(_: DiskOps) -> list[DiskResult]:
-        assert release.wait(10)
+        assert release.wait(time_limit(10))
         return []
 
     node = FakeNode(starting=[SYNC])
     driver = setting.driver(node, FakeDisk(perform))
     await driver.start()
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(time_limit(5)):
         assert not await driver.close()
     assert not node.is_closed, "half a write is no clean end"
     release.set()
@@ -540,7 +541,7 @@ async def test_close_lets_the_disk_finish_before_it_closes_the_node(setting: Set
     done: list[str] = []
 
     def perform(_: DiskOps) -> list[DiskResult]:
-        assert release.wait(10)
+        assert release.wait(time_limit(10))
         done.append("disk")
         return []
 

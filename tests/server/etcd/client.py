@@ -21,7 +21,7 @@ class RpcError(Exception):
 class Stream:
     def __init__(self, client: "Client", number: int, kind) -> None:
         self.client, self.number, self.kind = client, number, kind
-        self.data = self.unsent = b""
+        self.data, self.unsent = bytearray(), b""
         self.is_ending = False
         self.answers: asyncio.Queue = asyncio.Queue()
         self.status: asyncio.Future = asyncio.get_running_loop().create_future()
@@ -64,9 +64,9 @@ class Stream:
         self.data += data
         while len(self.data) >= 5 + int.from_bytes(self.data[1:5] or b"\xff", "big"):
             size = 5 + int.from_bytes(self.data[1:5], "big")
-            (one,) = messages(self.data[:size])
+            (one,) = messages(bytes(self.data[:size]))
             self.answers.put_nowait(one)
-            self.data = self.data[size:]
+            del self.data[:size]
 
 
 class Client(asyncio.Protocol):

@@ -21,12 +21,13 @@ from raftkv.server.net.addresses import Address
 from raftkv.server.net.listening import listen
 from raftkv.server.net.plain_clients import PlainClients
 from tests.server.http.fake_driver import FakeDriver
+from tests.support.timing import time_limit
 
 # Whether listeners use the fast path. `both_ways` also runs each test without it.
 is_fast = True
 
 # Every exchange with a loopback server ends within this, or the test fails.
-SECONDS_MAX = 10.0
+SECONDS_MAX = time_limit(10.0)
 
 
 @dataclass(frozen=True)

@@ -40,6 +40,7 @@ async def drip(raw: Raw, data: bytes) -> None:
         await asyncio.sleep(0.02)
 
 
+@pytest.mark.usefixtures("virtual_time")
 async def test_slow_headers_time_out_while_others_are_served() -> None:
     async with serving(settings=IMPATIENT) as served:
         loop = asyncio.get_running_loop()

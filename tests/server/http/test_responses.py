@@ -19,6 +19,7 @@ from raftkv.server.problems import Refused, problem_of
 from raftkv.server.web.calls import Response
 from tests.server.http.fake_driver import LEADER_ID, NODE_ID, FakeDriver
 from tests.server.http.harness import Served
+from tests.support.timing import time_limit
 
 ITEM = Item(b"k", b"v\x00", create_revision=3, mod_revision=7, version=2)
 
@@ -205,7 +206,7 @@ def test_every_failure_of_the_node_is_rendered() -> None:
 async def test_status_and_cluster_format_ids_as_sixteen_hex_digits(served: Served) -> None:
     status = (await served.ask("GET", "/v1/status")).json()
     assert status["member_id"] == status["leader"] == f"{NODE_ID:016x}" == "00abcdef01234567"
-    assert 0.0 <= status["uptime_seconds"] < 60.0
+    assert 0.0 <= status["uptime_seconds"] < time_limit(60)
     body = (await served.ask("GET", "/v1/cluster")).json()
     assert body["voters"] == [f"{NODE_ID:016x}", f"{LEADER_ID:016x}"]
     assert body["leader"] == f"{NODE_ID:016x}"

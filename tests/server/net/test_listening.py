@@ -24,6 +24,7 @@ from raftkv.server.net.listening import Admit, ListeningSockets, bind, listen
 from raftkv.server.tls.certificates import CERTIFICATE_FILE, read_ca, write_ca
 from raftkv.server.tls.contexts import ServerTls, TlsFiles, TlsMode
 from tests.support.certificates import Authority
+from tests.support.timing import time_limit
 from tests.support.waiting import until
 
 BOTH_LOOPS = True
@@ -51,7 +52,7 @@ async def echoing(
 
 
 async def echo(port: int, **options: Any) -> bytes:
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(time_limit(5)):
         reader, writer = await asyncio.open_connection("127.0.0.1", port, **options)
         try:
             writer.write(b"hello")
@@ -106,7 +107,7 @@ async def test_without_a_descriptor_connections_wait_and_the_process_does_not_sp
             assert min(pauses) > listening.PAUSE_SECONDS / 2
         for client in clients:
             client.setblocking(False)
-            async with asyncio.timeout(5):
+            async with asyncio.timeout(time_limit(5)):
                 assert await loop.sock_recv(client, 5) == b"hello"
             client.close()
         assert await echo(found.port) == b"hello"
@@ -170,7 +171,7 @@ async def test_stalled_handshake_is_evicted_for_a_new_client(
     async with echoing(lambda opening: Echo() if opening < 4 else None, tls) as found:
         silent = [await asyncio.open_connection("127.0.0.1", found.port) for _ in range(4)]
         assert await echo(found.port, ssl=context) == b"hello"
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(time_limit(5)):
             assert await silent[0][0].read() == b""
         for _, writer in silent:
             writer.transport.abort()
@@ -217,7 +218,7 @@ async def test_changing_the_tls_mode_keeps_open_connections(
                     assert await echo(found.port, **options) != b"hello"
         for reader, writer in kept:
             writer.write(b"still")
-            async with asyncio.timeout(5):
+            async with asyncio.timeout(time_limit(5)):
                 assert await reader.readexactly(5) == b"still"
             writer.transport.abort()
 
@@ -257,7 +258,7 @@ async def test_silent_client_does_not_block_others(own: tuple[ServerTls, ssl.SSL
         assert await echo(found.port, ssl=context) == b"hello"
         assert set(threading.enumerate()) <= threads
         silent[0][1].write_eof()
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(time_limit(5)):
             assert await silent[0][0].read() == b""
         for _, writer in silent:
             writer.transport.abort()
@@ -278,7 +279,7 @@ async def test_silent_client_is_disconnected(
         monkeypatch.setattr(listening, "HANDSHAKE_SECONDS_MAX", 0.1)
         silent = [await asyncio.open_connection("127.0.0.1", found.port) for _ in range(40)]
         for reader, writer in silent:
-            async with asyncio.timeout(5):
+            async with asyncio.timeout(time_limit(5)):
                 assert await reader.read() == b""
             writer.transport.abort()
         await until(lambda: not found._opening, what="all are gone")
@@ -296,7 +297,7 @@ async def test_oldest_silent_client_is_evicted(
     async with echoing(lambda opening: Echo() if opening < 4 else None, tls) as found:
         silent = [await asyncio.open_connection("127.0.0.1", found.port) for _ in range(4)]
         assert await echo(found.port) == b"hello"
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(time_limit(5)):
             assert await silent[0][0].read() == b""
         for _, writer in silent:
             writer.transport.abort()

@@ -9,6 +9,7 @@ import pytest
 
 from raftkv.server.net.addresses import Address
 from raftkv.server.peers import resolver
+from tests.support.timing import time_limit
 from tests.support.waiting import until
 
 BOTH_LOOPS = True
@@ -29,7 +30,7 @@ class NameServer:
             raise socket.gaierror("not an IP address")
         self.lookups[host] += 1
         if host in self.stalled:
-            self.stalled[host].wait(30)
+            self.stalled[host].wait(time_limit(30))
         if host not in self.ports:
             raise socket.gaierror("unknown name")
         return [(socket.AF_INET, socket.SOCK_STREAM, 0, "", ("127.0.0.1", self.ports[host]))]

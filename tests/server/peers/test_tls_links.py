@@ -17,6 +17,7 @@ from raftkv.server.peers.connection import RejectReason, probe
 from raftkv.server.tls.contexts import PeerTls, TlsFiles
 from tests.server.peers.support import Host, connect, heartbeat
 from tests.support.certificates import Authority, Issued
+from tests.support.timing import time_limit
 from tests.support.waiting import until
 
 BOTH_LOOPS = True
@@ -244,7 +245,7 @@ async def test_stalled_handshake_times_out(peers: Peers, monkeypatch: pytest.Mon
     monkeypatch.setattr(listening, "HANDSHAKE_SECONDS_MAX", 0.1)
     host = await peers.start(1)
     reader, writer = await asyncio.open_connection(host.address.host, host.address.port)
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(time_limit(5)):
         assert await reader.read() == b""
     writer.close()
 

@@ -30,6 +30,7 @@ from raftkv.server.peers.connection import (
 from raftkv.server.peers.transport import PeerTransport
 from raftkv.storage.identity import Identity
 from tests.server.peers.support import FakeNode, Host, LowestDelay, connect, heartbeat
+from tests.support.timing import time_limit
 from tests.support.waiting import until
 
 BOTH_LOOPS = True
@@ -70,7 +71,7 @@ async def read_to_end(sock: socket.socket) -> bytes:
     """Read until the other end closes."""
     loop = asyncio.get_running_loop()
     data = b""
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(time_limit(10)):
         while True:
             try:
                 part = await loop.sock_recv(sock, 65536)
@@ -88,7 +89,7 @@ async def greet(host: Host, hello: Hello) -> socket.socket:
     sock = await raw(host)
     await loop.sock_sendall(sock, PREAMBLE + b"".join(encode(hello)))
     welcome = b"".join(encode(Welcome(host.transport.incarnation)))
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(time_limit(10)):
         assert await loop.sock_recv(sock, 65536) == welcome
     return sock
 

@@ -22,6 +22,7 @@ from raftkv.server.tls.contexts import (
 )
 from tests.server.tls.support import name_of, shake
 from tests.support.certificates import Authority, Issued
+from tests.support.timing import time_limit
 
 BOTH_LOOPS = True
 
@@ -274,7 +275,7 @@ async def connect(port: int, context: ssl.SSLContext) -> Streams:
 
 async def echo(streams: Streams, data: bytes) -> bytes:
     streams[1].write(data)
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(time_limit(5)):
         return await streams[0].readexactly(len(data))
 
 
@@ -310,7 +311,7 @@ async def test_plain_text_client_is_disconnected_and_counted(listener: Listener)
     async with echoing(listener) as port:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n")
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(time_limit(5)):
             assert b"HTTP" not in await reader.read()
         writer.close()
     [failure] = listener.failures

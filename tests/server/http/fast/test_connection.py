@@ -114,6 +114,7 @@ async def test_handover_waits_for_pending_responses(other: bytes) -> None:
     await until(lambda: not served.server.connection_count)
 
 
+@pytest.mark.usefixtures("virtual_time")
 async def test_header_deadline_survives_the_handover() -> None:
     settings = ApiSettings("n1", header_seconds_max=0.5)
     async with serving(settings=settings) as served, served.connect() as raw:
