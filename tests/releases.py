@@ -27,15 +27,32 @@ WITH_LEVEL_2 = Release("564bc76", "0.2.0", 2)
 WITH_LEVEL_3 = Release("7ecb0a0", "0.3.0", 3)
 WITH_RECEIPTS = Release("6d1f07d", "0.4.0", 3)  # adds trailing fields and receipts between peers
 WITH_LEVEL_4 = Release("1ecddc44", "0.5.0", 4)
+WITH_NODE_READS = Release("2ca425d2", "0.6.0", 4)  # no new format; its operator reads Nodes
 
 #: Oldest first. Add each new release here.
-RELEASES = (FIRST, WITH_ETCD, WITH_LEVEL_2, WITH_LEVEL_3, WITH_RECEIPTS, WITH_LEVEL_4)
+RELEASES = (
+    FIRST,
+    WITH_ETCD,
+    WITH_LEVEL_2,
+    WITH_LEVEL_3,
+    WITH_RECEIPTS,
+    WITH_LEVEL_4,
+    WITH_NODE_READS,
+)
 LATEST = RELEASES[-1]
 #: The latest release whose upgrade has to be finalized. A later one can return at any time.
 LATEST_TO_FINALIZE = [each for each in RELEASES if each.level < COMMAND_LEVEL][-1]
 
-each_release = pytest.mark.parametrize("release", RELEASES, ids=str)
-each_release_with_etcd = pytest.mark.parametrize("release", RELEASES[1:], ids=str)
+
+def each_of(releases):
+    """Repeat a test for ``releases``. The gate runs only the last, so that it does not grow."""
+    marks = (pytest.mark.long, pytest.mark.older_release)
+    cases = [*(pytest.param(each, marks=marks) for each in releases[:-1]), *releases[-1:]]
+    return pytest.mark.parametrize("release", cases, ids=str)
+
+
+each_release = each_of(RELEASES)
+each_release_with_etcd = each_of(RELEASES[1:])
 
 
 def extract(release: Release, directory: Path, *paths: str) -> Path:

@@ -16,8 +16,10 @@ from tests.releases import LATEST, ROOT, extract
 
 TESTS = (
     *("tests/cli", "tests/client", "tests/examples", "tests/testing"),
-    *("tests/process/test_client.py", "tests/process/test_local.py"),
+    *("tests/process/api/test_client.py", "tests/process/lifecycle/test_local.py"),
 )
+# Today's versions of these files apply `TIME_FACTOR` to the release's tests.
+WAITING = ("tests/conftest.py", "tests/support/timing.py", "tests/support/waiting.py")
 
 
 def main(arguments):
@@ -27,11 +29,12 @@ def main(arguments):
     shutil.rmtree(directory, ignore_errors=True)
     extract(LATEST, directory)
     redirect_imports(directory)
+    for name in WAITING:
+        shutil.copy(ROOT / name, directory / name)
     here = Path(__file__).parent
     shutil.copy(here / "differences.py", directory / "expected_differences.py")
     shutil.copy(here / "differences.toml", directory / "expected_differences.toml")
-    markers = "not (slow or e2e or browser)"  # the release's own; "slow" is our "own_target"
-    options = ("-p", "expected_differences", "-m", markers)
+    options = ("-p", "expected_differences", "-m", "not (own_target or e2e or browser)")
     command = [sys.executable, "-m", "pytest", *options, *arguments, *TESTS]
     environment = os.environ | {"PYTHONPATH": str(directory)}
     return subprocess.run(command, cwd=directory, env=environment, check=False).returncode

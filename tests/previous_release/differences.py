@@ -5,6 +5,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.timing import IS_TIMED
+
 
 def matches(entry, item):
     """An entry names a file, a test function, or one case of a parametrized test."""
@@ -16,6 +18,7 @@ def pytest_collection_modifyitems(items):
     differences = tomllib.loads(Path(__file__).with_suffix(".toml").read_text())
     marks = {
         "internal": lambda reason: pytest.mark.skip(reason=reason),
+        "timed": lambda reason: pytest.mark.skipif(not IS_TIMED, reason=reason),
         "changed": lambda reason: pytest.mark.xfail(reason=reason, strict=True),
     }
     for table, entries in differences.items():

@@ -19,37 +19,7 @@ PUBLIC_PACKAGES = ("raftkv.client", "raftkv.testing")
 NODE_PACKAGES = ("kv", "lmdb_store", "node", "raft", "server", "storage")
 #: Internal names that have moved since the release, wherever its tests spell them out.
 #: For example, {"raftkv.client.sse": "raftkv.client.protocol.sse"}.
-MOVED = {
-    "raftkv.client.settings_model": "raftkv.client.binding.model",
-    'leases, "_RENEWALS_PER_TTL"': '"raftkv.client.keepalive._RENEWALS_PER_TTL"',
-    'leases, "retry_seconds_for"': '"raftkv.client.keepalive.retry_seconds_for"',
-    "raftkv.cli import common": "raftkv.cli.support import options as common",
-    "raftkv.cli import demo": "raftkv.cli.start import demo",
-    "raftkv.cli import jobs": "raftkv.cli.coordination import jobs",
-    "raftkv.cli import leases": "raftkv.cli.coordination import leases",
-    "raftkv.cli import locks": "raftkv.cli.coordination import locks",
-    "raftkv.cli import ls": "raftkv.cli.keys import ls",
-    "raftkv.cli import node_command": "raftkv.cli.start import node",
-    "raftkv.cli import printing": "raftkv.cli.support import printing",
-    "raftkv.cli import watch": "raftkv.cli.keys import watch",
-    "raftkv.cli.backup": "raftkv.cli.data.backup",
-    "raftkv.cli.cluster_view": "raftkv.cli.cluster.view",
-    "raftkv.cli.common": "raftkv.cli.support.session",
-    "raftkv.cli.jobs": "raftkv.cli.coordination.jobs",
-    "raftkv.cli.node_command": "raftkv.cli.start.node",
-    "raftkv.cli.printing": "raftkv.cli.support.printing",
-    "raftkv.cli.top": "raftkv.cli.cluster.top",
-    "raftkv.cli.txn_script": "raftkv.cli.keys.txn_script",
-    'setattr(common, "LOCAL_ENDPOINTS", (REFUSED,))': (
-        'setattr(common, "LOCAL_ENDPOINTS", (REFUSED,)); '
-        'monkeypatch.setattr("raftkv.cli.support.session.LOCAL_ENDPOINTS", (REFUSED,))'
-    ),
-    "._pid": "._process.pid",
-    "transport._turns": "transport._permits",
-    # A lock object no longer sends its requests through the public method.
-    "acquire = aclient.acquire_lock": "acquire = aclient._request_lock",
-    'aclient, "acquire_lock"': 'aclient, "_request_lock"',
-}
+MOVED = {}
 
 # The start of a target such as that of `monkeypatch.setattr("raftkv.server.http.routes.x", 1)`.
 _PATCH_OF_THE_NODE = re.compile(rf'(?<=setattr\(")(?=raftkv\.({"|".join(NODE_PACKAGES)})\.)')

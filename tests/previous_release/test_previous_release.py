@@ -9,6 +9,7 @@ import pytest
 
 from tests.previous_release import differences
 from tests.previous_release.imports import redirect_imports
+from tests.releases import ROOT
 
 # A release that had an internal module `client.gone`, and exported `Gone` and `SyncClient`.
 RELEASE = {
@@ -70,18 +71,24 @@ def test_a_removed_export_is_not_replaced(tmp_path):
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("table", "entry", "code"),
+    ("table", "entry", "factor", "code"),
     [
-        ("changed", "test_old.py::test_fails", pytest.ExitCode.OK),
-        ("internal", "test_old.py::test_fails", pytest.ExitCode.OK),
-        ("internal", "test_old.py::test_fails_not", pytest.ExitCode.TESTS_FAILED),
-        ("changed", "test_old.py", pytest.ExitCode.TESTS_FAILED),  # one of them still passes
-        ("changed", "test_old.py::test_fail", pytest.ExitCode.USAGE_ERROR),
+        ("changed", "test_old.py::test_fails", 1, pytest.ExitCode.OK),
+        ("internal", "test_old.py::test_fails", 1, pytest.ExitCode.OK),
+        ("internal", "test_old.py::test_fails_not", 1, pytest.ExitCode.TESTS_FAILED),
+        ("changed", "test_old.py", 1, pytest.ExitCode.TESTS_FAILED),  # one of them still passes
+        ("changed", "test_old.py::test_fail", 1, pytest.ExitCode.USAGE_ERROR),
+        ("timed", "test_old.py::test_fails", 1, pytest.ExitCode.TESTS_FAILED),
+        ("timed", "test_old.py::test_fails", 5, pytest.ExitCode.OK),
     ],
 )
-def test_exactly_the_listed_differences_are_accepted(tmp_path, table, entry, code):
+def test_exactly_the_listed_differences_are_accepted(
+    tmp_path, monkeypatch, *, table, entry, factor, code
+):
     tests = "def test_fails(): assert 0\ndef test_fails_not(): pass"
     write(tmp_path, {"test_old.py": tests, "differences.toml": f'[{table}]\n"{entry}" = "why"'})
+    monkeypatch.setenv("PYTHONPATH", str(ROOT))
+    monkeypatch.setenv("TIME_FACTOR", str(factor))
     shutil.copy(Path(differences.__file__), tmp_path)
     done = run(tmp_path, "-m", "pytest", "-p", "differences")
     assert done.returncode == code, done.stdout + done.stderr

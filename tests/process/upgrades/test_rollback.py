@@ -14,7 +14,7 @@ import pytest
 from raftkv.client import Client, RequestFailedError
 from raftkv.kv.commands import COMMAND_LEVEL, LEVEL_3, SHORT_KEY_BYTES_MAX
 from tests.process.upgrades.released import assert_same_state, released_cluster
-from tests.releases import LATEST_TO_FINALIZE, RELEASES
+from tests.releases import LATEST_TO_FINALIZE, RELEASES, each_of
 from tests.support.cluster import COMMAND, Cluster
 from tests.support.waiting import until
 
@@ -93,18 +93,9 @@ async def load(cluster):
     await assert_same_state(cluster)
 
 
+@pytest.mark.long
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize(
-    "release",
-    [
-        pytest.param(
-            each, marks=pytest.mark.long if each is LATEST_TO_FINALIZE else pytest.mark.own_target
-        )
-        for each in RELEASES
-        if each.level < COMMAND_LEVEL
-    ],
-    ids=str,
-)
+@each_of([each for each in RELEASES if each.level < COMMAND_LEVEL])
 async def test_upgrade_hold_roll_back_upgrade_and_finalize_under_load(tmp_path, release):
     async with settled_cluster(release, tmp_path) as cluster, load(cluster):
         released = cluster.nodes[0].command
@@ -154,9 +145,7 @@ async def test_upgrade_hold_roll_back_upgrade_and_finalize_under_load(tmp_path, 
 
 @pytest.mark.long
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize(
-    "release", [each for each in RELEASES if each.level == COMMAND_LEVEL], ids=str
-)
+@each_of([each for each in RELEASES if each.level == COMMAND_LEVEL])
 async def test_a_release_of_the_same_level_can_return_at_any_time(tmp_path, release):
     async with settled_cluster(release, tmp_path) as cluster, load(cluster):
         released = cluster.nodes[0].command
