@@ -16,7 +16,14 @@ from tests.e2e.environment import open_cluster
 from tests.e2e.kubectl import E2EError, Kubectl
 from tests.e2e.operator_install import NAMESPACE as OPERATOR_NAMESPACE
 from tests.e2e.report import Row, render, render_page
-from tests.e2e.scenarios import DEMO_SCENARIOS, LIGHT_SCENARIOS, LONG_SCENARIOS, SCENARIOS, Scenario
+from tests.e2e.scenarios import (
+    DEMO_SCENARIOS,
+    GROUPS,
+    LIGHT_SCENARIOS,
+    LONG_SCENARIOS,
+    SCENARIOS,
+    Scenario,
+)
 from tests.e2e.suite import CLUSTERS_NAMESPACE, Suite
 
 _LIGHT_MAX = 4  # concurrent light scenarios
@@ -28,8 +35,8 @@ def main() -> int:
     known = (*SCENARIOS, *LONG_SCENARIOS)
     if options.list:
         for scenario in known:
-            is_long = scenario in LONG_SCENARIOS
-            _say(f"{scenario.name:36} {scenario.behaviour}{'  (--long)' if is_long else ''}")
+            groups = ", ".join(name for name, group in GROUPS.items() if scenario in group)
+            _say(f"{scenario.name:36} {groups:16} {scenario.behaviour}")
         return 0
     names = {scenario.name for scenario in known}
     unknown = {*(options.only or ()), *options.without} - names
@@ -37,7 +44,7 @@ def main() -> int:
         _say(f"no such scenario: {', '.join(sorted(unknown))}; see --list")
         return 2
     expected = options.only or [
-        item.name for item in (LONG_SCENARIOS if options.long else SCENARIOS)
+        item.name for item in (LONG_SCENARIOS if options.long else GROUPS[options.group])
     ]
     chosen = [item for item in known if item.name in expected and item.name not in options.without]
     began = time.monotonic()
@@ -62,6 +69,7 @@ def main() -> int:
 def _parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m tests.e2e", description=__doc__)
     parser.add_argument("--only", nargs="+", metavar="NAME", help="run these scenarios only")
+    parser.add_argument("--group", choices=GROUPS, default="basics", help="run this group")
     parser.add_argument("--without", nargs="+", metavar="NAME", default=[], help="leave these out")
     parser.add_argument(
         "--long", action="store_true", help="the long scenarios, of `make e2e-long`"

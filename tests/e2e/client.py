@@ -165,7 +165,7 @@ class Client:
 
     def wait_for_writes(self, count: int, seconds: float = 30) -> None:
         """Wait until ``count`` more writes of the load were acknowledged."""
-        goal = self._acknowledged() + count
+        goal = self.acknowledged_count() + count
 
         def require_writes() -> None:
             progress = self._progress()
@@ -185,7 +185,7 @@ class Client:
                 raise E2EError(f"the keys could not be read after the load: {result.failures}")
         return Load(results, self._connections)
 
-    def _acknowledged(self) -> int:
+    def acknowledged_count(self) -> int:
         return int(self._progress()["acknowledged"])
 
     def _progress(self) -> JsonObject:

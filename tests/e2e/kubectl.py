@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from tests.e2e.api_proxy import ApiProxy, path_of
+from tests.support.timing import time_limit
 
 T = TypeVar("T")
 JsonObject = dict[str, Any]
@@ -67,6 +68,7 @@ def wait_until(
     Failed commands are retried too, because the API server may be briefly unavailable. Raises
     E2EError with the last reason after ``seconds``.
     """
+    seconds = time_limit(seconds)
     deadline = time.monotonic() + seconds
     while True:
         try:
@@ -75,6 +77,11 @@ def wait_until(
             if time.monotonic() > deadline:
                 raise E2EError(f"{what}: not within {seconds:g} s: {reason}") from None
         time.sleep(interval_seconds)  # noqa: TID251 - a poll of a real cluster, with a deadline
+
+
+def timeout_flag(seconds: float) -> str:
+    """Return the flag that limits a wait of kubectl or helm."""
+    return f"--timeout={time_limit(seconds):g}s"
 
 
 def hold(seconds: float) -> None:
@@ -90,6 +97,7 @@ def run_command(
     cwd: Path | None = None,
 ) -> str:
     """Return a command's output. Raise CommandError if it fails, is missing or times out."""
+    seconds = time_limit(seconds)
     try:
         finished = subprocess.run(
             argv,
@@ -132,7 +140,7 @@ class Kubectl:
     def raw(self, method: str, path: str, body: str = "", *, seconds: float = 60) -> str:
         """Request ``path`` through the proxy. Raise CommandError on failure."""
         try:
-            status, text = self._proxy.ask(method, path, body, seconds=seconds)
+            status, text = self._proxy.ask(method, path, body, seconds=time_limit(seconds))
         except OSError as error:
             raise CommandError((method, path), repr(error)) from None
         if status >= 400:
@@ -166,8 +174,7 @@ class Kubectl:
 
     def delete(self, *args: str, seconds: float = 60) -> None:
         """Delete objects and wait. Raise CommandError if they still exist after ``seconds``."""
-        limit = f"--timeout={seconds:g}s"
-        self("delete", *args, "--ignore-not-found", limit, seconds=seconds + 10)
+        self("delete", *args, "--ignore-not-found", timeout_flag(seconds), seconds=seconds + 10)
 
     def patch(self, kind: str, name: str, namespace: str, change: JsonObject) -> None:
         """Send a merge patch for an object of a kind that the proxy knows."""

@@ -9,7 +9,15 @@ from pathlib import Path
 import yaml
 
 from raftkv_operator.kube.lease import LEASE_NAME
-from tests.e2e.kubectl import E2EError, JsonObject, Kubectl, NotYetError, run_command, wait_until
+from tests.e2e.kubectl import (
+    E2EError,
+    JsonObject,
+    Kubectl,
+    NotYetError,
+    run_command,
+    timeout_flag,
+    wait_until,
+)
 from tests.e2e.raft_cluster import is_ready, restart_count
 from tests.e2e.runbook import blocks_of
 
@@ -38,7 +46,7 @@ class OperatorInstall:
 
     def uninstall_chart(self) -> None:
         """Run `helm uninstall`, which keeps the CRD and the clusters."""
-        self._helm("uninstall", _RELEASE, "--ignore-not-found", "--wait", "--timeout=60s")
+        self._helm("uninstall", _RELEASE, "--ignore-not-found", "--wait", timeout_flag(60))
         wait_until("the operator is gone", self._require_gone, seconds=60)
 
     def install_released(self, source: Path, image: str, *options: str) -> None:
@@ -85,7 +93,7 @@ class OperatorInstall:
 
     def roll_back_chart(self) -> None:
         """Roll back to the previous chart and image."""
-        self._helm("rollback", _RELEASE, "--wait", "--timeout=90s")
+        self._helm("rollback", _RELEASE, "--wait", timeout_flag(90))
         self.wait_running()
 
     def install_second(self, namespace: str, *options: str) -> None:
@@ -94,7 +102,7 @@ class OperatorInstall:
 
     def uninstall_second(self, namespace: str) -> None:
         self._helm(
-            "uninstall", _SECOND_RELEASE, "--ignore-not-found", "--wait", "--timeout=60s",
+            "uninstall", _SECOND_RELEASE, "--ignore-not-found", "--wait", timeout_flag(60),
             namespace=namespace,
         )  # fmt: skip
 
@@ -107,7 +115,7 @@ class OperatorInstall:
     def delete_manifest(self) -> None:
         """Delete the objects from `apply_manifest`, including the namespace and the CRD."""
         self._kubectl(
-            "delete", "--ignore-not-found", "--timeout=90s", "-f", str(_MANIFEST), seconds=100
+            "delete", "--ignore-not-found", timeout_flag(90), "-f", str(_MANIFEST), seconds=100
         )
 
     def wait_running(self) -> JsonObject:
@@ -173,7 +181,7 @@ class OperatorInstall:
 
     def _wait_rolled_out(self) -> None:
         self._kubectl(
-            "rollout", "status", "deployment", "-n", NAMESPACE, "-l", _SELECTOR, "--timeout=60s",
+            "rollout", "status", "deployment", "-n", NAMESPACE, "-l", _SELECTOR, timeout_flag(60),
             seconds=70,
         )  # fmt: skip
         self.wait_running()
@@ -231,7 +239,7 @@ class OperatorInstall:
         values = f"image.repository={repository},image.tag={tag}"
         chart = str(source / "charts" / "raftkv-operator")
         self._helm(
-            command, release, chart, "--set", values, *options, "--wait", "--timeout=90s",
+            command, release, chart, "--set", values, *options, "--wait", timeout_flag(90),
             namespace=namespace,
         )  # fmt: skip
 

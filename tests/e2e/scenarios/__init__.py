@@ -26,7 +26,7 @@ from tests.e2e.scenarios import (
     upgrades,
 )
 
-__all__ = ["DEMO_SCENARIOS", "LIGHT_SCENARIOS", "LONG_SCENARIOS", "SCENARIOS", "Scenario"]
+__all__ = ["DEMO_SCENARIOS", "GROUPS", "LIGHT_SCENARIOS", "LONG_SCENARIOS", "SCENARIOS", "Scenario"]
 
 # These need no load, but share the cluster `demo`, so they take turns among the light scenarios.
 DEMO_SCENARIOS: tuple[Scenario, ...] = (
@@ -64,20 +64,36 @@ SCENARIOS: tuple[Scenario, ...] = (
     *upgrades.SCENARIOS,
 )
 
-LONG_SCENARIOS: tuple[Scenario, ...] = (
-    *runbooks.LONG_SCENARIOS,  # first, while no bare pod of another scenario blocks a drain
-    *failures.LONG_SCENARIOS,
-    *changes.LONG_SCENARIOS,
-    *losses.LONG_SCENARIOS,
-    *neighbors.LONG_SCENARIOS,
-    *disks.LONG_SCENARIOS,
-    *copies.LONG_SCENARIOS,
-    *operators.LONG_SCENARIOS,
-    *bootstrap.LONG_SCENARIOS,
-    *backups.LONG_SCENARIOS,
-    *recovery.LONG_SCENARIOS,
-    *crashes.LONG_SCENARIOS,
-    *encryption.LONG_SCENARIOS,
-    *control_plane.LONG_SCENARIOS,
-    *upgrades.LONG_SCENARIOS,
+_IN_THE_GATE = (
+    *("install", "kill-leader", "scale", "roll", "volume-emptied"),
+    *("backup-and-restore", "tokens", "upgrade"),
+)
+_HALF_OF_THE_CRASHES = len(crashes.LONG_SCENARIOS) // 2
+
+#: `.ci/run` runs the first group. Each other is a part of `.ci/release`, and must fit 45 minutes.
+GROUPS: dict[str, tuple[Scenario, ...]] = {
+    "gate": tuple(each for each in SCENARIOS if each.name in _IN_THE_GATE),
+    "basics": SCENARIOS,
+    "machines": (
+        *runbooks.LONG_SCENARIOS,  # first, while no bare pod of another scenario blocks a drain
+        *failures.LONG_SCENARIOS,
+        *losses.LONG_SCENARIOS,
+    ),
+    "changes": (*changes.LONG_SCENARIOS, *encryption.LONG_SCENARIOS),
+    "platforms": (
+        *neighbors.LONG_SCENARIOS,
+        *disks.LONG_SCENARIOS,
+        *copies.LONG_SCENARIOS,
+        *operators.LONG_SCENARIOS,
+        *control_plane.LONG_SCENARIOS,
+    ),
+    "restores": (*bootstrap.LONG_SCENARIOS, *backups.LONG_SCENARIOS, *recovery.LONG_SCENARIOS),
+    "crashes-1": crashes.LONG_SCENARIOS[:_HALF_OF_THE_CRASHES],
+    "crashes-2": crashes.LONG_SCENARIOS[_HALF_OF_THE_CRASHES:],
+    "upgrades": upgrades.LONG_SCENARIOS,
+    "older-releases": upgrades.OLDER_RELEASES,
+}
+
+LONG_SCENARIOS: tuple[Scenario, ...] = tuple(
+    each for group in GROUPS.values() for each in group if each not in SCENARIOS
 )

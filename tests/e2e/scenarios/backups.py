@@ -13,6 +13,7 @@ from tests.e2e.kubectl import (
     NotYetError,
     hold,
     restricted_pod,
+    timeout_flag,
     wait_until,
 )
 from tests.e2e.raft_cluster import RaftCluster
@@ -101,7 +102,7 @@ def any_moment_restored(suite: Suite) -> None:
     cluster.patch_spec(backup={"continuous": False})
     archive = cluster.selector.replace("component=node", "component=archive")
     gone = ("wait", "--for=delete", "pod", "-l", archive, "-n", cluster.namespace)
-    suite.kubectl(*gone, "--timeout=60s", seconds=70)
+    suite.kubectl(*gone, timeout_flag(60), seconds=70)
 
     folder = f"pvc://{_CLAIM}/{cluster.namespace}/{cluster.name}"
     before = strftime("%Y-%m-%dT%H:%M:%SZ", gmtime(moment))
@@ -196,7 +197,7 @@ def back_up_now(cluster: RaftCluster, job: str = "before-upgrade") -> None:
     """Run a backup as docs/backups.md describes."""
     where = ("-n", cluster.namespace)
     cluster.kubectl("create", "job", f"--from=cronjob/{cluster.name}-backup", job, *where)
-    wait = ("wait", "--for=condition=Complete", f"job/{job}", "--timeout=90s")
+    wait = ("wait", "--for=condition=Complete", f"job/{job}", timeout_flag(90))
     cluster.kubectl(*wait, *where, seconds=100)
     cluster.wait_condition("BackedUp", "True", "Verified", seconds=20)
 

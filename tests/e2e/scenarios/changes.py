@@ -12,11 +12,13 @@ from tests.e2e.scenarios.steps import (
     WRITES_BETWEEN,
     QuorumWatch,
     baseline_rate,
+    enough_writes,
     member_ids,
     no_failed_request,
     pod_uids,
     require_event,
     require_same_members,
+    roll_to,
     scale_to,
     wait_changed,
     wait_claims,
@@ -35,7 +37,8 @@ def scale(suite: Suite) -> None:
     demo = suite.need_demo()
     with no_failed_request(suite, demo):
         for replicas in (5, 3):
-            scale_to(demo, replicas)
+            with enough_writes(suite):
+                scale_to(demo, replicas)
             suite.client.wait_for_writes(WRITES_BETWEEN)
     claims = suite.kubectl.items("pvc", "-n", demo.namespace, "-l", demo.selector)
     if len(claims) != 5:
@@ -106,19 +109,16 @@ def scale_for_long(suite: Suite) -> None:
 def roll(suite: Suite) -> None:
     """Change quota, history and snapshot settings.
 
-    All pods restart, all members keep their IDs, and there is one planned leader change.
+    The pods restart in turn, all members keep their IDs, and there is one planned leader change.
     """
     demo = suite.need_demo()
-    pods, members = pod_uids(demo), member_ids(demo)
+    members = member_ids(demo)
     with no_failed_request(suite, demo):
-        demo.patch_spec(
+        roll_to(
+            demo,
             storage={"size": "1Gi", "quota": "96Mi", "historyRetention": "1h"},
             raft={"snapshotMinBytes": "32Mi"},
         )
-        wait_changed(demo)
-    left = pods & pod_uids(demo)
-    if left:
-        raise E2EError(f"{len(left)} pods were not restarted")
     require_same_members(demo, members)
     names = ("QUOTA_BYTES", "HISTORY_KEEP", "SNAPSHOT_MIN_BYTES")
     script = ("sh", "-c", f"echo {' '.join(f'$RAFTKV_{name}' for name in names)}")

@@ -10,6 +10,7 @@ from tests.e2e.scenarios.steps import (
     CHANGE_SECONDS,
     WRITES_BETWEEN,
     a_follower,
+    enough_writes,
     has_another_leader,
     is_machine_ready,
     machines_of,
@@ -37,8 +38,9 @@ def volume_emptied(suite: Suite) -> None:
     lost = a_follower(demo)
     before = member_ids(demo)
     with no_failed_request(suite, demo):
-        Runbook("A member's disk is lost or damaged", demo).run_last(POD=lost)
-        wait_replaced(demo, lost, before[lost], seconds=CHANGE_SECONDS)
+        with enough_writes(suite):
+            Runbook("A member's disk is lost or damaged", demo).run_last(POD=lost)
+            wait_replaced(demo, lost, before[lost], seconds=CHANGE_SECONDS)
         suite.client.wait_for_writes(WRITES_BETWEEN)
     require_event(demo, "MemberReplaced")
 

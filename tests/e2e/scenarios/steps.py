@@ -1,8 +1,11 @@
 """Steps shared by the scenarios.
 
-A load uses at least 8 keep-alive connections and 200 requests per second, with one retry on a
-broken connection. No request may fail, writes may not pause for 1 s, and leader changes must be
-planned. Where the machine limits the rate, a scenario compares it with `baseline_rate` instead.
+A load uses keep-alive connections, with one retry on a broken connection. No request may fail, and
+enough writes must run during the change.
+
+The release check also bounds what depends on the machine's speed (see `tests.support.timing`): at
+least 8 connections and 200 requests per second, no pause of 1 s in the writes, and only planned
+leader changes. Where the machine limits the rate, a scenario compares it with `baseline_rate`.
 """
 
 import threading
@@ -16,11 +19,13 @@ from tests.e2e.load import (
     require_no_failures,
     require_short_gaps,
 )
-from tests.e2e.raft_cluster import RaftCluster
+from tests.e2e.raft_cluster import RaftCluster, is_ready
 from tests.e2e.suite import Suite
+from tests.support.timing import IS_TIMED
 
 CHANGE_SECONDS = 180.0
 WRITES_BETWEEN = 200
+_WRITES_DURING_MIN = 100
 _LOOK_SECONDS = 0.5
 _BASELINE_SECONDS = 5.0
 # A connection sends one request at a time. Starting pods on a small machine can make a response
@@ -49,7 +54,8 @@ def no_failed_request(
     term, reported = highest_term(demo), suite.operator.log_lines()
     suite.start_load(demo, is_patient=True, groups=_CONNECTION_GROUPS, without=without)
     try:
-        yield
+        with enough_writes(suite):
+            yield
     except E2EError:
         suite.client.stop_load()
         raise
@@ -58,11 +64,23 @@ def no_failed_request(
     planned = _handovers(suite.operator.log_lines()[len(reported) :], demo)
     suite.row.notes.append(f"{elections} changes of leader, {planned} planned")
     require_no_failures(load)
+    if not IS_TIMED:
+        return
     if is_gap_bound:
         require_short_gaps(load.longest_gap_before_mark_seconds)
     if is_term_bound and elections > planned:
         raise E2EError(f"{elections} terms began, of which {planned} were planned")
     require_full_load(load, baseline_rate=None if baseline is None else baseline())
+
+
+@contextmanager
+def enough_writes(suite: Suite) -> Iterator[None]:
+    """Raise E2EError if the load hardly wrote during the block, because it then proves nothing."""
+    before = suite.client.acknowledged_count()
+    yield
+    count = suite.client.acknowledged_count() - before
+    if count < _WRITES_DURING_MIN:
+        raise E2EError(f"only {count} of {_WRITES_DURING_MIN} writes ran during the change")
 
 
 def baseline_rate(suite: Suite, demo: RaftCluster) -> float:
@@ -149,6 +167,28 @@ def wait_changed(demo: RaftCluster, *, seconds: float = CHANGE_SECONDS) -> None:
     """Wait until the operator has nothing left to do."""
     demo.wait_condition("Progressing", "False", "Settled", seconds=seconds)
     demo.wait_settled()
+
+
+def roll_to(demo: RaftCluster, **spec: object) -> None:
+    """Change the spec, and wait until all pods have been replaced, one at a time.
+
+    A load cannot check that order: its requests may outlast a short loss of the quorum.
+    """
+    old, returned = pod_uids(demo), set[str]()
+    demo.patch_spec(**spec)
+
+    def require_replaced() -> None:
+        pods = [pod for pod in demo.pods() if "deletionTimestamp" not in pod["metadata"]]
+        # A pod that was ready once counts as up, because a busy machine can fail a later probe.
+        returned.update(pod["metadata"]["uid"] for pod in pods if is_ready(pod))
+        up = {pod["metadata"]["uid"] for pod in pods} & (old | returned)
+        if len(up) < len(old) - 1:
+            raise E2EError(f"{len(old) - len(up)} members were restarted at once")
+        if len(up - old) < len(old):
+            raise NotYetError(f"{len(up - old)} of {len(old)}")
+
+    wait_until("the pods are replaced", require_replaced, seconds=CHANGE_SECONDS)
+    wait_changed(demo)
 
 
 def member_ids(demo: RaftCluster) -> dict[str, str]:

@@ -26,6 +26,7 @@ from tests.e2e.scenarios.steps import (
 from tests.e2e.suite import CLUSTERS_NAMESPACE, Suite
 from tests.releases import (
     FIRST,
+    LATEST,
     LATEST_TO_FINALIZE,
     RELEASES,
     WITH_LEVEL_3,
@@ -46,8 +47,7 @@ def upgrade(suite: Suite, release: Release) -> None:
         cluster = suite.cluster("upgraded")
         cluster.apply(image=image)
         cluster.wait_settled()
-        for number in range(_KEYS):
-            cluster.put(f"before/{number}", str(number))
+        _put_keys(cluster)
         members, pods = member_ids(cluster), pod_uids(cluster)
         suite.operator.upgrade_chart()
         _require_at_work(suite, cluster)
@@ -72,9 +72,7 @@ def upgrade(suite: Suite, release: Release) -> None:
         else:
             _roll_chart_back(suite, cluster)
     require_same_members(cluster, members)
-    lost = [n for n in range(_KEYS) if cluster.get(f"before/{n}") != str(n)]
-    if lost:
-        raise E2EError(f"{len(lost)} of {_KEYS} keys are gone")
+    _require_keys(cluster)
     cluster.discard()
     suite.uninstall_operator()
 
@@ -87,6 +85,7 @@ def same_level(suite: Suite, release: Release) -> None:
     cluster = suite.cluster("upgraded")
     cluster.apply(image=released[1])
     cluster.wait_settled()
+    _put_keys(cluster)
     members, pods = member_ids(cluster), pod_uids(cluster)
     suite.operator.upgrade_chart()
     _require_at_work(suite, cluster)
@@ -97,6 +96,7 @@ def same_level(suite: Suite, release: Release) -> None:
         _set_image(cluster, released[1])
     _roll_chart_back(suite, cluster)
     require_same_members(cluster, members)
+    _require_keys(cluster)
     cluster.discard()
     suite.uninstall_operator()
 
@@ -104,7 +104,7 @@ def same_level(suite: Suite, release: Release) -> None:
 def operator_only(suite: Suite) -> None:
     """Neither a new image nor a new chart restarts a pod, with or without `watchNamespaces`."""
     for options in ((), ("--set", f"watchNamespaces={{{CLUSTERS_NAMESPACE}}}")):
-        with _installed(suite, RELEASES[-1], *options) as released:
+        with _installed(suite, LATEST, *options) as released:
             if released is None:
                 return
             source, image = released
@@ -222,6 +222,17 @@ def _installed(suite: Suite, release: Release, *options: str) -> Iterator[tuple[
         yield source, image
 
 
+def _put_keys(cluster: RaftCluster) -> None:
+    for number in range(_KEYS):
+        cluster.put(f"before/{number}", str(number))
+
+
+def _require_keys(cluster: RaftCluster) -> None:
+    lost = [n for n in range(_KEYS) if cluster.get(f"before/{n}") != str(n)]
+    if lost:
+        raise E2EError(f"{len(lost)} of {_KEYS} keys are gone")
+
+
 def _set_image(cluster: RaftCluster, image: str) -> None:
     cluster.patch_spec(image=image)
     wait_changed(cluster)
@@ -279,26 +290,16 @@ def _require_same_pods(cluster: RaftCluster, before: set[str], who: str) -> None
         raise E2EError(f"{who} restarted pods")
 
 
-SCENARIOS = (
-    Scenario(
-        "upgrade",
-        "hold, roll back, upgrade and finalize",
-        partial(upgrade, release=LATEST_TO_FINALIZE),
-    ),
-)
+def _upgrade_from(release: Release, name: str) -> Scenario:
+    run = same_level if release.level > LATEST_TO_FINALIZE.level else upgrade
+    return Scenario(name, f"from {release.version} and back", partial(run, release=release))
+
+
+SCENARIOS = (_upgrade_from(LATEST, "upgrade"),)
+OLDER_RELEASES = tuple(_upgrade_from(each, f"upgrade-{each}") for each in RELEASES[:-1])
 LONG_SCENARIOS = (
     Scenario("later-fields", "helm rollback loses no field", later_fields),
     Scenario("operator-only", "a new operator restarts no pod", operator_only),
     Scenario("level-kept", "a rollback within one command level is reported", level_kept),
     Scenario("too-old", "an image that cannot read the data stops at one pod", too_old),
-    *(
-        Scenario(f"upgrade-{item}", "from an earlier release", partial(upgrade, release=item))
-        for item in RELEASES
-        if item.level <= LATEST_TO_FINALIZE.level and item != LATEST_TO_FINALIZE
-    ),
-    *(
-        Scenario(f"upgrade-{item}", "to the same level and back", partial(same_level, release=item))
-        for item in RELEASES
-        if item.level > LATEST_TO_FINALIZE.level
-    ),
 )
