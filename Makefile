@@ -19,6 +19,8 @@ CHAOS_SECONDS ?= 300
 CHAOS_SEED ?= 1
 ENDURANCE_SECONDS ?= 3600
 LONG_ARGS ?= tests
+CHART_ARGS ?=
+E2E_GROUP ?= basics
 NETWORK_ARGS ?=
 RUN_ARGS ?=
 BENCH_ARGS ?=
@@ -40,6 +42,9 @@ UNSHARE = $(shell unshare --mount true 2>/dev/null && echo unshare --mount)
 
 # Without cached bytecode, every node that a test starts would compile all modules again.
 unexport PYTHONDONTWRITEBYTECODE
+
+# These must pass on a busy machine too (see tests/support/timing.py).
+test-quick test-default: export TIME_FACTOR ?= 5
 
 .DEFAULT_GOAL := help
 .PHONY: $(shell sed -nE 's/^([a-z0-9-]+):.*/\1/p' Makefile)
@@ -92,6 +97,14 @@ lint: lint-ignored $(DEV) ## run ruff, mypy and import-linter, and check the gen
 lint-macos: $(DEV) ## run mypy as on macOS
 	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/macos
 
+# The long tests that guard data: crashes, restores, copies, linearizability and upgrades.
+DATA_TESTS := tests/backup tests/lmdb_store tests/storage tests/kv/test_released_store.py \
+  tests/compatibility/test_robustness.py tests/process/api/test_exactly_once.py \
+  $(addprefix tests/process/,backups chaos members storage upgrades)
+
+test-data: $(COMPILED) ## run the part of test-long that guards data, against the latest release only
+	$(BIN)/python $(PYTEST) --durations=20 -m "long and not older_release" $(DATA_TESTS)
+
 # These tests use the dependencies. The store and the planner hardly do, so a sample is enough.
 LOWEST_LONG := tests/cli tests/client tests/lmdb_store tests/operator/test_process.py tests/server
 LOWEST := $(LOWEST_LONG) tests/backup tests/examples \
@@ -113,9 +126,14 @@ tools: ## build etcd, etcdctl and h2spec in build/tools, for the PATH of test-lo
 	go build -C tests/compatibility/robustness -o $(CURDIR)/build/tools/etcd go.etcd.io/etcd/server/v3
 	go build -C tests/compatibility/robustness -o $(CURDIR)/build/tools/etcdctl go.etcd.io/etcd/etcdctl/v3
 	GOBIN=$(CURDIR)/build/tools go install github.com/summerwind/h2spec/cmd/h2spec@v2.2.1+incompatible
+	@# This fills Go's cache, so that no test spends its time limit on compiling.
+	go test -C tests/compatibility/robustness -c -vet=off -o /dev/null
 
-e2e: $(DEV) ## test on a real Kubernetes: the one in KUBECONFIG, or a new kind cluster
-	$(BIN)/python -m tests.e2e --report build/e2e.md
+test-chart: $(DEV) ## test the chart (needs helm), and the CRD on the Kubernetes in KUBECONFIG
+	$(BIN)/python -m pytest -q $(CHART_ARGS) tests/operator/test_manifests.py tests/operator/model/test_crd_e2e.py tests/e2e/test_runbooks.py
+
+e2e: $(DEV) ## test on the Kubernetes in KUBECONFIG, or on a new kind cluster: E2E_GROUP=basics
+	$(BIN)/python -m tests.e2e --group $(E2E_GROUP) --report build/e2e.md
 
 ##@ Simulation, fault injection and fuzzing
 
@@ -147,7 +165,7 @@ test-go-client: $(DEV) ## change a cluster in every way under etcd's Go client (
 test-operator: $(DEV) ## crash the operator before and after each action of each change
 	$(BIN)/python -m pytest -n auto -m own_target tests/operator
 
-e2e-long: $(DEV) ## crash the operator and scale repeatedly on a real Kubernetes: two hours
+e2e-long: $(DEV) ## run all other groups of scenarios on a real Kubernetes: over two hours
 	$(BIN)/python -m tests.e2e --long --report build/e2e-long.md
 
 # The fuzzer has wheels for Linux on x86-64 only, so it is not in dev.lock.

@@ -11,8 +11,11 @@ jobs:
   test:
     uses: ./.github/workflows/test.yaml
 
+  release-check:
+    uses: ./.github/workflows/release-check.yaml
+
   publish:
-    needs: test
+    needs: [test, release-check]
     runs-on: ubuntu-latest
     timeout-minutes: 90
     environment: release

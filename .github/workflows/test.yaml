@@ -31,11 +31,7 @@ jobs:
       - run: make test PYTHON=python
 
   # The runner's image has Docker, kind, kubectl, helm and Go.
-  linux:
-    strategy:
-      fail-fast: false
-      matrix:
-        target: [test-long, test-lowest, test-previous, test-dist, docs, e2e]
+  gate:
     runs-on: ubuntu-latest
     timeout-minutes: 90
     steps:
@@ -46,8 +42,4 @@ jobs:
       - uses: actions/setup-python@a309ff8b426b58ec0e2a45f0f869d46889d02405 # v6.2.0
         with:
           python-version: "3.13"
-      - if: matrix.target == 'test-long'
-        run: make tools && echo "$PWD/build/tools" >> "$GITHUB_PATH"
-      - run: make ${{ matrix.target }} PYTHON=python
-        env:
-          REQUIRE_TOOLS: "1" # a missing program fails its tests instead of skipping them
+      - run: sudo --preserve-env env "PATH=$PATH" .ci/run
