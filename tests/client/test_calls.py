@@ -30,6 +30,7 @@ from tests.server.http.harness import Served, serving
 from tests.support.dead_addresses import REFUSED
 from tests.support.embedded import embedded_node
 from tests.support.http_relay import Fault, Scripted, in_turn, refusal
+from tests.support.timing import time_limit
 
 
 @asynccontextmanager
@@ -371,7 +372,7 @@ async def test_write_timeout_is_an_unknown_outcome() -> None:
     driver = FakeDriver(gate=asyncio.Event())
     async with (
         serving(driver) as served,
-        client_of(served, timeout_seconds=0.5, retry_writes=False) as client,
+        client_of(served, timeout_seconds=time_limit(0.5), retry_writes=False) as client,
     ):
         with pytest.raises(OutcomeUnknownError, match="timed out"):
             await client.put(b"k", b"v")

@@ -192,12 +192,22 @@ async def download(client):
         return b"".join([chunk async for chunk in backup])
 
 
+async def assert_download_is_intact(node, client):
+    """Two backups differ if the node logs an entry of its own between them, so allow for that."""
+    while True:
+        before, data = node.call("GET", "/v1/backup"), await download(client)
+        if node.call("GET", "/v1/backup") == before:
+            assert (200, data) == before
+            return
+
+
 async def test_backup_download(node, client):
-    expected = backup_of(node, 7000)
+    backup_of(node, 7000)
     async with client.backup() as backup:
-        assert (backup.size_bytes, backup.revision) == (len(expected), node.revision)
+        announced = backup.size_bytes, backup.revision
         data = b"".join([chunk async for chunk in backup])
-    assert data == expected
+    assert announced == (len(data), node.revision)
+    await assert_download_is_intact(node, client)
 
 
 async def test_backup_upload(node, tmp_path, monkeypatch):
@@ -227,7 +237,7 @@ async def test_corrupt_backup_is_detected(node, client):
             node.relay.faults = in_turn(fault)
             with pytest.raises(DamagedBackupError, match="is damaged"):
                 await download(client)
-    assert await download(client) == good
+    await assert_download_is_intact(node, client)
 
 
 async def test_truncated_backup_is_detected(node, client):

@@ -10,6 +10,7 @@ from raftkv.client.protocol.responses import Response
 from raftkv.client.protocol.retries import NotSentError, connect_seconds
 from tests.client.outages import endpoints, fill, start
 from tests.support.proxy import CLIENT, Proxy
+from tests.support.timing import time_limit
 
 OK = Response(200, {}, b"")
 GET = Request("GET", "/v1/kv/a")
@@ -94,7 +95,7 @@ def test_time_to_connect_grows_once_every_endpoint_has_failed():
 @pytest.mark.long
 async def test_streams_end_when_the_silence_lasts(node, monkeypatch):
     for module in ("backup", "ranges"):
-        monkeypatch.setattr(f"raftkv.client.{module}._READ_TIMEOUT_SECONDS", 2.0)
+        monkeypatch.setattr(f"raftkv.client.{module}._READ_TIMEOUT_SECONDS", time_limit(2))
     fill(node)
 
     async def fails(values, error):
@@ -104,7 +105,7 @@ async def test_streams_end_when_the_silence_lasts(node, monkeypatch):
 
     async with (
         Proxy(node.direct_url) as front,
-        Client(front.url, timeout_seconds=2) as client,
+        Client(front.url, timeout_seconds=time_limit(2)) as client,
         client.backup() as backup,
     ):
         items = client.stream(b"k")

@@ -150,10 +150,14 @@ def test_items_before_an_error_are_yielded(node, client: SyncClient) -> None:
 
 def test_backup_is_complete_or_raises(node, client: SyncClient, tmp_path: Path) -> None:
     revision = node.put("a", "1")
-    with client.backup() as backup, (tmp_path / "b").open("wb") as file:
-        file.writelines(backup)
+    while True:  # until the node logs no entry of its own between the backups
+        before = node.call("GET", "/v1/backup")
+        with client.backup() as backup, (tmp_path / "b").open("wb") as file:
+            file.writelines(backup)
+        if node.call("GET", "/v1/backup") == before:
+            break
     assert backup.revision == revision
-    assert (tmp_path / "b").read_bytes() == node.call("GET", "/v1/backup")[1]
+    assert (200, (tmp_path / "b").read_bytes()) == before
     node.relay.faults = in_turn(Fault(flipped_byte=1000))
     with pytest.raises(DamagedBackupError, match="damaged"), client.backup() as backup:
         list(backup)

@@ -17,13 +17,12 @@ import aiohttp
 
 from tests.linearizability.history import Certainty, Operation, OpKind
 from tests.linearizability.recorder import attempt, recording_session
-from tests.support.timing import time_limit
 from tests.support.waiting import until
 
 _WEIGHTS = {OpKind.PUT: 20, OpKind.GET: 40, OpKind.DELETE: 6, OpKind.APPEND: 16, OpKind.CAS: 18}
 _LEDGER_SHARE = 0.05
 _REQUEST_SECONDS_MAX = 4.0
-_READ_BACK_SECONDS_MAX = time_limit(30.0)  # for each key
+_READ_BACK_SECONDS_MAX = 30.0  # for each key
 
 
 @dataclass

@@ -201,12 +201,12 @@ async def test_the_command_line_against_three_nodes(tmp_path: Path) -> None:
         # Only the leader knows the others' progress, whichever node is contacted first.
         assert all(member["match_index"] is not None for member in members)
         assert len((await run("status")).splitlines()) == 3
-        token = (await run("lock", "acquire", "jobs")).decode().strip()
+        token = (await run("lock", "acquire", "jobs", "--ttl", "1h")).decode().strip()
         assert (await raftkv(cluster, "lock", "acquire", "jobs"))[0] == 4
         await run("put", "fenced", "v", "--fence", f"jobs:{token}")
         await run("lock", "release", "jobs", token)
         assert (await raftkv(cluster, "put", "fenced", "w", "--fence", f"jobs:{token}"))[0] == 4
-        lease = (await run("lease", "grant", "30s")).decode().strip()
+        lease = (await run("lease", "grant", "1h")).decode().strip()
         await run("put", "leased", "v", "--lease", lease)
         assert await run("lease", "show", lease) == b"leased\n"
         await run("lease", "revoke", lease)

@@ -405,8 +405,10 @@ async def test_random_valid_frames(steps, sizes):
     assert client.resets == {}
 
 
-async def test_ping_acknowledgements_are_delayed(client):
+@pytest.mark.usefixtures("virtual_time")
+async def test_ping_acknowledgements_are_delayed(client, monkeypatch):
     """A PING costs as much as a call, and the Go client sends the next one right after the ack."""
+    monkeypatch.setattr(connection, "_TURN_SECONDS", 3600.0)  # one turn, even if it is preempted
     server, writes = client.server, []
     server.transport.write = writes.append
     client.h2.ping(b"12345678")

@@ -16,6 +16,7 @@ from raftkv.server.driver.driver import Done
 from raftkv.server.http.fast.connection import PIPELINED_MAX, FastConnection
 from tests.server.http.fake_driver import FakeDriver
 from tests.server.http.harness import Raw, Served, serving
+from tests.support.timing import IS_TIMED, time_limit
 from tests.support.waiting import until
 
 BOTH_LOOPS = True
@@ -114,15 +115,16 @@ async def test_handover_waits_for_pending_responses(other: bytes) -> None:
     await until(lambda: not served.server.connection_count)
 
 
-@pytest.mark.usefixtures("virtual_time")
 async def test_header_deadline_survives_the_handover() -> None:
     settings = ApiSettings("n1", header_seconds_max=0.5)
+    loop = asyncio.get_running_loop()
+    began_at = loop.time()
     async with serving(settings=settings) as served, served.connect() as raw:
-        loop = asyncio.get_running_loop()
-        began_at = loop.time()
         raw.send(b"HEAD /v1/kv/a HT")
         assert await raw.until_closed() == b""
-        assert 0.3 < loop.time() - began_at < 5.0
+        assert loop.time() - began_at > 0.3
+        if IS_TIMED:
+            assert loop.time() - began_at < 5.0
         await until(lambda: not served.server.connection_count)
 
 
@@ -137,7 +139,7 @@ async def test_disconnect_cancels_the_request() -> None:
 
 
 async def test_idle_connection_times_out() -> None:
-    settings = replace(ApiSettings("n1"), keepalive_seconds=0.2, linger_seconds=0.2)
+    settings = replace(ApiSettings("n1"), keepalive_seconds=time_limit(0.2), linger_seconds=0.2)
     async with serving(settings=settings) as served, served.connect() as raw:
         raw.send(GET)
         assert (await raw.answer()).status == 404
