@@ -61,7 +61,7 @@ run: $(RUNTIME) ## run a three-node cluster on loopback; Ctrl-C stops it
 test-quick: $(DEV) ## test consensus, store and node class: under 30 seconds
 	$(BIN)/python $(PYTEST) -q -m "$(DEFAULT_TESTS) and not process" tests/raft tests/kv tests/lmdb_store tests/node
 
-test: $(DEV) ## lint, and run the tests that need no Kubernetes: under four minutes
+test: $(DEV) ## lint, and run the tests that need no Kubernetes: five minutes on two cores
 	@$(MAKE) --no-print-directory -j 2 lint test-default
 
 # Modules without any default test are not even imported.

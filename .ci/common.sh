@@ -88,7 +88,7 @@ enter_users_clone() {
   local clone=${user_home:?}/raftkv
   rm -rf "$clone"
   git -c advice.detachedHead=false clone --quiet --no-hardlinks . "$clone"
-  cd "$clone"
+  cd "$clone" || exit
   # Root's steps share the clone. They must trust it, and leave no cache that the user cannot write.
   export GIT_CONFIG_COUNT=1 GIT_CONFIG_KEY_0=safe.directory GIT_CONFIG_VALUE_0=$PWD
   export PYTEST_ADDOPTS="-p no:cacheprovider"

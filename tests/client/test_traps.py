@@ -41,7 +41,7 @@ from tests.support.certificates import Authority
 from tests.support.dead_addresses import REFUSED
 from tests.support.embedded import embedded_cluster
 from tests.support.http_relay import Fault, in_turn, refusal
-from tests.support.timing import time_limit
+from tests.support.timing import IS_TIMED
 from tests.support.waiting import until_sync
 
 
@@ -181,15 +181,15 @@ def test_lock_wait_ends_on_permanent_errors_and_at_its_deadline(tmp_path):
     ):
         client.lock("jobs").__enter__()
     assert denied.value.status == 403
-    with (
-        embedded_cluster(2) as (node, other),
-        SyncClient(node.url, timeout_seconds=time_limit(0.5)) as client,
-    ):
+    with embedded_cluster(2) as (node, other), SyncClient(node.url, timeout_seconds=0.5) as client:
         other.stop()
         until_sync(lambda: node.json("GET", "/v1/cluster")["leader"] is None)
         with pytest.raises(ClientError) as caught, client.lock("jobs", wait_seconds=0.2):
             pass
-    assert (caught.value.code, caught.value.is_transient) == ("no_leader", True)
+    assert caught.value.is_transient
+    # The last attempt has about a second. If this process pauses for longer, it gets no response.
+    unanswered = () if IS_TIMED else ("unreachable", "unknown")
+    assert caught.value.code in ("no_leader", *unanswered), caught.value
     with SyncClient(REFUSED, fail_fast=True) as lost, pytest.raises(UnreachableError):
         lost.lock("jobs").__enter__()
 

@@ -284,7 +284,7 @@ async def test_uploads_in_progress_hold_no_permit_and_only_the_memory_that_they_
         writes = lanes(client).writes
         raws = [await stack.enter_async_context(client.served.connect()) for _ in range(60)]
         for number, raw in enumerate(raws):
-            raw.send(upload(f"/v1/kv/k{number}") + bytes(100_000))
+            raw.send(upload(f"/v1/kv/k{number}?timeout=60s") + bytes(100_000))
         await until(lambda: writes.held_bytes > 60 * 100_000)
         await client.put(b"other", LARGE)
         assert (writes.held_bytes < 60 * 110_000, writes.waited_seconds) == (True, 0)
