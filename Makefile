@@ -19,6 +19,7 @@ CHAOS_SECONDS ?= 300
 CHAOS_SEED ?= 1
 ENDURANCE_SECONDS ?= 3600
 LONG_ARGS ?= tests
+PYTEST_ARGS ?=
 CHART_ARGS ?=
 E2E_GROUP ?= basics
 NETWORK_ARGS ?=
@@ -34,7 +35,7 @@ PIP ?=
 # One more than there are cores, because tests of real processes mostly wait.
 WORKERS ?= $(shell $(PYTHON) -c 'import os; print(1 + (os.cpu_count() or 1))')
 
-PYTEST = -m pytest -n $(WORKERS) --dist worksteal
+PYTEST = -m pytest -n $(WORKERS) --dist worksteal $(PYTEST_ARGS)
 DEFAULT_TESTS := not e2e and not browser and not own_target and not long
 PROTO := node/raftkv/server/etcd/rpc.proto
 # Mounts in a private namespace disappear with its last process, even if a test crashes.
@@ -120,7 +121,7 @@ test-lowest: $(VENV)-lowest/.installed ## test with the oldest supported version
 	$(VENV)-lowest/bin/python $(PYTEST) -m long $(LOWEST_LONG)
 
 test-previous: $(COMPILED) ## run the previous release's tests of the client and the command line
-	$(BIN)/python -m tests.previous_release -n $(WORKERS) --dist worksteal
+	$(BIN)/python -m tests.previous_release -n $(WORKERS) --dist worksteal $(PYTEST_ARGS)
 
 tools: ## build etcd, etcdctl and h2spec in build/tools, for the PATH of test-long (needs Go)
 	go build -C tests/compatibility/robustness -o $(CURDIR)/build/tools/etcd go.etcd.io/etcd/server/v3

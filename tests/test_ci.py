@@ -102,6 +102,7 @@ def test_the_gate_keeps_root_only_for_kubernetes(tmp_path):
     assert Path(variables["PWD"]).samefile(tmp_path / "home/raftkv")
     assert "GOPATH" not in variables  # it is in root's home
     assert variables["PIP_CERT"] == "ca"
+    assert variables["PYTEST_ARGS"] == "--exitfirst"
 
 
 @needs_linux

@@ -142,7 +142,7 @@ async def test_a_change_that_the_recorder_has_passed_ends_the_stream_unwritten(r
             rig.stream._recorder.advance(written)
             await rig.stream.probe()
             rig.events.open()
-            await asyncio.wait([rig.task])
+            await until(rig.task.done, what="the stream ends")
     assert all(cut.last < written for cut in rig.uploaded)
 
 
