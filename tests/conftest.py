@@ -74,10 +74,9 @@ def pytest_runtest_logfinish() -> None:
 
 @pytest.hookimpl(tryfirst=True, optionalhook=True)
 def pytest_timeout_set_timer(item: pytest.Item, settings: pytest_timeout.Settings) -> bool:
-    """Apply `TIME_FACTOR`. `--timeout=0` overrides the markers too, for runs on idle CPU time."""
-    if item.config.getoption("timeout") != 0:
-        scaled = settings._replace(timeout=time_limit(settings.timeout))
-        pytest_timeout.pytest_timeout_set_timer(item, scaled)
+    """Apply `TIME_FACTOR` to the default timeout, and to those of markers."""
+    scaled = settings._replace(timeout=time_limit(settings.timeout))
+    pytest_timeout.pytest_timeout_set_timer(item, scaled)
     return True
 
 
