@@ -4,8 +4,7 @@
 operator can crash at any point and resume.
 
 A pass does nothing if the cluster is paused, being deleted or has a name conflict. Otherwise it
-repairs the owned objects, then takes at most one step of bootstrap or of an operation. No operation
-starts in a pass that repairs the StatefulSet, but lost members are always replaced.
+repairs the owned objects, then takes at most one step of bootstrap or of an operation.
 `priorities.py` chooses the operation.
 """
 
@@ -42,12 +41,9 @@ from raftkv_operator.planner.bootstrap import (
     assess_formation,
 )
 from raftkv_operator.planner.canary import Rollout, assess_rollout
-from raftkv_operator.planner.encryption import next_step
-from raftkv_operator.planner.healing import replace_lost_members
 from raftkv_operator.planner.led_cluster import LedCluster, find_leader
-from raftkv_operator.planner.priorities import State, choose_step
-from raftkv_operator.planner.problems import find_problems, node_errors
-from raftkv_operator.planner.recovery import discard_old_members, recover
+from raftkv_operator.planner.priorities import choose_step
+from raftkv_operator.planner.problems import find_problems, unknown_field_problems
 from raftkv_operator.planner.repairs import has_drifted, name_conflict, removals, repairs
 from raftkv_operator.planner.restore import (
     finishing_restore,
@@ -55,7 +51,8 @@ from raftkv_operator.planner.restore import (
     restore_step,
 )
 from raftkv_operator.planner.scaling import desired_pods
-from raftkv_operator.planner.step import Fault, Operation, Step, Wait
+from raftkv_operator.planner.state import State
+from raftkv_operator.planner.step import Fault, Operation, Wait
 from raftkv_operator.planner.storage import (
     empty_claims,
     new_template,
@@ -65,10 +62,7 @@ from raftkv_operator.planner.storage import (
 from raftkv_operator.planner.storage_class import (
     backup_storage,
     postpone_scaling,
-    start_class_change,
 )
-from raftkv_operator.planner.upgrades import control_upgrade
-from raftkv_operator.planner.upkeep import with_upkeep
 from raftkv_operator.resources import (
     Targets,
     access_config_map,
@@ -163,14 +157,13 @@ def _plan_all(
     if cluster.is_deleting:
         return Plan(formation=formation, problems=problems)
     is_formed = isinstance(formation, Formed)
-    if cluster.unknown_fields:
-        return _only_heal(cluster, observed, led, formation, new_cluster_id)
     targets = structs.replace(
         _targets(cluster, observed, led, operator_namespace, is_formed=is_formed),
         working=rollout.working,
         offers_update=rollout.offers_update,
     )
-    desired = desired_objects(cluster, targets)
+    # Objects that were built without the unknown fields would undo their effect.
+    desired = [] if cluster.unknown_fields else desired_objects(cluster, targets)
     match name_conflict(cluster, observed, desired):
         case Fault() as problem:
             wait = Wait(UNHEALTHY_WAIT_SECONDS, problem.message)
@@ -179,86 +172,54 @@ def _plan_all(
             return Plan(formation=formation, wait=wait)
         case None:
             pass
-    encryption = next_step(cluster, observed, led, new_ca, is_formed=is_formed)
-    if encryption is not None and encryption.actions:
-        # Record first, because the objects are built from the recorded state.
-        return Plan(
-            formation=formation,
-            led=led,
-            actions=encryption.actions,
-            problems=problems,
-            operation=encryption.operation,
-        )
-    if is_formed and (record := start_class_change(cluster, observed)) is not None:
-        return Plan(formation=formation, led=led, actions=(record,), problems=problems)
     due = _due(cluster, targets, desired, is_formed=is_formed)
     repaired, is_held = _with_fallback(cluster, observed, targets, repairs(observed, due))
+    state = State(
+        cluster=cluster,
+        observed=observed,
+        is_formed=is_formed,
+        led=led,
+        targets=targets,
+        rollout=rollout,
+        has_repairs=bool(repaired),
+        awaits_stateful_set=is_held,
+        new_cluster_id=new_cluster_id,
+        new_ca=new_ca,
+    )
+    step = choose_step(state)
+    planned = Plan(
+        formation=formation,
+        led=led,
+        actions=(*step.actions, *step.afterward),
+        problems=problems,
+        operation=step.operation,
+    )
+    if step.runs_alone:
+        return planned
+    planned = structs.replace(
+        planned,
+        wait=step.wait or _wait(cluster, observed, formation),
+        ahead=(*map(describe, step.actions), *step.ahead),
+    )
+    if cluster.unknown_fields:
+        return structs.replace(planned, problems=unknown_field_problems(cluster, observed))
     template = None if is_formed or repaired else new_template(cluster, observed, targets)
-    recreated = empty_claims(cluster, observed) if template is None else (template,)
-    change = Step()
-    if is_formed:
-        state = State(
-            cluster=cluster,
-            observed=observed,
-            led=led,
-            targets=targets,
-            rollout=rollout,
-            new_cluster_id=new_cluster_id,
-        )
-        change = with_upkeep(state, choose_step(state))
-    if change.operation is None and encryption is not None:  # waiting for TLS blocks nothing else
-        change = structs.replace(encryption, actions=change.actions)
-    is_settled = change.operation is None and not repaired
-    upgrade = None if led is None else control_upgrade(led, is_settled=is_settled)
     actions: list[Action] = [
         *repaired,
         *removals(cluster, observed, desired),
         *_pod_replacements(cluster, observed, is_formed=is_formed),
-        *recreated,
+        *(empty_claims(cluster, observed) if template is None else (template,)),
         *_forming_step(cluster, observed, formation, new_cluster_id),
-        *(() if is_held and not change.is_healing else change.actions),
-        *(() if repaired or change.actions else refreshes(cluster, observed)),
+        *step.actions,
+        *(() if repaired or step.actions else refreshes(cluster, observed)),
         *clean_up(cluster, observed),
-        *(() if upgrade is None else (upgrade,)),
+        *step.afterward,
     ]
-    return Plan(
-        formation=formation,
-        led=led,
+    return structs.replace(
+        planned,
         actions=tuple(actions),
-        problems=problems if change.problem is None else (*problems, change.problem),
-        wait=change.wait or _wait(cluster, observed, formation),
-        operation=change.operation,
-        ahead=(*map(describe, change.actions), *change.ahead),
+        problems=problems if step.problem is None else (*problems, step.problem),
         growing=unfinished(cluster, observed, led) if is_formed else None,
-    )
-
-
-def _only_heal(
-    cluster: Cluster,
-    observed: Observed,
-    led: LedCluster | None,
-    formation: Formation,
-    new_cluster_id: str,
-) -> Plan:
-    """Plan for a spec with unknown fields: objects built without them would undo their effect."""
-    text = (
-        f"this operator does not know {', '.join(cluster.unknown_fields)}. It replaces lost "
-        "members, and changes nothing else until you remove these fields or upgrade it"
-    )
-    change, upgrade = Step(), None
-    if led is not None:
-        change = discard_old_members(led) or replace_lost_members(led) or change
-        upgrade = control_upgrade(led, is_settled=False)  # a hold, at most
-    elif isinstance(formation, Formed):
-        change = recover(cluster, observed, new_cluster_id) or change
-    return Plan(
-        formation=formation,
-        led=led,
-        actions=change.actions if upgrade is None else (*change.actions, upgrade),
-        problems=(Fault(Reason.UNKNOWN_FIELDS, text), *node_errors(observed.pods)),
-        wait=change.wait or _wait(cluster, observed, formation),
-        operation=change.operation,
-        ahead=(*map(describe, change.actions), *change.ahead),
     )
 
 

@@ -1,6 +1,7 @@
-"""What the operator does next with a bootstrapped cluster: see `RULES` at the end of this file.
+"""What the operator does next with a cluster: see the tables at the end of this file.
 
-One operation runs at a time. In every pass, the first rule that has a step is chosen. The step:
+One operation runs at a time. In every pass, the first of the `RULES` that has a step is chosen.
+The step:
 
     acts        It has actions. Nothing overtakes it.
     waits       It expects something soon, such as a learner that catches up. The rules in its
@@ -13,8 +14,8 @@ One operation runs at a time. In every pass, the first rule that has a step is c
 A step that is stuck itself overtakes nothing. An overtaken operation resumes in the first pass in
 which it can act.
 
-`plan.py` repairs the cluster's objects before this step, and `upkeep.py` adds the work that runs
-alongside any operation: growing claims, and replacing outdated pods whose nodes do not vote.
+Each entry of `ADJUSTMENTS` then adds to that step, or holds it back. `plan.py` repairs the
+cluster's objects and performs the result, without changing it.
 
 A pod is outdated if the spec has other pod settings, or asks for a restart. New settings are tried
 on one pod first. A node votes if it runs, and any leader counts it as a responding voter.
@@ -24,10 +25,9 @@ from collections.abc import Callable
 
 from msgspec import Struct, structs
 
-from raftkv_operator.model.cluster import Cluster
-from raftkv_operator.model.observed import Observed
 from raftkv_operator.model.reasons import Reason
 from raftkv_operator.planner import (
+    encryption,
     healing,
     hibernation,
     recovery,
@@ -35,23 +35,12 @@ from raftkv_operator.planner import (
     scaling,
     spreading,
     storage_class,
+    upgrades,
+    upkeep,
 )
-from raftkv_operator.planner.canary import Rollout
-from raftkv_operator.planner.led_cluster import LedCluster
+from raftkv_operator.planner.actions import describe
+from raftkv_operator.planner.state import State
 from raftkv_operator.planner.step import Operation, Step, StepName, waiting
-from raftkv_operator.resources import Targets
-
-
-class State(Struct, frozen=True, kw_only=True):
-    """Everything that the rules decide from."""
-
-    cluster: Cluster
-    observed: Observed
-    led: LedCluster | None  # None without a leader
-    targets: Targets
-    rollout: Rollout  # how far the spec's pod template has come
-    new_cluster_id: str
-
 
 NextStep = Callable[[State], Step | None]
 
@@ -63,9 +52,25 @@ class Rule(Struct, frozen=True):
 
 
 def choose_step(state: State) -> Step:
+    step = _first_step(state)
+    if step.runs_alone:
+        return step
+    for adjust in ADJUSTMENTS:
+        if _applies(adjust, state):
+            step = adjust(state, step)
+    return step
+
+
+def _applies(entry: object, state: State) -> bool:
+    if state.cluster.unknown_fields and entry not in DESPITE_UNKNOWN_FIELDS:
+        return False
+    return state.is_formed or entry in BEFORE_BOOTSTRAP
+
+
+def _first_step(state: State) -> Step:
     problem = None
     for rule in RULES:
-        step = rule.next_step(state)
+        step = rule.next_step(state) if _applies(rule.next_step, state) else None
         if step is None:
             continue
         problem = step.problem or problem
@@ -79,12 +84,30 @@ def _overtake(rule: Rule, step: Step, state: State) -> Step | None:
     if step.actions:
         return None
     for next_step in rule.while_waiting + (rule.while_stuck if step.is_stuck else ()):
-        if (other := next_step(state)) is not None and not other.is_stuck:
+        other = next_step(state) if _applies(next_step, state) else None
+        if other is not None and not other.is_stuck:
             return other
     return None
 
 
 # ---- the rules ------------------------------------------------------------------------------
+
+
+def record_tls(state: State) -> Step | None:
+    """Record the next stage of a change of TLS. `roll` then brings it to the pods."""
+    step = _tls_step(state)
+    return structs.replace(step, runs_alone=True) if step is not None and step.actions else None
+
+
+def _tls_step(state: State) -> Step | None:
+    facts = (state.cluster, state.observed, state.led, state.new_ca)
+    return encryption.next_step(*facts, is_formed=state.is_formed)
+
+
+def record_class_change(state: State) -> Step | None:
+    """Record that the spec has another storage class, which `change_class` then acts on."""
+    record = storage_class.start_class_change(state.cluster, state.observed)
+    return None if record is None else Step(actions=(record,), runs_alone=True)
 
 
 def hibernate(state: State) -> Step | None:
@@ -172,7 +195,37 @@ def spread(state: State) -> Step | None:
     return None if state.led is None else spreading.spread(state.led)
 
 
+# ---- the adjustments ------------------------------------------------------------------------
+
+
+def report_tls(state: State, step: Step) -> Step:
+    """Report what a change of TLS waits for, unless there is an operation to report."""
+    waits = _tls_step(state) if step.operation is None else None
+    return step if waits is None else structs.replace(waits, actions=step.actions)
+
+
+def await_stateful_set(state: State, step: Step) -> Step:
+    """Postpone the actions until the StatefulSet is repaired, unless they restore lost voters."""
+    if not state.awaits_stateful_set or step.is_healing:
+        return step
+    return structs.replace(step, actions=(), ahead=(*map(describe, step.actions), *step.ahead))
+
+
+def control_upgrade(state: State, step: Step) -> Step:
+    """Hold an upgrade at any time, but resume or finalize it only once the spec is reached."""
+    if state.led is None:
+        return step
+    is_settled = step.operation is None and not (state.has_repairs or state.cluster.unknown_fields)
+    request = upgrades.control_upgrade(state.led, is_settled=is_settled)
+    return step if request is None else structs.replace(step, afterward=(request,))
+
+
+# ---- the tables -----------------------------------------------------------------------------
+
 RULES = (
+    # The cluster's objects are built from these records, so each has a pass of its own.
+    Rule(record_tls),
+    Rule(record_class_change),
     # Nothing else is worth doing for pods that are to stop, unless their data must be saved first.
     # Then a requested restart gives the members new claims in turn, and `heal` fills each of them.
     Rule(hibernate, while_stuck=(heal, restart_unready_voter, roll)),
@@ -194,3 +247,18 @@ RULES = (
     # Last, because any other restart lets the scheduler choose a machine too.
     Rule(spread),
 )
+
+ADJUSTMENTS = (
+    # Alongside any operation: grow claims, and replace outdated pods whose nodes do not vote.
+    upkeep.with_upkeep,
+    # This is no rule, because waiting for TLS blocks nothing else.
+    report_tls,
+    # A pod that is deleted now would be recreated from the wrong StatefulSet.
+    await_stateful_set,
+    # Last, because it has to know whether any operation is left.
+    control_upgrade,
+)
+
+# All entries apply, except in two situations, in which only these do.
+BEFORE_BOOTSTRAP = (record_tls, control_upgrade)
+DESPITE_UNKNOWN_FIELDS = (recover_quorum, heal, control_upgrade)

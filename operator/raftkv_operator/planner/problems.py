@@ -41,6 +41,15 @@ def node_errors(pods: Iterable[PodView], *, delays: bool = False) -> list[Fault]
     return faults
 
 
+def unknown_field_problems(cluster: Cluster, observed: Observed) -> tuple[Fault, ...]:
+    """Return the problems that do not depend on understanding the whole spec."""
+    text = (
+        f"this operator does not know {', '.join(cluster.unknown_fields)}. It replaces lost "
+        "members, and changes nothing else until you remove these fields or upgrade it"
+    )
+    return (Fault(Reason.UNKNOWN_FIELDS, text), *node_errors(observed.pods))
+
+
 def find_problems(
     cluster: Cluster,
     observed: Observed,

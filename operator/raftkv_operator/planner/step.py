@@ -90,6 +90,8 @@ class Step(Struct, frozen=True, kw_only=True):
     wait: Wait | None = None
     problem: Fault | None = None
     is_stuck: bool = False  # the wait may never end, so other operations may overtake it
+    runs_alone: bool = False  # the pass does nothing else, and repairs no object
+    afterward: tuple[Action, ...] = ()  # actions for the very end of the pass
 
     @property
     def is_blocked(self) -> bool:

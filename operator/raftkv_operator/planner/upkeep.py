@@ -12,10 +12,10 @@ from raftkv_operator.planner.actions import (
     are_resizes,
 )
 from raftkv_operator.planner.led_cluster import LedCluster
-from raftkv_operator.planner.priorities import State
 from raftkv_operator.planner.rolling import (
     replace_broken_pods,
 )
+from raftkv_operator.planner.state import State
 from raftkv_operator.planner.step import Operation, Step, StepName
 from raftkv_operator.planner.storage import (
     leftover,
