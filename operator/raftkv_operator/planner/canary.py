@@ -16,13 +16,11 @@ from enum import Enum, auto
 from msgspec import Struct, structs
 
 from raftkv_operator.model.cluster import Cluster
-from raftkv_operator.model.objects import is_deleting
 from raftkv_operator.model.observed import DISK_FULL, Observed, PodView
 from raftkv_operator.model.pod_status import LASTING_SECONDS
 from raftkv_operator.model.reasons import Reason
 from raftkv_operator.model.status import TemplateStatus, UpgradeState
-from raftkv_operator.planner import attempts, pod_settings
-from raftkv_operator.planner.claims import is_being_moved, is_stranded
+from raftkv_operator.planner import attempts, moves, pod_settings
 from raftkv_operator.planner.led_cluster import LedCluster
 from raftkv_operator.planner.pinning import pinned_pods, pinning_problem
 from raftkv_operator.planner.pods import (
@@ -97,6 +95,7 @@ def assess_rollout(cluster: Cluster, observed: Observed, led: LedCluster | None)
     return structs.replace(
         rollout,
         pinned=pinned,
+        is_needed_early=_is_needed_early(cluster, observed, led, rollout, pinned),
         problem=problem or pinning_problem(cluster, observed, pinned),
         record=_record(cluster, observed, led, rollout),
     )
@@ -116,61 +115,51 @@ def _assess(
         is_calm = not any(pod.recent_exits for pod in updated)
         if is_calm and not all(_is_on_probation(cluster, working, observed, pod) for pod in good):
             return Rollout(stage=Stage.SPREADING, working=working)
-    voters = voter_names(cluster, led)
-    # A new member that finds no machine says little about the template, and may wait for ever.
-    tried = [pod for pod in updated if pod.name in voters or not pod.is_unschedulable]
-    # A move to other machines tries the template on a new member, which must therefore get it.
-    # An old member that is evicted during the move only shows that its volume cannot follow.
-    is_moving = led is not None and any(is_being_moved(cluster, observed, name) for name in pinned)
-    has_no_machine = any(
-        pod.name not in voters and pod.is_unschedulable and not pod.awaits_machine
-        for pod in updated
-    )
-    if is_moving and not has_no_machine:
-        tried = [pod for pod in tried if not is_stranded(cluster, observed, pod.name)]
+    tried = moves.fair_trials(cluster, observed, led, pinned, updated)
     canaries = tuple(sorted(tried, key=lambda pod: (not pod.recent_exits, -pod.unready_seconds)))
     stage, problem = _stage_of(cluster, observed, led, canaries)
     if canaries or stage is Stage.STOPPED:
-        # With the working template, a lost member would get its new volume on an old machine.
-        if is_moving:
-            is_needed = stage is Stage.TRYING and any(
-                _may_lose_volume(observed, name) for name in voters
-            )
-        else:
-            is_needed = (
-                bool(pinned)
-                and stage is not Stage.STOPPED
-                and any(_awaits_new_volume(observed, pod) for pod in canaries)
-            )
-        return Rollout(
-            stage=stage,
-            working=working,
-            canaries=canaries,
-            problem=problem,
-            is_needed_early=is_needed,
-        )
+        return Rollout(stage=stage, working=working, canaries=canaries, problem=problem)
+    return _offer(cluster, working, observed, led, pinned)
+
+
+def _offer(
+    cluster: Cluster,
+    working: Cluster,
+    observed: Observed,
+    led: LedCluster | None,
+    pinned: Mapping[str, str],
+) -> Rollout:
+    """Offer a template that no pod is trying yet, if a pod can be spared for it."""
+    voters = voter_names(cluster, led)
     away = restarting(observed, voters)
     if len(away) == 1 and _is_offered(cluster, observed):
         return Rollout(stage=Stage.OFFERED, working=working)  # the canary is on its way
     candidate = None if away else _candidate(cluster, working, observed, led, pinned)
     # If Kubernetes refuses the working template, the new one may be the correction.
     is_refused = any(name in observed.refused for name in voters)
-    has_canary = candidate is not None or (is_moving and not away)
+    has_canary = candidate is not None or (moves.is_moving(led, pinned) and not away)
     if has_canary or is_refused or (led is not None and _can_spare_a_voter(led)):
         return Rollout(stage=Stage.OFFERED, working=working, candidate=candidate)
     return Rollout(stage=Stage.WAITING, working=working)
 
 
-def _may_lose_volume(observed: Observed, name: str) -> bool:
-    pod = observed.pod(name)
-    lacks_machine = pod is not None and (pod.is_unschedulable or is_lost(pod))
-    return lacks_machine or observed.is_claim_terminating(name)
-
-
-def _awaits_new_volume(observed: Observed, pod: PodView) -> bool:
-    """Return whether the pod has no machine, and could not use its volume with any template."""
-    claim = observed.claim_of(pod.name)
-    return pod.is_unschedulable and (pod.facts.is_known_lost or claim is None or is_deleting(claim))
+def _is_needed_early(
+    cluster: Cluster,
+    observed: Observed,
+    led: LedCluster | None,
+    rollout: Rollout,
+    pinned: Mapping[str, str],
+) -> bool:
+    """Return whether the working template would put a lost member's volume on an old machine."""
+    if not pinned or rollout.stage is Stage.STOPPED:
+        return False
+    if moves.is_moving(led, pinned):
+        is_at_risk = any(
+            moves.may_lose_volume(observed, name) for name in voter_names(cluster, led)
+        )
+        return is_at_risk and rollout.stage is Stage.TRYING
+    return any(moves.awaits_new_volume(observed, pod) for pod in rollout.canaries)
 
 
 # ---- judging the canary ---------------------------------------------------------------------
