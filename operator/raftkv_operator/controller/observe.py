@@ -16,7 +16,7 @@ from msgspec import structs
 from raftkv_operator.kube.clusters import ClusterKey
 from raftkv_operator.kube.endpoints import Endpoints, Routing
 from raftkv_operator.kube.machines import Machines
-from raftkv_operator.kube.pod_failures import PodFailures
+from raftkv_operator.kube.pod_failures import PodFailures, classes_named
 from raftkv_operator.kube.rest import Kube
 from raftkv_operator.kube.watch import Caches
 from raftkv_operator.model import names, pod_status
@@ -52,6 +52,7 @@ from raftkv_operator.model.pod_status import is_ready, is_stuck
 from raftkv_operator.nodes.ca import Secrets
 from raftkv_operator.nodes.client import Nodes
 from raftkv_operator.nodes.credentials import Identity
+from raftkv_operator.planner.claims import created_for
 from raftkv_operator.planner.pinning import scheduling_change
 from raftkv_operator.planner.spreading import awaiting_machine
 from raftkv_operator.resources import (
@@ -159,7 +160,10 @@ async def observe(
         is_ca_lost=await secrets.is_gone(cluster, now, is_awaited=is_ca_awaited),
         jobs=jobs,
     )
-    return structs.replace(observed, stalled=await _stalled(observed, pod_failures, now))
+    stalled = await _stalled(observed, pod_failures, now)
+    classes = filter(None, (created_for(claim)[1] for claim in claims.values()))
+    refused_classes = classes_named(classes, stalled.values())
+    return structs.replace(observed, stalled=stalled, refused_classes=refused_classes)
 
 
 async def _machine_facts(

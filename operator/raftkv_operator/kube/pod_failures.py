@@ -5,7 +5,7 @@ attached, appear only in Events. Events are read only while a pod is missing or 
 """
 
 import re
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from datetime import datetime
 
 from msgspec import Struct
@@ -199,6 +199,14 @@ class PodFailures:
             events.sort(key=_last_time, reverse=True)
             known = self._cache[key] = _Cached(now, cache_seconds, events)
         return known.events
+
+
+def classes_named(classes: Iterable[str], reasons: Collection[str]) -> frozenset[str]:
+    """Return the storage classes that the ``reasons`` of stalled pods blame.
+
+    A quota or a policy refuses a claim before it exists, so only an Event names its class.
+    """
+    return frozenset(name for name in classes if any(name in reason for reason in reasons))
 
 
 def _claim_names(pod: JsonObject) -> Iterator[str]:

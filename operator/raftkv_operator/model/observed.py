@@ -241,6 +241,7 @@ class Observed(Struct, frozen=True, kw_only=True):
     archive_pods: tuple[JsonObject, ...] = ()
     jobs: tuple[JsonObject, ...] = ()  # backups and restores
     stalled: Mapping[str, str] = {}  # why a Job or an archiver pod cannot start, by its UID
+    refused_classes: frozenset[str] = frozenset()  # members' storage classes that stall those
     claims: Mapping[str, JsonObject] = {}  # volume claims with our labels, by name
     cluster_domain: str = "cluster.local"
     tokens: TokenKeys | None = None  # None if unavailable in this pass

@@ -260,7 +260,7 @@ def backup_storage(cluster: Cluster, observed: Observed) -> StorageSpec | None:
     if cron_job is not None and scratch_class(cron_job) == storage.storage_class_name:
         return None
     _, previous = created_for(observed.claims[names.claim(wrong[0])])
-    if previous and any(previous in reason for reason in observed.stalled.values()):
+    if previous in observed.refused_classes:
         return None
     return structs.replace(storage, storage_class_name=previous)
 
