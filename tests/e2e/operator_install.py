@@ -59,9 +59,9 @@ class OperatorInstall:
         self._install(_RELEASE, NAMESPACE, "--reuse-values", command="upgrade", source=source)
         self.wait_running()
 
-    def upgrade_chart(self) -> None:
+    def upgrade_chart(self, *options: str) -> None:
         """Upgrade to the chart and image under test."""
-        self._install(_RELEASE, NAMESPACE, "--reuse-values", command="upgrade")
+        self._install(_RELEASE, NAMESPACE, "--reuse-values", *options, command="upgrade")
         self.wait_running()
 
     def upgrade_as_documented(self) -> None:

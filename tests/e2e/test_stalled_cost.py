@@ -25,9 +25,6 @@ async def _stall(world: World) -> Operator:
     world.apply_cluster(replicas=1, podTemplate={"nodeSelector": {"no-such-label": "true"}})
     await Kubelets(world).run(operator, 10)
     world.on_pods = lambda: None
-    (pod,) = world.kubernetes.of("pods")
-    del pod["status"]["containerStatuses"]  # no kubelet reports on an unscheduled pod
-    world.kubernetes.put("pods", pod)
     (claim,) = world.kubernetes.of("persistentvolumeclaims")
     world.kubernetes.put("persistentvolumeclaims", {**claim, "status": {"phase": "Pending"}})
     world.kubernetes.stuck_volumes.add(claim["metadata"]["name"])

@@ -22,6 +22,7 @@ from aiohttp import web
 
 from raftkv_operator.model import names
 from raftkv_operator.model.objects import JsonObject, ResourceKind
+from raftkv_operator.model.pod_status import is_ready
 from raftkv_operator.resources import (
     CLAIM,
     ENDPOINT_SLICE,
@@ -113,10 +114,16 @@ class FakeKubernetes:
         self._notify(plural, "MODIFIED" if before else "ADDED", stored)
         return stored
 
-    def put_machine(self, name: str, labels=None, *, is_up=True, cpu="8", **spec: Any) -> None:
+    def put_machine(
+        self, name: str, labels=None, *, is_up=True, since=None, cpu="8", **spec: Any
+    ) -> None:
         """Store a Node. Nothing watches those, so they have no history."""
         labels = {HOSTNAME: name, **(labels or {})}
-        ready = {"type": "Ready", "status": "True" if is_up else "Unknown"}
+        ready = {
+            "type": "Ready",
+            "status": "True" if is_up else "Unknown",
+            "lastTransitionTime": since,
+        }
         self.objects["nodes", "", name] = {
             "metadata": {"name": name, "namespace": "", "labels": labels},
             "spec": spec,
@@ -582,10 +589,9 @@ def _slice(service: JsonObject, name: str, endpoints: list[JsonObject]) -> JsonO
 
 
 def _endpoint(pod: JsonObject, *, is_always_ready: bool) -> JsonObject:
-    (ready,) = [item for item in pod["status"]["conditions"] if item["type"] == "Ready"]
     return {
         "addresses": [pod["status"]["podIP"]],
-        "conditions": {"ready": is_always_ready or ready["status"] == "True"},
+        "conditions": {"ready": is_always_ready or is_ready(pod)},
         "targetRef": {
             "kind": "Pod",
             "name": pod["metadata"]["name"],

@@ -1,11 +1,13 @@
 """Kubelets and admission for the fake world: a pod runs only if its template can work.
 
 Each container has its own state, so a pod can be unready while its node votes. A sidecar's image
-says how it behaves: see `Kubelets._sidecar`.
+says how it behaves: see `Kubelets._sidecar`. `test_kubelets.py` compares the statuses with those of
+real pods.
 """
 
 from datetime import timedelta
 
+from raftkv_operator.model import pod_status
 from raftkv_operator.model.objects import JsonObject, seconds_of, time_text
 from raftkv_operator.model.observed import NodeProblem
 from tests.operator.fake_kubernetes import RefusedError
@@ -14,6 +16,11 @@ from tests.operator.world import Operator, World
 STEP = timedelta(seconds=10)
 _KEY_MISMATCH = NodeProblem(code="CertificateRejected", severity="error", message="key mismatch")
 SLOW_START_SECONDS = 100
+_BACK_OFF_SECONDS = 70  # how often a crashing container runs, for one step
+_GRACE_SECONDS = 30
+_TOLERATED_SECONDS = 300  # until Kubernetes evicts the pods of a lost machine
+# A pod's first condition is Ready. This keeps its place until a kubelet has reported.
+UNREPORTED = "Unreported"
 _FLAKY_UP_SECONDS, _FLAKY_PERIOD_SECONDS = 25, 40
 
 
@@ -51,10 +58,32 @@ def is_bad(spec: JsonObject) -> bool:
     return bool(failure_of(spec) or spec.get("nodeSelector") or spec.get("priorityClassName"))
 
 
+def outline(pod: JsonObject, now_seconds: float) -> str:
+    """Describe the parts of a status that tell a dead kubelet from a working one."""
+    conditions = {item["type"]: item for item in pod["status"].get("conditions", ())}
+    ready, since = conditions.get("Ready", {}), pod_status.lost_since(pod)
+    parts = (
+        f"Ready={ready.get('status')}",
+        ready.get("reason"),
+        *(
+            f"container {next(iter(item['state']))} and {'ready' if item['ready'] else 'unready'}"
+            for item in pod["status"].get("containerStatuses", ())
+        ),
+        conditions.get("DisruptionTarget", {}).get("reason"),
+        pod_status.is_stuck_terminating(pod, now_seconds) and "overdue",
+        since is not None and since < now_seconds and "looks lost",
+    )
+    return ", ".join(filter(None, parts))
+
+
 class Kubelets:
     def __init__(self, world: World) -> None:
         self.world = world
         self.lost: set[str] = set()  # pods whose machine is off
+        self.crashing: set[str] = set()  # pods that run out of memory, whatever their template is
+        self.without_image: set[str] = set()
+        self.stopping: set[str] = set()  # UIDs of pods whose deletion does not finish
+        self._lost_at: dict[str, float] = {}  # by pod UID
         self.restarting: dict[str, int] = {}  # steps until the container is back, by pod UID
         world.may_lose_quorum = True
         world.on_pods = self._run
@@ -82,6 +111,11 @@ class Kubelets:
 
     def restart_container(self, name: str) -> None:
         self.restarting[self.pod(name)["metadata"]["uid"]] = 2
+
+    def delete_slowly(self, name: str) -> None:
+        metadata = self.pod(name)["metadata"]
+        metadata["deletionTimestamp"] = time_text(self.world.now.timestamp() + _GRACE_SECONDS)
+        self.stopping.add(metadata["uid"])
 
     def _age(self, pod: JsonObject) -> float:
         return self.world.now.timestamp() - seconds_of(pod["metadata"]["creationTimestamp"])
@@ -134,41 +168,94 @@ class Kubelets:
         nodes.silent, nodes.held = set(self.lost), set()
         has_no_leader = bool(nodes.formed) and not nodes.has_quorum()
         for pod in self.world.kubernetes.of("pods"):
-            name, uid, status = pod["metadata"]["name"], pod["metadata"]["uid"], pod["status"]
+            name, conditions = pod["metadata"]["name"], pod["status"]["conditions"]
+            ready = conditions[0]
             if "creationTimestamp" not in pod["metadata"]:
                 pod["metadata"]["creationTimestamp"] = now
+                ready["type"] = UNREPORTED
+                conditions.append(
+                    {"type": "PodScheduled", "status": "True", "lastTransitionTime": now}
+                )
                 _inject(pod)
-            ready = status["conditions"][0]
-            ready.setdefault("lastTransitionTime", now)
-            node, *others = pod["spec"]["containers"]
-            has_kubelet = name not in self.lost and not pod["spec"].get("nodeSelector")
-            sidecars = [self._sidecar(pod, item) for item in others if has_kubelet]
-            if pod["spec"].get("readinessGates") or not all(item["ready"] for item in sidecars):
-                nodes.held.add(name)
+            if is_bad(pod["spec"]):
+                nodes.broken.add(pod["metadata"]["uid"])
             if has_no_leader:  # a node's readiness needs one
                 nodes.held.add(name)
-            container = failure_of(pod["spec"])
-            if node["image"] == "slow" and self._age(pod) < SLOW_START_SECONDS:
-                nodes.silent.add(name)
-            if self.restarting.get(uid):
-                self.restarting[uid] -= 1
-                nodes.silent.add(name)
-                container = container or {"state": {"terminated": {"exitCode": 0}}}
-            elif container is None and name not in self.lost and not nodes.is_ready(name):
-                container = {"state": {"running": {}}}
-            own = [] if container is None else [{"name": "raftkv", **container}]
-            status["containerStatuses"] = [*sidecars, *own]
             if pod["spec"].get("nodeSelector"):
-                unschedulable = {
-                    "type": "PodScheduled",
-                    "status": "False",
-                    "reason": "Unschedulable",
-                }
-                status["conditions"] = [ready, unschedulable]
-            if is_bad(pod["spec"]):
-                nodes.broken.add(uid)
+                conditions[1:] = [
+                    {"type": "PodScheduled", "status": "False", "reason": "Unschedulable"}
+                ]
+            elif name in self.lost:
+                self._show_machine(pod, now, is_up=False)
+                self._abandon(pod)
+            else:
+                self._show_machine(pod, now, is_up=True)
+                self._report(pod, now)
             if str(nodes.is_ready(name)) != ready["status"]:
                 ready["lastTransitionTime"] = now
+
+    def _show_machine(self, pod: JsonObject, now: str, *, is_up: bool) -> None:
+        """Give a pod a Node of its own when it is lost, and update that when it returns."""
+        if is_up == (pod["metadata"]["uid"] in self._lost_at):
+            name = pod["spec"].setdefault("nodeName", f"machine-of-{pod['metadata']['name']}")
+            self.world.kubernetes.put_machine(name, is_up=is_up, since=now)
+
+    def _abandon(self, pod: JsonObject) -> None:
+        """Leave the last report of a dead kubelet as it is, and evict the pod in the end."""
+        if "nodeName" not in pod["spec"] or "deletionTimestamp" in pod["metadata"]:
+            return
+        now = self.world.now.timestamp()
+        due = self._lost_at.setdefault(pod["metadata"]["uid"], now) + _TOLERATED_SECONDS
+        if now >= due:
+            pod["metadata"]["deletionTimestamp"] = time_text(due + _GRACE_SECONDS)
+            evicted = {"type": "DisruptionTarget", "reason": "DeletionByTaintManager"}
+            pod["status"]["conditions"].append({**evicted, "status": "True"})
+
+    def _report(self, pod: JsonObject, now: str) -> None:
+        nodes, name, uid = self.world.nodes, pod["metadata"]["name"], pod["metadata"]["uid"]
+        if self._lost_at.pop(uid, None) and "deletionTimestamp" in pod["metadata"]:
+            self.world.kubernetes.remove("pods", name)
+            return
+        sidecars = [self._sidecar(pod, item) for item in pod["spec"]["containers"][1:]]
+        if pod["spec"].get("readinessGates") or not all(item["ready"] for item in sidecars):
+            nodes.held.add(name)
+        if (container := self._silent_container(pod, now)) is not None:
+            nodes.silent.add(name)
+        is_ready = nodes.is_ready(name)
+        passes_probe = container is None and (is_ready or bool(pod["spec"].get("readinessGates")))
+        own = {
+            "name": "raftkv",
+            "ready": passes_probe,
+            "state": {"running": {}},
+            **(container or {}),
+        }
+        pod["status"]["containerStatuses"] = [*sidecars, own]
+        ready = pod["status"]["conditions"][0]
+        ready.update(type="Ready", reason="" if is_ready else "ContainersNotReady")
+        ready.setdefault("lastTransitionTime", now)
+
+    def _silent_container(self, pod: JsonObject, now: str) -> JsonObject | None:
+        """Return the status of the node's container, if the node does not respond."""
+        name, uid = pod["metadata"]["name"], pod["metadata"]["uid"]
+        container = failure_of(pod["spec"])
+        if name in self.without_image:
+            self.restarting[uid] = 1
+            return {"state": {"waiting": {"reason": "ImagePullBackOff"}}}
+        if name in self.crashing:
+            container = _crashing(exitCode=137, reason="OOMKilled")
+        starting = {"started": False, "state": {"running": {"startedAt": now}}}
+        is_retried = self._age(pod) % _BACK_OFF_SECONDS >= _BACK_OFF_SECONDS - STEP.seconds
+        if container and "lastState" in container and is_retried:
+            container |= starting
+        if steps := self.restarting.get(uid):
+            self.restarting[uid] -= 1
+            return container or (
+                starting if steps == 1 else {"state": {"terminated": {"exitCode": 0}}}
+            )
+        is_slow = pod["spec"]["containers"][0]["image"] == "slow"
+        if uid in self.stopping or (is_slow and self._age(pod) < SLOW_START_SECONDS):
+            return container or {}
+        return container
 
 
 def _inject(pod: JsonObject) -> None:

@@ -19,7 +19,8 @@ BUSY = "Insufficient cpu"
 TAINTED = "node(s) had untolerated taint(s)"
 _OTHER_POOL = "node(s) didn't match Pod's node affinity/selector"
 _ELSEWHERE = "node(s) didn't match PersistentVolume's node affinity"
-_ZONE = "topology.kubernetes.io/zone"
+_TOO_CLOSE = "node(s) didn't match pod anti-affinity rules"
+ZONE = "topology.kubernetes.io/zone"
 _REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
 
 
@@ -27,6 +28,13 @@ def in_pool(pool: str) -> JsonObject:
     """Return a `podTemplate` that selects a pool of machines."""
     term = {"matchExpressions": [{"key": "pool", "operator": "In", "values": [pool]}]}
     return {"affinity": {"nodeAffinity": {_REQUIRED: {"nodeSelectorTerms": [term]}}}}
+
+
+def apart(topology_key: str = HOSTNAME, instance: str = "demo") -> JsonObject:
+    """Return a `podTemplate` with a required anti-affinity."""
+    selector = {"matchLabels": {"app.kubernetes.io/instance": instance}}
+    term = {"topologyKey": topology_key, "labelSelector": selector}
+    return {"affinity": {"podAntiAffinity": {_REQUIRED: [term]}}}
 
 
 def forbid_reading_machines(world: World) -> None:
@@ -43,6 +51,8 @@ class Machines(Kubelets):
         self.zones: dict[str, str] = {}  # by machine; the others are zones of their own
         self.full: set[str] = set()  # the UIDs of claims
         self.autoscaler_seconds: float | None = None  # how long it takes to add a machine
+        self.unnoticed: set[str] = set()  # machines that are off, but whose Nodes are still Ready
+        self._changes: dict[str, tuple[str | None, str]] = {}  # each machine's state, and its time
         self._random = Random(seed)
 
     def add(self, name: str, pool: str = "main", state: str | None = None) -> None:
@@ -83,14 +93,17 @@ class Machines(Kubelets):
 
     def _labels(self, machine: str) -> dict[str, str]:
         pool, zone = self.pools.get(machine, "main"), self.zones.get(machine, machine)
-        return {HOSTNAME: machine, _ZONE: zone, "pool": pool}
+        return {HOSTNAME: machine, ZONE: zone, "pool": pool}
 
     def _affinity(self, pod: str) -> dict[str, str]:
         claim = self.world.kubernetes.get("persistentvolumeclaims", f"data-{pod}")
         if claim is None or (home := self.homes.get(claim["metadata"]["uid"])) is None:
             return {}
-        key = _ZONE if claim["spec"].get("storageClassName", "").startswith("zonal") else HOSTNAME
+        key = ZONE if claim["spec"].get("storageClassName", "").startswith("zonal") else HOSTNAME
         return {key: self._labels(home)[key]}
+
+    def _show_machine(self, pod: JsonObject, now: str, *, is_up: bool) -> None:
+        """Do nothing, because `_publish` stores all Nodes."""
 
     def _publish(self) -> None:
         """Store the Nodes and the PersistentVolumes."""
@@ -98,13 +111,18 @@ class Machines(Kubelets):
         for item in kubernetes.of("nodes"):
             del kubernetes.objects["nodes", "", item["metadata"]["name"]]
         for name, state in self.states.items():
+            if name not in self._changes or self._changes[name][0] != state:
+                self._changes[name] = (state, time_text(self.world.now.timestamp()))
+            since = self._changes[name][1]
+            key = {TAINTED: "dedicated", CORDONED: "node.kubernetes.io/unschedulable"}.get(state)
             kubernetes.put_machine(
                 name,
                 self._labels(name),
                 is_up=state != OFF,
                 cpu="0" if state == BUSY else "8",
                 unschedulable=state == CORDONED,
-                taints=[{"key": "dedicated", "effect": "NoSchedule"}] * (state == TAINTED),
+                taints=[{"key": key, "effect": "NoSchedule", "timeAdded": since}] * bool(key),
+                since=since,
             )
         for name in self.placement():
             kubernetes.put_volume(name, self._affinity(name))
@@ -117,7 +135,7 @@ class Machines(Kubelets):
         if "creationTimestamp" in pod["metadata"] and self._age(pod) >= self.autoscaler_seconds:
             name = f"added{len(self.pools)}"
             self.add(name, _pool_of(pod) or "main")
-            self.zones[name] = affinity.get(_ZONE, name)
+            self.zones[name] = affinity.get(ZONE, name)
 
     def placement(self) -> dict[str, str | None]:
         pods = self.world.kubernetes.of("pods")
@@ -141,18 +159,33 @@ class Machines(Kubelets):
             for pod in pods
             if "nodeName" not in pod["spec"] and not pod["spec"].get("nodeSelector")
         }
-        off = {name for name, place in self.placement().items() if self.states.get(place) == OFF}
+        off = {
+            name
+            for name, place in self.placement().items()
+            if place in self.unnoticed or (place and self.states.get(place, OFF) == OFF)
+        }
         self.lost = off | {name for name, reason in reasons.items() if reason}
         if self.full:
             self._run_out_of_space()
         super()._run()
         self._publish()
         for name, reason in reasons.items():
-            ready, *before = self.pod(name)["status"]["conditions"]
-            since = {"lastTransitionTime": time_text(self.world.now.timestamp())}
-            unscheduled = {"type": "PodScheduled", "status": "False", "reason": "Unschedulable"}
-            condition = {**(before[0] if before else since), **unscheduled, "message": reason}
-            self.pod(name)["status"]["conditions"] = [ready, condition] if reason else [ready]
+            conditions = self.pod(name)["status"]["conditions"]
+            condition = {"type": "PodScheduled", "status": str(not reason)}
+            if conditions[1:] and conditions[1]["status"] == condition["status"]:
+                condition |= conditions[1]
+            condition.setdefault("lastTransitionTime", time_text(self.world.now.timestamp()))
+            if reason:
+                condition |= {"reason": "Unschedulable", "message": reason}
+            conditions[1:] = [condition]
+
+    def _is_too_close(self, pod: JsonObject, machine: str) -> bool:
+        return any(
+            self._labels(place)[term["topologyKey"]] == self._labels(machine)[term["topologyKey"]]
+            for term in pod["spec"]["affinity"].get("podAntiAffinity", {}).get(_REQUIRED, ())
+            if term["labelSelector"]["matchLabels"].items() <= pod["metadata"]["labels"].items()
+            for place in filter(None, self.placement().values())
+        )
 
     def _schedule(self, pod: JsonObject) -> str | None:
         """Put the pod on the emptiest machine that suits it, or return why there is none."""
@@ -166,6 +199,7 @@ class Machines(Kubelets):
             name: state
             or (None if _pool_of(pod) in (None, self._labels(name)["pool"]) else _OTHER_POOL)
             or (None if name in mounting else _ELSEWHERE)
+            or (_TOO_CLOSE if self._is_too_close(pod, name) else None)
             for name, state in self.states.items()
         }
         free = [name for name, objection in objections.items() if objection is None]
@@ -191,7 +225,7 @@ def _pool_of(pod: JsonObject) -> str | None:
 
 def _ignored_by(pod: JsonObject) -> list[str]:
     """Return the pods that the pod's anti-affinity does not count."""
-    if (avoided := pod["spec"]["affinity"].get("podAntiAffinity")) is None:
+    if (avoided := pod["spec"]["affinity"].get("podAntiAffinity")) is None or _REQUIRED in avoided:
         return []
     (preference,) = avoided["preferredDuringSchedulingIgnoredDuringExecution"]
     expressions = preference["podAffinityTerm"]["labelSelector"].get("matchExpressions", ())

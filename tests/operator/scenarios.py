@@ -134,13 +134,16 @@ def delete_claims(world: World, *ordinals: int) -> None:
 def machine_lost(world: World) -> None:
     """Power off demo-2's machine, which Kubernetes has reported as unready for an hour."""
     for ordinal in range(3):
-        world.kubernetes.put_machine(f"m{ordinal}", is_up=ordinal != 2)
+        world.kubernetes.put_machine(
+            f"m{ordinal}", is_up=ordinal != 2, since="2026-11-21T09:00:00Z"
+        )
         world.kubernetes.put_volume(f"demo-{ordinal}", {HOSTNAME: f"m{ordinal}"})
     world.nodes.silent.add("demo-2")
     pod = world.kubernetes.get("pods", "demo-2")
     assert pod is not None
     condition = {"type": "Ready", "status": "False", "lastTransitionTime": "2026-11-21T09:00:00Z"}
     pod["status"]["conditions"] = [condition]
+    pod["spec"]["nodeName"] = "m2"
     world.kubernetes.put("pods", pod, is_spec_changed=False)
     remove = world.kubernetes.on_claim_gone
 

@@ -13,6 +13,7 @@ from datetime import datetime
 
 from msgspec import structs
 
+from raftkv_operator.controller.loss_clock import LossClock
 from raftkv_operator.kube.clusters import ClusterKey
 from raftkv_operator.kube.endpoints import Endpoints, Routing
 from raftkv_operator.kube.machines import Machines
@@ -82,6 +83,7 @@ async def observe(
     endpoints: Endpoints,
     pod_failures: PodFailures,
     machines: Machines,
+    loss_clock: LossClock,
     identity: Identity,
     secrets: Secrets,
     now: datetime,
@@ -102,7 +104,7 @@ async def observe(
     claims = await _claims(cluster, kube, caches)
     # These reads may be slow, so they precede the nodes' reports, which must be fresh.
     facts = await asyncio.gather(
-        *(_machine_facts(cluster, pod, claims, machines, now) for pod in pods)
+        *(_machine_facts(cluster, pod, pods, claims, machines, now=now) for pod in pods)
     )
     responses = await asyncio.gather(*(_read_status(nodes, pod) for pod in pods))
     statuses = [response if isinstance(response, NodeStatus) else None for response in responses]
@@ -135,7 +137,7 @@ async def observe(
                 config=config,
                 routing=routing[pod["metadata"]["uid"]],
                 down_reason=down_reason,
-                lost_seconds=pod_failures.lost_seconds(pod, known.is_lost, now),
+                lost_seconds=loss_clock.lost_seconds(pod, known.is_lost, now.timestamp()),
                 awaits_machine=await pod_failures.awaits_machine(pod, claim, now),
                 facts=known,
                 error=response if isinstance(response, NodeError) else None,
@@ -169,27 +171,31 @@ async def observe(
 async def _machine_facts(
     cluster: Cluster,
     pod: JsonObject,
+    members: list[JsonObject],
     claims: dict[str, JsonObject],
     machines: Machines,
+    *,
     now: datetime,
 ) -> MachineFacts:
     """Ask the questions about machines that this member raises, which usually are none."""
     name, placement = pod["metadata"]["name"], cluster.status.placement
     claim = claims.get(names.claim(name))
     volume = None if claim is None else claim["spec"].get("volumeName")
-    if not volume or cluster.status.bootstrap is None:
+    if cluster.status.bootstrap is None:
         return MachineFacts()
-    if pod_status.is_unschedulable(pod):
-        return MachineFacts(is_lost=await machines.is_lost(pod, volume, now))
+    if volume and pod_status.is_unschedulable(pod):
+        return MachineFacts(is_lost=await machines.is_lost(pod, volume, members, now))
     if not pod["spec"].get("nodeName"):
         return MachineFacts()
-    can_spread = can_update = None
-    if placement is not None and name in awaiting_machine(cluster):
+    is_lost = can_spread = can_update = None
+    if not is_ready(pod) or pod_status.is_stuck_terminating(pod, now.timestamp()):
+        is_lost = await machines.is_down(pod, now)
+    if volume and placement is not None and name in awaiting_machine(cluster):
         voters = Counter(item.machine for item in placement.members)
         can_spread = await machines.can_spread(pod, volume, voters, now)
-    if (change := scheduling_change(cluster, pod)) is not None:
+    if volume and (change := scheduling_change(cluster, pod)) is not None:
         can_update = await machines.can_update(pod, volume, *change, now)
-    return MachineFacts(can_spread=can_spread, can_update=can_update)
+    return MachineFacts(is_lost=is_lost, can_spread=can_spread, can_update=can_update)
 
 
 async def _stalled(observed: Observed, failures: PodFailures, now: datetime) -> dict[str, str]:
@@ -445,6 +451,7 @@ def _pod_view(
         rejection=str(error) if isinstance(error, NodeRefusedError) else None,
         access_hash=annotations_of(pod).get(names.ANNOTATION_ACCESS_HASH),
         is_stuck=is_stuck(pod, now.timestamp()),
+        is_stuck_terminating=pod_status.is_stuck_terminating(pod, now.timestamp()),
         unready_seconds=pod_status.unready_seconds(pod, now.timestamp()),
         ready_seconds=pod_status.ready_seconds(pod, now.timestamp()),
         is_new=pod_status.is_new(pod),

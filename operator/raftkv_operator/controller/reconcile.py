@@ -10,6 +10,7 @@ from collections.abc import Callable
 from datetime import datetime
 
 from raftkv_operator.controller.execute import Executor
+from raftkv_operator.controller.loss_clock import LossClock
 from raftkv_operator.controller.metrics import Metrics
 from raftkv_operator.controller.observe import observe
 from raftkv_operator.kube.clusters import ClusterKey, Clusters, cluster_key, spec_version
@@ -71,6 +72,7 @@ class Reconciler:
         self._endpoints = endpoints
         self._pod_failures = PodFailures(kube)
         self._machines = Machines(kube)
+        self._loss_clock = LossClock()
         self._secrets = Secrets(kube)
         self._identity = identity
         self._clusters = clusters
@@ -121,6 +123,7 @@ class Reconciler:
             endpoints=self._endpoints,
             pod_failures=self._pod_failures,
             machines=self._machines,
+            loss_clock=self._loss_clock,
             identity=self._identity,
             secrets=self._secrets,
             now=now,

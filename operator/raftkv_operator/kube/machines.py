@@ -1,5 +1,6 @@
-"""Decide three questions about a member from its PersistentVolume and from Nodes.
+"""Decide four questions about a member from its PersistentVolume and from Nodes.
 
+    is_down         Is the machine of this scheduled pod deleted, or not Ready?
     is_lost         Can no machine in service mount the volume of this unschedulable pod?
     can_spread      Would a machine with fewer voters take this pod?
     can_update      Could this pod still reach its volume with a new node selector?
@@ -19,7 +20,7 @@ from raftkv_operator.kube.rest import Kube
 from raftkv_operator.model import machines, pod_status
 from raftkv_operator.model.errors import ForbiddenError, KubeError, describe_error
 from raftkv_operator.model.machines import AUTOSCALER_SECONDS, Fact, Finding
-from raftkv_operator.model.objects import JsonObject, ResourceKind
+from raftkv_operator.model.objects import JsonObject, ResourceKind, labels_of
 from raftkv_operator.resources import POD
 
 MACHINE = ResourceKind("v1", "Node", "nodes")
@@ -37,30 +38,30 @@ class Machines:
         self._kube = kube
         self._cache: dict[tuple[str, str], tuple[datetime, Fact]] = {}  # by pod UID and question
 
-    async def is_lost(self, pod: JsonObject, volume: str, now: datetime) -> Fact:
-        return await self._ask("lost", pod, volume, now, partial(self._is_lost, pod, now))
+    async def is_down(self, pod: JsonObject, now: datetime) -> Fact:
+        return await self._ask("down", pod, now, partial(self._is_down, pod["spec"]["nodeName"]))
+
+    async def is_lost(
+        self, pod: JsonObject, volume: str, members: list[JsonObject], now: datetime
+    ) -> Fact:
+        """``members`` are all pods of the cluster."""
+        return await self._ask("lost", pod, now, partial(self._is_lost, pod, volume, members, now))
 
     async def can_spread(
         self, pod: JsonObject, volume: str, voters: Counter[str], now: datetime
     ) -> Fact:
         """``voters`` counts the cluster's voters by machine."""
-        return await self._ask("spread", pod, volume, now, partial(self._can_spread, pod, voters))
+        return await self._ask("spread", pod, now, partial(self._can_spread, pod, volume, voters))
 
     async def can_update(
         self, pod: JsonObject, volume: str, old: JsonObject, new: JsonObject, now: datetime
     ) -> Fact:
         """``old`` and ``new`` are the scheduling fields of a pod's spec."""
-        return await self._ask(
-            f"update {new}", pod, volume, now, partial(self._can_update, old, new)
-        )
+        find = partial(self._can_update, volume, old, new)
+        return await self._ask(f"update {new}", pod, now, find)
 
     async def _ask(
-        self,
-        question: str,
-        pod: JsonObject,
-        volume: str,
-        now: datetime,
-        find: Callable[[JsonObject], Awaitable[Fact]],
+        self, question: str, pod: JsonObject, now: datetime, find: Callable[[], Awaitable[Fact]]
     ) -> Fact:
         key = (pod["metadata"]["uid"], question)
         self._cache = {key: item for key, item in self._cache.items() if now < item[0]}
@@ -68,14 +69,25 @@ class Machines:
             return self._cache[key][1]
         try:
             async with asyncio.timeout(_READ_SECONDS):
-                fact = await find(await self._kube.get(VOLUME, None, volume))
+                fact = await find()
         except (KubeError, TimeoutError) as error:
             fact = _unreadable(error)
         if fact.finding is not Finding.YES:
             self._cache[key] = (now + _CACHE_TIME, fact)
         return fact
 
-    async def _is_lost(self, pod: JsonObject, now: datetime, volume: JsonObject) -> Fact:
+    async def _is_down(self, name: str) -> Fact:
+        machine = await self._named(name)
+        if machine is None:
+            return Fact(Finding.YES, f"its machine {name} is gone", 0.0)
+        if machines.is_up(machine):
+            return Fact(Finding.NO, f"its machine {name} is running")
+        return Fact(Finding.YES, f"its machine {name} is down", machines.down_since(machine))
+
+    async def _is_lost(
+        self, pod: JsonObject, volume_name: str, members: list[JsonObject], now: datetime
+    ) -> Fact:
+        volume = await self._kube.get(VOLUME, None, volume_name)
         if not machines.terms_of(volume):
             return Fact(Finding.NO, "its volume can follow it to any machine")
         is_local, state, since = machines.is_local(volume), "gone", 0.0
@@ -85,18 +97,37 @@ class Machines:
                 return Fact(Finding.NO, f"{name} is running, and can mount its volume")
             state = "cordoned" if is_up else "down"
             since = max(since, machines.out_of_service_since(machine))
+        waited = pod_status.unscheduled_seconds(pod, now.timestamp())
+        if since:  # the pod may have run on a cordoned machine for long
+            since = max(since, now.timestamp() - waited)
         why = f"{'the' if is_local else 'every'} machine that can mount its volume is {state}"
-        if (
-            not is_local
-            and pod_status.unscheduled_seconds(pod, now.timestamp()) < AUTOSCALER_SECONDS
-        ):
-            return Fact(Finding.UNDECIDED, f"{why}, but an autoscaler may still add one")
-        others = self._kube.scan(MACHINE, selector=",".join(_labels_for(pod["spec"])))
+        if not is_local and waited < AUTOSCALER_SECONDS:
+            return Fact(Finding.UNDECIDED, f"{why}, but an autoscaler may still add one", since)
+        others = self._apart_from(pod, members)
         if state != "gone" and (await self._find_capacity(pod, others)).finding is Finding.NO:
             return Fact(Finding.NO, f"{why}, but no other machine would take a new member")
         return Fact(Finding.YES, why, since)
 
-    async def _can_spread(self, pod: JsonObject, voters: Counter[str], volume: JsonObject) -> Fact:
+    async def _apart_from(
+        self, pod: JsonObject, members: list[JsonObject]
+    ) -> AsyncIterator[JsonObject]:
+        """Yield the machines that no required anti-affinity among the members denies the pod."""
+        taken: set[tuple[str, str]] = set()  # such as ("topology.kubernetes.io/zone", "a")
+        for other in members:
+            name, keys = other["spec"].get("nodeName"), machines.separating_labels(pod, other)
+            if name and keys and (home := await self._named(name)) is not None:
+                taken |= {(key, value) for key, value in labels_of(home).items() if key in keys}
+        async for machine in self._kube.scan(MACHINE, selector=",".join(_labels_for(pod["spec"]))):
+            if taken.isdisjoint(labels_of(machine).items()):
+                yield machine
+
+    async def _named(self, name: str) -> JsonObject | None:
+        # The operator may list Nodes, but not get them.
+        found, _ = await self._kube.list(MACHINE, None, fields=f"metadata.name={name}")
+        return found[0] if found else None
+
+    async def _can_spread(self, pod: JsonObject, volume_name: str, voters: Counter[str]) -> Fact:
+        volume = await self._kube.get(VOLUME, None, volume_name)
         emptier = (
             machine
             async for machine in self._that_mount(volume, *_labels_for(pod["spec"]))
@@ -124,7 +155,8 @@ class Machines:
             running = []
         return machines.has_capacity(machine, pod, running)
 
-    async def _can_update(self, old: JsonObject, new: JsonObject, volume: JsonObject) -> Fact:
+    async def _can_update(self, volume_name: str, old: JsonObject, new: JsonObject) -> Fact:
+        volume = await self._kube.get(VOLUME, None, volume_name)
         if not machines.is_local(volume):
             return Fact(Finding.YES)  # an autoscaler adds a machine only once the pod is pending
         fact = Fact(Finding.YES)

@@ -13,7 +13,7 @@ from msgspec import Struct
 from raftkv_operator.kube.rest import Kube
 from raftkv_operator.model import pod_status
 from raftkv_operator.model.errors import KubeError
-from raftkv_operator.model.machines import AUTOSCALER_SECONDS, Fact, Finding
+from raftkv_operator.model.machines import AUTOSCALER_SECONDS
 from raftkv_operator.model.objects import JsonObject, is_deleting, true_condition
 from raftkv_operator.model.pod_status import STARTING_SECONDS
 from raftkv_operator.resources import EVENT
@@ -28,7 +28,6 @@ _CACHE_SECONDS_MAX = 120.0
 # A restarting pod is briefly missing, and old Events would give a wrong explanation.
 _MISSING_SECONDS = 1.0
 _EXPIRE_SECONDS = 60.0
-_EXCUSED_MAX = 10_000
 _TEXT_MAX = 400
 # The status explains why a backup, restore or archiver pod has not started after this long.
 _STALLED_SECONDS = 15.0
@@ -53,7 +52,6 @@ class PodFailures:
         self._kube = kube
         self._cache: dict[str, _Cached] = {}
         self._missing: dict[tuple[str, str], _Missing] = {}  # by the StatefulSet's uid and the pod
-        self._excused_at: dict[str, datetime] = {}  # by the uid of an unschedulable pod
 
     async def of_missing(
         self, stateful_set: JsonObject, missing: Collection[str], now: datetime
@@ -89,30 +87,6 @@ class PodFailures:
             if seconds[matched[1]] >= (_MISSING_SECONDS if is_recent else STARTING_SECONDS):
                 found[matched[1]] = matched[2][:_TEXT_MAX]
         return found
-
-    def lost_seconds(self, pod: JsonObject, is_lost: Fact | None, now: datetime) -> float:
-        """Return how long the pod's machine has been lost, without the time of any other excuse.
-
-        An unschedulable pod's condition keeps its time when the scheduler's reason changes.
-        """
-        uid, now_seconds = pod["metadata"]["uid"], now.timestamp()
-        match is_lost:
-            case Fact(finding=Finding.UNDECIDED):
-                return 0.0
-            case Fact(finding=Finding.NO):
-                seconds = 0.0
-            case Fact(finding=Finding.YES, since_seconds=since_seconds):
-                waited = pod_status.unscheduled_seconds(pod, now_seconds)
-                seconds = max(0.0, min(waited, now_seconds - since_seconds))
-            case _:
-                seconds = pod_status.lost_seconds(pod, now_seconds)
-        if pod_status.is_unschedulable(pod) and not seconds:
-            self._excused_at.pop(uid, None)
-            self._excused_at[uid] = now
-            if len(self._excused_at) > _EXCUSED_MAX:
-                del self._excused_at[next(iter(self._excused_at))]
-        since = self._excused_at.get(uid)
-        return seconds if since is None else min(seconds, (now - since).total_seconds())
 
     async def of_waiting(
         self, pod: JsonObject, claim: JsonObject | None, now: datetime

@@ -24,6 +24,7 @@ AUTOSCALER_SECONDS = 600.0
 # The labels by which drivers of local disks name a machine, such as kubernetes.io/hostname,
 # topology.topolvm.io/node and openebs.io/nodeid.
 _MACHINE_LABEL = re.compile(r"(host|node)-?(name|id)?$|^metadata\.name$", re.IGNORECASE)
+_REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
 _CORDON_TAINT = "node.kubernetes.io/unschedulable"
 
 
@@ -39,7 +40,8 @@ class Fact(Struct, frozen=True):
 
     finding: Finding
     why: str = ""  # for the status
-    since_seconds: float = 0.0  # the Unix time from which it has held, if that is known
+    # The Unix time from which a machine has been lost, or 0 if Kubernetes has no record of that.
+    since_seconds: float | None = None
 
 
 # ---- volumes --------------------------------------------------------------------------------
@@ -89,13 +91,22 @@ def is_in_service(machine: JsonObject) -> bool:
     return is_up(machine) and not machine["spec"].get("unschedulable")
 
 
+def down_since(machine: JsonObject) -> float:
+    """Return the Unix time at which a machine that is not up went down, or 0 if unknown."""
+    conditions = machine["status"].get("conditions", ())
+    times = (item.get("lastTransitionTime") for item in conditions if item["type"] == "Ready")
+    return max(map(seconds_of, filter(None, times)), default=0.0)
+
+
 def out_of_service_since(machine: JsonObject) -> float:
     """Return the Unix time at which the machine went down or was cordoned, or 0 if unknown."""
-    taints, conditions = machine["spec"].get("taints", ()), machine["status"].get("conditions", ())
-    times = [item.get("timeAdded") for item in taints if item["key"] == _CORDON_TAINT]
-    if not is_up(machine):
-        times += [item.get("lastTransitionTime") for item in conditions if item["type"] == "Ready"]
-    return min((seconds_of(time) if time else 0.0 for time in times), default=0.0)
+    taints = machine["spec"].get("taints", ())
+    cordons = (item.get("timeAdded") for item in taints if item["key"] == _CORDON_TAINT)
+    times = [
+        *map(seconds_of, filter(None, cordons)),
+        0.0 if is_up(machine) else down_since(machine),
+    ]
+    return min(filter(None, times), default=0.0)
 
 
 def takes(machine: JsonObject, pod_spec: JsonObject) -> bool:
@@ -110,9 +121,31 @@ def takes(machine: JsonObject, pod_spec: JsonObject) -> bool:
 def is_selected(machine: JsonObject, pod_spec: JsonObject) -> bool:
     """Return whether the machine meets the pod's node selector and required node affinity."""
     affinity = pod_spec.get("affinity", {}).get("nodeAffinity", {})
-    required = affinity.get("requiredDuringSchedulingIgnoredDuringExecution", {})
+    required = affinity.get(_REQUIRED, {})
     has_labels = labels_of(machine).items() >= pod_spec.get("nodeSelector", {}).items()
     return has_labels and _matches(required.get("nodeSelectorTerms", []), machine)
+
+
+def separating_labels(pod: JsonObject, other: JsonObject) -> set[str]:
+    """Return the labels in which a required anti-affinity needs two pods' machines to differ."""
+    return {
+        term["topologyKey"]
+        for owner, target in ((pod, other), (other, pod))
+        for term in owner["spec"].get("affinity", {}).get("podAntiAffinity", {}).get(_REQUIRED, ())
+        if _selects(term, target)
+    }
+
+
+def _selects(term: JsonObject, pod: JsonObject) -> bool:
+    """Return whether an affinity term may mean the pod. A namespace's labels cannot be read."""
+    selector, labels = term.get("labelSelector"), labels_of(pod)
+    namespace = pod["metadata"]["namespace"]
+    return (
+        selector is not None
+        and ("namespaceSelector" in term or namespace in (term.get("namespaces") or [namespace]))
+        and labels.items() >= selector.get("matchLabels", {}).items()
+        and all(_meets(item, labels) for item in selector.get("matchExpressions", ()))
+    )
 
 
 def untolerated(machine: JsonObject, pod_spec: JsonObject) -> set[str]:

@@ -181,6 +181,7 @@ class PodView(Struct, frozen=True, kw_only=True):
     rejection: str | None = None  # why its node rejects the operator's credentials
     access_hash: str | None = None  # see `names.ANNOTATION_ACCESS_HASH`
     is_stuck: bool = False  # the pod has been failing to start for a while
+    is_stuck_terminating: bool = False  # its deletion has overrun the grace period
     awaits_machine: bool = False  # it is unschedulable, but an autoscaler may still help
     is_new: bool = False  # the pod has not been ready yet
     unready_seconds: float = 0.0
@@ -193,7 +194,7 @@ class PodView(Struct, frozen=True, kw_only=True):
     last_exit: str | None = None  # how that container ended
     node: NodeStatus | None  # None if the node did not respond in this pass
     config: NodeCluster | None  # read from the leader, or from all members if there is none
-    lost_seconds: float = 0.0  # time since its machine failed; see `pod_status`
+    lost_seconds: float = 0.0  # how long its machine has been lost; see `loss_clock.py`
     facts: MachineFacts = MachineFacts()
     # Whether the pod is a ready endpoint of the client Service, and how long since that changed.
     is_routed: bool = False

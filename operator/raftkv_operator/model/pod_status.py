@@ -1,8 +1,7 @@
 """Interpret a pod's status: whether it runs, why not, and whether its machine has failed.
 
-A failed connection proves nothing, so a machine failure is inferred from the kubelet's inactivity.
-A pod without a machine is checked by `kube/machines.py`. The scheduler's message is used instead
-only if the operator may not read Nodes.
+Whether a machine is lost is a fact about its Node: see `kube/machines.py`. `lost_since` infers it
+from the pod only for an operator that may not read Nodes.
 """
 
 import json
@@ -13,8 +12,8 @@ from contextlib import suppress
 from raftkv_operator.model import names
 from raftkv_operator.model.objects import JsonObject, is_deleting, seconds_of, true_condition
 
-# The limit of the startup probe. Replaying a large log can take this long.
-_START_SECONDS = 600.0
+# Kubernetes gives up on a kubelet that has been silent for about this long.
+_KUBELET_SECONDS = 60.0
 # The scheduler gives one reason for each machine that it has ruled out:
 #   0/3 nodes are available: 1 Insufficient cpu, 2 node(s) had volume node affinity conflict. ...
 _RULED_OUT = re.compile(r"(?:^|: |, )\d+ (.+?)(?=, \d+ |\. |\.?$)")
@@ -223,28 +222,32 @@ def is_starting(pod: JsonObject) -> bool:
     return any(container.get("started") is False for container in _containers(pod))
 
 
-def lost_seconds(pod: JsonObject, now_seconds: float) -> float:
-    """Return how long the pod's machine has been down, or 0 if it is up.
+def is_stuck_terminating(pod: JsonObject, now_seconds: float) -> bool:
+    # deletionTimestamp is the end of the grace period, not its start.
+    return is_deleting(pod) and now_seconds > seconds_of(pod["metadata"]["deletionTimestamp"])
 
-    A machine counts as down if the pod is unready without any container reporting a reason, is
-    still terminating after its grace period, or is unschedulable because its volume is on a missing
-    machine. A pod that restarts or replays a large log does not count.
+
+def lost_since(pod: JsonObject) -> float | None:
+    """Return the Unix time from which the pod shows that its machine is lost, or None in doubt.
+
+    Only a status that no working kubelet would leave behind counts. The time is 0 if unknown.
     """
-    if is_ready(pod):
-        return 0.0
-    scheduled = _condition(pod, "PodScheduled")
-    if scheduled is not None and scheduled["status"] == "False":
-        is_gone = _is_volume_out_of_reach(str(scheduled.get("message", "")))
-        return _seconds_since(scheduled, now_seconds) if is_gone else 0.0
-    unready = _condition(pod, "Ready")
-    seconds = 0.0 if unready is None else _seconds_since(unready, now_seconds)
-    if is_deleting(pod):
-        # deletionTimestamp is the end of the grace period, not its start.
-        ends = seconds_of(pod["metadata"]["deletionTimestamp"])
-        return seconds if now_seconds > ends else 0.0
-    if down_reason(pod) is not None:
-        return 0.0
-    return 0.0 if is_starting(pod) and seconds < _START_SECONDS else seconds
+    ready, scheduled = _condition(pod, "Ready"), _condition(pod, "PodScheduled") or {}
+    if is_unschedulable(pod):
+        # The condition keeps its time when the scheduler's reason changes.
+        return 0.0 if _is_volume_out_of_reach(str(scheduled.get("message", ""))) else None
+    if is_ready(pod) or pod.get("status", {}).get("phase") in ("Succeeded", "Failed"):
+        return None
+    if ready is None:  # no kubelet has ever reported on it
+        since = _changed_at(scheduled)
+        return None if since is None else since + _KUBELET_SECONDS
+    if not ready.get("reason") and all(item.get("ready") for item in _containers(pod)):
+        return _changed_at(ready)  # the control plane has overruled the kubelet's last report
+    # A pod that was unready before shows nothing, until it is evicted and no kubelet stops it.
+    eviction = true_condition(pod, "DisruptionTarget") or {}
+    if is_deleting(pod) and eviction.get("reason") == "DeletionByTaintManager":
+        return max(seconds_of(pod["metadata"]["deletionTimestamp"]), _changed_at(eviction) or 0.0)
+    return None
 
 
 def _is_volume_out_of_reach(scheduler_message: str) -> bool:
@@ -285,10 +288,13 @@ def _condition(pod: JsonObject, kind: str) -> JsonObject | None:
 
 def _seconds_since(condition: JsonObject, now_seconds: float) -> float:
     """Return the time since the condition's last transition, or 0 if unknown."""
+    changed = _changed_at(condition)
+    return 0.0 if changed is None else max(0.0, now_seconds - changed)
+
+
+def _changed_at(condition: JsonObject) -> float | None:
     changed = condition.get("lastTransitionTime")
-    if not changed:
-        return 0.0
-    return max(0.0, now_seconds - seconds_of(changed))
+    return seconds_of(changed) if changed else None
 
 
 def _describe(state: JsonObject) -> str:

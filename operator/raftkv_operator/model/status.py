@@ -23,7 +23,7 @@ class ReplacementRecord(_StatusValue, frozen=True, kw_only=True):
     """A member that is being replaced, with the UIDs of the pod and claim to delete."""
 
     pod: str
-    member_id: str = field(name="memberID")
+    member_id: str = field(name="memberID")  # empty for a retained claim, which has no member
     pod_uid: str | None = field(default=None, name="podUID")
     claim_uid: str | None = field(default=None, name="claimUID")
     at: Annotated[str, Meta(extra_json_schema={"format": "date-time"})]

@@ -155,9 +155,8 @@ def _is_needed_early(
     if not pinned or rollout.stage is Stage.STOPPED:
         return False
     if moves.is_moving(led, pinned):
-        is_at_risk = any(
-            moves.may_lose_volume(observed, name) for name in voter_names(cluster, led)
-        )
+        members = (*voter_names(cluster, led), *(pod.name for pod in rollout.canaries))
+        is_at_risk = any(moves.may_lose_volume(observed, name) for name in members)
         return is_at_risk and rollout.stage is Stage.TRYING
     return any(moves.awaits_new_volume(observed, pod) for pod in rollout.canaries)
 

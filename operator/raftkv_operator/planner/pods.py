@@ -30,7 +30,13 @@ def is_current(cluster: Cluster, pod: PodView) -> bool:
 
 def is_lost(pod: PodView) -> bool:
     """Return whether the pod's machine is down, so that the pod cannot be replaced."""
-    return pod.node is None and pod.lost_seconds > 0 and not pod.is_stuck
+    is_pending = pod.machine is None and pod.is_stuck
+    return pod.node is None and pod.lost_seconds > 0 and not is_pending
+
+
+def is_gone(pod: PodView) -> bool:
+    """Return whether the pod's node has stopped, and no new pod can be expected soon."""
+    return is_lost(pod) or (pod.node is None and pod.is_stuck_terminating)
 
 
 def has_failed(cluster: Cluster, led: LedCluster | None, pod: PodView) -> bool:
@@ -82,7 +88,7 @@ def restarting(observed: Observed, voters: list[str]) -> list[str]:
         if name not in observed.refused
         and (
             (pod := observed.pod(name)) is None
-            or ((pod.is_deleting or pod.is_draining) and not is_lost(pod))
+            or ((pod.is_deleting or pod.is_draining) and not is_gone(pod))
         )
     ]
 

@@ -30,6 +30,7 @@ from raftkv_operator.planner import (
     encryption,
     healing,
     hibernation,
+    lost_machines,
     recovery,
     rolling,
     scaling,
@@ -147,12 +148,17 @@ def delete_old_volume(state: State) -> Step | None:
 def scale(state: State) -> Step | None:
     """Add or remove one member, for `spec.replicas` or for a change of the storage class.
 
-    A new `spec.replicas` is postponed while it depends on a volume that this change replaces.
+    A new `spec.replicas` is postponed while it depends on a volume that this change replaces. A new
+    member whose machine is lost gets another volume, as a voter does in `heal`.
     """
     if state.led is None:
         return None
     removal = None if scaling.newcomers(state.led) else scaling.scale_down(state.led)
-    step = removal or scaling.scale_up(state.led, state.targets)
+    step = (
+        removal
+        or lost_machines.give_up_newcomer(state.led)
+        or scaling.scale_up(state.led, state.targets)
+    )
     if step is not None and state.cluster.extra_member is not None:
         return step.part_of(Reason.CHANGE_STORAGE_CLASS)
     return step

@@ -81,6 +81,13 @@ def next_newcomer(led: LedCluster) -> str | None:
     return names.pod(led.cluster.name, ordinal)
 
 
+def joining_pod(led: LedCluster) -> str | None:
+    """Return the pod that has to become the next voter, whether or not it is a learner yet."""
+    if len(led.voters) >= _voters_wanted(led):
+        return None
+    return next((learner.name for learner in newcomers(led)), None) or next_newcomer(led)
+
+
 # ---- up -------------------------------------------------------------------------------------
 
 

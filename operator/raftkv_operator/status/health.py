@@ -13,8 +13,8 @@ from raftkv_operator.planner.bootstrap import (
     Unconfirmed,
     Waiting,
 )
-from raftkv_operator.planner.healing import withheld_replacements
 from raftkv_operator.planner.led_cluster import why_not_serving
+from raftkv_operator.planner.lost_machines import withheld_replacements
 from raftkv_operator.planner.plan import Plan
 from raftkv_operator.planner.pods import ERROR_SECONDS, has_failed, is_starting, why_failed
 from raftkv_operator.planner.problems import node_errors
@@ -215,8 +215,12 @@ def _expected(cluster: Cluster, observed: Observed, plan: Plan, membership: Memb
     expected = set()
     if (target := _target(plan)) is not None:
         pod = observed.pod(target)
-        is_machine_down = pod is not None and pod.node is None and pod.lost_seconds > ERROR_SECONDS
-        if target in starting or not is_machine_down:
+        is_overdue = (
+            pod is not None
+            and pod.node is None
+            and (pod.lost_seconds > ERROR_SECONDS or pod.is_stuck_terminating)
+        )
+        if target in starting or not is_overdue:
             expected.add(target)
     # After a bootstrap or a hibernation, the last pods start when there already is a leader. A pod
     # that replaces a lost one is no such case: the loss has made the cluster Degraded before.

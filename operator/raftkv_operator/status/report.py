@@ -27,7 +27,7 @@ from raftkv_operator.planner.actions import PostEvent
 from raftkv_operator.planner.backups import backup_status
 from raftkv_operator.planner.bootstrap import Formed
 from raftkv_operator.planner.encryption import plain_clients
-from raftkv_operator.planner.healing import recent_replacements
+from raftkv_operator.planner.lost_machines import recent_replacements
 from raftkv_operator.planner.plan import Plan
 from raftkv_operator.planner.recovery import recovery_status
 from raftkv_operator.planner.restore import restore_status

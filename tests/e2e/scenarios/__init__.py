@@ -13,6 +13,7 @@ from tests.e2e.scenarios import (
     failures,
     habits,
     install,
+    kubelets,
     lifecycle,
     losses,
     mistakes,
@@ -78,6 +79,7 @@ GROUPS: dict[str, tuple[Scenario, ...]] = {
         *runbooks.LONG_SCENARIOS,  # first, while no bare pod of another scenario blocks a drain
         *failures.LONG_SCENARIOS,
         *losses.LONG_SCENARIOS,
+        *kubelets.LONG_SCENARIOS,
     ),
     "changes": (*changes.LONG_SCENARIOS, *encryption.LONG_SCENARIOS),
     "platforms": (

@@ -93,6 +93,16 @@ def machine_lost(suite: Suite) -> None:
     spread_again(suite, demo)
 
 
+def machine_lost_unseen(suite: Suite) -> None:
+    """The same, with an operator that may not read Nodes."""
+    suite.need_demo()
+    suite.operator.upgrade_chart("--set", "readNodes=false")
+    try:
+        machine_lost(suite)
+    finally:
+        suite.operator.upgrade_chart("--set", "readNodes=auto")
+
+
 def machine_given_up(suite: Suite) -> None:
     """Without `replaceAfter`, the runbook replaces the member of a machine that stays off."""
     commands = _commands(suite)
@@ -273,5 +283,6 @@ LONG_SCENARIOS = (
     Scenario("machine-returns", "powered off, and on again", machine_returns),
     # One retry is not always enough while the dead machine is still in the Service.
     Scenario("machine-lost", "powered off, its member replaced", machine_lost),
+    Scenario("machine-lost-unseen", "replaced without readNodes", machine_lost_unseen),
     Scenario("machine-given-up", "powered off, its member replaced by hand", machine_given_up),
 )

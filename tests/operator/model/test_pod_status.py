@@ -5,11 +5,11 @@ from typing import Any
 
 import pytest
 
-from raftkv_operator.model.objects import JsonObject
+from raftkv_operator.model.objects import JsonObject, seconds_of
 from raftkv_operator.model.pod_status import (
     down_reason,
     is_ready,
-    lost_seconds,
+    lost_since,
     recent_exits,
     sidecars,
 )
@@ -18,7 +18,8 @@ NOW = datetime(2026, 11, 21, 10, 0, 0, tzinfo=UTC)
 TEN_MINUTES_AGO = "2026-11-21T09:50:00Z"
 NINE_MINUTES_AGO = "2026-11-21T09:51:00Z"
 SOON = "2026-11-21T10:00:30Z"
-RUNNING: JsonObject = {"state": {"running": {}}, "started": True}
+RUNNING: JsonObject = {"state": {"running": {}}, "started": True, "ready": True}
+UNREADY: JsonObject = {**RUNNING, "ready": False}
 AFFINITY = "0/3 nodes are available: 2 node(s) didn't match PersistentVolume's node affinity."
 # The message does not say whether the machine is cordoned or deleted.
 CORDONED = (
@@ -52,30 +53,44 @@ def pod(
 UNSCHEDULED = {"status": "False", "reason": "Unschedulable"}
 
 
+def evicted(reason: str = "DeletionByTaintManager", phase: str = "Running") -> JsonObject:
+    seen = pod(UNREADY, deleted=NINE_MINUTES_AGO)
+    seen["status"]["phase"] = phase
+    seen["status"]["conditions"].append(
+        {"type": "DisruptionTarget", "status": "True", "reason": reason}
+    )
+    return seen
+
+
+UNKNOWN = "1970-01-01T00:00:00Z"
+
+
 @pytest.mark.parametrize(
-    ("seen", "seconds"),
+    ("seen", "since"),
     [
-        (pod(RUNNING, ready="True"), 0.0),
-        (pod(RUNNING), 600.0),  # marked unready because its kubelet stopped reporting
-        (pod(RUNNING, since=None), 0.0),
-        (pod(RUNNING, since=SOON), 0.0),  # the API server's clock is ahead
-        (pod({"state": {"waiting": {"reason": "CrashLoopBackOff"}}}), 0.0),
-        (pod({"state": {"terminated": {"exitCode": 3}}}), 0.0),
-        (pod({"state": {"running": {}}, "started": False}), 600.0),
-        (pod({"state": {"running": {}}, "started": False}, since=NINE_MINUTES_AGO), 0.0),
-        (pod(RUNNING, deleted=SOON), 0.0),  # it is within its grace period: a restart
-        (pod(RUNNING, deleted=NINE_MINUTES_AGO), 600.0),
-        (pod({"state": {"waiting": {"reason": "x"}}}, deleted=NINE_MINUTES_AGO), 600.0),
-        (pod(ready=None, scheduled={**UNSCHEDULED, "message": AFFINITY}), 600.0),
-        (pod(ready=None, scheduled={**UNSCHEDULED, "message": CORDONED}), 600.0),
-        (pod(ready=None, scheduled={**UNSCHEDULED, "message": AFFINITY_BEFORE}), 600.0),
-        (pod(ready=None, scheduled={**UNSCHEDULED, "message": "3 Insufficient cpu."}), 0.0),
-        (pod(ready=None, scheduled={"status": "True"}), 0.0),
-        ({"metadata": {"name": "demo-2"}}, 0.0),
+        (pod(RUNNING, ready="True"), None),
+        (pod(RUNNING), TEN_MINUTES_AGO),  # marked unready because its kubelet stopped reporting
+        (pod(RUNNING, since=None), None),
+        (pod(UNREADY), None),
+        (pod({"state": {"waiting": {"reason": "CrashLoopBackOff"}}}), None),
+        (pod({"state": {"terminated": {"exitCode": 3}}}), None),
+        (pod({**UNREADY, "started": False}), None),
+        (pod(UNREADY, deleted=SOON), None),
+        (pod(UNREADY, deleted=NINE_MINUTES_AGO), None),  # a slow deletion
+        (pod(RUNNING, deleted=NINE_MINUTES_AGO), TEN_MINUTES_AGO),
+        (evicted(), NINE_MINUTES_AGO),
+        (evicted("EvictionByEvictionAPI"), None),
+        (evicted(phase="Failed"), None),  # a kubelet has stopped it
+        (pod(ready=None, scheduled={**UNSCHEDULED, "message": AFFINITY}), UNKNOWN),
+        (pod(ready=None, scheduled={**UNSCHEDULED, "message": CORDONED}), UNKNOWN),
+        (pod(ready=None, scheduled={**UNSCHEDULED, "message": AFFINITY_BEFORE}), UNKNOWN),
+        (pod(ready=None, scheduled={**UNSCHEDULED, "message": "3 Insufficient cpu."}), None),
+        (pod(ready=None, scheduled={"status": "True"}), NINE_MINUTES_AGO),
+        ({"metadata": {"name": "demo-2"}}, None),
     ],
 )
-def test_machine_failure_is_inferred_from_pod_status(seen: JsonObject, seconds: float) -> None:
-    assert lost_seconds(seen, NOW.timestamp()) == seconds
+def test_machine_failure_is_inferred_from_pod_status(seen: JsonObject, since: str | None) -> None:
+    assert lost_since(seen) == (since and seconds_of(since))
 
 
 @pytest.mark.parametrize(
@@ -141,7 +156,7 @@ def test_volume_is_lost_only_if_no_running_machine_can_hold_it(reason, is_lost, 
         "claims to deallocate, preemption: 0/3 nodes are available: 3 Preemption is not helpful."
     )
     seen = pod(ready=None, scheduled={**UNSCHEDULED, "message": text})
-    assert lost_seconds(seen, NOW.timestamp()) == 600.0 * is_lost
+    assert (lost_since(seen) is not None) == is_lost
 
 
 @pytest.mark.parametrize("policy", ["Always", "OnFailure", "Never", None])

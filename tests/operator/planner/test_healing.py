@@ -88,6 +88,7 @@ async def came_back_before_the_deletion(world: World) -> Operator:
     while "after:record-replacement" not in operator.failpoints.reached:
         await world.step(operator)
     world.nodes.silent.clear()
+    world.kubernetes.put_machine("m2")
     await world.settle(operator)
     return operator
 
@@ -141,20 +142,6 @@ async def test_pod_whose_volume_is_on_a_machine_that_is_gone(world: World) -> No
     await world.settle(operator)
     assert_settled(world, 3)
     assert world.nodes.calls == ["add demo-2", "replace demo-2"]
-
-
-async def test_slow_restart_is_not_a_machine_failure(world: World) -> None:
-    operator = await formed(world, nodeFailure={"replaceAfter": "10s"})
-    machine_lost(world)
-    pod = world.kubernetes.get("pods", "demo-2")
-    assert pod is not None
-    pod["metadata"]["deletionTimestamp"] = "2026-11-21T10:00:30Z"  # the end of its grace period
-    world.kubernetes.put("pods", pod, is_spec_changed=False)
-    await world.settle(operator)
-    assert "replacements" not in world.status()
-    world.now += timedelta(seconds=31)
-    await world.settle(operator)
-    assert_settled(world, 3)
 
 
 async def test_volume_lost_again_before_its_learner_caught_up(world: World) -> None:

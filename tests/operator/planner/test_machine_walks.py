@@ -10,7 +10,7 @@ from random import Random
 import pytest
 
 from raftkv_operator.model.objects import quantity
-from raftkv_operator.planner import attempts, healing, storage_class
+from raftkv_operator.planner import attempts, lost_machines, storage_class
 from raftkv_operator.planner.actions import action_points
 from tests.operator.fake_kubernetes import RefusedError
 from tests.operator.machines import (
@@ -177,6 +177,69 @@ async def test_no_needed_volume_is_deleted_and_restarts_end(seed: int) -> None:
         assert "storageClassChange" not in world.status()
 
 
+class TroubledWalk(Walk):
+    """Pods fail in all ways, and only `replaceAfter` has a reason to delete a claim."""
+
+    def event(self) -> None:
+        random, machines = self.random, self.machines
+        pod, machine = random.choice(list(machines.placement().items()))
+        self.mend()
+        match random.choice(("crash", "image", "deletion", "scale", OFF, CORDONED, BUSY)):
+            case "crash":
+                machines.crashing.add(pod)
+            case "image":
+                machines.without_image.add(pod)
+            case "deletion" if self.world.kubernetes.get("pods", pod):
+                machines.delete_slowly(pod)
+            case "scale":
+                self.replicas = random.choice((3, 4, 5))
+                self.apply(replicas=self.replicas)
+            case state if machine and state in (OFF, CORDONED, BUSY):
+                machines.states[machine] = state
+                if random.random() < 0.6:
+                    machines.evict(machine)
+        self.arm_a_crash()
+
+    def mend(self) -> None:
+        machines, kubernetes = self.machines, self.world.kubernetes
+        machines.crashing.clear()
+        machines.without_image.clear()
+        machines.states = dict.fromkeys(machines.states)
+        for pod in kubernetes.of("pods"):
+            if pod["metadata"]["uid"] in machines.stopping:
+                kubernetes.remove("pods", pod["metadata"]["name"])
+
+    def claims_in_service(self) -> set[str]:
+        homes, states = self.machines.homes, self.machines.states
+        return {
+            uid
+            for claim in self.world.kubernetes.of("persistentvolumeclaims")
+            if "deletionTimestamp" not in claim["metadata"]
+            and states.get(homes.get(uid := claim["metadata"]["uid"]), OFF) not in (OFF, CORDONED)
+        }
+
+    async def steps(self, count: int) -> None:
+        for _ in range(count):
+            before = self.claims_in_service()
+            await super().steps(1)
+            assert before <= self.claims_in_service(), "harm: its machine is in service"
+
+
+@pytest.mark.parametrize("seed", list(seeds(in_ci=range(6)))[:60])
+async def test_no_claim_is_deleted_on_a_machine_in_service(world: World, seed: int) -> None:
+    if seed % 2:
+        forbid_reading_machines(world)
+    limits = {"replaceAfter": "1m", "maxPerHour": 9}
+    _, machines = await on_machines(world, 5, default_class="local", seed=seed, nodeFailure=limits)
+    walk = TroubledWalk(machines, Random(seed), 3)
+    for _ in range(9):
+        walk.event()
+        await walk.steps(walk.random.randrange(1, 20))
+    walk.mend()
+    await walk.until_ready()
+    assert_settled(world, walk.replicas)
+
+
 class SharedWalk(Walk):
     """Two pools with a class of local disks each, an autoscaler, a resizer and a policy."""
 
@@ -308,7 +371,7 @@ async def _unproven_class(walk: Walk, patch: pytest.MonkeyPatch) -> None:
 
 
 async def _any_pending_pod_is_lost(walk: Walk, patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(healing, "_is_lost", lambda _led, _voter, pod: pod.node is None)
+    patch.setattr(lost_machines, "_is_due", lambda _led, pod: pod.node is None)
     walk.machines.states = dict.fromkeys(walk.machines.states, BUSY)
     walk.world.kubernetes.remove("pods", "demo-1")
     await walk.steps(20)

@@ -180,6 +180,8 @@ async def combine(mistake: str, fault: str, seed: int) -> None:
         await run.steps(random.randrange(6) if seed else 8)
         events[1]()
         await run.steps(40 if fault == "machine-lost" or mistake in _SILENT else 20)
+        if fault == "machine-lost" and mistake in _SILENT:
+            await run.steps(5)  # a lost canary is replaced after 2 minutes, and then tried anew
 
         has_canary = any(is_bad(pod["spec"]) for pod in world.kubernetes.of("pods"))
         assert run.lasting_voters() == size - has_canary, "harm: a voter was not restored"
