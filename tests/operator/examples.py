@@ -20,6 +20,7 @@ from raftkv_operator.model.status import (
     ClusterStatus,
     TlsStatus,
 )
+from raftkv_operator.planner.budget import disruption_budget
 from raftkv_operator.planner.plan import Plan, plan
 from raftkv_operator.resources import Targets, desired_objects
 from raftkv_operator.resources.stateful_set import template_hash
@@ -194,14 +195,18 @@ def live(item: JsonObject) -> JsonObject:
 
 
 def live_objects(
-    subject: Cluster, *, without: tuple[str, ...] = (), replicas: int | None = None
+    subject: Cluster,
+    *,
+    without: tuple[str, ...] = (),
+    replicas: int | None = None,
+    pods: tuple[PodView, ...] = (),
 ) -> dict[ObjectKey, JsonObject]:
     """Return all objects that the operator would create, except the kinds in ``without``."""
     bootstrap = subject.status.bootstrap
     voters = subject.spec.replicas if bootstrap is None else len(bootstrap.members)
     targets = Targets(
         replicas=voters if replicas is None else replicas,
-        voters=voters,
+        budget=disruption_budget(subject, Observed(objects={}, pods=pods)),
         operator_namespace="raftkv-system",
         has_pod_monitors=False,
     )
@@ -217,7 +222,7 @@ def observed(
     objects: dict[ObjectKey, JsonObject] | None = None,
 ) -> Observed:
     """Return an observation without drift. The client Service exists only if ``is_serving``."""
-    seen = dict(live_objects(subject) if objects is None else objects)
+    seen = dict(live_objects(subject, pods=pods) if objects is None else objects)
     if not is_serving:
         seen.pop(ObjectKey("Service", subject.name), None)
     return Observed(objects=seen, pods=pods)

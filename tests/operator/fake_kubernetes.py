@@ -105,6 +105,8 @@ class FakeKubernetes:
         before = self.objects.get(key)
         stored = copy.deepcopy(item)
         stored["metadata"].setdefault("uid", str(uuid.uuid4()))
+        if plural in (CLAIM.plural, names.CLUSTER_KIND.plural):
+            stored["metadata"].setdefault("creationTimestamp", f"{self.now():%Y-%m-%dT%H:%M:%SZ}")
         self._version += 1
         stored["metadata"]["resourceVersion"] = str(self._version)
         if is_spec_changed:
@@ -178,6 +180,27 @@ class FakeKubernetes:
                     ip = f"{self.pod_network}{ordinal + 1}"
                     self.put("pods", _pod(stateful_set, name, ip))
         self._finish_claims()
+
+    def evictable(self, *order: str) -> list[str]:
+        """Return the pods that the Eviction API would let go, if it were asked for each in turn."""
+        budget = self.get("poddisruptionbudgets", "demo")
+        if budget is None:
+            return list(order)
+        spec, evicted = budget["spec"], []
+        (named,) = spec["selector"]["matchExpressions"]
+        covered = {
+            pod["metadata"]["name"]: is_ready(pod) and "deletionTimestamp" not in pod["metadata"]
+            for pod in self.of("pods")
+            if pod["metadata"]["labels"].get(named["key"]) in named["values"]
+        }
+        for name in order:
+            left = sum(ready for other, ready in covered.items() if other not in (name, *evicted))
+            is_exempt = name not in covered or (
+                not covered[name] and spec["unhealthyPodEvictionPolicy"] == "AlwaysAllow"
+            )
+            if is_exempt or left >= spec["minAvailable"]:
+                evicted.append(name)
+        return evicted
 
     def run_jobs(self) -> None:
         """Create one pod per Job. The test decides how it ends."""
@@ -411,6 +434,8 @@ class FakeKubernetes:
         item = _merged(live, body)
         if kind.name == "StatefulSet":
             _own_template(item, body)
+        if {"minAvailable", "maxUnavailable"} <= item.get("spec", {}).keys():
+            raise RefusedError(422, "Invalid", "minAvailable and maxUnavailable cannot be both set")
         self.webhook(item)
         return self.put(kind.plural, item)
 
@@ -615,6 +640,7 @@ def _pod(stateful_set: JsonObject, name: str, ip: str) -> JsonObject:
         "metadata": {
             **copy.deepcopy(template["metadata"]),
             "name": name,
+            "labels": {**template["metadata"]["labels"], names.LABEL_POD_NAME: name},
             "namespace": stateful_set["metadata"]["namespace"],
             "ownerReferences": [_owner(stateful_set)],
         },

@@ -126,8 +126,8 @@ class Executor:
         pending, started_at = deque(actions), time.monotonic()
         while pending:
             action = pending.popleft()
-            is_late = outcome.performed and time.monotonic() - started_at > _TRUSTED_SECONDS
-            if not self._gate.is_open or (is_late and isinstance(action, _DISRUPTIVE)):
+            is_outdated = _is_outdated(action, outcome.performed, time.monotonic() - started_at)
+            if not self._gate.is_open or is_outdated:
                 outcome.is_stale = True
                 break
             if is_object_missing and _starts_pods(action):
@@ -188,8 +188,8 @@ class Executor:
             case Apply(item=item, live_uid=live_uid):
                 owned = _OWNED[item["kind"]]
                 if action.takeover is not None and live_uid is not None:
-                    change, name = {"metadata": action.takeover}, item["metadata"]["name"]
-                    await self._kube.merge(owned, namespace, name, change, uid=live_uid)
+                    name = item["metadata"]["name"]
+                    await self._kube.merge(owned, namespace, name, action.takeover, uid=live_uid)
                 result = await self._kube.apply(owned, item, live_uid=live_uid)
                 cache = self._caches.of(item["kind"], namespace)
                 assert cache is not None
@@ -420,6 +420,14 @@ def _target(key: ClusterKey, pod: str, member_id: str) -> BootstrapTarget:
         peer_url=names.peer_url(key.name, key.namespace, pod),
         client_url=names.client_url(key.name, key.namespace, pod),
     )
+
+
+def _is_outdated(action: Action, performed: Sequence[Action], seconds: float) -> bool:
+    """Return whether the cluster must be observed again before this action."""
+    if isinstance(action, PromoteLearner):
+        # Until the budget covered the learner, a drain could evict it together with a voter.
+        return any(item.point == "apply-poddisruptionbudget" for item in performed)
+    return isinstance(action, _DISRUPTIVE) and bool(performed) and seconds > _TRUSTED_SECONDS
 
 
 def _alternatives(rejected: Action) -> Sequence[Action]:

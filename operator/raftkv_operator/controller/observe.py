@@ -217,11 +217,10 @@ def _is_never_created(cluster: Cluster, kind: ResourceKind) -> bool:
     """
     if kind != POD_DISRUPTION_BUDGET:
         return False
-    if cluster.spec.replicas > 0:
-        return cluster.spec.replicas == 1
     record = cluster.status.bootstrap
     voters = [member.name for member in cluster.status.members if member.voter]
-    return record is not None and len(voters or record.members) <= 1
+    present = 0 if record is None else len(voters or record.members)
+    return max(cluster.spec.replicas, present) <= 1
 
 
 def _deferred(cluster: Cluster, pods: list[JsonObject]) -> set[ObjectKey]:

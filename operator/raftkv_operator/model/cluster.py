@@ -40,6 +40,7 @@ class Cluster(Struct, frozen=True, kw_only=True):
     namespace: str
     uid: str
     generation: int
+    created_at: str = ""  # RFC 3339
     is_deleting: bool
     spec: Spec
     status: ClusterStatus
@@ -129,6 +130,7 @@ def parse_cluster(body: JsonObject) -> Cluster:
         namespace=metadata["namespace"],
         uid=metadata["uid"],
         generation=metadata.get("generation", 0),
+        created_at=metadata.get("creationTimestamp", ""),
         is_deleting=is_deleting(body),
         spec=spec,
         status=parse_status(body),

@@ -12,6 +12,7 @@ LABEL_NAME = "app.kubernetes.io/name"
 LABEL_INSTANCE = "app.kubernetes.io/instance"
 LABEL_COMPONENT = "app.kubernetes.io/component"
 LABEL_MANAGED_BY = "app.kubernetes.io/managed-by"
+LABEL_POD_NAME = "statefulset.kubernetes.io/pod-name"  # set by the StatefulSet's controller
 LABEL_SERVICE = "kubernetes.io/service-name"  # set on EndpointSlices
 MANAGED_BY_SELECTOR = f"{LABEL_MANAGED_BY}={FIELD_MANAGER}"
 

@@ -30,7 +30,7 @@ class Apply(Struct, frozen=True):
     live_uid: str | None
     starts: str | None = None  # the pod that a StatefulSet scale-up creates
     fallback: JsonObject | None = None  # applied instead if Kubernetes rejects ``item``
-    # A change to the live object's metadata that lets the apply remove what others have added.
+    # A merge patch of the live object that lets the apply remove what others have added.
     takeover: JsonObject | None = None
 
     @property

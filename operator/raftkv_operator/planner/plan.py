@@ -40,6 +40,7 @@ from raftkv_operator.planner.bootstrap import (
     Waiting,
     assess_formation,
 )
+from raftkv_operator.planner.budget import disruption_budget
 from raftkv_operator.planner.canary import Rollout, assess_rollout
 from raftkv_operator.planner.led_cluster import LedCluster, find_leader
 from raftkv_operator.planner.priorities import choose_step
@@ -262,36 +263,6 @@ def _with_fallback(
     return repaired, False
 
 
-def voters_intended(cluster: Cluster, led: LedCluster | None) -> int:
-    """Return the voter count for the disruption budget: the lower of current and desired."""
-    status, desired = cluster.status, cluster.spec.replicas
-    if status.bootstrap is None:
-        return desired
-    if led is not None:
-        present = len(led.view.voters)
-    else:
-        present = sum(member.voter for member in status.members) or len(status.bootstrap.members)
-    return min(present, desired) if desired else present
-
-
-def _unfit_pods(cluster: Cluster, observed: Observed) -> int:
-    """Count the voters' pods that can be ready although they do not help to commit a write."""
-    view = observed.leader_view(cluster.status.cluster_id)
-    members = () if view is None else view.members
-    voters = {member.name for member in members if member.voter}
-    ids = () if view is None else view.voters
-    full = {member.name for member in members if member.voter and not member.has_space}
-    if 2 * len(full) >= len(voters):
-        full = set()  # writes are refused anyway
-    return sum(
-        (pod.name in full and pod.is_ready)
-        # A replacement counts before it joins, because it may be ready before the next pass.
-        or (pod.node is not None and pod.node.member_id not in ids)
-        for pod in observed.pods
-        if pod.name in voters
-    )
-
-
 def _targets(
     cluster: Cluster,
     observed: Observed,
@@ -306,8 +277,7 @@ def _targets(
     access = access_config_map.name(cluster)
     return Targets(
         replicas=desired_pods(cluster, observed, led),
-        voters=voters_intended(cluster, led),
-        unfit_pods=_unfit_pods(cluster, observed),
+        budget=disruption_budget(cluster, observed),
         backup_storage=backup_storage(cluster, observed),
         operator_namespace=operator_namespace,
         has_pod_monitors=observed.has_pod_monitors,

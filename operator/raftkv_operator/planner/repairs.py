@@ -76,13 +76,22 @@ def repairs(observed: Observed, due: list[JsonObject]) -> list[Apply]:
         if live is None:
             found.append(Apply(item, None))
             continue
-        takeover = _takeover(live) if item["kind"] == "StatefulSet" else None
+        takeover = _takeover(item["kind"], live)
         if takeover or has_drifted(item, live, observed.applied.get(key_of(item))):
             found.append(Apply(item, live["metadata"]["uid"], takeover=takeover))
     return found
 
 
-def _takeover(live: JsonObject) -> JsonObject | None:
+def _takeover(kind: str, live: JsonObject) -> JsonObject | None:
+    """Return a merge patch for what an apply alone may be unable to remove."""
+    if kind == "PodDisruptionBudget" and "maxUnavailable" in live["spec"]:
+        # It excludes minAvailable. Until that is applied, Kubernetes allows no eviction.
+        return {"spec": {"maxUnavailable": None}}
+    metadata = _template_takeover(live) if kind == "StatefulSet" else None
+    return None if metadata is None else {"metadata": metadata}
+
+
+def _template_takeover(live: JsonObject) -> JsonObject | None:
     """Return metadata that makes the operator the only manager of the pod template, if it is not.
 
     An apply removes only the fields of its own manager. A manager's fields form a tree, such as

@@ -141,7 +141,7 @@ def _advance(led: LedCluster, learner: NodeMember) -> Step:
         return acting(operation, led.remove(learner), ahead=(f"add {learner.name} again",))
     ahead = _others_ahead(led, learner.name)
     operation = Operation(Reason.SCALE_UP, StepName.PROMOTE_LEARNER, learner.name)
-    if pod is not None and pod.is_ready and led.has_caught_up(learner):
+    if pod is not None and pod.is_ready and not pod.is_deleting and led.has_caught_up(learner):
         promote = PromoteLearner(call=led.call, pod=learner.name, member_id=learner.id)
         return acting(operation, promote, ahead=ahead)
     return await_learner(led, operation, learner, ahead=(f"promote {learner.name}", *ahead))

@@ -73,8 +73,7 @@ class Targets(Struct, frozen=True, kw_only=True):
     """The planner's decisions, which are the builders' input."""
 
     replicas: int
-    voters: int  # for the disruption budget
-    unfit_pods: int = 0  # ready pods that the budget must count as unavailable
+    budget: pod_disruption_budget.Budget | None = None  # None for a single voter
     operator_namespace: str | None  # None if the operator runs outside Kubernetes
     has_pod_monitors: bool
     assigns_users: bool = False  # the platform assigns user IDs
@@ -127,10 +126,8 @@ def desired_objects(cluster: Cluster, targets: Targets) -> list[JsonObject]:
                 sidecar_ports=override.sidecar_ports(cluster) | override.sidecar_ports(working),
             )
         )
-    if spec.pod_disruption_budget.enabled and targets.voters > 1:
-        desired.append(
-            pod_disruption_budget.build(cluster, voters=targets.voters, unfit=targets.unfit_pods)
-        )
+    if spec.pod_disruption_budget.enabled and targets.budget is not None:
+        desired.append(pod_disruption_budget.build(cluster, targets.budget))
     desired.append(_build_stateful_set(cluster if targets.offers_update else working, targets))
     if spec.monitoring.pod_monitor and targets.has_pod_monitors:
         desired.append(pod_monitor.build(cluster))

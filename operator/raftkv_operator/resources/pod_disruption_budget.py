@@ -1,26 +1,29 @@
-"""The PodDisruptionBudget, which allows as many evictions as the quorum tolerates.
+"""The PodDisruptionBudget. `planner/budget.py` decides which pods it covers."""
 
-Kubernetes subtracts the unready pods. A member without space, or the learner that replaces a lost
-voter, can be ready although no write can count on it. Those are subtracted here.
-
-Two voters always allow one eviction. Otherwise `kubectl drain` would hang, whereas an eviction only
-delays requests until the pod is back.
-"""
+from msgspec import Struct
 
 from raftkv_operator.model import names
 from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.objects import JsonObject
 
 
-def build(cluster: Cluster, *, voters: int, unfit: int) -> JsonObject:
-    """Build the budget for two or more voters."""
+class Budget(Struct, frozen=True, kw_only=True):
+    pods: tuple[str, ...]
+    min_available: int
+    protects_unready: bool = True
+
+
+def build(cluster: Cluster, budget: Budget) -> JsonObject:
+    named = {"key": names.LABEL_POD_NAME, "operator": "In", "values": list(budget.pods)}
+    policy = "IfHealthyBudget" if budget.protects_unready else "AlwaysAllow"
     return {
         "apiVersion": "policy/v1",
         "kind": "PodDisruptionBudget",
         "metadata": {"name": names.pod_disruption_budget(cluster.name)},
         "spec": {
-            "maxUnavailable": 1 if voters == 2 else max(0, (voters - 1) // 2 - unfit),
-            "selector": {"matchLabels": names.selector(cluster.name)},
-            "unhealthyPodEvictionPolicy": "IfHealthyBudget",
+            # maxUnavailable would be subtracted from the StatefulSet's size, whatever is selected.
+            "minAvailable": budget.min_available,
+            "selector": {"matchLabels": names.selector(cluster.name), "matchExpressions": [named]},
+            "unhealthyPodEvictionPolicy": policy,
         },
     }

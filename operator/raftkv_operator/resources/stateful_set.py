@@ -25,7 +25,6 @@ TERMINATION_GRACE_SECONDS = 60  # covers the 8 s drain and requests in flight
 _ACCESS_FILE = f"{names.ACCESS_PATH}/{access_config_map.FILE}"
 # A node looks for this file next to its access file.
 _CLIENT_CA_FILE = "access.client-ca.crt"
-_LABEL_POD_NAME = "statefulset.kubernetes.io/pod-name"
 
 
 def build(
@@ -389,7 +388,7 @@ def _placement(cluster: Cluster, user: PodTemplateSpec) -> JsonObject:
 def _ignoring(pod: str, placement: JsonObject) -> JsonObject:
     """Spread the members as if ``pod`` did not exist, so that they are spread once it is gone."""
     placement = copy.deepcopy(placement)
-    exemption = {"key": _LABEL_POD_NAME, "operator": "NotIn", "values": [pod]}
+    exemption = {"key": names.LABEL_POD_NAME, "operator": "NotIn", "values": [pod]}
     with suppress(KeyError, TypeError, AttributeError):  # as in `_sparing_jobs`
         avoided = placement["affinity"].get("podAntiAffinity", {})
         preferred = avoided.get("preferredDuringSchedulingIgnoredDuringExecution", ())

@@ -174,13 +174,7 @@ def drain_machine(suite: Suite) -> None:
             suite.kubectl("cordon", second)
             _drain(suite, first, seconds=60)
             # The pod waits for its volume's machine, which uses up the budget.
-            try:
-                _drain(suite, second, seconds=8)
-            except CommandError as error:
-                if "disruption budget" not in error.stderr:
-                    raise
-            else:
-                raise E2EError("a second pod was evicted, and the quorum with it")
+            _require_refused(suite, second)
             suite.kubectl("uncordon", first)
             wait_changed(demo)
             _drain(suite, second, seconds=60)
@@ -189,6 +183,23 @@ def drain_machine(suite: Suite) -> None:
     finally:
         suite.kubectl("uncordon", first, second)
     require_same_members(demo, before)
+
+
+def drain_beside_pending_pod(suite: Suite) -> None:
+    """A scale-up that finds no machine leaves the voters their one eviction."""
+    demo = suite.need_demo()
+    machines = [item["metadata"]["name"] for item in suite.kubectl.items("nodes")]
+    first, second, _ = machines_of(demo).values()
+    try:
+        suite.kubectl("cordon", *machines)
+        demo.patch_spec(replicas=5)
+        wait_value("a fourth pod is there", lambda: len(demo.pods()), 4)
+        _drain(suite, first, seconds=60)
+        _require_refused(suite, second)
+    finally:
+        demo.patch_spec(replicas=3)
+        suite.kubectl("uncordon", *machines)
+    wait_changed(demo)
 
 
 # ---- helpers --------------------------------------------------------------------------------
@@ -201,6 +212,16 @@ def _drain(suite: Suite, machine: str, *, seconds: float) -> None:
         "--pod-selector=app.kubernetes.io/name=raftkv", f"--timeout={seconds:g}s",
         seconds=seconds + 10,
     )  # fmt: skip
+
+
+def _require_refused(suite: Suite, machine: str) -> None:
+    try:
+        _drain(suite, machine, seconds=8)
+    except CommandError as error:
+        if "disruption budget" not in error.stderr:
+            raise
+    else:
+        raise E2EError("a second pod was evicted, and the quorum with it")
 
 
 def _commands(suite: Suite) -> MachineCommands | None:
@@ -280,6 +301,7 @@ SCENARIOS = (
 )
 
 LONG_SCENARIOS = (
+    Scenario("drain-pending", "a Pending extra pod blocks no drain", drain_beside_pending_pod),
     Scenario("machine-returns", "powered off, and on again", machine_returns),
     # One retry is not always enough while the dead machine is still in the Service.
     Scenario("machine-lost", "powered off, its member replaced", machine_lost),

@@ -30,7 +30,7 @@ _EDITS: tuple[tuple[str, str, JsonObject], ...] = (
     ("service", "demo-peers", {"spec": {"publishNotReadyAddresses": False}}),
     ("service", "demo", {"metadata": {"labels": {"app.kubernetes.io/component": "mine"}}}),
     ("networkpolicy", "demo", {"spec": {"ingress": [{}]}}),
-    ("poddisruptionbudget", "demo", {"spec": {"maxUnavailable": 3}}),
+    ("poddisruptionbudget", "demo", {"spec": {"maxUnavailable": 3, "minAvailable": None}}),
     ("statefulset", "demo", {"spec": {"replicas": 4, "updateStrategy": {"type": "RollingUpdate"}}}),
 )
 #: The cluster's objects, except pods, claims and the client Service. They are deleted under load;

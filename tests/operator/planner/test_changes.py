@@ -382,18 +382,3 @@ async def test_claims_of_an_older_operator_are_protected_from_argo_pruning(world
     claim = world.kubernetes.get("persistentvolumeclaims", "data-demo-1")
     assert claim is not None
     assert claim["metadata"]["annotations"]["mine"] == "yes"
-
-
-async def test_budget_is_lowered_before_a_member_leaves(world: World) -> None:
-    operator = await formed(world, replicas=5)
-
-    def budget() -> JsonObject:
-        item = world.kubernetes.get("poddisruptionbudgets", "demo")
-        assert item is not None
-        return dict(item["spec"])
-
-    assert budget()["maxUnavailable"] == 2
-    world.apply_cluster(replicas=3)
-    while "before:remove-member" not in operator.failpoints.reached:
-        await world.step(operator)
-    assert budget()["maxUnavailable"] == 1

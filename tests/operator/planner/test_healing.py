@@ -157,16 +157,6 @@ async def test_volume_lost_again_before_its_learner_caught_up(world: World) -> N
     assert world.nodes.calls == ["add demo-2", "remove demo-2", "add demo-2", "replace demo-2"]
 
 
-async def test_no_voter_may_be_evicted_while_a_replacement_catches_up(world: World) -> None:
-    operator = await formed(world)
-    world.nodes.lose_volume("demo-2")
-    for lagging, budget in (({"demo-2"}, 0), (set(), 1)):
-        world.nodes.lagging = lagging
-        await world.settle(operator)
-        (item,) = world.kubernetes.of("poddisruptionbudgets")
-        assert (world.nodes.is_ready("demo-2"), item["spec"]["maxUnavailable"]) == (True, budget)
-
-
 async def test_node_that_has_not_read_its_volume_yet_has_not_lost_it(world: World) -> None:
     operator = await formed(world)
     world.nodes.starting.add("demo-2")

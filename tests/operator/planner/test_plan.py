@@ -360,7 +360,7 @@ def test_corrected_image_reaches_pods_that_never_formed_a_cluster() -> None:
     """Before bootstrap there is no data, so pods are replaced immediately."""
     desired = cluster(image="raftkv:right")
     stuck = tuple(pod(i, down_reason="ImagePullBackOff") for i in range(3))
-    before = live_objects(cluster(image="raftkv:wrnog"))
+    before = live_objects(cluster(image="raftkv:wrnog"), pods=stuck)
     planned = make_plan(desired, observed(desired, stuck, objects=before))
     assert [action.point for action in planned.actions] == ["apply-statefulset"]
     planned = make_plan(desired, observed(desired, stuck))

@@ -54,18 +54,3 @@ async def test_scale_down_keeps_a_majority_with_space(world: World) -> None:
     world.apply_cluster(replicas=2)
     await run_with_writes(world, operator)
     assert "writes would be refused without demo-2" in world.status()["blockedBy"]
-
-
-@pytest.mark.parametrize(
-    ("replicas", "short", "unready", "budget"),
-    [(3, 1, 0, 0), (3, 1, 1, 1), (3, 2, 0, 1), (5, 1, 0, 1), (5, 2, 0, 0), (2, 1, 0, 1)],
-)
-async def test_budget_allows_no_eviction_that_stops_writes(
-    world: World, replicas, short, unready, budget
-) -> None:
-    """Kubernetes itself subtracts the unready pods from the budget."""
-    operator = await formed(world, replicas=replicas)
-    world.nodes.short = {f"demo-{i + 1}" for i in range(short)}
-    world.nodes.impaired = {f"demo-{i + 1}": "DiskFull" for i in range(unready)}
-    await world.step(operator)
-    assert world.kubernetes.get("poddisruptionbudgets", "demo")["spec"]["maxUnavailable"] == budget

@@ -8,6 +8,7 @@ import yaml
 from raftkv_operator.model import names
 from raftkv_operator.nodes.ca import generate_ca
 from raftkv_operator.resources import Targets, client_service, desired_objects, override
+from raftkv_operator.resources.pod_disruption_budget import Budget
 from raftkv_operator.resources.stateful_set import pod_template, template_hash
 from tests.operator.examples import cluster, encrypted
 from tests.operator.pages import PAGE
@@ -29,7 +30,12 @@ def test_documented_patches_are_merged() -> None:
     port, added = client_service.build(patched)["spec"]["ports"]
     assert (added["port"], added["targetPort"]) == (443, "client")
     assert (port["port"], port["nodePort"]) == (7400, 30740)
-    targets = Targets(replicas=3, voters=3, operator_namespace=None, has_pod_monitors=True)
+    targets = Targets(
+        replicas=3,
+        budget=Budget(pods=("demo-0", "demo-1"), min_available=1),
+        operator_namespace=None,
+        has_pod_monitors=True,
+    )
     built = {item["kind"]: item for item in desired_objects(patched, targets)}
     monitor = built["PodMonitor"]
     assert [item["port"] for item in monitor["spec"]["podMetricsEndpoints"]][1:] == ["exporter"]

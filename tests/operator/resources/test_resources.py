@@ -16,7 +16,8 @@ from raftkv.server.config.flags import parse_flags
 from raftkv.server.config.settings import resolve
 from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.objects import JsonObject, key_of
-from raftkv_operator.model.observed import TokenKeys
+from raftkv_operator.model.observed import Observed, TokenKeys
+from raftkv_operator.planner.budget import disruption_budget
 from raftkv_operator.resources import (
     Targets,
     access_config_map,
@@ -82,7 +83,7 @@ def all_objects(desired: Cluster, *, operator_namespace: str | None) -> list[Jso
         desired,
         Targets(
             replicas=desired.spec.replicas,
-            voters=desired.spec.replicas,
+            budget=disruption_budget(desired, Observed(objects={}, pods=())),
             operator_namespace=operator_namespace,
             has_pod_monitors=True,
             tokens=TokenKeys(issuer="https://k8s", jwks={"keys": []}, operator="the operator"),
@@ -124,7 +125,7 @@ def test_name_is_claimed_whenever_its_object_is_built() -> None:
     """Three members keep their budget when the spec asks for one replica."""
     desired = cluster(replicas=1)
     built = desired_objects(
-        desired, Targets(replicas=3, voters=3, operator_namespace=None, has_pod_monitors=True)
+        desired, Targets(replicas=3, operator_namespace=None, has_pod_monitors=True)
     )
     claimed = {(kind.name, name) for kind, name in claimed_keys(desired)}
     assert {tuple(key_of(item)) for item in built} <= claimed
@@ -279,16 +280,6 @@ def test_user_labels_cannot_override_selector_labels() -> None:
     labels = pod_template(cluster(**EVERYTHING))["metadata"]["labels"]
     assert labels["app.kubernetes.io/name"] == "raftkv"
     assert labels["team"] == "storage"
-
-
-@pytest.mark.parametrize(
-    ("voters", "allowed"), [(2, 1), (3, 1), (4, 1), (5, 2), (6, 2), (7, 3), (9, 4)]
-)
-def test_budget_allows_what_the_quorum_tolerates(voters: int, allowed: int) -> None:
-    built = all_objects(cluster(replicas=voters), operator_namespace=None)
-    (budget,) = [item for item in built if item["kind"] == "PodDisruptionBudget"]
-    assert budget["spec"]["maxUnavailable"] == allowed
-    assert budget["spec"]["unhealthyPodEvictionPolicy"] == "IfHealthyBudget"
 
 
 def test_admin_port_is_the_operators_and_not_in_a_service() -> None:

@@ -153,15 +153,22 @@ metadata:
     controller: true
     blockOwnerDeletion: true
   annotations:
-    raftkv.io/applied-hash: 0ea72f8961fbaf45
+    raftkv.io/applied-hash: 58d51cb2b3b7db8c
 spec:
-  maxUnavailable: 1
+  minAvailable: 2
   selector:
     matchLabels:
       app.kubernetes.io/name: raftkv
       app.kubernetes.io/instance: demo
       app.kubernetes.io/component: node
-  unhealthyPodEvictionPolicy: IfHealthyBudget
+    matchExpressions:
+    - key: statefulset.kubernetes.io/pod-name
+      operator: In
+      values:
+      - demo-0
+      - demo-1
+      - demo-2
+  unhealthyPodEvictionPolicy: AlwaysAllow
 ---
 apiVersion: apps/v1
 kind: StatefulSet
@@ -372,7 +379,7 @@ spec:
     app.kubernetes.io/instance: demo
     app.kubernetes.io/component: node
   ports:
-  - name: client
-    port: 7400
-    targetPort: client
+  - targetPort: client
     protocol: TCP
+    name: client
+    port: 7400

@@ -205,14 +205,21 @@ metadata:
     controller: true
     blockOwnerDeletion: true
   annotations:
-    raftkv.io/applied-hash: 0ea72f8961fbaf45
+    raftkv.io/applied-hash: 35f668468c6b2e9d
 spec:
-  maxUnavailable: 1
+  minAvailable: 2
   selector:
     matchLabels:
       app.kubernetes.io/name: raftkv
       app.kubernetes.io/instance: demo
       app.kubernetes.io/component: node
+    matchExpressions:
+    - key: statefulset.kubernetes.io/pod-name
+      operator: In
+      values:
+      - demo-0
+      - demo-1
+      - demo-2
   unhealthyPodEvictionPolicy: IfHealthyBudget
 ---
 apiVersion: apps/v1
@@ -459,8 +466,8 @@ spec:
     app.kubernetes.io/instance: demo
     app.kubernetes.io/component: node
   ports:
-  - name: client
-    port: 7400
-    targetPort: client
+  - targetPort: client
     protocol: TCP
+    name: client
+    port: 7400
     appProtocol: https

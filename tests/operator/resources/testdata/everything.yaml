@@ -173,15 +173,24 @@ metadata:
     controller: true
     blockOwnerDeletion: true
   annotations:
-    raftkv.io/applied-hash: b0b5c1efc88ced1a
+    raftkv.io/applied-hash: af6a457d91264df5
 spec:
-  maxUnavailable: 2
+  minAvailable: 3
   selector:
     matchLabels:
       app.kubernetes.io/name: raftkv
       app.kubernetes.io/instance: demo
       app.kubernetes.io/component: node
-  unhealthyPodEvictionPolicy: IfHealthyBudget
+    matchExpressions:
+    - key: statefulset.kubernetes.io/pod-name
+      operator: In
+      values:
+      - demo-0
+      - demo-1
+      - demo-2
+      - demo-3
+      - demo-4
+  unhealthyPodEvictionPolicy: AlwaysAllow
 ---
 apiVersion: apps/v1
 kind: StatefulSet
@@ -431,10 +440,10 @@ spec:
     app.kubernetes.io/instance: demo
     app.kubernetes.io/component: node
   ports:
-  - name: client
-    port: 7400
-    targetPort: client
+  - targetPort: client
     protocol: TCP
+    name: client
+    port: 7400
 ---
 apiVersion: batch/v1
 kind: CronJob

@@ -337,7 +337,7 @@ spec:
     app.kubernetes.io/instance: demo
     app.kubernetes.io/component: node
   ports:
-  - name: client
-    port: 7400
-    targetPort: client
+  - targetPort: client
     protocol: TCP
+    name: client
+    port: 7400
