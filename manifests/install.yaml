@@ -1,5 +1,5 @@
 # charts/raftkv-operator with its default values, rendered by `make manifests`.
-# Digest of the chart's sources: b7b07222d0f89d1cd20aa9d8dc3d5a98a9a345f9b3d66f2e23cdc08a51a54e54
+# Digest of the chart's sources: a69dc02aebfd2ac9ebb9ccffd02645919d8f101a6377a665eb2869d63078df07
 ---
 apiVersion: v1
 kind: Namespace

@@ -73,6 +73,11 @@ def _unless(clusters: str) -> str:
     return " ".join(f"unless {on} {series}" for on, series in as_scraped(clusters).items())
 
 
+def _last_time(expr: str, labels: str) -> str:
+    """Return a query for the last minute of the past day in which ``expr`` had a result."""
+    return f"max by ({labels}) (max_over_time(timestamp({expr})[1d:1m]))"
+
+
 def _condition(kind: str) -> str:
     return f'raftkv_operator_cluster_condition{{type="{kind}"}}'
 
@@ -84,15 +89,23 @@ _ELECTIONS: Final = _most("increase(raftkv_leader_changes_total[10m])")
 _RECENTLY: Final = "1m"
 
 _REPLICAS: Final = "raftkv_operator_cluster_replicas"
-# The operator is up and no longer reports the cluster.
-_DELETED: Final = (
-    f"last_over_time({_REPLICAS}[1d]) unless on (namespace, name) {_REPLICAS}"
-    f" and on (job) {_OPERATOR}"
+# An operator that lacks this gauge is an older one, and is believed.
+IF_CURRENT: Final = "unless on (job, instance) raftkv_operator_view_current == 0"
+_ACTIVE: Final = f"({_OPERATOR} {IF_CURRENT})"
+# A cluster that no operator reports counts as stopped only if an operator has had a current view
+# since the cluster last wanted members. The first half says so at once. The second remembers it,
+# so that a failed operator raises no alert for clusters that were deleted or hibernated before.
+_KNOWN_STOPPED: Final = (
+    f"(last_over_time({_REPLICAS}[1d]) and on (job) {_ACTIVE}"
+    f" or {_last_time(f'{_REPLICAS} > 0', 'job, namespace, name')}"
+    f" < on (job) group_left () {_last_time(_ACTIVE, 'job')})"
+    f" unless on (namespace, name) {_REPLICAS}"
 )
-_UNLESS_STOPPED: Final = _unless(f"{_REPLICAS} == 0 or ({_DELETED})")
+_UNLESS_STOPPED: Final = _unless(f"max by (namespace, name) ({_REPLICAS} == 0 or {_KNOWN_STOPPED})")
 # A roll takes one member after another, so slow starts can use up the tolerance for a long time.
 _UNLESS_CHANGING: Final = _unless(
     f"{_condition('Progressing')} == 1 unless on (namespace, name) {_condition('Degraded')} == 1"
+    f" {IF_CURRENT}"
 )
 _UNAVAILABLE: Final = f"raftkv_operator_cluster_ready == 0 and {_REPLICAS} > 0"
 
@@ -320,8 +333,9 @@ OPERATOR_ALERTS: Final = (
         "10m",
         # A missing pod is not a target, so it has no `up` series that could be 0.
         f"max by (job) (last_over_time({_OPERATOR}[1d]))"
-        f" unless on (job) (up == 1 and on (job, instance) {_OPERATOR})",
-        "The RaftKV operator is down",
+        f" unless on (job) (up == 1 and on (job, instance) {_ACTIVE})"
+        " unless on (job) min by (job) (raftkv_operator_standby) == 1",
+        "The RaftKV operator is down, or cannot watch its clusters",
         "Clusters keep serving, but are not repaired or reconfigured.",
     ),
 )

@@ -2,6 +2,7 @@
 
 from typing import Final
 
+from observability.alerts import IF_CURRENT
 from observability.health import labeled
 from observability.panels import RATE, Layout, Query, findings, graph, number, quantile, timeline
 
@@ -77,9 +78,9 @@ def _overview(page: Layout) -> None:
         ),
         number(
             "Operator",
-            "Whether Prometheus can reach the operator",
+            "Whether Prometheus can reach an operator that has a current view",
             "none",
-            Query(f"max(up{_OPERATOR} {_IS_OPERATOR}) or vector(0)"),
+            Query(f"max(up{_OPERATOR} {_IS_OPERATOR} {IF_CURRENT}) or vector(0)"),
             thresholds={None: "red", 1.0: "green"},
             names={"0": ("down", "red"), "1": ("up", "green")},
         ),

@@ -294,6 +294,60 @@ def test_cluster_without_any_target_has_no_quorum_unless_that_is_intended(
     run(tmp_path, [vanished])
 
 
+def operator_series(instance: str, state: str, span: str) -> dict[str, str]:
+    """Return an operator's own series. ``span`` is the pattern of their samples."""
+    values = {"up": 1, "raftkv_operator_reconcile_total": 7}
+    if state != "0.6":
+        values["raftkv_operator_view_current"] = int(state == "active")
+        values["raftkv_operator_standby"] = int(state == "standby")
+    labels = f'{{job="operator",instance="{instance}"}}'
+    return {name + labels: span.format(value) for name, value in values.items()}
+
+
+OUTAGE, OPERATOR_DOWN = "RaftKVInsufficientMembers", "RaftKVOperatorDown"
+WANTED, DELETED, HIBERNATED = "3x20 stale", "3x8 stale", "3x8 0x11 stale"
+
+
+@pytest.mark.parametrize(
+    ("replicas", "successors", "firing"),
+    [
+        (WANTED, ["blind"], {OUTAGE, OPERATOR_DOWN}),
+        (WANTED, ["blind", "standby"], {OUTAGE, OPERATOR_DOWN}),
+        (WANTED, ["standby"], {OUTAGE}),
+        (WANTED, ["active", "standby"], set()),  # it was deleted during the restart
+        (WANTED, ["active", "blind"], set()),
+        (WANTED, ["0.6"], set()),
+        (DELETED, ["blind"], {OPERATOR_DOWN}),
+        (DELETED, [], {OPERATOR_DOWN}),
+        (HIBERNATED, ["blind"], {OPERATOR_DOWN}),
+    ],
+)
+def test_only_a_current_view_shows_that_a_cluster_is_deleted(
+    tmp_path, replicas, successors, firing
+):
+    """The members stop after two minutes, and the operator restarts after five."""
+    inputs = operator_series("o", "active", "{}x20 stale")
+    inputs[of_operator("raftkv_operator_cluster_replicas")] = replicas
+    for state in successors:
+        inputs |= operator_series(state, state, "_x21 {}x200")
+    for name in NODES:
+        for metric, value in (("up", 1), ("raftkv_term", 3), ("raftkv_voters", 3)):
+            inputs[f'{metric}{{job="ns/demo",instance="{name}"}}'] = f"{value}x8 stale"
+    series = [{"series": series, "values": text} for series, text in inputs.items()]
+    run(tmp_path, [{**case("restart", {}, [expectation(1050, firing)]), "input_series": series}])
+
+
+@pytest.mark.parametrize(
+    ("state", "firing"), [("active", set()), ("blind", {"RaftKVQuorumFragile", OPERATOR_DOWN})]
+)
+def test_outdated_report_of_a_change_excuses_nothing(tmp_path, state, firing):
+    inputs = operator_series("o", state, "{}x200") | {condition("Progressing"): always(1)}
+    for name in NODES:
+        for metric, value in (("up", 1), ("raftkv_fault_tolerance", 0), ("raftkv_voters", 3)):
+            inputs[f'{metric}{{job="ns/demo",instance="{name}"}}'] = always(value)
+    run(tmp_path, [case(state, inputs, [expectation(700, firing)])])
+
+
 def test_wrong_expectation_fails(tmp_path: Path) -> None:
     """Guard against the tests above passing vacuously."""
     wrong = case("wrong", DOWN, [expectation(600, {"RaftKVNoLeader"})])

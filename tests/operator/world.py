@@ -67,6 +67,7 @@ class OpenGate:
 
     def __init__(self) -> None:
         self.is_open = True
+        self.is_standby = False
 
 
 class DirectLister(Kube):
@@ -120,6 +121,7 @@ class Operator:
             operator_namespace=own_namespace,
             identity=Identity(kube, ServiceAccount(own_namespace, "raftkv-operator")),
         )
+        self.metrics.view_current.set_function(self._reconciler.reports_all_clusters)
 
     def crash_at(self, point: str) -> None:
         """Arm a point."""

@@ -19,11 +19,18 @@ groups:
       (raftkv_voters > 0) or max by (job, namespace, app_kubernetes_io_instance) (last_over_time(raftkv_voters[1d])
       > 0))) < floor((max by (job, namespace, app_kubernetes_io_instance) (raftkv_voters > 0) or max by
       (job, namespace, app_kubernetes_io_instance) (last_over_time(raftkv_voters[1d]) > 0)) / 2) + 1 unless
-      on (job) label_join(raftkv_operator_cluster_replicas == 0 or (last_over_time(raftkv_operator_cluster_replicas[1d])
-      unless on (namespace, name) raftkv_operator_cluster_replicas and on (job) raftkv_operator_reconcile_total),
-      "job", "/", "namespace", "name") unless on (namespace, app_kubernetes_io_instance) label_join(raftkv_operator_cluster_replicas
-      == 0 or (last_over_time(raftkv_operator_cluster_replicas[1d]) unless on (namespace, name) raftkv_operator_cluster_replicas
-      and on (job) raftkv_operator_reconcile_total), "app_kubernetes_io_instance", "", "name")
+      on (job) label_join(max by (namespace, name) (raftkv_operator_cluster_replicas == 0 or (last_over_time(raftkv_operator_cluster_replicas[1d])
+      and on (job) (raftkv_operator_reconcile_total unless on (job, instance) raftkv_operator_view_current
+      == 0) or max by (job, namespace, name) (max_over_time(timestamp(raftkv_operator_cluster_replicas
+      > 0)[1d:1m])) < on (job) group_left () max by (job) (max_over_time(timestamp((raftkv_operator_reconcile_total
+      unless on (job, instance) raftkv_operator_view_current == 0))[1d:1m]))) unless on (namespace, name)
+      raftkv_operator_cluster_replicas), "job", "/", "namespace", "name") unless on (namespace, app_kubernetes_io_instance)
+      label_join(max by (namespace, name) (raftkv_operator_cluster_replicas == 0 or (last_over_time(raftkv_operator_cluster_replicas[1d])
+      and on (job) (raftkv_operator_reconcile_total unless on (job, instance) raftkv_operator_view_current
+      == 0) or max by (job, namespace, name) (max_over_time(timestamp(raftkv_operator_cluster_replicas
+      > 0)[1d:1m])) < on (job) group_left () max by (job) (max_over_time(timestamp((raftkv_operator_reconcile_total
+      unless on (job, instance) raftkv_operator_view_current == 0))[1d:1m]))) unless on (namespace, name)
+      raftkv_operator_cluster_replicas), "app_kubernetes_io_instance", "", "name")
     for: 3m
     labels:
       severity: critical
@@ -91,10 +98,11 @@ groups:
   - alert: RaftKVQuorumFragile
     expr: max by (job, namespace, app_kubernetes_io_instance) (raftkv_fault_tolerance) < 1 and max by
       (job, namespace, app_kubernetes_io_instance) (raftkv_voters) > 2 unless on (job) label_join(raftkv_operator_cluster_condition{type="Progressing"}
-      == 1 unless on (namespace, name) raftkv_operator_cluster_condition{type="Degraded"} == 1, "job",
-      "/", "namespace", "name") unless on (namespace, app_kubernetes_io_instance) label_join(raftkv_operator_cluster_condition{type="Progressing"}
-      == 1 unless on (namespace, name) raftkv_operator_cluster_condition{type="Degraded"} == 1, "app_kubernetes_io_instance",
-      "", "name")
+      == 1 unless on (namespace, name) raftkv_operator_cluster_condition{type="Degraded"} == 1 unless
+      on (job, instance) raftkv_operator_view_current == 0, "job", "/", "namespace", "name") unless on
+      (namespace, app_kubernetes_io_instance) label_join(raftkv_operator_cluster_condition{type="Progressing"}
+      == 1 unless on (namespace, name) raftkv_operator_cluster_condition{type="Degraded"} == 1 unless
+      on (job, instance) raftkv_operator_view_current == 0, "app_kubernetes_io_instance", "", "name")
     for: 10m
     labels:
       severity: warning
@@ -312,11 +320,12 @@ groups:
       runbook: docs/monitoring.md#raftkvarchivegap
   - alert: RaftKVOperatorDown
     expr: max by (job) (last_over_time(raftkv_operator_reconcile_total[1d])) unless on (job) (up == 1
-      and on (job, instance) raftkv_operator_reconcile_total)
+      and on (job, instance) (raftkv_operator_reconcile_total unless on (job, instance) raftkv_operator_view_current
+      == 0)) unless on (job) min by (job) (raftkv_operator_standby) == 1
     for: 10m
     labels:
       severity: warning
     annotations:
-      summary: The RaftKV operator is down
+      summary: The RaftKV operator is down, or cannot watch its clusters
       description: Clusters keep serving, but are not repaired or reconfigured.
       runbook: docs/monitoring.md#raftkvoperatordown

@@ -15,7 +15,6 @@ from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
 from prometheus_client.process_collector import ProcessCollector
 
 from raftkv_operator.kube.clusters import ClusterKey
-from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.objects import seconds_of
 from raftkv_operator.model.status import ClusterStatus, ConditionStatus, ConditionType
 from raftkv_operator.planner.backups import Freshness
@@ -49,6 +48,17 @@ class Metrics:
             "Duration of a reconcile pass.",
             registry=self.registry,
         )
+        self.view_current = Gauge(
+            "raftkv_operator_view_current",
+            "1 while this operator is active, and watches and reports all of its clusters.",
+            registry=self.registry,
+        )
+        self.standby = Gauge(
+            "raftkv_operator_standby",
+            "1 while another operator holds the Lease.",
+            registry=self.registry,
+        )
+        self.reported: set[ClusterKey] = set()
         self._api_requests = Counter(
             "raftkv_operator_api_requests_total",
             "Requests to the API server, excluding kopf's watch.",
@@ -131,15 +141,18 @@ class Metrics:
     def report_good_pass(self, key: ClusterKey) -> None:
         self._failed_passes.labels(*key).set(0)
 
-    def report(self, cluster: Cluster, status: ClusterStatus, backups: Freshness | None) -> None:
+    def report_replicas(self, key: ClusterKey, replicas: int) -> None:
+        """Show that the cluster exists. Alerts take one without this gauge for deleted."""
+        self._replicas.labels(*key).set(replicas)
+        self.reported.add(key)
+
+    def report(self, labels: ClusterKey, status: ClusterStatus, backups: Freshness | None) -> None:
         """Update a cluster's gauges from its status."""
-        labels = (cluster.namespace, cluster.name)
         available = status.condition(ConditionType.AVAILABLE)
         is_ready = available is not None and available.status is ConditionStatus.TRUE
         self._ready.labels(*labels).set(is_ready)
         self._members.labels(*labels).set(len(status.members))
         self._fault_tolerance.labels(*labels).set(status.fault_tolerance or 0)
-        self._replicas.labels(*labels).set(cluster.spec.replicas)
         _remove(labels, self._reason, self._member_healthy)
         for member in status.members:
             self._member_healthy.labels(*labels, member.name).set(member.healthy)
@@ -162,7 +175,8 @@ class Metrics:
             self._archive_gap.labels(*labels).set(seconds_of(gap.since))
 
     def discard(self, key: ClusterKey) -> None:
-        """Drop the series of a deleted cluster."""
+        """Drop the series of a cluster that is deleted, or that another operator reports."""
+        self.reported.discard(key)
         _remove(
             key,
             self._ready,

@@ -24,9 +24,10 @@ from raftkv_operator.model import names
 from raftkv_operator.model.cluster import parse_cluster, parse_status, to_json
 from raftkv_operator.model.errors import InvalidSpecError, NotFoundError
 from raftkv_operator.model.fields import keep_unknown
-from raftkv_operator.model.objects import JsonObject
+from raftkv_operator.model.objects import JsonObject, is_deleting
 from raftkv_operator.model.observed import Observed
 from raftkv_operator.model.reasons import Reason
+from raftkv_operator.model.spec import REPLICAS_DEFAULT
 from raftkv_operator.model.status import ClusterStatus
 from raftkv_operator.nodes.ca import Secrets, generate_ca
 from raftkv_operator.nodes.client import Nodes
@@ -94,8 +95,11 @@ class Reconciler:
         body = self._clusters.get(key)
         if body is None:
             return None
+        if self._gate.is_standby:
+            self._metrics.discard(key)
         if not self._gate.is_open or not self._caches.are_current(key.namespace):
             return NOT_READY_SECONDS
+        self._metrics.report_replicas(key, _desired_replicas(body))  # even if the pass fails
         with self._metrics.reconcile_seconds.time():
             self._metrics.reconcile_total.inc()
             try:
@@ -103,6 +107,13 @@ class Reconciler:
             except Exception:
                 self._metrics.count_failed_pass(key)
                 raise  # the work queue logs the error and retries
+
+    def reports_all_clusters(self) -> bool:
+        """Return whether the gauges of all known clusters exist, and are being updated."""
+        return self._gate.is_open and all(
+            key in self._metrics.reported and self._caches.are_current(key.namespace)
+            for key in self._clusters.keys()  # noqa: SIM118 - not a dict
+        )
 
     async def _pass(self, body: JsonObject) -> float | None:
         now = self._now()
@@ -151,7 +162,7 @@ class Reconciler:
             return 0.0  # act on a record only after reading it back
         failures = tuple(outcome.problems)
         status = build_status(cluster, observed, planned, failures, _rfc3339(now))
-        self._metrics.report(cluster, status, freshness(cluster, observed))
+        self._metrics.report(cluster_key(body), status, freshness(cluster, observed))
         if not await self._report(body, cluster.status, status, now):
             return STALE_SECONDS
         is_refused = any(item.reason != Reason.STORAGE_RESIZE for item in outcome.problems)
@@ -215,6 +226,7 @@ class Reconciler:
             last = ClusterStatus()
         generation = body["metadata"].get("generation", 0)
         status = invalid_status(last, generation, message, _rfc3339(now))
+        self._metrics.report(cluster_key(body), status, None)
         await self._report(body, last, status, now)
 
     async def _report(
@@ -228,6 +240,14 @@ class Reconciler:
         actions: list[Action] = [*events_between(uid, last, status), WriteStatus(status)]
         outcome = await self._executor.execute(body, actions, now=now)
         return len(outcome.performed) == len(actions)
+
+
+def _desired_replicas(body: JsonObject) -> int:
+    """Return `spec.replicas`, even if the rest of the spec is invalid."""
+    if is_deleting(body):
+        return 0
+    replicas = (body.get("spec") or {}).get("replicas")
+    return replicas if isinstance(replicas, int) else REPLICAS_DEFAULT
 
 
 def _rfc3339(time: datetime) -> str:

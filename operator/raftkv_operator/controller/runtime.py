@@ -30,6 +30,7 @@ from raftkv_operator.controller.reconcile import Reconciler
 from raftkv_operator.controller.repair_limit import RepairLimit
 from raftkv_operator.controller.work_queue import WorkQueue
 from raftkv_operator.kube.api_client import ApiClient, load_api_client
+from raftkv_operator.kube.cluster_watch import ClusterWatch
 from raftkv_operator.kube.clusters import ClusterKey, Clusters, cluster_key
 from raftkv_operator.kube.endpoints import Endpoints
 from raftkv_operator.kube.lease import leases_of
@@ -162,7 +163,12 @@ async def operate(settings: Settings, failpoints: Failpoints) -> None:
                 caches.follow(key.namespace)
                 queue.wake(key)
 
-        await _follow_clusters(settings, access, follow, [*renewals, *background])
+        watch = ClusterWatch(settings.namespaces)
+        metrics.view_current.set_function(
+            lambda: watch.is_current and reconciler.reports_all_clusters()
+        )
+        metrics.standby.set_function(lambda: leases.is_standby)
+        await _follow_clusters(settings, access, watch, follow, [*renewals, *background])
 
 
 def _allow_open_files() -> None:
@@ -219,6 +225,7 @@ class _Backoffs:
 async def _follow_clusters(
     settings: Settings,
     access: ApiClient,
+    watch: ClusterWatch,
     follow: Callable[[str | None, JsonObject], None],
     background: list[asyncio.Task[None]],
 ) -> None:
@@ -236,7 +243,7 @@ async def _follow_clusters(
         if is_retry:  # kopf retries a rejected login immediately
             await asyncio.sleep(_API_WAIT_SECONDS)
         is_retry = True
-        session = access.open_session()  # kopf closes it
+        session = access.open_session(watch.observe)  # kopf closes it
         return kopf.AiohttpSession(server=access.server, aiohttp_session=session)
 
     @kopf.on.event(names.GROUP, names.VERSION, names.CLUSTER_KIND.plural, registry=registry)

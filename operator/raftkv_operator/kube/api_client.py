@@ -72,13 +72,13 @@ class ApiClient:
         self._renewed_at = float("-inf")
         self._renewing = asyncio.Lock()
 
-    def open_session(self) -> aiohttp.ClientSession:
+    def open_session(self, *middlewares: aiohttp.ClientMiddlewareType) -> aiohttp.ClientSession:
         """Open a session with its own connection pool. The caller closes it."""
         return aiohttp.ClientSession(
             # Slow calls could fill a limited pool. Each cluster makes one call at a time anyway.
             connector=aiohttp.TCPConnector(limit=0, ssl=self._tls),
             headers={hdrs.USER_AGENT: f"raftkv-operator/{__version__}"},
-            middlewares=(_report_proxy_refusal, self._authenticate),
+            middlewares=(*middlewares, _report_proxy_refusal, self._authenticate),
             proxy=self._proxy,
             read_bufsize=_LINE_MAX_BYTES,
         )

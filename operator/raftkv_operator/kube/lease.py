@@ -43,6 +43,10 @@ class Gate(Protocol):
     def is_open(self) -> bool:
         """Whether actions are allowed now."""
 
+    @property
+    def is_standby(self) -> bool:
+        """Whether another operator is known to be active."""
+
 
 class Lease:
     """A `Gate` that is open while this process holds the Lease."""
@@ -71,6 +75,7 @@ class Lease:
         # Another holder's last renewal and when it was observed. Clocks are never compared.
         self._seen: tuple[object, float] = (None, float("-inf"))
         self._holder = ""
+        self.is_standby = False  # the last attempt found another holder
 
     @property
     def is_open(self) -> bool:
@@ -108,9 +113,11 @@ class Lease:
             return  # a concurrent write; the next attempt shows who won
         except (KubeError, TimeoutError) as error:
             logger.warning("lease %s: %s", self._name, describe_error(error))
+            self.is_standby = False
             return
         finally:
             self._attempt_seconds = self._monotonic() - requested_at
+        self.is_standby = not is_taken
         if is_taken:
             self._held_until = held_until
             if not was_open:
@@ -196,6 +203,10 @@ class Leases:
     @property
     def is_open(self) -> bool:
         return all(lease.is_open for lease in self.all)
+
+    @property
+    def is_standby(self) -> bool:
+        return any(lease.is_standby for lease in self.all)
 
     async def watch(self, on_lost: Callable[[], None]) -> None:
         """Call ``on_lost`` whenever the gate closes, until canceled."""

@@ -16,6 +16,7 @@ from msgspec import Meta, Struct, field
 from raftkv_operator.model.objects import JsonObject
 
 REPLICAS_MAX = 9  # a node accepts no more voters
+REPLICAS_DEFAULT = 3
 
 
 class Rule(NamedTuple):
@@ -628,7 +629,7 @@ class Spec(Value, frozen=True, kw_only=True):
                 )
             ),
         ),
-    ] = 3
+    ] = REPLICAS_DEFAULT
     image: Annotated[str, Meta(min_length=1, max_length=512, description="The image of the nodes.")]
     storage: StorageSpec = StorageSpec()
     resources: ResourcesSpec = field(default_factory=ResourcesSpec)

@@ -10,9 +10,11 @@ from aiohttp import web
 
 from raftkv_operator.controller import runtime
 from raftkv_operator.controller.failpoints import Failpoints
+from raftkv_operator.controller.metrics import Metrics
 from raftkv_operator.kube.lease import LEASE_NAME
 from raftkv_operator.model.objects import JsonObject, is_controlled_by
 from tests.operator.examples import body
+from tests.operator.fake_kubernetes import RefusedError
 from tests.operator.slow_api import SlowApi, slow_api
 from tests.support.waiting import until
 
@@ -160,3 +162,57 @@ async def test_late_events_of_a_deleted_cluster_spare_its_successor(api: SlowApi
         await until(lambda: is_handled(api, new), 20)
         kubernetes.remove("statefulsets", "demo")
         await until(lambda: is_handled(api, new), 20)
+
+
+# ---- what the alerts rely on ----------------------------------------------------------------
+
+DEMO = {"namespace": "default", "name": "demo"}
+
+
+@pytest.fixture
+def gauge(monkeypatch):
+    metrics = Metrics()
+    monkeypatch.setattr(runtime, "Metrics", lambda: metrics)
+    return lambda name, /, **labels: metrics.registry.get_sample_value(
+        f"raftkv_operator_{name}", labels
+    )
+
+
+async def test_view_without_any_cluster_is_current(api: SlowApi, gauge) -> None:
+    async with operating(api):
+        await until(lambda: gauge("view_current"), 20)
+        assert gauge("standby") == 0
+
+
+@pytest.mark.parametrize("plural", ["raftkvclusters", "pods", "leases"])
+async def test_view_is_not_current_while_a_read_is_refused(api: SlowApi, gauge, plural) -> None:
+    paths = []
+    api.is_slow = lambda request: paths.append(request.path)
+    api.kubernetes.rejections[f"GET {plural}"] = RefusedError(403, "Forbidden", "forbidden")
+    create(api)
+    async with operating(api):
+        await until(lambda: sum(plural in path for path in paths) > 1, 20)
+        assert (gauge("view_current"), gauge("standby")) == (0, 0)
+        api.kubernetes.rejections.clear()
+        await api.skip(3)
+        await until(lambda: gauge("view_current"), 20)
+        assert gauge("cluster_replicas", **DEMO) == 3
+
+
+async def test_operator_that_becomes_a_standby_stops_reporting(api: SlowApi, gauge) -> None:
+    create(api)
+    async with operating(api):
+        await until(lambda: gauge("cluster_ready", **DEMO) == 0, 20)
+        lease = api.kubernetes.get("leases", LEASE_NAME)
+        other = {"holderIdentity": "two", "leaseDurationSeconds": 3600}
+        api.kubernetes.put("leases", {**lease, "spec": other})
+        await api.skip(3)
+        await until(lambda: gauge("cluster_ready", **DEMO) is None, 20)
+        assert (gauge("view_current"), gauge("standby")) == (0, 1)
+
+
+async def test_cluster_with_an_invalid_spec_does_not_look_deleted(api: SlowApi, gauge) -> None:
+    create(api)["spec"].update(replicas=5, paused="perhaps")
+    async with operating(api):
+        await until(lambda: gauge("cluster_condition", **DEMO, type="Degraded"), 20)
+        assert gauge("cluster_replicas", **DEMO) == 5
