@@ -212,16 +212,7 @@ def _target(plan: Plan) -> str | None:
 def _expected(cluster: Cluster, observed: Observed, plan: Plan, membership: Membership) -> set[str]:
     """Return the members whose absence is part of a healthy change."""
     starting = {pod.name for pod in observed.pods if is_starting(cluster, plan.led, pod)}
-    expected = set()
-    if (target := _target(plan)) is not None:
-        pod = observed.pod(target)
-        is_overdue = (
-            pod is not None
-            and pod.node is None
-            and (pod.lost_seconds > ERROR_SECONDS or pod.is_stuck_terminating)
-        )
-        if target in starting or not is_overdue:
-            expected.add(target)
+    expected = set() if (target := _target(plan)) is None else {target}
     # After a bootstrap or a hibernation, the last pods start when there already is a leader. A pod
     # that replaces a lost one is no such case: the loss has made the cluster Degraded before.
     before = cluster.status.condition(ConditionType.DEGRADED)
@@ -229,7 +220,11 @@ def _expected(cluster: Cluster, observed: Observed, plan: Plan, membership: Memb
     is_healing = plan.operation is not None and plan.operation.type == Reason.REPLACE_MEMBER
     if was_well and membership.leader is not None and not is_healing:
         expected |= starting
-    return expected
+    return expected - {
+        pod.name
+        for pod in observed.pods
+        if pod.node is None and (pod.lost_seconds > ERROR_SECONDS or pod.is_stuck_terminating)
+    }
 
 
 def _is_due_to_restart(

@@ -131,6 +131,16 @@ async def test_pod_that_was_scheduled_onto_a_dead_machine_is_replaced(rig):
     assert_settled(rig.world, 3)
 
 
+async def test_machine_that_fails_under_a_starting_pod_is_reported(rig):
+    machines = await rig.start()
+    rig.world.apply_cluster(image="slow")
+    await machines.run(rig.operator, 5)
+    assert rig.world.condition("Degraded") == ("False", "Healthy")
+    rig.power_off("demo-2")
+    await machines.run(rig.operator, 6)
+    assert "demo-2 is replaced after 10m: its machine" in message(rig.world, "Degraded")
+
+
 async def test_lack_of_room_does_not_save_the_claim_on_a_machine_that_is_down(rig):
     machines = await rig.start()
     machines.states = dict.fromkeys(machines.states, BUSY)
