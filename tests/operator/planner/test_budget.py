@@ -4,6 +4,7 @@ from datetime import timedelta
 
 import pytest
 
+from raftkv_operator.model.names import FIELD_MANAGER
 from tests.operator.fake_kubernetes import RefusedError
 from tests.operator.machines import BUSY, on_machines
 from tests.operator.scenarios import assert_settled, formed
@@ -174,3 +175,23 @@ async def test_max_unavailable_is_removed_whoever_has_set_it(world):
     await world.settle(operator)
     assert_settled(world, 3)
     assert evictions(world) == 1
+
+
+async def test_budget_of_an_older_operator_stays_whole_if_the_new_one_is_refused(world):
+    operator = await formed(world)
+    budget = world.kubernetes.get("poddisruptionbudgets", "demo")
+    del budget["spec"]["minAvailable"]
+    budget["spec"]["maxUnavailable"] = 1
+    fields = {"f:spec": {"f:maxUnavailable": {}}}
+    budget["metadata"]["managedFields"] = [
+        {"manager": FIELD_MANAGER, "operation": "Apply", "fieldsV1": fields}
+    ]
+
+    def refuse(item):
+        if item["kind"] == "PodDisruptionBudget":
+            raise RefusedError(403, "Forbidden", "a policy")
+
+    world.kubernetes.webhook = refuse
+    await world.step(operator)
+    assert world.condition("Degraded")[0] == "True"
+    assert world.kubernetes.get("poddisruptionbudgets", "demo")["spec"]["maxUnavailable"] == 1
