@@ -1,5 +1,5 @@
 # charts/raftkv-operator with its default values, rendered by `make manifests`.
-# Digest of the chart's sources: a69dc02aebfd2ac9ebb9ccffd02645919d8f101a6377a665eb2869d63078df07
+# Digest of the chart's sources: e46ca6571a78e4e5b8db682919d84a551d8d04cb5b7094730fca94633f3b2dab
 ---
 apiVersion: v1
 kind: Namespace

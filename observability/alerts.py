@@ -92,13 +92,17 @@ _REPLICAS: Final = "raftkv_operator_cluster_replicas"
 # An operator that lacks this gauge is an older one, and is believed.
 IF_CURRENT: Final = "unless on (job, instance) raftkv_operator_view_current == 0"
 _ACTIVE: Final = f"({_OPERATOR} {IF_CURRENT})"
-# A cluster that no operator reports counts as stopped only if an operator has had a current view
-# since the cluster last wanted members. The first half says so at once. The second remembers it,
-# so that a failed operator raises no alert for clusters that were deleted or hibernated before.
+# When each cluster last wanted members, and which operator's job said so.
+_WANTED_AT: Final = (
+    f"topk by (namespace, name) (1, {_last_time(f'{_REPLICAS} > 0', 'job, namespace, name')})"
+)
+_DELETED_AT: Final = _last_time("raftkv_operator_cluster_deleted", "job, namespace, name")
+# A cluster that no operator reports counts as stopped only if its operator has a current view, has
+# had one since the cluster last wanted members, or has seen its deletion.
 _KNOWN_STOPPED: Final = (
     f"(last_over_time({_REPLICAS}[1d]) and on (job) {_ACTIVE}"
-    f" or {_last_time(f'{_REPLICAS} > 0', 'job, namespace, name')}"
-    f" < on (job) group_left () {_last_time(_ACTIVE, 'job')})"
+    f" or {_WANTED_AT} < on (job) group_left () {_last_time(_ACTIVE, 'job')}"
+    f" or {_WANTED_AT} < {_DELETED_AT})"
     f" unless on (namespace, name) {_REPLICAS}"
 )
 _UNLESS_STOPPED: Final = _unless(f"max by (namespace, name) ({_REPLICAS} == 0 or {_KNOWN_STOPPED})")

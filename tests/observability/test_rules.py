@@ -330,6 +330,25 @@ def test_only_a_current_view_shows_that_a_cluster_is_deleted(
     inputs[of_operator("raftkv_operator_cluster_replicas")] = replicas
     for state in successors:
         inputs |= operator_series(state, state, "_x21 {}x200")
+    expect_without_members(tmp_path, inputs, firing)
+
+
+def test_deletion_that_was_seen_counts_while_another_namespace_cannot_be_watched(tmp_path):
+    inputs = operator_series("o", "blind", "{}x200")
+    inputs[of_operator("raftkv_operator_cluster_replicas")] = DELETED
+    inputs[of_operator("raftkv_operator_cluster_deleted")] = "_x9 1x10 stale"
+    expect_without_members(tmp_path, inputs, {OPERATOR_DOWN})
+
+
+def test_operator_that_gave_a_cluster_away_does_not_speak_for_it_later(tmp_path):
+    replicas = of_operator("raftkv_operator_cluster_replicas")
+    inputs = operator_series("o", "active", "{}x20 stale") | {replicas: DELETED}
+    successor = inputs | {replicas: WANTED}
+    inputs |= {key.replace('job="operator"', 'job="next"'): text for key, text in successor.items()}
+    expect_without_members(tmp_path, inputs, {OUTAGE, OPERATOR_DOWN})
+
+
+def expect_without_members(tmp_path, inputs, firing):
     for name in NODES:
         for metric, value in (("up", 1), ("raftkv_term", 3), ("raftkv_voters", 3)):
             inputs[f'{metric}{{job="ns/demo",instance="{name}"}}'] = f"{value}x8 stale"

@@ -21,16 +21,22 @@ groups:
       (job, namespace, app_kubernetes_io_instance) (last_over_time(raftkv_voters[1d]) > 0)) / 2) + 1 unless
       on (job) label_join(max by (namespace, name) (raftkv_operator_cluster_replicas == 0 or (last_over_time(raftkv_operator_cluster_replicas[1d])
       and on (job) (raftkv_operator_reconcile_total unless on (job, instance) raftkv_operator_view_current
-      == 0) or max by (job, namespace, name) (max_over_time(timestamp(raftkv_operator_cluster_replicas
-      > 0)[1d:1m])) < on (job) group_left () max by (job) (max_over_time(timestamp((raftkv_operator_reconcile_total
-      unless on (job, instance) raftkv_operator_view_current == 0))[1d:1m]))) unless on (namespace, name)
-      raftkv_operator_cluster_replicas), "job", "/", "namespace", "name") unless on (namespace, app_kubernetes_io_instance)
-      label_join(max by (namespace, name) (raftkv_operator_cluster_replicas == 0 or (last_over_time(raftkv_operator_cluster_replicas[1d])
-      and on (job) (raftkv_operator_reconcile_total unless on (job, instance) raftkv_operator_view_current
-      == 0) or max by (job, namespace, name) (max_over_time(timestamp(raftkv_operator_cluster_replicas
-      > 0)[1d:1m])) < on (job) group_left () max by (job) (max_over_time(timestamp((raftkv_operator_reconcile_total
-      unless on (job, instance) raftkv_operator_view_current == 0))[1d:1m]))) unless on (namespace, name)
-      raftkv_operator_cluster_replicas), "app_kubernetes_io_instance", "", "name")
+      == 0) or topk by (namespace, name) (1, max by (job, namespace, name) (max_over_time(timestamp(raftkv_operator_cluster_replicas
+      > 0)[1d:1m]))) < on (job) group_left () max by (job) (max_over_time(timestamp((raftkv_operator_reconcile_total
+      unless on (job, instance) raftkv_operator_view_current == 0))[1d:1m])) or topk by (namespace, name)
+      (1, max by (job, namespace, name) (max_over_time(timestamp(raftkv_operator_cluster_replicas > 0)[1d:1m])))
+      < max by (job, namespace, name) (max_over_time(timestamp(raftkv_operator_cluster_deleted)[1d:1m])))
+      unless on (namespace, name) raftkv_operator_cluster_replicas), "job", "/", "namespace", "name")
+      unless on (namespace, app_kubernetes_io_instance) label_join(max by (namespace, name) (raftkv_operator_cluster_replicas
+      == 0 or (last_over_time(raftkv_operator_cluster_replicas[1d]) and on (job) (raftkv_operator_reconcile_total
+      unless on (job, instance) raftkv_operator_view_current == 0) or topk by (namespace, name) (1, max
+      by (job, namespace, name) (max_over_time(timestamp(raftkv_operator_cluster_replicas > 0)[1d:1m])))
+      < on (job) group_left () max by (job) (max_over_time(timestamp((raftkv_operator_reconcile_total
+      unless on (job, instance) raftkv_operator_view_current == 0))[1d:1m])) or topk by (namespace, name)
+      (1, max by (job, namespace, name) (max_over_time(timestamp(raftkv_operator_cluster_replicas > 0)[1d:1m])))
+      < max by (job, namespace, name) (max_over_time(timestamp(raftkv_operator_cluster_deleted)[1d:1m])))
+      unless on (namespace, name) raftkv_operator_cluster_replicas), "app_kubernetes_io_instance", "",
+      "name")
     for: 3m
     labels:
       severity: critical

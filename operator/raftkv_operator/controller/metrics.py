@@ -20,6 +20,7 @@ from raftkv_operator.model.status import ClusterStatus, ConditionStatus, Conditi
 from raftkv_operator.planner.backups import Freshness
 
 _LABELS = ("namespace", "name")
+_DELETED_MAX = 100
 _EXPLAINED = (ConditionType.READY, ConditionType.AVAILABLE, ConditionType.DEGRADED)
 
 
@@ -59,6 +60,13 @@ class Metrics:
             registry=self.registry,
         )
         self.reported: set[ClusterKey] = set()
+        self._deleted = Gauge(
+            "raftkv_operator_cluster_deleted",
+            "Always 1, for the latest clusters whose deletion this operator has seen.",
+            _LABELS,
+            registry=self.registry,
+        )
+        self._deletions: list[ClusterKey] = []  # oldest first
         self._api_requests = Counter(
             "raftkv_operator_api_requests_total",
             "Requests to the API server, excluding kopf's watch.",
@@ -145,6 +153,16 @@ class Metrics:
         """Show that the cluster exists. Alerts take one without this gauge for deleted."""
         self._replicas.labels(*key).set(replicas)
         self.reported.add(key)
+        _remove(key, self._deleted)
+
+    def report_deletion(self, key: ClusterKey) -> None:
+        """Let the alerts believe this deletion, even if another namespace cannot be watched."""
+        if key in self.reported:
+            self.discard(key)
+            self._deleted.labels(*key).set(1)
+            self._deletions = [*(other for other in self._deletions if other != key), key]
+            if len(self._deletions) > _DELETED_MAX:
+                _remove(self._deletions.pop(0), self._deleted)
 
     def report(self, labels: ClusterKey, status: ClusterStatus, backups: Freshness | None) -> None:
         """Update a cluster's gauges from its status."""
@@ -179,6 +197,7 @@ class Metrics:
         self.reported.discard(key)
         _remove(
             key,
+            self._deleted,
             self._ready,
             self._members,
             self._fault_tolerance,

@@ -212,7 +212,7 @@ class Reconciler:
         except NotFoundError:
             logger.info("%s/%s was deleted while the watch was down", *key)
             self._clusters.remove(key)
-            self._metrics.discard(key)
+            self._metrics.report_deletion(key)
             self._endpoints.discard(key)
             return False
         self._clusters.put(live)

@@ -96,7 +96,7 @@ async def operate(settings: Settings, failpoints: Failpoints) -> None:
         def forget(key: ClusterKey) -> None:
             """Drop everything that is kept by name, so that a successor starts afresh."""
             queue.remove(key)
-            metrics.discard(key)
+            (metrics.discard if key in clusters else metrics.report_deletion)(key)
             endpoints.discard(key)
             wake(*key)
 

@@ -216,3 +216,15 @@ async def test_cluster_with_an_invalid_spec_does_not_look_deleted(api: SlowApi, 
     async with operating(api):
         await until(lambda: gauge("cluster_condition", **DEMO, type="Degraded"), 20)
         assert gauge("cluster_replicas", **DEMO) == 5
+
+
+async def test_deletion_is_reported_until_the_cluster_returns(api: SlowApi, gauge) -> None:
+    create(api)
+    async with operating(api):
+        await until(lambda: gauge("cluster_replicas", **DEMO), 20)
+        api.kubernetes.remove("raftkvclusters", "demo")
+        await until(lambda: gauge("cluster_deleted", **DEMO), 20)
+        assert gauge("cluster_replicas", **DEMO) is None
+        create(api)
+        await until(lambda: gauge("cluster_replicas", **DEMO), 20)
+        assert gauge("cluster_deleted", **DEMO) is None
