@@ -105,7 +105,10 @@ class Machines:
             return Fact(Finding.UNDECIDED, f"{why}, but an autoscaler may still add one", since)
         others = self._apart_from(pod, members)
         if state != "gone" and (await self._find_capacity(pod, others)).finding is Finding.NO:
-            return Fact(Finding.NO, f"{why}, but no other machine would take a new member")
+            remedy = "Add one that has room and suits the pod's affinity, or delete the old Node"
+            return Fact(
+                Finding.NO, f"{why}, but no other machine would take a new member. {remedy}"
+            )
         return Fact(Finding.YES, why, since)
 
     async def _apart_from(

@@ -182,9 +182,9 @@ def _why_kept(led: LedCluster, pod: PodView) -> str | None:
         return f"{pod.name} is not replaced while another voter is unhealthy" if after else None
     if after is None:
         return (
-            f"{pod.name} cannot run: {_why_lost(pod)}. If that is permanent, set "
-            f"nodeFailure.replaceAfter, or delete the claim {names.claim(pod.name)} and then "
-            "force-delete the pod"
+            f"{pod.name} cannot run: {_why_lost(pod)}. If the machine will not return, set "
+            f"nodeFailure.replaceAfter, or delete the claim {names.claim(pod.name)} (unless "
+            "another machine can attach its volume) and then force-delete the pod"
         )
     return None if _is_due(led, pod) else f"{pod.name} is replaced after {after}: {_why_lost(pod)}"
 
@@ -193,4 +193,8 @@ def _why_lost(pod: PodView) -> str:
     fact, inferred = pod.facts.is_lost, "its pod's status shows a lost machine"
     if fact is None:
         return inferred
-    return fact.why if pod.facts.is_known_lost else f"{inferred}, and {fact.why}"
+    return (
+        fact.why
+        if pod.facts.is_known_lost
+        else f"{inferred}, which is unconfirmed because {fact.why}"
+    )
