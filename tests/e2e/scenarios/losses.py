@@ -76,7 +76,7 @@ def machine_lost(suite: Suite) -> None:
     demo = suite.need_demo()
     lost, machine = spare_machine(suite, demo)
     before = member_ids(demo)
-    demo.patch_spec(nodeFailure={"replaceAfter": "20s"})
+    demo.patch_spec(nodeFailure={"replaceAfter": "20s", "maxPerHour": 3})  # scenarios share `demo`
     _start_silent_load(suite, demo, machine)
     try:
         commands.stop(machine)

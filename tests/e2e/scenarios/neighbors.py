@@ -49,7 +49,7 @@ def machine_deleted(suite: Suite) -> None:
             commands.stop(machine)
             cleanup.callback(commands.start, machine)
             suite.kubectl.delete("node", machine)
-            demo.patch_spec(nodeFailure={"replaceAfter": "20s"})
+            demo.patch_spec(nodeFailure={"replaceAfter": "20s", "maxPerHour": 3})
             wait_replaced(demo, lost, before[lost], seconds=CHANGE_SECONDS)
             suite.client.wait_for_writes(WRITES_BETWEEN)
     wait_machine(suite, machine)
