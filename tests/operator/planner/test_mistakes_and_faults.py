@@ -179,7 +179,9 @@ async def combine(mistake: str, fault: str, seed: int) -> None:
         events[0]()
         await run.steps(random.randrange(6) if seed else 8)
         events[1]()
-        await run.steps(40 if fault == "machine-lost" or mistake in _SILENT else 20)
+        # An autoscaler gets the same four minutes to add a machine for the only voter.
+        is_silent = mistake in _SILENT or (mistake, size) == ("no-such-machine", 1)
+        await run.steps(40 if fault == "machine-lost" or is_silent else 20)
         if fault == "machine-lost" and mistake in _SILENT:
             await run.steps(5)  # a lost canary is replaced after 2 minutes, and then tried anew
 
@@ -188,6 +190,9 @@ async def combine(mistake: str, fault: str, seed: int) -> None:
         assert world.condition("Ready")[0] == "False", "untrue: the spec is not in effect"
         assert world.condition("Degraded")[0] == "True", "untrue: the spec cannot work"
         said = message(world, "Degraded")
+        if has_shipper:  # while a crashing node briefly runs, only its sidecar is down
+            await run.steps(1)
+            said += message(world, "Degraded")
         assert any(text in said for text in causes), f"untrue: the cause is not named: {said}"
         assert "Does another" not in said, "untrue: the wrong cause"
 
