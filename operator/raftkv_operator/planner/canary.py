@@ -135,9 +135,12 @@ def _offer(
     away = restarting(observed, voters)
     if len(away) == 1 and _is_offered(cluster, observed):
         return Rollout(stage=Stage.OFFERED, working=working)  # the canary is on its way
-    candidate = None if away else _candidate(cluster, working, observed, led, pinned)
     # If Kubernetes refuses the working template, the new one may be the correction.
     is_refused = any(name in observed.refused for name in voters)
+    is_tried = is_refused and _is_offered(cluster, observed)
+    candidate = None if away else _candidate(cluster, working, observed, led, pinned)
+    if is_tried and candidate is not None and is_voting(led, candidate):
+        candidate = None  # the refused pod is the canary, and this one would not return either
     has_canary = candidate is not None or (moves.is_moving(led, pinned) and not away)
     if has_canary or is_refused or (led is not None and _can_spare_a_voter(led)):
         return Rollout(stage=Stage.OFFERED, working=working, candidate=candidate)

@@ -184,6 +184,8 @@ async def combine(mistake: str, fault: str, seed: int) -> None:
         await run.steps(40 if fault == "machine-lost" or is_silent else 20)
         if fault == "machine-lost" and mistake in _SILENT:
             await run.steps(5)  # a lost canary is replaced after 2 minutes, and then tried anew
+        if mistake == "refused-pod" and is_bad(run.template()["spec"]):
+            await run.steps(6)  # it is being tried again, which must end within a minute
 
         has_canary = any(is_bad(pod["spec"]) for pod in world.kubernetes.of("pods"))
         assert run.lasting_voters() == size - has_canary, "harm: a voter was not restored"
@@ -211,7 +213,11 @@ async def combine(mistake: str, fault: str, seed: int) -> None:
         assert world.condition("Ready")[0] == "True", "untrue: all is well"
 
 
-QUICK = {("missing-image", "container-restarts", 0), ("rejected-value", "volume-lost", 0)}
+QUICK = {
+    ("missing-image", "container-restarts", 0),
+    ("rejected-value", "volume-lost", 0),
+    ("refused-pod", "sidecars-crash", 0),
+}
 
 
 def cases():
