@@ -8,11 +8,10 @@ from pathlib import Path
 
 import yaml
 
-from tests.e2e.environment import machine_commands
 from tests.e2e.kubectl import HELPER_RESOURCES, E2EError, NotYetError, restricted_pod, wait_until
 from tests.e2e.scenario import Scenario
 from tests.e2e.scenarios.losses import spare_machine, wait_machine
-from tests.e2e.scenarios.steps import CHANGE_SECONDS
+from tests.e2e.scenarios.steps import CHANGE_SECONDS, power_controls
 from tests.e2e.suite import Suite
 from tests.operator.kubelets import outline
 
@@ -84,8 +83,7 @@ def _on_a_ready_machine(recorder: Recorder) -> None:
 
 
 def pod_statuses(suite: Suite) -> None:
-    if (commands := machine_commands()) is None:
-        suite.row.notes.append("skipped: E2E_NODE_STOP and E2E_NODE_START are not set")
+    if (commands := power_controls(suite)) is None:
         return
     demo = suite.need_demo()
     _, machine = spare_machine(suite, demo)

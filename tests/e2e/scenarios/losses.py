@@ -1,6 +1,5 @@
 """Lost volumes, machine failures, network partitions and drains, under load."""
 
-from tests.e2e.environment import MachineCommands, machine_commands
 from tests.e2e.kubectl import CommandError, E2EError, NotYetError, hold, wait_until
 from tests.e2e.load import Load
 from tests.e2e.raft_cluster import RaftCluster, is_ready
@@ -16,6 +15,7 @@ from tests.e2e.scenarios.steps import (
     machines_of,
     member_ids,
     no_failed_request,
+    power_controls,
     require_event,
     require_same_members,
     wait_changed,
@@ -47,7 +47,7 @@ def volume_emptied(suite: Suite) -> None:
 
 def machine_returns(suite: Suite) -> None:
     """A member rejoins after its machine is powered off and on again."""
-    commands = _commands(suite)
+    commands = power_controls(suite)
     if commands is None:
         return
     demo = suite.need_demo()
@@ -70,7 +70,7 @@ def machine_returns(suite: Suite) -> None:
 
 def machine_lost(suite: Suite) -> None:
     """A machine is powered off and stays off: its member is replaced on another one."""
-    commands = _commands(suite)
+    commands = power_controls(suite)
     if commands is None:
         return
     demo = suite.need_demo()
@@ -105,7 +105,7 @@ def machine_lost_unseen(suite: Suite) -> None:
 
 def machine_given_up(suite: Suite) -> None:
     """Without `replaceAfter`, the runbook replaces the member of a machine that stays off."""
-    commands = _commands(suite)
+    commands = power_controls(suite)
     if commands is None:
         return
     demo = suite.need_demo()
@@ -131,7 +131,7 @@ def machine_given_up(suite: Suite) -> None:
 
 def machine_cut(suite: Suite) -> None:
     """Partition the leader's machine. The others elect a leader, and no read is stale."""
-    commands = _commands(suite)
+    commands = power_controls(suite)
     if commands is None:
         return
     if not commands.can_cut:
@@ -222,13 +222,6 @@ def _require_refused(suite: Suite, machine: str) -> None:
             raise
     else:
         raise E2EError("a second pod was evicted, and the quorum with it")
-
-
-def _commands(suite: Suite) -> MachineCommands | None:
-    commands = machine_commands()
-    if commands is None:
-        suite.row.notes.append("skipped: E2E_NODE_STOP and E2E_NODE_START are not set")
-    return commands
 
 
 def _start_silent_load(suite: Suite, demo: RaftCluster, machine: str) -> None:

@@ -3,7 +3,6 @@
 import json
 from contextlib import ExitStack
 
-from tests.e2e.environment import machine_commands
 from tests.e2e.kubectl import (
     CommandError,
     E2EError,
@@ -22,6 +21,7 @@ from tests.e2e.scenarios.steps import (
     machines_of,
     member_ids,
     no_failed_request,
+    power_controls,
     require_same_members,
     wait_changed,
     wait_replaced,
@@ -35,8 +35,7 @@ _POLICY = "raftkv-e2e-no-new-stateful-sets"
 
 def machine_deleted(suite: Suite) -> None:
     """A machine is drained and deleted, as by an autoscaler, while another one is tainted."""
-    if (commands := machine_commands()) is None:
-        suite.row.notes.append("skipped: E2E_NODE_STOP and E2E_NODE_START are not set")
+    if (commands := power_controls(suite)) is None:
         return
     demo = suite.need_demo()
     lost, machine = spare_machine(suite, demo)

@@ -5,11 +5,16 @@ import shlex
 from contextlib import nullcontext
 from functools import partial
 
-from tests.e2e.environment import machine_commands
 from tests.e2e.kubectl import E2EError, JsonObject, NotYetError, run_command, wait_until
 from tests.e2e.raft_cluster import RaftCluster
 from tests.e2e.scenario import Scenario, crash_scenarios
-from tests.e2e.scenarios.steps import lose_majority, machines_of, require_event, wait_changed
+from tests.e2e.scenarios.steps import (
+    lose_majority,
+    machines_of,
+    power_controls,
+    require_event,
+    wait_changed,
+)
 from tests.e2e.suite import Suite
 
 RECOVERY_ACTIONS = ("record-recovery", "recover")
@@ -33,9 +38,8 @@ def volumes_lost(suite: Suite, *, action: str | None = None) -> None:
 
 def machines_lost(suite: Suite) -> None:
     """Two machines are powered off, and return after the recovery."""
-    commands = machine_commands()
+    commands = power_controls(suite)
     if commands is None:
-        suite.row.notes.append("skipped: E2E_NODE_STOP and E2E_NODE_START are not set")
         return
     suite.need_operator()
     cluster = _filled(suite, "bereft")

@@ -12,6 +12,7 @@ import threading
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 
+from tests.e2e.environment import MachineCommands, machine_commands
 from tests.e2e.kubectl import E2EError, JsonObject, NotYetError, hold, wait_until
 from tests.e2e.load import (
     BASELINE_RATE_OFFERED,
@@ -294,3 +295,11 @@ def has_another_leader(demo: RaftCluster, old: str) -> bool:
         if name != old and demo.node_status(name)["role"] == "leader":
             return True
     return False
+
+
+def power_controls(suite: Suite) -> MachineCommands | None:
+    """Return the commands that control machines, or note that the scenario is skipped."""
+    commands = machine_commands()
+    if commands is None:
+        suite.row.notes.append("skipped: E2E_NODE_STOP and E2E_NODE_START are not set")
+    return commands
