@@ -15,7 +15,14 @@ from msgspec import Struct
 from raftkv_operator.model import names
 from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.objects import is_controlled_by
-from raftkv_operator.model.observed import UNINITIALISED, NodeCluster, NodeStatus, Observed, PodView
+from raftkv_operator.model.observed import (
+    UNINITIALISED,
+    NodeCluster,
+    NodeMember,
+    NodeStatus,
+    Observed,
+    PodView,
+)
 from raftkv_operator.model.reasons import Reason
 from raftkv_operator.model.status import BootstrapMember, BootstrapRecord
 
@@ -287,3 +294,12 @@ def _unresponsive(observed: Observed, desired: list[str]) -> str:
     """List the unresponsive pods with reasons. Return an empty string if all respond."""
     unresponsive = {name: observed.why_unresponsive(name) for name in desired}
     return ", ".join(f"{name} ({why})" for name, why in unresponsive.items() if why is not None)
+
+
+def recorded_members(cluster: Cluster) -> list[NodeMember]:
+    """Return the members according to the status, or else to the bootstrap record."""
+    status = cluster.status
+    assert status.bootstrap is not None
+    known = [(item.id, item.name, item.voter) for item in status.members]
+    known = known or [(item.member_id, item.pod, True) for item in status.bootstrap.members]
+    return [NodeMember(id=id_, name=name, role="", voter=voter) for id_, name, voter in known]

@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from raftkv_operator.model import names
 from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.observed import NodeMember, Observed, PodView
+from raftkv_operator.planner.bootstrap import recorded_members
 from raftkv_operator.resources.pod_disruption_budget import Budget
 
 
@@ -24,7 +25,7 @@ def disruption_budget(cluster: Cluster, observed: Observed) -> Budget | None:
     if cluster.status.bootstrap is None:
         return _before_bootstrap(cluster, observed)
     view = observed.leader_view(cluster.status.bootstrap.cluster_id)
-    members = _last_known(cluster) if view is None else view.members
+    members = recorded_members(cluster) if view is None else view.members
     voters = {member.name for member in members if member.voter}
     if len(voters) < 2:
         return None
@@ -44,14 +45,6 @@ def disruption_budget(cluster: Cluster, observed: Observed) -> Budget | None:
 
 def _evictions(voters: int) -> int:
     return max(1, (voters - 1) // 2)
-
-
-def _last_known(cluster: Cluster) -> list[NodeMember]:
-    status = cluster.status
-    assert status.bootstrap is not None
-    known = [(item.id, item.name, item.voter) for item in status.members]
-    known = known or [(item.member_id, item.pod, True) for item in status.bootstrap.members]
-    return [NodeMember(id=id_, name=name, role="", voter=voter) for id_, name, voter in known]
 
 
 def _unfit(observed: Observed, members: Sequence[NodeMember]) -> set[str]:

@@ -12,7 +12,7 @@ from raftkv_operator.model import names
 from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.observed import NodeCluster, NodeMember, Observed
 from raftkv_operator.model.status import BootstrapRecord, MemberRole, MemberStatus
-from raftkv_operator.planner.bootstrap import is_quorum, newest_view
+from raftkv_operator.planner.bootstrap import is_quorum, newest_view, recorded_members
 
 _ROLES = {
     "leader": MemberRole.LEADER,
@@ -171,20 +171,18 @@ def _last_known(
     """
     newest = view or newest_view(observed, record.cluster_id)
     versions = {member.id: member.version for member in cluster.status.members}
-    known = [(item.id, item.name, item.voter) for item in _by_name(newest)] if newest else []
-    known = known or [(item.id, item.name, item.voter) for item in cluster.status.members]
-    known = known or [(item.member_id, item.pod, True) for item in record.members]
+    known = _by_name(newest) if newest and newest.members else recorded_members(cluster)
     responding = {pod.node.member_id for pod in observed.pods if pod.node is not None}
     members = tuple(
         MemberStatus(
-            name=name,
-            id=member_id,
+            name=member.name,
+            id=member.id,
             role=MemberRole.UNKNOWN,
-            voter=is_voter,
-            healthy=member_id in responding,
-            version=versions.get(member_id),
+            voter=member.voter,
+            healthy=member.id in responding,
+            version=versions.get(member.id),
         )
-        for member_id, name, is_voter in known
+        for member in known
     )
     voters = tuple(member.id for member in members if member.voter)
     cut_off = None
