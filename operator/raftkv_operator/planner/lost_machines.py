@@ -186,6 +186,11 @@ def _why_kept(led: LedCluster, pod: PodView) -> str | None:
             f"nodeFailure.replaceAfter, or delete the claim {names.claim(pod.name)} (unless "
             "another machine can attach its volume) and then force-delete the pod"
         )
+    if led.observed.claim_of(pod.name) is None:  # such as one that was restored by hand
+        labels = " ".join(f"{key}={value}" for key, value in names.labels(led.cluster.name).items())
+        return (
+            f"{pod.name} is not replaced: no claim {names.claim(pod.name)} has the labels {labels}"
+        )
     return None if _is_due(led, pod) else f"{pod.name} is replaced after {after}: {_why_lost(pod)}"
 
 

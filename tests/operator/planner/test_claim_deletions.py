@@ -131,6 +131,21 @@ async def test_pod_that_was_scheduled_onto_a_dead_machine_is_replaced(rig):
     assert_settled(rig.world, 3)
 
 
+async def test_status_says_that_a_claim_without_our_labels_is_kept(rig):
+    await rig.start()
+    kubernetes, plural = rig.world.kubernetes, "persistentvolumeclaims"
+    claim = kubernetes.get(plural, "data-demo-2")
+    kubernetes.put(plural, {**claim, "metadata": {**claim["metadata"], "labels": {}}})
+    rig.operator = rig.world.operator()
+    rig.power_off("demo-2")
+    await rig.wait(15)
+    assert rig.deleted == []
+    assert "no claim data-demo-2 has the labels" in message(rig.world, "Degraded")
+    kubernetes.put(plural, claim)
+    await rig.wait(1)
+    assert rig.deleted == ["demo-2"]
+
+
 async def test_machine_that_fails_under_a_starting_pod_is_reported(rig):
     machines = await rig.start()
     rig.world.apply_cluster(image="slow")
