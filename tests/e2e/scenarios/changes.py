@@ -85,7 +85,13 @@ def scale_for_long(suite: Suite) -> None:
     """
     suite.need_operator()
     cluster = suite.cluster("long")
-    cluster.apply(replicas=1, storage={"size": "64Mi", "whenScaled": "Delete"})
+    # A real volume of this size would limit the log to a tenth of it, but a directory does not.
+    # Every learner would then replay all earlier rounds, and none would get a snapshot.
+    cluster.apply(
+        replicas=1,
+        storage={"size": "64Mi", "whenScaled": "Delete"},
+        raft={"snapshotMinBytes": "6Mi"},
+    )
     cluster.wait_settled()
     with QuorumWatch(cluster) as quorum:
         for _ in range(_LONG_ROUNDS):
