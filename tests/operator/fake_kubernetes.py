@@ -418,7 +418,7 @@ class FakeKubernetes:
     def _apply(
         self, kind: ResourceKind, live: JsonObject | None, body: JsonObject, *, is_forced: bool
     ) -> JsonObject:
-        """Simplified server-side apply, which never removes fields.
+        """Simplified server-side apply, which removes only the fields named here.
 
         An object without an owner is treated as another manager's.
         """
@@ -434,6 +434,8 @@ class FakeKubernetes:
         item = _merged(live, body)
         if kind.name == "StatefulSet":
             _own_template(item, body)
+        if "minAvailable" in body.get("spec", {}) and _managers(item) == [names.FIELD_MANAGER]:
+            item["spec"].pop("maxUnavailable", None)
         if {"minAvailable", "maxUnavailable"} <= item.get("spec", {}).keys():
             raise RefusedError(422, "Invalid", "minAvailable and maxUnavailable cannot be both set")
         self.webhook(item)
@@ -572,6 +574,15 @@ def _merged(live: Any, applied: Any) -> Any:
         merged = {**live, **{key: _merged(live.get(key), value) for key, value in applied.items()}}
         return {key: value for key, value in merged.items() if value is not None}
     return copy.deepcopy(applied)
+
+
+def _managers(budget: JsonObject) -> list[str]:
+    """Return who owns `maxUnavailable`."""
+    return [
+        entry["manager"]
+        for entry in budget["metadata"].get("managedFields", ())
+        if "f:maxUnavailable" in entry["fieldsV1"].get("f:spec", {})
+    ]
 
 
 def _own_template(item: JsonObject, applied: JsonObject) -> None:

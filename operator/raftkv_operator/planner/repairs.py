@@ -85,14 +85,16 @@ def repairs(observed: Observed, due: list[JsonObject]) -> list[Apply]:
 def _takeover(kind: str, live: JsonObject) -> JsonObject | None:
     """Return a merge patch for what an apply alone may be unable to remove."""
     if kind == "PodDisruptionBudget" and "maxUnavailable" in live["spec"]:
-        # It excludes minAvailable. If it is ours alone, the apply swaps them in one step.
-        owners = [
-            (entry["manager"], entry["operation"])
-            for entry in live["metadata"].get("managedFields") or ()
-            if "f:maxUnavailable" in entry.get("fieldsV1", {}).get("f:spec", {})
-        ]
-        is_ours = owners == [(names.FIELD_MANAGER, "Apply")]
-        return None if is_ours else {"spec": {"maxUnavailable": None}}
+        # It excludes minAvailable. Once it is ours alone, the apply swaps them in one step, so the
+        # old budget stays whole if an admission policy refuses the new one.
+        entry = {
+            "manager": names.FIELD_MANAGER,
+            "operation": "Apply",
+            "apiVersion": "policy/v1",
+            "fieldsType": "FieldsV1",
+            "fieldsV1": {"f:spec": {"f:maxUnavailable": {}}},
+        }
+        return {"metadata": {"managedFields": [entry]}}
     metadata = _template_takeover(live) if kind == "StatefulSet" else None
     return None if metadata is None else {"metadata": metadata}
 

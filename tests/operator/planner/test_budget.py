@@ -177,14 +177,15 @@ async def test_max_unavailable_is_removed_whoever_has_set_it(world):
     assert evictions(world) == 1
 
 
-async def test_budget_of_an_older_operator_stays_whole_if_the_new_one_is_refused(world):
+@pytest.mark.parametrize("managers", [[FIELD_MANAGER], [FIELD_MANAGER, "restore"], ["restore"]])
+async def test_budget_of_an_older_operator_stays_whole_if_the_new_one_is_refused(world, managers):
     operator = await formed(world)
     budget = world.kubernetes.get("poddisruptionbudgets", "demo")
     del budget["spec"]["minAvailable"]
     budget["spec"]["maxUnavailable"] = 1
     fields = {"f:spec": {"f:maxUnavailable": {}}}
     budget["metadata"]["managedFields"] = [
-        {"manager": FIELD_MANAGER, "operation": "Apply", "fieldsV1": fields}
+        {"manager": manager, "operation": "Apply", "fieldsV1": fields} for manager in managers
     ]
 
     def refuse(item):
@@ -195,3 +196,6 @@ async def test_budget_of_an_older_operator_stays_whole_if_the_new_one_is_refused
     await world.step(operator)
     assert world.condition("Degraded")[0] == "True"
     assert world.kubernetes.get("poddisruptionbudgets", "demo")["spec"]["maxUnavailable"] == 1
+    world.kubernetes.webhook = lambda _: None
+    await world.settle(operator)
+    assert_settled(world, 3)
