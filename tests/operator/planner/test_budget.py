@@ -7,7 +7,7 @@ import pytest
 from raftkv_operator.model.names import FIELD_MANAGER
 from tests.operator.fake_kubernetes import RefusedError
 from tests.operator.machines import BUSY, on_machines
-from tests.operator.scenarios import assert_settled, formed
+from tests.operator.scenarios import assert_settled, formed, message
 
 PODS = ["demo-0", "demo-1", "demo-2"]
 
@@ -179,7 +179,7 @@ async def test_max_unavailable_is_removed_whoever_has_set_it(world):
 
 @pytest.mark.parametrize("managers", [[FIELD_MANAGER], [FIELD_MANAGER, "restore"], ["restore"]])
 async def test_budget_of_an_older_operator_stays_whole_if_the_new_one_is_refused(world, managers):
-    operator = await formed(world)
+    await formed(world)
     budget = world.kubernetes.get("poddisruptionbudgets", "demo")
     del budget["spec"]["minAvailable"]
     budget["spec"]["maxUnavailable"] = 1
@@ -193,8 +193,9 @@ async def test_budget_of_an_older_operator_stays_whole_if_the_new_one_is_refused
             raise RefusedError(403, "Forbidden", "a policy")
 
     world.kubernetes.webhook = refuse
+    operator = world.operator()
     await world.step(operator)
-    assert world.condition("Degraded")[0] == "True"
+    assert "a policy" in message(world, "Degraded")
     assert world.kubernetes.get("poddisruptionbudgets", "demo")["spec"]["maxUnavailable"] == 1
     world.kubernetes.webhook = lambda _: None
     await world.settle(operator)
