@@ -1,13 +1,14 @@
 """Mounted credentials, and the arguments that override them."""
 
 import asyncio
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
 
 from raftkv.cli.main import main
-from raftkv.client import AccessError, Client, UnreachableError, ssl_context
+from raftkv.client import AccessError, Client, SyncClient, UnreachableError, ssl_context
 from raftkv.client.transport import identity as module
 from tests.client.support import node_with_tokens, served_routes, shown, tls_flags
 from tests.support.certificates import Authority
@@ -69,6 +70,36 @@ async def test_rotated_token_and_ca_are_reloaded(
             (mounted / "token").write_text("")
             now = 122.0
             await client.put(b"second/k", b"v")
+
+
+def test_threads_that_connect_together_all_trust_the_mounted_ca(mounted, ca, monkeypatch) -> None:
+    """The first write of a `SyncClient` starts a thread that looks for the leader."""
+
+    def load_slowly():
+        monkeypatch.setattr("raftkv.client.transport.context.ssl_context", ssl_context)
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(client.put, "k", "v").result()
+        return ssl_context()
+
+    monkeypatch.setattr("raftkv.client.transport.context.ssl_context", load_slowly)
+    with (
+        embedded_node(**tls_flags(ca)) as node,
+        SyncClient(node.url, fail_fast=True, prefer_leader=False, timeout_seconds=60) as client,
+    ):
+        assert client.get("k").text == "v"
+
+
+def test_ca_is_reloaded_also_with_a_given_token(mounted, tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(module, "READ_AGAIN_SECONDS", 0)
+    new = Authority(tmp_path / "new")
+    with (
+        node_with_tokens(tmp_path, "given", **tls_flags(new)) as node,
+        SyncClient(node.url, token="given", fail_fast=True, timeout_seconds=60) as client,
+    ):
+        with pytest.raises(UnreachableError, match="not trusted"):
+            client.get("given/k")
+        (mounted / "ca.crt").write_bytes(new.cert.read_bytes())
+        assert client.get("given/k") is None
 
 
 async def test_arguments_override_mounted_credentials(

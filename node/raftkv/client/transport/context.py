@@ -44,10 +44,9 @@ class Context:
         self.grants = Grants()
         #: For read-your-writes: the epoch of the latest response, and its highest revision seen.
         self.position = ("", 0)
-        self._revision_lock = native_lock()
+        self._lock = native_lock()
         self._tls = tls
         self._identity = identity
-        self._mounted = identity if token is None else None  # the source of the token, if any
         self._headers = {"User-Agent": f"raftkv-client/{__version__}"}
         if token is not None:
             self._headers["Authorization"] = f"Bearer {token}"
@@ -56,27 +55,30 @@ class Context:
 
     def headers(self) -> dict[str, str]:
         """Return the headers of every request. Kubernetes rotates a mounted token."""
-        token = None if self._mounted is None else self._mounted.token()
-        if token is None:
+        token = None if self._identity is None else self._identity.token()
+        # That has also reloaded the mounted CA, which is needed with a given token too.
+        if token is None or "Authorization" in self._headers:
             return self._headers
         return self._headers | {"Authorization": f"Bearer {token}"}
 
     def tls(self) -> ssl.SSLContext:
         """Return the TLS context. It is created on first use, because loading the CAs is slow."""
         # gevent and truststore replace the class `ssl.SSLContext`, so it cannot be used for this.
-        if not (self._tls is None or isinstance(self._tls, bool)):
-            return self._tls
-        context = unverified_tls() if self._tls is False else ssl_context()
-        if self._tls is None and self._identity is not None:
-            self._identity.trust(context)
-        self._tls = context
-        return context
+        if not ((given := self._tls) is None or isinstance(given, bool)):
+            return given
+        context = unverified_tls() if given is False else ssl_context()
+        with self._lock:
+            if self._tls is given:  # otherwise another thread was faster
+                if given is None and self._identity is not None:
+                    self._identity.trust(context)
+                self._tls = context
+        return self.tls()
 
     def saw(self, response: Response) -> None:
         """Advance `position`. A new cluster may have a lower revision than its predecessor."""
         epoch, revision = response.epoch, response.revision
         if revision > self.position[1] or epoch != self.position[0]:
-            with self._revision_lock:
+            with self._lock:
                 known, highest = self.position
                 is_new = epoch and known and epoch != known
                 self.position = (epoch or known, revision if is_new else max(highest, revision))
