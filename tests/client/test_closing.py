@@ -1,4 +1,4 @@
-"""Only its holder, its TTL or the closing of its client ends a lock."""
+"""A lock is released only when its work has ended. In doubt, its TTL ends it."""
 
 import asyncio
 import gc
@@ -15,7 +15,7 @@ import pytest
 from raftkv.client import Client, SyncClient
 from raftkv.client.transport.pool import Pool
 from tests.client.locking import aclient, client, queued
-from tests.client.support import renew_often
+from tests.client.support import renew_often, run, skippable_clock
 from tests.support.timing import time_limit
 from tests.support.waiting import until_sync
 
@@ -131,7 +131,7 @@ async def test_closing_ends_the_blocks_and_waits_of_other_tasks(raftkv_server, a
         await queued(aclient, "jobs", 4)
     canceled = waiters.pop(0)
     canceled.cancel()  # as programs do with their background tasks
-    assert await aclient.list_leases() == []
+    assert (len(await aclient.list_leases()), (await aclient.get_lock("jobs")).waiters) == (2, ())
     assert all(task.cancelled() for task in (lease, holder, canceled))
     for waiter in waiters:
         with pytest.raises(RuntimeError, match="the client was closed"):
@@ -211,6 +211,7 @@ async def test_a_cleanup_that_waits_for_the_close_keeps_its_lock(
     raftkv_server, aclient, monkeypatch, kind
 ):
     monkeypatch.setattr("raftkv.client.runtime.closing._BLOCK_SECONDS_MAX", 0.05)
+    monkeypatch.setattr("raftkv.client.elections.Candidate.grace_seconds", 0.05)
     is_held, is_closed, cleaned = asyncio.Event(), asyncio.Event(), []
 
     async def work(_term=None):
@@ -276,19 +277,15 @@ async def test_closing_does_not_wait_for_a_suspended_generator(raftkv_server, ac
     async with asyncio.timeout(60), Client(raftkv_server.url, timeout_seconds=60) as closing:
         consumer = asyncio.create_task(consume())
         await is_held.wait()
-    assert (consumer.cancelled(), await aclient.list_leases()) == (True, [])
+    assert (consumer.cancelled(), len(await aclient.list_leases())) == (True, 1)
     await generator.aclose()
 
 
 @pytest.mark.parametrize("kind", ["lock", "election"])
 @pytest.mark.parametrize("shape", ["after except", "after uncancel", "during another error"])
 async def test_closing_does_not_interrupt_a_cleanup_outside_of_finally(
-    raftkv_server, aclient, monkeypatch, kind, shape
+    raftkv_server, aclient, kind, shape
 ):
-    # A task that withdraws its cancellation is left alone only until the next check.
-    seconds = 3600 if shape == "after uncancel" else 0
-    monkeypatch.setattr("raftkv.client.runtime.closing._CHECK_SECONDS", seconds)
-
     async def work(_term=None):
         is_held.set()
         with suppress(asyncio.CancelledError):
@@ -342,16 +339,15 @@ async def test_closing_spares_the_consumer_of_a_dropped_generator(raftkv_server,
     assert await asyncio.gather(consume(), return_exceptions=True) == [True]
     assert len(await aclient.list_locks()) == is_kept  # its block has not ended
     for generator in kept:
-        with pytest.raises(RuntimeError, match="not open"):
-            await generator.aclose()
+        await generator.aclose()
 
 
 @pytest.mark.parametrize("kind", ["lock", "election"])
 async def test_closing_cancels_a_block_whose_own_timeout_has_just_passed(
     raftkv_server, aclient, monkeypatch, kind
 ):
-    monkeypatch.setattr("raftkv.client.runtime.closing._BLOCK_SECONDS_MAX", 3600)
-    monkeypatch.setattr("raftkv.client.runtime.closing._CHECK_SECONDS", 0.01)
+    # A lock's block looks canceled, so it first gets the time for a cleanup.
+    monkeypatch.setattr("raftkv.client.runtime.closing._BLOCK_SECONDS_MAX", 0.05)
 
     async def work(_term=None):
         with suppress(TimeoutError):
@@ -360,7 +356,7 @@ async def test_closing_cancels_a_block_whose_own_timeout_has_just_passed(
                     await asyncio.Event().wait()
                 finally:
                     has_timed_out.set()
-                    await closing.put("rolled back", "")
+                    await asyncio.sleep(0)
         await asyncio.Event().wait()
 
     async def hold():
@@ -374,8 +370,8 @@ async def test_closing_cancels_a_block_whose_own_timeout_has_just_passed(
             hold() if kind == "lock" else election.run(work, ttl_seconds=600)
         )
         await has_timed_out.wait()
-    assert (holder.cancelled(), await aclient.list_leases()) == (True, [])
-    assert await aclient.get("rolled back")
+    await asyncio.wait([holder], timeout=60)
+    assert (holder.cancelled(), len(await aclient.list_leases())) == (True, kind == "lock")
 
 
 async def test_a_client_does_not_keep_the_generator_that_opened_it(raftkv_server):
@@ -401,7 +397,44 @@ async def test_a_block_that_is_never_canceled_learns_of_the_close(raftkv_server,
     async with Client(raftkv_server.url, timeout_seconds=60) as closing:
         holder = asyncio.create_task(hold())
         await is_held.wait()
-    assert (await holder, await aclient.list_leases()) == (True, [])
+    assert (await holder, len(await aclient.list_leases())) == (True, 1)
+
+
+async def test_closing_keeps_a_lock_inside_lead_but_hands_over(raftkv_server, aclient):
+    async def lead(_term):
+        async with lock:
+            is_held.set()
+            await asyncio.Event().wait()
+
+    is_held = asyncio.Event()
+    async with Client(raftkv_server.url, timeout_seconds=60) as closing:
+        lock = closing.lock("jobs", 600)
+        await closing.election("leader").campaign(lead, ttl_seconds=600).__aenter__()
+        await is_held.wait()
+    assert (lock.is_lost, [each.name for each in await aclient.list_locks()]) == (True, ["jobs"])
+
+
+async def test_a_block_that_outlasts_closing_is_canceled_when_its_ttl_ends(
+    raftkv_server, monkeypatch
+):
+    monkeypatch.setattr("raftkv.client.runtime.closing._BLOCK_SECONDS_MAX", 0.05)
+
+    async def hold():
+        async with lock:
+            try:
+                is_held.set()
+                await asyncio.Event().wait()
+            finally:
+                await asyncio.Event().wait()
+
+    is_held, skip = asyncio.Event(), skippable_clock()
+    async with Client(raftkv_server.url, timeout_seconds=60) as closing:
+        lock, holder = closing.lock("jobs", 600), asyncio.create_task(hold())
+        await is_held.wait()
+    assert (lock.is_lost, holder.done()) == (True, False)
+    skip(600)
+    await asyncio.wait([holder], timeout=60)
+    assert holder.cancelled()
 
 
 # ---- closing a blocking client --------------------------------------------------------------
@@ -418,6 +451,31 @@ def test_a_blocking_lock_stays_usable(client, is_held):
         client.close()
         until_sync(lambda: not client.list_locks())
         assert not is_held or lock.lost.wait(time_limit(30))
+
+
+@pytest.mark.parametrize("kind", ["lock", "lease"])
+def test_closing_keeps_what_another_thread_has_taken(client, monkeypatch, kind):
+    monkeypatch.setattr("raftkv.client.runtime.loop_thread._CLEANUP_SECONDS", 60)
+    with ThreadPoolExecutor(1) as pool:
+        kept = pool.submit(UNATTENDED[kind](client).__enter__).result()
+        before = [each.id for each in client.list_leases()]
+        client.lock("own", 600).acquire()
+        pool.submit(client.register("key", ttl_seconds=600).open).result()
+        client.close()
+    assert (kept.is_lost, [each.id for each in client.list_leases()]) == (True, before)
+
+
+@pytest.mark.parametrize("last_line", ["", "atexit.register(client.close)"])
+def test_the_end_of_the_program_releases_the_locks_of_all_threads(raftkv_server, client, last_line):
+    program = f"""
+    import atexit, threading
+    thread = threading.Thread(target=lambda: print(client.lock("jobs", 600).acquire()))
+    thread.start()
+    thread.join()
+    {last_line}
+    """
+    assert run(raftkv_server, program) == (0, "True\n", "")
+    until_sync(lambda: not client.list_locks())
 
 
 WATCHDOG = """

@@ -76,7 +76,7 @@ def test_mutant_is_caught(raftkv_server, monkeypatch, check):
     owner, name, replacement = MUTANTS[check]
     unclosed = []
 
-    def keep_open(thread):
+    def keep_open(thread, **_):
         unclosed.append(thread)
 
     with monkeypatch.context() as patch:

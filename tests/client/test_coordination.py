@@ -261,7 +261,7 @@ def test_blocking_lead_keeps_the_leadership_until_it_returns(raftkv_server, monk
             campaign = election.campaign(lead, ttl_seconds=600).open()
         term = terms.get(timeout=60)
         if how == "campaign.close":
-            campaign._inner._candidate.ttl_seconds = 0.01  # how long it waits for lead
+            monkeypatch.setattr("raftkv.client.elections.Candidate.grace_seconds", 0.01)
             campaign.close()
         else:
             client.close()

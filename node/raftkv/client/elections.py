@@ -26,7 +26,7 @@ from raftkv.client.arguments import (
 from raftkv.client.errors import ClientError, HistoryLostError, LeaseLostError
 from raftkv.client.feed import Feed
 from raftkv.client.locks import Lock, LockCalls, unique_owner
-from raftkv.client.managed_lock import ManagedLock
+from raftkv.client.managed_lock import held_for_term, note_expiry
 from raftkv.client.model import NO_LEASE, Data, Fence, Item, Leader
 from raftkv.client.registrations import (
     RESTART_SECONDS,
@@ -35,10 +35,13 @@ from raftkv.client.registrations import (
     is_temporary,
     keep_key,
 )
-from raftkv.client.runtime.closing import Kind
+from raftkv.client.runtime.subtask import Subtask
 from raftkv.client.runtime.termination import exit_on_sigterm, is_terminating
 
 Result = TypeVar("Result")
+
+# How long `lead` gets to return, unless the TTL is longer. It is Kubernetes' default grace period.
+_GRACE_SECONDS: Final = 30.0
 
 _log: Final = logging.getLogger("raftkv.client")
 
@@ -86,6 +89,10 @@ class Candidate:
         self.ttl_seconds = checked_seconds("ttl_seconds", ttl_seconds)
         self.term: Term | None = None  # the latest one
 
+    @property
+    def grace_seconds(self) -> float:
+        return max(_GRACE_SECONDS, self.ttl_seconds)
+
     @asynccontextmanager
     async def elected(self) -> AsyncIterator[Term]:
         """Wait for a term. Like a lock's block, it is canceled and raises after a loss."""
@@ -94,22 +101,22 @@ class Candidate:
         value = self._value
         if value is None:
             value = unique_owner().rpartition("/")[0].encode()
-        async with ManagedLock.for_term(self._calls, self._name, self.ttl_seconds) as lock:
-            with lock.lending_lease() as lease:
-                published: asyncio.Future[None] = home.loop.create_future()
-                publishing = asyncio.create_task(self._publish(lock, lease, key, value, published))
-                term = Term(lock)
-                try:
-                    await published
-                    self.term = term
-                    yield term
-                finally:
-                    end_term(term)
-                    home.cancel(publishing)
+        lock = self._calls.lock(self._name, self.ttl_seconds)
+        async with held_for_term(lock, self.grace_seconds) as lease:
+            published: asyncio.Future[None] = home.loop.create_future()
+            publishing = asyncio.create_task(self._publish(lock, lease, key, value, published))
+            term = Term(lock)
+            try:
+                await published
+                self.term = term
+                yield term
+            finally:
+                end_term(term)
+                home.cancel(publishing)
 
     async def _publish(
         self,
-        lock: ManagedLock,
+        lock: Lock,
         lease: str,
         key: bytes,
         value: bytes,
@@ -126,7 +133,7 @@ class Candidate:
         try:
             await keep_key(self._calls, key, value, lease, on_status)
         except LeaseLostError:
-            lock.note_expiry()
+            note_expiry(lock)
 
     async def run(self, lead: Callable[[Term], Awaitable[Result]]) -> Result:
         task = asyncio.current_task()
@@ -135,17 +142,19 @@ class Candidate:
         while True:
             try:
                 async with self.elected() as term:
-                    with self._find_home().holders.block(Kind.LEAD, partial(end_term, term)):
-                        return await lead(term)
-            except ClientError as error:
-                if task.cancelling() > cancellations:
+                    return await Subtask(partial(lead, term), partial(end_term, term)).join()
+            except (ClientError, ExceptionGroup) as error:
+                is_ours = isinstance(error, ClientError) or is_temporary(error)
+                if is_ours and task.cancelling() > cancellations:
                     raise asyncio.CancelledError from error
                 self.raise_unless_temporary(error)
             await asyncio.sleep(RESTART_SECONDS)
 
-    def raise_unless_temporary(self, error: ClientError) -> None:
+    def raise_unless_temporary(self, error: Exception) -> None:
         if not is_temporary(error):
             raise error
+        while isinstance(error, ExceptionGroup):
+            error = error.exceptions[0]
         _log.warning("no longer the leader of %r, and campaigning again: %s", self._name, error)
 
 
@@ -177,7 +186,10 @@ class Campaign(Background):
             while not task.cancelling():
                 try:
                     await self._candidate.run(self._lead)
-                except Exception:  # noqa: BLE001 - the caller must keep running
+                except (Exception, asyncio.CancelledError) as error:
+                    # `lead` raises CancelledError also if it awaits a task that it has canceled.
+                    if isinstance(error, asyncio.CancelledError) and task.cancelling():
+                        raise
                     _log.exception("%s has failed", self._what)
                 else:
                     return
@@ -185,12 +197,13 @@ class Campaign(Background):
                     await asyncio.sleep(2 * RESTART_SECONDS)
 
     @override
-    def _stop(self, task: asyncio.Task[None]) -> None:
-        if self._candidate.term is not None:
-            end_term(self._candidate.term)
+    async def _stop(self, task: asyncio.Task[None]) -> None:
         # After SIGTERM, all tasks are canceled. Doing it again would interrupt the cleanup.
         if not (is_terminating() and task.cancelling()):
             task.cancel()
+        await asyncio.wait([task], timeout=self._candidate.grace_seconds)
+        if not task.done():
+            _log.warning("%s cannot hand over yet, because lead has not returned", self._what)
 
 
 class Observer(Feed[Leader]):
@@ -245,8 +258,9 @@ class Election:
         """Wait to be elected, await ``lead(term)``, hand over, and return its result.
 
         If the term is lost, ``lead`` is canceled, and called again after the next election. The
-        same happens if it raises a `ClientError` because of an outage or a fenced write. Other
-        exceptions propagate. The leadership is renewed until ``lead`` has returned.
+        same happens if it raises a `ClientError` because of an outage or a fenced write, or a
+        group of those. Other exceptions propagate. ``lead`` runs in a task of its own, and the
+        leadership is renewed until it has returned.
 
         If SIGTERM has no handler, it raises `SystemExit` here, so that the next leader need not
         wait for the TTL. The process then ends within ten seconds, even if it has other threads.
@@ -272,7 +286,8 @@ class Election:
 
         If ``lead`` raises, the error is logged, and the process hands over and campaigns again. If
         it returns, the process hands over and the campaign ends, so it must not leave work running.
-        Exiting the block cancels it, and hands over once it has returned.
+        Exiting the block cancels it, and waits for it for 30 s, or for ``ttl_seconds`` if that is
+        longer. The leadership is renewed until it has returned.
         """
         _check_async(lead)
         candidate = Candidate(self._calls, self.name, value, ttl_seconds)

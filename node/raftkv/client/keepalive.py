@@ -14,7 +14,7 @@ from raftkv.client.errors import ClientError, LeaseLostError, RequestFailedError
 from raftkv.client.model import LeaseInfo, LockInfo
 from raftkv.client.protocol.grants import Grant
 from raftkv.client.runtime.clock import lease_time
-from raftkv.client.runtime.closing import Block, Kind
+from raftkv.client.runtime.closing import Block
 from raftkv.client.runtime.home import Home, LoopBound
 
 #: The longest interval between the attempts to acquire or renew.
@@ -191,7 +191,8 @@ class KeptAlive(LoopBound):
         self._releasing: asyncio.Task[LeaseLostError | None] | None = None
         self._is_in_block = False  # whether `__aexit__` is certain to be called
         self._block: Block | None = None
-        self._holder: asyncio.Task[object] | None = None  # the task to cancel, if any
+        self._is_guarded = False  # whether a loss cancels the block
+        self._cancellations_at_loss: int | None = None  # set once it has
         self._raises = False
         # A thread cannot be canceled, so the block that stands in for it must not be either.
         self._is_for_thread = False
@@ -230,6 +231,7 @@ class KeptAlive(LoopBound):
         self._lost.expires_at = granted_at + ttl_seconds
         self._lost.clear()
         self._raises, self._releasing = raises, None
+        self._block = home.holders.enter()
         home.holds.add(self._on_client_closed)
         self._renewer = _Renewer(home, renew, ttl_seconds, self._lost, self._on_renewals_ended)
 
@@ -250,21 +252,53 @@ class KeptAlive(LoopBound):
         if self._loss is None and self._is_held:
             self._loss = loss
             self._lost.set()
-            if self._holder is not None:
-                _log.warning("%s", loss)
-                self._holder.cancel()
+            self._cancel(self._block)
+
+    def _cancel(self, block: Block | None) -> None:
+        if block is not None and block is self._block and self._is_guarded:
+            _log.warning("%s", self._loss)
+            self._cancellations_at_loss = block.cancellations
+            block.task.cancel(str(self._loss))
+
+    def _withdraw_cancellation(self, block: Block, error: BaseException | None) -> bool:
+        """Undo `_cancel`, and return whether the program has canceled the block too."""
+        if self._cancellations_at_loss is None:
+            return True
+        block.task.uncancel()
+        if block.cancellations > self._cancellations_at_loss:
+            return True
+        # An earlier cancellation counts only if its error was still being handled. Before Python
+        # 3.13, a failed TaskGroup leaves one behind that nobody has asked for.
+        while block.cancellations and error is not None:
+            if isinstance(error, asyncio.CancelledError) and str(error) != str(self._loss):
+                return True
+            error = error.__context__
+        return False
+
+    def _make_internal(self, cleanup_seconds: float) -> None:
+        assert self._block is not None
+        self._block.make_internal(cleanup_seconds)
 
     def _on_client_closed(self) -> None:
-        block = self._block
-        other = block if block is not None and block.runs_elsewhere else None
-        if other is not None and (other.cancellations or other.kind is Kind.SPARED):
-            return  # its cleanup may outlast the closing, and is protected until the TTL ends
-        if self._loss is None and other is None:
-            self._holder = None  # it has ended, or is closing the client itself
-        self._lose(self._error_type(f"{self._what} was given up, because the client was closed"))
+        block, lost = self._block, self._lost
+        assert block is not None
+        if block.task is not asyncio.current_task():
+            self._leave_to_ttl()
+        if self._loss is None:
+            self._loss = self._error_type(
+                f"{self._what} was given up, because the client was closed"
+            )
+            lost.set()
+            if block.runs_elsewhere:  # its cleanup may go on for as long as it is protected
+                seconds = lost.expires_at - lost.clock()
+                block.task.get_loop().call_later(seconds, self._cancel, block)
         _ = self._start_releasing()
         if not self._is_in_block:
             self._end_hold()
+
+    def _leave_to_ttl(self) -> None:
+        self._release = partial(asyncio.sleep, 0)
+        self._lost.set()
 
     def _find_open_home(self) -> Home:
         """Return where to acquire. The client may have been closed, and opened again."""
@@ -309,8 +343,8 @@ class KeptAlive(LoopBound):
         self._start_releasing().add_done_callback(lambda _: self._on_released())
         if self._block is not None:
             self._check_loop().holders.exit(self._block)
-        self._release = self._renewer = self._holder = self._block = None
-        self._is_in_block, self._on_loss = False, bool
+        self._release = self._renewer = self._block = self._cancellations_at_loss = None
+        self._is_in_block, self._is_guarded, self._on_loss = False, False, bool
 
     async def _wait_briefly(self, cleanup: asyncio.Task[Any]) -> None:
         """Wait for a task of `Home.start`, but do not delay a cancellation during an outage."""
@@ -320,10 +354,8 @@ class KeptAlive(LoopBound):
         home = self._find_open_home()
         await home.acquisitions.run(self._acquire)
         self._is_in_block = True
-        is_guarded = self._raises and not self._is_for_thread
-        self._block = home.holders.enter(Block(Kind.GUARDED if is_guarded else Kind.UNGUARDED))
-        if is_guarded:
-            self._holder = asyncio.current_task()
+        assert self._block is not None
+        self._is_guarded = self._block.may_cancel = self._raises and not self._is_for_thread
         return self
 
     async def __aexit__(
@@ -332,15 +364,17 @@ class KeptAlive(LoopBound):
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        if not self._should_close() or self._release is None:
+        if not self._should_close() or (block := self._block) is None:
             return
         # Nothing is awaited until the release has started, so no cancellation can prevent it.
-        is_canceled = error_type is asyncio.CancelledError
-        if self._loss is not None and self._holder is not None:
-            # Replace our own cancellation with the loss error, but let any other one propagate.
-            is_canceled = bool(self._holder.uncancel()) and is_canceled
+        # Our own cancellation is replaced with the loss error, but any other one propagates.
+        is_canceled = (
+            self._withdraw_cancellation(block, error) and error_type is asyncio.CancelledError
+        )
         has_expired = self._lost.is_set() and not self._grant.is_given_up
         loss = self._loss or (self._loss_of(None) if has_expired else None)
+        if block.may_leave_work:
+            self._leave_to_ttl()
         # Release even after a loss: a new leader extends all TTLs, so others may still be waiting.
         releasing = self._start_releasing()
         self._end_hold()

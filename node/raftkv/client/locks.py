@@ -28,7 +28,6 @@ from raftkv.client.lock_calls import ManualLockCalls
 from raftkv.client.lock_queue import Waiter
 from raftkv.client.model import Fence
 from raftkv.client.runtime.clock import lease_time
-from raftkv.client.runtime.closing import Block, Kind
 from raftkv.client.runtime.home import Home
 
 AnyLock = TypeVar("AnyLock", bound="Lock")
@@ -106,14 +105,13 @@ class Lock(KeptAlive):
             await home.acquisitions.run(partial(self._acquire_within, wait_seconds))
         except LockHeldError:
             return False
-        self._block = home.holders.enter(Block(Kind.UNGUARDED))
         return True
 
     async def release(self) -> None:
         """Release the lock. Any task may do that.
 
         Raises:
-            RuntimeError: this object does not hold the lock, or closing the client has released it.
+            RuntimeError: this object does not hold the lock, or its client was closed meanwhile.
             LockLostError: the lock was lost while it was held, and ``cancel_on_loss`` is set.
         """
         check_releasable(self)
@@ -244,7 +242,8 @@ class Lock(KeptAlive):
 
 def check_releasable(lock: Lock) -> None:
     if not lock.locked():
-        raise RuntimeError(f"cannot release the lock {lock.name!r}, which is not acquired")
+        hint = ": it was lost, or its client was closed" if lock.lost.is_set() else ""
+        raise RuntimeError(f"cannot release the lock {lock.name!r}, which is not acquired{hint}")
 
 
 def held_locally_error(name: str) -> LockHeldError:

@@ -1,14 +1,15 @@
-"""The interface through which the rest of the client uses a lock. Users never get one of these."""
+"""The interface through which the rest of the client uses the internals of a lock."""
+# ruff: noqa: SLF001
 
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import AbstractAsyncContextManager, contextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
 from types import TracebackType
 from typing import NamedTuple, Self
 
 from raftkv.client.deadlocks import CallSite
 from raftkv.client.errors import LockLostError
-from raftkv.client.locks import Lock, LockCalls, LockOptions
+from raftkv.client.locks import Lock, LockCalls
 
 
 class _Held(NamedTuple):
@@ -28,20 +29,11 @@ class _Held(NamedTuple):
 
 
 class ManagedLock(Lock):
-    """The lock behind a `SyncLock`, or behind a term of an election."""
-
-    @classmethod
-    def for_term(cls, calls: LockCalls, name: str, ttl_seconds: float) -> Self:
-        """Return a lock whose waits are never deadlocks: one process may have two candidates."""
-        lock = calls._create_lock(cls, name, LockOptions(ttl_seconds))  # noqa: SLF001
-        lock._key = object()  # noqa: SLF001
-        return lock
-
-    # ---- for threads ---------------------------------------------------------------------------
+    """The lock behind a `SyncLock`."""
 
     def copy_for(self, calls: LockCalls) -> Self:
         """Return an unused lock with the same arguments, after a fork or after closing."""
-        return calls._create_lock(type(self), self.name, self._options)  # noqa: SLF001
+        return calls._create_lock(type(self), self.name, self._options)
 
     def wait_of_call(self, *, blocking: bool, timeout: float | None) -> float | None:
         """Return the wait for these arguments of `acquire`. Raise if it could never end."""
@@ -62,16 +54,20 @@ class ManagedLock(Lock):
         """Record the ``with`` statement that holds the lock, to detect a reentry."""
         self._entered_by = site
 
-    # ---- for elections -------------------------------------------------------------------------
 
-    @contextmanager
-    def lending_lease(self) -> Iterator[str]:
-        """Yield the ID of the lock's lease, which is just as foreign to another cluster."""
-        grant = self._requests.grants.add(self._lease, self.fence.epoch)
+@asynccontextmanager
+async def held_for_term(lock: Lock, cleanup_seconds: float) -> AsyncIterator[str]:
+    """Hold the lock of an election, and yield the ID of its lease."""
+    lock._key = object()  # its wait is never a deadlock: one process may have two candidates
+    async with lock:
+        lock._make_internal(cleanup_seconds)
+        # The lease is just as foreign to another cluster as the lock.
+        grant = lock._requests.grants.add(lock._lease, lock.fence.epoch)
         try:
-            yield self._lease
+            yield lock._lease
         finally:
-            self._requests.grants.discard(grant)
+            lock._requests.grants.discard(grant)
 
-    def note_expiry(self) -> None:
-        self._lose(LockLostError(f"the lock {self.name!r} has expired or was revoked"))
+
+def note_expiry(lock: Lock) -> None:
+    lock._lose(LockLostError(f"the lock {lock.name!r} has expired or was revoked"))

@@ -14,7 +14,6 @@ from raftkv.client.errors import ClientError, LeaseLostError, NotFoundError
 from raftkv.client.keys import KeyCalls
 from raftkv.client.leases import Lease, LeaseCalls
 from raftkv.client.model import NO_LEASE, Data
-from raftkv.client.runtime.closing import Kind
 from raftkv.client.runtime.home import Home, LoopBound
 from raftkv.client.watch import WatchCalls
 
@@ -37,8 +36,9 @@ class Background(LoopBound):
     async def _run(self) -> None:
         raise NotImplementedError
 
-    def _stop(self, task: asyncio.Task[None]) -> None:
+    async def _stop(self, task: asyncio.Task[None]) -> None:
         task.cancel()
+        await asyncio.wait([task])
 
     async def __aenter__(self) -> Self:
         home = self._check_loop()
@@ -48,8 +48,12 @@ class Background(LoopBound):
         return self
 
     async def _run_until_closed(self, home: Home) -> None:
-        with home.holders.block(Kind.BACKGROUND):
+        block = home.holders.enter()
+        block.make_internal(inf)
+        try:
             await self._run()
+        finally:
+            home.holders.exit(block)
 
     async def __aexit__(
         self,
@@ -58,8 +62,7 @@ class Background(LoopBound):
         traceback: TracebackType | None,
     ) -> None:
         if self._should_close() and self._task is not None:
-            self._stop(self._task)
-            await asyncio.wait([self._task])
+            await self._stop(self._task)
 
 
 class Registration(Background):
@@ -124,6 +127,7 @@ class Registration(Background):
                 self._report(None)
 
         async with self._calls.lease(self._ttl_seconds) as lease:
+            lease._make_internal(inf)  # noqa: SLF001
             try:
                 await keep_key(self._calls, self._key, self._value, lease.id, on_status)
             finally:
@@ -164,9 +168,13 @@ class RegistrationCalls(KeyCalls, LeaseCalls, WatchCalls):
         )
 
 
-def is_temporary(error: ClientError) -> bool:
+def is_temporary(error: BaseException) -> bool:
     """Return whether starting over with a new lease or lock can succeed."""
-    return error.is_transient or error.code in ("lock_lost", "lease_not_found")
+    if isinstance(error, ExceptionGroup):
+        return all(map(is_temporary, error.exceptions))
+    return isinstance(error, ClientError) and (
+        error.is_transient or error.code in ("lock_lost", "lease_not_found")
+    )
 
 
 async def keep_key(

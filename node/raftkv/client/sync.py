@@ -345,9 +345,9 @@ class _Process:
         self.transport = BlockingTransport(client._transport.context)  # noqa: SLF001
         self.direct = client._copy_with(self.transport)  # noqa: SLF001
 
-    def close(self) -> None:
+    def close(self, *, is_final: bool) -> None:
         self.transport.close()
-        self.thread.close()
+        self.thread.close(is_final=is_final)
 
 
 class SyncClient:
@@ -463,10 +463,16 @@ class SyncClient:
         return self._inner.revision
 
     def close(self) -> None:
-        """Release all locks and leases, and close all connections. A later call reopens them."""
+        """Release this thread's locks and leases, and close all connections.
+
+        Those that another thread took are marked as lost, and left to their TTL. A later call
+        reopens the connections.
+        """
         process = self._process()
         self._notifying.clear()
-        process.close()
+        main = threading.main_thread()
+        is_at_exit = threading.current_thread() is main and not main.is_alive()
+        process.close(is_final=is_at_exit)
         # The old thread may still be renewing a leadership, until its `lead` returns.
         client = process.thread.client._copy_for_another_loop()  # noqa: SLF001
         self._processes[os.getpid()] = _Process(client)
@@ -541,4 +547,4 @@ if sys.platform != "win32":
 
 def _close_process(processes: dict[int, _Process]) -> None:
     if process := processes.get(os.getpid()):
-        process.close()
+        process.close(is_final=True)

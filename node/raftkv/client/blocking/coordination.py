@@ -38,7 +38,7 @@ class Lost:
 
     def is_set(self) -> bool:
         self._thread.check_process()
-        # Closing the client releases a lock while the thread that holds it continues.
+        # Closing the client gives up a lock while the thread that holds it continues.
         return self._inner.is_set() or (self._held is not None and self._held.was_interrupted)
 
     def wait(self, timeout: float | None = None) -> bool:

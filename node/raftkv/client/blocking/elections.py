@@ -92,10 +92,8 @@ class SyncCampaign(OpenableBlock[Campaign]):
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        seconds, what = self._inner._candidate.ttl_seconds, self._inner._what  # noqa: SLF001
         try:
-            if not self._held.leave(has_failed=error_type is not None, seconds=seconds):
-                _log.warning("%s cannot hand over yet, because lead has not returned", what)
+            super().__exit__(error_type, error, traceback)
         finally:
             self._signals.close()
 
@@ -135,7 +133,7 @@ class SyncElection:
             while True:
                 try:
                     return _serve_term(thread, candidate, lead)
-                except ClientError as error:
+                except (ClientError, ExceptionGroup) as error:
                     candidate.raise_unless_temporary(error)
                 thread.run(asyncio.sleep, RESTART_SECONDS)
 
@@ -150,8 +148,8 @@ class SyncElection:
 
         If ``lead`` raises, the error is logged, and the process hands over and campaigns again. If
         it returns, the process hands over and the campaign ends, so it must not leave work running.
-        Exiting the block ends the term, and waits up to ``ttl_seconds`` for ``lead`` to return. The
-        leadership is renewed until it has.
+        Exiting the block ends the term, and waits for ``lead`` for 30 s, or for ``ttl_seconds`` if
+        that is longer. The leadership is renewed until it has returned.
         """
         _check_blocking(lead)
 

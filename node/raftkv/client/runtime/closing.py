@@ -1,15 +1,15 @@
-"""The work of other tasks that an asyncio client ends before it closes its connections.
+"""What closing a client does with the work of other tasks.
 
-A lock must not be released under a block that is still cleaning up, so `Holders` cancels the block
-and waits for it. Only then does `Acquisitions` end the waits for locks, because that cleanup may
-need another lock.
+A lock is released only when its work has ended. Canceling a task does not prove that, because the
+task may have been waiting for a thread. So `Holders` cancels the blocks and waits for their
+cleanup, but their locks are left to the TTL. Only then does `Acquisitions` end the waits for locks,
+because a cleanup may need another lock.
 """
 
 import asyncio
 import sys
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
-from enum import Enum, auto
+from collections.abc import Awaitable, Callable
+from math import inf
 from typing import Any, Final
 
 from raftkv.client.runtime.threads import ClosedError
@@ -17,39 +17,37 @@ from raftkv.client.runtime.threads import ClosedError
 # A block may be waiting for something that the program does only after it has closed the client.
 _BLOCK_SECONDS_MAX: Final = 10.0
 _CANCEL_SECONDS: Final = 0.2
-# How often closing polls for cancellations that were withdrawn, as `asyncio.timeout` does. A round
-# number could keep coinciding with a timeout in a loop.
-_CHECK_SECONDS: Final = 0.937
-
-
-class Kind(Enum):
-    """What closing does with a block. It waits for a limited time, unless noted."""
-
-    GUARDED = auto()  # cancels it
-    UNGUARDED = auto()  # waits only if the program has canceled it
-    LEAD = auto()  # cancels it; waits without a limit if the program has done so
-    BACKGROUND = auto()  # cancels it, and waits without a limit
-    SPARED = auto()  # leaves it alone, and so its lock to the TTL
 
 
 class Block:
     """A part of the current task's work."""
 
-    __slots__ = ("_cancellations", "_ended", "kind", "on_close", "task")
-
-    def __init__(self, kind: Kind, on_close: Callable[[], object] = bool) -> None:
+    def __init__(self) -> None:
         task = asyncio.current_task()
         assert task is not None
         self.task: asyncio.Task[Any] = task
-        self.kind = kind
-        self.on_close = on_close
-        self._cancellations = task.cancelling()
+        self.may_cancel = False
+        self.is_internal = False
+        self.cleanup_seconds = _BLOCK_SECONDS_MAX
+        # The cancellations that certainly do not come from closing.
+        self.unrelated_cancellations = inf
+        self._earlier_cancellations = task.cancelling()
         self._ended: asyncio.Future[None] | None = None
+
+    def make_internal(self, cleanup_seconds: float) -> None:
+        """Mark it as part of an election or a registration, whose work ends with the block."""
+        self.may_cancel = self.is_internal = True
+        self.cleanup_seconds = cleanup_seconds
 
     @property
     def cancellations(self) -> int:
         """How often its task has been canceled since it began."""
-        return self.task.cancelling() - self._cancellations
+        return max(0, self.task.cancelling() - self._earlier_cancellations)
+
+    @property
+    def may_leave_work(self) -> bool:
+        """Whether closing has interrupted the program's code, directly or through a parent task."""
+        return not self.is_internal and self.cancellations > self.unrelated_cancellations
 
     @property
     def runs_elsewhere(self) -> bool:
@@ -67,12 +65,15 @@ class Block:
 
 
 class Holders:
-    """The blocks that rely on a lock or lease. They end with the cancellation of their task."""
+    """The blocks that rely on a lock or lease."""
 
     def __init__(self) -> None:
         self._blocks: dict[Block, None] = {}
+        self._interrupted: set[asyncio.Task[Any]] = set()
+        self._awaited_since: dict[asyncio.Task[Any], float] = {}
 
-    def enter(self, block: Block) -> Block:
+    def enter(self) -> Block:
+        block = Block()
         self._blocks[block] = None
         return block
 
@@ -80,44 +81,58 @@ class Holders:
         del self._blocks[block]
         block.end()
 
-    @contextmanager
-    def block(self, kind: Kind, on_close: Callable[[], object] = bool) -> Iterator[None]:
-        block = self.enter(Block(kind, on_close))
-        try:
-            yield
-        finally:
-            self.exit(block)
+    def interrupt(self, tasks: set[asyncio.Task[Any]]) -> None:
+        """Cancel tasks, and record that the program has not asked for it."""
+        for block in self._blocks:
+            unrelated = -1 if block.task in tasks else block.cancellations
+            block.unrelated_cancellations = min(block.unrelated_cancellations, unrelated)
+        for task in tasks:
+            task.cancel()
+        self._interrupted.update(tasks)
 
     async def close(self) -> None:
-        """End the blocks, including those that start meanwhile."""
-        # A second cancellation would interrupt the cleanup that the first one has started. A task
-        # that has ignored its cancellation is indistinguishable, so closing waits for it too.
-        canceled = self._canceled_tasks()
-        await asyncio.sleep(0)  # a block that was just opened starts its task
-        if isinstance(sys.exception(), GeneratorExit):
-            await self._spare_consumers()
-        canceled |= self._canceled_tasks()
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + _BLOCK_SECONDS_MAX
-        patient = [
-            block.ended()
-            for block in self._blocks
-            if block.runs_elsewhere
-            and block.kind in (Kind.BACKGROUND, Kind.LEAD)
-            and (block.kind is Kind.BACKGROUND or block.task in canceled)
-        ]
-        # The other blocks go last, because a cleanup may be waiting for one of them.
-        for kinds in ((Kind.LEAD, Kind.BACKGROUND), (Kind.GUARDED,)):
-            while (ends := self._interrupt(kinds, canceled)) and (
-                loop.time() < deadline or not all(each.done() for each in patient)
-            ):
-                await asyncio.wait(ends, timeout=_CHECK_SECONDS)
-                canceled = {task: at for task, at in canceled.items() if task.cancelling() >= at}
+        """End the blocks of other tasks, including those that start meanwhile."""
+        now = asyncio.get_running_loop().time()
+        self._awaited_since = dict.fromkeys(self._canceled_tasks(), now)
+        try:
+            await asyncio.sleep(0)  # a campaign that was just opened starts its task
+            if isinstance(sys.exception(), GeneratorExit):
+                await self._spare_consumers()
+            # The program's blocks go last, because a cleanup may be waiting for one of them.
+            await self._end(lambda block: block.is_internal)
+            await self._end(lambda block: block.may_cancel)
+        except asyncio.CancelledError:
+            self.interrupt(self._working_tasks(lambda block: block.may_cancel))
+            raise
 
-    def _canceled_tasks(self) -> dict[asyncio.Task[Any], int]:
-        """Return the tasks that were canceled inside a block, and their counts of cancellations."""
-        tasks = (block.task for block in self._blocks if block.cancellations > 0)
-        return {task: task.cancelling() for task in tasks}
+    async def _end(self, is_due: Callable[[Block], bool]) -> None:
+        """Cancel some blocks, and wait for all canceled ones, each for its `cleanup_seconds`."""
+        loop, since = asyncio.get_running_loop(), self._awaited_since
+        started_at = loop.time()
+        while True:
+            if tasks := self._working_tasks(is_due):
+                self.interrupt(tasks)
+                since.update(dict.fromkeys(tasks, started_at))
+            for task in self._canceled_tasks():
+                since.setdefault(task, started_at)
+            deadlines = {
+                block.ended(): since[block.task] + block.cleanup_seconds
+                for block in self._blocks
+                if block.runs_elsewhere and block.task in since
+            }
+            seconds = max(deadlines.values(), default=-inf) - loop.time()
+            if seconds <= 0:
+                return
+            timeout = None if seconds == inf else seconds
+            await asyncio.wait(deadlines, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
+
+    def _working_tasks(self, is_due: Callable[[Block], bool]) -> set[asyncio.Task[Any]]:
+        """Return the tasks to cancel. A second cancellation would interrupt a cleanup."""
+        due = {block.task for block in self._blocks if block.runs_elsewhere and is_due(block)}
+        return due - self._interrupted - self._canceled_tasks()
+
+    def _canceled_tasks(self) -> set[asyncio.Task[Any]]:
+        return {block.task for block in self._blocks if block.cancellations}
 
     async def _spare_consumers(self) -> None:
         """The client is in a generator that was dropped, and the loop is closing that.
@@ -127,23 +142,7 @@ class Holders:
         """
         await asyncio.sleep(0)  # the loop closes the next generator too
         for block in self._blocks:
-            if block.kind is Kind.GUARDED:
-                block.kind = Kind.SPARED
-
-    def _interrupt(
-        self, kinds: tuple[Kind, ...], canceled: dict[asyncio.Task[Any], int]
-    ) -> list[asyncio.Future[None]]:
-        """Cancel the tasks of some blocks, unless in ``canceled``. Return what to wait for."""
-        blocks = [block for block in self._blocks if block.runs_elsewhere]
-        for block in self._blocks:
-            block.on_close()
-        for block in blocks:
-            if block.task not in canceled:
-                if block.kind in kinds and not block.cancellations:
-                    block.task.cancel()
-                if block.cancellations:
-                    canceled[block.task] = block.task.cancelling()
-        return [block.ended() for block in blocks if block.task in canceled]
+            block.may_cancel = block.is_internal
 
 
 class Acquisitions:
@@ -160,7 +159,7 @@ class Acquisitions:
 
     async def run(self, acquire: Callable[[], Awaitable[None]]) -> None:
         if not self._is_closed:
-            block = Block(Kind.GUARDED)
+            block = Block()
             self._blocks[block] = False
             try:
                 return await acquire()

@@ -82,7 +82,7 @@ class Home:
         self._track(task)
 
     async def finish(self, seconds: float) -> None:
-        """Release all that is held. The tasks of `start` get some time, and are then canceled."""
+        """Give up all that is held. The tasks of `start` get some time, and are then canceled."""
         try:
             await self.holders.close()
             await self.acquisitions.close()

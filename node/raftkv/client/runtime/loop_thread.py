@@ -11,7 +11,6 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
-from math import inf
 from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypeVar
 
 from typing_extensions import override
@@ -82,7 +81,9 @@ class LoopThread:
         self._loop: Future[asyncio.AbstractEventLoop] | None = None  # done once the client is open
         self._stopped: Future[None] = Outcome()
         self._closing = asyncio.Event()
-        self._tasks: set[asyncio.Task[Any]] = set()  # accessed only in the loop
+        self._closed_by: threading.Thread | None = None
+        # Each task, and the thread for which it works. It is accessed only in the loop.
+        self._tasks: dict[asyncio.Task[Any], threading.Thread] = {}
 
     @property
     def is_inherited(self) -> bool:
@@ -125,29 +126,31 @@ class LoopThread:
         if self._is_closed:
             raise ClosedError
 
-    def wait(self, task: "LoopTask[Any]", outcome: Future[Any], seconds: float = inf) -> bool:
-        """Wait for ``outcome``, which ``task`` produces. Cancel the task if interrupted.
-
-        After ``seconds``, return False and let the task continue.
-        """
+    def wait(self, task: "LoopTask[Any]", outcome: Future[Any]) -> None:
+        """Wait for ``outcome``, which ``task`` produces. Cancel the task if interrupted."""
         try:
-            wait, deadline = waiter(outcome), monotonic() + seconds
-            while not (wait(POLL_SECONDS) or self._stopped.done() or monotonic() >= deadline):
+            wait = waiter(outcome)
+            while not (wait(POLL_SECONDS) or self._stopped.done()):
                 pass
         except BaseException:  # KeyboardInterrupt, or an exception from a signal handler
             task.cancel()
             waiter(task.outcome)(_CLEANUP_SECONDS)
             raise
-        if not outcome.done() and self._stopped.done():
+        if not outcome.done():
             raise ClosedError
-        return outcome.done()
 
-    def close(self) -> None:
-        """Cancel all tasks, which releases locks and leases, then stop the thread."""
+    def close(self, *, is_final: bool = False) -> None:
+        """Cancel all tasks, then stop the thread.
+
+        That releases the locks and leases of the calling thread. If ``is_final``, the process is
+        ending, and with it the work of all threads.
+        """
         if self.is_inherited:
             return
+        closed_by = None if is_final else threading.current_thread()
         with self._lock:
-            self._is_closed = True
+            if not self._is_closed:
+                self._is_closed, self._closed_by = True, closed_by
         if self._loop is None or self._stopped.done():
             return
         with suppress(Exception):  # the loop has failed to open, or is already closed
@@ -192,8 +195,10 @@ class LoopThread:
         async with self.client:
             loop.set_result(asyncio.get_running_loop())
             await self._closing.wait()
-            for task in self._tasks:
+            own = {task for task, by in self._tasks.items() if self._closed_by in (by, None)}
+            for task in own:
                 task.cancel()
+            self.client._check_loop().holders.interrupt(self._tasks.keys() - own)  # noqa: SLF001
             await asyncio.gather(*self._tasks, return_exceptions=True)
 
 
@@ -204,12 +209,13 @@ class LoopTask(Generic[Result]):
         self,
         start: Callable[[], Coroutine[Any, Any, Result]],
         loop: asyncio.AbstractEventLoop,
-        tasks: set[asyncio.Task[Any]],
+        tasks: dict[asyncio.Task[Any], threading.Thread],
     ) -> None:
         self.outcome: Future[Result] = Outcome()
         self._start = start
         self._loop = loop
         self._tasks = tasks
+        self._caller = threading.current_thread()
         self._task: asyncio.Task[Result] | None = None
 
     def start(self) -> None:
@@ -230,7 +236,7 @@ class LoopTask(Generic[Result]):
 
     def _create_task(self) -> None:
         self._task = self._loop.create_task(self._run())
-        self._tasks.add(self._task)
+        self._tasks[self._task] = self._caller
         self._task.add_done_callback(self._on_done)
 
     async def _run(self) -> Result:
@@ -238,7 +244,7 @@ class LoopTask(Generic[Result]):
         return await self._start()
 
     def _on_done(self, task: asyncio.Task[Result]) -> None:
-        self._tasks.discard(task)
+        del self._tasks[task]
         error = ClosedError() if task.cancelled() else task.exception()
         if error is None:
             self.outcome.set_result(task.result())
@@ -295,24 +301,19 @@ class HeldBlock(Generic[Entered]):
         """Allow the garbage collection of ``keeps_alive``."""
         self._kept_alive = None
 
-    def leave(self, *, has_failed: bool, seconds: float = inf) -> bool:
-        """Exit the block, and return False if that has not finished within ``seconds``.
-
-        If ``has_failed``, do not mask the caller's exception with a loss.
-        """
+    def leave(self, *, has_failed: bool) -> None:
+        """Exit the block. If ``has_failed``, do not mask the caller's exception with a loss."""
         if self._task is None or self._thread.is_inherited:
-            return True
+            return
         self._has_failed = has_failed
         try:
             self._thread.check_caller(may_block_loop=self._may_block_loop)
             self._task.call_soon(self._exited.set)
-            if not self._thread.wait(self._task, self._task.outcome, seconds):
-                return False
+            self._thread.wait(self._task, self._task.outcome)
             self._task.outcome.result()
         except (LeaseLostError, ClosedError):
             if not has_failed:
                 raise
-        return True
 
     async def _hold(self) -> None:
         try:
