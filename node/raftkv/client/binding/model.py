@@ -56,9 +56,9 @@ def parse_settings(model: type[Model], stored: _Keys) -> tuple[Model, frozenset[
     """
     try:
         return _parse(model, stored, _Reader(converts_text=True))
-    except Exception as error:  # noqa: BLE001 - the model's own validators can raise anything
+    except (Exception, SystemExit) as error:  # noqa: BLE001 - a validator can raise anything
         # A pydantic validator that runs before the conversion may expect text, as from a variable.
-        with suppress(Exception):
+        with suppress(Exception, SystemExit):
             return _parse(model, stored, _Reader(converts_text=False))
         raise ValueError(_describe(error)) from None
 
@@ -276,7 +276,7 @@ def _to_path(kind: type, value: object) -> object:
     raise NotImplementedError(f"fields of type {kind.__name__} are not supported")
 
 
-def _describe(error: Exception) -> str:
+def _describe(error: BaseException) -> str:
     """Describe a validation error. pydantic's own text would put the values into logs."""
     if not hasattr(error, "errors"):
         return str(error) or type(error).__name__

@@ -341,17 +341,26 @@ class _FailedError(Exception):
 
 
 async def call_in_thread(
-    start: Callable[[Callable[[], None]], object], function: Callable[[], Result]
-) -> Result:
-    """Return the result of ``function``, which ``start`` runs outside the loop."""
-    outcome: Future[Result] = Outcome()
+    start: Callable[[Callable[[], None]], object], callback: Callable[[], object]
+) -> None:
+    """Wait for a callback of the program, which ``start`` runs outside the loop.
+
+    It raises only an `Exception`, because `SystemExit` would end the loop, and with it all locks.
+    """
+    outcome: Future[BaseException | None] = Outcome()
 
     def run() -> None:
         if outcome.set_running_or_notify_cancel():
             try:
-                outcome.set_result(function())
+                callback()
             except BaseException as error:  # noqa: BLE001 - raised in the awaiting task
-                outcome.set_exception(error)
+                outcome.set_result(error)  # as an exception, StopIteration would never arrive
+            else:
+                outcome.set_result(None)
 
     start(run)
-    return await asyncio.wrap_future(outcome)
+    error = await asyncio.wrap_future(outcome)
+    if isinstance(error, Exception):
+        raise error
+    if error is not None:
+        raise RuntimeError(f"the callback has raised {error!r} in a background thread") from error
