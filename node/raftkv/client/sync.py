@@ -422,14 +422,14 @@ class SyncClient:
     lease = _factory(Client.lease, SyncLease)
     grant_lease = direct(Client.grant_lease)
     keep_lease_alive = direct(Client.keep_lease_alive)
-    revoke_lease = direct(Client.revoke_lease)
+    revoke_lease = direct(Client.revoke_lease, may_block_loop=True)
     get_lease = direct(Client.get_lease)
     list_leases = direct(Client.list_leases)
 
     lock = _factory(Client.lock, SyncLock)
     acquire_lock = direct(Client.acquire_lock)
     keep_lock_alive = direct(Client.keep_lock_alive)
-    release_lock = direct(Client.release_lock)
+    release_lock = direct(Client.release_lock, may_block_loop=True)
     get_lock = direct(Client.get_lock)
     list_locks = direct(Client.list_locks)
 

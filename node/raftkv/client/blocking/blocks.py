@@ -53,12 +53,15 @@ def declare_result(wrapper: Callable[..., object], result: object) -> None:
 
 def direct(
     method: Callable[Concatenate[Inner, Arguments], Coroutine[Any, Any, Result]],
+    *,
+    may_block_loop: bool = False,
 ) -> Callable[Concatenate[_Direct[Inner], Arguments], Result]:
     """Wrap a coroutine method as a method that runs on its caller's thread."""
 
     @wraps(method)
     def call(self: _Direct[Inner], /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Result:
-        refuse_running_loop()
+        if not may_block_loop:
+            refuse_running_loop()
         return run_here(method(self._direct, *args, **kwargs))
 
     return call
@@ -118,7 +121,7 @@ def blocking(
 class BlockWrapper(Generic[Block]):
     """A blocking wrapper around an async context manager."""
 
-    # Whether the block may be entered and left inside an event loop of the application.
+    # Whether the block may be entered inside a task of the application. Any may be left there.
     _may_block_loop: ClassVar[bool] = False
     # Whether the open block has an effect even if the program no longer refers to it. It then
     # keeps the client from being garbage-collected, which would end it.

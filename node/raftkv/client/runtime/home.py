@@ -123,9 +123,12 @@ class ThreadHome(Home):
 
 
 def refuse_running_loop() -> None:
-    """Raise RuntimeError if a blocking call would stall an event loop of the application."""
+    """Raise RuntimeError if a blocking call would stall a task of the application.
+
+    A running loop alone is no reason: Playwright's blocking API leaves one in the calling thread.
+    """
     loop = asyncio._get_running_loop()  # noqa: SLF001
-    if loop is None:
+    if loop is None or asyncio.current_task(loop) is None:
         return
     # Under eventlet, all green threads see the loop that one of them runs.
     is_ours = getattr(loop, "_thread_id", None) in (None, threading.get_ident())

@@ -121,8 +121,10 @@ class LoopThread:
     def check_caller(self, *, may_block_loop: bool) -> None:
         """Raise RuntimeError if the calling thread cannot wait for this one."""
         self.check_process()
-        if not may_block_loop or self._thread_id == _thread_id():
+        if not may_block_loop:
             refuse_running_loop()
+        if self._thread_id == _thread_id():
+            raise RuntimeError("a SyncClient cannot be used in its own thread, as by a validator")
         if self._is_closed:
             raise ClosedError
 
@@ -307,7 +309,7 @@ class HeldBlock(Generic[Entered]):
             return
         self._has_failed = has_failed
         try:
-            self._thread.check_caller(may_block_loop=self._may_block_loop)
+            self._thread.check_caller(may_block_loop=True)  # a release is never refused
             self._task.call_soon(self._exited.set)
             self._thread.wait(self._task, self._task.outcome)
             self._task.outcome.result()
