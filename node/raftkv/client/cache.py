@@ -15,7 +15,7 @@ from raftkv.client.arguments import (
     checked_number,
     checked_seconds,
 )
-from raftkv.client.errors import ClientError, HistoryLostError, StaleCacheError
+from raftkv.client.errors import ClientError, HistoryLostError, StaleCacheError, UnreachableError
 from raftkv.client.model import Data, Event, Item
 from raftkv.client.ranges import RangeCalls
 from raftkv.client.runtime.clock import elapsed
@@ -33,6 +33,8 @@ _SILENCE_SECONDS_MAX: Final = 15.0
 _WARN_EVERY_SECONDS: Final = 60.0
 # How long `wait_for` relies on the watch before it reloads.
 _CATCH_UP_SECONDS: Final = 0.5
+# How long a forked process waits for current contents before it serves the inherited ones.
+_RESUME_SECONDS: Final = 0.5
 
 
 class Cache(LoopBound):
@@ -128,8 +130,15 @@ class Cache(LoopBound):
         if self._is_open:
             raise RuntimeError("the cache is already open")
         self._notifier = None  # may belong to the parent of a forked process
+        limit = self._max_stale_seconds
+        can_serve = self._is_resumed and (
+            limit is None or self.age_seconds + _RESUME_SECONDS < limit
+        )
         try:
-            await self._load()
+            async with asyncio.timeout(_RESUME_SECONDS if can_serve else None):
+                await self._load()
+        except TimeoutError:
+            self._error = UnreachableError("it has not been reloaded since the process was forked")
         except ClientError as error:
             if not self._can_open_despite(error):
                 raise
