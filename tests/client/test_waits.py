@@ -9,12 +9,10 @@ import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
-from functools import partial
-from math import inf
 
 import pytest
 
-from raftkv.client import Client, ClientError, LockHeldError, LockInfo
+from raftkv.client import Client, ClientError, LockHeldError
 from raftkv.client.protocol.requests import CallKind, Request
 from raftkv.client.protocol.retries import InterruptedRequestError
 from raftkv.client.runtime.loop_thread import _Loop
@@ -133,8 +131,6 @@ async def test_waits_for_held_locks_keep_nobody_from_a_free_one(one_connection, 
     with pytest.raises(LockHeldError):
         await aclient.acquire_lock("b", 600, owner="me", wait_seconds=0.3)
     waiting = asyncio.create_task(aclient.lock("b").acquire())
-    await queued(aclient, "b", 1)  # a short wait would end on this borrowed connection
-    await queued(aclient, "b", 0)
     assert not await aclient.lock("b").acquire(timeout=0.3)
     assert (await aclient.get_lock("b")).waiters == ()
     await aclient.release_lock("b", held[1].token)
@@ -163,21 +159,16 @@ async def has_waiter(other, name, start):
 async def test_a_waiter_that_is_passed_over_gets_a_connection(
     one_connection, raftkv_server, aclient, how
 ):
-    """The first takes the reserve. Its lock then stops moving, so the second must get that."""
-
     def wait_for(name):
         if how == "object":
             return aclient.lock(name, label="ours").acquire()
         return aclient.acquire_lock(name, 600, owner="ours", wait_seconds=600)
 
-    names, waiters = ["idle", "first", "second"], []
+    names, waiters = ["idle", "busy"], []
     async with raftkv_server.async_client(timeout_seconds=30) as other, asyncio.timeout(90):
         for name in names:
             await other.acquire_lock(name, 600, owner="other")
             waiters.append(asyncio.create_task(wait_for(name)))
-            if name == "first":
-                await queued(other, name, 1)
-                await queued(other, name, 0)  # the loan for a new waiter has ended
             while not await has_waiter(other, name, "ours"):
                 if name != "idle":
                     await pass_over(other, name)
@@ -185,25 +176,6 @@ async def test_a_waiter_that_is_passed_over_gets_a_connection(
         for name, waiter in zip(names, waiters, strict=True):
             await other.release_lock(name, (await other.get_lock(name)).token)
             assert await waiter
-
-
-async def test_a_waiter_in_the_local_queue_borrows_no_connection(aclient):
-    """A borrowed one would end its request early, and with it its place on the node."""
-    tokens = []
-
-    async def read_lock(_seconds):
-        tokens.append(len(tokens))
-        if len(tokens) == 2:
-            asyncio.get_running_loop().call_soon(ahead[0].leave)
-        return LockInfo("jobs", tokens[-1], "", 600, "other", None, ())
-
-    *ahead, last = (
-        Place(aclient._transport, "jobs", str(number), read_lock, is_owner_unique=False)
-        for number in range(5)
-    )
-    assert all(place.take_if_free() for place in ahead)
-    assert await last.take(60)
-    assert last.seconds_left == inf
 
 
 async def test_renewals_use_the_files_that_other_calls_leave(monkeypatch, raftkv_server):
@@ -219,7 +191,7 @@ async def test_renewals_use_the_files_that_other_calls_leave(monkeypatch, raftkv
             await running
 
 
-async def test_a_wait_with_a_timeout_gets_a_place_after_earlier_ones(eight_connections, aclient):
+async def test_a_wait_with_a_timeout_gets_a_place_after_earlier_ones(eight_places, aclient):
     """In the local queue, it could time out while later waiters of other clients are served."""
     await aclient.acquire_lock("jobs", 600, owner="first")
     waiters = []
@@ -229,21 +201,6 @@ async def test_a_wait_with_a_timeout_gets_a_place_after_earlier_ones(eight_conne
         await queued(aclient, "jobs", count)
     assert sum(each.startswith("early") for each in (await aclient.get_lock("jobs")).waiters) == 6
     assert not await aclient.lock("jobs").acquire(timeout=0.05)
-    for waiter in waiters:
-        waiter.cancel()
-
-
-async def test_a_wait_with_a_timeout_lets_the_waiters_that_it_wakes_go_first(aclient, monkeypatch):
-    monkeypatch.setattr("raftkv.client.transport.lock_waits._HEAD_START_SECONDS", 600)
-    skip = skippable_clock()
-    await aclient.acquire_lock("jobs", 600, owner="first")
-    waiters = [asyncio.create_task(aclient.lock("jobs", label="early").acquire()) for _ in range(6)]
-    await queued(aclient, "jobs", 4)
-    waiters.append(asyncio.create_task(aclient.lock("jobs", label="late").acquire(timeout=3000)))
-    await queued(aclient, "jobs", 6)
-    assert not await has_waiter(aclient, "jobs", "late")
-    skip(600)
-    await until(lambda: has_waiter(aclient, "jobs", "late"), 60)
     for waiter in waiters:
         waiter.cancel()
 
@@ -265,21 +222,26 @@ async def test_reading_waiters_leave_connections_for_releases(aclient):
 
 
 @pytest.fixture
-def eight_connections(monkeypatch):
-    monkeypatch.setattr("raftkv.client.transport.base.open_files_max", lambda: 80)
+def eight_places(monkeypatch):
+    """The waiters have 16 connections, of which one lock may use half."""
+    monkeypatch.setattr("raftkv.client.transport.base.open_files_max", lambda: 130)
 
 
-async def test_a_burst_of_long_waits_leaves_a_connection_for_a_short_one(
-    eight_connections, aclient
-):
-    place_for = partial(aclient._place_for_lock, owner="me", is_owner_unique=True)
-    assert sum(place_for(str(n), wait_seconds=inf).take_if_free() for n in range(50)) == 10
-    short = place_for("busy", wait_seconds=5)
-    assert short.take_if_free()
-    assert short.seconds_left > 5
+@pytest.mark.parametrize("name_count", [1, 2, 5, 20])
+async def test_a_backlog_leaves_a_place_in_the_queue_of_another_lock(aclient, name_count):
+    for name in [*map(str, range(name_count)), "other"]:
+        held = await aclient.acquire_lock(name, 600, owner="first")
+    locks = [aclient.lock(str(number % name_count)) for number in range(170)]
+    backlog = [asyncio.create_task(lock.acquire(timeout=600)) for lock in locks]
+    waiting = asyncio.create_task(aclient.lock("other").acquire(timeout=600))
+    await queued(aclient, "other", 1)
+    await aclient.release_lock("other", held.token)
+    assert await waiting
+    for waiter in backlog:
+        waiter.cancel()
 
 
-def test_threads_that_call_acquire_lock_take_few_places(eight_connections, client):
+def test_threads_that_call_acquire_lock_take_few_places(eight_places, client):
     held = client.acquire_lock("jobs", 600, owner="first")
 
     def hold(number):

@@ -100,12 +100,12 @@ class ManualLockCalls(ClientBase):
         deadline = transport.now() + wait_seconds
         place = self._place_for_lock(name, owner, is_owner_unique=False, wait_seconds=wait_seconds)
         try:
-            if place.take_if_free() and place.seconds_left >= wait_seconds:
+            if place.take_if_free():
                 return await request(wait_seconds=wait_seconds)
             while True:
                 has_place = await place.take(deadline - transport.now())
                 left = deadline - transport.now()
-                seconds = max(min(left, place.seconds_left), 0.001) if has_place else 0.0
+                seconds = max(left, 0.001) if has_place else 0.0
                 try:
                     return await request(wait_seconds=seconds)
                 except ClientError as error:

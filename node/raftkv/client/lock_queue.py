@@ -82,8 +82,7 @@ class Waiter:
                         return await self._confirm(
                             await self._try(deadline if is_blocking else inf)
                         )
-                    until = min(deadline, self._now() + place.seconds_left)
-                    if held := await self._wait(until):
+                    if held := await self._wait(deadline):
                         return await self._confirm(held)
                     continue
                 except LockHeldError:

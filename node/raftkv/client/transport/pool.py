@@ -31,8 +31,6 @@ class Permits:
     def __init__(self, size: float) -> None:
         #: When a call last ended with a response. Waiting counts against a timeout only from then.
         self.progress_at = -inf
-        #: When `widen` last let waiting calls in.
-        self.widened_at = -inf
         self.size = size
         self._running: set[object] = set()
         self._waiting: OrderedDict[object, Callable[[], object]] = OrderedDict()
@@ -55,13 +53,6 @@ class Permits:
                 self._waiting[call] = wake
             return False
 
-    def widen(self, size: float, now: float) -> None:
-        if size > self.size:
-            if self._waiting:
-                self.widened_at = now
-            self.size = size
-            self.leave(None)  # lets the waiting calls in
-
     def leave(self, call: object) -> None:
         """Return the permit of ``call`` or end its wait, wherever it was interrupted."""
         with self._lock:
@@ -74,15 +65,24 @@ class Permits:
                 wake()
 
 
+class Places(Permits):
+    """The places of one client in the queue of one lock."""
+
+    def __init__(self) -> None:
+        super().__init__(1)
+        self.has_timeouts = False
+        self.connected: set[object] = set()  # those that have one of `LockWaits.connections`
+
+
 class LockWaits:
     """The permits of the waiters for locks; see `raftkv.client.transport.lock_waits`."""
 
     def __init__(self, connections_max: int) -> None:
-        self.connections = Permits(connections_max)
-        self.reserve = Permits(max(1, connections_max // 2))
+        self.connections = Permits(connections_max + connections_max // 4)
+        self.for_busy_locks = Permits(max(1, connections_max // 4))
         # Reads share their permits with acquisitions and releases, and may take half of them.
         self.reads = Permits(max(1, connections_max // 2))
-        self.by_name: WeakValueDictionary[str, Permits] = WeakValueDictionary()
+        self.by_name: WeakValueDictionary[str, Places] = WeakValueDictionary()
         self.reading: set[object] = set()
 
 
