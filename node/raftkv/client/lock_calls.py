@@ -1,6 +1,7 @@
 """The requests for locks. `raftkv.client.locks` adds the object that waits and renews."""
 
 from collections.abc import Awaitable, Callable, Hashable
+from contextvars import ContextVar
 from functools import partial
 from math import inf
 from typing import Final, NamedTuple
@@ -30,11 +31,18 @@ _LAST_SECONDS: Final = 1.25
 _LAST_SECONDS_MAX: Final = 5.0
 _CHECK_RETRY_SECONDS: Final = 0.5
 
+# The name of the `Lock` that is calling `acquire_lock`, and the seconds that it has left. They
+# cannot be arguments, because a subclass may have overridden that method.
+_calling_lock: Final[ContextVar[tuple[str | None, float]]] = ContextVar(
+    "calling_lock", default=(None, inf)
+)
+
 
 class LockRequests(NamedTuple):
     """What a `Lock` needs from its client, for one name and TTL."""
 
     acquire: Callable[..., Awaitable[LockInfo]]
+    release: Callable[[int], Awaitable[None]]  # takes the token
     read: Callable[[], Awaitable[LockInfo | None]]
     place_for: Callable[..., Place]
     upkeep_of: Callable[[int], Upkeep]  # takes the token
@@ -93,6 +101,9 @@ class ManualLockCalls(ClientBase):
         checked_bytes("owner", checked_text("owner", owner))
         wait_seconds = checked_wait("wait_seconds", wait_seconds)
         request = partial(self._request_lock, name, ttl_seconds, owner=owner)
+        caller, seconds_left = _calling_lock.get()
+        if caller == name:  # it has a place already
+            return await request(wait_seconds=wait_seconds, seconds_left=seconds_left)
         if not wait_seconds:
             return await request(wait_seconds=0.0)
         transport = self._transport
@@ -114,6 +125,18 @@ class ManualLockCalls(ClientBase):
                         raise
         finally:
             place.leave()
+
+    async def _acquire_for_lock(
+        self, name: str, ttl_seconds: float, *, owner: str, wait_seconds: float, seconds_left: float
+    ) -> LockInfo:
+        earlier = _calling_lock.get()
+        _calling_lock.set((name, seconds_left))
+        try:
+            return await self.acquire_lock(
+                name, ttl_seconds, owner=owner, wait_seconds=wait_seconds
+            )
+        finally:
+            _calling_lock.set(earlier)  # `reset` would fail if the garbage collector ends this call
 
     async def _request_lock(
         self,
@@ -185,7 +208,8 @@ class ManualLockCalls(ClientBase):
     def _requests_for_lock(self, name: str, ttl_seconds: float) -> LockRequests:
         context = self._transport.context
         return LockRequests(
-            partial(self._request_lock, name, ttl_seconds),
+            partial(self._acquire_for_lock, name, ttl_seconds),
+            partial(self.release_lock, name),
             partial(self._get_lock, name, _CHECK_RETRY_SECONDS),
             partial(self._place_for_lock, name),
             partial(self._upkeep_of_lock, name),
