@@ -105,3 +105,10 @@ def test_non_blocking_pipe(node) -> None:
         with os.fdopen(reader, "rb") as file:
             assert len(file.read()) == 1_000_000
     assert process.returncode == 0
+
+
+def test_watch_ends_with_its_reader_without_another_change(node) -> None:
+    node.put(b"other", b"")
+    node.put(b"k", b"x")
+    done = shell("raftkv watch k --from 1 | grep -m1 x")
+    assert (outcome(done), done.stdout) == ((0, []), b"2 put k = x\n")

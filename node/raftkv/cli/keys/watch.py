@@ -1,6 +1,7 @@
 """`raftkv watch`: stream changes."""
 
 from functools import partial
+from typing import Final
 
 import click
 
@@ -8,8 +9,10 @@ from raftkv.cli.keys.options import key_or_prefix, prefix_option
 from raftkv.cli.support.options import bytes_of, client_options
 from raftkv.cli.support.printing import item_fields, one_line, print_json_line, text_fields
 from raftkv.cli.support.session import Session
-from raftkv.cli.support.streams import OutputFormat, is_terminal
+from raftkv.cli.support.streams import OutputFormat, check_reader, is_terminal
 from raftkv.client import Client, Event
+
+_CHECK_SECONDS: Final = 0.25
 
 
 @click.command("watch")
@@ -66,11 +69,15 @@ def watch_command(
                     f"watching from revision {watch.revision}; press Ctrl-C to stop", err=True
                 )
             seen = 0
-            async for event in watch:
+            while seen != count:
+                try:
+                    event = await watch.get(_CHECK_SECONDS)
+                except TimeoutError:
+                    check_reader()  # `raftkv watch | grep -m1` must not wait for another change
+                    continue
+                assert event is not None
                 _print_event(event, session.form, with_prev=prev)
                 seen += 1
-                if seen == count:
-                    return
 
     try:
         session.run(call)

@@ -10,6 +10,7 @@ import os
 import select
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from enum import StrEnum
 from typing import IO, Any, BinaryIO, Final, TextIO, cast
 
@@ -111,6 +112,15 @@ def read_input(source: BinaryIO, what: str) -> bytes:
     if source.isatty():
         click.echo(f"Enter {what}, then press Ctrl-D on an empty line.", err=True)
     return source.read()
+
+
+def check_reader() -> None:
+    """Raise `OutputError` if standard output is a pipe whose reader has exited."""
+    poller = select.poll()
+    with suppress(OSError):  # it is not a file
+        poller.register(sys.stdout, select.POLLOUT)
+    if any(events & (select.POLLERR | select.POLLHUP) for _, events in poller.poll(0)):
+        raise OutputError(OSError(errno.EPIPE, "no reader"))
 
 
 def is_terminal() -> bool:
