@@ -317,7 +317,7 @@ def test_a_lost_lock_ends_the_command(node) -> None:
 def test_a_lock_that_is_held_exits_with_4(node) -> None:
     raftkv("lock", "acquire", "jobs", "--ttl", "1h")
     done = raftkv("lock", "jobs", "--wait", "100ms", "--", "true")
-    assert (done.exit_code, done.stderr) == (4, "Error: another owner holds the lock\n")
+    assert (done.exit_code, done.stderr) == (4, "Error: another owner holds the lock 'jobs'\n")
 
 
 def test_sigterm_reaches_the_command(node) -> None:

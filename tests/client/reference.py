@@ -36,7 +36,7 @@ SECTIONS = {
     "Watches, caches and settings": ("watch", "cache", "settings"),
     "Coordination": ("leases", "locks", "registrations", "elections"),
     "Backups": ("backup",),
-    "Errors": ("errors",),
+    "Errors": ("errors", "runtime.threads"),
     "Testing": ("cluster",),
 }
 EXPORTS = {

@@ -19,6 +19,7 @@ from tests.support.waiting import until
 ELSEWHERE = r"opened in another event loop.*open one with `async with Client\(\.\.\.\)`"
 
 CALLS: dict[str, Callable[[Client], Any]] = {
+    "aclose": lambda client: client.aclose(),
     "get": lambda c: c.get(b"k"),
     "wait_for_change": lambda c: c.wait_for_change(b"k", after=1),
     "put": lambda c: c.put(b"k", b"v"),

@@ -76,7 +76,7 @@ PAIRS = [
 @pytest.mark.parametrize("pair", PAIRS, ids=lambda pair: pair[0].__name__)
 def test_methods_and_signatures_match_the_async_client(pair: tuple[type, type]) -> None:
     known, waiting = pair
-    calls = {name for name in dir(known) if not name.startswith("_")}
+    calls = {name for name in dir(known) if not name.startswith("_")} - {"aclose"}
     assert calls <= {name for name in dir(waiting) if not name.startswith("_")}
     for name in calls:
         method = getattr(known, name)

@@ -97,6 +97,7 @@ from raftkv.client.model import (
     Written,
 )
 from raftkv.client.registrations import Registration
+from raftkv.client.runtime.threads import ClosedError
 from raftkv.client.settings import LiveSettings
 from raftkv.client.sync import (
     SyncBackup,
@@ -132,6 +133,7 @@ __all__ = [
     "Change",
     "Client",
     "ClientError",
+    "ClosedError",
     "CompactedError",
     "ConditionFailedError",
     "Consistency",

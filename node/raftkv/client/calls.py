@@ -146,6 +146,16 @@ class ClientBase:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
+        await ClientBase.aclose(self)  # a subclass's own `aclose` may be calling this method
+
+    async def aclose(self) -> None:
+        """Close the client, as leaving its ``async with`` block does.
+
+        It cancels ``lead`` and the ``async with`` blocks of locks and leases in other tasks, unless
+        they are canceled already. It waits for a campaign until ``lead`` has returned, for
+        `Election.run` for 30 s or its TTL, and for a block for 10 s. It then releases what the
+        calling task has taken. Other locks and leases are marked as lost, and left to their TTL.
+        """
         await self._async_transport.close(_CLOSE_SECONDS)
 
     @property

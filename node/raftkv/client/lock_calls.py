@@ -170,7 +170,11 @@ class ManualLockCalls(ClientBase):
             timeout_seconds=timeout_seconds,
         )
         response = await self._transport.call(request)
-        held = decode(response, _LockBody, is_write=True).info()
+        try:
+            held = decode(response, _LockBody, is_write=True).info()
+        except LockHeldError as error:
+            detail = f"another owner holds the lock {name!r}"
+            raise LockHeldError(detail, status=error.status, code=error.code) from None
         self._grants.add((name, held.token), response.epoch)
         return held
 

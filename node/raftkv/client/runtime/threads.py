@@ -31,7 +31,7 @@ _hub: Any = None  # the gevent hub in which the application runs, if known
 
 
 class ClosedError(RuntimeError):
-    """The client was closed while a call was in progress."""
+    """The client was closed while a call was in progress. This is not a `ClientError`."""
 
     def __init__(self, message: str = "the client was closed during the call") -> None:
         super().__init__(message)
