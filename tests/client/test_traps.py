@@ -260,6 +260,7 @@ def test_after_a_fork_caches_work_and_the_rest_raises(node):
     program = """
     import dataclasses, queue, raftkv.client.sync
     raftkv.client.sync._RESUME_DELAY_SECONDS = 3600  # so that the first use reopens the settings
+    raftkv.client.cache._RESUME_SECONDS = 3600  # and waits for that, however slow the machine is
     Config = dataclasses.make_dataclass("Config", [("size", int)])
     client.put("app/size", "1")
     changes = queue.SimpleQueue()

@@ -1,0 +1,266 @@
+"""A singleton job survives failures and shutdowns, whatever the program's own code does."""
+
+import asyncio
+import os
+import queue
+import signal
+import subprocess
+import sys
+from contextlib import aclosing, closing, suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+import anyio
+import pytest
+
+from raftkv.client import Client, ClosedError, LockHeldError, LockLostError, UnreachableError
+from tests.client.locking import aclient, client, queued
+from tests.client.singleton_job import hands_over, resumes, survive_a_failed_group
+from tests.client.support import renew_often, run, skippable_clock
+from tests.support.timing import time_limit
+
+__all__ = ["aclient", "client"]
+
+pytestmark = pytest.mark.process
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("end", ["return", "error", "exit", "close", "sigterm", "outage"])
+@pytest.mark.parametrize("work", ["task", "group", "thread", "blocking"])
+@pytest.mark.parametrize("hold", ["block", "unguarded", "acquire", "run", "campaign"])
+def test_every_way_to_hold_work_and_end(raftkv_server, client, hold, work, end):
+    pid = raftkv_server.nodes[0]._process.pid
+    try:
+        done = subprocess.run(
+            [sys.executable, "-m", "tests.client.singleton_job", hold, work, end, str(pid)],
+            cwd=Path(__file__).parents[2],
+            capture_output=True,
+            text=True,
+            timeout=time_limit(40),
+            check=False,
+        )
+    finally:
+        os.kill(pid, signal.SIGCONT)
+    events, starts = done.stdout.split(), 1 + resumes(hold, work, end)
+    is_killed = end == "sigterm" and not hands_over(hold, end)
+    codes = {
+        "sigterm": -signal.SIGTERM if is_killed else 143,
+        "exit": 0 if work == "blocking" else 3,
+    }
+    assert (done.returncode, events.count("started")) == (codes.get(end, 0), starts), done.stderr
+    assert events.count("protected") == (0 if is_killed or end == "outage" else starts)
+    assert (client.get_lock("job") is None) == hands_over(hold, end)
+    if end == "outage":
+        assert ("LockLostError" in events) == (hold in ("block", "acquire"))
+
+
+# ---- cancellations --------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("how", ["run", "campaign", "campaign with a canceled helper"])
+async def test_an_election_goes_on_after_a_failed_group(aclient, how):
+    async def write():
+        raise UnreachableError("an outage")
+
+    async def lead(term):
+        tokens.append(term.token)
+        if len(tokens) == 2:
+            is_back.set()
+            return
+        async with asyncio.TaskGroup() as group:
+            helper = group.create_task(write())
+            if "helper" in how:
+                helper.cancel()
+                await helper
+
+    election, tokens, is_back = aclient.election("leader"), [], asyncio.Event()
+    if how == "run":
+        await election.run(lead, ttl_seconds=600)
+    else:
+        async with election.campaign(lead, ttl_seconds=600), asyncio.timeout(60):
+            await is_back.wait()
+    assert tokens[0] < tokens[1]
+
+
+@pytest.mark.parametrize("canceled", ["never", "before the loss", "after the loss"])
+async def test_a_loss_hides_only_its_own_cancellation(aclient, monkeypatch, canceled):
+    renew_often(monkeypatch)
+
+    async def hold():
+        async with lock:
+            await survive_a_failed_group()
+            try:
+                is_held.set()
+                await asyncio.Event().wait()
+            finally:
+                if canceled != "never":
+                    await asyncio.Event().wait()
+
+    lock, is_held = aclient.lock("jobs", 600), asyncio.Event()
+    holder = asyncio.create_task(hold())
+    await is_held.wait()
+    if canceled == "before the loss":
+        holder.cancel()
+    await aclient.release_lock("jobs", lock.token)
+    await lock.lost.wait()
+    if canceled == "after the loss":
+        await asyncio.sleep(0)
+        holder.cancel()
+    with pytest.raises(LockLostError if canceled == "never" else asyncio.CancelledError):
+        await holder
+
+
+async def test_lead_can_shield_its_cleanup_from_anyio(aclient):
+    async def lead(term):
+        try:
+            scope.cancel()
+            await asyncio.Event().wait()
+        finally:
+            with anyio.CancelScope(shield=True):
+                await aclient.put("cleaned up", "", fence=term.fence)
+
+    with anyio.CancelScope() as scope:
+        await aclient.election("leader").run(lead, ttl_seconds=600)
+    assert (scope.cancelled_caught, await aclient.count("cleaned up")) == (True, 1)
+
+
+@pytest.mark.parametrize(("ttl", "seconds"), [(10, 30), (600, 600)])
+async def test_leaving_a_campaign_waits_for_lead_for_a_limited_time(aclient, caplog, ttl, seconds):
+    async def lead(_term):
+        is_leading.set()
+        while not may_return.done():
+            with suppress(asyncio.CancelledError):
+                await asyncio.shield(may_return)
+
+    skip, is_leading, may_return = skippable_clock(), asyncio.Event(), asyncio.Future()
+    campaign = await aclient.election("leader").campaign(lead, ttl_seconds=ttl).__aenter__()
+    await is_leading.wait()
+    leaving = asyncio.create_task(campaign.__aexit__(None, None, None))
+    try:
+        await asyncio.sleep(0)
+        skip(seconds - 10)
+        assert (await asyncio.wait([leaving], timeout=0.05))[1]
+        skip(10)
+        assert (await asyncio.wait([leaving], timeout=5))[0]
+    finally:
+        may_return.set_result(None)
+    assert "cannot hand over yet" in caplog.text
+
+
+# ---- callbacks ------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    "error", [SystemExit, KeyboardInterrupt, StopIteration, asyncio.CancelledError]
+)
+def test_no_error_of_a_callback_ends_a_lock_or_a_cache(client, caplog, error):
+    def on_change(_old, new):
+        sizes.put(len(new))
+        raise error
+
+    sizes = queue.SimpleQueue()
+    with client.lock("jobs", 600) as lock, client.cache("", on_change=on_change):
+        for size, key in enumerate("ab", 1):
+            client.put(key, "", fence=lock.fence)
+            assert sizes.get(timeout=60) == size
+    assert error.__name__ in caplog.text
+
+
+def test_a_validator_that_exits_only_rejects_the_settings(client):
+    @dataclass
+    class Config:
+        size: int = 1
+
+        def __post_init__(self):
+            if not self.size:
+                sys.exit("the size must not be 0")
+
+    with client.settings("app/", Config) as settings:
+        settings.wait_for(client.put("app/size", "0").revision)
+        assert (settings.value.size, "must not be 0" in str(settings.validation_error)) == (1, True)
+
+
+# ---- surroundings ---------------------------------------------------------------------------
+
+
+def test_a_running_loop_without_a_task_is_no_reason_to_refuse(client):
+    with closing(asyncio.new_event_loop()) as loop:
+        asyncio._set_running_loop(loop)  # as Playwright's blocking API does
+        try:
+            with client.lock("jobs", 600) as lock:
+                client.put("k", "", fence=lock.fence)
+        finally:
+            asyncio._set_running_loop(None)
+    assert (client.count(), client.list_locks()) == (1, [])
+
+
+def test_a_task_may_release_but_not_acquire(client):
+    async def release():
+        lock.release()
+        client.release_lock("manual", manual.token)
+        client.revoke_lease(lease.id)
+        with pytest.raises(RuntimeError, match="would block"):
+            lock.acquire()
+
+    lock, lease = client.lock("jobs", 600), client.grant_lease(600)
+    manual = client.acquire_lock("manual", 600, owner="me")
+    lock.acquire()
+    asyncio.run(release())
+    assert client.list_leases() == []
+
+
+@pytest.mark.parametrize(("max_stale", "first"), [(None, "1 stale"), (0, "2 live")])
+def test_a_forked_worker_waits_out_an_outage_only_for_old_contents(raftkv_server, max_stale, first):
+    pid = raftkv_server.nodes[0]._process.pid
+    program = f"""
+    import threading
+    client = SyncClient(timeout_seconds=3600)
+    client.put("size", "1")
+    cache = client.cache("", max_stale_seconds={max_stale}).open()
+    if os.fork() == 0:
+        revision = client.put("size", "2").revision
+        os.kill({pid}, signal.SIGSTOP)
+        if {max_stale} is not None:
+            threading.Timer(1, os.kill, [{pid}, signal.SIGCONT]).start()
+        print(cache.get("size").text, cache.state)
+        os.kill({pid}, signal.SIGCONT)
+        cache.wait_for(revision)
+        print(cache.get("size").text, flush=True)
+        os._exit(0)
+    os.wait()
+    """
+    assert run(raftkv_server, program)[:2] == (0, f"{first}\n2\n")
+
+
+async def test_aclose_ends_a_wait(raftkv_server, aclient):
+    await aclient.acquire_lock("jobs", 600, owner="other")
+    async with Client(raftkv_server.url, timeout_seconds=60) as other:
+        async with aclosing(other):
+            waiting = asyncio.create_task(other.lock("jobs").acquire())
+            await queued(aclient, "jobs", 1)
+        with pytest.raises(ClosedError):
+            await waiting
+
+
+def test_the_error_for_a_held_lock_names_it(client):
+    client.acquire_lock("jobs", 600, owner="other")
+    with pytest.raises(LockHeldError, match="'jobs'"), client.lock("jobs", wait_seconds=0):
+        pass
+
+
+async def test_an_election_calls_the_methods_of_a_subclass(raftkv_server):
+    class Traced(Client):
+        def lock(self, name, *arguments, **options):
+            calls.add(f"lock {name}")
+            return super().lock(name, *arguments, **options)
+
+        async def acquire_lock(self, name, ttl_seconds, *, owner, wait_seconds=0.0):
+            calls.add(f"acquire_lock {name}")
+            return await super().acquire_lock(
+                name, ttl_seconds, owner=owner, wait_seconds=wait_seconds
+            )
+
+    calls = set()
+    async with Traced(raftkv_server.url, timeout_seconds=60) as traced:
+        await traced.election("leader").run(lambda term: term.wait(0), ttl_seconds=600)
+    assert calls == {"lock leader", "acquire_lock leader"}
