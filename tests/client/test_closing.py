@@ -346,7 +346,7 @@ async def test_closing_spares_the_consumer_of_a_dropped_generator(raftkv_server,
 async def test_closing_cancels_a_block_whose_own_timeout_has_just_passed(
     raftkv_server, aclient, monkeypatch, kind
 ):
-    # A lock's block looks canceled, so it first gets the time for a cleanup.
+    # The block looks canceled, so it first gets the time for a cleanup.
     monkeypatch.setattr("raftkv.client.runtime.closing._BLOCK_SECONDS_MAX", 0.05)
 
     async def work(_term=None):

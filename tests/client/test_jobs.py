@@ -110,14 +110,69 @@ async def test_a_loss_hides_only_its_own_cancellation(aclient, monkeypatch, canc
         await holder
 
 
-async def test_lead_can_shield_its_cleanup_from_anyio(aclient):
+@pytest.mark.parametrize("kind", ["lock", "run", "campaign"])
+async def test_closing_ends_work_that_has_survived_a_failed_group(raftkv_server, monkeypatch, kind):
+    monkeypatch.setattr("raftkv.client.runtime.closing._BLOCK_SECONDS_MAX", 0.05)
+
+    async def work(_term=None):
+        await survive_a_failed_group()
+        tasks.put_nowait(asyncio.current_task())
+        await asyncio.Event().wait()
+
+    async def hold():
+        if kind == "lock":
+            async with other.lock("jobs", 600):
+                await work()
+        elif kind == "run":
+            await other.election("jobs").run(work, ttl_seconds=600)
+        else:
+            await other.election("jobs").campaign(work, ttl_seconds=600).__aenter__()
+
+    tasks = asyncio.Queue()
+    async with asyncio.timeout(60):
+        async with Client(raftkv_server.url, timeout_seconds=60) as other:
+            holder, worker = asyncio.create_task(hold()), await tasks.get()
+        await asyncio.wait([holder, worker])
+    assert worker.cancelled()
+
+
+@pytest.mark.parametrize("kind", ["run", "campaign"])
+async def test_closing_does_not_interrupt_a_long_cleanup_of_lead(
+    raftkv_server, aclient, monkeypatch, kind
+):
+    monkeypatch.setattr("raftkv.client.runtime.closing._BLOCK_SECONDS_MAX", 0)
+
     async def lead(term):
         try:
-            scope.cancel()
+            steps.put_nowait("leading")
             await asyncio.Event().wait()
         finally:
-            with anyio.CancelScope(shield=True):
-                await aclient.put("cleaned up", "", fence=term.fence)
+            steps.put_nowait("cleaning up")
+            for _ in range(5):
+                await other.increment("steps", fence=term.fence)
+
+    async def campaign():
+        async with election.campaign(lead, ttl_seconds=600):
+            await asyncio.Event().wait()
+
+    steps = asyncio.Queue()
+    async with Client(raftkv_server.url, timeout_seconds=60) as other:
+        election = other.election("leader")
+        task = asyncio.create_task(
+            election.run(lead, ttl_seconds=600) if kind == "run" else campaign()
+        )
+        await steps.get()
+        task.cancel()
+        await steps.get()
+    assert (await aclient.get("steps")).text == "5"
+
+
+async def test_lead_can_shield_its_work_from_anyio(aclient):
+    async def lead(term):
+        with anyio.CancelScope(shield=True):
+            scope.cancel()
+            await aclient.put("cleaned up", "", fence=term.fence)
+        await asyncio.Event().wait()
 
     with anyio.CancelScope() as scope:
         await aclient.election("leader").run(lead, ttl_seconds=600)
@@ -264,3 +319,23 @@ async def test_an_election_calls_the_methods_of_a_subclass(raftkv_server):
     async with Traced(raftkv_server.url, timeout_seconds=60) as traced:
         await traced.election("leader").run(lambda term: term.wait(0), ttl_seconds=600)
     assert calls == {"lock leader", "acquire_lock leader"}
+
+
+async def test_the_defaults_of_a_subclass_do_not_change_an_election(raftkv_server, aclient):
+    class Impatient(Client):
+        def lock(self, name, ttl_seconds=10):
+            return super().lock(name, ttl_seconds, wait_seconds=0, cancel_on_loss=False)
+
+    async def lead(term):
+        tokens.append(term.token)
+        if len(tokens) == 1:
+            await aclient.release_lock("leader", term.token)
+            await asyncio.Event().wait()
+
+    tokens, held = [], await aclient.acquire_lock("leader", 600, owner="other")
+    async with Impatient(raftkv_server.url, timeout_seconds=60) as other, asyncio.timeout(60):
+        running = asyncio.create_task(other.election("leader").run(lead, ttl_seconds=600))
+        await queued(aclient, "leader", 1)
+        await aclient.release_lock("leader", held.token)
+        await running
+    assert len(tokens) == 2

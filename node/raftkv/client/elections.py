@@ -26,7 +26,7 @@ from raftkv.client.arguments import (
 from raftkv.client.errors import ClientError, HistoryLostError, LeaseLostError
 from raftkv.client.feed import Feed
 from raftkv.client.locks import Lock, LockCalls, unique_owner
-from raftkv.client.managed_lock import held_for_term, note_expiry
+from raftkv.client.managed_lock import lending_lease, lock_for_term, note_expiry
 from raftkv.client.model import NO_LEASE, Data, Fence, Item, Leader
 from raftkv.client.registrations import (
     RESTART_SECONDS,
@@ -35,7 +35,7 @@ from raftkv.client.registrations import (
     is_temporary,
     keep_key,
 )
-from raftkv.client.runtime.subtask import Subtask
+from raftkv.client.runtime.cancellation import follows_cancellation
 from raftkv.client.runtime.termination import exit_on_sigterm, is_terminating
 
 Result = TypeVar("Result")
@@ -101,18 +101,19 @@ class Candidate:
         value = self._value
         if value is None:
             value = unique_owner().rpartition("/")[0].encode()
-        lock = self._calls.lock(self._name, self.ttl_seconds)
-        async with held_for_term(lock, self.grace_seconds) as lease:
-            published: asyncio.Future[None] = home.loop.create_future()
-            publishing = asyncio.create_task(self._publish(lock, lease, key, value, published))
+        async with lock_for_term(self._calls, self._name, self.ttl_seconds) as lock:
             term = Term(lock)
-            try:
-                await published
-                self.term = term
-                yield term
-            finally:
-                end_term(term)
-                home.cancel(publishing)
+            lock._make_internal(self.grace_seconds, partial(end_term, term))  # noqa: SLF001
+            with lending_lease(lock) as lease:
+                published: asyncio.Future[None] = home.loop.create_future()
+                publishing = asyncio.create_task(self._publish(lock, lease, key, value, published))
+                try:
+                    await published
+                    self.term = term
+                    yield term
+                finally:
+                    end_term(term)
+                    home.cancel(publishing)
 
     async def _publish(
         self,
@@ -135,17 +136,22 @@ class Candidate:
         except LeaseLostError:
             note_expiry(lock)
 
+    async def serve_term(self, lead: Callable[[Term], Awaitable[Result]]) -> Result:
+        async with self.elected() as term:
+            return await lead(term)
+
     async def run(self, lead: Callable[[Term], Awaitable[Result]]) -> Result:
+        """Serve terms in the caller's task, so that its cancel scopes and shields apply."""
         task = asyncio.current_task()
         assert task is not None
-        cancellations = task.cancelling()
         while True:
+            cancellations = task.cancelling()
             try:
-                async with self.elected() as term:
-                    return await Subtask(partial(lead, term), partial(end_term, term)).join()
+                return await self.serve_term(lead)
             except (ClientError, ExceptionGroup) as error:
-                is_ours = isinstance(error, ClientError) or is_temporary(error)
-                if is_ours and task.cancelling() > cancellations:
+                if isinstance(error, ExceptionGroup) and not is_temporary(error):
+                    raise
+                if task.cancelling() > cancellations and follows_cancellation(error):
                     raise asyncio.CancelledError from error
                 self.raise_unless_temporary(error)
             await asyncio.sleep(RESTART_SECONDS)
@@ -153,6 +159,9 @@ class Candidate:
     def raise_unless_temporary(self, error: Exception) -> None:
         if not is_temporary(error):
             raise error
+        self.warn_of_loss(error)
+
+    def warn_of_loss(self, error: BaseException) -> None:
         while isinstance(error, ExceptionGroup):
             error = error.exceptions[0]
         _log.warning("no longer the leader of %r, and campaigning again: %s", self._name, error)
@@ -183,21 +192,35 @@ class Campaign(Background):
         task = asyncio.current_task()
         assert task is not None
         with _exit_loop_on_sigterm():
-            while not task.cancelling():
+            while True:
+                # `lead` gets another task, so only requests to stop count as cancellations here.
+                serving = asyncio.create_task(self._candidate.serve_term(self._lead))
                 try:
-                    await self._candidate.run(self._lead)
-                except (Exception, asyncio.CancelledError) as error:
-                    # `lead` raises CancelledError also if it awaits a task that it has canceled.
-                    if isinstance(error, asyncio.CancelledError) and task.cancelling():
-                        raise
-                    _log.exception("%s has failed", self._what)
+                    await serving
+                except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - logged
+                    if task.cancelling() and isinstance(
+                        error, ClientError | asyncio.CancelledError
+                    ):
+                        return
+                    seconds = self._report(error)
                 else:
                     return
-                if not task.cancelling():
-                    await asyncio.sleep(2 * RESTART_SECONDS)
+                if task.cancelling():
+                    return
+                await asyncio.sleep(seconds)
+
+    def _report(self, error: BaseException) -> float:
+        """Log why a term has ended, and return the pause before the next attempt."""
+        if is_temporary(error):
+            self._candidate.warn_of_loss(error)
+            return RESTART_SECONDS
+        _log.error("%s has failed", self._what, exc_info=error)
+        return 2 * RESTART_SECONDS
 
     @override
     async def _stop(self, task: asyncio.Task[None]) -> None:
+        if self._candidate.term is not None:
+            end_term(self._candidate.term)
         # After SIGTERM, all tasks are canceled. Doing it again would interrupt the cleanup.
         if not (is_terminating() and task.cancelling()):
             task.cancel()
@@ -259,8 +282,8 @@ class Election:
 
         If the term is lost, ``lead`` is canceled, and called again after the next election. The
         same happens if it raises a `ClientError` because of an outage or a fenced write, or a
-        group of those. Other exceptions propagate. ``lead`` runs in a task of its own, and the
-        leadership is renewed until it has returned.
+        group of those. Other exceptions propagate. The leadership is renewed until ``lead`` has
+        returned.
 
         If SIGTERM has no handler, it raises `SystemExit` here, so that the next leader need not
         wait for the TTL. The process then ends within ten seconds, even if it has other threads.

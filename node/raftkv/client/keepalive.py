@@ -13,6 +13,7 @@ from typing_extensions import override
 from raftkv.client.errors import ClientError, LeaseLostError, RequestFailedError
 from raftkv.client.model import LeaseInfo, LockInfo
 from raftkv.client.protocol.grants import Grant
+from raftkv.client.runtime.cancellation import LOSS, follows_cancellation
 from raftkv.client.runtime.clock import lease_time
 from raftkv.client.runtime.closing import Block
 from raftkv.client.runtime.home import Home, LoopBound
@@ -258,26 +259,19 @@ class KeptAlive(LoopBound):
         if block is not None and block is self._block and self._is_guarded:
             _log.warning("%s", self._loss)
             self._cancellations_at_loss = block.cancellations
-            block.task.cancel(str(self._loss))
+            block.task.cancel(LOSS)
 
     def _withdraw_cancellation(self, block: Block, error: BaseException | None) -> bool:
         """Undo `_cancel`, and return whether the program has canceled the block too."""
         if self._cancellations_at_loss is None:
             return True
         block.task.uncancel()
-        if block.cancellations > self._cancellations_at_loss:
-            return True
-        # An earlier cancellation counts only if its error was still being handled. Before Python
-        # 3.13, a failed TaskGroup leaves one behind that nobody has asked for.
-        while block.cancellations and error is not None:
-            if isinstance(error, asyncio.CancelledError) and str(error) != str(self._loss):
-                return True
-            error = error.__context__
-        return False
+        is_later = block.cancellations > self._cancellations_at_loss
+        return is_later or (block.cancellations > 0 and follows_cancellation(error))
 
-    def _make_internal(self, cleanup_seconds: float) -> None:
+    def _make_internal(self, cleanup_seconds: float, on_close: Callable[[], object] = bool) -> None:
         assert self._block is not None
-        self._block.make_internal(cleanup_seconds)
+        self._block.make_internal(cleanup_seconds, on_close)
 
     def _on_client_closed(self) -> None:
         block, lost = self._block, self._lost

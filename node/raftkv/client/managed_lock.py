@@ -1,8 +1,8 @@
 """The interface through which the rest of the client uses the internals of a lock."""
 # ruff: noqa: SLF001
 
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import AbstractAsyncContextManager, contextmanager
 from functools import partial
 from types import TracebackType
 from typing import NamedTuple, Self
@@ -55,18 +55,23 @@ class ManagedLock(Lock):
         self._entered_by = site
 
 
-@asynccontextmanager
-async def held_for_term(lock: Lock, cleanup_seconds: float) -> AsyncIterator[str]:
-    """Hold the lock of an election, and yield the ID of its lease."""
+def lock_for_term(calls: LockCalls, name: str, ttl_seconds: float) -> Lock:
+    """Return the lock of an election. A subclass may supply it, but not change how a term works."""
+    supplied: object = calls.lock(name, ttl_seconds)
+    lock = supplied if isinstance(supplied, Lock) else LockCalls.lock(calls, name, ttl_seconds)
+    lock._options = lock._options._replace(wait_seconds=None, cancel_on_loss=True)
     lock._key = object()  # its wait is never a deadlock: one process may have two candidates
-    async with lock:
-        lock._make_internal(cleanup_seconds)
-        # The lease is just as foreign to another cluster as the lock.
-        grant = lock._requests.grants.add(lock._lease, lock.fence.epoch)
-        try:
-            yield lock._lease
-        finally:
-            lock._requests.grants.discard(grant)
+    return lock
+
+
+@contextmanager
+def lending_lease(lock: Lock) -> Iterator[str]:
+    """Yield the ID of the lock's lease, which is just as foreign to another cluster."""
+    grant = lock._requests.grants.add(lock._lease, lock.fence.epoch)
+    try:
+        yield lock._lease
+    finally:
+        lock._requests.grants.discard(grant)
 
 
 def note_expiry(lock: Lock) -> None:

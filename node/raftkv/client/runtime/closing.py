@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable
 from math import inf
 from typing import Any, Final
 
+from raftkv.client.runtime.cancellation import is_cleaning_up
 from raftkv.client.runtime.threads import ClosedError
 
 # A block may be waiting for something that the program does only after it has closed the client.
@@ -29,15 +30,16 @@ class Block:
         self.may_cancel = False
         self.is_internal = False
         self.cleanup_seconds = _BLOCK_SECONDS_MAX
+        self.on_close: Callable[[], object] = bool
         # The cancellations that certainly do not come from closing.
         self.unrelated_cancellations = inf
         self._earlier_cancellations = task.cancelling()
         self._ended: asyncio.Future[None] | None = None
 
-    def make_internal(self, cleanup_seconds: float) -> None:
+    def make_internal(self, cleanup_seconds: float, on_close: Callable[[], object] = bool) -> None:
         """Mark it as part of an election or a registration, whose work ends with the block."""
         self.may_cancel = self.is_internal = True
-        self.cleanup_seconds = cleanup_seconds
+        self.cleanup_seconds, self.on_close = cleanup_seconds, on_close
 
     @property
     def cancellations(self) -> int:
@@ -71,6 +73,8 @@ class Holders:
         self._blocks: dict[Block, None] = {}
         self._interrupted: set[asyncio.Task[Any]] = set()
         self._awaited_since: dict[asyncio.Task[Any], float] = {}
+        # Until then, a task that has looked canceled is left alone. It may only have had a timeout.
+        self._believed_until = inf
 
     def enter(self) -> Block:
         block = Block()
@@ -93,6 +97,7 @@ class Holders:
     async def close(self) -> None:
         """End the blocks of other tasks, including those that start meanwhile."""
         now = asyncio.get_running_loop().time()
+        self._believed_until = now + _BLOCK_SECONDS_MAX
         self._awaited_since = dict.fromkeys(self._canceled_tasks(), now)
         try:
             await asyncio.sleep(0)  # a campaign that was just opened starts its task
@@ -110,6 +115,9 @@ class Holders:
         loop, since = asyncio.get_running_loop(), self._awaited_since
         started_at = loop.time()
         while True:
+            now = loop.time()
+            for block in self._blocks:
+                block.on_close()
             if tasks := self._working_tasks(is_due):
                 self.interrupt(tasks)
                 since.update(dict.fromkeys(tasks, started_at))
@@ -120,16 +128,21 @@ class Holders:
                 for block in self._blocks
                 if block.runs_elsewhere and block.task in since
             }
-            seconds = max(deadlines.values(), default=-inf) - loop.time()
-            if seconds <= 0:
+            if (until := max(deadlines.values(), default=now)) <= now:
                 return
-            timeout = None if seconds == inf else seconds
+            if now < self._believed_until:
+                until = min(until, self._believed_until)
+            timeout = None if until == inf else until - now
             await asyncio.wait(deadlines, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
 
     def _working_tasks(self, is_due: Callable[[Block], bool]) -> set[asyncio.Task[Any]]:
         """Return the tasks to cancel. A second cancellation would interrupt a cleanup."""
         due = {block.task for block in self._blocks if block.runs_elsewhere and is_due(block)}
-        return due - self._interrupted - self._canceled_tasks()
+        if asyncio.get_running_loop().time() < self._believed_until:
+            ending = self._canceled_tasks() | self._awaited_since.keys()
+        else:
+            ending = set(filter(is_cleaning_up, self._canceled_tasks()))
+        return due - self._interrupted - ending
 
     def _canceled_tasks(self) -> set[asyncio.Task[Any]]:
         return {block.task for block in self._blocks if block.cancellations}
