@@ -12,7 +12,7 @@ from contextlib import closing, contextmanager
 
 import pytest
 
-from raftkv.client import Client, ClientError, LockHeldError
+from raftkv.client import Client, ClientError, LockHeldError, LockInfo
 from raftkv.client.protocol.requests import CallKind, Request
 from raftkv.client.protocol.retries import InterruptedRequestError
 from raftkv.client.runtime.loop_thread import _Loop
@@ -239,6 +239,22 @@ async def test_a_backlog_leaves_a_place_in_the_queue_of_another_lock(aclient, na
     assert await waiting
     for waiter in backlog:
         waiter.cancel()
+
+
+async def test_locks_that_seldom_change_hands_leave_a_connection_for_a_busy_one(
+    eight_places, aclient
+):
+    async def has_place_after(name, tokens):
+        async def read_lock(_seconds):
+            return LockInfo(name, tokens.pop(0), "", 600, "other", None, ())
+
+        place = Place(aclient._transport, name, "me", read_lock, is_owner_unique=False)
+        while not place.take_if_free() and tokens:
+            await place._seems_available(60)
+        return place.take_if_free()
+
+    assert sum([await has_place_after(str(number), [1, 2, 2]) for number in range(40)]) == 17
+    assert await has_place_after("busy", [1, 2, 3])
 
 
 def test_threads_that_call_acquire_lock_take_few_places(eight_places, client):

@@ -7,7 +7,9 @@ connection. The locks share a bounded number of those:
   has a timeout, which could pass while other clients overtake it. The remaining waiters queue here,
   and send nothing.
 - If no connection is left, a waiter reads its lock regularly, and takes it if it is free. A lock
-  that changes hands meanwhile may never be free, so some connections are kept for such locks.
+  that changes hands meanwhile may never be free, so some connections are kept for such locks. The
+  first goes to a waiter that was passed over once, the second to one that was passed over twice,
+  and so on. Locks that seldom change hands thus cannot occupy them all.
 
 An explicit owner can come to hold the lock through another caller, and must then join that caller
 at once. Such a waiter therefore reads the lock in both cases.
@@ -54,6 +56,7 @@ class Place:
         self._connections = self._waits.connections
         self._read_at = -inf
         self._token: int | None = None  # of the holder at the last read
+        self._passed_over_count = 0
 
     def take_if_free(self) -> bool:
         if not self._of_name.enter(self):
@@ -128,6 +131,8 @@ class Place:
             return True
         lacks_connection = self._of_name.is_running(self) and not self._connections.is_running(self)
         if lacks_connection and self._token not in (None, lock.token):
+            self._passed_over_count += 1
+        if lacks_connection and self._passed_over_count > self._waits.for_busy_locks.running_count:
             self._move_to(self._waits.for_busy_locks)
         self._token = lock.token
         return False
