@@ -49,6 +49,7 @@ from raftkv.client.managed_lock import ManagedLock
 from raftkv.client.model import Data, Event, Fence, Item
 from raftkv.client.runtime.home import refuse_running_loop
 from raftkv.client.runtime.loop_thread import LoopThread, call_in_thread
+from raftkv.client.runtime.termination import is_at_exit
 from raftkv.client.runtime.threads import (
     Outcome,
     remember_hub,
@@ -470,9 +471,7 @@ class SyncClient:
         """
         process = self._process()
         self._notifying.clear()
-        main = threading.main_thread()
-        is_at_exit = threading.current_thread() is main and not main.is_alive()
-        process.close(is_final=is_at_exit)
+        process.close(is_final=is_at_exit())
         # The old thread may still be renewing a leadership, until its `lead` returns.
         client = process.thread.client._copy_for_another_loop()  # noqa: SLF001
         self._processes[os.getpid()] = _Process(client)

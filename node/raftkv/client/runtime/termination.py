@@ -66,6 +66,12 @@ def is_terminating() -> bool:
     return _terminated_process == os.getpid()
 
 
+def is_at_exit() -> bool:
+    """Return whether only exit handlers and daemon threads are left."""
+    # Under gevent, the main thread counts as alive even then.
+    return getattr(threading, "_SHUTTING_DOWN", False) and not _has_other_threads()
+
+
 def _own_blocks() -> list[_Block]:
     # A forked process inherits the handler and its parent's blocks.
     return [block for block in _blocks.copy().values() if block.process == os.getpid()]
