@@ -284,8 +284,12 @@ async def test_closing_does_not_wait_for_a_suspended_generator(raftkv_server, ac
 @pytest.mark.parametrize("kind", ["lock", "election"])
 @pytest.mark.parametrize("shape", ["after except", "after uncancel", "during another error"])
 async def test_closing_does_not_interrupt_a_cleanup_outside_of_finally(
-    raftkv_server, aclient, kind, shape
+    raftkv_server, aclient, monkeypatch, kind, shape
 ):
+    # A task that withdraws its cancellation is left alone only for this time.
+    seconds = 3600 if shape == "after uncancel" else 0
+    monkeypatch.setattr("raftkv.client.runtime.closing._WITHDRAWN_SECONDS", seconds)
+
     async def work(_term=None):
         is_held.set()
         with suppress(asyncio.CancelledError):
@@ -346,8 +350,7 @@ async def test_closing_spares_the_consumer_of_a_dropped_generator(raftkv_server,
 async def test_closing_cancels_a_block_whose_own_timeout_has_just_passed(
     raftkv_server, aclient, monkeypatch, kind
 ):
-    # The block looks canceled, so it first gets the time for a cleanup.
-    monkeypatch.setattr("raftkv.client.runtime.closing._BLOCK_SECONDS_MAX", 0.05)
+    monkeypatch.setattr("raftkv.client.runtime.closing._BLOCK_SECONDS_MAX", 3600)
 
     async def work(_term=None):
         with suppress(TimeoutError):
@@ -370,7 +373,6 @@ async def test_closing_cancels_a_block_whose_own_timeout_has_just_passed(
             hold() if kind == "lock" else election.run(work, ttl_seconds=600)
         )
         await has_timed_out.wait()
-    await asyncio.wait([holder], timeout=60)
     assert (holder.cancelled(), len(await aclient.list_leases())) == (True, kind == "lock")
 
 

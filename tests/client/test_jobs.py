@@ -112,7 +112,7 @@ async def test_a_loss_hides_only_its_own_cancellation(aclient, monkeypatch, canc
 
 @pytest.mark.parametrize("kind", ["lock", "run", "campaign"])
 async def test_closing_ends_work_that_has_survived_a_failed_group(raftkv_server, monkeypatch, kind):
-    monkeypatch.setattr("raftkv.client.runtime.closing._BLOCK_SECONDS_MAX", 0.05)
+    monkeypatch.setattr("raftkv.client.runtime.closing._BLOCK_SECONDS_MAX", 3600)
 
     async def work(_term=None):
         await survive_a_failed_group()
@@ -140,7 +140,8 @@ async def test_closing_ends_work_that_has_survived_a_failed_group(raftkv_server,
 async def test_closing_does_not_interrupt_a_long_cleanup_of_lead(
     raftkv_server, aclient, monkeypatch, kind
 ):
-    monkeypatch.setattr("raftkv.client.runtime.closing._BLOCK_SECONDS_MAX", 0)
+    monkeypatch.setattr("raftkv.client.runtime.closing._WITHDRAWN_SECONDS", 0)
+    monkeypatch.setattr("raftkv.client.elections.Candidate.grace_seconds", 0.001)
 
     async def lead(term):
         try:
@@ -165,6 +166,29 @@ async def test_closing_does_not_interrupt_a_long_cleanup_of_lead(
         task.cancel()
         await steps.get()
     assert (await aclient.get("steps")).text == "5"
+
+
+@pytest.mark.parametrize("in_group", [False, True])
+async def test_a_canceled_run_ends_although_its_cleanup_meets_an_outage(aclient, in_group):
+    async def work():
+        with suppress(asyncio.CancelledError):
+            is_leading.set()
+            await asyncio.Event().wait()
+        raise UnreachableError("an outage")
+
+    async def lead(_term):
+        assert not is_leading.is_set()
+        if not in_group:
+            await work()
+        async with asyncio.TaskGroup() as group:
+            group.create_task(work())
+
+    is_leading = asyncio.Event()
+    running = asyncio.create_task(aclient.election("leader").run(lead, ttl_seconds=600))
+    await is_leading.wait()
+    running.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await running
 
 
 async def test_lead_can_shield_its_work_from_anyio(aclient):

@@ -152,9 +152,11 @@ class ClientBase:
         """Close the client, as leaving its ``async with`` block does.
 
         It cancels ``lead`` and the ``async with`` blocks of locks and leases in other tasks, unless
-        they are canceled already. It waits for a campaign until ``lead`` has returned, for
-        `Election.run` for 30 s or its TTL, and for a block for 10 s. It then releases what the
-        calling task has taken. Other locks and leases are marked as lost, and left to their TTL.
+        they are canceled already. It waits for a block for 10 s, and for ``lead`` until that has
+        returned. An `Election.run` that the program has not canceled gets only 30 s, or its TTL.
+
+        It then releases what the calling task has taken. Other locks and leases are marked as lost,
+        and left to their TTL.
         """
         await self._async_transport.close(_CLOSE_SECONDS)
 

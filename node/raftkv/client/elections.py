@@ -35,8 +35,8 @@ from raftkv.client.registrations import (
     is_temporary,
     keep_key,
 )
-from raftkv.client.runtime.cancellation import follows_cancellation
-from raftkv.client.runtime.termination import exit_on_sigterm, is_terminating
+from raftkv.client.runtime.cancellation import cancellations_of
+from raftkv.client.runtime.termination import exit_on_sigterm
 
 Result = TypeVar("Result")
 
@@ -144,14 +144,14 @@ class Candidate:
         """Serve terms in the caller's task, so that its cancel scopes and shields apply."""
         task = asyncio.current_task()
         assert task is not None
+        cancellations = cancellations_of(task)
         while True:
-            cancellations = task.cancelling()
             try:
                 return await self.serve_term(lead)
             except (ClientError, ExceptionGroup) as error:
                 if isinstance(error, ExceptionGroup) and not is_temporary(error):
                     raise
-                if task.cancelling() > cancellations and follows_cancellation(error):
+                if cancellations_of(task) > cancellations:
                     raise asyncio.CancelledError from error
                 self.raise_unless_temporary(error)
             await asyncio.sleep(RESTART_SECONDS)
@@ -221,8 +221,8 @@ class Campaign(Background):
     async def _stop(self, task: asyncio.Task[None]) -> None:
         if self._candidate.term is not None:
             end_term(self._candidate.term)
-        # After SIGTERM, all tasks are canceled. Doing it again would interrupt the cleanup.
-        if not (is_terminating() and task.cancelling()):
+        # A program that ends may cancel all tasks. Doing it again would interrupt the cleanup.
+        if not task.cancelling():
             task.cancel()
         await asyncio.wait([task], timeout=self._candidate.grace_seconds)
         if not task.done():

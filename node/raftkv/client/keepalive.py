@@ -13,7 +13,6 @@ from typing_extensions import override
 from raftkv.client.errors import ClientError, LeaseLostError, RequestFailedError
 from raftkv.client.model import LeaseInfo, LockInfo
 from raftkv.client.protocol.grants import Grant
-from raftkv.client.runtime.cancellation import LOSS, follows_cancellation
 from raftkv.client.runtime.clock import lease_time
 from raftkv.client.runtime.closing import Block
 from raftkv.client.runtime.home import Home, LoopBound
@@ -193,7 +192,7 @@ class KeptAlive(LoopBound):
         self._is_in_block = False  # whether `__aexit__` is certain to be called
         self._block: Block | None = None
         self._is_guarded = False  # whether a loss cancels the block
-        self._cancellations_at_loss: int | None = None  # set once it has
+        self._has_canceled = False
         self._raises = False
         # A thread cannot be canceled, so the block that stands in for it must not be either.
         self._is_for_thread = False
@@ -258,16 +257,7 @@ class KeptAlive(LoopBound):
     def _cancel(self, block: Block | None) -> None:
         if block is not None and block is self._block and self._is_guarded:
             _log.warning("%s", self._loss)
-            self._cancellations_at_loss = block.cancellations
-            block.task.cancel(LOSS)
-
-    def _withdraw_cancellation(self, block: Block, error: BaseException | None) -> bool:
-        """Undo `_cancel`, and return whether the program has canceled the block too."""
-        if self._cancellations_at_loss is None:
-            return True
-        block.task.uncancel()
-        is_later = block.cancellations > self._cancellations_at_loss
-        return is_later or (block.cancellations > 0 and follows_cancellation(error))
+            self._has_canceled = block.task.cancel()
 
     def _make_internal(self, cleanup_seconds: float, on_close: Callable[[], object] = bool) -> None:
         assert self._block is not None
@@ -337,8 +327,9 @@ class KeptAlive(LoopBound):
         self._start_releasing().add_done_callback(lambda _: self._on_released())
         if self._block is not None:
             self._check_loop().holders.exit(self._block)
-        self._release = self._renewer = self._block = self._cancellations_at_loss = None
-        self._is_in_block, self._is_guarded, self._on_loss = False, False, bool
+        self._release = self._renewer = self._block = None
+        self._is_in_block = self._is_guarded = self._has_canceled = False
+        self._on_loss = bool
 
     async def _wait_briefly(self, cleanup: asyncio.Task[Any]) -> None:
         """Wait for a task of `Home.start`, but do not delay a cancellation during an outage."""
@@ -361,10 +352,11 @@ class KeptAlive(LoopBound):
         if not self._should_close() or (block := self._block) is None:
             return
         # Nothing is awaited until the release has started, so no cancellation can prevent it.
-        # Our own cancellation is replaced with the loss error, but any other one propagates.
-        is_canceled = (
-            self._withdraw_cancellation(block, error) and error_type is asyncio.CancelledError
-        )
+        is_canceled = error_type is asyncio.CancelledError
+        if self._has_canceled:
+            # Replace our own cancellation with the loss error, but let any other one propagate.
+            block.task.uncancel()
+            is_canceled = is_canceled and block.cancellations > 0
         has_expired = self._lost.is_set() and not self._grant.is_given_up
         loss = self._loss or (self._loss_of(None) if has_expired else None)
         if block.may_leave_work:

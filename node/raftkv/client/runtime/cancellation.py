@@ -1,37 +1,42 @@
-"""Tells whether the program has really canceled a task that counts a cancellation.
+"""Counts the requests to cancel a task, with the same result on every version of Python.
 
-Before Python 3.13, a failed `TaskGroup` raises `Task.cancelling()` for good, although nobody has
-asked the task to stop. A real cancellation also leaves a `CancelledError`, so these functions look
-for that.
+Before 3.13, a `TaskGroup` that fails while it is exiting cancels its parent task, and never
+withdraws that. `Task.cancelling()` then stays raised, although nobody has asked the task to stop.
+Nothing shows the difference afterward, so such cancellations are recorded as they happen.
 """
 
 import asyncio
-import gc
+import inspect
 import sys
+import weakref
 from typing import Any, Final
-
-#: The message of the cancellation with which the client itself reports a loss.
-LOSS: Final = "the lock or lease was lost"
 
 _IS_COUNT_EXACT: Final = sys.version_info >= (3, 13)
 
 
-def follows_cancellation(error: BaseException | None) -> bool:
-    """Return whether ``error`` is the program's cancellation, or was raised in its cleanup."""
-    while error is not None:
-        if isinstance(error, asyncio.CancelledError) and error.args != (LOSS,):
-            return True
-        error = error.__context__
-    return _IS_COUNT_EXACT
+def cancellations_of(task: asyncio.Task[Any]) -> int:
+    """Return `Task.cancelling()`, without what failed groups have added since the first call."""
+    if _IS_COUNT_EXACT:
+        return task.cancelling()
+    recorder: object = task.cancel
+    if not isinstance(recorder, _Recorder):
+        recorder = task.cancel = _Recorder(task)  # type: ignore[method-assign]
+    return max(0, task.cancelling() - recorder.from_groups)
 
 
-def is_cleaning_up(task: asyncio.Task[Any]) -> bool:
-    """Return whether a suspended task handles a cancellation, or has passed it to another task."""
-    coroutine: object = task.get_coro()
-    while coroutine is not None:
-        for each in gc.get_referents(coroutine):  # its variables, and the error that it handles
-            is_subtask = isinstance(each, asyncio.Task) and each is not task and not each.done()
-            if isinstance(each, asyncio.CancelledError) or (is_subtask and each.cancelling()):
-                return True
-        coroutine = getattr(coroutine, "cr_await", None)
-    return _IS_COUNT_EXACT
+class _Recorder:
+    """Takes the place of one task's `cancel`, and does not change what that does."""
+
+    def __init__(self, task: asyncio.Task[Any]) -> None:
+        self._task = weakref.ref(task)
+        self.from_groups = 0
+
+    def __call__(self, msg: object = None) -> bool:
+        if (task := self._task()) is None:
+            return False
+        self.from_groups = min(self.from_groups, task.cancelling())  # the program may `uncancel`
+        frame = inspect.currentframe()
+        frame = frame and frame.f_back
+        if frame is not None and frame.f_code.co_qualname == "TaskGroup._on_task_done":
+            self.from_groups += getattr(frame.f_locals["self"], "_exiting", False)
+        return type(task).cancel(task, msg)

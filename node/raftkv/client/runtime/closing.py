@@ -12,11 +12,13 @@ from collections.abc import Awaitable, Callable
 from math import inf
 from typing import Any, Final
 
-from raftkv.client.runtime.cancellation import is_cleaning_up
+from raftkv.client.runtime.cancellation import cancellations_of
 from raftkv.client.runtime.threads import ClosedError
 
 # A block may be waiting for something that the program does only after it has closed the client.
 _BLOCK_SECONDS_MAX: Final = 10.0
+# A task that withdraws its cancellation may be cleaning up, or may only have had a timeout.
+_WITHDRAWN_SECONDS: Final = 1.0
 _CANCEL_SECONDS: Final = 0.2
 
 
@@ -33,7 +35,7 @@ class Block:
         self.on_close: Callable[[], object] = bool
         # The cancellations that certainly do not come from closing.
         self.unrelated_cancellations = inf
-        self._earlier_cancellations = task.cancelling()
+        self._earlier_cancellations = cancellations_of(task)
         self._ended: asyncio.Future[None] | None = None
 
     def make_internal(self, cleanup_seconds: float, on_close: Callable[[], object] = bool) -> None:
@@ -44,7 +46,7 @@ class Block:
     @property
     def cancellations(self) -> int:
         """How often its task has been canceled since it began."""
-        return max(0, self.task.cancelling() - self._earlier_cancellations)
+        return max(0, cancellations_of(self.task) - self._earlier_cancellations)
 
     @property
     def may_leave_work(self) -> bool:
@@ -73,8 +75,6 @@ class Holders:
         self._blocks: dict[Block, None] = {}
         self._interrupted: set[asyncio.Task[Any]] = set()
         self._awaited_since: dict[asyncio.Task[Any], float] = {}
-        # Until then, a task that has looked canceled is left alone. It may only have had a timeout.
-        self._believed_until = inf
 
     def enter(self) -> Block:
         block = Block()
@@ -96,13 +96,17 @@ class Holders:
 
     async def close(self) -> None:
         """End the blocks of other tasks, including those that start meanwhile."""
-        now = asyncio.get_running_loop().time()
-        self._believed_until = now + _BLOCK_SECONDS_MAX
-        self._awaited_since = dict.fromkeys(self._canceled_tasks(), now)
+        ending = {each for each in self._elsewhere() if each.cancellations}
         try:
             await asyncio.sleep(0)  # a campaign that was just opened starts its task
             if isinstance(sys.exception(), GeneratorExit):
                 await self._spare_consumers()
+            if ending := {
+                each for each in self._elsewhere() if each.cancellations or each in ending
+            }:
+                for block in ending:
+                    block.on_close()
+                await asyncio.wait([each.ended() for each in ending], timeout=_WITHDRAWN_SECONDS)
             # The program's blocks go last, because a cleanup may be waiting for one of them.
             await self._end(lambda block: block.is_internal)
             await self._end(lambda block: block.may_cancel)
@@ -115,37 +119,36 @@ class Holders:
         loop, since = asyncio.get_running_loop(), self._awaited_since
         started_at = loop.time()
         while True:
-            now = loop.time()
-            for block in self._blocks:
-                block.on_close()
+            now, blocks = loop.time(), self._elsewhere()
             if tasks := self._working_tasks(is_due):
                 self.interrupt(tasks)
                 since.update(dict.fromkeys(tasks, started_at))
-            for task in self._canceled_tasks():
-                since.setdefault(task, started_at)
+            for block in blocks:
+                block.on_close()
+                if block.cancellations and block.task not in self._interrupted:
+                    # A `lead` that the program itself has canceled may take as long as it needs.
+                    since[block.task] = (
+                        now if block.is_internal else since.get(block.task, started_at)
+                    )
             deadlines = {
                 block.ended(): since[block.task] + block.cleanup_seconds
-                for block in self._blocks
-                if block.runs_elsewhere and block.task in since
+                for block in blocks
+                if block.task in since
             }
             if (until := max(deadlines.values(), default=now)) <= now:
                 return
-            if now < self._believed_until:
-                until = min(until, self._believed_until)
             timeout = None if until == inf else until - now
             await asyncio.wait(deadlines, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
 
     def _working_tasks(self, is_due: Callable[[Block], bool]) -> set[asyncio.Task[Any]]:
         """Return the tasks to cancel. A second cancellation would interrupt a cleanup."""
-        due = {block.task for block in self._blocks if block.runs_elsewhere and is_due(block)}
-        if asyncio.get_running_loop().time() < self._believed_until:
-            ending = self._canceled_tasks() | self._awaited_since.keys()
-        else:
-            ending = set(filter(is_cleaning_up, self._canceled_tasks()))
-        return due - self._interrupted - ending
+        canceled = {block.task for block in self._blocks if block.cancellations}
+        return (
+            {each.task for each in self._elsewhere() if is_due(each)} - self._interrupted - canceled
+        )
 
-    def _canceled_tasks(self) -> set[asyncio.Task[Any]]:
-        return {block.task for block in self._blocks if block.cancellations}
+    def _elsewhere(self) -> list[Block]:
+        return [block for block in self._blocks if block.runs_elsewhere]
 
     async def _spare_consumers(self) -> None:
         """The client is in a generator that was dropped, and the loop is closing that.

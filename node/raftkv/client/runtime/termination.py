@@ -36,7 +36,6 @@ class _Block(NamedTuple):
 
 # The open blocks, oldest first. They need not exit in order.
 _blocks: Final[dict[object, _Block]] = {}
-_terminated_process = 0
 
 
 @contextmanager
@@ -62,10 +61,6 @@ def exit_on_sigterm(
                 signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
 
-def is_terminating() -> bool:
-    return _terminated_process == os.getpid()
-
-
 def is_at_exit() -> bool:
     """Return whether only exit handlers and daemon threads are left."""
     # Under gevent, the main thread counts as alive even then.
@@ -78,12 +73,10 @@ def _own_blocks() -> list[_Block]:
 
 
 def _handle(number: int, _frame: object) -> None:
-    global _terminated_process  # noqa: PLW0603
     signal.signal(number, signal.SIG_DFL)
     if not (blocks := _own_blocks()):
         signal.raise_signal(number)
         return
-    _terminated_process = os.getpid()
     # Not through `threading`, whose locks the interrupted code may hold.
     start_thread = unpatched("_thread", "start_new_thread")
     with suppress(RuntimeError):  # Python 3.12 starts no thread once the main thread has ended
