@@ -224,7 +224,7 @@ async def test_reading_waiters_leave_connections_for_releases(aclient):
 @pytest.fixture
 def eight_places(monkeypatch):
     """The waiters have 16 connections, of which one lock may use half."""
-    monkeypatch.setattr("raftkv.client.transport.base.open_files_max", lambda: 130)
+    monkeypatch.setattr("raftkv.client.transport.base.open_files_max", lambda: 160)
 
 
 @pytest.mark.parametrize("name_count", [1, 2, 5, 20])
@@ -255,6 +255,8 @@ async def test_locks_that_seldom_change_hands_leave_a_connection_for_a_busy_one(
 
     assert sum([await has_place_after(str(number), [1, 2, 2]) for number in range(40)]) == 17
     assert await has_place_after("busy", [1, 2, 3])
+    timed = aclient._place_for_lock("timed", "me", is_owner_unique=True, wait_seconds=5)
+    assert timed.take_if_free()
 
 
 def test_threads_that_call_acquire_lock_take_few_places(eight_places, client):

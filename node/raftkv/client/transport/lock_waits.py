@@ -7,9 +7,9 @@ connection. The locks share a bounded number of those:
   has a timeout, which could pass while other clients overtake it. The remaining waiters queue here,
   and send nothing.
 - If no connection is left, a waiter reads its lock regularly, and takes it if it is free. A lock
-  that changes hands meanwhile may never be free, so some connections are kept for such locks. The
-  first goes to a waiter that was passed over once, the second to one that was passed over twice,
-  and so on. Locks that seldom change hands thus cannot occupy them all.
+  that keeps changing hands is never free, so there are spare connections. Each time that a waiter
+  is passed over, it may compete for one more of them, so quiet locks cannot occupy them all. A
+  waiter with a timeout starts with half.
 
 An explicit owner can come to hold the lock through another caller, and must then join that caller
 at once. Such a waiter therefore reads the lock in both cases.
@@ -47,7 +47,9 @@ class Place:
         self._transport = transport
         self._waits = transport.lock_waits
         self._of_name = self._waits.by_name.setdefault(name, Places())
+        self._spare_max = 0.0  # it takes a spare connection while fewer than these are in use
         if 0 < wait_seconds < inf:
+            self._spare_max = self._waits.spare.size // 2
             self._of_name.has_timeouts = True
         self._update_share()
         self._owner = owner
@@ -56,7 +58,6 @@ class Place:
         self._connections = self._waits.connections
         self._read_at = -inf
         self._token: int | None = None  # of the holder at the last read
-        self._passed_over_count = 0
 
     def take_if_free(self) -> bool:
         if not self._of_name.enter(self):
@@ -64,6 +65,8 @@ class Place:
         if self._waits.connections.enter(self):
             self._of_name.connected.add(self)
             self._move_to(self._waits.connections)
+        elif self._waits.spare.running_count < self._spare_max:
+            self._move_to(self._waits.spare)
         return self._connections.enter(self)
 
     async def take(self, seconds: float) -> bool:
@@ -131,8 +134,6 @@ class Place:
             return True
         lacks_connection = self._of_name.is_running(self) and not self._connections.is_running(self)
         if lacks_connection and self._token not in (None, lock.token):
-            self._passed_over_count += 1
-        if lacks_connection and self._passed_over_count > self._waits.for_busy_locks.running_count:
-            self._move_to(self._waits.for_busy_locks)
+            self._spare_max += 1
         self._token = lock.token
         return False

@@ -78,8 +78,8 @@ class LockWaits:
     """The permits of the waiters for locks; see `raftkv.client.transport.lock_waits`."""
 
     def __init__(self, connections_max: int) -> None:
-        self.connections = Permits(connections_max + connections_max // 4)
-        self.for_busy_locks = Permits(max(1, connections_max // 4))
+        self.connections = Permits(connections_max)
+        self.spare = Permits(max(1, connections_max // 2))
         # Reads share their permits with acquisitions and releases, and may take half of them.
         self.reads = Permits(max(1, connections_max // 2))
         self.by_name: WeakValueDictionary[str, Places] = WeakValueDictionary()
