@@ -30,7 +30,7 @@ PACKAGES = (ROOT, ROOT / "node" / "raftkv", ROOT / "operator" / "raftkv_operator
 FOREIGN_FLAGS = {
     *("--path-as-is", "--data-binary", "--set", "--replicas", "--rev", "--consistency"),
     *("--lease-namespace", "--only", "--length", "--delete-emptydir-data"),
-    "--etcd-compaction-interval",
+    *("--etcd-compaction-interval", "--graceful-timeout"),
 }
 
 _LINK = re.compile(r"\]\(([^)\s]+)\)")
