@@ -60,7 +60,9 @@ async def connect(request, monkeypatch):
 # ---- permits ------------------------------------------------------------------------------------
 
 
-async def test_calls_that_start_together_share_a_few_connections(node, connect):
+async def test_calls_that_start_together_share_a_few_connections(node, connect, monkeypatch):
+    # If the machine stalls, each call would otherwise try a second connection.
+    monkeypatch.setattr("raftkv.client.protocol.retries._HEDGE_SECONDS", 3600)
     async with Proxy(node.direct_url) as front:
         client = await connect(front.url)
         sums = await asyncio.gather(*(client.increment("n") for _ in range(300)))
