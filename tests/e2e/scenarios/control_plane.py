@@ -36,7 +36,7 @@ apiVersion: v1
 kind: ResourceQuota
 metadata: {name: team}
 spec:
-  hard: {pods: 5, persistentvolumeclaims: 4, requests.cpu: 1, requests.memory: 2Gi}
+  hard: {pods: 5, persistentvolumeclaims: 4, requests.cpu: 1, requests.memory: 2560Mi}
 ---
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
