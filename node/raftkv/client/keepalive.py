@@ -273,7 +273,7 @@ class KeptAlive(LoopBound):
                 f"{self._what} was given up, because the client was closed"
             )
             lost.set()
-            if block.runs_elsewhere:  # its cleanup may go on for as long as it is protected
+            if block.runs_elsewhere:  # its cleanup may continue for as long as it is protected
                 seconds = lost.expires_at - lost.clock()
                 block.task.get_loop().call_later(seconds, self._cancel, block)
         _ = self._start_releasing()

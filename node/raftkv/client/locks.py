@@ -111,7 +111,7 @@ class Lock(KeptAlive):
         """Release the lock. Any task may do that.
 
         Raises:
-            RuntimeError: this object does not hold the lock, or its client was closed meanwhile.
+            RuntimeError: this object does not hold the lock, or its client has been closed.
             LockLostError: the lock was lost while it was held, and ``cancel_on_loss`` is set.
         """
         check_releasable(self)

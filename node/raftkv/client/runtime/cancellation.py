@@ -1,7 +1,7 @@
 """Counts the requests to cancel a task, with the same result on every version of Python.
 
 Before 3.13, a `TaskGroup` that fails while it is exiting cancels its parent task, and never
-withdraws that. `Task.cancelling()` then stays raised, although nobody has asked the task to stop.
+withdraws that. `Task.cancelling()` then stays raised, although the program has not canceled it.
 Nothing shows the difference afterward, so such cancellations are recorded as they happen.
 """
 

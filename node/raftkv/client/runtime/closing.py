@@ -95,7 +95,7 @@ class Holders:
         self._interrupted.update(tasks)
 
     async def close(self) -> None:
-        """End the blocks of other tasks, including those that start meanwhile."""
+        """End the blocks of other tasks, including those that start during closing."""
         ending = {each for each in self._elsewhere() if each.cancellations}
         try:
             await asyncio.sleep(0)  # a campaign that was just opened starts its task
