@@ -85,8 +85,6 @@ def scale_for_long(suite: Suite) -> None:
     """
     suite.need_operator()
     cluster = suite.cluster("long")
-    # A real volume of this size would limit the log to a tenth of it, but a directory does not.
-    # Every learner would then replay all earlier rounds, and none would get a snapshot.
     cluster.apply(
         replicas=1,
         storage={"size": "64Mi", "whenScaled": "Delete"},
@@ -108,8 +106,29 @@ def scale_for_long(suite: Suite) -> None:
                     suite.client.wait_for_writes(WRITES_BETWEEN)
                 rate = suite.row.loads[number].rate
                 suite.row.notes.append(f"{rate:.0f} requests a second, baseline {baseline():.0f}")
+            _truncate_log(suite, cluster)
     suite.row.notes.append(f"the quorum was looked at {quorum.looks} times")
     cluster.discard()
+
+
+def _truncate_log(suite: Suite, cluster: RaftCluster) -> None:
+    """Write until the next learners need a snapshot, as they do in an older cluster.
+
+    A leader keeps 24 MiB of its log in memory, even after a snapshot. That would hold all rounds,
+    so every learner would replay them, and each round would take longer than the one before.
+    """
+    leader = cluster.leader()
+    last_index = cluster.node_status(leader)["commit_index"]
+    url, value = f"{cluster.pod_url(leader)}/v1/kv/absent", "x" * 900_000
+
+    def require_truncated() -> None:
+        for _ in range(5):  # a write whose condition fails enters the log, but not the store
+            response = suite.client.request("PUT", url, value, headers={"If-Match": "*"})
+        status = cluster.node_status(leader)
+        if min(status["snapshot_index"], status["first_log_index"]) < last_index:
+            raise NotYetError(f"the last write got {response.status}, and the status is {status}")
+
+    wait_until("the log is truncated", require_truncated, seconds=CHANGE_SECONDS)
 
 
 def roll(suite: Suite) -> None:
