@@ -14,10 +14,10 @@ import aiohttp
 import pytest
 
 from raftkv.kv.commands import Put, RaiseLevel, encode_command
+from raftkv.server.admission.fair_queue import Client
+from raftkv.server.admission.shares import Share
 from raftkv.server.api import admission, service
-from raftkv.server.api.fair_queue import Client
 from raftkv.server.api.settings import ApiSettings
-from raftkv.server.api.shares import Share
 from raftkv.server.etcd import gateway, keys
 from raftkv.server.etcd import rpc_pb2 as rpc
 from tests.server.etcd.client import RpcError, connected, etcd

@@ -89,6 +89,6 @@ WHAT THE NODE DELIBERATELY DOES NOT DO
 - It does not look for the best leader, and replaces only one that fails. A slow one stays.
 - It does not repeat a write whose outcome is unknown. That takes the client's idempotency key.
 - It does not know its clients. Renewals and small writes overtake, and large requests take turns
-  before they get here (`raftkv.server.api.admission`).
+  before they get here (`raftkv.server.admission`).
 - It does not repair a damaged log from its peers. That member must be replaced.
 """

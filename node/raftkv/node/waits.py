@@ -12,7 +12,7 @@ A linearizable read waits for one round trip to a majority, and then until the s
 was committed (`requests.reads`). So whatever stops the second gate delays reads too. A request for
 a lock also waits for its holder (`requests.lock_waits`).
 
-Before a large request reaches the node, it may wait for a permit: `raftkv.server.api.admission`.
+Before a large request reaches the node, it may wait for a permit: `raftkv.server.admission`.
 A few handlers also wait for a state of the node, all through `Service.until`. Each names a
 `HandlerWait`, which is the label `reason` of `raftkv_handler_wait_seconds_total`.
 """

@@ -4,7 +4,7 @@
 sockets, clocks and disks, and carries the effects out. Three files answer most questions:
 
     How does a connection reach its handler?   this one, and then `listener`
-    Why does this request wait?                `api.admission`, and then `raftkv.node.waits`
+    Why does this request wait?                `admission`, and then `raftkv.node.waits`
     Why is this node not ready?                `api.serving`, and then `raftkv.node.cluster.health`
 
 FROM A SOCKET TO THE NODE
@@ -23,7 +23,7 @@ each one a `listener.ApiServer`. They offer different routes, and the metrics po
 
    A connection starts in `http.fast`, which hands it over permanently at the first request or
    header that it does not recognize. The probes are routes too (`http.probes`). On the way to a
-   handler, `auth` identifies the caller, and a large write waits for a permit (`api.admission`).
+   handler, `auth` identifies the caller, and a large write waits for a permit (`admission`).
 3. The handler only translates. It calls `api.service.Service`, of which a node has one for all its
    ports and protocols. Permissions, permits for lists, watches and error codes are decided there.
 4. `Service` passes a request to `driver.driver.Driver`. Once per iteration of the event loop, the
@@ -36,7 +36,7 @@ TWO DECISIONS, EACH IN ONE PLACE
 
 - *Can this node serve?* `api.serving` is a pure function of the node's status. The probes, the
   status, the metrics, the watches and gRPC all read its result, and its table says how they differ.
-- *May this request start?* `api.admission` lets large reads and large writes take turns within one
+- *May this request start?* `admission` lets large reads and large writes take turns within one
   budget of memory. Small requests and renewals never wait there. Whether a write fits on the
   volumes is the node's decision.
 
@@ -48,7 +48,8 @@ Each imports only those below it, which `make lint` checks.
     listener                the server of one port
     etcd/, http/            the handlers of the two APIs
     console/, grpc/, web/   the console's files; HTTP/2 and HTTP/1.1, without any handler
-    api/                    what both APIs share: operations, watches, admission and readiness
+    api/                    what both APIs share: operations, watches and readiness
+    admission/              when a large request may start, and how much memory it may hold
     config/                 the table of settings, and the limits that follow from the machine
     auth/, driver/          callers, permissions and the audit log; the host of the node
     peers/                  connections between nodes

@@ -11,9 +11,9 @@ from raftkv.kv.outcomes import Item
 from raftkv.kv.ranges import Packed
 from raftkv.kv.records import encode_current, rev_key
 from raftkv.node.requests import reads
+from raftkv.server.admission.shares import Share
 from raftkv.server.api.counts import Counts
 from raftkv.server.api.settings import ApiSettings
-from raftkv.server.api.shares import Share
 from raftkv.server.etcd import keys, ranges
 from raftkv.server.etcd import rpc_pb2 as rpc
 from raftkv.server.etcd.messages import key_value

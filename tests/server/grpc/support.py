@@ -6,8 +6,8 @@ import h2.config
 import h2.connection
 import h2.events
 
+from raftkv.server.admission.shares import Shares
 from raftkv.server.api.settings import ApiSettings
-from raftkv.server.api.shares import Shares
 from raftkv.server.grpc.call import Call, Method
 from raftkv.server.grpc.frames import PREFACE
 from raftkv.server.grpc.server import GrpcServer

@@ -1,8 +1,6 @@
 """What the HTTP API and etcd's API share, so that their handlers only translate.
 
 - `service`: the operations. A node has one `Service`.
-- `admission`: when a large request may start. It uses `tickets`, `fair_queue` and `memory_budget`,
-  and handlers call it through `shares`.
 - `serving`: whether the node can serve; `availability` follows that for a listener.
 - `hub`, `feeds`, `watches`, `change_pages`, `range_index`: watches.
 - `counts`, `search`: counting and searching large ranges.

@@ -16,8 +16,8 @@ from typing import Final
 from raftkv.kv.changes import ChangesAfter
 from raftkv.kv.ranges import COUNTED_KEYS, Page, Range
 from raftkv.kv.records import rev_key_last
+from raftkv.server.admission.shares import Share
 from raftkv.server.api.change_pages import change_pages
-from raftkv.server.api.shares import Share
 from raftkv.server.driver.driver import Driver
 from raftkv.server.problems import Refused
 

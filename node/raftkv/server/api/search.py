@@ -9,8 +9,8 @@ from typing import Final, NamedTuple
 
 from raftkv.kv.outcomes import Item
 from raftkv.kv.ranges import Page, Range
+from raftkv.server.admission.shares import Share
 from raftkv.server.api.service import Service
-from raftkv.server.api.shares import Share
 from raftkv.server.loop.time_limit import TimeLimit
 from raftkv.server.problems import DEADLINE, Refused
 

@@ -49,12 +49,12 @@ from raftkv.node.problems import NodeProblem, ProblemCode, Severity
 from raftkv.node.status import ClusterStatus, State
 from raftkv.node.tuning import ACKNOWLEDGED_SECONDS
 from raftkv.node.waits import HandlerWait
+from raftkv.server.admission.shares import Share, Shares
 from raftkv.server.api.counts import Counts
 from raftkv.server.api.new_cluster import NewCluster
 from raftkv.server.api.process_state import ProcessState
 from raftkv.server.api.serving import Facts, Serving, serving_of
 from raftkv.server.api.settings import ApiSettings
-from raftkv.server.api.shares import Share, Shares
 from raftkv.server.api.watches import WatchHub
 from raftkv.server.auth.access import (
     NODE,

@@ -34,7 +34,7 @@ class ApiSettings:
 
     node_name: str  # printable ASCII, because it is sent in a header of every response
     flags: Flags = field(default_factory=Flags)
-    admission_bytes: int = ADMISSION_BYTES_MAX  # see `raftkv.server.api.admission`
+    admission_bytes: int = ADMISSION_BYTES_MAX  # see `raftkv.server.admission`
     watch_progress_seconds: float = 8.0  # the HTTP API guarantees at most 10 s
     # For `/v1/status`: the plain-text listeners on non-loopback addresses, and their warning.
     insecure_listeners: tuple[str, ...] = ()

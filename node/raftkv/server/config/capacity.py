@@ -42,7 +42,7 @@ _SMALLEST_NODE_BYTES: Final = 128 << 20
 _WATCH_BYTES: Final = 1280
 _WATCHERS_MIN: Final = 10_000
 WATCHERS_MAX_MAX: Final = 1_000_000
-# Expensive work gets a quarter of the remaining memory (`raftkv.server.api.admission`). There is a
+# Expensive work gets a quarter of the remaining memory (`raftkv.server.admission`). There is a
 # ceiling, because a pod without a limit sees the whole machine's memory.
 _ADMISSION_PART: Final = 4
 _ADMISSION_BYTES_MIN: Final = 24 << 20

@@ -17,8 +17,8 @@ from typing import Final
 from aiohttp import WSMsgType, web
 from typing_extensions import override
 
+from raftkv.server.admission.fair_queue import Client
 from raftkv.server.api.availability import AvailabilityMonitor
-from raftkv.server.api.fair_queue import Client
 from raftkv.server.api.serving import EtcdClients
 from raftkv.server.api.settings import ApiSettings
 from raftkv.server.etcd import errors

@@ -40,9 +40,9 @@ from raftkv.kv.ranges import Page
 from raftkv.node.events import Consistency, Get, ReadResult, ReadTxn, Result, Stale, TxnFound
 from raftkv.node.messages import Failure
 from raftkv.node.waits import HandlerWait
-from raftkv.server.api.admission import SMALL_BYTES
+from raftkv.server.admission.rules import SMALL_BYTES
+from raftkv.server.admission.shares import Share
 from raftkv.server.api.service import reading
-from raftkv.server.api.shares import Share
 from raftkv.server.auth.access import (
     NODE,
     Access,

@@ -2,7 +2,7 @@
 
 Concatenated protobuf messages parse as one, with their repeated fields merged, so a response is a
 list of parts. gRPC needs a message's size first, so the whole range is read before any is sent.
-The pages for which the request's share has no memory (`raftkv.server.api.admission`) are only
+The pages for which the request's share has no memory (`raftkv.server.admission`) are only
 measured, and are read again when they are sent.
 """
 
@@ -21,9 +21,9 @@ from raftkv.kv.etcd import SORT_KEYS, filtered, has_filter, items_needed, select
 from raftkv.kv.outcomes import Deferred, Item
 from raftkv.kv.ranges import COUNTED_KEYS, GetEach, Packed, Page, Range
 from raftkv.node.events import Consistency
-from raftkv.server.api.admission import SMALL_BYTES
+from raftkv.server.admission.rules import SMALL_BYTES
+from raftkv.server.admission.shares import Share
 from raftkv.server.api.service import Service, resumed
-from raftkv.server.api.shares import Share
 from raftkv.server.auth.access import NODE, Caller
 from raftkv.server.driver.driver import HowToRead
 from raftkv.server.etcd import errors

@@ -13,9 +13,9 @@ from enum import IntEnum
 from math import inf
 from typing import Any, Final, NamedTuple
 
-from raftkv.server.api.admission import SMALL_BYTES
-from raftkv.server.api.fair_queue import Client
-from raftkv.server.api.shares import Share
+from raftkv.server.admission.fair_queue import Client
+from raftkv.server.admission.rules import SMALL_BYTES
+from raftkv.server.admission.shares import Share
 from raftkv.server.grpc.headers import RequestHeaders
 
 _LOG: Final = logging.getLogger(__name__)

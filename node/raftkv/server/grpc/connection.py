@@ -20,8 +20,8 @@ from typing import Final, cast
 
 from typing_extensions import override
 
+from raftkv.server.admission.shares import Shares
 from raftkv.server.api.settings import ApiSettings
-from raftkv.server.api.shares import Shares
 from raftkv.server.grpc.call import Code, Method
 from raftkv.server.grpc.deadlines import Deadlines, NewCalls
 from raftkv.server.grpc.frames import (

@@ -5,8 +5,8 @@ from collections.abc import Callable, Mapping
 from time import perf_counter
 from typing import Final
 
+from raftkv.server.admission.shares import Shares
 from raftkv.server.api.settings import ApiSettings
-from raftkv.server.api.shares import Shares
 from raftkv.server.grpc.call import Method
 from raftkv.server.grpc.connection import GrpcConnection
 from raftkv.server.grpc.deadlines import Deadlines

@@ -12,9 +12,9 @@ from urllib.parse import quote
 
 from typing_extensions import override
 
-from raftkv.server.api.admission import SMALL_BYTES
-from raftkv.server.api.fair_queue import Client
-from raftkv.server.api.shares import Share, Shares
+from raftkv.server.admission.fair_queue import Client
+from raftkv.server.admission.rules import SMALL_BYTES
+from raftkv.server.admission.shares import Share, Shares
 from raftkv.server.grpc.call import Call, Code, Method
 from raftkv.server.grpc.frames import (
     END,

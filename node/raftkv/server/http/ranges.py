@@ -22,11 +22,11 @@ from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.kv.outcomes import Item
 from raftkv.node.events import Consistency
 from raftkv.server import problems as p
-from raftkv.server.api.admission import READ_BYTES
+from raftkv.server.admission.rules import READ_BYTES
+from raftkv.server.admission.shares import Share
 from raftkv.server.api.search import Search
 from raftkv.server.api.service import KEYS_REMOVED_MAX, Reading, Service, resumed
 from raftkv.server.api.settings import CLIENT
-from raftkv.server.api.shares import Share
 from raftkv.server.auth.access import ReadRange, WriteRange
 from raftkv.server.driver.driver import HowToRead
 from raftkv.server.http import parameters as take

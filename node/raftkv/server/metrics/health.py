@@ -13,7 +13,7 @@ from raftkv.node.waits import HandlerWait
 
 
 class LaneFigures(Protocol):
-    """See `raftkv.server.api.tickets.Lane`."""
+    """See `raftkv.server.admission.state.Lane`."""
 
     waiting_count: int
     waited_seconds: float

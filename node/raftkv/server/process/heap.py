@@ -8,7 +8,7 @@ import asyncio
 import ctypes
 from typing import Final
 
-from raftkv.server.api.shares import Shares
+from raftkv.server.admission.shares import Shares
 
 _TRIM_SECONDS: Final = 1.0
 

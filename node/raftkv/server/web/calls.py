@@ -9,10 +9,10 @@ from typing import Any, Final, NamedTuple, Protocol
 from multidict import MultiMapping
 
 from raftkv.node.tuning import REQUEST_SECONDS
-from raftkv.server.api.fair_queue import Client
+from raftkv.server.admission.fair_queue import Client
+from raftkv.server.admission.shares import Share
 from raftkv.server.api.service import Service
 from raftkv.server.api.settings import Listener
-from raftkv.server.api.shares import Share
 from raftkv.server.auth.access import Caller
 from raftkv.server.problems import (
     BAD_BODY,

@@ -7,9 +7,9 @@ from typing import Final
 
 from aiohttp import HttpVersion10, web
 
-from raftkv.server.api.admission import SMALL_BYTES
+from raftkv.server.admission.rules import SMALL_BYTES
+from raftkv.server.admission.shares import Share, Shares
 from raftkv.server.api.settings import ApiSettings
-from raftkv.server.api.shares import Share, Shares
 from raftkv.server.problems import (
     BAD_BODY,
     EXPECTATION_FAILED,

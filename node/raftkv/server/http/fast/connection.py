@@ -15,9 +15,9 @@ from typing import Final, cast
 from typing_extensions import override
 
 from raftkv.node.events import ReadResult, Result, Stale
-from raftkv.server.api.admission import SMALL_BYTES
-from raftkv.server.api.fair_queue import Client
-from raftkv.server.api.shares import ASKING_BYTES, Share
+from raftkv.server.admission.fair_queue import Client
+from raftkv.server.admission.rules import SMALL_BYTES
+from raftkv.server.admission.shares import ASKING_BYTES, Share
 from raftkv.server.http.fast.exchange import Exchange, Exchanges, log_bug
 from raftkv.server.http.fast.headers import (
     END,

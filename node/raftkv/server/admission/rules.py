@@ -1,37 +1,12 @@
-"""Why a large request waits before it reaches the node: it needs a permit, or memory.
-
-A node that starts all requests together runs out of memory, and finishes none of them in time. So
-large reads and large writes take turns, and draw on one memory budget. Everything else starts
-immediately, including renewals.
-
-    write:  upload, with a grant of memory if that is scarce --> permit --> result
-    read:   permit, with a grant for one page --> send <--> permit for each further page
-
-1. **A permit is CPU time.** A request that waits for its client, for memory or for a quorum returns
-   its permit.
-2. **Quick requests do not wait behind lengthy ones.** A list queues with those of a similar size:
-   up to 16 pages, up to 32, and so on. Two of each size run at a time, and 6 MiB of writes. Short
-   lists, longer lists, streams, writes and slow uploads each have their own pool of memory, and
-   so does each size of single pages.
-3. **Clients are served in rotation** (`fair_queue`). A request that has waited for three quarters
-   of its timeout goes behind the others; otherwise each would start too late to finish.
-4. **A grant is enough to finish** (`memory_budget`), except for a result that keeps growing, such
-   as a sort. One of those at a time may exceed the budget, and the others wait for it.
-5. **A request is refused only for its own reasons.** Its timeout is about to pass before it has
-   started; or memory is used up, and its client has the most waiting requests; or its client has
-   stalled while it holds memory that others wait for.
-
-This class does no I/O and reads no clock. `raftkv.server.api.shares` connects it to both. The
-metrics `raftkv_admission_*` show each lane, and `raftkv.node.waits` explains the later waits.
-"""
+"""Decides which shares wait, continue or are refused. It does no I/O and reads no clock."""
 
 from collections import OrderedDict
 from math import inf
 from typing import Final, cast
 
-from raftkv.server.api.fair_queue import FairQueue
-from raftkv.server.api.memory_budget import MemoryBudget
-from raftkv.server.api.tickets import Lane, Permits, Pool, Queue, Refusal, Ticket
+from raftkv.server.admission.fair_queue import FairQueue
+from raftkv.server.admission.memory_budget import MemoryBudget
+from raftkv.server.admission.state import Lane, Permits, Pool, Queue, Refusal, Ticket
 
 #: A request or a response of this size costs no more than the connection that carries it.
 SMALL_BYTES: Final = 64 << 10

@@ -1,4 +1,4 @@
-"""Connects `raftkv.server.api.admission` to the clock and the event loop.
+"""Connects `raftkv.server.admission` to the clock and the event loop.
 
 A large request opens a `Share`, asks it for permits and memory, and closes it. Each `try_` method
 either succeeds or puts the share into a queue. A task then calls `Share.wait`, and a protocol
@@ -14,10 +14,10 @@ from typing import Final
 
 from typing_extensions import override
 
-from raftkv.server.api.admission import READ_BYTES, TICK_SECONDS, Admission
-from raftkv.server.api.fair_queue import Client
-from raftkv.server.api.memory_budget import MemoryBudget
-from raftkv.server.api.tickets import Lane, Ticket
+from raftkv.server.admission.fair_queue import Client
+from raftkv.server.admission.memory_budget import MemoryBudget
+from raftkv.server.admission.rules import READ_BYTES, TICK_SECONDS, Admission
+from raftkv.server.admission.state import Lane, Ticket
 from raftkv.server.problems import OVERLOADED, ApiProblem, Refused
 
 #: An HTTP body asks for memory once this much has arrived, so a stalled client mostly takes none.

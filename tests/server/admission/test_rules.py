@@ -5,9 +5,9 @@ from random import Random
 
 import pytest
 
-from raftkv.server.api.tickets import Refusal
+from raftkv.server.admission.state import Refusal
 from raftkv.server.config.capacity import admission_bytes
-from tests.server.api.admission_model import (
+from tests.server.admission.model import (
     MIB,
     PAGE_BYTES,
     Node,

@@ -5,10 +5,10 @@ from random import Random
 
 import pytest
 
-from raftkv.server.api.admission import Admission
-from raftkv.server.api.memory_budget import MemoryBudget
-from raftkv.server.api.tickets import Refusal
-from tests.server.api.admission_model import (
+from raftkv.server.admission.memory_budget import MemoryBudget
+from raftkv.server.admission.rules import Admission
+from raftkv.server.admission.state import Refusal
+from tests.server.admission.model import (
     MIB,
     PAGE_BYTES,
     Node,

@@ -6,8 +6,8 @@ from enum import StrEnum
 from math import inf
 from typing import cast
 
-from raftkv.server.api.fair_queue import Client, FairQueue
-from raftkv.server.api.memory_budget import Account, Holder
+from raftkv.server.admission.fair_queue import Client, FairQueue
+from raftkv.server.admission.memory_budget import Account, Holder
 
 
 class Refusal(StrEnum):

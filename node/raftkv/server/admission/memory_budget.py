@@ -1,6 +1,6 @@
 """The memory that large requests hold, and how much more each may have.
 
-Admission decides who waits (`raftkv.server.api.admission`). This module only counts and compares:
+Admission decides who waits (`raftkv.server.admission`). This module only counts and compares:
 
     for what                                     the limit                   at most, of the budget
     uploads without a grant, kept pages, growth  half of the budget in all   1/2
@@ -15,7 +15,7 @@ from abc import ABC, abstractmethod
 from collections import Counter
 from typing import Final
 
-from raftkv.server.api.fair_queue import Client, FairQueue
+from raftkv.server.admission.fair_queue import Client, FairQueue
 
 _HOLDER_BYTES: Final = 4 << 10  # the memory of a request besides its data
 

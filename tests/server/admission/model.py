@@ -9,10 +9,10 @@ import heapq
 from itertools import count
 from math import inf
 
-from raftkv.server.api.admission import SMALL_BYTES, TICK_SECONDS, Admission
-from raftkv.server.api.fair_queue import Client
-from raftkv.server.api.memory_budget import MemoryBudget
-from raftkv.server.api.tickets import Ticket
+from raftkv.server.admission.fair_queue import Client
+from raftkv.server.admission.memory_budget import MemoryBudget
+from raftkv.server.admission.rules import SMALL_BYTES, TICK_SECONDS, Admission
+from raftkv.server.admission.state import Ticket
 
 MIB = 1 << 20
 PAGE_BYTES, PAGE_SECONDS, WRITE_SECONDS_PER_BYTE = 400_000, 0.002, 0.01 / MIB
