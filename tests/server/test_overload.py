@@ -14,9 +14,10 @@ import aiohttp
 import pytest
 
 from raftkv.kv.commands import Put, RaiseLevel, encode_command
+from raftkv.server.admission import rules
 from raftkv.server.admission.fair_queue import Client
 from raftkv.server.admission.shares import Share
-from raftkv.server.api import admission, service
+from raftkv.server.api import service
 from raftkv.server.api.settings import ApiSettings
 from raftkv.server.etcd import gateway, keys
 from raftkv.server.etcd import rpc_pb2 as rpc
@@ -383,7 +384,7 @@ async def test_a_compressed_write_takes_a_permit_for_its_full_size():
 
 
 async def test_short_lists_do_not_wait_for_long_ones(monkeypatch):
-    monkeypatch.setattr(admission, "SHORT_PAGES", 4)
+    monkeypatch.setattr(rules, "SHORT_PAGES", 4)
     monkeypatch.setattr(service, "COUNTED_KEYS", 1000)
     async with etcd(filled()) as client:
         shares = shares_of(client)

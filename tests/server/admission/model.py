@@ -6,13 +6,14 @@ really has, so that the budget is not checked against admission's own figures.
 """
 
 import heapq
+from collections import Counter
 from itertools import count
 from math import inf
 
 from raftkv.server.admission.fair_queue import Client
 from raftkv.server.admission.memory_budget import MemoryBudget
 from raftkv.server.admission.rules import SMALL_BYTES, TICK_SECONDS, Admission
-from raftkv.server.admission.state import Ticket
+from raftkv.server.admission.state import ShareState
 
 MIB = 1 << 20
 PAGE_BYTES, PAGE_SECONDS, WRITE_SECONDS_PER_BYTE = 400_000, 0.002, 0.01 / MIB
@@ -20,7 +21,7 @@ PAGE_BYTES, PAGE_SECONDS, WRITE_SECONDS_PER_BYTE = 400_000, 0.002, 0.01 / MIB
 STALL_SECONDS_MAX = 30.0
 
 
-class Request(Ticket):
+class Request(ShareState):
     """``client`` is "host/connection". ``rate`` is that of its link, and 0 if it has stalled."""
 
     def __init__(self, kind, client, *, at=0.0, timeout=5.0, size=MIB, rate=inf, **options):
@@ -192,7 +193,7 @@ class Node:
 
     def _start(self, request):
         lane = self.admission.writes if request.is_write else self.admission.reads
-        Ticket.__init__(request, lane, request.client, request.timeout_seconds)
+        ShareState.__init__(request, lane, request.client, request.timeout_seconds)
         if request.kind is stream:
             self.admission.mark_stream(request)
         is_list = request.kind in (whole_list, stream, sorted_list)
@@ -224,6 +225,7 @@ class Node:
         if self.admission.needs_ticks:
             self.admission.tick(self.now, has_backlog=self._busy_until > self.now + TICK_SECONDS)
         self._check_memory()
+        self._check_counters()
         self._check_that_nothing_waits_in_vain()
         assert self.now < 3600, f"these never end: {self._open}"
         if self._events or self._open:
@@ -232,6 +234,27 @@ class Node:
     def _check_memory(self):
         sizes = [each.real_bytes + each.real_kept_bytes for each in self._open]
         assert sum(sizes) - max(sizes, default=0) <= self.admission.budget.size_bytes
+
+    def _check_counters(self):
+        admission, budget = self.admission, self.admission.budget
+        held, granted, ungranted, waiting = Counter(), Counter(), Counter(), set()
+        for share in self._open:
+            held[share.pool] += share.held_bytes
+            granted[share.pool] += share.granted_bytes
+            if not share.is_granted:
+                assert not share.has_started
+                ungranted[share.client.connection] += share.held_bytes
+            if share.queue is not None:
+                assert (share.has_permit, share.is_over) == (False, False)
+                waiting.add(share)
+        assert waiting == admission._waiting_since.keys()
+        assert (budget.held_bytes, budget._ungranted_bytes) == (held.total(), ungranted.total())
+        assert dict(budget._ungranted_by_connection) == dict(+ungranted)
+        for lane in (admission.reads, admission.writes):
+            assert lane.waiting_count == sum(share.lane is lane for share in waiting)
+            for pool in lane.pools:
+                assert pool.held_bytes == held[pool]
+                assert pool.granted_bytes == granted[pool] == pool.granted_by_connection.total()
 
     def _check_that_nothing_waits_in_vain(self):
         admission = self.admission

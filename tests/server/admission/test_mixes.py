@@ -160,24 +160,24 @@ class UploadsTakeTurns(MemoryBudget):
     def has_spare(self, size_bytes):
         return size_bytes > 0 and super().has_spare(size_bytes)
 
-    def account_may_have(self, holder, size_bytes):
-        is_full = holder.is_write and holder.account.granted_bytes >= 6 * MIB
-        return not is_full and super().account_may_have(holder, size_bytes)
+    def pool_may_have(self, share, size_bytes):
+        is_full = share.is_write and share.pool.granted_bytes >= 6 * MIB
+        return not is_full and super().pool_may_have(share, size_bytes)
 
 
 class OneLateRequestMeansOverload(Admission):
-    def _refuse(self, ticket, refusal, now):
-        super()._refuse(ticket, refusal, now)
+    def _refuse(self, share, refusal, now):
+        super()._refuse(share, refusal, now)
         for other in self._waiting_since:
-            if other.lane is ticket.lane and not other.has_started:
+            if other.lane is share.lane and not other.has_started:
                 other.timeout_seconds /= 4
 
 
 class SortsAreRefused(Admission):
-    def _wait(self, ticket, queue, now, *, wants_permit):
-        super()._wait(ticket, queue, now, wants_permit=wants_permit)
+    def _wait(self, share, queue, now, *, wants_permit):
+        super()._wait(share, queue, now, wants_permit=wants_permit)
         if queue is self._for_growth:
-            self._refuse(ticket, Refusal.MEMORY, now)
+            self._refuse(share, Refusal.MEMORY, now)
 
 
 class WaitingRequestsGetHalf(MemoryBudget):
@@ -186,14 +186,14 @@ class WaitingRequestsGetHalf(MemoryBudget):
 
 
 class StreamsKeepTheirTurns(Admission):
-    def wait_for_client(self, ticket, unsent_bytes, now):
-        if ticket.kind is not stream:
-            super().wait_for_client(ticket, unsent_bytes, now)
+    def wait_for_client(self, share, unsent_bytes, now):
+        if share.kind is not stream:
+            super().wait_for_client(share, unsent_bytes, now)
 
 
 class FourResponsesPerConnection(MemoryBudget):
-    def connection_may_have_more(self, holder):
-        return holder.account.granted_by_connection[holder.client.connection] < 4 * PAGE_BYTES
+    def connection_may_have_more(self, share):
+        return share.pool.granted_by_connection[share.client.connection] < 4 * PAGE_BYTES
 
 
 class WritesKeepTheirTurns(Admission):
@@ -202,13 +202,13 @@ class WritesKeepTheirTurns(Admission):
 
 
 class OneConnectionTakesAll(MemoryBudget):
-    def connection_may_have_more(self, holder):
+    def connection_may_have_more(self, share):
         return True
 
 
 class EverySortExceedsTheBudget(MemoryBudget):
-    def try_to_grow(self, holder, size_bytes):
-        self.grant(holder, size_bytes)
+    def try_to_grow(self, share, size_bytes):
+        self.grant(share, size_bytes)
         return True
 
 

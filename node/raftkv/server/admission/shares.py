@@ -17,7 +17,7 @@ from typing_extensions import override
 from raftkv.server.admission.fair_queue import Client
 from raftkv.server.admission.memory_budget import MemoryBudget
 from raftkv.server.admission.rules import READ_BYTES, TICK_SECONDS, Admission
-from raftkv.server.admission.state import Lane, Ticket
+from raftkv.server.admission.state import Lane, ShareState
 from raftkv.server.problems import OVERLOADED, ApiProblem, Refused
 
 #: An HTTP body asks for memory once this much has arrived, so a stalled client mostly takes none.
@@ -67,12 +67,12 @@ class Shares:
             callback()
 
 
-class Share(Ticket):
+class Share(ShareState):
     """One request's permits and memory. Its owner must `close` it."""
 
     #: Called from the event loop after a wait, or with a `refusal`. It must not raise.
     on_wake: Callable[[], None] | None = None
-    #: See `Holder.give_back`.
+    #: See `ShareState.give_back`.
     on_give_back: Callable[[int], int] | None = None
     #: The response belongs to a write that has been applied, so it must not look like a refusal.
     follows_write = False
@@ -184,7 +184,7 @@ class Share(Ticket):
         """Note that the client has read a part of the response."""
         self._admission.hear(self, monotonic())
 
-    # ---- `Ticket` ---------------------------------------------------------------------------
+    # ---- `ShareState` -----------------------------------------------------------------------
 
     @override
     def give_back(self, size_bytes: int) -> int:

@@ -1,13 +1,14 @@
-"""The records that admission keeps: a ticket for each request, and the queues that it waits in."""
+"""The state of each request's share, and of the pools and permits that it waits for.
 
-from abc import abstractmethod
-from collections import OrderedDict
+The comments on the counters are invariants, which the model in the tests checks at every tick.
+"""
+
+from abc import ABC, abstractmethod
+from collections import Counter, OrderedDict
 from enum import StrEnum
 from math import inf
-from typing import cast
 
 from raftkv.server.admission.fair_queue import Client, FairQueue
-from raftkv.server.admission.memory_budget import Account, Holder
 
 
 class Refusal(StrEnum):
@@ -16,30 +17,37 @@ class Refusal(StrEnum):
     STALLED = "its client has stalled, and others need the memory"
 
 
-class Ticket(Holder):
-    """One request. Its owner may set the first two fields and the timeout, and nothing else."""
+class ShareState(ABC):
+    """The part of a `Share` that needs neither a clock nor an event loop."""
 
+    # ---- set by its request, like the timeout ----
     #: Whether `Admission.hear` is called as its client reads. Only then can it count as stalled.
     reports_progress = False
     #: The size of a compressed write once it has started.
     inflated_bytes = 0
+
+    # ---- set by `Admission` ----
     refusal: Refusal | None = None
-    queue: "Queue | None" = None
+    queue: "Queue | None" = None  # never set while it has a permit
     first_heard_at = inf
     wants_permit = False
     wanted_bytes = 0  # while it waits for memory
     waited_seconds = 0.0  # before its current wait
-    has_started = False  # it has had a permit
+    has_started = False  # it has had a permit, and so it has a grant
     pages_left = 0.0  # until it counts as a larger list
 
-    def __init__(self, lane: "Lane", client: Client, timeout_seconds: float) -> None:
-        super().__init__(lane.pools[0], client)
-        self.lane, self.permits = lane, lane.permits[0]
-        self.timeout_seconds = timeout_seconds
+    # ---- set by `MemoryBudget` ----
+    used_bytes = 0  # data that it cannot drop
+    kept_bytes = 0  # data that it could read again
+    reserved_bytes = 0  # what it may use without asking again
+    is_granted = False  # from then on, it stays in its pool
+    is_over = False  # from then on, it holds nothing and waits for nothing
+    held_bytes = granted_bytes = 0  # as last added to its pool
 
-    @property
-    def pool(self) -> "Pool":
-        return cast("Pool", self.account)
+    def __init__(self, lane: "Lane", client: Client, timeout_seconds: float) -> None:
+        self.lane, self.permits, self.pool = lane, lane.permits[0], lane.pools[0]
+        self.client = client
+        self.timeout_seconds = timeout_seconds
 
     @property
     def left_seconds(self) -> float:
@@ -58,17 +66,22 @@ class Ticket(Holder):
     def wake(self) -> None:
         """Note that a wait has ended, or that there is a `refusal`. Must not call admission."""
 
+    @abstractmethod
+    def give_back(self, size_bytes: int) -> int:
+        """Drop about this much kept data, and return how much it was. Must not call admission."""
 
-Queue = FairQueue[Ticket] | OrderedDict[Ticket, None]
+
+Queue = FairQueue[ShareState] | OrderedDict[ShareState, None]
 
 
-class Pool(Account):
+class Pool:
     """The memory of one kind of request."""
 
     def __init__(self, stalled_seconds: float) -> None:
-        super().__init__()
         self.stalled_seconds = stalled_seconds
-        self.queue = FairQueue[Ticket]()
+        self.queue = FairQueue[ShareState]()
+        self.held_bytes = self.granted_bytes = 0  # the sums over its shares
+        self.granted_by_connection = Counter[object]()  # adds up to `granted_bytes`
 
 
 class Permits:
@@ -76,9 +89,9 @@ class Permits:
 
     def __init__(self, pages_max: float) -> None:
         self.pages_max = pages_max
-        self.running: dict[Ticket, float] = {}  # and when each has got a permit
-        self.queue = FairQueue[Ticket]()
-        self.resuming = OrderedDict[Ticket, None]()  # have started, and come before `queue`
+        self.running: dict[ShareState, float] = {}  # and when each has got a permit
+        self.queue = FairQueue[ShareState]()
+        self.resuming = OrderedDict[ShareState, None]()  # have started, and come before `queue`
 
 
 class Lane:
@@ -86,7 +99,8 @@ class Lane:
 
     def __init__(self, name: str, permits: list[Permits], pools: list[Pool]) -> None:
         self.name, self.permits, self.pools = name, permits, pools
-        self.waiting_count = self.refused_count = 0
+        self.waiting_count = 0  # its shares that are in any queue
+        self.refused_count = 0
         self.waited_seconds = 0.0
 
     @property

@@ -287,7 +287,7 @@ class Driver:
         authorize: Authorize | None,
         left_seconds: float = inf,
     ) -> WriteRequest:
-        """Build the request for an encoded command. ``left_seconds`` is that of its `Ticket`."""
+        """Build the request for an encoded command. ``left_seconds`` is that of its `Share`."""
         deadline = self.deadline(timeout_seconds)
         client_deadline = deadline - timeout_seconds + left_seconds
         return WriteRequest(self.next_id(), command, deadline, authorize, client_deadline)
