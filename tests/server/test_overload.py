@@ -178,6 +178,48 @@ async def test_a_storm_of_lists_is_served_two_at_a_time():
         assert min(running) > 0, "no page was read without a permit"
 
 
+@pytest.mark.parametrize("read_list", [lambda x: x.call("KV/Range", LIST), lines, count_by_gateway])
+async def test_a_list_counts_as_wasted_only_if_its_client_leaves_midway(read_list):
+    async with etcd(filled()) as client:
+        reads, read, is_midway = lanes(client).reads, client.driver.read, asyncio.Event()
+        await read_list(client)
+        await is_idle(reads)
+        assert reads.permits[0].wasted_turns == 0
+
+        async def read_only_the_first_page(request):
+            if getattr(request.query, "is_continued", False):
+                is_midway.set()
+                await asyncio.Event().wait()
+            return await read(request)
+
+        client.driver.read = read_only_the_first_page
+        async with connected(client.served.port) as leaving:
+            leaving.served = client.served
+            listing = asyncio.create_task(read_list(leaving))
+            await is_midway.wait()
+            listing.cancel()
+        await until(lambda: reads.permits[0].wasted_turns == 1)
+
+
+async def test_after_a_later_page_has_failed_the_next_list_goes_first_with_all_pages(monkeypatch):
+    monkeypatch.setattr(rules, "_FAVOR_SECONDS", 3600)
+    async with etcd(filled()) as client:
+        ask, reads, target = client.served.ask, lanes(client).reads, "/v1/kv?prefix=k&limit=501"
+        cursor = (await ask("GET", target)).json()["next_cursor"]
+        with occupied(client, reads):
+            assert (await ask("GET", f"{target}&cursor={cursor}&timeout=100ms")).status == 429
+        pages = [(await ask("GET", target)).json()]
+        with shares_of(client).for_read(Client("elsewhere", 1), None) as running:
+            assert running.try_permit()
+            other = asyncio.create_task(ask("GET", target))
+            await until(lambda: reads.waiting_count)
+            while cursor := pages[-1]["next_cursor"]:
+                assert not other.done()
+                pages.append((await ask("GET", f"{target}&cursor={cursor}")).json())
+            assert [len(page["items"]) for page in pages] == [501, 501, 198]
+        assert (await other).json() == pages[0]
+
+
 @pytest.mark.long
 async def test_a_request_that_cannot_start_in_time_is_refused_before_its_deadline():
     async with etcd(filled()) as client:

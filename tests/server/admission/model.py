@@ -7,6 +7,7 @@ really has, so that the budget is not checked against admission's own figures.
 
 import heapq
 from collections import Counter
+from functools import partial
 from itertools import count
 from math import inf
 
@@ -17,6 +18,8 @@ from raftkv.server.admission.state import ShareState
 
 MIB = 1 << 20
 PAGE_BYTES, PAGE_SECONDS, WRITE_SECONDS_PER_BYTE = 400_000, 0.002, 0.01 / MIB
+#: The time in which a client decodes an HTTP page, relative to that in which the node reads it.
+DECODING = 0.3
 #: The limit for an HTTP body that makes no progress. A stalled client leaves after twice that.
 STALL_SECONDS_MAX = 30.0
 
@@ -29,6 +32,8 @@ class Request(ShareState):
         self.kind, self.at, self.size, self.rate = kind, at, size, rate
         self.quorum_seconds = options.pop("quorum_seconds", 0.005)
         self.leaves_after = options.pop("leaves_after", inf)
+        self.cursors = options.pop("cursors", (None, None))  # that it sends, and that it gets
+        self.on_end = options.pop("on_end", lambda _: None)
         assert not options
         self.real_bytes = self.real_kept_bytes = 0
         self.outcome = self.ended_at = self.node = self.steps = None
@@ -121,8 +126,8 @@ def grpc_upload(request):
 
 
 def one_page(request):
-    yield from request.reserve(min(request.size, PAGE_BYTES))
-    request.real_bytes = min(request.size, PAGE_BYTES)
+    yield from request.reserve(request.size)
+    request.real_bytes = request.size
     yield from request.send(request.real_bytes)
 
 
@@ -141,6 +146,13 @@ def whole_list(request):
         yield from request.send(PAGE_BYTES)
 
 
+def http_page(request):
+    for _ in range(request.pages):
+        yield from request.with_permit(PAGE_SECONDS)
+    request.next_cursor = request.cursors[1]
+    request.node.admission.wait_for_client(request, 0, request.node.now)
+
+
 def stream(request):
     for _ in range(request.pages):
         yield from request.with_permit(PAGE_SECONDS)
@@ -155,6 +167,44 @@ def sorted_list(request):
         request.real_bytes += PAGE_BYTES
     while request.real_bytes:
         yield from request.send(PAGE_BYTES)
+
+
+class Retrier:
+    """A program that needs one list, and starts again whenever a request fails.
+
+    The list takes ``parts`` requests. Its ``timeout`` applies to "each" of them, or to "all"
+    together. If it is "hidden", the program enforces it for all, and tells the node a longer one.
+    """
+
+    def __init__(self, node, random, kind, client, *, at, pages, timeout, parts=1, applies="all"):
+        self.node, self.random, self.kind, self.client = node, random, kind, client
+        self.pages, self.parts, self.timeout, self.applies = pages, parts, timeout, applies
+        self.served_at, self.gives_up_at = inf, at + 16 * timeout
+        node.call_at(at, self._ask, 0, at + timeout)
+
+    def _ask(self, part, deadline):
+        left = self.timeout if self.applies == "each" else max(0.001, deadline - self.node.now)
+        request = Request(
+            self.kind,
+            self.client,
+            at=self.node.now,
+            size=self.pages // self.parts * PAGE_BYTES,
+            timeout=60 if self.applies == "hidden" else left,
+            leaves_after=left,
+            cursors=[str(n) if 0 < n < self.parts else None for n in (part, part + 1)],
+            on_end=partial(self._continue, part + 1, deadline),
+        )
+        self.node.start(request)
+
+    def _continue(self, part, deadline, request):
+        node = self.node
+        if request.outcome != "done":
+            if (at := node.now + self.random.uniform(0.1, 0.5)) < self.gives_up_at:
+                node.call_at(at, self._ask, 0, at + self.timeout)
+        elif part < self.parts:
+            node.call_at(node.now + DECODING * request.cpu_seconds, self._ask, part, deadline)
+        else:
+            self.served_at = node.now
 
 
 class Node:
@@ -179,7 +229,7 @@ class Node:
 
     def run(self, requests):
         for request in requests:
-            self.call_at(request.at, self._start, request)
+            self.call_at(request.at, self.start, request)
         self.call_at(0.0, self._tick)
         while self._events:
             self.now, _, function, arguments = heapq.heappop(self._events)
@@ -191,13 +241,15 @@ class Node:
         assert (self.admission._started_writes, self.admission._heard_at) == (set(), {})
         return requests
 
-    def _start(self, request):
+    def start(self, request):
         lane = self.admission.writes if request.is_write else self.admission.reads
         ShareState.__init__(request, lane, request.client, request.timeout_seconds)
         if request.kind is stream:
             self.admission.mark_stream(request)
-        is_list = request.kind in (whole_list, stream, sorted_list)
-        if is_list and lane.is_busy:
+        is_list = request.kind in (whole_list, http_page, stream, sorted_list)
+        cursor = request.cursors[0]
+        is_favored = cursor and self.admission.continue_list(request, cursor)
+        if is_list and lane.is_busy and not is_favored:
             self.admission.expect_pages(request, request.pages)
         request.node, request.steps = self, request.kind(request)
         self._open.add(request)
@@ -219,7 +271,8 @@ class Node:
         if not request.outcome:
             request.outcome, request.ended_at = outcome, self.now
             self._open.remove(request)
-            self.admission.close(request, self.now)
+            self.admission.close(request, self.now, has_failed=outcome != "done")
+            request.on_end(request)
 
     def _tick(self):
         if self.admission.needs_ticks:
@@ -260,7 +313,8 @@ class Node:
         admission = self.admission
         reads, writes = admission.reads, admission.writes
         for permits in reads.permits:
-            assert len(permits.running) == 2 or not (permits.queue or permits.resuming)
+            is_full = len(permits.running) >= (1 if permits.favored else 2)
+            assert is_full or not (permits.queue or permits.resuming)
         (permits,) = writes.permits
         assert permits.running or not permits.queue
         is_busy = permits.queue or (permits.running and admission._has_backlog)

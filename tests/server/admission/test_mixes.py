@@ -9,11 +9,15 @@ from raftkv.server.admission.memory_budget import MemoryBudget
 from raftkv.server.admission.rules import Admission
 from raftkv.server.admission.state import Refusal
 from tests.server.admission.model import (
+    DECODING,
     MIB,
     PAGE_BYTES,
+    PAGE_SECONDS,
     Node,
     Request,
+    Retrier,
     grpc_upload,
+    http_page,
     http_upload,
     one_page,
     sorted_list,
@@ -49,7 +53,7 @@ def ordinary_group(random, name, budget, *, has_all_memory):
             exports = many(8, stream, is_one_connection=True, size=10 * MIB, rate=5e5, timeout=inf)
             return exports + many(3, whole_list, is_one_connection=True)
         case 5:
-            return many(100, one_page, is_one_connection=is_one)
+            return many(100, one_page, is_one_connection=is_one, size=PAGE_BYTES)
         case 6:  # a distant quorum
             return many(40, uploads, is_one_connection=False, quorum_seconds=1.0)
         case _:
@@ -147,7 +151,25 @@ def check_any_mix(seed, mutant=Admission):
             assert not request.rate
 
 
-CHECKS = check_ordinary_mix, check_mix_with_nuisance, check_any_mix
+def check_retrying_crowd(seed, mutant=Admission):
+    """All are served in twice the time that they need one after the other, and so are others."""
+    random = Random(seed)
+    node, count, pages = Node(128 * MIB, mutant), 30, 50
+    kind, parts = [(whole_list, 1), (stream, 1), (http_page, 5), (http_page, 50)][seed % 4]
+    alone = pages * PAGE_SECONDS * (1 + DECODING * (kind is http_page))
+    timeout, hosts = random.uniform(3, 7) * alone, random.choice([1, count])
+    options = {"pages": pages, "parts": parts, "applies": ["all", "hidden", "each"][seed % 3]}
+    gap = random.choice([0, timeout / count])
+    crowd = [
+        Retrier(node, random, kind, f"{n % hosts}/{n}", at=n * gap, timeout=timeout, **options)
+        for n in range(count)
+    ]
+    others = [Request(each, "x/1", at=at) for each in (whole_list, http_upload) for at in range(9)]
+    assert_all_served(node.run(others))
+    assert max(each.served_at for each in crowd) < 2 * count * alone
+
+
+CHECKS = check_ordinary_mix, check_mix_with_nuisance, check_any_mix, check_retrying_crowd
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -217,6 +239,16 @@ class EveryPageIsKept(MemoryBudget):
         return True
 
 
+class WastedTurnsAreLost(Admission):
+    def _remove(self, share, now, *, has_failed):
+        super()._remove(share, now, has_failed=False)
+
+
+class EachPageIsANewList(Admission):
+    def continue_list(self, share, cursor):
+        return super().continue_list(share, "")
+
+
 @pytest.mark.parametrize(
     ("mutant", "check", "seed"),
     [
@@ -230,6 +262,8 @@ class EveryPageIsKept(MemoryBudget):
         (OneConnectionTakesAll, check_mix_with_nuisance, 1),
         (EverySortExceedsTheBudget, check_ordinary_mix, 5),
         (EveryPageIsKept, check_ordinary_mix, 2),
+        (WastedTurnsAreLost, check_retrying_crowd, 4),
+        (EachPageIsANewList, check_retrying_crowd, 3),
     ],
 )
 def test_the_checks_find_a_mutant(mutant, check, seed):

@@ -12,7 +12,9 @@ from tests.server.admission.model import (
     PAGE_BYTES,
     Node,
     Request,
+    Retrier,
     grpc_upload,
+    http_page,
     http_upload,
     sorted_list,
     stream,
@@ -128,6 +130,34 @@ def test_under_sustained_overload_requests_still_start_in_time(load):
     Node().run(requests)
     in_time = [x for x in requests if x.outcome == "done" and x.ended_at < min(x.at + 5, 30)]
     assert len(in_time) > 0.95 * 30 * 10
+
+
+@pytest.mark.parametrize(("leaving", "order"), [("", "abcde"), ("a", "abecd"), ("c", "abde")])
+def test_only_a_list_that_fails_midway_passes_its_turn_to_the_newest(leaving, order):
+    node, requests = Node(), lists(*"abcde")
+    for request in requests:
+        request.leaves_after = 0.01 if request.client.host == leaving else inf
+    node.run(requests)
+    assert "".join(each.client.host for each in node.started) == order
+
+
+@pytest.mark.parametrize(("kind", "parts", "pages"), [(whole_list, 1, 250), (http_page, 50, 20)])
+def test_clients_whose_lists_can_never_finish_do_not_starve_a_patient_one(kind, parts, pages):
+    node, random = Node(), Random(1)
+    for n in range(8):
+        options = {"at": 0, "pages": pages * parts, "parts": parts, "timeout": 0.4}
+        Retrier(node, random, kind, f"a/{n}", **options).gives_up_at = 10
+    (patient,) = node.run(lists("b/1", pages=pages, at=1, timeout=60))
+    assert (patient.outcome, patient.ended_at < 5) == ("done", True)
+
+
+def test_a_favored_list_that_is_not_continued_loses_its_place():
+    node, failed = Node(), lists("a/1", leaves_after=0.01)
+    first_page = Request(http_page, "b/1", at=1, cursors=(None, "next"))
+    node.run([*failed, first_page])
+    assert first_page.permits.favored is first_page
+    node.run(lists("c/1", at=2))
+    assert first_page.permits.favored is None
 
 
 def test_the_client_with_the_most_requests_pays_for_full_memory():

@@ -15,9 +15,12 @@ immediately, including renewals.
    so does each size of single pages.
 3. **Clients are served in rotation** (`fair_queue`). A request that has waited for three quarters
    of its timeout goes behind the others; otherwise each would start too late to finish.
-4. **A grant is enough to finish** (`memory_budget`), except for a result that keeps growing, such
+4. **A list that fails midway passes its turn to the newest**, which has the most time left. If that
+   one takes several HTTP requests, it is *favored*: each later request runs first and alone. So a
+   crowd that retries drains, even if the node is not told their deadlines.
+5. **A grant is enough to finish** (`memory_budget`), except for a result that keeps growing, such
    as a sort. One of those at a time may exceed the budget, and the others wait for it.
-5. **A request is refused only for its own reasons.** Its timeout is about to pass before it has
+6. **A request is refused only for its own reasons.** Its timeout is about to pass before it has
    started; or memory is used up, and its client has the most waiting requests; or its client has
    stalled while it holds memory that others wait for.
 

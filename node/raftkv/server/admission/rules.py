@@ -19,6 +19,8 @@ TICK_SECONDS: Final = 0.05
 
 _READ_PERMITS: Final = 2  # a third would only make the first two slower
 _LIST_SIZES: Final = 8  # the last is for all lists of more than 1,024 pages
+_WASTED_TURNS_MAX: Final = 4  # so the usual order returns soon after an overload
+_FAVOR_SECONDS: Final = 0.25  # how long a favored list may wait for its client between two pages
 _WRITE_PERMITS_BYTES: Final = 6 << 20  # enough to fill the entries on their way to the followers
 _QUORUM_SECONDS: Final = 0.25  # a write that takes longer without a backlog is not using the CPU
 # A client that needs longer than this for its upload is slow, and one that is silent has stalled.
@@ -69,6 +71,17 @@ class Admission:
         if pages > SHORT_PAGES and share.pool is self._short_lists and not share.is_granted:
             self.budget.transfer(share, self._long_lists)
 
+    def continue_list(self, share: ShareState, cursor: str) -> bool:
+        """Declare that a new read continues a list. Return whether that list is favored."""
+        share.is_continuation = True
+        for permits in self.reads.permits:
+            last = permits.favored
+            if last and (last.client.host, last.next_cursor) == (share.client.host, cursor):
+                self.expect_pages(share, permits.pages_max)
+                permits.favored, share.has_inherited = share, True
+                return True
+        return False
+
     def is_slow(self, share: ShareState) -> bool:
         return share.pool is self._slow_uploads
 
@@ -115,7 +128,8 @@ class Admission:
                 share.permits.running.pop(share, None)
                 self.expect_pages(share, 2 * share.permits.pages_max)
         permits = share.permits
-        if not share.has_permit or share.pages_left <= 0 or permits.resuming:
+        must_yield = (permits.resuming or permits.favored) and share is not permits.favored
+        if not share.has_permit or share.pages_left <= 0 or must_yield:
             queue = permits.resuming if share.pages_left > 0 else permits.queue
             self._wait(share, queue, now, wants_permit=True)
             self._advance(now)
@@ -124,7 +138,11 @@ class Admission:
     def wait_for_client(self, share: ShareState, unsent_bytes: int, now: float) -> None:
         """Return the permit of a read, which now holds only ``unsent_bytes`` and its kept data."""
         if share.is_granted and not share.is_over:
-            share.permits.running.pop(share, None)
+            permits = share.permits
+            if share.has_inherited and permits.favored in (None, share):
+                permits.favored = share if share.next_cursor else None
+                permits.favored_until = now + _FAVOR_SECONDS
+            permits.running.pop(share, None)
             self.budget.shrink(share, unsent_bytes)
             if share.reports_progress:
                 self._heard_at[share] = now
@@ -135,10 +153,10 @@ class Admission:
         if share in self._heard_at:
             self._heard_at[share] = now
 
-    def close(self, share: ShareState, now: float) -> None:
+    def close(self, share: ShareState, now: float, *, has_failed: bool = False) -> None:
         """Free all that a request holds or waits for."""
         if (share.held_bytes or share.is_granted) and not share.is_over:
-            self._remove(share, now)
+            self._remove(share, now, has_failed=has_failed)
             self._advance(now)
 
     # ---- the rules that depend on time ------------------------------------------------------
@@ -213,8 +231,8 @@ class Admission:
 
     def _give_permits(self, permits: Permits, now: float) -> None:
         while permits.resuming or permits.queue:
-            share = next(iter(permits.resuming or permits.queue.candidates()))
-            if not self._has_permit_for(share):
+            share = self._next_for_permit(permits, now)
+            if share is None:
                 return
             is_read = share.lane is self.reads
             if not share.is_granted:
@@ -232,6 +250,25 @@ class Admission:
                 self.budget.use(share, share.started_bytes)
                 self._started_writes.add(share)
             share.wake()
+
+    def _next_for_permit(self, permits: Permits, now: float) -> ShareState | None:
+        """Return the share that may have a permit now. This may pass a wasted turn to it."""
+        favored, running = permits.favored, permits.running
+        if favored is not None and favored not in running:
+            if favored.queue is permits.queue:
+                return favored
+            if now > permits.favored_until:
+                favored = permits.favored = None
+        share = next(iter(permits.resuming or permits.queue.candidates()))
+        if favored is not None:  # between its requests, one other list keeps the CPU busy
+            return None if running else share
+        if not self._has_permit_for(share):
+            return None
+        if permits.wasted_turns and not permits.resuming:
+            permits.wasted_turns -= 1
+            share = next(x for x in reversed(self._waiting_since) if x.queue is permits.queue)
+            share.has_inherited = True
+        return share
 
     def _has_permit_for(self, share: ShareState) -> bool:
         running = share.permits.running
@@ -307,12 +344,18 @@ class Admission:
         share.lane.waiting_count -= 1
 
     def _refuse(self, share: ShareState, refusal: Refusal, now: float) -> None:
-        self._remove(share, now)
+        self._remove(share, now, has_failed=True)
         share.refusal = refusal
         share.lane.refused_count += 1
         share.wake()
 
-    def _remove(self, share: ShareState, now: float) -> None:
+    def _remove(self, share: ShareState, now: float, *, has_failed: bool) -> None:
+        permits, was_midway = share.permits, share.has_started or share.is_continuation
+        if share is permits.favored and has_failed:
+            permits.favored = None
+        # A turn is passed on only once, so that the rotation advances.
+        if has_failed and was_midway and share.lane is self.reads and not share.has_inherited:
+            permits.wasted_turns = min(permits.wasted_turns + 1, _WASTED_TURNS_MAX)
         self._end_wait(share, now)
         self.budget.release(share)
         share.permits.running.pop(share, None)

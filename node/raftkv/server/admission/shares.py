@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable
 from math import inf
 from time import monotonic
-from typing import Final
+from typing import Final, Self
 
 from typing_extensions import override
 
@@ -113,11 +113,17 @@ class Share(ShareState):
         if self.refusal:
             raise Refused.because(self.problem)
 
-    def close(self) -> None:
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, error_type: object, *_: object) -> None:
+        self.close(has_failed=error_type is not None)
+
+    def close(self, *, has_failed: bool = False) -> None:
         self.on_wake = self.on_give_back = None
         if self.is_granted:
             self._shares.has_worked.set()
-        self._admission.close(self, monotonic())
+        self._admission.close(self, monotonic(), has_failed=has_failed)
 
     # ---- uploads ----------------------------------------------------------------------------
 
@@ -148,6 +154,11 @@ class Share(ShareState):
 
     def expect_pages(self, pages: float) -> None:
         self._admission.expect_pages(self, pages)
+
+    async def continue_list(self, cursor: str) -> None:
+        """Declare a later page of a list. That of a favored list starts without being measured."""
+        if self._admission.continue_list(self, cursor):
+            await self.take_permit()
 
     def try_hold(self, size_bytes: int) -> bool:
         """Ask for the memory of one more part of the result, which cannot be read again."""

@@ -25,6 +25,8 @@ class ShareState(ABC):
     reports_progress = False
     #: The size of a compressed write once it has started.
     inflated_bytes = 0
+    #: The cursor with which its client can ask for more of the same list.
+    next_cursor: str | None = None
 
     # ---- set by `Admission` ----
     refusal: Refusal | None = None
@@ -34,6 +36,8 @@ class ShareState(ABC):
     wanted_bytes = 0  # while it waits for memory
     waited_seconds = 0.0  # before its current wait
     has_started = False  # it has had a permit, and so it has a grant
+    is_continuation = False  # earlier requests have read a part of its list
+    has_inherited = False  # its list has got the turn of one that failed
     pages_left = 0.0  # until it counts as a larger list
 
     # ---- set by `MemoryBudget` ----
@@ -92,6 +96,10 @@ class Permits:
         self.running: dict[ShareState, float] = {}  # and when each has got a permit
         self.queue = FairQueue[ShareState]()
         self.resuming = OrderedDict[ShareState, None]()  # have started, and come before `queue`
+        self.wasted_turns = 0  # those of failed lists, which have not been passed on yet
+        #: The latest request of a list that has inherited a turn, and takes several requests.
+        self.favored: ShareState | None = None
+        self.favored_until = 0.0  # unless it has a permit by then
 
 
 class Lane:

@@ -5,7 +5,6 @@ the results that a transaction has deferred, are read by `raftkv.server.etcd.ran
 """
 
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import closing
 from functools import partial
 from typing import Any, Final
 
@@ -178,7 +177,7 @@ class Keys:
         self, call: Call, query: EtcdRange, caller: Caller, parts: Parts
     ) -> None:
         """Send a large value, or read it again later if there is no memory for it now."""
-        with closing(self._share_of(call)) as share:
+        with self._share_of(call) as share:
             if not share.try_hold(size_of(parts)):
                 parts.clear()
                 await share.wait()
@@ -189,7 +188,7 @@ class Keys:
     async def _respond_with_range(
         self, call: Call, query: EtcdRange, how: HowToRead, caller: Caller
     ) -> None:
-        with closing(self._share_of(call)) as share:
+        with self._share_of(call) as share:
             await send_parts(call, await self._read(query, how, caller, share), share)
 
     async def _read(self, query: EtcdRange, how: HowToRead, caller: Caller, share: Share) -> Parts:
@@ -223,7 +222,7 @@ class Keys:
     async def _send_chunks(self, call: Call, query: EtcdRange, how: HowToRead) -> None:
         caller = await self._etcd.admit(call, is_gated=True)
         caller.must_be_allowed(_reads(query.start, query.end))
-        with closing(self._share_of(call)) as share:
+        with self._share_of(call) as share:
             if query.count_only or query.sort_by:
                 await send_parts(
                     call, nested(1, await self._read(query, how, caller, share)), share
@@ -340,7 +339,7 @@ class Keys:
                 raise EtcdError(status_of_reason(done.reason))
             done = await self._etcd.write(self._txn_of(branch, _SCANS_MAX), Branched, caller)
         header = self._etcd.header_field(done.revision)
-        with closing(self._share_of(call)) as share:
+        with self._share_of(call) as share:
             await send_parts(call, [header, *await self._read_branch(branch, done, share)], share)
 
     async def _attach(
@@ -401,7 +400,7 @@ class Keys:
         share = self._service.shares.for_read(call.client, None)
         share.follows_write = True
         try:
-            with closing(share):
+            with share:
                 header = self._etcd.header_field(revision)
                 await send_parts(call, [header, *await read(share)], share)
         except (EtcdError, Refused) as error:

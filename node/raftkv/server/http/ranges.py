@@ -112,6 +112,7 @@ class RangeRead:
     match_limit: int = 0  # a search counts matches, while ``first.limit`` counts scanned keys
     keys_only: bool = False
     as_message_pack: bool = False
+    given_cursor: str | None = None
 
     def item_body(self, item: Item) -> object:
         """Return ``item`` in the form of a `ListedItem`."""
@@ -132,12 +133,23 @@ class RangeRead:
 async def read_range(service: Service, request: Request) -> Response:
     """Handle `GET` and `HEAD` for a range."""
     parsed = parse_range(request.query, request.headers.getall("Accept", []))
+    request.must_be_allowed(ReadRange(parsed.first.start, parsed.first.end))
+    share = request.open_share(service.shares.for_read, parsed.how.timeout_seconds)
+    try:
+        return await _read(service, request, parsed, share)
+    except Refused:
+        share.close(has_failed=True)
+        raise
+
+
+async def _read(service: Service, request: Request, parsed: RangeRead, share: Share) -> Response:
     first, how = parsed.first, parsed.how
-    request.must_be_allowed(ReadRange(first.start, first.end))
     deadline = time.monotonic() + how.timeout_seconds
-    share = request.open_share(service.shares.for_read, how.timeout_seconds)
     if parsed.as_lines:
         share.mark_stream()
+    # A page that must wait for its revision may not hold a permit during that wait.
+    if parsed.given_cursor is not None and how.min_revision <= service.revision:
+        await share.continue_list(parsed.given_cursor)
     await service.confirm_revision(first.revision, how)
     limit = first.limit if parsed.search is None else LIMIT_MAX  # a search scans about that many
     reading = await service.first_page(first, limit, how, request, share)
@@ -152,14 +164,14 @@ async def read_range(service: Service, request: Request) -> Response:
         parsed.search.share = share
         page = await parsed.search.find(service, first, page, parsed.match_limit, deadline)
         request.recheck()
-        response = await _page_response(parsed, reading, [page])
+        response = await _page_response(parsed, reading, [page], share)
     elif first.count_only:
         seconds = deadline - time.monotonic()
         total = await service.counts.total(first, page, page.count, seconds, share)
         response = found_response(reading, {"revision": page.revision, "count": total})
     else:
         pages = await _fill_page(service, first, page, share, deadline)
-        response = await _page_response(parsed, reading, pages)
+        response = await _page_response(parsed, reading, pages, share)
     share.drop_result()
     share.wait_for_client(len(response.body))
     return response
@@ -253,7 +265,15 @@ def parse_range(query: str, accept: list[str]) -> RangeRead:
         raise Refused(BAD_PARAMETER, "count_only cannot be streamed: accept application/json")
     as_message_pack = prefers(MESSAGE_PACK, JSON, accept)
     return RangeRead(
-        first, how, as_lines, checksum, search, limit, not with_values, as_message_pack
+        first,
+        how,
+        as_lines,
+        checksum,
+        search,
+        limit,
+        not with_values,
+        as_message_pack,
+        text.get("cursor"),
     )
 
 
@@ -300,13 +320,13 @@ def _at_cursor(first: kv.Range, cursor: _Cursor, checksum: int) -> kv.Range:
 
 
 async def _page_response(
-    parsed: RangeRead, reading: Reading[kv.Page], pages: list[kv.Page]
+    parsed: RangeRead, reading: Reading[kv.Page], pages: list[kv.Page], share: Share
 ) -> Response:
     """Combine chunks into a `Page`."""
     items = list(chain.from_iterable(page.items for page in pages))
     prefixes = list(chain.from_iterable(page.prefixes for page in pages))
     body: dict[str, object] = {"revision": pages[0].revision, "items": items, "prefixes": prefixes}
-    body["next_cursor"] = parsed.cursor(pages[-1])
+    body["next_cursor"] = share.next_cursor = parsed.cursor(pages[-1])
     if parsed.as_message_pack:
         # Bytes need no encoding here, so the whole page takes a single call.
         if parsed.keys_only and parsed.first.with_values:  # a search has read them

@@ -69,7 +69,7 @@ class Request(Caller):
         share = opener(Client(self.address, id(self)), timeout_seconds)
         task = asyncio.current_task()
         assert task is not None
-        task.add_done_callback(lambda _: share.close())
+        task.add_done_callback(lambda done: share.close(has_failed=done.cancelled()))
         return share
 
     async def refuse_body(self) -> None:
