@@ -184,7 +184,7 @@ async def test_a_list_counts_as_wasted_only_if_its_client_leaves_midway(read_lis
         reads, read, is_midway = lanes(client).reads, client.driver.read, asyncio.Event()
         await read_list(client)
         await is_idle(reads)
-        assert reads.permits[0].wasted_turns == 0
+        assert reads.permits[0].turns_for_newest == 0
 
         async def read_only_the_first_page(request):
             if getattr(request.query, "is_continued", False):
@@ -198,7 +198,7 @@ async def test_a_list_counts_as_wasted_only_if_its_client_leaves_midway(read_lis
             listing = asyncio.create_task(read_list(leaving))
             await is_midway.wait()
             listing.cancel()
-        await until(lambda: reads.permits[0].wasted_turns == 1)
+        await until(lambda: reads.permits[0].turns_for_newest)
 
 
 async def test_after_a_later_page_has_failed_the_next_list_goes_first_with_all_pages(monkeypatch):

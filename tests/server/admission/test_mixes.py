@@ -152,7 +152,7 @@ def check_any_mix(seed, mutant=Admission):
 
 
 def check_retrying_crowd(seed, mutant=Admission):
-    """All are served in twice the time that they need one after the other, and so are others."""
+    """All are served, and three quarters in twice the time that all need one after the other."""
     random = Random(seed)
     node, count, pages = Node(128 * MIB, mutant), 30, 50
     kind, parts = [(whole_list, 1), (stream, 1), (http_page, 5), (http_page, 50)][seed % 4]
@@ -166,7 +166,8 @@ def check_retrying_crowd(seed, mutant=Admission):
     ]
     others = [Request(each, "x/1", at=at) for each in (whole_list, http_upload) for at in range(9)]
     assert_all_served(node.run(others))
-    assert max(each.served_at for each in crowd) < 2 * count * alone
+    assert sum(each.served_at < 2 * count * alone for each in crowd) >= count * 3 / 4
+    assert max(each.served_at for each in crowd) < 3 * count * alone
 
 
 CHECKS = check_ordinary_mix, check_mix_with_nuisance, check_any_mix, check_retrying_crowd
@@ -239,7 +240,7 @@ class EveryPageIsKept(MemoryBudget):
         return True
 
 
-class WastedTurnsAreLost(Admission):
+class FailuresChangeNoOrder(Admission):
     def _remove(self, share, now, *, has_failed):
         super()._remove(share, now, has_failed=False)
 
@@ -262,7 +263,7 @@ class EachPageIsANewList(Admission):
         (OneConnectionTakesAll, check_mix_with_nuisance, 1),
         (EverySortExceedsTheBudget, check_ordinary_mix, 5),
         (EveryPageIsKept, check_ordinary_mix, 2),
-        (WastedTurnsAreLost, check_retrying_crowd, 4),
+        (FailuresChangeNoOrder, check_retrying_crowd, 4),
         (EachPageIsANewList, check_retrying_crowd, 3),
     ],
 )

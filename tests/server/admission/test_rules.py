@@ -132,9 +132,11 @@ def test_under_sustained_overload_requests_still_start_in_time(load):
     assert len(in_time) > 0.95 * 30 * 10
 
 
-@pytest.mark.parametrize(("leaving", "order"), [("", "abcde"), ("a", "abecd"), ("c", "abde")])
-def test_only_a_list_that_fails_midway_passes_its_turn_to_the_newest(leaving, order):
-    node, requests = Node(), lists(*"abcde")
+@pytest.mark.parametrize(
+    ("leaving", "order"), [("", "abcdefgh"), ("a", "abhgfecd"), ("c", "abdefgh")]
+)
+def test_only_a_list_that_fails_midway_lets_the_newest_go_first(leaving, order):
+    node, requests = Node(), lists(*"abcdefgh")
     for request in requests:
         request.leaves_after = 0.01 if request.client.host == leaving else inf
     node.run(requests)

@@ -15,8 +15,8 @@ immediately, including renewals.
    so does each size of single pages.
 3. **Clients are served in rotation** (`fair_queue`). A request that has waited for three quarters
    of its timeout goes behind the others; otherwise each would start too late to finish.
-4. **A list that fails midway passes its turn to the newest**, which has the most time left. If that
-   one takes several HTTP requests, it is *favored*: each later request runs first and alone. So a
+4. **After a list has failed midway, four turns go to the newest**, which have the most time left.
+   One that takes several HTTP requests is *favored*: each later request runs first and alone. So a
    crowd that retries drains, even if the node is not told their deadlines.
 5. **A grant is enough to finish** (`memory_budget`), except for a result that keeps growing, such
    as a sort. One of those at a time may exceed the budget, and the others wait for it.

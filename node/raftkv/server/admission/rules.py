@@ -19,7 +19,7 @@ TICK_SECONDS: Final = 0.05
 
 _READ_PERMITS: Final = 2  # a third would only make the first two slower
 _LIST_SIZES: Final = 8  # the last is for all lists of more than 1,024 pages
-_WASTED_TURNS_MAX: Final = 4  # so the usual order returns soon after an overload
+_TURNS_FOR_NEWEST: Final = 4  # after a failure; the next turn of the rotation may be wasted again
 _FAVOR_SECONDS: Final = 0.25  # how long a favored list may wait for its client between two pages
 _WRITE_PERMITS_BYTES: Final = 6 << 20  # enough to fill the entries on their way to the followers
 _QUORUM_SECONDS: Final = 0.25  # a write that takes longer without a backlog is not using the CPU
@@ -78,7 +78,7 @@ class Admission:
             last = permits.favored
             if last and (last.client.host, last.next_cursor) == (share.client.host, cursor):
                 self.expect_pages(share, permits.pages_max)
-                permits.favored, share.has_inherited = share, True
+                permits.favored, share.has_overtaken = share, True
                 return True
         return False
 
@@ -139,7 +139,7 @@ class Admission:
         """Return the permit of a read, which now holds only ``unsent_bytes`` and its kept data."""
         if share.is_granted and not share.is_over:
             permits = share.permits
-            if share.has_inherited and permits.favored in (None, share):
+            if share.has_overtaken and permits.favored in (None, share):
                 permits.favored = share if share.next_cursor else None
                 permits.favored_until = now + _FAVOR_SECONDS
             permits.running.pop(share, None)
@@ -252,7 +252,7 @@ class Admission:
             share.wake()
 
     def _next_for_permit(self, permits: Permits, now: float) -> ShareState | None:
-        """Return the share that may have a permit now. This may pass a wasted turn to it."""
+        """Return the share that may have a permit now. This may use up a turn for the newest."""
         favored, running = permits.favored, permits.running
         if favored is not None and favored not in running:
             if favored.queue is permits.queue:
@@ -264,10 +264,10 @@ class Admission:
             return None if running else share
         if not self._has_permit_for(share):
             return None
-        if permits.wasted_turns and not permits.resuming:
-            permits.wasted_turns -= 1
+        if permits.turns_for_newest and not permits.resuming:
+            permits.turns_for_newest -= 1
             share = next(x for x in reversed(self._waiting_since) if x.queue is permits.queue)
-            share.has_inherited = True
+            share.has_overtaken = True
         return share
 
     def _has_permit_for(self, share: ShareState) -> bool:
@@ -353,9 +353,9 @@ class Admission:
         permits, was_midway = share.permits, share.has_started or share.is_continuation
         if share is permits.favored and has_failed:
             permits.favored = None
-        # A turn is passed on only once, so that the rotation advances.
-        if has_failed and was_midway and share.lane is self.reads and not share.has_inherited:
-            permits.wasted_turns = min(permits.wasted_turns + 1, _WASTED_TURNS_MAX)
+        # If the newest could pass turns to each other, the rotation might never advance.
+        if has_failed and was_midway and share.lane is self.reads and not share.has_overtaken:
+            permits.turns_for_newest = _TURNS_FOR_NEWEST
         self._end_wait(share, now)
         self.budget.release(share)
         share.permits.running.pop(share, None)

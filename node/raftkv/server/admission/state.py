@@ -37,7 +37,7 @@ class ShareState(ABC):
     waited_seconds = 0.0  # before its current wait
     has_started = False  # it has had a permit, and so it has a grant
     is_continuation = False  # earlier requests have read a part of its list
-    has_inherited = False  # its list has got the turn of one that failed
+    has_overtaken = False  # its list has started out of turn, as the newest
     pages_left = 0.0  # until it counts as a larger list
 
     # ---- set by `MemoryBudget` ----
@@ -96,8 +96,8 @@ class Permits:
         self.running: dict[ShareState, float] = {}  # and when each has got a permit
         self.queue = FairQueue[ShareState]()
         self.resuming = OrderedDict[ShareState, None]()  # have started, and come before `queue`
-        self.wasted_turns = 0  # those of failed lists, which have not been passed on yet
-        #: The latest request of a list that has inherited a turn, and takes several requests.
+        self.turns_for_newest = 0  # until the rotation continues; only a failed list raises it
+        #: The latest request of a list that has started out of turn, and takes several requests.
         self.favored: ShareState | None = None
         self.favored_until = 0.0  # unless it has a permit by then
 
