@@ -156,6 +156,14 @@ def _converted(error: lmdb.Error, message: str) -> EngineError:
     return DamagedError(message) if is_damage else EngineError(message)
 
 
+def _unmapped(path: str, map_bytes: int) -> EngineError:
+    return EngineError(
+        f"LMDB in {path}: cannot reserve {map_bytes / (1 << 30):g} GiB of address space for the"
+        " store's map, which takes no memory. Remove the limit on the address space"
+        " (`ulimit -v`, or LimitAS in systemd)"
+    )
+
+
 class LmdbEngine:
     """An `Engine` in the LMDB environment at ``path``, which is created if necessary.
 
@@ -190,6 +198,8 @@ class LmdbEngine:
                 readahead=False,
                 lib_version=LIB_VERSION,
             )
+        except lmdb.MemoryError as error:
+            raise _unmapped(path, map_bytes) from error
         except (OSError, lmdb.Error) as error:
             raise EngineError(f"LMDB in {path}: {error}") from error
         try:
@@ -257,6 +267,8 @@ class LmdbEngine:
                     self.env.set_mapsize(self.map_bytes)
             self._txn = self.env.begin(write=True)
             self._transaction = LmdbTables(self._txn, self.databases, self.budget.is_overdrawn)
+        except lmdb.MemoryError as error:
+            raise _unmapped(self.path, self.map_bytes) from error
         except lmdb.Error as error:
             raise EngineError(f"LMDB: {error}") from error
 
