@@ -27,6 +27,8 @@ from raftkv_operator.model.objects import JsonObject, ResourceKind
 # and a client that gives up earlier would fail on every retry.
 CALL_TIMEOUT_SECONDS = 65.0
 CONNECT_TIMEOUT_SECONDS = 10.0
+# Behind a proxy, a response that was cut may end normally in the middle of its JSON.
+_BROKEN = (aiohttp.ClientError, OSError, json.JSONDecodeError, UnicodeDecodeError)
 _CALL_TIMEOUT = aiohttp.ClientTimeout(total=CALL_TIMEOUT_SECONDS, connect=CONNECT_TIMEOUT_SECONDS)
 # The API server ends a watch after this time. The client times out a little later.
 WATCH_SECONDS = 240
@@ -125,7 +127,7 @@ class Kube:
                     if change["type"] == "ERROR":
                         raise _error_of(change["object"].get("code", 0), change["object"])
                     yield change
-        except (aiohttp.ClientError, TimeoutError, OSError) as error:
+        except _BROKEN as error:
             raise KubeError(f"watching {kind.plural}: {describe_error(error)}") from error
 
     async def knows(self, kind: ResourceKind) -> bool:
@@ -288,7 +290,7 @@ class Kube:
                 await _raise_for_status(response)
                 result: JsonObject = await response.json(content_type=None)
                 return result
-        except (aiohttp.ClientError, TimeoutError, OSError) as error:
+        except _BROKEN as error:
             text = f"{method} {path}: {describe_error(error)}"
             raise KubeError(text) from error
 

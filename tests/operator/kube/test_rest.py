@@ -129,6 +129,15 @@ async def test_watch_that_is_too_old_is_gone() -> None:
                 pass
 
 
+async def test_response_that_ends_inside_its_json_is_an_error() -> None:
+    server, kube = await answering(200, '{"type": "ADDED", "obj')
+    async with server, kube:
+        with pytest.raises(KubeError, match="watching configmaps"):
+            await anext(kube.watch(CONFIG_MAP, None, since="1"))
+        with pytest.raises(KubeError, match="GET /api/v1/configmaps"):
+            await kube.list(CONFIG_MAP, None)
+
+
 async def test_unreachable_api_server_is_an_error() -> None:
     server, kube = await answering(200, "{}")
     await server.close()
