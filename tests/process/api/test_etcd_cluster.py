@@ -77,3 +77,22 @@ async def test_one_stream_renews_twenty_thousand_times(tmp_path: Path) -> None:
             results = [json.loads(line)["result"] for line in (await response.read()).splitlines()]
         assert [int(result["ID"]) for result in results] == list(range(1, 20_001))
         assert [int(result["ID"]) for result in results if "TTL" in result] == list(granted)
+
+
+async def snapshot_revision(node: NodeProcess) -> int:
+    async with aiohttp.request("POST", f"{node.url}/v3/maintenance/snapshot") as response:
+        last = json.loads((await response.read()).splitlines()[-1])
+    return int(last["result"]["header"]["revision"])
+
+
+async def test_a_followers_snapshot_has_every_acknowledged_write(tmp_path: Path) -> None:
+    async with Cluster(tmp_path) as cluster:
+        leader = await cluster.wait_leader()
+        follower = next(node for node in cluster.nodes if node is not leader)
+        for writer in (follower, leader) * 15:
+            revision = int((await post(writer, "kv/put", key="YQ=="))["header"]["revision"])
+            assert await snapshot_revision(follower) == revision
+        for node in cluster.nodes:
+            if node is not follower:
+                node.kill()
+        assert await snapshot_revision(follower) == revision

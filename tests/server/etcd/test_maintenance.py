@@ -7,7 +7,9 @@ import pytest
 
 from raftkv.kv.outcomes import Written
 from raftkv.node.messages import Failure, FailureCode
+from raftkv.server.api.service import Service
 from raftkv.server.etcd import rpc_pb2 as rpc
+from raftkv.server.problems import DEADLINE, Refused
 from tests.server.auth.support import two_tokens
 from tests.server.etcd.client import RpcError, etcd
 from tests.server.http.fake_driver import LEADER_ID, NODE_ID
@@ -90,6 +92,30 @@ async def test_snapshot_is_a_backup_with_etcds_checksum(client):
     assert len(data) % 512 == 32
     assert data[-32:] == hashlib.sha256(data[:-32]).digest()
     assert client.driver.backups_ended == 1
+
+
+@pytest.mark.parametrize("leader", [LEADER_ID, None])
+@pytest.mark.parametrize("lacks_a_write", [False, True])
+async def test_snapshot_of_a_member_that_cannot_catch_up(
+    client, monkeypatch, leader, lacks_a_write
+):
+    async def barrier(*_):
+        client.driver.change(leader=leader)
+        raise Refused(DEADLINE, "lagging")
+
+    await client.get(b"k")
+    if lacks_a_write:
+        client.driver.outcomes.append(Written(2, 1))
+    await client.put(b"k")
+    monkeypatch.setattr(Service, "barrier", barrier)
+    stream = client.open("/etcdserverpb.Maintenance/Snapshot", rpc.SnapshotResponse)
+    stream.send(rpc.SnapshotRequest())
+    stream.end()
+    if leader and lacks_a_write:
+        with pytest.raises(RpcError, match="timed out"):
+            await stream.next()
+    else:
+        assert (await stream.next()).blob
 
 
 async def test_health_of_an_unknown_service(client):

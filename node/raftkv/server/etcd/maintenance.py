@@ -3,6 +3,7 @@
 import asyncio
 import hashlib
 from collections.abc import Sequence
+from math import inf
 from typing import Final
 from zlib import crc32
 
@@ -164,6 +165,7 @@ class Maintenance:
         caller = self._etcd.caller(call)
         await service.confirm_users(caller)
         caller.must_be_allowed(Admin())
+        await self._catch_up(call)
         opened = await service.backup()
         header = self._etcd.header(opened.snapshot.revision)
         size = opened.snapshot.size_bytes
@@ -186,6 +188,19 @@ class Maintenance:
         left = 0
         send(padding + digest.digest())
         call.end()
+
+    async def _catch_up(self, call: Call) -> None:
+        """Apply all acknowledged writes. A member that cannot may hold the only copy to save."""
+        service, view = self._etcd.service, self._driver.view
+        if view.status().leader is None:
+            await service.await_acknowledged()
+            return
+        acknowledged = service.acknowledged_revision
+        try:
+            await service.barrier(min(TIMEOUT_SECONDS, (call.timeout_seconds or inf) / 2))
+        except Refused:
+            if view.status().leader is not None and view.revision < acknowledged:
+                raise
 
     async def hash(self, caller: Caller, _request: HashRequest) -> HashResponse:
         current = await self.hash_kv(caller, HashKVRequest())
