@@ -6,6 +6,7 @@ import pytest
 from msgspec import structs
 
 from raftkv.kv.commands import (
+    COMMAND_LEVEL,
     Compact,
     DeleteRange,
     EnableEtcd,
@@ -13,6 +14,7 @@ from raftkv.kv.commands import (
     Expire,
     GrantLease,
     Put,
+    RaiseLevel,
     Stamp,
     Sweep,
     decode_command,
@@ -197,6 +199,34 @@ def test_compacted_history_is_swept_incrementally() -> None:
     leader.pass_time(0.2)
     assert leader.store.logical_bytes < full_bytes / 100
     assert leader.commands() == []
+
+
+def after_a_delete(value_bytes, **options):
+    """Return a leader without etcd clients, whose current revision, 2, is a deletion."""
+    leader = Leader(**options)
+    leader.apply(RaiseLevel(COMMAND_LEVEL))
+    leader.apply(Put(b"k", bytes(value_bytes)), DeleteRange(b"k", b"l", 9))
+    return leader
+
+
+def test_changes_of_the_current_revision_outlast_the_retention_until_the_next_write() -> None:
+    leader = after_a_delete(1 << 20, history_keep_ms=1000)
+    leader.pass_time(2)
+    assert (leader.store.compacted_revision, leader.store.swept_revision) == (2, 1)
+    assert leader.commands() == []
+    leader.apply(Put(b"other", b""))
+    leader.pass_time(0.2)
+    assert not leader.store.has_old_values
+    # Expired idempotency records cause sweeps too, and one may follow the next compaction.
+    assert leader.store._sweep_command() is not Sweep
+
+
+@pytest.mark.parametrize("has_etcd_clients", [False, True])
+def test_compacting_a_large_delete_frees_its_space_unless_etcd_is_used(has_etcd_clients) -> None:
+    leader = after_a_delete(5 << 20)
+    leader.apply(*[EnableEtcd()] * has_etcd_clients, Compact(2))
+    leader.pass_time(0.2)
+    assert leader.store.has_old_values == has_etcd_clients
 
 
 def test_retention_holds_for_any_number_of_revisions() -> None:

@@ -149,8 +149,11 @@ class Store:
 
     def _sweep_command(self) -> type[Sweep | EtcdSweep]:
         """`EtcdSweep` keeps the compacted revision, unless a `Sweep` has started to remove it."""
-        is_started = records.revision_of(self.swept_position) == self.compacted_revision > 0
-        return EtcdSweep if self.etcd_enabled and not is_started else Sweep
+        reached = records.revision_of(self.swept_position)
+        is_started = self.swept_revision < reached == self.compacted_revision
+        # The first client of etcd's API may come later, so it is enough that all members know it.
+        is_known = self.etcd_enabled or self.command_level >= commands.LEVEL_WITHOUT_LIMITS
+        return EtcdSweep if is_known and not is_started else Sweep
 
     @property
     def has_old_values(self) -> bool:

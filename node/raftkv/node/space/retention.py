@@ -17,7 +17,7 @@ from collections import deque
 from typing import Final, NamedTuple
 
 from raftkv.kv.commands import Compact, Sweep
-from raftkv.kv.compaction import CHANGE_BYTES_MIN, HistoryMeasurement, OldValues
+from raftkv.kv.compaction import CHANGE_BYTES_MIN, SWEEP_BYTES_MAX, HistoryMeasurement, OldValues
 from raftkv.kv.store import SWEEP_RECORDS, Store
 from raftkv.node.settings import NodeSettings
 
@@ -64,6 +64,7 @@ class Retention:
         self._over_budget = 0  # the history before this revision is known not to fit
 
         self._old_values = OldValues()
+        self._kept_values = OldValues()  # those of the current revision, once it is compacted
         self._early_revision = 0  # of an early compaction that has not been applied yet
         #: How often history has ended before its retention time, to free space.
         self.early_compaction_count = 0
@@ -92,7 +93,7 @@ class Retention:
         if self._budget_bytes and expired > store.compacted_revision:
             expired = min(expired, self._revision_over_budget(store, expired))
         is_due = expired > store.compacted_revision and store.has_old_values
-        return for_space or (Compact(expired) if is_due else None)
+        return for_space or (Compact(expired) if is_due else self._sweep_without_etcd(store))
 
     def is_last_sweep_due(self, store: Store) -> bool:
         """Return whether a nearly full store has no history left but that of its last revision."""
@@ -161,6 +162,24 @@ class Retention:
             # delete of all keys that is everything, and a full store gets no further revision.
             return Sweep(SWEEP_RECORDS)
         return None
+
+    def _sweep_without_etcd(self, store: Store) -> Sweep | None:
+        """Remove what `EtcdSweep` keeps, unless the first client of etcd's API may need it.
+
+        That client can only learn the current revision. Its changes stay unless they are large,
+        because a compaction after a large delete is meant to free the space.
+        """
+        is_kept = store.swept_revision < store.compacted_revision and store.is_swept
+        if store.etcd_enabled or not is_kept:
+            return None
+        if store.compacted_revision == store.revision:
+            if self._kept_values.revision != store.revision:
+                self._kept_values = OldValues(store.revision)
+            if not self._kept_values.is_complete:
+                self._kept_values.advance(store.engine)
+            if self._kept_values.size_bytes <= SWEEP_BYTES_MAX:
+                return None
+        return Sweep(SWEEP_RECORDS)
 
     def _is_history_in_the_way(self, store: Store) -> bool:
         """Return whether history takes more than the space that is left, or that is missing."""
