@@ -20,7 +20,7 @@ from raftkv.server.api.settings import ApiSettings
 from raftkv.server.auth.audit import CLIENT_LEFT
 from raftkv.server.http.responses import problem_response
 from raftkv.server.http.routes import Api
-from raftkv.server.net.sockets import common_name
+from raftkv.server.net.sockets import common_name, reset_on_close
 from raftkv.server.problems import (
     HEAD_TOO_LARGE,
     INTERNAL,
@@ -116,10 +116,19 @@ class HttpServer(LimitedServer):
     ) -> web.StreamResponse:
         sent = web.StreamResponse(headers=headers)
         self._close_if_due(request, sent)
+        # HTTP/1.0 has no final chunk, so only a reset can show that the body is incomplete.
+        ends_by_closing = request.version == HttpVersion10 and sent.content_length is None
+        if ends_by_closing and request.transport is not None:
+            reset_on_close(request.transport, is_enabled=True)
         await sent.prepare(request)
         try:
             async for part in stream:
                 await sent.write(part)
+            if ends_by_closing and (transport := request.transport) is not None:
+                # Until the kernel has all of the body, its end would be lost with this process.
+                transport.set_write_buffer_limits(high=1, low=0)
+                await request.writer.drain()
+                reset_on_close(transport, is_enabled=False)
         except Refused:
             # The missing final chunk shows the client that the body is incomplete.
             if request.transport is not None:

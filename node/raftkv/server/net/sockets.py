@@ -2,6 +2,7 @@
 
 import asyncio
 import socket
+import struct
 from contextlib import suppress
 from typing import Final
 
@@ -43,6 +44,16 @@ def keep_alive(sock: socket.socket) -> None:
 def send_immediately(transport: asyncio.BaseTransport) -> None:
     """Disable Nagle's algorithm."""
     transport.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+
+
+def reset_on_close(transport: asyncio.BaseTransport, *, is_enabled: bool) -> None:
+    """Have the kernel reset the connection when it is closed, even by the death of the process."""
+    if not transport.is_closing():
+        linger = struct.pack("ii", is_enabled, 0)
+        with suppress(OSError):  # on macOS, if the client has already reset the connection
+            transport.get_extra_info("socket").setsockopt(
+                socket.SOL_SOCKET, socket.SO_LINGER, linger
+            )
 
 
 def limit_unacknowledged(sock: socket.socket, seconds: float) -> None:
