@@ -1,11 +1,11 @@
 """Operations on key ranges."""
 
 from collections.abc import AsyncGenerator
-from contextlib import suppress
 from typing import Final
 
 from raftkv.client.arguments import checked_bytes, checked_number, checked_text
 from raftkv.client.calls import ClientBase
+from raftkv.client.errors import CompactedError, UnreachableError
 from raftkv.client.keys import read_query
 from raftkv.client.model import Consistency, Data, Deleted, Fence, Item, Page
 from raftkv.client.protocol.requests import Request
@@ -26,6 +26,7 @@ from raftkv.client.transport.streams import BrokenStreamError, Streams, lines
 _LINE_BYTES_MAX: Final = 97 << 20
 _READ_TIMEOUT_SECONDS: Final = 30.0
 _NDJSON: Final = "application/x-ndjson"
+_END_LINE: Final = b'{"end":true}'
 _ACCEPT_PAGE: Final = {"Accept": f"{MESSAGE_PACK}, application/json"}
 
 
@@ -150,6 +151,7 @@ class RangeCalls(ClientBase):
 
         Raises:
             UnreachableError: no endpoint could resume within the client's timeout.
+            CompactedError: the revision was compacted before the stream could resume.
         """
         start = checked_bytes("start", start)
         streams = Streams(
@@ -159,22 +161,44 @@ class RangeCalls(ClientBase):
             is_prompt=True,
             is_patient=False,
         )
-        headers = {"Accept": _NDJSON}
+        # A proxy may end a response normally although its node has died.
+        headers = {"Accept": _NDJSON, "X-RaftKV-End-Line": "true"}
         while True:
             query = _range_query(prefix, start, end)
             query |= read_query("linearizable", None, 0, revision)
             if keys_only:
                 query["keys_only"] = "true"
             request = Request("GET", "/v1/kv", query, headers, has_deadline=True)
-            with suppress(BrokenStreamError):
+            opened_at, reason = start, "the response ended early"
+            try:
                 async with streams.open(request) as stream:
                     revision = revision or stream.response.revision
                     async for line in lines(stream.parts(), _LINE_BYTES_MAX):
+                        if line == _END_LINE:
+                            return
                         streams.progressed()
                         item = decode_line(line, ItemBody).item(revision)
                         start = item.key + b"\x00"
                         yield item
-                return
+                marks_end = (
+                    b"x-raftkv-end-line" in stream.response.headers
+                )  # 0.6 and earlier do not
+                if not (marks_end or await self._had_keys(prefix, start, end, revision)):
+                    return
+            except BrokenStreamError as error:
+                reason = str(error)
+            if start == opened_at:
+                streams.leave(UnreachableError(f"the range is incomplete: {reason}"))
+
+    async def _had_keys(self, prefix: Data, start: bytes, end: Data, revision: int) -> bool:
+        """Return whether a range had any key at ``revision``, as far as the store still knows."""
+        if start == checked_bytes("end", end) != b"":
+            return False
+        try:
+            return await self.count(prefix, start=start, end=end, revision=revision) > 0
+        except CompactedError:
+            page = await self.list(prefix, start=start, end=end, keys_only=True)
+            return any(item.create_revision <= revision for item in page.items)
 
     async def delete_range(
         self,

@@ -122,6 +122,7 @@ _HEADERS: Final[dict[str, tuple[Json, str]]] = {
         _TEXT,
         "fail with 410 unless the cluster has or descends from these epochs",
     ),
+    "X-RaftKV-End-Line": (_TEXT, '`true`: end NDJSON with `{"end":true}`, and echo this header'),
     "X-RaftKV-Heartbeat": (_TEXT, "`true`: send a comment every second, and echo this header"),
     "X-RaftKV-Fence": (
         {"type": "string", "pattern": "^[^:]+.*:[1-9][0-9]*$"},

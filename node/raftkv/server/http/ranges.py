@@ -54,6 +54,7 @@ _READ_PARAMETERS: Final = (
 _DELETE_PARAMETERS: Final = ("prefix", "start", "end", "all", *take.WRITE_PARAMETERS)
 _BYTES: Final = frozenset({"prefix", "start", "end", "delimiter"})  # may hold arbitrary bytes
 _UNLIMITED: Final = 2**63 - 1
+_END_LINE_HEADER: Final = "X-RaftKV-End-Line"
 
 _encode_lines: Final = msgspec.json.Encoder().encode_lines
 
@@ -156,10 +157,11 @@ async def _read(service: Service, request: Request, parsed: RangeRead, share: Sh
     page = reading.found
     if parsed.as_lines:
         share.timeout_seconds = inf  # the timeout applies to each chunk
-        lines = _lines(service, parsed, page, request.recheck, share)
-        return Response(
-            200, read_headers(reading, LINES), stream=None if request.method == "HEAD" else lines
-        )
+        headers, end_line = read_headers(reading, LINES), b""
+        if request.headers.get(_END_LINE_HEADER) == "true":
+            headers[_END_LINE_HEADER], end_line = "true", b'{"end":true}\n'
+        lines = _lines(service, parsed, page, request.recheck, share, end_line=end_line)
+        return Response(200, headers, stream=None if request.method == "HEAD" else lines)
     if parsed.search is not None:
         parsed.search.share = share
         page = await parsed.search.find(service, first, page, parsed.match_limit, deadline)
@@ -196,7 +198,13 @@ async def _fill_page(
 
 
 async def _lines(
-    service: Service, parsed: RangeRead, page: kv.Page, check: Callable[[], None], share: Share
+    service: Service,
+    parsed: RangeRead,
+    page: kv.Page,
+    check: Callable[[], None],
+    share: Share,
+    *,
+    end_line: bytes,
 ) -> AsyncIterator[bytes]:
     """Stream the range from ``page`` on. The timeout applies to each chunk.
 
@@ -208,9 +216,11 @@ async def _lines(
         chunk, count = _page_lines(parsed, page), count + page.count
         page = kv.Page(page.revision, resume=page.resume)  # the client may take long
         share.wait_for_client(len(chunk))
-        yield chunk
         if page.resume is None or count >= first.limit:
+            chunk += end_line
+            yield chunk
             return
+        yield chunk
         await share.take_permit()
         page = await service.next_page(first, page, first.limit - count, seconds)
         check()
@@ -412,6 +422,7 @@ ROUTES: Final = (
         "list a range of keys, in pages or as a stream",
         {200: {JSON: Page, MESSAGE_PACK: "binary", LINES: "text"}},
         query=_READ_PARAMETERS,
+        headers=(_END_LINE_HEADER,),
         problems=(p.FUTURE_REVISION, p.COMPACTED),
         is_read=True,
     ),
