@@ -1,6 +1,7 @@
 """External programs that the compatibility tests look for on the PATH."""
 
 import asyncio
+import grp
 import os
 import re
 import shutil
@@ -73,6 +74,36 @@ async def real_etcd(directory: Path) -> AsyncIterator[str]:
 
             await until(is_healthy, 30, what="etcd is healthy")
         yield client.removeprefix("http://")
+    finally:
+        if process.returncode is None:
+            process.kill()
+        await process.wait()
+
+
+@asynccontextmanager
+async def real_nginx(directory: Path, upstream: str) -> AsyncIterator[str]:
+    """Run nginx on loopback as an HTTP/1.0 client of the URL ``upstream``, and yield its URL."""
+    program, port, home = require("nginx"), free_port(), directory / "nginx"
+    home.mkdir()
+    modules = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
+    # Under root, some builds look for a group that does not exist.
+    user = "" if os.geteuid() else f"user root {grp.getgrgid(0).gr_name};"
+    # Without temporary files, nginx reads a response only as fast as its client does.
+    (home / "conf").write_text(f"""
+        {user} daemon off; master_process off; pid pid; error_log log; events {{}}
+        http {{
+            access_log off; proxy_max_temp_file_size 0;
+            {" ".join(f"{name}_temp_path {name};" for name in modules)}
+            server {{
+                listen 127.0.0.1:{port};
+                location / {{ proxy_pass {upstream}; proxy_http_version 1.0; }}
+            }}
+        }}""")
+    process = await asyncio.create_subprocess_exec(program, "-p", home, "-c", "conf", "-e", "log")
+    try:
+        await until(lambda: process.returncode or (home / "pid").exists(), what="nginx listens")
+        assert process.returncode is None, "nginx has exited"
+        yield f"http://127.0.0.1:{port}"
     finally:
         if process.returncode is None:
             process.kill()
