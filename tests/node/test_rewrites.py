@@ -7,7 +7,7 @@ from itertools import count
 import pytest
 
 from raftkv.kv.budget import Budget
-from raftkv.kv.commands import Compact, Condition, Delete, DeleteRange, Put, Txn
+from raftkv.kv.commands import Compact, Condition, Delete, DeleteRange, Put, Sweep, Txn
 from raftkv.kv.store import Store
 from raftkv.node.events import (
     BackupRequest,
@@ -56,6 +56,9 @@ def sparse(empty):
     alone.write(50, Compact(alone.store.revision))
     while not alone.store.is_swept:
         alone.tick()
+    alone.finish_entry()
+    alone.write(51, Sweep(9))  # the leader keeps the value that the last revision has replaced
+    alone.finish_entry()
     return alone, engines
 
 
