@@ -203,14 +203,14 @@ def test_compacted_history_is_swept_incrementally() -> None:
 
 def after_a_delete(value_bytes, **options):
     """Return a leader without etcd clients, whose current revision, 2, is a deletion."""
-    leader = Leader(**options)
+    leader = Leader(segment_bytes=100_000, **options)
     leader.apply(RaiseLevel(COMMAND_LEVEL))
     leader.apply(Put(b"k", bytes(value_bytes)), DeleteRange(b"k", b"l", 9))
     return leader
 
 
 def test_changes_of_the_current_revision_outlast_the_retention_until_the_next_write() -> None:
-    leader = after_a_delete(1 << 20, history_keep_ms=1000)
+    leader = after_a_delete(90_000, history_keep_ms=1000)
     leader.pass_time(2)
     assert (leader.store.compacted_revision, leader.store.swept_revision) == (2, 1)
     assert leader.commands() == []
@@ -223,7 +223,7 @@ def test_changes_of_the_current_revision_outlast_the_retention_until_the_next_wr
 
 @pytest.mark.parametrize("has_etcd_clients", [False, True])
 def test_compacting_a_large_delete_frees_its_space_unless_etcd_is_used(has_etcd_clients) -> None:
-    leader = after_a_delete(5 << 20)
+    leader = after_a_delete(110_000)
     leader.apply(*[EnableEtcd()] * has_etcd_clients, Compact(2))
     leader.pass_time(0.2)
     assert leader.store.has_old_values == has_etcd_clients

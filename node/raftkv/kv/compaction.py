@@ -26,8 +26,8 @@ from raftkv.kv.records import (
 )
 from raftkv.kv.slice import Slice, Steps
 
-#: Record bytes that one sweep scans. This affects the state, so all versions must agree on it.
-SWEEP_BYTES_MAX: Final = 4 << 20
+# Record bytes that one sweep scans. This affects the state, so all versions must agree on it.
+_SWEEP_BYTES_MAX: Final = 4 << 20
 
 #: What a change costs in the history besides the old value, for its entries in the tables.
 CHANGE_BYTES_MIN: Final = 256
@@ -70,7 +70,7 @@ def _sweep_history(slice_: Slice, last_revision: int, records_max: int) -> Steps
     for number, (at, record) in enumerate(
         slice_.scan(Table.REV, slice_.swept + b"\0", last + b"\0")
     ):
-        if number == records_max or size_bytes >= SWEEP_BYTES_MAX:
+        if number == records_max or size_bytes >= _SWEEP_BYTES_MAX:
             break
         size_bytes += len(record)
         reader = slice_.buffer.writer

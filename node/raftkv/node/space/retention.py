@@ -17,7 +17,7 @@ from collections import deque
 from typing import Final, NamedTuple
 
 from raftkv.kv.commands import Compact, Sweep
-from raftkv.kv.compaction import CHANGE_BYTES_MIN, SWEEP_BYTES_MAX, HistoryMeasurement, OldValues
+from raftkv.kv.compaction import CHANGE_BYTES_MIN, HistoryMeasurement, OldValues
 from raftkv.kv.store import SWEEP_RECORDS, Store
 from raftkv.node.settings import NodeSettings
 
@@ -50,6 +50,7 @@ class Retention:
         #: Whether keys are being deleted to free full volumes, which only a compaction achieves.
         self.is_headroom_needed = False
         self._quota_bytes = settings.quota_bytes
+        self._segment_bytes = settings.segment_bytes
         self._keep_ms = settings.history_keep_ms
         self._sample_ms = self._keep_ms / _SAMPLES
         self._budget_bytes = settings.history_budget_bytes
@@ -177,7 +178,7 @@ class Retention:
                 self._kept_values = OldValues(store.revision)
             if not self._kept_values.is_complete:
                 self._kept_values.advance(store.engine)
-            if self._kept_values.size_bytes <= SWEEP_BYTES_MAX:
+            if self._kept_values.size_bytes <= self._segment_bytes:  # not worth a rewrite
                 return None
         return Sweep(SWEEP_RECORDS)
 
