@@ -11,6 +11,7 @@ from raftkv.node.events import (
     BackupOpened,
     BackupReadRequest,
     BackupRequest,
+    CancelRequest,
     Result,
     SnapshotRequest,
     SnapshotTaken,
@@ -352,6 +353,24 @@ def test_concurrent_backups_are_bounded() -> None:
     script.cluster.request(machine, BackupRequest, results.append)
     script.until(lambda: len(results) == BACKUPS_MAX + 3, "one more response")
     assert isinstance(results[-1], Failure)
+
+
+def test_backup_that_is_canceled_at_any_moment_frees_its_slot() -> None:
+    script = Script(12, 1, NEVER)
+    (machine,) = script.cluster.machines
+    script.elected([machine])
+    assert machine.process is not None
+    results: list[Result] = []
+    steps = 0
+    while len(results) <= BACKUPS_MAX:  # until that many were canceled after they had been opened
+        put(script, machine, 1, [])
+        request = script.cluster.request(machine, BackupRequest, results.append)
+        for _ in range(steps := steps + 1):
+            script.world.step()
+        script.cluster.deliver(machine, machine.process, CancelRequest(request))
+    assert all(isinstance(result, BackupOpened) for result in results)
+    backups = machine.process.node.snapshots.backups
+    script.until(lambda: not backups.bytes_besides(None), "all files are closed")
 
 
 def test_a_snapshot_has_all_that_was_written_before_it_was_asked_for() -> None:

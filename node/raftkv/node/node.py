@@ -562,6 +562,7 @@ class Node:
         self.writes.on_cancel(request.id)
         self.admin.pending.cancel(request.id)
         self.space.on_cancel(request.id)
+        self.snapshots.on_cancel(request.id)
 
     def _on_snapshot_request(self, request: events.SnapshotRequest | events.BackupRequest) -> None:
         if self.core is None:
@@ -764,6 +765,7 @@ class Node:
         cluster_id = core.identity.cluster_id
         if cluster_id is not None:
             self._effects.append(PeersChanged(cluster_id, core.raft.contacts))
+            self.round_trips.keep_only({member.id for member in core.raft.contacts})
 
     def _stop(self, reason: str, *, is_refused: bool = False, is_repairable: bool = False) -> None:
         if not self.is_stopped:

@@ -164,6 +164,11 @@ class RoundTrips:
             lambda: deque(maxlen=_TIMED_HEARTBEATS_MAX)
         )
 
+    def keep_only(self, peers: set[NodeId]) -> None:
+        for removed in self._sent.keys() - peers:
+            del self._sent[removed]
+            self.seconds.pop(removed, None)
+
     def sent(self, message: PeerMessage, now: float) -> None:
         if type(message) is Heartbeat:
             round_id = (message.term, message.round)  # round numbers restart in every term

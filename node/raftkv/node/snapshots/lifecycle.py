@@ -172,6 +172,11 @@ class Snapshots:
         self._not_before = float("-inf")
         self.create(core)
 
+    def on_cancel(self, request_id: RequestId) -> None:
+        """Forget a request. A snapshot that has been started for it is still completed."""
+        self._requests = [each for each in self._requests if each.id != request_id]
+        self.backups.cancel(request_id)
+
     def on_message(self, core: Core, sender: NodeId, message: SnapshotMessage) -> None:
         if isinstance(message, SnapshotOffer):
             self.on_offer(core, sender, message)
@@ -567,37 +572,48 @@ class Backups:
         self._disk = disk
         self._clock = clock
         self._respond = respond
-        self._count = 0  # including those whose snapshot is still being created
+        # The requests that have a slot, and their backup numbers: 0 until the file is open.
+        self._admitted: dict[RequestId, int] = {}
         # Backup number -> (file, time of the last read, snapshot).
         self._open: dict[int, tuple[Handle, float, SnapshotTaken]] = {}
         self._last_number = 0
 
     def admit(self, request: BackupRequest) -> bool:
         """Reserve a slot for a backup, or refuse the request and return False."""
-        if self._count >= BACKUPS_MAX:
+        if len(self._admitted) >= BACKUPS_MAX:
             detail = f"{BACKUPS_MAX} backups of this node are already being read"
             self._respond(request.id, Failure(FailureCode.OVERLOADED, detail))
             return False
-        self._count += 1
+        self._admitted[request.id] = 0
         return True
 
     def refuse(self, request: BackupRequest, failure: Failure) -> None:
         """Fail an admitted request, and free its slot."""
-        self._count -= 1
+        self._admitted.pop(request.id, None)
         self._respond(request.id, failure)
+
+    def cancel(self, request_id: RequestId) -> None:
+        """Free the slot of a request, and close its file if that is open."""
+        if number := self._admitted.pop(request_id, 0):
+            self.on_end(BackupEndRequest(number))
 
     def open(self, request: BackupRequest, taken: SnapshotTaken) -> None:
         """Open the snapshot file for an admitted request."""
 
         def opened(handle: Handle) -> None:
+            if request.id not in self._admitted:
+                self._disk.start(close_snapshot(handle))
+                return
             self._last_number += 1
+            self._admitted[request.id] = self._last_number
             self._open[self._last_number] = (handle, self._clock(), taken)
             self._respond(request.id, BackupOpened(taken, self._last_number))
 
         def refused(refusal: Refusal) -> None:
             self.refuse(request, Failure(FailureCode.REFUSED, str(refusal), "no_snapshot"))
 
-        self._disk.start(open_snapshot(taken.name), opened, refused=refused)
+        if request.id in self._admitted:
+            self._disk.start(open_snapshot(taken.name), opened, refused=refused)
 
     def on_read(self, request: BackupReadRequest) -> None:
         if request.handle not in self._open:
@@ -614,7 +630,7 @@ class Backups:
     def on_end(self, request: BackupEndRequest) -> None:
         if request.handle in self._open:
             handle, _, _ = self._open.pop(request.handle)
-            self._count -= 1
+            self._admitted = {id_: n for id_, n in self._admitted.items() if n != request.handle}
             self._disk.start(close_snapshot(handle))
 
     def bytes_besides(self, newest: SnapshotInfo | None) -> int:
