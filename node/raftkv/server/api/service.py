@@ -37,6 +37,7 @@ from raftkv.node.events import (
     BackupOpened,
     BackupReadRequest,
     BackupRequest,
+    CancelRequest,
     Consistency,
     Found,
     Get,
@@ -74,6 +75,7 @@ from raftkv.server.problems import (
     INTERNAL,
     UNAUTHENTICATED,
     UNINITIALISED,
+    ApiProblem,
     Refused,
     problem_of,
     problem_of_outcome,
@@ -148,7 +150,7 @@ class Service:
         self.started_at = time.monotonic()
         self._written_revision = 0  # the newest that a writer has been told
         self.is_stopping = False
-        self._rechecks: set[Callable[[], None]] = set()
+        self._rechecks: dict[Callable[[], None], asyncio.TimerHandle] = {}
         driver.on_users.append(self._recheck_waiting)
 
     @cached_property
@@ -441,8 +443,12 @@ class Service:
         return await self.next_page(first, page, page_keys, TIMEOUT_SECONDS_DEFAULT)
 
     async def backup(self) -> BackupOpened:
-        """Take a snapshot and open its file. The caller must consume `backup_chunks`."""
-        return unless_failed(await self.driver.ask(BackupRequest(self.driver.next_id())))
+        """Take a snapshot and open its file. It is closed with the current task at the latest."""
+        request, task = BackupRequest(self.driver.next_id()), asyncio.current_task()
+        assert task is not None
+        # The client may leave after the node has replied, but before `backup_chunks` starts.
+        task.add_done_callback(lambda _: self.driver.post(CancelRequest(request.id)))
+        return unless_failed(await self.driver.ask(request))
 
     async def backup_chunks(
         self, opened: BackupOpened, check: Callable[[], None]
@@ -559,35 +565,36 @@ class Service:
     @asynccontextmanager
     async def until_revoked(self, caller: Caller) -> AsyncIterator[None]:
         """Cancel the block and raise Refused as soon as ``caller`` loses permission."""
-        loop = asyncio.get_running_loop()
-        refusals: list[Refused] = []
-        timer: asyncio.TimerHandle
+        refusals: list[ApiProblem] = []
 
         def recheck() -> None:
-            nonlocal timer
-            timer.cancel()
             try:
-                caller.recheck()
+                if not refusals:
+                    caller.recheck()
             except Refused as refused:
-                refusals.append(refused)
-                self._rechecks.discard(recheck)
+                refusals.append(refused.problem)
                 scope.reschedule(0)
-            else:
-                timer = loop.call_later(_RECHECK_SECONDS, recheck)
 
         try:
             async with asyncio.timeout(None) as scope:
-                timer = loop.call_later(_RECHECK_SECONDS, recheck)
-                self._rechecks.add(recheck)
+                self._recheck_later(recheck)
                 try:
                     yield
                 finally:
-                    timer.cancel()
-                    self._rechecks.discard(recheck)
+                    self._rechecks.pop(recheck).cancel()
         except TimeoutError:
             if refusals:
-                raise refusals[0] from None
+                raise Refused.because(refusals[0]) from None
             raise
+
+    def _recheck_later(self, recheck: Callable[[], None]) -> None:
+        """Repeat ``recheck``. A closure that scheduled itself would be a reference cycle."""
+
+        def run() -> None:
+            self._recheck_later(recheck)
+            recheck()
+
+        self._rechecks[recheck] = asyncio.get_running_loop().call_later(_RECHECK_SECONDS, run)
 
     def _recheck_waiting(self, _users: Users) -> None:
         for recheck in list(self._rechecks):

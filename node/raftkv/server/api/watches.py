@@ -212,6 +212,7 @@ class Backlog:
         self._waiting.clear()
         if self._task is not None:
             self._task.cancel()
+            self._task = None  # its traceback refers to this object
 
     async def _serve(self) -> None:
         """Return watches to the feeds, only as many at a time as their client can take."""

@@ -50,6 +50,7 @@ from raftkv.server.etcd.rpc_pb2 import (
 )
 from raftkv.server.etcd.service import TIMEOUT_SECONDS, EtcdService
 from raftkv.server.grpc.call import Call, Code
+from raftkv.server.loop.tracebacks import drop_traceback
 from raftkv.server.problems import COMPACTED, Refused
 
 EXPIRED: Final = RpcStatus(Code.UNKNOWN, "mutex: session is expired")
@@ -261,9 +262,11 @@ class Concurrency:
 
     async def _undo(self, joining: Awaitable[Branched]) -> None:
         """Leave the queue again if ``joining`` creates a key."""
-        with suppress(Refused, EtcdError):
+        try:
             if (joined := await joining).succeeded:
                 await self._leave(_own_key(joined))
+        except (Refused, EtcdError) as error:
+            drop_traceback(error)
 
     async def _leave(self, own: Item) -> None:
         """Leave the queue, so that later contenders do not wait for an abandoned key."""

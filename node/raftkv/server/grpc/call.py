@@ -17,6 +17,7 @@ from raftkv.server.admission.fair_queue import Client
 from raftkv.server.admission.rules import SMALL_BYTES
 from raftkv.server.admission.shares import Share
 from raftkv.server.grpc.headers import RequestHeaders
+from raftkv.server.loop.tracebacks import drop_traceback
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -217,10 +218,11 @@ class Call(ABC):
             if seconds > 0 and self.why_give_up is not None:
                 status = self.why_give_up()
         if not self.is_over:
+            on_cancel = self.on_cancel
             self.end(*status or (Code.DEADLINE_EXCEEDED, "context deadline exceeded"))
             self.cancel_tasks()
-            if self.on_cancel is not None:
-                self.on_cancel()
+            if on_cancel is not None:
+                on_cancel()
 
     def cancel_tasks(self) -> None:
         """Cancel the tasks that `run` started."""
@@ -229,8 +231,13 @@ class Call(ABC):
 
     def _done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
-        if not task.cancelled() and (error := task.exception()) is not None:
+        try:
+            task.result()  # unlike `exception`, this takes the traceback from the task
+        except Exception as error:  # noqa: BLE001 - reported to the client
             self.failed(error)
+            drop_traceback(error)
+        except asyncio.CancelledError as canceled:
+            drop_traceback(canceled)
 
     def failed(self, error: BaseException) -> None:
         """End the call with the status for ``error``. A bug ends only the call, not the node."""
@@ -244,6 +251,10 @@ class Call(ABC):
             status = Code.INTERNAL, "internal error; see the server's log"
         self.failure = status
         self.end(*status)
+
+    def _drop_handler(self) -> None:
+        """Break the reference cycle between a call that is over and its handler's state."""
+        self.state = self.on_cancel = self.on_half_close = self.on_stop = None
 
     def cancelled(self) -> None:
         """Clean up after the client has canceled the call or disconnected."""

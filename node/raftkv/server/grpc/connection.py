@@ -86,7 +86,6 @@ class GrpcConnection(asyncio.Protocol):
         "_connections",
         "_ended",
         "_frame_bytes_max",
-        "_handlers",
         "_has_progress",
         "_has_settings",
         "_header_cache",
@@ -198,18 +197,6 @@ class GrpcConnection(asyncio.Protocol):
         # Whether request data has arrived since the last `expire`, and when it last arrived.
         self._has_progress = False
         self._progress_at = self._opened_at
-        self._handlers: dict[int, Callable[[int, int, bytes], None]] = {
-            FrameType.DATA: self._on_data,
-            FrameType.HEADERS: self._on_headers,
-            FrameType.PRIORITY: self._on_priority,
-            FrameType.RST_STREAM: self._on_reset,
-            FrameType.SETTINGS: self._on_settings,
-            FrameType.PUSH_PROMISE: self._on_push,
-            FrameType.PING: self._on_ping,
-            FrameType.GOAWAY: self._on_goaway,
-            FrameType.WINDOW_UPDATE: self._on_window_update,
-            FrameType.CONTINUATION: self._on_continuation,
-        }
 
     # ---- `raftkv.server.web.connection.ClientConnection` -----------------------------------
 
@@ -361,6 +348,7 @@ class GrpcConnection(asyncio.Protocol):
         calls = list(self._calls.values())
         self._calls.clear()
         self._waiting.clear()
+        self.incoming.blocked.clear()  # so that no call is granted what another one releases
         self._is_blocked = True
         self._undelivered = None
         self._cancel(calls)
@@ -370,6 +358,7 @@ class GrpcConnection(asyncio.Protocol):
         if len(calls) > _CANCELS_PER_TURN:
             self._loop.call_soon(self._cancel, calls[_CANCELS_PER_TURN:])
         for call in calls[:_CANCELS_PER_TURN]:
+            call.close()
             call.cancelled()
 
     @override
@@ -449,10 +438,10 @@ class GrpcConnection(asyncio.Protocol):
                 raise Http2Error(ErrorCode.PROTOCOL_ERROR, "expected a CONTINUATION frame")
             if not (self._has_settings or kind == FrameType.SETTINGS):
                 raise Http2Error(ErrorCode.PROTOCOL_ERROR, "the first frame must be SETTINGS")
-            handler = self._handlers.get(kind)  # unknown frame types are ignored
+            handler = self._HANDLERS.get(kind)  # unknown frame types are ignored
             if handler is not None:
                 try:
-                    handler(stream & WINDOW_MAX, flags, payload)
+                    handler(self, stream & WINDOW_MAX, flags, payload)
                 except Http2Error as error:
                     if error.stream == 0:
                         raise
@@ -681,6 +670,19 @@ class GrpcConnection(asyncio.Protocol):
             if call.unsent:
                 self._waiting[call] = None
         self._send_waiting()
+
+    _HANDLERS: Final[Mapping[int, Callable[["GrpcConnection", int, int, bytes], None]]] = {
+        FrameType.DATA: _on_data,
+        FrameType.HEADERS: _on_headers,
+        FrameType.PRIORITY: _on_priority,
+        FrameType.RST_STREAM: _on_reset,
+        FrameType.SETTINGS: _on_settings,
+        FrameType.PUSH_PROMISE: _on_push,
+        FrameType.PING: _on_ping,
+        FrameType.GOAWAY: _on_goaway,
+        FrameType.WINDOW_UPDATE: _on_window_update,
+        FrameType.CONTINUATION: _on_continuation,
+    }
 
     # ---- calls ------------------------------------------------------------------------------
 

@@ -265,6 +265,7 @@ class GrpcCall(Call):
             self.connection.write(frame(FrameType.HEADERS, END, self.stream, trailers))
             self.connection.remove(self)
         self.connection.observe(self, code)
+        self._drop_handler()
 
     @override
     def reset(self, *, is_refusal: bool = False) -> None:
@@ -287,10 +288,10 @@ class GrpcCall(Call):
     def cancelled(self) -> None:
         was_over = self.is_over
         self.unsent.clear()
-        self._close_share()
         super().cancelled()
         if not was_over:
             self.connection.observe(self, Code.CANCELLED)
+        self._drop_handler()
 
     # ---- requests ---------------------------------------------------------------------------
 

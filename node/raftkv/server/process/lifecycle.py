@@ -70,8 +70,8 @@ _LOG: Final = logging.getLogger(__name__)
 
 # The longest that a thread returning from a system call waits for the interpreter lock.
 SWITCH_INTERVAL_SECONDS: Final = 0.0005
-# Run the garbage collector rarely. Messages and entries are untracked or short-lived, so there is
-# little cyclic garbage.
+# Run the garbage collector rarely, because a full collection can cost the leadership. So a call or
+# connection must leave no reference cycle, which `tests/server/test_churn.py` checks.
 GC_THRESHOLDS: Final = (50_000, 20, 100)
 CLOSE_SECONDS_MAX: Final = 2.0
 

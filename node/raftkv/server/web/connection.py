@@ -8,6 +8,7 @@ at the connection limit, problem+json instead of plain-text errors, and support 
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
+from functools import partial
 from heapq import nsmallest
 from math import inf
 from time import perf_counter
@@ -18,6 +19,7 @@ from aiohttp.web_protocol import RequestHandler
 from typing_extensions import override
 
 from raftkv.server.api.settings import ApiSettings
+from raftkv.server.loop.tracebacks import drop_traceback
 from raftkv.server.metrics import Metrics
 from raftkv.server.net.sockets import is_plain
 from raftkv.server.net.unread import UnreadLimit
@@ -295,6 +297,8 @@ class Connection(RequestHandler):
     @override
     def data_received(self, data: bytes) -> None:
         super().data_received(data)
+        if self._messages and (malformed := getattr(self._messages[-1][0], "exc", None)):
+            drop_traceback(malformed)
         waiter = self._waiter
         # Without a waiter, either a request is running or aiohttp has not started waiting yet.
         is_busy = self._request_count > 0 and (waiter is None or waiter.done())
@@ -311,7 +315,10 @@ class Connection(RequestHandler):
         if self._header_deadline is not None:
             self._header_deadline.cancel()
             self._header_deadline = None
-        super().connection_lost(exc)
+        if self._task_handler is not None:
+            self._task_handler.add_done_callback(partial(_drop_tracebacks, self._current_request))
+        # The handler is canceled anyway, and a writer that waits would store `exc` in a cycle.
+        super().connection_lost(None)
 
     @override
     async def finish_response(
@@ -339,6 +346,16 @@ class Connection(RequestHandler):
 
     def _expect_headers(self, seconds: float) -> None:
         self._header_deadline = self._loop.call_later(seconds, self.force_close)
+
+
+def _drop_tracebacks(request: web.BaseRequest | None, task: asyncio.Task[None]) -> None:
+    """Clean up after a lost connection, whose task and body store the errors that ended them."""
+    if request is not None:
+        drop_traceback(request.content.exception())
+    try:
+        task.result()
+    except asyncio.CancelledError as canceled:
+        drop_traceback(canceled)
 
 
 def restarts_body_timeout(received_bytes: int, new_bytes: int) -> bool:
