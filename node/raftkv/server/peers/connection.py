@@ -296,8 +296,10 @@ async def _open(
             connection.write((PREAMBLE, *encode(connection.opening)))
             reply = await connection.reply
     except BaseException as error:
+        was_connected = connection is not None
         if connection is not None:
             connection.abort()
+            connection = None  # it stores the error, whose traceback holds this variable
         if isinstance(error, TimeoutError):
             raise TimeoutError(f"no reply within {OPENING_SECONDS_MAX:g} s") from None
         if isinstance(error, ssl.SSLError):
@@ -305,7 +307,7 @@ async def _open(
         was_reset = isinstance(error, ConnectionError) and not isinstance(
             error, ConnectionRefusedError
         )
-        if was_reset and connection is None and tls is not None:
+        if was_reset and not was_connected and tls is not None:
             raise HungUpError("the peer disconnected during the TLS handshake") from None
         raise
     if isinstance(reply, Refusal):
@@ -413,7 +415,7 @@ class Outgoing(Connection):
                     self._on_reply(decode_reply(body))
         except ProtocolError as error:
             if not self.reply.done():
-                self.reply.set_exception(error)
+                self.reply.set_exception(ProtocolError(error.reason))  # without a cycle to self
             self.abort()
 
     def _on_reply(self, reply: Reply) -> None:

@@ -68,6 +68,7 @@ class Flow:
     def close(self) -> None:
         self._loaded.discard(self)
         self._backlog.clear()
+        self._write = lambda _parts: None  # it refers to the connection, which refers to this
 
     def _free_bytes(self) -> int:
         return self._window.limit_bytes - (self._sent_bytes - self._received_bytes)

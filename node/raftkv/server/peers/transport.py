@@ -474,6 +474,7 @@ class _Peer:
     def close(self) -> None:
         for link in self.links.values():
             link.close()
+        self.links = {}  # they refer to this object
 
 
 class _Link:
@@ -495,6 +496,7 @@ class _Link:
 
     def close(self) -> None:
         self._task.cancel()
+        del self._task  # its traceback refers to this object
 
     async def _keep_connected(self) -> None:
         failures = 0
