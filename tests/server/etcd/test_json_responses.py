@@ -42,6 +42,8 @@ MESSAGES = {
         events=[{"type": n % 2, "kv": kv, "prev_kv": kv} for n, kv in enumerate(kvs(1000))],
     ),
     "lease keys": pb.LeaseTimeToLiveResponse(ID=1, TTL=-1, keys=[b"%d" % n for n in range(3000)]),
+    "large event": pb.WatchResponse(events=[{"kv": kv, "prev_kv": kv} for kv in kvs(2, 49_153)]),
+    "blob": pb.SnapshotResponse(remaining_bytes=1, blob=bytes(range(256)) * 192, version="3"),
     "leases": pb.LeaseLeasesResponse(leases=[{"ID": n} for n in range(3000)]),
     "hash": pb.HashKVResponse(hash=(1 << 32) - 1, compact_revision=-1),
 }

@@ -18,19 +18,21 @@ from aiohttp import WSMsgType, web
 from typing_extensions import override
 
 from raftkv.server.admission.fair_queue import Client
+from raftkv.server.admission.rules import SMALL_BYTES
 from raftkv.server.api.availability import AvailabilityMonitor
 from raftkv.server.api.serving import EtcdClients
 from raftkv.server.api.settings import ApiSettings
 from raftkv.server.etcd import errors
 from raftkv.server.etcd.errors import EtcdError, RpcStatus
 from raftkv.server.etcd.json_requests import parse_requests
-from raftkv.server.etcd.json_responses import JsonEncoder
+from raftkv.server.etcd.json_responses import SLICE_BYTES, JsonEncoder
 from raftkv.server.etcd.maintenance import API_VERSION
 from raftkv.server.etcd.methods import RPCS, Rpc, Style
 from raftkv.server.etcd.service import TIMEOUT_SECONDS
 from raftkv.server.grpc.call import Call, Code, Method
 from raftkv.server.grpc.headers import RequestHeaders, parse_timeout
 from raftkv.server.loop.time_limit import TimeLimit
+from raftkv.server.loop.tracebacks import drop_traceback
 from raftkv.server.problems import OVERLOADED, UNKNOWN, Refused
 from raftkv.server.web.calls import JSON, Request, Response
 from raftkv.server.web.origins import check_headers
@@ -43,16 +45,22 @@ _PATHS: Final = {
     for json_path in rpc.json_paths.split()
 }
 # A response with more JSON than this is sent in chunks.
-_CHUNK_BYTES: Final = 256 << 10
+_CHUNK_BYTES: Final = SMALL_BYTES
 
 #: Some JSON, and whether it completes a response.
 _Chunk = tuple[bytes, bool]
 
 
 class _JsonCall(Call):
-    """A call whose responses are queued for the gateway."""
+    """A call whose responses are queued for the gateway.
+
+    They are converted in small slices, only as fast as the client reads. So a slow client holds
+    little besides its `unsent_bytes`, which admission counts.
+    """
 
     __slots__ = (
+        "_part",
+        "_position",
         "_request",
         "_responses",
         "_resumed",
@@ -73,6 +81,7 @@ class _JsonCall(Call):
         self._request = request
         # The size of each message, followed by its parts. None marks the end.
         self._responses: asyncio.Queue[int | bytes | None] = asyncio.Queue()
+        self._part, self._position = b"", 0  # the one that is being converted
         self._resumed = asyncio.Event()
         self._time_limit = TimeLimit()
         request.is_audited = True
@@ -128,9 +137,15 @@ class _JsonCall(Call):
             self.status = code, text
             self._responses.put_nowait(None)
             self.method.audit(self, code)
+            self._drop_handler()
 
     @override
     def reset(self, *, is_refusal: bool = False) -> None:
+        if self.is_over:
+            return  # after its status, a part of the responses would look like all of them
+        self._part, self._position = b"", 0
+        while not self._responses.empty():
+            self._responses.get_nowait()
         code = Code.RESOURCE_EXHAUSTED if is_refusal else Code.UNAVAILABLE
         self.end(code, "the client reads too slowly")
 
@@ -145,6 +160,7 @@ class _JsonCall(Call):
             self._responses.put_nowait(None)
             self.method.audit(self, Code.CANCELLED)
         super().cancelled()
+        self._drop_handler()
 
     def deliver(self, message: bytes) -> None:
         """Pass one request message to the handler."""
@@ -170,24 +186,33 @@ class _JsonCall(Call):
         """Yield the JSON of the responses until the call ends."""
         before, after = (b'{"result":', b"}\n") if _is_streamed(self.rpc) else (b"", b"")
         # Not an attribute: in a reference cycle, a large request would outlive its call.
-        encoder = JsonEncoder(self._next_part)
+        encoder = JsonEncoder(self._next_slice)
         while (size := await self._responses.get()) is not None:
             assert isinstance(size, int), "a message is longer than announced"
             held, held_bytes = [before], 0
             async for text in encoder.encode(self.rpc.response_type, size):
                 if held_bytes >= _CHUNK_BYTES:
-                    yield b"".join(held), False
-                    held, held_bytes = [], 0
+                    yield _take_all(held), False
+                    held_bytes = 0
                 held.append(text)
                 held_bytes += len(text)
-            yield b"".join([*held, after]), True
+            held.append(after)
+            yield _take_all(held), True
 
-    async def _next_part(self) -> bytes:
-        part = await self._responses.get()
+    async def _next_slice(self) -> bytes:
+        part = self._part or await self._responses.get()
         if not isinstance(part, bytes):
             raise Refused(UNKNOWN, "the call ended in the middle of a response")
-        self.sent(len(part))
-        return part
+        start, end = self._position, self._position + SLICE_BYTES
+        self._part, self._position = (part, end) if end < len(part) else (b"", 0)
+        self.sent(0 if self._part else len(part))  # all of it stays in memory until its last slice
+        return part[start:end]
+
+
+def _take_all(held: list[bytes]) -> bytes:
+    joined = b"".join(held)
+    held.clear()
+    return joined
 
 
 class Gateway:
@@ -306,6 +331,7 @@ class Gateway:
         await socket.prepare(handshake)
         call = self._open(path, request, deadline)
         call.run(self._receive(socket, call))
+        handshake.task.add_done_callback(lambda _: drop_traceback(socket.exception()))
         with suppress(ConnectionError, Refused):
             is_first = True
             async for text, is_last in call.chunks():
@@ -348,6 +374,7 @@ async def _body(
 ) -> AsyncIterator[bytes]:
     """Yield ``first``, the later chunks of ``call``, and its error if it fails."""
     yield first
+    del first
     async for text, _ in chunks:
         yield text
     if call.status[0] != Code.OK:

@@ -1,11 +1,13 @@
 """Conversion of encoded responses to the gateway's JSON, in steps of bounded work.
 
 A small message is parsed and converted whole. A large one is read field by field from the wire
-format, as its bytes arrive, and the elements of its repeated field are converted in batches. The
-result equals that of `google.protobuf.json_format`, but for the order of the fields.
+format, as its bytes arrive, and the elements of its repeated field are converted in batches. A
+large value is converted in slices. The result equals that of `google.protobuf.json_format`, but for
+the order of the fields.
 """
 
 import asyncio
+from base64 import b64encode
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import cache, partial
 from typing import Any, Final, cast
@@ -15,6 +17,8 @@ from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
+#: How much is converted at a time. It is a multiple of three, so that its base64 needs no padding.
+SLICE_BYTES: Final = 24 << 10
 # The work between two turns of the event loop. One unit is about the cost of one key.
 _WORK_MAX: Final = 400
 # Bytes per unit in a message that may hold many small ones, and in any other.
@@ -61,6 +65,8 @@ class JsonEncoder:
             field, length = fields[tag >> 3], end - self._position
             inner = field.message_type
             is_large = inner is not None and _is_large(inner, end - start)
+            if field.type == FieldDescriptor.TYPE_BYTES:
+                is_large = end - start > SLICE_BYTES
             is_late = array is not None and not field.is_repeated and not is_large
             name = b'"%b":' % field.name.encode()
             if field is array:
@@ -68,9 +74,13 @@ class JsonEncoder:
             elif not is_late:
                 yield (b"]," if array else separator) + name + (b"[" if field.is_repeated else b"")
                 array, separator = field if field.is_repeated else None, b","
-            if inner is not None and is_large:
+            if is_large:
                 self._position = start
-                async for text in self.encode(GetMessageClass(inner), end - start):
+                async for text in (
+                    self._encode_bytes(end - start)
+                    if inner is None
+                    else self.encode(GetMessageClass(inner), end - start)
+                ):
                     yield text
             else:
                 await self._fill(length)
@@ -84,6 +94,14 @@ class JsonEncoder:
                     yield text[1:-1] if array else text
             size -= length
         yield b"".join([b"]" if array else b"", *late, b"}"])
+
+    async def _encode_bytes(self, size: int) -> AsyncIterator[bytes]:
+        yield b'"'
+        for left in range(size, 0, -SLICE_BYTES):
+            await self._fill(length := min(left, SLICE_BYTES))
+            await self._spend(length // _PLAIN_BYTES)
+            yield b64encode(self._take(length))
+        yield b'"'
 
     def _batch(self, field: FieldDescriptor, tag: int, size: int) -> tuple[int, int]:
         """Return the length and the work of the buffered values of ``field`` to convert next."""
@@ -138,7 +156,7 @@ def _varint(data: bytes, position: int) -> tuple[int, int]:
 
 
 def _is_large(message: Descriptor, size: int) -> bool:
-    return size > _WORK_MAX * _DENSE_BYTES and _bytes_per_unit(message) == _DENSE_BYTES
+    return size > min(SLICE_BYTES, _WORK_MAX * _bytes_per_unit(message))
 
 
 @cache
