@@ -145,6 +145,8 @@ class Cache:
         self._items = {
             (item["metadata"]["namespace"], item["metadata"]["name"]): item for item in items
         }
+        for key in before.keys() - self._items.keys():  # no event will report their deletion
+            self._applied.pop(key, None)
         self._seen = _version(since)
         self.is_current = True
         # Include objects that were deleted while the watch was down.

@@ -106,6 +106,15 @@ async def test_objects_deleted_during_a_watch_outage_wake_their_cluster(world: W
     assert woken.seen == [("default", "demo")]
 
 
+async def test_nothing_is_kept_of_an_object_deleted_during_a_watch_outage(world: World) -> None:
+    cache = Cache(world.kube, CONFIG_MAP, "default", Woken())
+    for name in ("deleted", "kept"):
+        cache.put(world.kubernetes.put("configmaps", owned(name)), applied=owned(name))
+    world.kubernetes.remove("configmaps", "deleted")
+    await cache.list()
+    assert list(cache._applied) == [("default", "kept")]
+
+
 async def test_absent_kind_is_empty_and_is_discovered_on_demand(
     world: World,
 ) -> None:
