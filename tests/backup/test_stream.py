@@ -1,6 +1,8 @@
 """The archiver's stream against a real node, with control over when each response arrives."""
 
 import asyncio
+import gc
+import weakref
 from contextlib import asynccontextmanager
 
 import pytest
@@ -186,3 +188,23 @@ async def test_a_watch_that_is_idle_slow_or_paused_has_not_stalled(node, monkeyp
         stream._recorder.ready.clear()
         with pytest.raises(BackupError, match="stalled"):
             await stream.probe()
+
+
+async def test_an_interrupted_stream_is_freed_without_the_garbage_collector(node, request):
+    async def fail():
+        raise BackupError("interrupted")
+
+    async def upload(_segment, _cut):
+        pass
+
+    request.addfinalizer(gc.enable)
+    gc.disable()
+    async with (
+        Client(node.direct_url, timeout_seconds=60, prefer_leader=False) as client,
+        client.watch(prefix=b"") as watch,
+    ):
+        stream = archiver._Stream(client, watch, "c", node.revision, upload, earlier_probes=())
+        with pytest.raises(BackupError):
+            await stream.run(asyncio.Event(), fail())
+    stream = weakref.ref(stream)
+    await until(lambda: stream() is None)

@@ -244,6 +244,7 @@ class _Stream:
             for task in producers:
                 task.cancel()
             outcome_of_read, *_ = await asyncio.gather(*producers, return_exceptions=True)
+            self._watch.on_status = lambda _: None  # a cycle would keep this stream's changes
             if isinstance(outcome_of_read, OutOfOrderError):
                 uploader.cancel()
                 raise outcome_of_read
@@ -251,8 +252,11 @@ class _Stream:
             self._is_finished = True
             self._wake_uploader.set()
             await uploader
-        for task in done:
-            task.result()
+        try:
+            for task in done:
+                task.result()
+        finally:
+            del done, producers, task, _  # they hold the error, whose traceback holds them
 
     async def probe(self) -> None:
         """Send one probe, and raise if the watch has stalled."""
