@@ -10,6 +10,7 @@ Run them with `make bench`. These measure other things, and write no page:
     make bench BENCH_ARGS="--only python"       one scenario
     python -m benchmarks.large_requests         single requests over very many keys
     python -m benchmarks.fan_out                many watchers
+    python -m benchmarks.churn                  100,000 clients that come and go; needs root
     python -m benchmarks.overload               up to ten times the capacity; needs root
     make cost COMMITS="A B"                     function calls of two commits; ignores other load
 """

@@ -4,12 +4,13 @@ import asyncio
 from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import count
+from itertools import count, cycle
 from time import monotonic
 
 import grpc
 import psutil
 
+from benchmarks.churn import MARKERS, watching
 from raftkv.server.etcd import rpc_pb2 as rpc
 from tests.endurance.members import (
     MIB,
@@ -27,6 +28,7 @@ WATCH_DELAY_SECONDS_MAX = 10.0
 RENEWED_TTL_SECONDS = 15
 FREE_BYTES_MIN = 4 * MIB
 _POLL_SECONDS = 0.25
+_REPLACED_CLIENTS = 5
 
 
 def prefix(name: bytes) -> dict[str, bytes]:
@@ -67,6 +69,7 @@ class Observers:
             self._watch_the_quiet_key(),
             self._watch_the_load(),
             self._list_the_load(),
+            self._replace_clients(),
             self._sample_usage(),
         ]
 
@@ -201,6 +204,21 @@ class Observers:
             response = await self._members.call("KV/Range", request)
             assert len(response.kvs) == min(response.count, request.limit)
             self.counts["lists"] += 1
+
+    async def _replace_clients(self) -> None:
+        """Watching clients come and go at the member whose memory must level off."""
+        member = self._members.oldest
+        for protocol in cycle(MARKERS):
+            try:
+                async with (
+                    asyncio.timeout(WATCH_DELAY_SECONDS_MAX),
+                    watching(member.node.port, protocol, _REPLACED_CLIENTS),
+                ):
+                    await asyncio.sleep(_POLL_SECONDS)
+                self.counts["replaced clients"] += _REPLACED_CLIENTS
+            except (OSError, EOFError):  # it has no leader, or its volume is full
+                self.counts["refused clients"] += _REPLACED_CLIENTS
+                await asyncio.sleep(_POLL_SECONDS)
 
     async def _sample_usage(self) -> None:
         """No node exits, runs out of memory or fills its volume."""

@@ -11,7 +11,8 @@ Each cycle uses other sizes of keys and values:
    member must say what is wrong, and catch up by itself.
 5. Delete everything. Writes must resume without an administrator.
 
-The clients in `observers.py` check leases, watches, lists and resources all the time.
+The clients in `observers.py` check leases, watches, lists and resources all the time. Others keep
+connecting and leaving, so that memory grows if they leave anything behind.
 """
 
 import asyncio
@@ -287,5 +288,6 @@ async def test_the_cluster_keeps_working_at_its_limits(tmp_path: Path) -> None:
     print(f"peak of any member: {describe(observers.peak)}; {dict(observers.counts)}")  # noqa: T201
     checked = ("renewals", "expired leases", "quiet events", "events of the load", "lists")
     assert all(observers.counts[name] for name in checked)
+    assert observers.counts["replaced clients"] > observers.counts["refused clients"]
     check_usage_levels_off(peaks)
     assert max(lease_delays) < LEASE_DELAY_SECONDS_MAX
