@@ -266,7 +266,9 @@ class Admission:
             return None
         if permits.turns_for_newest and not permits.resuming:
             permits.turns_for_newest -= 1
-            share = next(x for x in reversed(self._waiting_since) if x.queue is permits.queue)
+            # A new request for a later page may belong to an old list.
+            newest_first = (x for x in reversed(self._waiting_since) if x.queue is permits.queue)
+            share = min(newest_first, key=lambda each: each.is_continuation)
             share.has_overtaken = True
         return share
 
