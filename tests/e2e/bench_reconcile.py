@@ -17,6 +17,7 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from functools import partial
 
+from raftkv_operator.model.machines import AUTOSCALER_SECONDS
 from tests.e2e.environment import open_cluster
 from tests.e2e.kubectl import E2EError, JsonObject, Kubectl, NotYetError, hold, wait_until
 from tests.e2e.operator_install import NAMESPACE
@@ -106,7 +107,9 @@ def _measure(suite: Suite, count: int, seconds: float, is_stalled: bool) -> Resu
             require = partial(_require, suite.kubectl, count, kind, reason)
             wait_until(f"all are {reason}", require, seconds=_FORM_SECONDS, interval_seconds=5)
     _say(f"{count} clusters are created")
-    hold(BACKOFF_SECONDS if is_stalled else 30)  # endpoints and probes must settle too
+    # A stalled cluster becomes Degraded once no autoscaler has added a machine, and the backoff
+    # then starts again. For the others, endpoints and probes must settle.
+    hold(AUTOSCALER_SECONDS + BACKOFF_SECONDS if is_stalled else 30)
     before, first = _versions(suite.kubectl), _sample(suite)
     hold(seconds)
     last, after = _sample(suite), _versions(suite.kubectl)
