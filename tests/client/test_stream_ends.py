@@ -86,7 +86,8 @@ async def test_a_stream_that_is_always_cut_gives_up(node):
 
 
 @pytest.mark.parametrize("has_tls", [False, True])
-def test_a_complete_stream_over_http_1_0_is_not_reset(tmp_path, has_tls):
+@pytest.mark.parametrize("connection", ["close", "keep-alive"])
+def test_a_complete_stream_over_http_1_0_ends_without_a_reset(tmp_path, has_tls, connection):
     authority = Authority(tmp_path)
     with embedded_node(**(tls_flags(authority) if has_tls else {})) as node:
         for number in range(10):
@@ -95,5 +96,6 @@ def test_a_complete_stream_over_http_1_0_is_not_reset(tmp_path, has_tls):
         if has_tls:
             sock = authority.client_context().wrap_socket(sock, server_hostname="127.0.0.1")
         with sock, sock.makefile("rb") as response:
-            sock.sendall(f"GET /v1/kv HTTP/1.0\r\nAccept: {LINES}\r\n\r\n".encode())
+            headers = f"Accept: {LINES}\r\nConnection: {connection}\r\n"
+            sock.sendall(f"GET /v1/kv HTTP/1.0\r\n{headers}\r\n".encode())
             assert response.read().count(b"}\n") == 10

@@ -108,7 +108,7 @@ class HttpServer(LimitedServer):
         """Close after this response if the connection may not be reused, or has an unread body."""
         is_draining = self.api.service.driver.draining_since is not None
         is_last = is_draining or _is_guest(request) or _needs_tls(request)
-        if is_last or not request.content.is_eof():
+        if is_last or _ends_by_closing(request, sent) or not request.content.is_eof():
             sent.force_close()
 
     async def _send_stream(
@@ -117,7 +117,7 @@ class HttpServer(LimitedServer):
         sent = web.StreamResponse(headers=headers)
         self._close_if_due(request, sent)
         # HTTP/1.0 has no final chunk, so only a reset can show that the body is incomplete.
-        ends_by_closing = request.version == HttpVersion10 and sent.content_length is None
+        ends_by_closing = _ends_by_closing(request, sent)
         if ends_by_closing and request.transport is not None:
             reset_on_close(request.transport, is_enabled=True)
         await sent.prepare(request)
@@ -188,6 +188,11 @@ class _LiveConnection:
     def abort(self) -> None:
         if self._transport is not None:
             self._transport.abort()
+
+
+def _ends_by_closing(request: web.BaseRequest, sent: web.StreamResponse) -> bool:
+    """Return whether a body has neither a length nor chunks, even if keep-alive was requested."""
+    return request.version == HttpVersion10 and sent.content_length is None
 
 
 def _is_guest(request: web.BaseRequest) -> bool:
