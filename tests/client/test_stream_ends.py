@@ -48,10 +48,9 @@ async def test_a_complete_stream_takes_one_request(node, client):
     assert len(node.relay.requests) == 1
 
 
-@pytest.mark.parametrize("headers", [END_LINE, {}], ids=["current", "released"])
 @pytest.mark.parametrize(("count", "rest"), [(0, b""), (1, b""), (2, b'{"key'), (3, b"")])
-async def test_a_cut_stream_continues_at_its_revision(node, client, headers, count, rest):
-    node.relay.faults = in_turn(first_lines(node, count, headers, rest))
+async def test_a_cut_stream_continues_at_its_revision(node, client, count, rest):
+    node.relay.faults = in_turn(first_lines(node, count, END_LINE, rest))
     node.put("k3", b"later")
     assert await keys_of(client.stream("k")) == KEYS
 
@@ -68,13 +67,6 @@ async def test_a_released_nodes_complete_stream_outlasts_a_compaction(node, clie
     compact(node)
     node.put("k3", b"later")
     assert await keys_of(client.stream("k")) == KEYS
-
-
-async def test_a_released_nodes_cut_stream_raises_after_a_compaction(node, client):
-    node.relay.faults = in_turn(first_lines(node, 2, {}))
-    compact(node)
-    with pytest.raises(CompactedError):
-        await keys_of(client.stream("k"))
 
 
 async def test_a_stream_that_is_always_cut_gives_up(node):

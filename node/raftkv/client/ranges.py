@@ -5,7 +5,7 @@ from typing import Final
 
 from raftkv.client.arguments import checked_bytes, checked_number, checked_text
 from raftkv.client.calls import ClientBase
-from raftkv.client.errors import CompactedError, UnreachableError
+from raftkv.client.errors import UnreachableError
 from raftkv.client.keys import read_query
 from raftkv.client.model import Consistency, Data, Deleted, Fence, Item, Page
 from raftkv.client.protocol.requests import Request
@@ -180,25 +180,12 @@ class RangeCalls(ClientBase):
                         item = decode_line(line, ItemBody).item(revision)
                         start = item.key + b"\x00"
                         yield item
-                marks_end = (
-                    b"x-raftkv-end-line" in stream.response.headers
-                )  # 0.6 and earlier do not
-                if not (marks_end or await self._had_keys(prefix, start, end, revision)):
+                if b"x-raftkv-end-line" not in stream.response.headers:  # a node of 0.6 or earlier
                     return
             except BrokenStreamError as error:
                 reason = str(error)
             if start == opened_at:
                 streams.leave(UnreachableError(f"the range is incomplete: {reason}"))
-
-    async def _had_keys(self, prefix: Data, start: bytes, end: Data, revision: int) -> bool:
-        """Return whether a range had any key at ``revision``, as far as the store still knows."""
-        if start == checked_bytes("end", end) != b"":
-            return False
-        try:
-            return await self.count(prefix, start=start, end=end, revision=revision) > 0
-        except CompactedError:
-            page = await self.list(prefix, start=start, end=end, keys_only=True)
-            return any(item.create_revision <= revision for item in page.items)
 
     async def delete_range(
         self,
