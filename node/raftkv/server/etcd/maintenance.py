@@ -196,8 +196,8 @@ class Maintenance:
             await service.await_acknowledged()
             return
         acknowledged = service.acknowledged_revision
-        try:
-            await service.barrier(min(TIMEOUT_SECONDS, (call.timeout_seconds or inf) / 2))
+        try:  # the snapshot itself may need most of the deadline
+            await service.barrier(min(TIMEOUT_SECONDS, (call.timeout_seconds or inf) / 10))
         except Refused:
             if view.status().leader is not None and view.revision < acknowledged:
                 raise
