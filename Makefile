@@ -123,6 +123,12 @@ test-lowest: $(VENV)-lowest/.installed ## test with the oldest supported version
 test-previous: $(COMPILED) ## run the previous release's tests of the client and the command line
 	$(BIN)/python -m tests.previous_release -n $(WORKERS) --dist worksteal $(PYTEST_ARGS)
 
+# Debian's package would start a service.
+nginx: ## add conda-forge's nginx to build/tools, unless the machine has one (needs micromamba)
+	mkdir -p build/tools
+	command -v nginx || { micromamba create -q -y -p $(CURDIR)/build/nginx -c conda-forge nginx && \
+	  ln -sf ../nginx/sbin/nginx build/tools/nginx; }
+
 tools: ## build etcd, etcdctl and h2spec in build/tools, for the PATH of test-long (needs Go)
 	go build -C tests/compatibility/robustness -o $(CURDIR)/build/tools/etcd go.etcd.io/etcd/server/v3
 	go build -C tests/compatibility/robustness -o $(CURDIR)/build/tools/etcdctl go.etcd.io/etcd/etcdctl/v3

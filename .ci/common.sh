@@ -137,13 +137,6 @@ install_python() {
   fi
 }
 
-# Add nginx to the tools, unless the machine has it. Debian's package would start a service.
-install_nginx() {
-  "${as_user[@]}" sh -c 'command -v nginx' >/dev/null && return
-  "${as_user[@]}" micromamba create -q -y -p "$PWD/build/nginx" -c conda-forge nginx
-  "${as_user[@]}" ln -sf ../nginx/sbin/nginx build/tools/nginx
-}
-
 install_image_python() {
   install_python "$(sed -nE 's/^FROM python:([0-9]+\.[0-9]+).*/\1/p' Dockerfile | head -1)"
   python+=(PIP=) # the oldest pip does not run on this version

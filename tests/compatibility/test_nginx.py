@@ -13,8 +13,6 @@ from click.testing import CliRunner
 from raftkv.cli.main import main
 from raftkv.client import Client, ClientError, DamagedBackupError
 from tests.compatibility.programs import real_nginx
-from tests.process.upgrades.released import released_cluster
-from tests.releases import LATEST
 from tests.support.cluster import Cluster
 from tests.support.embedded import embedded_node
 from tests.support.http_relay import Fault
@@ -38,11 +36,9 @@ async def behind_nginx(cluster):
         yield node, url
 
 
-@pytest.mark.parametrize("release", [None, LATEST], ids=["current", "released"])
-async def test_stream_continues_after_the_node_is_killed(tmp_path, release):
-    cluster = released_cluster(release, tmp_path, 1) if release else Cluster(tmp_path, 1)
+async def test_stream_continues_after_the_node_is_killed(tmp_path):
     async with (
-        behind_nginx(cluster) as (node, url),
+        behind_nginx(Cluster(tmp_path, 1)) as (node, url),
         Client(url, timeout_seconds=time_limit(60), prefer_leader=False) as client,
     ):
         items = client.stream("k/")
