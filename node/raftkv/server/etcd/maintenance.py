@@ -200,7 +200,7 @@ class Maintenance:
             await service.barrier(min(TIMEOUT_SECONDS, (call.timeout_seconds or inf) / 10))
         except Refused:
             if view.status().leader is not None and view.revision < acknowledged:
-                raise
+                await service.barrier(self._etcd.timeout_of(call))
 
     async def hash(self, caller: Caller, _request: HashRequest) -> HashResponse:
         current = await self.hash_kv(caller, HashKVRequest())
