@@ -9,9 +9,11 @@ from raftkv.kv.changes import ChangesAfter
 from raftkv.kv.commands import Delete, DeleteRange, Put, encode_command
 from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.node.messages import Failure, FailureCode
+from raftkv.server.api.settings import ApiSettings
+from raftkv.server.config.flags import Flags
 from raftkv.server.etcd import concurrency
 from raftkv.server.etcd import rpc_pb2 as rpc
-from tests.server.etcd.client import RpcError
+from tests.server.etcd.client import RpcError, etcd
 from tests.support.waiting import until
 
 
@@ -147,6 +149,20 @@ async def test_holder_keeps_the_lock_if_its_second_call_fails(client):
     with pytest.raises(RpcError):
         await lock(client, 1).next()
     assert list(driver.items) == [b"l/1"]
+
+
+async def test_campaign_replicates_its_value_once(client):
+    asked = rpc.CampaignRequest(name=b"l", lease=await lease(client, 1), value=b"a candidate")
+    await call(client, "election", "Campaign", asked).next()
+    assert encode_command(client.driver.commands[-1]).count(asked.value) == 1
+
+
+async def test_campaign_accepts_the_largest_value():
+    value = bytes(16 << 20)
+    async with etcd(settings=ApiSettings("n1", Flags(max_value_bytes=len(value)))) as client:
+        asked = rpc.CampaignRequest(name=b"l", lease=await lease(client, 1), value=value)
+        won = await call(client, "election", "Campaign", asked).next()
+        assert client.driver.items[won.leader.key].value == value
 
 
 async def test_waiter_fails_when_its_lease_is_revoked(client):

@@ -18,6 +18,7 @@ from raftkv.kv.commands import (
     EtcdDelete,
     EtcdPut,
     EtcdRange,
+    EtcdTxn,
     Target,
 )
 from raftkv.kv.outcomes import Branched, Item, Selected
@@ -28,7 +29,7 @@ from raftkv.server.auth.access import NODE, Caller, ReadKey, ReadRange, WriteKey
 from raftkv.server.driver.driver import HowToRead
 from raftkv.server.etcd import errors
 from raftkv.server.etcd.errors import EtcdError, RpcStatus
-from raftkv.server.etcd.keys import txn_of
+from raftkv.server.etcd.keys import KEYS_MAX
 from raftkv.server.etcd.leases import Leases
 from raftkv.server.etcd.messages import bounds, key_value, lease_from_wire, lease_to_wire
 from raftkv.server.etcd.rpc_pb2 import (
@@ -48,6 +49,7 @@ from raftkv.server.etcd.rpc_pb2 import (
     UnlockResponse,
 )
 from raftkv.server.etcd.service import TIMEOUT_SECONDS, EtcdService
+from raftkv.server.etcd.wire import MESSAGE_BYTES_MAX
 from raftkv.server.grpc.call import Call, Code
 from raftkv.server.loop.tracebacks import drop_traceback
 from raftkv.server.problems import COMPACTED, Refused
@@ -225,8 +227,12 @@ class Concurrency:
         caller.must_be_allowed(WriteKey(key), ReadRange(prefix, end_of_prefix(prefix)))
         await self._etcd.service.must_be_allowed_lease(caller, lease, WriteLease)
         # A key that exists is written too, which protects it from `_leave` of an earlier call.
-        create, adopt = EtcdPut(key, value or b"", lease), EtcdPut(key, value, lease)
-        join = EtcdBranch((_created_at(key, 0),), (create, EtcdRange(key)), (adopt, EtcdRange(key)))
+        write, read_back = EtcdPut(key, value, lease), EtcdRange(key, with_values=False)
+        if value is None:
+            create = EtcdPut(key, b"", lease)
+            join = EtcdBranch((_created_at(key, 0),), (create, read_back), (write, read_back))
+        else:
+            join = EtcdBranch(success=(write, read_back))
         joining = self._in_background(self._transact(join, caller, outlives_call=True))
         try:
             own = _own_key(await asyncio.shield(joining))
@@ -257,9 +263,8 @@ class Concurrency:
         Calls with the same lease share their key, so it stays if another one may rely on it.
         """
         try:
-            joined = await joining
-            own = _own_key(joined)
-            if not joined.succeeded and await self._predecessor(prefix, own) is None:
+            own = _own_key(await joining)
+            if own.version > 1 and await self._predecessor(prefix, own) is None:
                 return  # an earlier call may have acquired the lock
             # The client may have called again, also through another member.
             is_last = EtcdCompare(
@@ -321,7 +326,9 @@ class Concurrency:
     async def _transact(
         self, branch: EtcdBranch, caller: Caller, *, outlives_call: bool = False
     ) -> Branched:
-        return await self._etcd.write(txn_of(branch), Branched, caller, outlives_call=outlives_call)
+        # It reads at most one key, so its result needs no limit and is never deferred.
+        txn = EtcdTxn(branch, KEYS_MAX, KEYS_MAX, result_bytes_max=MESSAGE_BYTES_MAX)
+        return await self._etcd.write(txn, Branched, caller, outlives_call=outlives_call)
 
 
 def _prefix(name: bytes) -> bytes:
@@ -332,7 +339,7 @@ def _prefix(name: bytes) -> bytes:
 
 def _own_key(joined: Branched) -> Item:
     found = joined.results[-1]
-    assert isinstance(found, Selected), "both branches read the caller's key"
+    assert isinstance(found, Selected), "every branch reads the caller's key"
     (own,) = found.items
     return own
 

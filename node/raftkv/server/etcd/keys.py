@@ -467,11 +467,6 @@ def _is_serializable(request: TxnRequest) -> bool:
     return bool(ops) and all(op.request_range.serializable for op in ops)
 
 
-def txn_of(branch: EtcdBranch) -> EtcdTxn:
-    """Wrap a branch that reads only single keys in a transaction."""
-    return EtcdTxn(branch, KEYS_MAX, KEYS_MAX, _RESULT_BYTES_MAX)
-
-
 def _plain_put(branch: EtcdBranch) -> Put | None:
     """Return the cheaper `Put` command if it is equivalent to ``branch``."""
     if branch.compares or len(branch.success) != 1:
