@@ -143,7 +143,7 @@ def _contenders(commit: str, against: str, rivals: Path, directory: Path) -> lis
     try:
         ours = raftkv_at(commit, OURS, directory)
         if against == ETCD:
-            return [ours, Contender(ETCD, [str(rivals)], is_etcd=True)]
+            return [ours, Contender(ETCD, [str(rivals)])]
         return [ours, raftkv_at(against, against, directory)]
     except CalledProcessError as error:
         raise click.UsageError("--commit and --against must name commits of this clone") from error

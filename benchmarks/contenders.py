@@ -15,10 +15,9 @@ from benchmarks.systems import Etcd, RaftKV, System
 class Contender(NamedTuple):
     name: str
     python: Sequence[str]  # the command of a Python that imports its clients
-    is_etcd: bool = False
 
     def cluster(self, directory: Path, **options: Any) -> System:
-        if self.is_etcd:
+        if self.name == Etcd.name:
             return Etcd(directory, **options)
         cluster = RaftKV(directory, **options)
         cluster.name = self.name
@@ -27,12 +26,17 @@ class Contender(NamedTuple):
         return cluster
 
 
-def raftkv_at(commit: str, name: str, directory: Path) -> Contender:
+def source_of(commit: str, directory: Path) -> Path:
     """Extract ``commit`` below ``directory``, unless it is ".", which means the working tree."""
-    root = ROOT
-    if commit != ".":
-        root = Path(mkdtemp(dir=directory))
-        archive = subprocess.check_output(["git", "archive", commit, "node"], cwd=ROOT)
-        subprocess.run(["tar", "x"], input=archive, cwd=root, check=True)
+    if commit == ".":
+        return ROOT
+    root = Path(mkdtemp(dir=directory))
+    archive = subprocess.check_output(["git", "archive", commit, "node"], cwd=ROOT)
+    subprocess.run(["tar", "x"], input=archive, cwd=root, check=True)
+    return root
+
+
+def raftkv_at(commit: str, name: str, directory: Path) -> Contender:
+    root = source_of(commit, directory)
     compileall.compile_dir(root / "node", quiet=1)  # the time to start is measured
     return Contender(name, ("env", f"PYTHONPATH={root / 'node'}", sys.executable))

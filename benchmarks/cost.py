@@ -31,6 +31,7 @@ from typing import Any, Final
 from h2.connection import H2Connection
 from h2.events import DataReceived, StreamEnded
 
+from benchmarks.contenders import source_of
 from raftkv.client.protocol.endpoints import Endpoints
 from raftkv.client.protocol.origin import parse_endpoint
 from raftkv.client.protocol.requests import Repeat, Request
@@ -390,12 +391,8 @@ def measure(source: Path) -> dict[str, float]:
 
 
 def _measure_commit(commit: str) -> dict[str, float]:
-    if commit == ".":
-        return measure(_ROOT)
-    archive = subprocess.check_output(["git", "archive", commit, "node"], cwd=_ROOT)
     with tempfile.TemporaryDirectory() as directory:
-        subprocess.run(["tar", "x"], input=archive, cwd=directory, check=True)
-        return measure(Path(directory))
+        return measure(source_of(commit, Path(directory)))
 
 
 def main() -> None:

@@ -156,7 +156,8 @@ async def python(run: Comparison) -> None:
     ):
         run.sides = []
         for contender, cluster in zip(run.contenders, clusters, strict=True):
-            nodes, system = await leader_first(cluster), "etcd" if contender.is_etcd else "raftkv"
+            nodes = await leader_first(cluster)
+            system = "etcd" if contender.name == ETCD else "raftkv"
             command = [*contender.python, "-P", _PYTHON_PROGRAM, system, style, nodes[0].port]
             program = await run.stack.enter_async_context(running(command))
             run.sides.append(Side(cluster.name, nodes, program))
