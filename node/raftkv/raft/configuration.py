@@ -449,7 +449,7 @@ class Quorum:
         round that proves leadership (thesis 6.4).
         """
         values = [sorted(map(value_of, half))[-majority(len(half))] for half in self.halves]
-        return min(values, default=0)
+        return min(values) if values else 0
 
     def vote_result(self, votes: Mapping[NodeId, bool]) -> VoteResult:
         """Tally the votes received so far. Outstanding votes may still go either way."""

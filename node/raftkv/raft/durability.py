@@ -15,6 +15,8 @@ Source: paper fig. 2 ("updated on stable storage before responding"), thesis 3.8
 
 from dataclasses import dataclass, field
 
+import msgspec
+
 from raftkv.raft.log import RaftLog
 from raftkv.raft.messages import (
     AppendResp,
@@ -28,8 +30,7 @@ from raftkv.raft.messages import (
 )
 
 
-@dataclass(frozen=True, slots=True)
-class Write:
+class Write(msgspec.Struct, frozen=True):
     """One disk write for the host to start. No other is issued until it completes.
 
     The host writes ``hard_state`` (if not None) and ``entries`` atomically. An entry at an index

@@ -33,9 +33,10 @@ Source: the structure follows ``rawnode.go`` in etcd-io/raft.
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
 from types import MappingProxyType
-from typing import Final, NamedTuple, assert_never
+from typing import Final, assert_never
+
+import msgspec
 
 from raftkv.raft import election, membership, reading, replication
 from raftkv.raft.configuration import ConfigChange
@@ -90,24 +91,23 @@ BOOTSTRAP_ENTRY: Final = EntryId(term=1, index=1)
 _NO_PROGRESS: Mapping[NodeId, Progress] = MappingProxyType({})
 
 
-@dataclass(slots=True)
-class Ready:
+class Ready(msgspec.Struct):
     """The work that the host must do now. The core issues each item only once."""
 
     soft_state: SoftState | None = None  # set if it changed since the last Ready
-    messages: list[Message] = field(default_factory=list)  # may be sent now
+    messages: list[Message] = []  # may be sent now
     write: Write | None = None  # to be started now; always None while a write is in flight
     # To be applied in order.
-    committed_entries: list[Entry] = field(default_factory=list)
-    read_states: list[ReadState] = field(default_factory=list)
-    reads_dropped: list[int] = field(default_factory=list)  # contexts that will never be confirmed
+    committed_entries: list[Entry] = []
+    read_states: list[ReadState] = []
+    reads_dropped: list[int] = []  # contexts that will never be confirmed
     conf_state: ConfState | None = None  # set if the current configuration changed
     # The peers to stay connected to, if they changed: the other members and those just removed.
     contacts: tuple[Member, ...] | None = None
-    snapshots_needed: list[SnapshotNeeded] = field(default_factory=list)
+    snapshots_needed: list[SnapshotNeeded] = []
 
 
-class Positions(NamedTuple):
+class Positions(msgspec.Struct, frozen=True):
     """The current indexes of this node's log."""
 
     is_leader: bool

@@ -9,6 +9,8 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import ClassVar
 
+import msgspec
+
 from raftkv.raft.messages import Index, NodeId, Term
 from raftkv.raft.progress import Progress
 
@@ -22,8 +24,7 @@ class Role(StrEnum):
     LEADER = "leader"
 
 
-@dataclass(frozen=True, slots=True)
-class SoftState:
+class SoftState(msgspec.Struct, frozen=True):
     """Volatile state that is reported to the host and need not survive a restart."""
 
     role: Role
@@ -31,24 +32,21 @@ class SoftState:
     term: Term
 
 
-@dataclass(frozen=True, slots=True)
-class ReadState:
+class ReadState(msgspec.Struct, frozen=True):
     """A confirmed read: ``context`` may be served once ``index`` has been applied."""
 
     context: int
     index: Index
 
 
-@dataclass(frozen=True, slots=True)
-class WaitingRead:
+class WaitingRead(msgspec.Struct, frozen=True):
     """A pending request for a read index. ``requester`` is None for the local host."""
 
     context: int
     requester: NodeId | None
 
 
-@dataclass(frozen=True, slots=True)
-class ReadRound:
+class ReadRound(msgspec.Struct, frozen=True):
     """The requests that one heartbeat round confirms, and the commit index at its start."""
 
     number: int

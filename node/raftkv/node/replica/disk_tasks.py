@@ -6,8 +6,9 @@ of `complete`, unless the task was started with a handler for refusals.
 
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import Any, TypeVar
+
+import msgspec
 
 from raftkv.node.events import DiskDone, SubmitDisk
 from raftkv.storage.disk import DiskError, DiskQueue, DiskResult, DiskTask, Run
@@ -19,8 +20,7 @@ T = TypeVar("T")
 Refusal = SnapshotRefusedError | StorageError
 
 
-@dataclass(slots=True)
-class _Running:
+class _Running(msgspec.Struct):
     task: DiskTask[Any]
     done: Callable[[Any], None]
     queue: DiskQueue

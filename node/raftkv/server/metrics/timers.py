@@ -42,7 +42,7 @@ class LogTimes:
         """Record the positions after a turn. They are None during recovery."""
         if positions is None:
             return
-        is_leader, last_index, handed_out_index, commit_index = positions
+        is_leader, last_index = positions.is_leader, positions.last_index
         unwritten, uncommitted = self._unwritten, self._uncommitted
         if not is_leader:
             uncommitted.clear()  # a new leader decides whether and when they commit
@@ -61,9 +61,9 @@ class LogTimes:
             unwritten.clear()
             uncommitted.clear()
         self._last_index = last_index
-        while unwritten and unwritten[0][0] <= handed_out_index:
+        while unwritten and unwritten[0][0] <= positions.handed_out_index:
             self._queued(now - unwritten.popleft()[1])
-        while uncommitted and uncommitted[0][0] <= commit_index:
+        while uncommitted and uncommitted[0][0] <= positions.commit_index:
             self._committed(now - uncommitted.popleft()[1])
 
 
