@@ -290,9 +290,9 @@ class Node:
                     self._watch_disk(core)
                 if not self.is_stopped:
                     ready = self._offer(core)
-                    has_entries = bool(self.applying.waiting)
-                    if has_entries and (self._submissions or self._outbox):
+                    if self._submissions or self._outbox.messages:
                         yield from self._take_effects()
+                    has_entries = bool(self.applying.waiting)
                     is_writing = self._wal_writes.started_at is not None
                     if not has_entries or not self.applying.should_defer(
                         core.raft, is_ticking=is_ticking, is_writing=is_writing
@@ -777,7 +777,7 @@ class Node:
 
     def _take_effects(self) -> list[Effect]:
         core = self.core
-        if core is not None:
+        if core is not None and self._outbox.messages:
             self._effects += self._outbox.take(core.identity.cluster_id, core.identity.member_id)
         # Followers write in parallel with the leader (thesis 10.2.1). Send to them before
         # submitting to the disk, because the driver may write to the page cache synchronously.

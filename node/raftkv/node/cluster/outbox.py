@@ -46,36 +46,34 @@ class Outbox:
     """Collects the outgoing messages of one turn."""
 
     def __init__(self) -> None:
-        self._messages: dict[tuple[NodeId, Channel], list[PeerMessage]] = {}
-
-    def __len__(self) -> int:
-        """Return a lower bound on the number of frames."""
-        return len(self._messages)
+        self.messages: dict[tuple[NodeId, Channel], list[PeerMessage]] = {}
 
     def add(self, receiver: NodeId, message: PeerMessage) -> None:
         channel = _CHANNELS.get(type(message), Channel.CONTROL)
         if type(message) is ForwardReplies and _data_bytes(message) < WINDOW_BYTES_MIN:
             channel = Channel.CONTROL  # a renewal's response must not wait behind entries
-        self._messages.setdefault((receiver, channel), []).append(message)
+        self.messages.setdefault((receiver, channel), []).append(message)
 
     def take(self, cluster_id: str | None, sender: NodeId) -> list[Send]:
         """Remove and return all frames. A node without a cluster sends nothing."""
         sends: list[Send] = []
         if cluster_id is not None:
-            for (receiver, channel), messages in self._messages.items():
+            for (receiver, channel), messages in self.messages.items():
                 sends += [
                     Send(channel, PeerFrame(cluster_id, sender, receiver, part))
                     for part in split(messages, _data_bytes)
                 ]
-        self._messages.clear()
+        self.messages.clear()
         return sends
 
 
 def split(items: list[T], size_of: Callable[[T], int]) -> list[tuple[T, ...]]:
     """Divide ``items`` into runs that each fit in a frame, or are a single item."""
+    if len(items) == 1:
+        return [tuple(items)]
     parts: list[tuple[T, ...]] = []
     start = part_bytes = 0
-    for position, size in enumerate(map(size_of, items) if len(items) > 1 else ()):
+    for position, size in enumerate(map(size_of, items)):
         if part_bytes + size > FRAME_BYTES_MAX and position > start:
             parts.append(tuple(items[start:position]))
             start, part_bytes = position, 0
