@@ -9,7 +9,6 @@ the dirty pages, so a second fsync would succeed without writing them (Rebello e
 Applications Recover from fsync Failures?', ATC 2020).
 """
 
-import contextlib
 import errno
 import fcntl
 import io
@@ -133,8 +132,10 @@ if sys.platform == "linux":
             return True
 
         def collect(self) -> None:
-            with contextlib.suppress(BlockingIOError):
+            try:  # noqa: SIM105 - `suppress` would add three calls to each write
                 self._context.poll()
+            except BlockingIOError:
+                pass
             if self._result is None:
                 self._process_events(0, 0)
             result, in_flight = self._result, self._in_flight
@@ -247,8 +248,8 @@ class OsDisk:
 
     def _perform_one(self, op: DiskOp) -> DiskResult:  # noqa: C901, PLR0912 - one arm per operation
         match op:
-            case Pwrite(handle, offset, chunks):
-                _write_all(handle, offset, chunks)
+            case Pwrite():
+                _write_all(op.handle, op.offset, op.chunks)
             case Fdatasync(handle, evicted_bytes):
                 sync_data(handle)
                 if sys.platform == "linux" and evicted_bytes:

@@ -412,6 +412,27 @@ async def test_idle_node_gets_its_ticks_together_and_before_any_input(setting: S
     )
 
 
+async def test_idle_node_still_wakes_after_inputs_that_leave_it_idle(setting: Setting) -> None:
+    node = FakeNode(sleeps=4)
+    driver = setting.driver(node, tick_seconds=0.005)
+    await driver.start()
+    await until(lambda: node.events(Tick), what="it sleeps")
+    for _ in range(5):
+        driver.post(PollMembers())
+        await asyncio.sleep(0)
+    count = len(node.events(Tick))
+    await until(lambda: len(node.events(Tick)) > count + 1, what="its timer has fired twice")
+
+
+async def test_turn_without_input_does_not_run_the_node(setting: Setting) -> None:
+    node, parsed = FakeNode(), asyncio.Event()
+    driver = setting.driver(node)
+    await driver.start()
+    driver.turns.before(parsed.set)
+    await parsed.wait()
+    assert node.turns == []
+
+
 async def test_a_late_tick_counts_once(setting: Setting, virtual_time: VirtualLoop) -> None:
     node = FakeNode()
     driver = setting.driver(node, tick_seconds=0.05)

@@ -126,13 +126,13 @@ class WalQueue:
             self._thread.submit(submission)
 
     def _start_in_kernel(self, submission: SubmitDisk) -> bool:
-        match submission.ops:
-            case (Pwrite(chunks=chunks) as write, Fdatasync(evicted_bytes=0) as sync):
-                pass
-            case _:
-                return False
         kernel = self._kernel
-        if kernel is None or sum(map(len, chunks)) > LOOP_WRITE_BYTES_MAX:
+        if kernel is None or len(submission.ops) != 2:
+            return False
+        write, sync = submission.ops
+        if type(write) is not Pwrite or type(sync) is not Fdatasync:
+            return False
+        if sync.evicted_bytes or sum(map(len, write.chunks)) > LOOP_WRITE_BYTES_MAX:
             return False
         started_at = time.perf_counter()
 

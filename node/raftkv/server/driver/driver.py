@@ -125,6 +125,7 @@ class Driver:
         "_logged",
         "_loop",
         "_metrics",
+        "_must_continue",
         "_node",
         "_page_cache",
         "_pending",
@@ -132,6 +133,7 @@ class Driver:
         "_tick_due_at",
         "_tick_seconds",
         "_tick_timer",
+        "_wakes_at",
         "draining_since",
         "is_repairable",
         "is_watched",
@@ -177,6 +179,7 @@ class Driver:
         #: Schedules the turns, in which protocol servers also parse and write.
         self.turns = Turns(self._run_node)
         self._events: list[Event] = []  # inputs since the last turn
+        self._must_continue = False  # whether the node has work even without inputs
         # Pending requests and their callbacks.
         self._pending: dict[RequestId, tuple[Request[Any], Done]] = {}
         #: Returns an id for a new request.
@@ -184,6 +187,7 @@ class Driver:
         self._tick_due_at = 0.0
         self._tick_timer: asyncio.TimerHandle | None = None
         self._idle_ticks = 0  # that the timer sleeps through, from `_tick_due_at` on
+        self._wakes_at: float | None = None  # while the timer sleeps
         self._commit_timer: asyncio.TimerHandle | None = None
         self._commit_due_at = 0.0
         self._is_closing = False
@@ -387,8 +391,10 @@ class Driver:
         try:
             if self._idle_ticks:
                 events[:0] = self._slept_ticks()
-            for effect in self._node.handle(events, self._loop.time()):
-                self._perform[type(effect)](effect)
+            if events or self._must_continue:  # a turn may only have parsed a client's input
+                self._must_continue = False
+                for effect in self._node.handle(events, self._loop.time()):
+                    self._perform[type(effect)](effect)
             if self._idle_ticks or (events and type(events[-1]) is Tick):
                 self._sleep(self._node.idle_ticks())
         except Exception as error:  # noqa: BLE001 - the only place that stops the process
@@ -437,6 +443,7 @@ class Driver:
         )
 
     def _on_continue(self, _: Continue) -> None:
+        self._must_continue = True
         self.turns.request()
 
     def _on_set_commit_timer(self, timer: SetCommitTimer) -> None:
@@ -477,13 +484,17 @@ class Driver:
     def _sleep(self, ticks: int) -> None:
         """Let the timer sleep through ``ticks``, or fire for each tick if that is 0."""
         if (ticks or self._idle_ticks) and self._tick_timer is not None and not self._is_closing:
-            self._tick_timer.cancel()
             at = self._tick_due_at + max(ticks - 1, 0) * self._tick_seconds
-            wake = partial(self._on_idle_timer, at) if ticks else self._on_tick_timer
-            self._tick_timer = self._loop.call_at(at, wake)
+            # A follower that only confirms reads gets here for each of them.
+            if not ticks or at != self._wakes_at:
+                self._tick_timer.cancel()
+                wake = partial(self._on_idle_timer, at) if ticks else self._on_tick_timer
+                self._tick_timer = self._loop.call_at(at, wake)
+                self._wakes_at = at if ticks else None
         self._idle_ticks = 0 if self._is_closing else ticks
 
     def _on_idle_timer(self, due_at: float) -> None:
+        self._wakes_at = None
         self._metrics.event_loop_lag_seconds.observe(max(0.0, self._loop.time() - due_at))
         self.turns.request()
 
