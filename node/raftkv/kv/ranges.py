@@ -230,6 +230,8 @@ class _PageReader:
         count = min(len(keys), self._limit - self._count)
         if self._query.with_values:
             count = self._take_values(keys[:count], cur_records)
+        elif (size := sum(map(len, keys[:count]))) <= self._bytes_left:
+            self._bytes_left -= size
         elif count:
             sizes = list(accumulate(map(len, keys[:count]), initial=0))
             count = max(bisect_right(sizes, self._bytes_left) - 1, 0 if self._count else 1)

@@ -282,7 +282,9 @@ class Slice:
         count = 0
         resume: bytes | None = start
         while resume is not None and count <= count_max:
-            cur_records, resume = self.write().skim(Table.CUR, resume, end, count_max + 1 - count)
+            # Most ranges are short, and a large step reads far beyond their end.
+            size = min(CHUNK_KEYS + 4 * count, count_max + 1 - count)
+            cur_records, resume = self.write().skim(Table.CUR, resume, end, size)
             count += len(cur_records)
         return count
 

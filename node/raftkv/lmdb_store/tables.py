@@ -39,6 +39,7 @@ _DIGEST_BYTES: Final = 16
 _CRC_ZERO: Final = 0x9BE09BAB  # the four bytes, little-endian, whose CRC32C is zero
 _pack_crc: Final = struct.Struct("<I").pack
 _value: Final = itemgetter(1)
+_without_crc: Final = itemgetter(slice(-4))
 # A chunk is read in growing batches, because each may extend beyond the end of the range.
 _FIRST_BATCH: Final = 8
 _BATCH_MAX: Final = 256
@@ -150,37 +151,26 @@ class LmdbTables:
         def is_beyond(key: bytes) -> bool:
             return key < start if is_reverse else end is not None and key >= end
 
-        keys: list[bytes] = []
-        values: list[bytes] = []
         cursor = self._seek_before(table, end) if is_reverse else self._seek(table, start)
         if cursor is None:
-            return Chunk(keys, values, None)
-        # Two iterators are faster than one that builds tuples.
-        twin = self._txn.cursor(self._databases[table])
-        twin.set_key(cursor.key())
-        next_keys = (cursor.iterprev if is_reverse else cursor.iternext)(values=False)
-        next_values = (twin.iterprev if is_reverse else twin.iternext)(keys=False)
-        size = _FIRST_BATCH
-        while len(keys) <= limit and not (keys and is_beyond(keys[-1])):
-            count = len(keys)
+            return Chunk([], [], None)
+        pairs = cursor.iterprev() if is_reverse else cursor.iternext()
+        parts: list[bytes] = []  # key, value, key, value, ...
+        while (count := len(parts) // 2) <= limit and not (parts and is_beyond(parts[-2])):
             if count > 1 and self._is_late():
                 limit = count - 1
                 break
-            keys += islice(next_keys, min(size, limit + 1 - count))
-            if len(keys) == count:
+            size = min(_FIRST_BATCH + count // 2, _BATCH_MAX, limit + 1 - count)
+            parts += chain.from_iterable(islice(pairs, size))
+            if len(parts) == 2 * count:
                 break
-            values += islice(next_values, len(keys) - count)
-            size = min(4 * size, _BATCH_MAX)
-        if len(values) < len(keys):
+        if crc32c(b"".join(parts)):
             raise _damaged(table)
-        interleaved = keys + values
-        interleaved[::2], interleaved[1::2] = keys, values
-        if crc32c(b"".join(interleaved)):
-            raise _damaged(table)
+        keys = parts[::2]
         del keys[bisect_left(keys, True, key=is_beyond) :]
         resume = keys[limit - is_reverse] if len(keys) > limit else None
         del keys[limit:]
-        return Chunk(keys, [value[:-4] for value in values[: len(keys)]], resume)
+        return Chunk(keys, list(map(_without_crc, parts[1 : 2 * len(keys) : 2])), resume)
 
     def _scan(
         self, database: int, start: bytes, end: bytes | None, is_reverse: bool
