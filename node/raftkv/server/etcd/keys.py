@@ -205,8 +205,9 @@ class Keys:
 
     def _range_end(self, query: EtcdRange, revision: int, total: int, has_more: bool) -> bytes:
         # The header has the store's current revision, even for a historical read.
-        header = self._etcd.current_header() if query.revision else self._etcd.header(revision)
-        return RangeResponse(header=header, more=has_more, count=total).SerializeToString()
+        revision = self._service.acknowledged_revision if query.revision else revision
+        totals = RangeResponse(more=has_more, count=total).SerializeToString()
+        return self._etcd.header_field(revision) + totals
 
     def range_stream(self, call: Call, message: bytes) -> None:
         """Send a range page by page, as fast as the client reads it."""

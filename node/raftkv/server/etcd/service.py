@@ -30,7 +30,7 @@ from raftkv.server.etcd import errors
 from raftkv.server.etcd.errors import EtcdError, status_of_reason
 from raftkv.server.etcd.rpc_pb2 import ResponseHeader
 from raftkv.server.etcd.stream_ends import LOG_IN_AGAIN
-from raftkv.server.etcd.wire import field
+from raftkv.server.etcd.wire import field, varint
 from raftkv.server.grpc.call import PATIENCE_SECONDS, Call, Code
 from raftkv.server.problems import UNAUTHENTICATED, Refused
 from raftkv.storage.identity import Identity
@@ -63,6 +63,8 @@ _NOT_AUTHENTICATED: Final = (
     errors.OLD_TOKEN,
 )
 
+_REVISION_TAG: Final = b"\x18"  # field 3 of a ResponseHeader
+
 
 @lru_cache(maxsize=4)
 def cluster_number(cluster_id: str) -> int:
@@ -89,6 +91,7 @@ class EtcdService:
         self.is_admin_port = is_admin_port
         self._audit = audit
         self._audits_writes = audit is not None and audit.has_writes
+        # The identity and the term, and the encoded header for them, which has no revision.
         self._last_header: tuple[object, bytes] = None, b""
         self._need_leader: dict[Call, float] = {}  # streams, and when they were opened
         self._leader_timer: asyncio.TimerHandle | None = None
@@ -102,10 +105,10 @@ class EtcdService:
 
     def header_field(self, revision: int) -> bytes:
         """Return `header` encoded as field 1, to which the other encoded fields can be appended."""
-        key = self.driver.view.identity, revision, self.driver.view.term
+        key = self.driver.view.identity, self.driver.view.term
         if key != self._last_header[0]:
-            self._last_header = key, field(1, _header(*key).SerializeToString())
-        return self._last_header[1]
+            self._last_header = key, self.header(revision=0).SerializeToString()
+        return field(1, self._last_header[1] + _REVISION_TAG + varint(revision))
 
     def caller(self, call: Call) -> Caller:
         """Return the caller. Invalid credentials are rejected by its first access check."""

@@ -22,7 +22,7 @@ concatenation of its header and its items, which are encoded separately, one pag
 
 import struct
 from collections.abc import Iterable
-from functools import reduce
+from functools import lru_cache, reduce
 from operator import or_
 from typing import Final
 
@@ -125,7 +125,7 @@ def encode_packed(number: int, packed: Packed) -> bytes:
     fields: list[Iterable[bytes]] = [
         map(headers.__getitem__, sizes),
         keys,
-        struct.Struct(f"{width}s" * count).unpack(rows),
+        _rows_format(width, count).unpack(rows),
     ]
     if values:
         fields += map(value_headers.__getitem__, sizes), values
@@ -133,6 +133,11 @@ def encode_packed(number: int, packed: Packed) -> bytes:
     for at, each_field in enumerate(fields):
         parts[at :: len(fields)] = each_field
     return b"".join(parts)
+
+
+@lru_cache(maxsize=8)  # each takes up to 100 kB, which is too much for the cache of `struct`
+def _rows_format(width: int, count: int) -> struct.Struct:
+    return struct.Struct(f"{width}s" * count)
 
 
 def _wire_leases(columns: list[bytes]) -> list[bytes]:
@@ -150,11 +155,13 @@ def _varint_columns(columns: list[bytes]) -> list[bytes]:
     The numbers 300 and 5 become AC 02 and 85 00. The second is padded to the width of the first,
     so the columns are AC 85 and 02 00.
     """
-    count = len(columns[0])
+    count, width = len(columns[0]), len(columns)
+    while width > 1 and columns[width - 1] == bytes(count):
+        width -= 1
     # Each column becomes one large integer, so that one operation shifts or masks all of its bytes.
-    ones, lanes = int.from_bytes(b"\x01" * count), [*map(int.from_bytes, columns), 0]
+    ones, lanes = int.from_bytes(b"\x01" * count), [*map(int.from_bytes, columns[:width]), 0]
     groups: list[int] = []
-    for bit in range(0, 64, 7):
+    for bit in range(0, 8 * width, 7):
         at, shift = divmod(bit, 8)
         low_bits = 0xFF >> shift & 0x7F
         low = lanes[at] >> shift & ones * low_bits
