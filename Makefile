@@ -203,7 +203,7 @@ screenshots-dashboards: $(DEV) ## take the screenshots of the dashboards for doc
 
 ##@ Benchmarks
 
-bench: $(DEV) $(VENV)-rivals/.installed ## compare with etcd and write docs/benchmarks.md: an hour; VOLUMES="DIR DIR DIR" adds cold starts
+bench: $(DEV) $(VENV)-rivals/.installed ## compare with etcd and write docs/benchmarks.md: 50 minutes; VOLUMES="DIR DIR DIR" adds cold starts
 	$(BIN)/python -m benchmarks --rivals $(VENV)-rivals/bin/python $(addprefix --volume ,$(VOLUMES)) $(BENCH_ARGS)
 
 COMMITS ?= HEAD .

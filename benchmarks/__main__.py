@@ -24,7 +24,7 @@ from benchmarks.contenders import Contender, raftkv_at
 from benchmarks.machine import inspect_machine, steal_seconds
 from benchmarks.results import Result
 from benchmarks.samples import ETCD, OURS, Measured, Recorder, rows
-from benchmarks.scenarios import METHOD, SCENARIOS, STEADY, STEADY_ROUNDS, Comparison, Setup
+from benchmarks.scenarios import METHOD, SCENARIOS, Comparison, Setup, needs_round
 from benchmarks.systems import NODES, Etcd
 
 _SCENARIO_SECONDS_MAX: Final = 1800.0
@@ -34,9 +34,9 @@ _NAMESPACES: Final = 200  # of the objects
 @click.command(context_settings={"help_option_names": ["-h", "--help"], "show_default": True})
 @click.option("--commit", default=".", help="The commit to measure, or . for the working tree.")
 @click.option("--against", default=ETCD, help="etcd, a commit, or . for the working tree.")
-@click.option("--rounds", type=click.IntRange(1), default=5)
-@click.option("--minutes", type=float, help="Start no round that would end later than this.")
-@click.option("--seconds", type=float, default=4.0, help="Duration of a row's slices in one round.")
+@click.option("--rounds", type=click.IntRange(1), default=15, help="The most rounds to run.")
+@click.option("--minutes", default=48.0, help="Start no round that would end later than this.")
+@click.option("--seconds", type=float, default=2.5, help="Duration of a row's slices in one round.")
 @click.option(
     "--objects", type=click.IntRange(_NAMESPACES), default=20_000, help="Objects of 3 kB."
 )
@@ -67,7 +67,7 @@ def main(
     commit: str,
     against: str,
     rounds: int,
-    minutes: float | None,
+    minutes: float,
     seconds: float,
     objects: int,
     only: Sequence[str],
@@ -91,7 +91,7 @@ def main(
     if (against == ETCD and Etcd.binary() is None) or shutil.which("go") is None:
         raise click.ClickException("go and etcd must be on the path; or set ETCD=/path/to/etcd")
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the members are stopped
-    ends_at = monotonic() + 60 * (minutes or float("inf"))
+    ends_at = monotonic() + 60 * minutes
     directory.mkdir(parents=True, exist_ok=True)
     is_published = (commit, against) == (".", ETCD) and not (only or workloads)
     versions = results.current_commit(), Etcd.describe() if against == ETCD else against
@@ -108,8 +108,9 @@ def main(
         first_began_at, steal_before = monotonic(), steal_seconds()
         for number in range(1, rounds + 1):
             began_at, measured.round = monotonic(), number
-            if number > STEADY_ROUNDS and not only:
-                names = [name for name in names if name not in STEADY]
+            names = only or [name for name in names if needs_round(name, measured, against)]
+            if not names:
+                break
             asyncio.run(_round(names, contenders, setup, measured))
             steal_share = (steal_seconds() - steal_before) / (monotonic() - first_began_at)
             machine = replace(machine, steal_share=steal_share)

@@ -9,7 +9,6 @@ from typing import Final
 from benchmarks.failover import CAVEAT, FIRST_WRITE
 from benchmarks.results import ROOT, Result
 from benchmarks.samples import ETCD, MARGIN, OURS, Row, standing
-from benchmarks.scenarios import STEADY_ROUNDS
 
 PAGE: Final = ROOT / "docs" / "benchmarks.md"
 README: Final = ROOT / "README.md"
@@ -20,7 +19,7 @@ _HEADLINES: Final = (
     "(puts|gets|lists of 100 keys), one client",
     "puts|gets",
     "Python: (puts|gets), one thread",
-    "(puts|disk writes per put), .00,000 keys.*",
+    "(puts|disk writes per put), 20,000 keys.*",
     "list all keys without values",
     "a mutex .*",
     FIRST_WRITE.what,
@@ -31,7 +30,7 @@ _BUSY: Final = " **The machine was busy, so the figures are unreliable.**"
 _REPEATING: Final = """\
 ## Repeat it
 
-`make bench` takes an hour, and writes this page from `docs/benchmarks/results.json`, which also
+`make bench` takes 50 minutes, and writes this page from `docs/benchmarks/results.json`, which also
 has the ranges. It needs `go`, `etcd` 3.7 (or set `ETCD`), and root for the CPU limit. A row
 counts only if no request failed and no unplanned election took place. `BENCH_ARGS=--help` lists its
 options, and `benchmarks/__init__.py` the other benchmarks.
@@ -56,11 +55,8 @@ def page(result: Result) -> str:
         f"{machine.fdatasync_ms_median:.2f} ms. A member of RaftKV uses one core and etcd uses "
         "all, so etcd gains on a larger machine."
     )
-    rounds = _plural(result.rounds, "round")
-    if result.rounds > STEADY_ROUNDS:
-        rounds += f", or of {STEADY_ROUNDS} in the long scenarios"
     reading = (
-        f"{result.method} Each figure is the median of {rounds}. The ratio is their geometric "
+        f"{result.method} Each figure is the median of its rounds. The ratio is their geometric "
         "mean, with its 95 % confidence interval. **Above 1, RaftKV is better**, in every row. If "
         f'the interval includes 1, the row is "level" within {100 * MARGIN:.0f} %, and otherwise '
         '"unclear".'
@@ -88,7 +84,7 @@ def with_headlines(readme: str, result: Result) -> str:
         f"**Performance.** Three members share {result.machine.cores} cores with their clients, "
         f"at commit {result.commit}. A member uses one core, so etcd gains on a larger machine. "
         "Unless noted, 64 clients use gRPC from Go. The store is new, except that the one with "
-        "many keys of 256 bytes compacts all the time. Above a ratio of 1, RaftKV is better; the "
+        "20,000 keys compacts all the time. Above a ratio of 1, RaftKV is better; the "
         "95 % confidence interval is in parentheses."
     )
     if not result.machine.is_quiet:
@@ -132,7 +128,10 @@ def _figures(row: Row) -> Iterator[str]:
 
 def _ratio(row: Row) -> str:
     if row.advantage is None:
-        return ""
+        ours, theirs = (row.systems[system].median for system in (OURS, row.rival))
+        if row.systems[OURS].count > 1 or not (ours and theirs):
+            return ""
+        return f"{ours / theirs if row.metric.better == 'higher' else theirs / ours:.2f} (one run)"
     low, high = row.advantage
     return f"{sqrt(low * high):.2f} ({low:.2f} to {high:.2f})"
 
@@ -141,10 +140,6 @@ def _number(value: float) -> str:
     """Round to three significant digits."""
     digits = 2 - floor(log10(value)) if value > 0 else 0
     return f"{round(value, digits):,.{max(digits, 0)}f}"
-
-
-def _plural(count: int, noun: str) -> str:
-    return f"{count} {noun}{'s' * (count != 1)}"
 
 
 def _bullets(texts: Iterable[str]) -> str:

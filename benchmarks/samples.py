@@ -40,6 +40,7 @@ class Sample(msgspec.Struct, frozen=True):
     system: str
     value: float
     round: int = 1
+    sliced_in: str = ""  # the scenario, if it has measured this in slices
 
 
 class Fault(msgspec.Struct, frozen=True):
@@ -152,10 +153,11 @@ class Recorder:
         self.log = log
         self._measured = measured
 
-    def add(self, metric: Metric, system: str, value: float) -> None:
+    def add(self, metric: Metric, system: str, value: float, *, is_sliced: bool = False) -> None:
         """Record a valid measurement."""
         self.log(f"{system:<8}{metric.what:<56}{value:10,.1f} {metric.unit}")
-        self._measured.samples.append(Sample(metric, system, value, self._measured.round))
+        sample = Sample(metric, system, value, self._measured.round, self.part if is_sliced else "")
+        self._measured.samples.append(sample)
 
     def note(self, text: str, part: str) -> None:
         """Record how the table ``part`` is measured."""

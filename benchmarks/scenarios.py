@@ -5,6 +5,7 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 from functools import partial
+from math import sqrt
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -16,7 +17,7 @@ from benchmarks.contenders import Contender
 from benchmarks.cpu_limit import cpu_limit
 from benchmarks.probe import Probe
 from benchmarks.programs import running
-from benchmarks.samples import ETCD, Metric, Recorder
+from benchmarks.samples import ETCD, Measured, Metric, Recorder, rows
 from benchmarks.slices import SLICE_SECONDS, Outcome, Side, alternate, until_idle
 from benchmarks.systems import NODES, System, cpu_seconds, leader_first
 from tests.support.ports import free_port
@@ -33,14 +34,25 @@ _IDLE_SECONDS: Final = 3.0
 _PROBE_SECONDS: Final = 0.02
 # The Go program adds its objects and leases in twice this many slices.
 _GROWING_BLOCKS: Final = 10
-#: These scenarios are long, or timers or distance set their pace, so they need few rounds.
-STEADY: Final = ("regions", "failover", "idle", *aged.WORKLOADS)
-STEADY_ROUNDS: Final = 3
+_ROUNDS_MIN: Final = 5
+# These scenarios are long, or timers or distance set their pace.
+_FEWER_ROUNDS: Final = {
+    "regions": 3,
+    "failover": 3,
+    "idle": 3,
+    "few-keys": 3,
+    "objects": 3,
+    "many-keys": 1,
+}
+# Below the aim of 10 %, because an interval that ends the rounds may be narrow by chance.
+_PRECISION: Final = 0.08
 METHOD: Final = (
     "Each round starts a new pair of clusters. Unless noted, both keep running, and the load "
     f"alternates between them in slices of {SLICE_SECONDS:g} s, or of one request if that takes "
     "longer. After each slice, its cluster finishes its background work, which counts for its CPU "
-    "time but for neither rate."
+    "time but for neither rate. "
+    f"A scenario has {_ROUNDS_MIN} rounds, or fewer if it is long or steady. One in slices then "
+    f"continues until its intervals are within {100 * _PRECISION:.0f} %, or the time is up."
 )
 
 
@@ -95,7 +107,7 @@ class Comparison:
         outcomes = await alternate(self.sides, workloads, **options)
         metric = outcomes[workloads.index(workload)].mean.metric(part, suffix)
         for side, outcome in zip(self.sides, outcomes, strict=True):
-            self.recorder.add(metric, side.name, outcome.mean.value)
+            self.recorder.add(metric, side.name, outcome.mean.value, is_sliced=True)
         return outcomes
 
 
@@ -136,7 +148,7 @@ async def _with_cpu_time(run: Comparison, suffix: str = "") -> None:
         outcomes = await run.measure(SMALL, f"{request}s", suffix)
         metric = Metric(SMALL, f"the leader's CPU time per {request}{suffix}", "µs", "lower")
         for side, (mean, seconds) in zip(run.sides, outcomes, strict=False):
-            run.recorder.add(metric, side.name, 1e6 * seconds / mean.requests)
+            run.recorder.add(metric, side.name, 1e6 * seconds / mean.requests, is_sliced=True)
 
 
 # ---- the other scenarios in slices ----------------------------------------------------------
@@ -289,3 +301,12 @@ SCENARIOS: Final[dict[str, Callable[[Comparison], Awaitable[None]]]] = {
     "idle": idle,
     "volumes": on_volumes,
 }
+
+
+def needs_round(name: str, measured: Measured, rival: str) -> bool:
+    """Return whether a scenario takes part in the round that is about to start."""
+    if measured.round <= _FEWER_ROUNDS.get(name, _ROUNDS_MIN):
+        return True
+    sliced = [each for each in measured.samples if each.sliced_in == name]
+    intervals = [row.ratio for row in rows(sliced, rival) if row.ratio is not None]
+    return any(sqrt(high / low) > 1 + _PRECISION for low, high in intervals)

@@ -32,6 +32,10 @@ def test_noisy_rounds_are_neither_a_win_nor_level():
     assert "| 1.00 (1.00 to 1.00) | level |" in report.page(result(990, 1000, 1010))
 
 
+def test_a_single_run_has_a_ratio_but_no_verdict():
+    assert "| 0.50 (one run) | unclear |" in report.page(result(500))
+
+
 def test_a_small_loss_is_not_called_level():
     assert "| 0.95 (0.95 to 0.95) | **behind** |" in report.page(result(940.5, 950, 959.5))
 

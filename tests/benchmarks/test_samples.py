@@ -13,6 +13,7 @@ from benchmarks.samples import (
     rows,
     standing,
 )
+from benchmarks.scenarios import needs_round
 
 PUT = Metric("Closed loop", "PUT", "operations/s", "higher")
 
@@ -76,3 +77,23 @@ def test_failed_step_is_reported_and_later_steps_run() -> None:
     ]
     assert len(measured.samples) == 1
     assert "INVALID" in told[0]
+
+
+@pytest.mark.parametrize(
+    ("ours", "is_sliced", "is_needed"),
+    [
+        ((100, 100), True, True),
+        ((100, 101, 99, 102, 98), True, False),
+        ((100, 130, 70, 120, 80), True, True),
+        ((100, 130, 70, 120, 80), False, False),
+    ],
+)
+def test_further_rounds_go_to_wide_intervals_in_slices(ours, is_sliced, is_needed):
+    measured = Measured()
+    recorder = Recorder("small", measured, lambda _: None)
+    for value in ours:
+        recorder.add(PUT, OURS, value, is_sliced=is_sliced)
+        recorder.add(PUT, ETCD, 100, is_sliced=is_sliced)
+        measured.round += 1
+    assert needs_round("small", measured, ETCD) == is_needed
+    assert not needs_round("many-keys", measured, ETCD)
