@@ -22,7 +22,7 @@ class Result(msgspec.Struct, frozen=True):
     notes: dict[str, str]  # how each part was measured
     faults: list[Fault]
     rows: list[Row]
-    method: str = "The systems run back to back."
+    method: str
 
 
 def load() -> Result:

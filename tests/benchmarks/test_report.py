@@ -17,7 +17,8 @@ def result(*ours, faults=(), busy_share=0.01, steal_share=0.0):
     samples = [Sample(PUTS, OURS, each, number) for number, each in enumerate(ours)]
     samples += [Sample(PUTS, ETCD, each, number) for number, each in enumerate((990, 1000, 1010))]
     notes = {PUTS.part: "A note."}
-    return Result("2025-01-02", "aaaaaaa", "etcd 3.7", 3, machine, notes, [*faults], rows(samples))
+    found = notes, [*faults], rows(samples)
+    return Result("2025-01-02", "aaaaaaa", "etcd 3.7", 3, machine, *found, "A method.")
 
 
 def test_a_loss_is_marked_and_named_at_the_top():
@@ -55,7 +56,7 @@ def test_the_readme_has_only_decided_rows():
 
 
 def test_a_likely_loss_is_named_at_the_top_even_if_it_is_unclear():
-    assert "too much to be sure:\n\n- puts\n" in report.page(result(200, 500, 1100))
+    assert "too much or ran only once:\n\n- puts\n" in report.page(result(200, 500, 1100))
     assert "may be behind" not in report.page(result(1000, 2000, 3000))
 
 
