@@ -56,7 +56,7 @@ def test_the_readme_has_only_decided_rows():
 
 
 def test_a_likely_loss_is_named_at_the_top_even_if_it_is_unclear():
-    assert "too much or ran only once:\n\n- puts\n" in report.page(result(200, 500, 1100))
+    assert "noisy or ran only once:\n\n- puts\n" in report.page(result(200, 500, 1100))
     assert "may be behind" not in report.page(result(1000, 2000, 3000))
 
 
