@@ -67,7 +67,10 @@ def page(result: Result) -> str:
     if losses := [row for row in rows if standing(row) == "behind"]:
         blocks += "RaftKV is behind etcd in these rows:", _names(losses)
     if doubts := [row for row in rows if standing(row) == "unclear" and _seems_worse(row)]:
-        blocks += "RaftKV may be behind in these, which were noisy or ran only once:", _names(doubts)
+        blocks += (
+            "RaftKV may be behind in these, which were noisy or ran only once:",
+            _names(doubts),
+        )
     if result.faults:
         blocks.append("These measurements failed, and are omitted:")
         blocks.append(_bullets(f"{fault.system}: {fault.what}" for fault in result.faults))
