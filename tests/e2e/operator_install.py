@@ -53,6 +53,7 @@ class OperatorInstall:
         """Install the chart and image of an earlier version."""
         self._install(_RELEASE, NAMESPACE, *options, source=source, image=image)
         self.wait_running()
+        self._kubectl("api-resources")  # its cache may name a version that this chart lacks
 
     def upgrade_image(self, source: Path) -> None:
         """Run the image under test with the chart and permissions of an earlier version."""
@@ -78,8 +79,9 @@ class OperatorInstall:
             charts = shutil.copytree(_ROOT / "charts", Path(folder, "charts"))
             files = charts / "raftkv-operator" / "files"
             crd = yaml.safe_load((files / "raftkvclusters.yaml").read_text())
-            schema = crd["spec"]["versions"][0]["schema"]["openAPIV3Schema"]
-            schema["properties"]["spec"]["properties"][field] = {"type": "integer"}
+            for version in crd["spec"]["versions"]:
+                schema = version["schema"]["openAPIV3Schema"]
+                schema["properties"]["spec"]["properties"][field] = {"type": "integer"}
             (files / "raftkvclusters.yaml").write_text(yaml.safe_dump(crd))
             rules = yaml.safe_load((files / "known-fields.yaml").read_text())
             (files / "known-fields.yaml").write_text(yaml.safe_dump(rules[1:]))
@@ -92,8 +94,9 @@ class OperatorInstall:
         self.wait_running()
 
     def roll_back_chart(self) -> None:
-        """Roll back to the previous chart and image."""
-        self._helm("rollback", _RELEASE, "--wait", timeout_flag(90))
+        """Roll back to the previous chart and image, with the commands in docs/upgrades.md."""
+        for command in blocks_of("upgrades.md")["Roll back the operator"]:
+            run_command("sh", "-ec", command, environment=self._kubectl.environment, seconds=120)
         self.wait_running()
 
     def install_second(self, namespace: str, *options: str) -> None:

@@ -30,6 +30,18 @@ def test_crd_is_generated_from_the_types() -> None:
     assert rendered.CRD.read_text() == rendered.crd_yaml()
 
 
+def test_both_versions_are_served_alike_and_the_released_one_is_stored() -> None:
+    alpha, stable = build_crd()["spec"]["versions"]
+    assert (alpha["name"], alpha["served"], alpha["storage"]) == ("v1alpha1", True, True)
+    assert stable == {**alpha, "name": "v1", "storage": False}
+
+
+def test_crd_fits_in_the_annotation_of_a_client_side_apply() -> None:
+    text = json.dumps(build_crd(), separators=(",", ":"))
+    escaped = re.sub("[<>&]", r"\\u0000", text)  # as Go encodes them
+    assert len(escaped) < 255 * 1024
+
+
 def test_uninstalling_the_chart_keeps_the_crd() -> None:
     annotations = build_crd()["metadata"]["annotations"]
     assert annotations["helm.sh/resource-policy"] == "keep"

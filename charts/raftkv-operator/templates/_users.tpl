@@ -35,7 +35,7 @@ spec:
   matchConstraints:
     resourceRules:
       - apiGroups: [raftkv.io]
-        apiVersions: [v1alpha1]
+        apiVersions: [v1alpha1, v1]
         operations: [CREATE, UPDATE]
         resources: [raftkvclusters]
   validations:

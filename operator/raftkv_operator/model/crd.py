@@ -65,31 +65,29 @@ def _spec() -> JsonObject:
             "shortNames": ["rkv"],
             "categories": ["all"],
         },
-        "versions": [
-            {
-                "name": names.VERSION,
-                "served": True,
-                "storage": True,
-                "subresources": {
-                    "status": {},
-                    "scale": {
-                        "specReplicasPath": ".spec.replicas",
-                        "statusReplicasPath": ".status.replicas",
-                        "labelSelectorPath": ".status.selector",
-                    },
-                },
-                "additionalPrinterColumns": [
-                    {
-                        "name": name,
-                        "type": kind_,
-                        "jsonPath": path,
-                        **({"priority": 1} if is_wide else {}),
-                    }
-                    for name, kind_, path, is_wide in PRINTER_COLUMNS
-                ],
-                "schema": {"openAPIV3Schema": root_schema()},
-            }
+        "versions": [_version(name) for name in names.SERVED_VERSIONS],
+    }
+
+
+def _version(name: str) -> JsonObject:
+    """All versions have the same schema, so Kubernetes converts them without a webhook."""
+    return {
+        "name": name,
+        "served": True,
+        "storage": name == names.VERSION,
+        "subresources": {
+            "status": {},
+            "scale": {
+                "specReplicasPath": ".spec.replicas",
+                "statusReplicasPath": ".status.replicas",
+                "labelSelectorPath": ".status.selector",
+            },
+        },
+        "additionalPrinterColumns": [
+            {"name": title, "type": kind, "jsonPath": path, **({"priority": 1} if is_wide else {})}
+            for title, kind, path, is_wide in PRINTER_COLUMNS
         ],
+        "schema": {"openAPIV3Schema": root_schema()},
     }
 
 

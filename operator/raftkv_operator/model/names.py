@@ -3,7 +3,10 @@
 from raftkv_operator.model.objects import JsonObject, ResourceKind
 
 GROUP = "raftkv.io"
+# The version that Kubernetes stores, and that the operator watches and names in owner references.
+# Kubernetes refuses a CRD that lacks a stored version, so another one would prevent rollbacks.
 VERSION = "v1alpha1"
+SERVED_VERSIONS = (VERSION, "v1")
 CLUSTER_KIND = ResourceKind(f"{GROUP}/{VERSION}", "RaftKVCluster", "raftkvclusters")
 
 FIELD_MANAGER = "raftkv-operator"

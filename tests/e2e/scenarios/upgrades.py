@@ -1,5 +1,6 @@
 """Upgrade from a released version under load, and go back: the members, then the operator."""
 
+import json
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -78,23 +79,34 @@ def upgrade(suite: Suite, release: Release) -> None:
 
 
 def same_level(suite: Suite, release: Release) -> None:
-    """Upgrade from a release that leaves nothing to finalize, and return to it."""
+    """Upgrade from a release that leaves nothing to finalize, use both API versions, and return."""
     with _installed(suite, release) as released:
         if released is None:
             return
+    _, old_image = released
     cluster = suite.cluster("upgraded")
-    cluster.apply(image=released[1])
-    cluster.wait_settled()
+
+    def apply(version: str, image: str, **spec: object) -> None:
+        # A server-side apply depends on the managed fields, which a rollback can lose.
+        item = cluster.manifest(image=image, **spec) | {"apiVersion": f"raftkv.io/{version}"}
+        suite.kubectl("apply", "--server-side", "-f", "-", stdin=json.dumps(item))
+        _wait_for_image(cluster, image)
+
+    apply("v1alpha1", old_image)
     _put_keys(cluster)
     members, pods = member_ids(cluster), pod_uids(cluster)
-    suite.operator.upgrade_chart()
-    _require_at_work(suite, cluster)
-    wait_changed(cluster)
-    _require_same_pods(cluster, pods, "the new operator")
     with no_failed_request(suite, cluster, is_term_bound=False):
-        _set_image(cluster, suite.image)
-        _set_image(cluster, released[1])
-    _roll_chart_back(suite, cluster)
+        suite.operator.upgrade_chart()
+        _require_at_work(suite, cluster)
+        wait_changed(cluster)
+        _require_same_pods(cluster, pods, "the new operator")
+        apply("v1", suite.image, upgrade={"hold": True})
+        cluster.wait_condition("RollbackPossible", "True", seconds=60)
+        as_v1 = ("raftkvclusters.v1.raftkv.io", cluster.name, "-n", cluster.namespace)
+        suite.kubectl("annotate", *as_v1, "example.com/team=storage")
+        apply("v1alpha1", old_image, upgrade={"hold": True})
+        _roll_chart_back(suite, cluster)
+        apply("v1alpha1", old_image, upgrade={"hold": False})
     require_same_members(cluster, members)
     _require_keys(cluster)
     cluster.discard()
@@ -235,6 +247,10 @@ def _require_keys(cluster: RaftCluster) -> None:
 
 def _set_image(cluster: RaftCluster, image: str) -> None:
     cluster.patch_spec(image=image)
+    _wait_for_image(cluster, image)
+
+
+def _wait_for_image(cluster: RaftCluster, image: str) -> None:
     wait_changed(cluster)
     if {pod["spec"]["containers"][0]["image"] for pod in cluster.pods()} != {image}:
         raise E2EError(f"not all pods have the image {image}")

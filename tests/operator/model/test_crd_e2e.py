@@ -229,8 +229,8 @@ async def _enforce_amounts(server: Server, *, is_enforced: bool) -> None:
     """Install the CRD with or without the rules on amounts, and wait until that is in effect."""
     crd = build_crd()
     if not is_enforced:
-        schema = crd["spec"]["versions"][0]["schema"]["openAPIV3Schema"]
-        del schema["x-kubernetes-validations"][len(ROOT_RULES) :]
+        for version in crd["spec"]["versions"]:
+            del version["schema"]["openAPIV3Schema"]["x-kubernetes-validations"][len(ROOT_RULES) :]
     await _install(server.kube, crd)
 
     async def is_refused() -> bool:
