@@ -1,5 +1,5 @@
 # charts/raftkv-operator with its default values, rendered by `make manifests`.
-# Digest of the chart's sources: 67a5aa4124679848dd31a60084fa3e805074c454d393f6567a94b5aa3cb63b0b
+# Digest of the chart's sources: 71ff93bf1a4ade90a50e6d70ebc9a10cd11cca5aaeb020ec44c82f073f4ae0eb
 ---
 apiVersion: v1
 kind: Namespace
@@ -17,7 +17,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 0.6.0
+    app.kubernetes.io/version: 0.7.0
 ---
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
@@ -4016,7 +4016,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 0.6.0
+    app.kubernetes.io/version: 0.7.0
     rbac.authorization.k8s.io/aggregate-to-edit: 'true'
     rbac.authorization.k8s.io/aggregate-to-admin: 'true'
 rules:
@@ -4043,7 +4043,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 0.6.0
+    app.kubernetes.io/version: 0.7.0
     rbac.authorization.k8s.io/aggregate-to-view: 'true'
 rules:
 - apiGroups:
@@ -4064,7 +4064,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 0.6.0
+    app.kubernetes.io/version: 0.7.0
 rules:
 - apiGroups:
   - raftkv.io
@@ -4214,7 +4214,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 0.6.0
+    app.kubernetes.io/version: 0.7.0
 rules:
 - apiGroups:
   - ''
@@ -4237,7 +4237,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 0.6.0
+    app.kubernetes.io/version: 0.7.0
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
@@ -4255,7 +4255,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 0.6.0
+    app.kubernetes.io/version: 0.7.0
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
@@ -4274,7 +4274,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 0.6.0
+    app.kubernetes.io/version: 0.7.0
 rules:
 - apiGroups:
   - coordination.k8s.io
@@ -4310,7 +4310,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 0.6.0
+    app.kubernetes.io/version: 0.7.0
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
@@ -4329,7 +4329,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 0.6.0
+    app.kubernetes.io/version: 0.7.0
 spec:
   selector:
     app.kubernetes.io/name: raftkv-operator
@@ -4348,7 +4348,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 0.6.0
+    app.kubernetes.io/version: 0.7.0
 spec:
   replicas: 1
   strategy:
@@ -4363,7 +4363,7 @@ spec:
         app.kubernetes.io/instance: raftkv
         app.kubernetes.io/managed-by: kubectl
         app.kubernetes.io/name: raftkv-operator
-        app.kubernetes.io/version: 0.6.0
+        app.kubernetes.io/version: 0.7.0
     spec:
       serviceAccountName: raftkv-operator
       enableServiceLinks: false
