@@ -33,7 +33,6 @@ from raftkv.server.etcd.stream_ends import LOG_IN_AGAIN
 from raftkv.server.etcd.wire import field, varint
 from raftkv.server.grpc.call import PATIENCE_SECONDS, Call, Code
 from raftkv.server.problems import UNAUTHENTICATED, Refused
-from raftkv.storage.identity import Identity
 
 Request = TypeVar("Request", bound=Message)
 Expected = TypeVar("Expected", bound=PlainOutcome)
@@ -72,15 +71,6 @@ def cluster_number(cluster_id: str) -> int:
     return int.from_bytes(hashlib.sha256(cluster_id.encode()).digest()[:8], "big")
 
 
-def _header(identity: Identity | None, revision: int, term: int) -> ResponseHeader:
-    return ResponseHeader(
-        cluster_id=cluster_number((identity and identity.cluster_id) or ""),
-        member_id=0 if identity is None else identity.member_id,
-        revision=revision,
-        raft_term=term,
-    )
-
-
 class EtcdService:
     def __init__(
         self, service: Service, callers: Callers, audit: Audit | None, *, is_admin_port: bool
@@ -98,7 +88,13 @@ class EtcdService:
 
     def header(self, revision: int) -> ResponseHeader:
         """Return a response header with the store's ``revision``."""
-        return _header(self.driver.view.identity, revision, self.driver.view.term)
+        identity, term = self.driver.view.identity, self.driver.view.term
+        return ResponseHeader(
+            cluster_id=cluster_number((identity and identity.cluster_id) or ""),
+            member_id=0 if identity is None else identity.member_id,
+            revision=revision,
+            raft_term=term,
+        )
 
     def current_header(self) -> ResponseHeader:
         return self.header(self.service.acknowledged_revision)
