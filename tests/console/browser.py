@@ -3,12 +3,12 @@
 import asyncio
 import base64
 import json
-import re
 import shutil
 import tempfile
-from asyncio.subprocess import DEVNULL, PIPE
+from asyncio.subprocess import DEVNULL
 from contextlib import suppress
 from itertools import count
+from pathlib import Path
 from time import monotonic
 from types import TracebackType
 from typing import Any, Self
@@ -27,6 +27,12 @@ _KEYS = {"Enter": (13, "\r"), "Escape": (27, ""), "ArrowDown": (40, ""), "ArrowU
 
 def find_chromium() -> str | None:
     return next(filter(None, map(shutil.which, _NAMES)), None)
+
+
+def _first_line(path: Path) -> str:
+    """Return "" until the line has been written completely."""
+    line, newline, _ = (path.read_text() if path.exists() else "").partition("\n")
+    return line if newline else ""
 
 
 class PageError(AssertionError):
@@ -59,7 +65,7 @@ class Browser:
             "--disable-component-update", "--disable-sync", "--disable-extensions",
             "--no-proxy-server", "--hide-scrollbars", "--remote-debugging-port=0",
             f"--user-data-dir={self._profile.name}", "about:blank",
-            stdin=DEVNULL, stdout=DEVNULL, stderr=PIPE,
+            stdin=DEVNULL, stdout=DEVNULL, stderr=DEVNULL,
         )  # fmt: skip
         self._session = aiohttp.ClientSession()
         try:
@@ -71,14 +77,12 @@ class Browser:
         return self
 
     async def _connect(self) -> None:
-        assert self._process.stderr is not None
-        found = None
-        while found is None:
-            line = (await self._process.stderr.readline()).decode(errors="replace")
-            assert line, "Chromium ended before it listened"
-            found = re.search(r"DevTools listening on ws://([^/]+)/", line)
-        self._drain = asyncio.ensure_future(self._process.stderr.read())
-        async with self._session.get(f"http://{found[1]}/json/list") as response:
+        # Chromium also prints its port, but its children would keep a pipe open after it exits.
+        port_file = Path(self._profile.name, "DevToolsActivePort")
+        while not (port := _first_line(port_file)):
+            assert self._process.returncode is None, "Chromium ended before it listened"
+            await asyncio.sleep(_POLL_SECONDS)
+        async with self._session.get(f"http://127.0.0.1:{port}/json/list") as response:
             targets = await response.json(content_type=None)
         address = next(each["webSocketDebuggerUrl"] for each in targets if each["type"] == "page")
         self._socket = await self._session.ws_connect(address, max_msg_size=0)
@@ -104,8 +108,6 @@ class Browser:
         if self._process.returncode is None:
             self._process.kill()
             await self._process.wait()
-        if hasattr(self, "_drain"):
-            self._drain.cancel()
         self._profile.cleanup()
 
     async def _read(self) -> None:
