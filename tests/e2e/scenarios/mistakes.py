@@ -3,6 +3,7 @@
 import json
 import re
 from functools import partial
+from itertools import product
 from pathlib import Path
 
 import yaml
@@ -119,15 +120,15 @@ def misspelled_fields(suite: Suite) -> None:
         "spec.storage.sise": {"storage": {"sise": "1Gi"}},
         "spec.access.prefx": {"tls": {"mode": "Required"}, "access": [grant]},
     }
-    for path, spec in mistakes.items():
-        manifest = json.dumps(suite.cluster("typo").manifest(**spec))
+    for (path, spec), version in product(mistakes.items(), ("raftkv.io/v1alpha1", "raftkv.io/v1")):
+        manifest = json.dumps(suite.cluster("typo").manifest(**spec) | {"apiVersion": version})
         try:
             suite.kubectl("create", "--dry-run=server", "-f", "-", stdin=manifest)
         except CommandError as error:
             if f"unknown field {path}" not in error.stderr:
                 raise
         else:
-            raise E2EError(f"{path} was accepted")
+            raise E2EError(f"{path} was accepted in {version}")
 
 
 def team_roles(suite: Suite) -> None:
