@@ -10,6 +10,7 @@ import sys
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from datetime import UTC, datetime
+from math import inf
 from pathlib import Path
 from subprocess import CalledProcessError
 from tempfile import TemporaryDirectory
@@ -35,7 +36,9 @@ _NAMESPACES: Final = 200  # of the objects
 @click.option("--commit", default=".", help="The commit to measure, or . for the working tree.")
 @click.option("--against", default=ETCD, help="etcd, a commit, or . for the working tree.")
 @click.option("--rounds", type=click.IntRange(1), default=15, help="The most rounds to run.")
-@click.option("--minutes", default=48.0, help="Start no round that would end later than this.")
+@click.option(
+    "--minutes", default=48.0, help="Start no round that would end later; 0 for no limit."
+)
 @click.option("--seconds", type=float, default=2.5, help="Duration of a row's slices in one round.")
 @click.option(
     "--objects", type=click.IntRange(_NAMESPACES), default=20_000, help="Objects of 3 kB."
@@ -91,7 +94,7 @@ def main(
     if (against == ETCD and Etcd.binary() is None) or shutil.which("go") is None:
         raise click.ClickException("go and etcd must be on the path; or set ETCD=/path/to/etcd")
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the members are stopped
-    ends_at = monotonic() + 60 * minutes
+    ends_at = monotonic() + 60 * (minutes or inf)
     directory.mkdir(parents=True, exist_ok=True)
     is_published = (commit, against) == (".", ETCD) and not (only or workloads)
     versions = results.current_commit(), Etcd.describe() if against == ETCD else against

@@ -14,12 +14,13 @@ PAGE: Final = ROOT / "docs" / "benchmarks.md"
 README: Final = ROOT / "README.md"
 # From the heading to the end of the paragraph that links to the page.
 _IN_README: Final = re.compile(r"\*\*Performance\.\*\*.*?\(docs/benchmarks\.md\).*?\n\n", re.DOTALL)
-# Patterns for the rows of the README, which omits those that are unclear.
+# Patterns for the rows of the README, which omits unclear ones unless they seem to be losses.
 _HEADLINES: Final = (
     "(puts|gets|lists of 100 keys), one client",
     "puts|gets",
     "Python: (puts|gets), one thread",
     "(puts|disk writes per put), 20,000 keys.*",
+    "(puts|disk writes per put), 200,000 keys.*",
     "list all keys without values",
     "a mutex .*",
     FIRST_WRITE.what,
@@ -55,9 +56,11 @@ def page(result: Result) -> str:
         f"{machine.fdatasync_ms_median:.2f} ms. A member of RaftKV uses one core and etcd uses "
         "all, so etcd gains on a larger machine."
     )
+    rounds = max((row.systems[OURS].count for row in rows), default=0)
     reading = (
-        f"{result.method} Each figure is the median of its rounds. The ratio is their geometric "
-        "mean, with its 95 % confidence interval. **Above 1, RaftKV is better**, in every row. If "
+        f"{result.method} Each figure is the median of up to {rounds} rounds. "
+        "The ratio is their geometric mean, with its 95 % confidence interval. "
+        "**Above 1, RaftKV is better**, in every row. If "
         f'the interval includes 1, the row is "level" within {100 * MARGIN:.0f} %, and otherwise '
         '"unclear".'
     )
@@ -82,12 +85,12 @@ def page(result: Result) -> str:
 
 def with_headlines(readme: str, result: Result) -> str:
     """Return ``readme`` with its section on performance replaced."""
-    rows = [row for row in compared(result) if standing(row) != "unclear"]
+    rows = [row for row in compared(result) if standing(row) != "unclear" or _seems_worse(row)]
     before = (
         f"**Performance.** Three members share {result.machine.cores} cores with their clients, "
         f"at commit {result.commit}. A member uses one core, so etcd gains on a larger machine. "
-        "Unless noted, 64 clients use gRPC from Go. The store is new, except that the one with "
-        "20,000 keys compacts all the time. Above a ratio of 1, RaftKV is better; the "
+        "Unless noted, 64 clients use gRPC from Go. The store is new, except that those with "
+        "a history compact all the time. Above a ratio of 1, RaftKV is better; the "
         "95 % confidence interval is in parentheses."
     )
     if not result.machine.is_quiet:
