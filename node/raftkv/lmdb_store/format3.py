@@ -10,7 +10,7 @@ Only snapshots are converted. Both directions stream, and may run in any thread.
 import os
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from itertools import chain, groupby, pairwise
 from operator import itemgetter
 from typing import Any, Final, TypeAlias
@@ -82,20 +82,23 @@ def _upgrade(
 def downgraded(reader: EngineReader, directory: str, map_bytes: int) -> Iterator[lmdb.Environment]:
     """Build a temporary format 3 environment in ``directory``, with the content of ``reader``."""
     descriptor, path = tempfile.mkstemp(dir=directory)
-    os.close(descriptor)
-    try:
-        env = lmdb.open(
-            path,
-            map_size=map_bytes,
-            subdir=False,
-            lock=False,
-            sync=False,
-            max_dbs=_DATABASE_COUNT,
-            lib_version=LIB_VERSION,
-        )
-    finally:
-        os.unlink(path)  # noqa: PTH108 - so that a crash leaves nothing behind
-    with env:
+    with ExitStack() as stack:
+        # py-lmdb refuses to open an inode twice, and unregisters one only after closing it. Until
+        # then, this descriptor keeps another thread's new file from getting the same number.
+        stack.callback(os.close, descriptor)
+        try:
+            env = lmdb.open(
+                path,
+                map_size=map_bytes,
+                subdir=False,
+                lock=False,
+                sync=False,
+                max_dbs=_DATABASE_COUNT,
+                lib_version=LIB_VERSION,
+            )
+            stack.enter_context(env)
+        finally:
+            os.unlink(path)  # noqa: PTH108 - so that a crash leaves nothing behind
         try:
             for table in _SAME_TABLES:
                 _fill(env, env.open_db(_name(table)), reader.scan(table, b"", None), append=True)
