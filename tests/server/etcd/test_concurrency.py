@@ -91,14 +91,16 @@ async def test_waiter_leaves_the_queue_if_writes_outlast_its_deadline(client, pa
     assert driver.timeouts[-1] > 1, "the delete needs its time too"
 
 
-async def cancel_after_joining(client, waiting):
-    """Cancel a call whose key is written. Return a function that lets its cleanup finish."""
+async def cancel_while_joining(client, waiting, *, is_write_delayed=False):
+    """Cancel a call during its first write. Return a function that lets its cleanup finish."""
     driver, write, is_due, tasks = client.driver, client.driver.write, asyncio.Event(), []
 
     async def respond_late(command, seconds):
         driver.write = write
-        outcome = await write(command, seconds)
         tasks.append(asyncio.current_task())
+        if is_write_delayed:  # as behind a slow follower
+            await is_due.wait()
+        outcome = await write(command, seconds)
         await is_due.wait()
         return outcome
 
@@ -122,7 +124,7 @@ def campaign(client, number: int):
 @pytest.mark.parametrize("contend", [lock, campaign])
 async def test_cleanup_of_a_canceled_call_spares_the_key_of_its_retry(client, contend):
     await lease(client, 1)
-    clean_up = await cancel_after_joining(client, contend(client, 1))
+    clean_up = await cancel_while_joining(client, contend(client, 1))
     await contend(client, 1).next()
     await clean_up()
     assert list(client.driver.items) == [b"l/1"]
@@ -132,9 +134,53 @@ async def test_waiter_leaves_the_queue_if_its_retry_is_canceled_too(client):
     for number in (1, 2):
         await lease(client, number)
     await lock(client, 1).next()
-    for clean_up in [await cancel_after_joining(client, lock(client, 2)) for _ in range(2)]:
+    for clean_up in [await cancel_while_joining(client, lock(client, 2)) for _ in range(2)]:
         await clean_up()
     assert list(client.driver.items) == [b"l/1"]
+
+
+@pytest.mark.parametrize("contend", [lock, campaign])
+async def test_delayed_write_of_a_canceled_call_spares_its_waiting_retry(client, contend):
+    await contend(client, await lease(client, 1)).next()
+    clean_up = await cancel_while_joining(
+        client, contend(client, await lease(client, 2)), is_write_delayed=True
+    )
+    retry = contend(client, 2)
+    await until(lambda: b"l/2" in client.driver.items)
+    await clean_up()
+    await call(client, "lock", "Unlock", rpc.UnlockRequest(key=b"l/1")).next()
+    await retry.next()
+    assert list(client.driver.items) == [b"l/2"]
+
+
+async def test_delayed_writes_of_canceled_calls_leave_the_lock_free(client):
+    await lease(client, 1)
+    clean_ups = [
+        await cancel_while_joining(client, lock(client, 1), is_write_delayed=True) for _ in range(2)
+    ]
+    await asyncio.gather(*(each() for each in clean_ups))
+    assert not client.driver.items
+
+
+@pytest.mark.parametrize(("older", "left"), [([1], [b"l/3"]), ([1, 2], [b"l/1"])])
+async def test_cleanup_deletes_a_shared_key_only_while_it_waits(client, older, left):
+    driver, write, cleanups = client.driver, client.driver.write, []
+    for number in (*older, 3):
+        lock(client, await lease(client, number))
+        await until(lambda key=b"l/%d" % number: key in driver.items)
+    second = lock(client, 3)
+    await until(lambda: driver.items[b"l/3"].version == 2)
+
+    async def remove_predecessor_first(command, seconds):
+        driver.write = write
+        driver.apply(encode_command(Delete(b"l/%d" % older[-1])))
+        cleanups.append(asyncio.current_task())
+        return await write(command, seconds)
+
+    driver.write = remove_predecessor_first
+    second.cancel()
+    await asyncio.gather(*await until(lambda: cleanups))
+    assert list(driver.items) == left
 
 
 async def test_holder_keeps_the_lock_if_its_second_call_fails(client):

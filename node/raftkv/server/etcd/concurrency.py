@@ -5,7 +5,7 @@ holds the lock or leads. These are ordinary keys, unrelated to the locks of the 
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Coroutine, Sequence
 from itertools import groupby
 from operator import attrgetter
 from typing import Any, Final, TypeVar
@@ -226,18 +226,15 @@ class Concurrency:
         key, _ = bounds(prefix + b"%x" % wire_lease, b"")
         caller.must_be_allowed(WriteKey(key), ReadRange(prefix, end_of_prefix(prefix)))
         await self._etcd.service.must_be_allowed_lease(caller, lease, WriteLease)
-        # A key that exists is written too, which protects it from `_leave` of an earlier call.
-        write, read_back = EtcdPut(key, value, lease), EtcdRange(key, with_values=False)
-        if value is None:
-            create = EtcdPut(key, b"", lease)
-            join = EtcdBranch((_created_at(key, 0),), (create, read_back), (write, read_back))
-        else:
-            join = EtcdBranch(success=(write, read_back))
-        joining = self._in_background(self._transact(join, caller, outlives_call=True))
+        joining = self._in_background(self._claim(caller, EtcdPut(key, value or b"", lease), 0))
         try:
-            own = _own_key(await asyncio.shield(joining))
+            while not (joined := await asyncio.shield(joining)).succeeded:
+                revision = next((item.mod_revision for item in _found(joined)), 0)
+                put = EtcdPut(key, value if revision else value or b"", lease)
+                joining = self._in_background(self._claim(caller, put, revision))
+            (own,) = _found(joined)
             while True:
-                before = await self._predecessor(prefix, own)
+                before = await self._predecessor(prefix, own, own.mod_revision)
                 caller.recheck()
                 if before is None:
                     return own
@@ -257,21 +254,37 @@ class Concurrency:
         task.add_done_callback(self._tasks.discard)
         return task
 
-    async def _leave(self, prefix: bytes, joining: Awaitable[Branched]) -> None:
-        """Leave the queue after a call has failed, so that later contenders do not wait for it.
+    async def _claim(self, caller: Caller, put: EtcdPut, revision: int) -> Branched:
+        """Write a contender's key if it was last changed at ``revision``, and read it in any case.
 
-        Calls with the same lease share their key, so it stays if another one may rely on it.
+        Calls with the same lease share their key, and only its last writer may remove it. The
+        condition keeps the delayed write of an abandoned call from taking it from a later call.
         """
+        read = EtcdRange(put.key, with_values=False)
+        claim = EtcdBranch((_changed_at(put.key, revision),), (put, read), (read,))
+        return await self._transact(claim, caller, outlives_call=True)
+
+    async def _leave(self, prefix: bytes, joining: Awaitable[Branched]) -> None:
+        """Leave the queue after a call has failed, so that later contenders do not wait for it."""
         try:
-            own = _own_key(await joining)
-            if own.version > 1 and await self._predecessor(prefix, own) is None:
-                return  # an earlier call may have acquired the lock
-            # The client may have called again, also through another member.
-            is_last = EtcdCompare(
-                own.key, b"", Target.MOD_REVISION, Comparison.EQUAL, own.mod_revision
-            )
-            leave = EtcdBranch((is_last,), (EtcdDelete(own.key),))
-            await self._transact(leave, NODE, outlives_call=True)
+            if not (joined := await joining).succeeded:
+                return
+            (own,) = _found(joined)
+            leave = EtcdBranch((_changed_at(own.key, own.mod_revision),), (EtcdDelete(own.key),))
+            if own.version == 1:
+                await self._transact(leave, NODE, outlives_call=True)
+                return
+            # An earlier call may have acquired the lock, unless an older key still exists. This
+            # node's store may lag, so the transaction must check that.
+            revision = own.mod_revision
+            while (before := await self._predecessor(prefix, own, revision)) is not None:
+                if_waiting = EtcdBranch(
+                    (_created_at(before.key, before.create_revision),), (leave,)
+                )
+                outcome = await self._transact(if_waiting, NODE, outlives_call=True)
+                if outcome.succeeded:
+                    return
+                revision = outcome.revision
         except (Refused, EtcdError) as error:  # any key then expires with its lease
             drop_traceback(error)
 
@@ -284,11 +297,11 @@ class Concurrency:
             items = sorted([*items, *page.items], key=_creation)[:_PAGE_KEYS]
         return items, page.revision
 
-    async def _predecessor(self, prefix: bytes, own: Item) -> Item | None:
-        """Return the newest key that is older than ``own``, which must still exist."""
+    async def _predecessor(self, prefix: bytes, own: Item, revision: int) -> Item | None:
+        """Return the key before ``own``, which must still exist, at ``revision`` or later."""
         before: list[Item] = []
         is_queued = False
-        async for page in self._pages(prefix, NODE, own.mod_revision, with_values=False):
+        async for page in self._pages(prefix, NODE, revision, with_values=False):
             is_queued = is_queued or own.create_revision in map(_creation, page.items)
             before += [item for item in page.items if item.create_revision < own.create_revision]
             before = sorted(before, key=_creation)[-1:]
@@ -337,11 +350,10 @@ def _prefix(name: bytes) -> bytes:
     return bounds(name + b"/", b"")[0]
 
 
-def _own_key(joined: Branched) -> Item:
+def _found(joined: Branched) -> Sequence[Item]:
     found = joined.results[-1]
     assert isinstance(found, Selected), "every branch reads the caller's key"
-    (own,) = found.items
-    return own
+    return found.items
 
 
 def _leader_of(request: ProclaimRequest | ResignRequest) -> LeaderKey:
@@ -353,3 +365,7 @@ def _leader_of(request: ProclaimRequest | ResignRequest) -> LeaderKey:
 
 def _created_at(key: bytes, revision: int) -> EtcdCompare:
     return EtcdCompare(key, b"", Target.CREATE_REVISION, Comparison.EQUAL, revision)
+
+
+def _changed_at(key: bytes, revision: int) -> EtcdCompare:
+    return EtcdCompare(key, b"", Target.MOD_REVISION, Comparison.EQUAL, revision)
