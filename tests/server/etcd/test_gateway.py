@@ -89,6 +89,24 @@ async def test_watch_sends_one_line_per_response():
         assert b64(b"k").encode() in await raw.reader.readuntil(b"}\n")
 
 
+@pytest.mark.parametrize("size", [50_000, 1_000_000])
+async def test_watch_sends_one_chunk_per_response(size):
+    async def read_chunk():
+        length = int(await raw.reader.readline(), 16)
+        return json.loads(await raw.reader.readexactly(length + 2))["result"]
+
+    async with serving() as served, served.connect() as raw:
+        body = json.dumps({"create_request": {"key": b64(b"k"), "prev_kv": True}}).encode()
+        head = b"POST /v3/watch HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n"
+        raw.send(head % len(body) + body)
+        await raw.reader.readuntil(b"\r\n\r\n")
+        assert (await read_chunk())["created"]
+        for value in (b"a" * size, b"b" * size):
+            served.driver.apply(encode_command(Put(b"k", value)))
+            (event,) = (await read_chunk())["events"]
+            assert event["kv"]["value"] == b64(value)
+
+
 async def test_token_authentication():
     async with serving(tokens=two_tokens()) as served:
         assert (await post(served, "kv/range", {"key": b64(b"k")})).status == 401
