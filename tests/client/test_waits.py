@@ -241,6 +241,17 @@ async def test_a_backlog_leaves_a_place_in_the_queue_of_another_lock(aclient, na
         waiter.cancel()
 
 
+async def test_idle_waiters_leave_several_places_for_waits_with_a_timeout(aclient):
+    def has_place(name, seconds):
+        place = aclient._place_for_lock(name, "me", is_owner_unique=True, wait_seconds=seconds)
+        return place.take_if_free()
+
+    waits = aclient._transport.lock_waits
+    waits.connections.size, waits.spare.size = 100, 50
+    assert all(has_place(f"standby {number}", float("inf")) for number in range(100))
+    assert [sum(has_place(name, 8) for _ in range(30)) for name in "abc"] == [12, 6, 3]
+
+
 async def test_locks_that_seldom_change_hands_leave_a_connection_for_a_busy_one(
     eight_places, aclient
 ):

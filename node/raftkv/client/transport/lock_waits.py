@@ -9,7 +9,7 @@ connection. The locks share a bounded number of those:
 - If no connection is left, a waiter reads its lock regularly, and takes it if it is free. A lock
   that keeps changing hands is never free, so there are spare connections. Each time that a waiter
   is passed over, it may compete for one more of them, so quiet locks cannot occupy them all. A
-  waiter with a timeout starts with half.
+  waiter with a timeout starts with half, which the locks share by the same rule.
 
 An explicit owner can come to hold the lock through another caller, and must then join that caller
 at once. Such a waiter therefore reads the lock in both cases.
@@ -64,8 +64,10 @@ class Place:
             return False
         if self._waits.connections.enter(self):
             self._of_name.connected.add(self)
+            self._of_name.on_spare.discard(self)
             self._move_to(self._waits.connections)
         elif self._waits.spare.running_count < self._spare_max:
+            self._of_name.on_spare.add(self)
             self._move_to(self._waits.spare)
         return self._connections.enter(self)
 
@@ -99,12 +101,16 @@ class Place:
 
     def _update_share(self) -> None:
         """Let in as many waiters for this lock as it may have, once this one takes no place."""
-        of_name, connections = self._of_name, self._waits.connections
+        of_name, connections, spare = self._of_name, self._waits.connections, self._waits.spare
         try:
             of_name.connected.discard(self)
-            of_others = connections.running_count - len(of_name.connected)
-            share = max(1, (connections.size - of_others) // 2)
-            of_name.size = share if of_name.has_timeouts else min(share, _PLACES_PER_NAME)
+            of_name.on_spare.discard(self)
+            left = connections.size - connections.running_count + len(of_name.connected)
+            if of_name.has_timeouts:
+                spare_left = spare.size // 2 - spare.running_count + len(of_name.on_spare)
+                of_name.size = max(1, left // 2, spare_left // 2)
+            else:
+                of_name.size = max(1, min(left // 2, _PLACES_PER_NAME))
         finally:
             of_name.leave(self)
 

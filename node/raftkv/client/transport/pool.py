@@ -72,6 +72,7 @@ class Places(Permits):
         super().__init__(1)
         self.has_timeouts = False
         self.connected: set[object] = set()  # those that have one of `LockWaits.connections`
+        self.on_spare: set[object] = set()  # those that have one of `LockWaits.spare`
 
 
 class LockWaits:
