@@ -5,6 +5,7 @@ import copy
 import inspect
 import logging
 from collections.abc import Callable
+from concurrent.futures import Future
 from math import inf
 from types import TracebackType
 from typing import Any, Final, Literal, Self
@@ -20,6 +21,7 @@ from raftkv.client.model import Data, Event, Item
 from raftkv.client.ranges import RangeCalls
 from raftkv.client.runtime.clock import elapsed
 from raftkv.client.runtime.home import Home, LoopBound
+from raftkv.client.runtime.threads import Outcome, wait_for
 from raftkv.client.watch import WatchCalls
 
 CacheState = Literal["closed", "live", "stale"]
@@ -70,6 +72,8 @@ class Cache(LoopBound):
         self._error: ClientError | None = None
         self._warned_at = -inf
         self._is_resumed = False  # a copy of a cache that is open in the parent process
+        # Set while such a copy serves the inherited contents, until its first reload has ended.
+        self._reloading: Future[None] | None = None
 
     @property
     def revision(self) -> int:
@@ -130,20 +134,18 @@ class Cache(LoopBound):
         if self._is_open:
             raise RuntimeError("the cache is already open")
         self._notifier = None  # may belong to the parent of a forked process
-        limit = self._max_stale_seconds
-        can_serve = self._is_resumed and (
-            limit is None or self.age_seconds + _RESUME_SECONDS < limit
-        )
         try:
-            async with asyncio.timeout(_RESUME_SECONDS if can_serve else None):
+            async with asyncio.timeout(_RESUME_SECONDS if self._is_resumed else None):
                 await self._load()
         except TimeoutError:
             self._error = UnreachableError("it has not been reloaded since the process was forked")
+            self._reloading = Outcome()
         except ClientError as error:
             if not self._can_open_despite(error):
                 raise
             self._on_status(error)
         self._follower = asyncio.create_task(self._follow())
+        self._follower.add_done_callback(lambda _: self._end_reloading())
         return self
 
     async def __aexit__(
@@ -177,11 +179,20 @@ class Cache(LoopBound):
 
     def _check_readable(self) -> None:
         self._check_open()
-        age, limit = self.age_seconds, self._max_stale_seconds
+        reloading, age, limit = self._reloading, self.age_seconds, self._max_stale_seconds
         if age == inf or (limit is not None and age > limit and self.state == "stale"):
+            if reloading is not None:  # only the caches of a `SyncClient` survive a fork
+                wait_for(reloading)
+                self._check_readable()
+                return
             since = "has not been loaded yet" if age == inf else f"is {age:.0f} s old"
             reason = self._error or "no response from the node"
             raise StaleCacheError(f"the cache of {self._name} {since}: {reason}", code="stale")
+
+    def _end_reloading(self) -> None:
+        reloading, self._reloading = self._reloading, None
+        if reloading is not None:
+            reloading.set_result(None)
 
     def _can_open_despite(self, _error: ClientError) -> bool:
         """Return whether the cache can serve fallback data after the initial load failed."""
@@ -195,6 +206,7 @@ class Cache(LoopBound):
             _calls=calls,
             _items=dict(self._items),
             _follower=None,
+            _reloading=None,
             _is_resumed=self._is_open,
             _advanced=asyncio.Event(),
             _loading=asyncio.Lock(),
@@ -211,6 +223,9 @@ class Cache(LoopBound):
             try:
                 if needs_load:
                     await self._load()
+                if self._reloading is not None:
+                    self._error = None
+                    self._end_reloading()
                 watch = self._calls.watch(prefix=self._prefix, from_revision=self._revision)
                 watch.on_status = self._on_status
                 async with watch:
@@ -220,6 +235,7 @@ class Cache(LoopBound):
                 _log.info("reloading the cache of %s: %s", self._name, error)
             except ClientError as error:
                 self._on_status(error)
+                self._end_reloading()
                 await asyncio.sleep(_RETRY_SECONDS)
             except Exception:  # noqa: BLE001 - logged, and reads raise from now on
                 _log.exception("the cache of %s has stopped", self._name)
