@@ -167,6 +167,28 @@ class Candidate:
         _log.warning("no longer the leader of %r, and campaigning again: %s", self._name, error)
 
 
+class _EndOf(asyncio.Future[None]):
+    """The end of a task. Canceling this cancels the task, unless the task itself does it.
+
+    A `lead` that shuts its program down may cancel all other tasks, and then wait for them.
+    """
+
+    def __init__(self, task: asyncio.Task[object]) -> None:
+        super().__init__()
+        self._task = task
+        task.add_done_callback(self._end)
+
+    def _end(self, _task: object) -> None:
+        if not self.done():
+            self.set_result(None)
+
+    @override
+    def cancel(self, msg: object = None) -> bool:
+        if asyncio.current_task(self.get_loop()) is self._task:
+            return super().cancel(msg)
+        return not self.done() and self._task.cancel(msg)
+
+
 class Campaign(Background):
     """A candidacy in the background: ``async with election.campaign(lead) as campaign``."""
 
@@ -196,8 +218,13 @@ class Campaign(Background):
                 # `lead` gets another task, so only requests to stop count as cancellations here.
                 serving = asyncio.create_task(self._candidate.serve_term(self._lead))
                 try:
-                    await serving
+                    await _EndOf(serving)
+                    if isinstance(serving.exception(), SystemExit | KeyboardInterrupt):
+                        return  # it has stopped the loop, and must not do so again
+                    serving.result()
                 except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - logged
+                    if not serving.done():
+                        self._task = serving  # `lead` has canceled this task, and outlives it
                     if task.cancelling() and isinstance(
                         error, ClientError | asyncio.CancelledError
                     ):
@@ -218,7 +245,7 @@ class Campaign(Background):
         return 2 * RESTART_SECONDS
 
     @override
-    async def _stop(self, task: asyncio.Task[None]) -> None:
+    async def _stop(self, task: asyncio.Task[object]) -> None:
         if self._candidate.term is not None:
             end_term(self._candidate.term)
         # A program that ends may cancel all tasks. Doing it again would interrupt the cleanup.

@@ -31,12 +31,12 @@ class Background(LoopBound):
         """``what`` describes the block in messages."""
         super().__init__(calls._check_loop)  # noqa: SLF001
         self._what = what
-        self._task: asyncio.Task[None] | None = None
+        self._task: asyncio.Task[object] | None = None
 
     async def _run(self) -> None:
         raise NotImplementedError
 
-    async def _stop(self, task: asyncio.Task[None]) -> None:
+    async def _stop(self, task: asyncio.Task[object]) -> None:
         task.cancel()
         await asyncio.wait([task])
 
