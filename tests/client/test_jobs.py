@@ -311,6 +311,26 @@ def test_a_forked_worker_waits_out_an_outage_only_for_old_contents(raftkv_server
     assert run(raftkv_server, program)[:2] == (0, f"{first}\n2\n")
 
 
+def test_a_forked_worker_waits_for_the_reload_once_its_contents_are_too_old(raftkv_server):
+    pid = raftkv_server.nodes[0]._process.pid
+    program = f"""
+    import threading, raftkv.client.cache as module
+    client = SyncClient(timeout_seconds=3600)
+    client.put("size", "1")
+    cache = client.cache("", max_stale_seconds=600).open()
+    if os.fork() == 0:
+        client.put("size", "2")
+        os.kill({pid}, signal.SIGSTOP)
+        print(cache.get("size").text)
+        module.elapsed = lambda real=module.elapsed: real() + 601
+        threading.Timer(0.2, os.kill, [{pid}, signal.SIGCONT]).start()
+        print(cache.get("size").text, flush=True)
+        os._exit(0)
+    os.wait()
+    """
+    assert run(raftkv_server, program)[:2] == (0, "1\n2\n")
+
+
 async def test_aclose_ends_a_wait(raftkv_server, aclient):
     await aclient.acquire_lock("jobs", 600, owner="other")
     async with Client(raftkv_server.url, timeout_seconds=60) as other:
@@ -348,7 +368,8 @@ async def test_an_election_calls_the_methods_of_a_subclass(raftkv_server):
 async def test_the_defaults_of_a_subclass_do_not_change_an_election(raftkv_server, aclient):
     class Impatient(Client):
         def lock(self, name, ttl_seconds=10):
-            return super().lock(name, ttl_seconds, wait_seconds=0, cancel_on_loss=False)
+            options = {"wait_seconds": 0, "cancel_on_loss": False, "owner": "other"}
+            return super().lock(name, ttl_seconds, **options)
 
     async def lead(term):
         tokens.append(term.token)
@@ -363,3 +384,72 @@ async def test_the_defaults_of_a_subclass_do_not_change_an_election(raftkv_serve
         await aclient.release_lock("leader", held.token)
         await running
     assert len(tokens) == 2
+
+
+async def test_an_election_works_if_a_subclass_changes_the_arguments_of_lock(raftkv_server):
+    class Labeled(Client):
+        def lock(self, name, **options):
+            return super().lock(name, label="shop", **options)
+
+    async with Labeled(raftkv_server.url, timeout_seconds=60) as other:
+        election = other.election("leader")
+        assert await election.run(lambda _: election.leader(), ttl_seconds=600) is not None
+
+
+@pytest.mark.parametrize("prefix", ["", "shop/"])
+async def test_a_lock_calls_a_subclass_in_pairs_and_keeps_its_name(raftkv_server, prefix):
+    class Counting(Client):
+        async def acquire_lock(self, name, *arguments, **options):
+            held.append(name)
+            return await super().acquire_lock(prefix + name, *arguments, **options)
+
+        async def release_lock(self, name, token):
+            held.remove(name)
+            await super().release_lock(prefix + name, token)
+
+    held = []
+    async with Counting(raftkv_server.url, timeout_seconds=60) as other:
+        async with other.lock("jobs", 600) as lock:
+            await other.put("k", "v", fence=lock.fence)
+            manual = await other.acquire_lock("manual", 600, owner=lock.owner)
+            assert (held, manual.name) == (["jobs", "manual"], prefix + "manual")
+            await other.release_lock("manual", manual.token)
+        assert (held, await other.list_locks()) == ([], [])
+
+
+def test_an_exit_in_lead_stops_the_loop_only_once(raftkv_server):
+    program = """
+    import asyncio, raftkv.client
+    async def lead(term):
+        sys.exit(3)
+    loop, client = asyncio.new_event_loop(), raftkv.client.Client(timeout_seconds=60)
+    loop.run_until_complete(client.__aenter__())
+    loop.run_until_complete(client.election("leader").campaign(lead).__aenter__())
+    try:
+        loop.run_forever()
+    finally:
+        loop.run_until_complete(client.aclose())
+        print("closed")
+    """
+    assert run(raftkv_server, program) == (3, "closed\n", "")
+
+
+def test_lead_can_cancel_and_await_all_other_tasks(raftkv_server, client):
+    program = """
+    import asyncio, raftkv.client
+    async def main():
+        own, stopped = asyncio.current_task(), asyncio.Event()
+        async def lead(term):
+            others = asyncio.all_tasks() - {asyncio.current_task(), own}
+            for task in others:
+                task.cancel()
+            await asyncio.gather(*others, return_exceptions=True)
+            stopped.set()
+            await term.wait()
+        async with raftkv.client.Client(timeout_seconds=60) as client:
+            async with client.election("leader").campaign(lead, ttl_seconds=600):
+                await stopped.wait()
+    asyncio.run(main())
+    """
+    assert run(raftkv_server, program) == (0, "", "")
+    assert client.list_locks() == []

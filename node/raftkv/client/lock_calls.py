@@ -1,6 +1,7 @@
 """The requests for locks. `raftkv.client.locks` adds the object that waits and renews."""
 
-from collections.abc import Awaitable, Callable, Hashable
+from collections.abc import Awaitable, Callable, Hashable, Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial
 from math import inf
@@ -31,18 +32,38 @@ _LAST_SECONDS: Final = 1.25
 _LAST_SECONDS_MAX: Final = 5.0
 _CHECK_RETRY_SECONDS: Final = 0.5
 
-# The name of the `Lock` that is calling `acquire_lock`, and the seconds that it has left. They
-# cannot be arguments, because a subclass may have overridden that method.
-_calling_lock: Final[ContextVar[tuple[str | None, float]]] = ContextVar(
-    "calling_lock", default=(None, inf)
-)
+
+class _CallingLock(NamedTuple):
+    """The `Lock` that is calling `acquire_lock` or `release_lock`.
+
+    These cannot be arguments, because a subclass may have overridden those methods. If it changes
+    the name, the call still uses this one, as the lock's renewals and its fence do.
+    """
+
+    name: str
+    owner: str | None = None
+    seconds_left: float = inf
+    token: int | None = None
+    grant: Grant | None = None
+
+
+_calling_lock: Final[ContextVar[_CallingLock | None]] = ContextVar("calling_lock", default=None)
+
+
+@contextmanager
+def _called_by(lock: _CallingLock) -> Iterator[None]:
+    earlier = _calling_lock.get()
+    _calling_lock.set(lock)
+    try:
+        yield
+    finally:
+        _calling_lock.set(earlier)  # `reset` would fail if the garbage collector ends the call
 
 
 class LockRequests(NamedTuple):
     """What a `Lock` needs from its client, for one name and TTL."""
 
     acquire: Callable[..., Awaitable[LockInfo]]
-    release: Callable[[int], Awaitable[None]]  # takes the token
     read: Callable[[], Awaitable[LockInfo | None]]
     place_for: Callable[..., Place]
     upkeep_of: Callable[[int], Upkeep]  # takes the token
@@ -100,10 +121,11 @@ class ManualLockCalls(ClientBase):
         ttl_seconds = checked_seconds("ttl_seconds", ttl_seconds)
         checked_bytes("owner", checked_text("owner", owner))
         wait_seconds = checked_wait("wait_seconds", wait_seconds)
+        lock = _calling_lock.get()
+        if lock and lock.owner and (lock.name == name or lock.owner == owner):  # it has a place
+            request = partial(self._request_lock, lock.name, ttl_seconds, owner=owner)
+            return await request(wait_seconds=wait_seconds, seconds_left=lock.seconds_left)
         request = partial(self._request_lock, name, ttl_seconds, owner=owner)
-        caller, seconds_left = _calling_lock.get()
-        if caller == name:  # it has a place already
-            return await request(wait_seconds=wait_seconds, seconds_left=seconds_left)
         if not wait_seconds:
             return await request(wait_seconds=0.0)
         transport = self._transport
@@ -129,14 +151,14 @@ class ManualLockCalls(ClientBase):
     async def _acquire_for_lock(
         self, name: str, ttl_seconds: float, *, owner: str, wait_seconds: float, seconds_left: float
     ) -> LockInfo:
-        earlier = _calling_lock.get()
-        _calling_lock.set((name, seconds_left))
-        try:
+        with _called_by(_CallingLock(name, owner, seconds_left)):
             return await self.acquire_lock(
                 name, ttl_seconds, owner=owner, wait_seconds=wait_seconds
             )
-        finally:
-            _calling_lock.set(earlier)  # `reset` would fail if the garbage collector ends this call
+
+    async def _release_for_lock(self, name: str, token: int, grant: Grant) -> None:
+        with _called_by(_CallingLock(name, token=token, grant=grant)):
+            await self.release_lock(name, token)
 
     async def _request_lock(
         self,
@@ -207,13 +229,12 @@ class ManualLockCalls(ClientBase):
     def _upkeep_of_lock(self, name: str, token: int) -> Upkeep:
         grant = self._grants.find((name, token))
         renew = partial(self._renew_lock, name, token, grant=grant)
-        return Upkeep(grant, renew, partial(self._release_lock, name, token, grant))
+        return Upkeep(grant, renew, partial(self._release_for_lock, name, token, grant))
 
     def _requests_for_lock(self, name: str, ttl_seconds: float) -> LockRequests:
         context = self._transport.context
         return LockRequests(
             partial(self._acquire_for_lock, name, ttl_seconds),
-            partial(self.release_lock, name),
             partial(self._get_lock, name, _CHECK_RETRY_SECONDS),
             partial(self._place_for_lock, name),
             partial(self._upkeep_of_lock, name),
@@ -245,10 +266,9 @@ class ManualLockCalls(ClientBase):
 
     async def release_lock(self, name: str, token: int) -> None:
         """Release a lock; raise `ConditionFailedError` if it is not held under ``token``."""
-        key = (checked_text("name", name), checked_number("token", token))
-        await self._release_lock(name, token, self._grants.find(key))
-
-    async def _release_lock(self, name: str, token: int, grant: Grant) -> None:
+        grant = self._grants.find((checked_text("name", name), checked_number("token", token)))
+        if (lock := _calling_lock.get()) and lock.grant is not None and lock.token == token:
+            name, grant = lock.name, lock.grant
         query = {"token": str(token)}
         request = Request("DELETE", _path(name), query, has_deadline=True, kind=CallKind.CONTROL)
         with self._grants.giving_back(grant):

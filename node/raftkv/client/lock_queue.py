@@ -114,7 +114,7 @@ class Waiter:
         """
         with suppress(ClientError):
             held, _ = await self._request(0.0)
-            await self._calls.release(held.token)
+            await self._calls.upkeep_of(held.token).release()
 
     async def _wait(self, deadline: float) -> Held | None:
         """Send a waiting request. Return None when it is time for the next one."""
