@@ -162,32 +162,47 @@ async def test_delayed_writes_of_canceled_calls_leave_the_lock_free(client):
     assert not client.driver.items
 
 
-@pytest.mark.parametrize(("older", "left"), [([1], [b"l/3"]), ([1, 2], [b"l/1"])])
-async def test_cleanup_deletes_a_shared_key_only_while_it_waits(client, older, left):
+@pytest.mark.parametrize("has_other_call", [False, True])
+async def test_unlock_that_overtakes_the_cleanup_of_a_shared_key(client, has_other_call):
     driver, write, cleanups = client.driver, client.driver.write, []
-    for number in (*older, 3):
-        lock(client, await lease(client, number))
-        await until(lambda key=b"l/%d" % number: key in driver.items)
-    second = lock(client, 3)
-    await until(lambda: driver.items[b"l/3"].version == 2)
+    await lock(client, await lease(client, 1)).next()
+    await lease(client, 2)
+    if has_other_call:
+        other = lock(client, 2)
+    else:  # left by a member that has died
+        await client.call("KV/Put", rpc.PutRequest(key=b"l/2", lease=2))
+    await until(lambda: b"l/2" in driver.items)
+    waiting = lock(client, 2)
+    await until(lambda: driver.items[b"l/2"].version == 2)
 
-    async def remove_predecessor_first(command, seconds):
+    async def unlock_first(command, seconds):
         driver.write = write
-        driver.apply(encode_command(Delete(b"l/%d" % older[-1])))
         cleanups.append(asyncio.current_task())
+        driver.apply(encode_command(Delete(b"l/1")))
+        if has_other_call:
+            await other.next()
         return await write(command, seconds)
 
-    driver.write = remove_predecessor_first
-    second.cancel()
+    driver.write = unlock_first
+    waiting.cancel()
     await asyncio.gather(*await until(lambda: cleanups))
-    assert list(driver.items) == left
+    assert list(driver.items) == ([b"l/2"] if has_other_call else [])
+
+
+async def test_repeated_call_needs_only_one_write(client):
+    await lock(client, await lease(client, 1)).next()
+    index = client.driver.store.applied_index
+    await lock(client, 1).next()
+    assert client.driver.store.applied_index == index + 1
 
 
 async def test_holder_keeps_the_lock_if_its_second_call_fails(client):
     await lock(client, await lease(client, 1)).next()
     driver, read = client.driver, client.driver.read
 
-    async def time_out_once(_request):
+    async def time_out_once(request):
+        if driver.items[b"l/1"].version == 1:
+            return await read(request)
         driver.read = read
         return Failure(FailureCode.DEADLINE, "it timed out")
 

@@ -2,6 +2,14 @@
 
 Each contender creates the key NAME/LEASE, attached to its lease, and the oldest key under NAME
 holds the lock or leads. These are ordinary keys, unrelated to the locks of the HTTP API.
+
+A call that fails removes its key. But calls with the same lease share that key, as when a client
+times out and calls another member. Three rules keep one call from removing the lock of another:
+
+1. Every call writes the key, at the revision that it has seen. So the delayed write of an abandoned
+   call cannot follow that of its retry.
+2. Only the last writer removes the key, and only if it created it or has seen it waiting.
+3. A call that reaches the front writes the key again, unless it is still the last writer.
 """
 
 import asyncio
@@ -226,26 +234,41 @@ class Concurrency:
         key, _ = bounds(prefix + b"%x" % wire_lease, b"")
         caller.must_be_allowed(WriteKey(key), ReadRange(prefix, end_of_prefix(prefix)))
         await self._etcd.service.must_be_allowed_lease(caller, lease, WriteLease)
-        joining = self._in_background(self._claim(caller, EtcdPut(key, value or b"", lease), 0))
+
+        def claim(seen: Item | None) -> asyncio.Task[Branched]:
+            put = EtcdPut(key, (value or b"") if seen is None else value, lease)
+            read = EtcdRange(key, with_values=False)
+            is_as_seen = _changed_at(key, 0 if seen is None else seen.mod_revision)
+            join = EtcdBranch((is_as_seen,), (put, read), (read,))
+            return self._in_background(self._transact(join, caller, outlives_call=True))
+
+        joining = claim(await self._read_locally(key))
         try:
             while not (joined := await asyncio.shield(joining)).succeeded:
-                revision = next((item.mod_revision for item in _found(joined)), 0)
-                put = EtcdPut(key, value if revision else value or b"", lease)
-                joining = self._in_background(self._claim(caller, put, revision))
+                joining = claim(next(iter(_found(joined)), None))
             (own,) = _found(joined)
-            while True:
-                before = await self._predecessor(prefix, own, own.mod_revision)
-                caller.recheck()
-                if before is None:
-                    return own
-                async with self._etcd.service.until_revoked(caller):
-                    await self._wait_until_deleted(before)
+            await self._wait_for_turn(caller, prefix, own)
         except asyncio.CancelledError:
             _ = self._in_background(self._leave(prefix, joining))
             raise
         except (Refused, EtcdError):
             await asyncio.shield(self._in_background(self._leave(prefix, joining)))
             raise
+        return own
+
+    async def _wait_for_turn(self, caller: Caller, prefix: bytes, own: Item) -> None:
+        while True:
+            before, current = await self._position(prefix, own)
+            caller.recheck()
+            if before is None:
+                break
+            async with self._etcd.service.until_revoked(caller):
+                await self._wait_until_deleted(before)
+        if current.mod_revision != own.mod_revision:  # a later call could still remove the key
+            put = EtcdPut(own.key, None, own.lease)
+            keep = EtcdBranch((_created_at(own.key, own.create_revision),), (put,))
+            if not (await self._transact(keep, caller)).succeeded:
+                raise EtcdError(EXPIRED)
 
     def _in_background(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Run ``work`` in a task that outlives the call."""
@@ -254,37 +277,18 @@ class Concurrency:
         task.add_done_callback(self._tasks.discard)
         return task
 
-    async def _claim(self, caller: Caller, put: EtcdPut, revision: int) -> Branched:
-        """Write a contender's key if it was last changed at ``revision``, and read it in any case.
-
-        Calls with the same lease share their key, and only its last writer may remove it. The
-        condition keeps the delayed write of an abandoned call from taking it from a later call.
-        """
-        read = EtcdRange(put.key, with_values=False)
-        claim = EtcdBranch((_changed_at(put.key, revision),), (put, read), (read,))
-        return await self._transact(claim, caller, outlives_call=True)
-
     async def _leave(self, prefix: bytes, joining: Awaitable[Branched]) -> None:
         """Leave the queue after a call has failed, so that later contenders do not wait for it."""
         try:
             if not (joined := await joining).succeeded:
                 return
             (own,) = _found(joined)
+            if own.version > 1:
+                before, _ = await self._position(prefix, own)
+                if before is None:
+                    return  # an earlier call may have acquired the lock
             leave = EtcdBranch((_changed_at(own.key, own.mod_revision),), (EtcdDelete(own.key),))
-            if own.version == 1:
-                await self._transact(leave, NODE, outlives_call=True)
-                return
-            # An earlier call may have acquired the lock, unless an older key still exists. This
-            # node's store may lag, so the transaction must check that.
-            revision = own.mod_revision
-            while (before := await self._predecessor(prefix, own, revision)) is not None:
-                if_waiting = EtcdBranch(
-                    (_created_at(before.key, before.create_revision),), (leave,)
-                )
-                outcome = await self._transact(if_waiting, NODE, outlives_call=True)
-                if outcome.succeeded:
-                    return
-                revision = outcome.revision
+            await self._transact(leave, NODE, outlives_call=True)
         except (Refused, EtcdError) as error:  # any key then expires with its lease
             drop_traceback(error)
 
@@ -297,17 +301,21 @@ class Concurrency:
             items = sorted([*items, *page.items], key=_creation)[:_PAGE_KEYS]
         return items, page.revision
 
-    async def _predecessor(self, prefix: bytes, own: Item, revision: int) -> Item | None:
-        """Return the key before ``own``, which must still exist, at ``revision`` or later."""
+    async def _position(self, prefix: bytes, own: Item) -> tuple[Item | None, Item]:
+        """Return the newest key that is older than ``own``, and the current version of ``own``."""
         before: list[Item] = []
-        is_queued = False
-        async for page in self._pages(prefix, NODE, revision, with_values=False):
-            is_queued = is_queued or own.create_revision in map(_creation, page.items)
+        current: list[Item] = []
+        async for page in self._pages(prefix, NODE, own.mod_revision, with_values=False):
+            current += [item for item in page.items if item.key == own.key]
             before += [item for item in page.items if item.create_revision < own.create_revision]
             before = sorted(before, key=_creation)[-1:]
-        if not is_queued:
+        if not current or current[0].create_revision != own.create_revision:
             raise EtcdError(EXPIRED)
-        return next(iter(before), None)
+        return next(iter(before), None), current[0]
+
+    async def _read_locally(self, key: bytes, revision: int = 0) -> Item | None:
+        how = HowToRead(Consistency.LOCAL, revision, TIMEOUT_SECONDS)
+        return (await self._etcd.service.read(Get(key), how, ReadResult, NODE)).found.item
 
     async def _pages(
         self, prefix: bytes, caller: Caller, revision: int, *, with_values: bool = True
@@ -326,11 +334,10 @@ class Concurrency:
 
     async def _wait_until_deleted(self, item: Item) -> None:
         """Wait until a key has been deleted, even if it was created again."""
-        service, hub = self._etcd.service, self._etcd.service.watches
+        hub = self._etcd.service.watches
         while True:
             with hub.poll(item.key, item.key + b"\0", hub.store_revision) as change:
-                how = HowToRead(Consistency.LOCAL, item.create_revision, TIMEOUT_SECONDS)
-                found = (await service.read(Get(item.key), how, ReadResult, NODE)).found.item
+                found = await self._read_locally(item.key, item.create_revision)
                 if found is None or found.create_revision != item.create_revision:
                     return
                 if await change is None:
