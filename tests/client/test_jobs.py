@@ -386,10 +386,16 @@ async def test_the_defaults_of_a_subclass_do_not_change_an_election(raftkv_serve
     assert len(tokens) == 2
 
 
-async def test_an_election_works_if_a_subclass_changes_the_arguments_of_lock(raftkv_server):
+async def test_an_election_works_if_a_subclass_takes_other_arguments(raftkv_server):
     class Labeled(Client):
-        def lock(self, name, **options):
-            return super().lock(name, label="shop", **options)
+        def lock(self, name, label="shop", **options):
+            return super().lock(name, label=label, **options)
+
+        async def acquire_lock(self, name):
+            return await super().acquire_lock(name, 600, owner="shop")
+
+        async def release_lock(self, held):
+            await super().release_lock(held.name, held.token)
 
     async with Labeled(raftkv_server.url, timeout_seconds=60) as other:
         election = other.election("leader")
@@ -415,6 +421,21 @@ async def test_a_lock_calls_a_subclass_in_pairs_and_keeps_its_name(raftkv_server
             assert (held, manual.name) == (["jobs", "manual"], prefix + "manual")
             await other.release_lock("manual", manual.token)
         assert (held, await other.list_locks()) == ([], [])
+
+
+async def test_a_subclass_cannot_give_a_lock_two_holders(raftkv_server):
+    class OfHost(Client):
+        prefix = ""
+
+        async def acquire_lock(self, name, ttl_seconds, **options):
+            options["owner"] = "host"
+            return await super().acquire_lock(self.prefix + name, ttl_seconds, **options)
+
+    async with OfHost(raftkv_server.url, timeout_seconds=60) as other, other.lock("jobs", 600):
+        assert not await other.lock("jobs").acquire(blocking=False)
+        other.prefix = "shop/"
+        with pytest.raises(RuntimeError, match="'shop/jobs' instead of 'jobs'"):
+            await other.lock("jobs").acquire(blocking=False)
 
 
 def test_an_exit_in_lead_stops_the_loop_only_once(raftkv_server):

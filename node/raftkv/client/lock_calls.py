@@ -5,7 +5,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial
 from math import inf
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
 import msgspec
 
@@ -32,12 +32,14 @@ _LAST_SECONDS: Final = 1.25
 _LAST_SECONDS_MAX: Final = 5.0
 _CHECK_RETRY_SECONDS: Final = 0.5
 
+T = TypeVar("T")
+
 
 class _CallingLock(NamedTuple):
     """The `Lock` that is calling `acquire_lock` or `release_lock`.
 
     These cannot be arguments, because a subclass may have overridden those methods. If it changes
-    the name, the call still uses this one, as the lock's renewals and its fence do.
+    the name or the owner, the call still uses these, because mutual exclusion depends on both.
     """
 
     name: str
@@ -122,8 +124,8 @@ class ManualLockCalls(ClientBase):
         checked_bytes("owner", checked_text("owner", owner))
         wait_seconds = checked_wait("wait_seconds", wait_seconds)
         lock = _calling_lock.get()
-        if lock and lock.owner and (lock.name == name or lock.owner == owner):  # it has a place
-            request = partial(self._request_lock, lock.name, ttl_seconds, owner=owner)
+        if lock and lock.owner and (lock.name == name or lock.owner in owner):  # it has a place
+            request = partial(self._request_lock, lock.name, ttl_seconds, owner=lock.owner)
             return await request(wait_seconds=wait_seconds, seconds_left=lock.seconds_left)
         request = partial(self._request_lock, name, ttl_seconds, owner=owner)
         if not wait_seconds:
@@ -152,13 +154,29 @@ class ManualLockCalls(ClientBase):
         self, name: str, ttl_seconds: float, *, owner: str, wait_seconds: float, seconds_left: float
     ) -> LockInfo:
         with _called_by(_CallingLock(name, owner, seconds_left)):
-            return await self.acquire_lock(
-                name, ttl_seconds, owner=owner, wait_seconds=wait_seconds
+            options = {"owner": owner, "wait_seconds": wait_seconds}
+            held = await self._overridden(
+                ManualLockCalls.acquire_lock, name, ttl_seconds, **options
             )
+        if _path(held.name) != _path(name):
+            raise RuntimeError(
+                f"an override of acquire_lock took {held.name!r} instead of {name!r}"
+            )
+        return held
 
     async def _release_for_lock(self, name: str, token: int, grant: Grant) -> None:
         with _called_by(_CallingLock(name, token=token, grant=grant)):
-            await self.release_lock(name, token)
+            await self._overridden(ManualLockCalls.release_lock, name, token)
+
+    def _overridden(
+        self, method: Callable[..., Awaitable[T]], *arguments: object, **options: object
+    ) -> Awaitable[T]:
+        """Call a subclass's version of ``method``, unless that takes other arguments."""
+        override: Callable[..., Awaitable[T]] = getattr(self, method.__name__)
+        try:
+            return override(*arguments, **options)
+        except TypeError:
+            return method(self, *arguments, **options)
 
     async def _request_lock(
         self,

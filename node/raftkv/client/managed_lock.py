@@ -2,12 +2,11 @@
 # ruff: noqa: SLF001
 
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import AbstractAsyncContextManager, contextmanager
+from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from functools import partial
 from types import TracebackType
 from typing import NamedTuple, Self
 
-from raftkv.client.arguments import accepts_arguments
 from raftkv.client.deadlocks import CallSite
 from raftkv.client.errors import LockLostError
 from raftkv.client.locks import Lock, LockCalls, unique_owner
@@ -58,7 +57,9 @@ class ManagedLock(Lock):
 
 def lock_for_term(calls: LockCalls, name: str, ttl_seconds: float) -> Lock:
     """Return the lock of an election. A subclass may supply it, but not change how a term works."""
-    supplied: object = accepts_arguments(calls.lock, 2) and calls.lock(name, ttl_seconds)
+    supplied: object = None
+    with suppress(TypeError):  # an override may take other arguments
+        supplied = calls.lock(name, ttl_seconds)
     lock = supplied if isinstance(supplied, Lock) else LockCalls.lock(calls, name, ttl_seconds)
     lock.owner = unique_owner(lock._options.label)  # candidates with one owner would lead together
     lock._options = lock._options._replace(wait_seconds=None, owner=None, cancel_on_loss=True)
