@@ -219,6 +219,8 @@ class Campaign(Background):
                 serving = asyncio.create_task(self._candidate.serve_term(self._lead))
                 try:
                     await _EndOf(serving)
+                    if serving.cancelled() and cancellations_of(serving):
+                        return  # the program has canceled `lead`, rather than one of its helpers
                     if isinstance(serving.exception(), SystemExit | KeyboardInterrupt):
                         return  # it has stopped the loop, and must not do so again
                     serving.result()
