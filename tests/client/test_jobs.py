@@ -13,7 +13,14 @@ from pathlib import Path
 import anyio
 import pytest
 
-from raftkv.client import Client, ClosedError, LockHeldError, LockLostError, UnreachableError
+from raftkv.client import (
+    Client,
+    ClosedError,
+    ConditionFailedError,
+    LockHeldError,
+    LockLostError,
+    UnreachableError,
+)
 from tests.client.locking import aclient, client, queued
 from tests.client.singleton_job import hands_over, resumes, survive_a_failed_group
 from tests.client.support import renew_often, run, skippable_clock
@@ -80,6 +87,19 @@ async def test_an_election_goes_on_after_a_failed_group(aclient, how):
         async with election.campaign(lead, ttl_seconds=600), asyncio.timeout(60):
             await is_back.wait()
     assert tokens[0] < tokens[1]
+
+
+async def test_canceling_the_task_of_lead_ends_its_campaign(aclient, caplog):
+    async def lead(term):
+        tasks.put_nowait(asyncio.current_task())
+        await term.wait()
+
+    tasks = asyncio.Queue()
+    async with aclient.election("leader").campaign(lead, ttl_seconds=600) as campaign:
+        (await tasks.get()).cancel()
+        async with asyncio.timeout(time_limit(10)):
+            await asyncio.wait([campaign._task])
+        assert (await aclient.list_locks(), "has failed" in caplog.text) == ([], False)
 
 
 @pytest.mark.parametrize("canceled", ["never", "before the loss", "after the loss"])
@@ -436,6 +456,53 @@ async def test_a_subclass_cannot_give_a_lock_two_holders(raftkv_server):
         other.prefix = "shop/"
         with pytest.raises(RuntimeError, match="'shop/jobs' instead of 'jobs'"):
             await other.lock("jobs").acquire(blocking=False)
+
+
+async def test_a_subclass_cannot_mistake_the_ttl_for_part_of_the_name(raftkv_server):
+    class OfRecord(Client):
+        def lock(self, name, record=None, **options):
+            return super().lock(name if record is None else f"{name}/{record}", **options)
+
+    async with OfRecord(raftkv_server.url, timeout_seconds=60) as other:
+        (held,) = await other.election("leader").run(lambda _: other.list_locks(), ttl_seconds=600)
+    assert (held.name, held.ttl_seconds) == ("leader", 600)
+
+
+@pytest.mark.parametrize("habit", ["own owner", "default wait", "no error", "own error"])
+async def test_a_subclass_cannot_change_the_outcome_of_a_lock(raftkv_server, aclient, habit):
+    class Convenient(Client):
+        async def acquire_lock(self, name, ttl_seconds, *, wait_seconds=0, **options):
+            defaults = {"owner": "host"} if habit == "own owner" else {}
+            try:
+                return await super().acquire_lock(
+                    name, ttl_seconds, wait_seconds=wait_seconds or 600, **defaults, **options
+                )
+            except LockHeldError:
+                if habit == "own error":
+                    raise BlockingIOError from None
+
+        async def release_lock(self, name, token):
+            with suppress(ConditionFailedError):
+                await super().release_lock(name, token)
+
+    async with Convenient(raftkv_server.url, timeout_seconds=60) as other, asyncio.timeout(60):
+        lock = other.lock("jobs", 600)
+        assert await lock.acquire()
+        assert not await other.lock("jobs").acquire(blocking=False)
+        await aclient.release_lock("jobs", lock.token)
+        with pytest.raises(LockLostError):
+            await lock.release()
+
+
+async def test_a_subclass_can_refuse_a_lock(raftkv_server):
+    class Restricted(Client):
+        async def acquire_lock(self, name, *_arguments, **_options):
+            raise PermissionError(name)
+
+    async with Restricted(raftkv_server.url, timeout_seconds=60) as other:
+        with pytest.raises(PermissionError, match="jobs"):
+            await other.lock("jobs").acquire()
+        assert await other.list_locks() == []
 
 
 def test_an_exit_in_lead_stops_the_loop_only_once(raftkv_server):

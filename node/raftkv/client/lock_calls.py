@@ -1,11 +1,9 @@
 """The requests for locks. `raftkv.client.locks` adds the object that waits and renews."""
 
-from collections.abc import Awaitable, Callable, Hashable, Iterator
-from contextlib import contextmanager
-from contextvars import ContextVar
+from collections.abc import Awaitable, Callable, Hashable
 from functools import partial
 from math import inf
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple, cast
 
 import msgspec
 
@@ -20,6 +18,7 @@ from raftkv.client.calls import ClientBase
 from raftkv.client.errors import ClientError, LockHeldError, NotFoundError
 from raftkv.client.keepalive import RETRY_SECONDS, Upkeep
 from raftkv.client.model import LockInfo
+from raftkv.client.overrides import OwnRequest, own_request
 from raftkv.client.protocol.grants import Grant, Grants
 from raftkv.client.protocol.requests import CallKind, Request
 from raftkv.client.protocol.wire import bytes_fields, decode, duration, segment, to_name
@@ -31,35 +30,6 @@ _LAST_SECONDS: Final = 1.25
 # A client with a longer timeout than the default expects a slower link, and gets up to this.
 _LAST_SECONDS_MAX: Final = 5.0
 _CHECK_RETRY_SECONDS: Final = 0.5
-
-T = TypeVar("T")
-
-
-class _CallingLock(NamedTuple):
-    """The `Lock` that is calling `acquire_lock` or `release_lock`.
-
-    These cannot be arguments, because a subclass may have overridden those methods. If it changes
-    the name or the owner, the call still uses these, because mutual exclusion depends on both.
-    """
-
-    name: str
-    owner: str | None = None
-    seconds_left: float = inf
-    token: int | None = None
-    grant: Grant | None = None
-
-
-_calling_lock: Final[ContextVar[_CallingLock | None]] = ContextVar("calling_lock", default=None)
-
-
-@contextmanager
-def _called_by(lock: _CallingLock) -> Iterator[None]:
-    earlier = _calling_lock.get()
-    _calling_lock.set(lock)
-    try:
-        yield
-    finally:
-        _calling_lock.set(earlier)  # `reset` would fail if the garbage collector ends the call
 
 
 class LockRequests(NamedTuple):
@@ -123,10 +93,8 @@ class ManualLockCalls(ClientBase):
         ttl_seconds = checked_seconds("ttl_seconds", ttl_seconds)
         checked_bytes("owner", checked_text("owner", owner))
         wait_seconds = checked_wait("wait_seconds", wait_seconds)
-        lock = _calling_lock.get()
-        if lock and lock.owner and (lock.name == name or lock.owner in owner):  # it has a place
-            request = partial(self._request_lock, lock.name, ttl_seconds, owner=lock.owner)
-            return await request(wait_seconds=wait_seconds, seconds_left=lock.seconds_left)
+        if own := own_request(name, owner):  # a lock object has a place already
+            return cast("LockInfo", await own.send())
         request = partial(self._request_lock, name, ttl_seconds, owner=owner)
         if not wait_seconds:
             return await request(wait_seconds=0.0)
@@ -153,30 +121,28 @@ class ManualLockCalls(ClientBase):
     async def _acquire_for_lock(
         self, name: str, ttl_seconds: float, *, owner: str, wait_seconds: float, seconds_left: float
     ) -> LockInfo:
-        with _called_by(_CallingLock(name, owner, seconds_left)):
-            options = {"owner": owner, "wait_seconds": wait_seconds}
-            held = await self._overridden(
-                ManualLockCalls.acquire_lock, name, ttl_seconds, **options
+        def is_meant(given_name: str, given_owner: str | int) -> bool:
+            return isinstance(given_owner, str) and (given_name == name or owner in given_owner)
+
+        async def call_override() -> None:
+            held: object = await self.acquire_lock(
+                name, ttl_seconds, owner=owner, wait_seconds=wait_seconds
             )
-        if _path(held.name) != _path(name):
-            raise RuntimeError(
-                f"an override of acquire_lock took {held.name!r} instead of {name!r}"
-            )
-        return held
+            if isinstance(held, LockInfo) and _path(held.name) != _path(name):
+                raise RuntimeError(
+                    f"an override of acquire_lock took {held.name!r} instead of {name!r}"
+                )
+
+        send = partial(self._request_lock, name, ttl_seconds, owner=owner)
+        request = OwnRequest(
+            partial(send, wait_seconds=wait_seconds, seconds_left=seconds_left), is_meant
+        )
+        return await request.send_through(call_override)
 
     async def _release_for_lock(self, name: str, token: int, grant: Grant) -> None:
-        with _called_by(_CallingLock(name, token=token, grant=grant)):
-            await self._overridden(ManualLockCalls.release_lock, name, token)
-
-    def _overridden(
-        self, method: Callable[..., Awaitable[T]], *arguments: object, **options: object
-    ) -> Awaitable[T]:
-        """Call a subclass's version of ``method``, unless that takes other arguments."""
-        override: Callable[..., Awaitable[T]] = getattr(self, method.__name__)
-        try:
-            return override(*arguments, **options)
-        except TypeError:
-            return method(self, *arguments, **options)
+        send = partial(self._release_lock, name, token, grant)
+        request = OwnRequest(send, lambda _, given_token: given_token == token)
+        await request.send_through(partial(self.release_lock, name, token))
 
     async def _request_lock(
         self,
@@ -284,9 +250,13 @@ class ManualLockCalls(ClientBase):
 
     async def release_lock(self, name: str, token: int) -> None:
         """Release a lock; raise `ConditionFailedError` if it is not held under ``token``."""
-        grant = self._grants.find((checked_text("name", name), checked_number("token", token)))
-        if (lock := _calling_lock.get()) and lock.grant is not None and lock.token == token:
-            name, grant = lock.name, lock.grant
+        key = (checked_text("name", name), checked_number("token", token))
+        if own := own_request(name, token):
+            await own.send()
+        else:
+            await self._release_lock(name, token, self._grants.find(key))
+
+    async def _release_lock(self, name: str, token: int, grant: Grant) -> None:
         query = {"token": str(token)}
         request = Request("DELETE", _path(name), query, has_deadline=True, kind=CallKind.CONTROL)
         with self._grants.giving_back(grant):

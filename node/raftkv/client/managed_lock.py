@@ -59,7 +59,7 @@ def lock_for_term(calls: LockCalls, name: str, ttl_seconds: float) -> Lock:
     """Return the lock of an election. A subclass may supply it, but not change how a term works."""
     supplied: object = None
     with suppress(TypeError):  # an override may take other arguments
-        supplied = calls.lock(name, ttl_seconds)
+        supplied = calls.lock(name, ttl_seconds=ttl_seconds)
     lock = supplied if isinstance(supplied, Lock) else LockCalls.lock(calls, name, ttl_seconds)
     lock.owner = unique_owner(lock._options.label)  # candidates with one owner would lead together
     lock._options = lock._options._replace(wait_seconds=None, owner=None, cancel_on_loss=True)

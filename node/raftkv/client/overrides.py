@@ -1,0 +1,74 @@
+"""Lets a subclass see the requests of lock objects, without being able to break a lock.
+
+A lock object calls `acquire_lock` and `release_lock`, so that an override can log, delay or refuse
+them. Mutual exclusion depends on the name, the owner and the outcome, so it changes none of those:
+
+    lock object -> override -> the base method, which recognizes the call -> the object's request
+
+If the override does not pass the call on, or takes other arguments, the request is sent directly.
+"""
+
+import logging
+from collections.abc import Awaitable, Callable, Coroutine
+from contextvars import ContextVar
+from typing import Any, Final, Generic, TypeVar
+
+T = TypeVar("T")
+
+_log: Final = logging.getLogger("raftkv.client")
+
+# This cannot be an argument, because an override would not pass it on.
+_current: Final[ContextVar["OwnRequest[Any] | None"]] = ContextVar("own_request", default=None)
+
+
+class OwnRequest(Generic[T]):
+    """A request of a lock object. ``is_meant`` recognizes it by the base method's arguments."""
+
+    def __init__(
+        self, send: Callable[[], Awaitable[T]], is_meant: Callable[[str, str | int], bool]
+    ) -> None:
+        self._send = send
+        self._is_meant = is_meant
+        self._result: list[T] = []  # empty until the request has succeeded
+        self._error: Exception | None = None
+        self._is_over = False
+
+    async def send_through(self, call_override: Callable[[], Coroutine[Any, Any, object]]) -> T:
+        earlier = _current.get()
+        _current.set(self)
+        try:
+            await call_override()
+        except Exception as error:
+            if self._result:
+                _log.exception("an override has failed after a lock's request had succeeded")
+            elif self._error is None and not isinstance(error, TypeError):
+                raise
+        finally:
+            self._is_over = True  # the override's tasks have inherited the context
+            _current.set(earlier)  # `reset` would fail if the garbage collector ends the call
+        try:
+            if self._error is not None:
+                raise self._error
+            return await self.send()
+        finally:
+            self._error = None  # its traceback refers to this object
+
+    async def send(self) -> T:
+        """Send the request, unless it has succeeded already. An override may retry it."""
+        if not self._result:
+            self._error = None
+            try:
+                self._result.append(await self._send())
+            except Exception as error:
+                self._error = error
+                raise
+        return self._result[0]
+
+    def is_meant(self, name: str, owner_or_token: str | int) -> bool:
+        return not self._is_over and self._is_meant(name, owner_or_token)
+
+
+def own_request(name: str, owner_or_token: str | int) -> OwnRequest[Any] | None:
+    """Return the request that a call of the base method stands for, or None if it is manual."""
+    request = _current.get()
+    return request if request is not None and request.is_meant(name, owner_or_token) else None
