@@ -9,6 +9,7 @@ import sys
 from contextlib import aclosing, closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
+from unittest.mock import MagicMock, patch
 
 import anyio
 import pytest
@@ -17,6 +18,7 @@ from raftkv.client import (
     Client,
     ClosedError,
     ConditionFailedError,
+    Lock,
     LockHeldError,
     LockLostError,
     UnreachableError,
@@ -492,6 +494,13 @@ async def test_a_subclass_cannot_change_the_outcome_of_a_lock(raftkv_server, acl
         await aclient.release_lock("jobs", lock.token)
         with pytest.raises(LockLostError):
             await lock.release()
+
+
+async def test_an_election_works_while_locks_are_mocked(aclient):
+    election = aclient.election("leader")
+    with patch.object(aclient, "lock", return_value=MagicMock(spec=Lock)):
+        async with asyncio.timeout(time_limit(20)):
+            assert await election.run(lambda _: election.leader(), ttl_seconds=600) is not None
 
 
 async def test_a_subclass_can_refuse_a_lock(raftkv_server):

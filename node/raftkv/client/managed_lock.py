@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from functools import partial
 from types import TracebackType
-from typing import NamedTuple, Self
+from typing import NamedTuple, Self, cast
 
 from raftkv.client.deadlocks import CallSite
 from raftkv.client.errors import LockLostError
@@ -60,7 +60,8 @@ def lock_for_term(calls: LockCalls, name: str, ttl_seconds: float) -> Lock:
     supplied: object = None
     with suppress(TypeError):  # an override may take other arguments
         supplied = calls.lock(name, ttl_seconds=ttl_seconds)
-    lock = supplied if isinstance(supplied, Lock) else LockCalls.lock(calls, name, ttl_seconds)
+    is_real = issubclass(type(supplied), Lock)  # a mock can pass `isinstance`
+    lock = cast("Lock", supplied) if is_real else LockCalls.lock(calls, name, ttl_seconds)
     lock.owner = unique_owner(lock._options.label)  # candidates with one owner would lead together
     lock._options = lock._options._replace(wait_seconds=None, owner=None, cancel_on_loss=True)
     lock._key = object()  # its wait is never a deadlock: one process may have two candidates
