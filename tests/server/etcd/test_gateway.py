@@ -188,6 +188,18 @@ async def test_snapshot_is_streamed():
         assert data.startswith(served.driver.backup_bytes)
 
 
+async def test_snapshot_sends_one_chunk_per_response():
+    async with serving() as served, served.connect() as raw:
+        served.driver.backup_bytes = bytes(600_000)
+        raw.send(b"POST /v3/maintenance/snapshot HTTP/1.1\r\nHost: localhost\r\n\r\n")
+        await raw.reader.readuntil(b"\r\n\r\n")
+        data = b""
+        while length := int(await raw.reader.readline(), 16):
+            result = json.loads(await raw.reader.readexactly(length + 2))["result"]
+            data += base64.b64decode(result["blob"])
+        assert data.startswith(served.driver.backup_bytes)
+
+
 async def test_stream_takes_several_requests_in_one_body():
     async with serving() as served:
         await post(served, "lease/grant", {"ID": 1, "TTL": 30})

@@ -46,7 +46,7 @@ _PATHS: Final = {
 }
 # A response with more JSON than this is sent in chunks.
 _CHUNK_BYTES: Final = SMALL_BYTES
-# The same for a watch. etcd sends each message as one chunk, and etcd3gw parses each on its own.
+# The same for a stream. etcd sends each message as one chunk, and etcd3gw parses each on its own.
 _STREAM_CHUNK_BYTES: Final = 4 << 20
 
 #: Some JSON, and whether it completes a response.
@@ -187,7 +187,7 @@ class _JsonCall(Call):
     async def chunks(self) -> AsyncIterator[_Chunk]:
         """Yield the JSON of the responses until the call ends."""
         before, after = (b'{"result":', b"}\n") if _is_streamed(self.rpc) else (b"", b"")
-        chunk_bytes = _STREAM_CHUNK_BYTES if self.rpc.style is Style.STREAM else _CHUNK_BYTES
+        chunk_bytes = _STREAM_CHUNK_BYTES if _is_streamed(self.rpc) else _CHUNK_BYTES
         # Not an attribute: in a reference cycle, a large request would outlive its call.
         encoder = JsonEncoder(self._next_slice)
         while (size := await self._responses.get()) is not None:
