@@ -252,20 +252,37 @@ async def test_idle_waiters_leave_several_places_for_waits_with_a_timeout(aclien
     assert [sum(has_place(name, 8) for _ in range(30)) for name in "abc"] == [12, 6, 3]
 
 
-async def test_a_busy_lock_gets_several_places_behind_idle_waiters_with_timeouts(aclient):
+@pytest.mark.parametrize("passed_over_count", [0, 70])
+async def test_a_busy_lock_gets_several_places_behind_idle_waiters_with_timeouts(
+    aclient, passed_over_count
+):
     async def read_lock(_seconds):
-        return LockInfo("busy", next(tokens), "1", 600, "other", None, ())
+        return LockInfo("any", next(tokens), "1", 600, "other", None, ())
 
     def place_for(name):
         transport = aclient._transport
         return Place(transport, name, "me", read_lock, is_owner_unique=False, wait_seconds=80)
 
-    waits, tokens = aclient._transport.lock_waits, iter(range(100))
+    async def has_place_after(place, reads):
+        for _ in range(reads):
+            if not place.take_if_free():
+                await place._seems_available(60)
+        return place.take_if_free()
+
+    waits, tokens = aclient._transport.lock_waits, iter(range(1000))
     waits.connections.size, waits.spare.size = 100, 50
-    assert sum(place_for(f"standby {number}").take_if_free() for number in range(130)) == 125
-    first, *others = (place_for("busy") for _ in range(30))
-    assert await first.take(60)
-    assert sum(place.take_if_free() for place in others) == 11
+    idle = [place_for(f"standby {number}") for number in range(200)]
+    assert sum(place.take_if_free() for place in idle) == 125
+    for place in idle[125:][:passed_over_count]:
+        await has_place_after(place, 2)
+    queue, served_counts = [place_for("busy") for _ in range(30)], []
+    assert await has_place_after(queue[0], 3)
+    while served := [place for place in queue if place.take_if_free()]:
+        served_counts.append(len(served))
+        for place in served:
+            queue.remove(place)
+            place.leave()
+    assert (queue, max(served_counts) >= 6, len(served_counts) <= 10) == ([], True, True)
 
 
 async def test_locks_that_seldom_change_hands_leave_a_connection_for_a_busy_one(

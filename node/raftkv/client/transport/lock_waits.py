@@ -7,10 +7,9 @@ connection. The locks share a bounded number of those:
   has a timeout, which could pass while other clients overtake it. The remaining waiters queue here,
   and send nothing.
 - If no connection is left, a waiter reads its lock regularly, and takes it if it is free. A lock
-  that keeps changing hands is never free, so there are spare connections. Each time that a waiter
-  is passed over, it may compete for one more of them, so quiet locks cannot occupy them all. A
-  waiter with a timeout starts with half, which the locks share by the same rule. Once such a lock
-  has passed a waiter over, that rule applies to all spare connections.
+  that keeps changing hands is never free, so there are spare connections. Each time that a lock
+  passes a waiter over or gives one of them back, it may compete for one more, so quiet locks cannot
+  occupy them all. A lock with a timeout starts with half. Locks share them by the first rule.
 
 An explicit owner can come to hold the lock through another caller, and must then join that caller
 at once. Such a waiter therefore reads the lock in both cases.
@@ -48,9 +47,8 @@ class Place:
         self._transport = transport
         self._waits = transport.lock_waits
         self._of_name = self._waits.by_name.setdefault(name, Places())
-        self._spare_max = 0.0  # it takes a spare connection while fewer than these are in use
         if 0 < wait_seconds < inf:
-            self._spare_max = self._waits.spare.size // 2
+            self._of_name.spare_max = max(self._of_name.spare_max, self._waits.spare.size // 2)
             self._of_name.has_timeouts = True
         self._update_share()
         self._owner = owner
@@ -61,16 +59,15 @@ class Place:
         self._token: int | None = None  # of the holder at the last read
 
     def take_if_free(self) -> bool:
-        of_name, connections, spare = self._of_name, self._waits.connections, self._waits.spare
-        if not of_name.enter(self):
+        if not self._of_name.enter(self):
             return False
-        if connections.enter(self):
-            of_name.connected.add(self)
-            of_name.on_spare.discard(self)
-            self._move_to(connections)
-        elif spare.running_count < self._spare_max or len(of_name.on_spare) < self._spare_share():
-            of_name.on_spare.add(self)
-            self._move_to(spare)
+        if self._waits.connections.enter(self):
+            self._of_name.connected.add(self)
+            self._of_name.on_spare.discard(self)
+            self._move_to(self._waits.connections)
+        elif self._waits.spare.running_count < self._of_name.spare_max:
+            self._of_name.on_spare.add(self)
+            self._move_to(self._waits.spare)
         return self._connections.enter(self)
 
     async def take(self, seconds: float) -> bool:
@@ -103,27 +100,20 @@ class Place:
 
     def _update_share(self) -> None:
         """Let in as many waiters for this lock as it may have, once this one takes no place."""
-        of_name = self._of_name
+        of_name, connections, spare = self._of_name, self._waits.connections, self._waits.spare
         try:
             of_name.connected.discard(self)
+            of_name.spare_max += self in of_name.on_spare
             of_name.on_spare.discard(self)
-            of_name.size = self._share()
+            left = connections.size - connections.running_count + len(of_name.connected)
+            if of_name.has_timeouts:
+                of_others = spare.running_count - len(of_name.on_spare)
+                spare_left = min(of_name.spare_max, spare.size) - of_others
+                of_name.size = max(1, left // 2, spare_left // 2)
+            else:
+                of_name.size = max(1, min(left // 2, _PLACES_PER_NAME))
         finally:
             of_name.leave(self)
-
-    def _share(self) -> float:
-        """Return how many waiters for this lock may have a place."""
-        of_name, connections = self._of_name, self._waits.connections
-        half = (connections.size - connections.running_count + len(of_name.connected)) // 2
-        if of_name.has_timeouts:
-            return max(1, half, self._spare_share())
-        return max(1, min(half, _PLACES_PER_NAME))
-
-    def _spare_share(self) -> float:
-        of_name, spare = self._of_name, self._waits.spare
-        size = spare.size if of_name.is_busy else spare.size // 2
-        left = size - spare.running_count + len(of_name.on_spare)
-        return left // 2 if of_name.has_timeouts else 0
 
     def _move_to(self, connections: Permits) -> None:
         if connections is not self._connections:
@@ -151,9 +141,6 @@ class Place:
             return True
         lacks_connection = self._of_name.is_running(self) and not self._connections.is_running(self)
         if lacks_connection and self._token not in (None, lock.token):
-            self._spare_max += 1
-            self._of_name.is_busy = True
-            self._of_name.size = self._share()
-            self._of_name.leave(None)  # wakes those that fit now
+            self._of_name.spare_max += 1
         self._token = lock.token
         return False

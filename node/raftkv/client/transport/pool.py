@@ -71,7 +71,7 @@ class Places(Permits):
     def __init__(self) -> None:
         super().__init__(1)
         self.has_timeouts = False
-        self.is_busy = False  # whether a waiter has been passed over
+        self.spare_max = 0.0  # a waiter takes a spare connection while fewer than these are in use
         self.connected: set[object] = set()  # those that have one of `LockWaits.connections`
         self.on_spare: set[object] = set()  # those that have one of `LockWaits.spare`
 
