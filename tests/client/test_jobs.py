@@ -21,6 +21,7 @@ from raftkv.client import (
     Lock,
     LockHeldError,
     LockLostError,
+    OutcomeUnknownError,
     UnreachableError,
 )
 from tests.client.locking import aclient, client, queued
@@ -494,6 +495,23 @@ async def test_a_subclass_cannot_change_the_outcome_of_a_lock(raftkv_server, acl
         await aclient.release_lock("jobs", lock.token)
         with pytest.raises(LockLostError):
             await lock.release()
+
+
+async def test_a_subclass_may_retry_a_release_whose_response_was_lost(raftkv_server):
+    class Retrying(Client):
+        async def release_lock(self, name, token):
+            with suppress(OutcomeUnknownError):
+                return await super().release_lock(name, token)
+            return await super().release_lock(name, token)
+
+        async def _release_lock(self, *arguments):
+            await super()._release_lock(*arguments)
+            raise OutcomeUnknownError("the response was lost")
+
+    async with Retrying(raftkv_server.url, timeout_seconds=60) as other:
+        async with other.lock("jobs", 600) as lock:
+            pass
+        assert (lock.is_lost, await other.list_locks()) == (False, [])
 
 
 async def test_an_election_works_while_locks_are_mocked(aclient):

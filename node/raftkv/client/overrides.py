@@ -13,6 +13,8 @@ from collections.abc import Awaitable, Callable, Coroutine
 from contextvars import ContextVar
 from typing import Any, Final, Generic, TypeVar
 
+from raftkv.client.errors import OutcomeUnknownError
+
 T = TypeVar("T")
 
 _log: Final = logging.getLogger("raftkv.client")
@@ -56,12 +58,14 @@ class OwnRequest(Generic[T]):
     async def send(self) -> T:
         """Send the request, unless it has succeeded already. An override may retry it."""
         if not self._result:
-            self._error = None
             try:
                 self._result.append(await self._send())
             except Exception as error:
-                self._error = error
+                # The retry of a release fails if the first attempt has taken effect after all.
+                if not isinstance(self._error, OutcomeUnknownError):
+                    self._error = error
                 raise
+            self._error = None
         return self._result[0]
 
     def is_meant(self, name: str, owner_or_token: str | int) -> bool:
