@@ -282,7 +282,7 @@ async def test_a_busy_lock_gets_several_places_behind_idle_waiters_with_timeouts
         for place in served:
             queue.remove(place)
             place.leave()
-    assert (queue, max(served_counts) >= 6, len(served_counts) <= 10) == ([], True, True)
+    assert (queue, max(served_counts) >= 8, len(served_counts) <= 7) == ([], True, True)
 
 
 async def test_locks_that_seldom_change_hands_leave_a_connection_for_a_busy_one(

@@ -8,7 +8,7 @@ connection. The locks share a bounded number of those:
   and send nothing.
 - If no connection is left, a waiter reads its lock regularly, and takes it if it is free. A lock
   that keeps changing hands is never free, so there are spare connections. Each time that a lock
-  passes a waiter over or gives one of them back, it may compete for one more, so quiet locks cannot
+  passes a waiter over or gives one of them back, it may compete for more, so quiet locks cannot
   occupy them all. A lock with a timeout starts with half. Locks share them by the first rule.
 
 An explicit owner can come to hold the lock through another caller, and must then join that caller
@@ -103,7 +103,8 @@ class Place:
         of_name, connections, spare = self._of_name, self._waits.connections, self._waits.spare
         try:
             of_name.connected.discard(self)
-            of_name.spare_max += self in of_name.on_spare
+            if self in of_name.on_spare:
+                of_name.spare_max += 2  # a lock may use half of them, so this is one more place
             of_name.on_spare.discard(self)
             left = connections.size - connections.running_count + len(of_name.connected)
             if of_name.has_timeouts:
