@@ -381,7 +381,7 @@ class Executor:
                 "namespace": metadata["namespace"],
             },
             "involvedObject": {
-                "apiVersion": names.CLUSTER_KIND.api_version,
+                "apiVersion": f"{names.GROUP}/{names.PREFERRED_VERSION}",
                 "kind": names.CLUSTER_KIND.name,
                 "namespace": metadata["namespace"],
                 "name": metadata["name"],

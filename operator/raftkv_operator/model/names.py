@@ -6,7 +6,9 @@ GROUP = "raftkv.io"
 # The version that Kubernetes stores, and that the operator watches and names in owner references.
 # Kubernetes refuses a CRD that lacks a stored version, so another one would prevent rollbacks.
 VERSION = "v1alpha1"
-SERVED_VERSIONS = (VERSION, "v1")
+# The version that kubectl chooses. `kubectl events --for` finds only the Events that name it.
+PREFERRED_VERSION = "v1"
+SERVED_VERSIONS = (VERSION, PREFERRED_VERSION)
 CLUSTER_KIND = ResourceKind(f"{GROUP}/{VERSION}", "RaftKVCluster", "raftkvclusters")
 
 FIELD_MANAGER = "raftkv-operator"

@@ -258,9 +258,9 @@ def wait_claims(demo: RaftCluster, expected: list[str]) -> None:
 
 
 def require_event(demo: RaftCluster, reason: str) -> None:
-    """Check that the cluster has an Event with this reason."""
-    selector = f"--field-selector=involvedObject.name={demo.name},reason={reason}"
-    if not demo.kubectl.items("events", "-n", demo.namespace, selector):
+    """Check that `kubectl events` finds an Event of the cluster with this reason."""
+    arguments = (f"--for=rkv/{demo.name}", "-n", demo.namespace, "-o=jsonpath={.items[*].reason}")
+    if reason not in demo.kubectl("events", *arguments).split():
         raise E2EError(f"there is no Event {reason}")
 
 

@@ -44,6 +44,13 @@ async def test_create(world: World) -> None:
     assert sorted(reasons) == ["Bootstrapping", "LeaderElected", "Serving", "WaitingForPods"]
 
 
+async def test_events_name_the_version_that_kubectl_selects(world: World) -> None:
+    world.apply_cluster()
+    await world.settle(world.operator())
+    subjects = [item["involvedObject"] for item in world.kubernetes.of("events")]
+    assert {each["apiVersion"] for each in subjects} == {"raftkv.io/v1"}
+
+
 async def test_settled_cluster_causes_no_write_at_all(world: World) -> None:
     world.apply_cluster()
     await world.settle(world.operator())
