@@ -173,12 +173,16 @@ async def test_deadline_does_not_end_a_call_early(client):
 
 
 async def test_deadline_while_joining_the_queue_leaves_no_key(client, expire_only_after):
+    async def write_slowly(*arguments, write=client.driver.write):
+        client.driver.gate = gate  # only now, because the call reads its key first
+        return await write(*arguments)
+
     await hold_lock(client)
     expire_only_after(lambda: client.driver.waiting)
-    before, client.driver.gate = client.driver.revision, asyncio.Event()
+    before, gate, client.driver.write = client.driver.revision, asyncio.Event(), write_slowly
     with pytest.raises(RpcError):
         await lock(client, "30m").next()
-    client.driver.gate.set()
+    gate.set()
     await until(lambda: client.driver.revision == before + 2)
     assert list(client.driver.items) == [b"lock/1"]
 
