@@ -51,7 +51,7 @@ ONE LOCK
 `locks.Lock` is the object that users hold. Its `lock_queue.Waiter` waits for the lock, on a node if
 `transport.lock_waits` has a place for it. `keepalive.KeptAlive` then renews it until it is released
 or lost, or the client closes (`runtime.home.Home.finish`). `SyncLock` and elections use all that
-through `managed_lock`.
+through `managed_lock`. The requests are in `lock_calls`, and `overrides` shows them to a subclass.
 """
 
 from raftkv.client.backup import Backup

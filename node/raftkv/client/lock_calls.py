@@ -121,7 +121,7 @@ class ManualLockCalls(ClientBase):
     async def _acquire_for_lock(
         self, name: str, ttl_seconds: float, *, owner: str, wait_seconds: float, seconds_left: float
     ) -> LockInfo:
-        def is_meant(given_name: str, given_owner: str | int) -> bool:
+        def matches(given_name: str, given_owner: str | int) -> bool:
             return isinstance(given_owner, str) and (given_name == name or owner in given_owner)
 
         async def call_override() -> None:
@@ -133,11 +133,12 @@ class ManualLockCalls(ClientBase):
                     f"an override of acquire_lock took {held.name!r} instead of {name!r}"
                 )
 
-        send = partial(self._request_lock, name, ttl_seconds, owner=owner)
-        request = OwnRequest(
-            partial(send, wait_seconds=wait_seconds, seconds_left=seconds_left), is_meant
-        )
-        return await request.send_through(call_override)
+        def send() -> Awaitable[LockInfo]:
+            return self._request_lock(
+                name, ttl_seconds, owner=owner, wait_seconds=wait_seconds, seconds_left=seconds_left
+            )
+
+        return await OwnRequest(send, matches).send_through(call_override)
 
     async def _release_for_lock(self, name: str, token: int, grant: Grant) -> None:
         send = partial(self._release_lock, name, token, grant)

@@ -6,6 +6,8 @@ them. Mutual exclusion depends on the name, the owner and the outcome, so it cha
     lock object -> override -> the base method, which recognizes the call -> the object's request
 
 If the override does not pass the call on, or takes other arguments, the request is sent directly.
+If it changes both the name and the owner, its call looks like a manual one and takes another lock.
+The lock object then raises, because that lock would be neither renewed nor released.
 """
 
 import logging
@@ -24,16 +26,20 @@ _current: Final[ContextVar["OwnRequest[Any] | None"]] = ContextVar("own_request"
 
 
 class OwnRequest(Generic[T]):
-    """A request of a lock object. ``is_meant`` recognizes it by the base method's arguments."""
+    """A request of a lock object.
+
+    ``matches`` recognizes it by the base method's arguments: the name, and either the owner of
+    `acquire_lock` or the token of `release_lock`.
+    """
 
     def __init__(
-        self, send: Callable[[], Awaitable[T]], is_meant: Callable[[str, str | int], bool]
+        self, send: Callable[[], Awaitable[T]], matches: Callable[[str, str | int], bool]
     ) -> None:
         self._send = send
-        self._is_meant = is_meant
+        self.matches = matches
         self._result: list[T] = []  # empty until the request has succeeded
         self._error: Exception | None = None
-        self._is_over = False
+        self.is_over = False
 
     async def send_through(self, call_override: Callable[[], Coroutine[Any, Any, object]]) -> T:
         earlier = _current.get()
@@ -46,7 +52,7 @@ class OwnRequest(Generic[T]):
             elif self._error is None and not isinstance(error, TypeError):
                 raise
         finally:
-            self._is_over = True  # the override's tasks have inherited the context
+            self.is_over = True  # the override's tasks have inherited the context
             _current.set(earlier)  # `reset` would fail if the garbage collector ends the call
         try:
             if self._error is not None:
@@ -68,11 +74,10 @@ class OwnRequest(Generic[T]):
             self._error = None
         return self._result[0]
 
-    def is_meant(self, name: str, owner_or_token: str | int) -> bool:
-        return not self._is_over and self._is_meant(name, owner_or_token)
-
 
 def own_request(name: str, owner_or_token: str | int) -> OwnRequest[Any] | None:
     """Return the request that a call of the base method stands for, or None if it is manual."""
     request = _current.get()
-    return request if request is not None and request.is_meant(name, owner_or_token) else None
+    if request is None or request.is_over or not request.matches(name, owner_or_token):
+        return None
+    return request
