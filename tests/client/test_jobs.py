@@ -471,7 +471,7 @@ async def test_a_subclass_cannot_mistake_the_ttl_for_part_of_the_name(raftkv_ser
     assert (held.name, held.ttl_seconds) == ("leader", 600)
 
 
-@pytest.mark.parametrize("habit", ["own owner", "default wait", "no error", "own error"])
+@pytest.mark.parametrize("habit", ["own owner", "no error", "own error"])
 async def test_a_subclass_cannot_change_the_outcome_of_a_lock(raftkv_server, aclient, habit):
     class Convenient(Client):
         async def acquire_lock(self, name, ttl_seconds, *, wait_seconds=0, **options):

@@ -89,21 +89,23 @@ async def test_watch_sends_one_line_per_response():
         assert b64(b"k").encode() in await raw.reader.readuntil(b"}\n")
 
 
+async def read_chunk(raw):
+    """Return the response in the next HTTP chunk, or None after the last one."""
+    length = int(await raw.reader.readline(), 16)
+    return json.loads(await raw.reader.readexactly(length + 2))["result"] if length else None
+
+
 @pytest.mark.parametrize("size", [50_000, 1_000_000])
 async def test_watch_sends_one_chunk_per_response(size):
-    async def read_chunk():
-        length = int(await raw.reader.readline(), 16)
-        return json.loads(await raw.reader.readexactly(length + 2))["result"]
-
     async with serving() as served, served.connect() as raw:
         body = json.dumps({"create_request": {"key": b64(b"k"), "prev_kv": True}}).encode()
         head = b"POST /v3/watch HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n"
         raw.send(head % len(body) + body)
         await raw.reader.readuntil(b"\r\n\r\n")
-        assert (await read_chunk())["created"]
+        assert (await read_chunk(raw))["created"]
         for value in (b"a" * size, b"b" * size):
             served.driver.apply(encode_command(Put(b"k", value)))
-            (event,) = (await read_chunk())["events"]
+            (event,) = (await read_chunk(raw))["events"]
             assert event["kv"]["value"] == b64(value)
 
 
@@ -194,8 +196,7 @@ async def test_snapshot_sends_one_chunk_per_response():
         raw.send(b"POST /v3/maintenance/snapshot HTTP/1.1\r\nHost: localhost\r\n\r\n")
         await raw.reader.readuntil(b"\r\n\r\n")
         data = b""
-        while length := int(await raw.reader.readline(), 16):
-            result = json.loads(await raw.reader.readexactly(length + 2))["result"]
+        while result := await read_chunk(raw):
             data += base64.b64decode(result["blob"])
         assert data.startswith(served.driver.backup_bytes)
 
