@@ -13,7 +13,8 @@ from raftkv.kv.engine import EngineReader, Table
 from raftkv.kv.records import attached_range, decode_lease, encode_number
 from raftkv.kv.store import Store
 
-#: This many keys are inspected for one command, which takes about a millisecond.
+#: This many keys are inspected for one command. That takes about a millisecond, or up to half a
+#: second if all of them have several kilobytes.
 SCANNED_KEYS: Final = 4000
 # Twice the usual growth, so that some headroom always remains for the compaction.
 _BYTES_PER_KEY: Final = 256
