@@ -6,6 +6,7 @@
 
 import math
 import re
+import sys
 from typing import Final
 
 UNIT_SECONDS: Final = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86_400.0}
@@ -29,6 +30,11 @@ def parse_seconds(text: str, *, bare_unit: str = "s") -> float:
     if not 0 <= number < math.inf:
         raise ValueError(f"{text[:40]!r} is not a time such as 500ms, 30s, 1.5h or 7d")
     return number * UNIT_SECONDS[bare_unit]
+
+
+def to_milliseconds(seconds: float) -> int:
+    """Round a duration to whole milliseconds, even one such as 1e308 whose product is infinite."""
+    return round(min(seconds * 1000, sys.float_info.max))
 
 
 def parse_bytes(text: str) -> int:

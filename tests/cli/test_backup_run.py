@@ -539,6 +539,7 @@ def test_retention_by_age_keeps_the_whole_period_restorable(tmp_path: Path) -> N
 
     assert removed("--keep-for", "7d", "--keep", "5") == ["0"]
     assert removed("--keep-for", "7d", "--keep", "1") == ["1"]
+    assert removed("--keep-for", "1e308") == []
     assert removed("--keep-for", "2d") == ["2"]
     result = run(tmp_path)
     age_ms = parse_time(str(result["restorable_until"])) - parse_time(

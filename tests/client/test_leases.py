@@ -2,11 +2,13 @@
 
 import asyncio
 import itertools
+import sys
 from contextlib import suppress
 
 import pytest
 
 from raftkv.client import (
+    ClientError,
     ConditionFailedError,
     Fence,
     LeaseLostError,
@@ -54,6 +56,11 @@ async def test_lease_is_renewed_in_the_block_and_revoked_on_exit(node, client):
     assert await client.get_lease(lease.id) is None
     with pytest.raises(NotFoundError):
         await client.keep_lease_alive(lease.id)
+
+
+async def test_the_largest_float_is_refused_like_any_ttl_that_is_too_long(client):
+    with pytest.raises(ClientError, match="ttl"):
+        await client.grant_lease(sys.float_info.max)
 
 
 @pytest.mark.usefixtures("frequent_renewals")

@@ -43,7 +43,7 @@ async def test_ttl_formats(served: Served, ttl: str | float) -> None:
 @pytest.mark.parametrize(
     "ttl",
     ["0s", "0ms", "-1s", "nan", "NaN", "inf", "1e18s", "1000000000000000000s", "", "s",
-     "30 s", "1s1", "999999h", "0.4ms", "३s", 0, -1, 1e18, None, True],
+     "30 s", "1s1", "999999h", "0.4ms", "३s", 0, -1, 1e18, 1e308, "1e308", None, True],
 )  # fmt: skip
 async def test_invalid_ttl_is_400(served: Served, ttl: object) -> None:
     answer = await served.ask("POST", "/v1/leases", body=json.dumps({"ttl": ttl}).encode())

@@ -30,6 +30,7 @@ from raftkv.cli.support.session import Session
 from raftkv.cli.support.streams import OutputFormat
 from raftkv.client import AccessError, Client
 from raftkv.interchange.records import format_of_name
+from raftkv.quantities import to_milliseconds
 from raftkv.storage.snapshots import decode_header
 from raftkv.storage.trailer import HEADER_BYTES
 
@@ -238,7 +239,7 @@ def backup_run_command(
         removed = []
         if keep is not None or keep_for is not None:
             removed = repository.prune(
-                path, keep, None if keep_for is None else round(keep_for * 1000)
+                path, keep, None if keep_for is None else to_milliseconds(keep_for)
             )
         timeline = read_timeline(repository, manifest.cluster_id)
     result = {

@@ -20,6 +20,7 @@ from raftkv.client.errors import (
 )
 from raftkv.client.model import NO_LEASE, Fence, Item, Page
 from raftkv.client.protocol.responses import Problem, Response
+from raftkv.quantities import to_milliseconds
 
 Shape = TypeVar("Shape")
 
@@ -51,7 +52,7 @@ def query_bytes(data: bytes) -> str:
 
 def duration(seconds: float) -> str:
     """Format a duration as whole milliseconds, at least one."""
-    return f"{max(1, round(seconds * 1000))}ms"
+    return f"{max(1, to_milliseconds(seconds))}ms"
 
 
 def fence_header(fence: Fence) -> str:

@@ -6,7 +6,7 @@ from math import inf
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from raftkv.quantities import parse_bytes, parse_seconds
+from raftkv.quantities import parse_bytes, parse_seconds, to_milliseconds
 from raftkv.server.net.addresses import parse_address
 
 #: What a user can give, on the command line or in the configuration file.
@@ -28,7 +28,7 @@ class Syntax(NamedTuple):
 
 def _milliseconds(text: str) -> int:
     """Parse a duration into milliseconds, which is also the unit of a bare number."""
-    return round(parse_seconds(text, bare_unit="ms") * 1000)
+    return to_milliseconds(parse_seconds(text, bare_unit="ms"))
 
 
 SWITCH: Final = Syntax(None, bool)

@@ -15,7 +15,7 @@ from urllib.parse import unquote_to_bytes
 
 from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.node.events import Consistency
-from raftkv.quantities import parse_seconds
+from raftkv.quantities import parse_seconds, to_milliseconds
 from raftkv.server.driver.driver import LINEARIZABLE, TIMEOUT_SECONDS_DEFAULT, HowToRead
 from raftkv.server.problems import (
     BAD_KEY,
@@ -229,7 +229,7 @@ def duration_ms(
     kind: Kind = BAD_PARAMETER,
 ) -> int:
     """Parse a duration into whole milliseconds, at least 1."""
-    milliseconds = round(_seconds(text) * 1000)
+    milliseconds = to_milliseconds(_seconds(text))
     if not 1 <= milliseconds <= most_seconds * 1000:
         detail = f"{name} must be a duration from 1ms to {most_text}, such as 30s or 1m30s"
         raise Refused(kind, detail)
