@@ -58,7 +58,7 @@ async def test_lease_is_renewed_in_the_block_and_revoked_on_exit(node, client):
         await client.keep_lease_alive(lease.id)
 
 
-async def test_the_largest_float_is_refused_like_any_ttl_that_is_too_long(client):
+async def test_the_largest_float_as_a_ttl_is_refused_and_does_not_overflow(client):
     with pytest.raises(ClientError, match="ttl"):
         await client.grant_lease(sys.float_info.max)
 
