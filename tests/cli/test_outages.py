@@ -14,7 +14,7 @@ from raftkv.cli.support.session import Session
 from raftkv.cli.support.streams import OutputFormat
 from raftkv.client.protocol.retries import NotSentError
 from tests.client.support import WAIT_SECONDS
-from tests.support.http_relay import Fault, in_turn, refusal
+from tests.support.http_relay import Fault, refusal
 from tests.support.ports import free_port
 from tests.support.waiting import until_sync
 
@@ -117,7 +117,9 @@ def test_keepalive_outlasts_an_outage_and_ends_with_its_lease(node, keepalive, m
     notes = []
     monkeypatch.setattr(leases, "print_note", notes.append)
     # A refusal that the client does not retry by itself, which would take until its timeout.
-    node.relay.faults = in_turn(refusal(503, "no_leader", retryable=False))
+    refused = refusal(503, "no_leader", retryable=False)
+    # A single refusal could go unnoticed: if it is slow, a hedged attempt succeeds first.
+    node.relay.faults = lambda _request: None if notes else refused
     until_sync(lambda: notes or running.done())
     node.stop()
     node.start()
