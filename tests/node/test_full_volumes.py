@@ -25,7 +25,7 @@ from raftkv.node.status import problems_of
 from tests.node.upkeep import Leader
 from tests.node.volumes import MIB, node, store
 
-KEY_COUNT = 1500
+KEY_COUNT = 1200  # with a lease, about 1,500 fit, depending on when the members report their space
 
 
 def key_of(number):
