@@ -241,35 +241,15 @@ async def test_a_backlog_leaves_a_place_in_the_queue_of_another_lock(aclient, na
         waiter.cancel()
 
 
-@pytest.mark.parametrize(
-    ("idle_seconds", "wait_seconds", "expected"),
-    [
-        (float("inf"), 600, [12, 6, 3]),
-        (float("inf"), 8, [23, 11, 6]),
-        (60, 4, [11, 6, 3]),
-        (600, 30, [6, 3, 1]),
-        (30, 4, [5, 3, 1]),
-    ],
-)
-async def test_idle_waiters_leave_several_places_for_waits_with_a_shorter_timeout(
-    aclient, idle_seconds, wait_seconds, expected
-):
+async def test_idle_waiters_leave_several_places_for_waits_with_a_timeout(aclient):
     def has_place(name, seconds):
         place = aclient._place_for_lock(name, "me", is_owner_unique=True, wait_seconds=seconds)
         return place.take_if_free()
 
     waits = aclient._transport.lock_waits
     waits.connections.size, waits.spare.size = 100, 50
-    idle = [has_place(f"standby {number}", idle_seconds) for number in range(200)]
-    assert all(idle[:100])
-    assert [sum(has_place(name, wait_seconds) for _ in range(30)) for name in "abc"] == expected
-
-
-async def test_even_the_shortest_waits_leave_a_spare_connection(eight_places, aclient):
-    for name in map(str, range(40)):
-        aclient._place_for_lock(name, "me", is_owner_unique=True, wait_seconds=0.01).take_if_free()
-    spare = aclient._transport.lock_waits.spare
-    assert spare.running_count == spare.size - 1
+    assert all(has_place(f"standby {number}", float("inf")) for number in range(100))
+    assert [sum(has_place(name, 8) for _ in range(30)) for name in "abc"] == [12, 6, 3]
 
 
 @pytest.mark.parametrize("passed_over_count", [0, 70])

@@ -9,9 +9,7 @@ connection. The locks share a bounded number of those:
 - If no connection is left, a waiter reads its lock regularly, and takes it if it is free. A lock
   that keeps changing hands is never free, so there are spare connections. Each time that a lock
   passes a waiter over or gives one of them back, it may compete for more, so quiet locks cannot
-  occupy them all. A lock with a timeout starts with at least half: the shorter the timeout, the
-  more, because it has less time to earn them and returns them sooner. Locks share them by the first
-  rule.
+  occupy them all. A lock with a timeout starts with half. Locks share them by the first rule.
 
 An explicit owner can come to hold the lock through another caller, and must then join that caller
 at once. Such a waiter therefore reads the lock in both cases.
@@ -28,8 +26,6 @@ from raftkv.client.transport.pool import Permits, Places
 
 # More than one, so that a lock passes on without waiting for the next request to arrive.
 _PLACES_PER_NAME: Final = 4
-# Of 50 spare connections, a timeout of 4 s starts with 48, 30 s with 37, and this or more with 25.
-_LONG_WAIT_SECONDS: Final = 60.0
 _READ_SECONDS_MIN: Final = 0.2
 _READS_PER_SECOND_MAX: Final = 250  # of all waiters together
 
@@ -52,9 +48,7 @@ class Place:
         self._waits = transport.lock_waits
         self._of_name = self._waits.by_name.setdefault(name, Places())
         if 0 < wait_seconds < inf:
-            share = 1 - min(wait_seconds / _LONG_WAIT_SECONDS, 1) / 2
-            spare_max = int(share * self._waits.spare.size)
-            self._of_name.spare_max = max(self._of_name.spare_max, spare_max)
+            self._of_name.spare_max = max(self._of_name.spare_max, self._waits.spare.size // 2)
             self._of_name.has_timeouts = True
         self._update_share()
         self._owner = owner
