@@ -33,6 +33,7 @@ CPU_MAX_PERCENT = 0.1  # of one core, per cluster; in all, the 100m that the cha
 _CLUSTERS = 100
 _BASELINE_SECONDS = 30.0
 _FORM_SECONDS = 1800.0
+_SETTLE_SECONDS = 30.0
 BACKOFF_SECONDS = 330.0  # until a stalled cluster is polled at the lowest rate
 
 
@@ -62,7 +63,7 @@ class Result:
     requests_beyond_watches_per_cluster_minute: float  # at 100 clusters
     cpu_percent_per_cluster: float  # at 100 clusters
     objects: int
-    objects_changed: int
+    objects_changed: list[str]
     processors: int
     load_average: float
     at: str
@@ -91,7 +92,7 @@ def main() -> int:
     is_cheap = (
         result.requests_beyond_watches_per_cluster_minute <= REQUESTS_MAX
         and result.cpu_percent_per_cluster <= CPU_MAX_PERCENT
-        and result.objects_changed == 0
+        and not result.objects_changed
     )
     return 0 if is_cheap else 1
 
@@ -107,12 +108,19 @@ def _measure(suite: Suite, count: int, seconds: float, is_stalled: bool) -> Resu
             require = partial(_require, suite.kubectl, count, kind, reason)
             wait_until(f"all are {reason}", require, seconds=_FORM_SECONDS, interval_seconds=5)
     _say(f"{count} clusters are created")
-    # A stalled cluster becomes Degraded once no autoscaler has added a machine, and the backoff
-    # then starts again. For the others, endpoints and probes must settle.
-    hold(AUTOSCALER_SECONDS + BACKOFF_SECONDS if is_stalled else 30)
-    before, first = _versions(suite.kubectl), _sample(suite)
+    if is_stalled:
+        # A stalled cluster becomes Degraded once no autoscaler has added a machine, and the
+        # backoff then starts again.
+        hold(AUTOSCALER_SECONDS + BACKOFF_SECONDS)
+    # The members can saturate a small machine. Listing all objects then makes some of them respond
+    # late, which the operator rightly reports. So the list precedes the time for settling.
+    objects = _versions(suite.kubectl).keys()
+    hold(_SETTLE_SECONDS)
+    start_version, first = _current_version(suite.kubectl), _sample(suite)
     hold(seconds)
     last, after = _sample(suite), _versions(suite.kubectl)
+    written = {key for key, version in after.items() if version > start_version}
+    deleted = objects - after.keys()
     elapsed = last.at - first.at
     requests = {
         verb: round(amount - first.requests.get(verb, 0)) for verb, amount in last.requests.items()
@@ -132,8 +140,8 @@ def _measure(suite: Suite, count: int, seconds: float, is_stalled: bool) -> Resu
             requests_per_minute, fixed_requests, count
         ),
         cpu_percent_per_cluster=_per_cluster(cpu_percent, fixed_cpu, count),
-        objects=len(before),
-        objects_changed=sum(after.get(key) != version for key, version in before.items()),
+        objects=len(objects),
+        objects_changed=sorted(written | deleted),
         processors=os.cpu_count() or 0,
         load_average=round(os.getloadavg()[1], 1),
         at=time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()),
@@ -187,12 +195,18 @@ def _require(kubectl: Kubectl, count: int, kind: str, reason: str) -> None:
         raise NotYetError(f"{ready} of {count}")
 
 
-def _versions(kubectl: Kubectl) -> dict[str, str]:
+def _versions(kubectl: Kubectl) -> dict[str, int]:
     """Return the resourceVersion of every object, by kind and name."""
     return {
-        f"{item['kind']}/{item['metadata']['name']}": item["metadata"]["resourceVersion"]
+        f"{item['kind']}/{item['metadata']['name']}": int(item["metadata"]["resourceVersion"])
         for item in kubectl.items(_KINDS, "-n", CLUSTERS_NAMESPACE)
     }
+
+
+def _current_version(kubectl: Kubectl) -> int:
+    """Return the latest resourceVersion. One etcd stores all kinds, so it applies to each."""
+    path = f"/api/v1/namespaces/{CLUSTERS_NAMESPACE}/configmaps?limit=1"
+    return int(json.loads(kubectl("get", "--raw", path))["metadata"]["resourceVersion"])
 
 
 def _sample(suite: Suite) -> Sample:
