@@ -65,6 +65,14 @@ spec:
     secretName: backup-store
     serviceAccountName: demo-backup
 
+  # A cluster that is created without volumes gets the newest state in its own backups. If there
+  # are none, as on the first day, it starts empty.
+  restore:
+    from: s3://BUCKET/raftkv/NAMESPACE/demo
+    optional: true
+    secretName: backup-store
+    serviceAccountName: demo-backup
+
   # Without the Prometheus operator, delete everything from here to the end.
   monitoring:
     podMonitor: true
