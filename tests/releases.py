@@ -28,6 +28,7 @@ WITH_LEVEL_3 = Release("7ecb0a0", "0.3.0", 3)
 WITH_RECEIPTS = Release("6d1f07d", "0.4.0", 3)  # adds trailing fields and receipts between peers
 WITH_LEVEL_4 = Release("1ecddc44", "0.5.0", 4)
 WITH_NODE_READS = Release("2ca425d2", "0.6.0", 4)  # no new format; its operator reads Nodes
+WITH_V1 = Release("80fd2cbc", "0.7.0", 4)  # no new format; its CRD serves raftkv.io/v1
 
 #: Oldest first. Add each new release here.
 RELEASES = (
@@ -38,6 +39,7 @@ RELEASES = (
     WITH_RECEIPTS,
     WITH_LEVEL_4,
     WITH_NODE_READS,
+    WITH_V1,
 )
 LATEST = RELEASES[-1]
 #: The latest release whose upgrade has to be finalized. A later one can return at any time.
