@@ -83,11 +83,12 @@ def _roles(page: Layout) -> None:
     up = f"(up{JOB} == 1 and on (instance) raftkv_term{JOB})"
     states = f"{NODES.serving} or 2 * {up} or {NODES.down}"
     page.row(
-        timeline("Roles", "Role of each node", Query(roles, "{{instance}}"), _ROLES),
+        timeline("Roles", "Role of each node", roles, "instance", _ROLES),
         timeline(
             "Targets",
             "Whether Prometheus can reach each node, and whether it serves clients",
-            Query(f"max by (instance) ({states})", "{{instance}}"),
+            f"max by (instance) ({states})",
+            "instance",
             _UP,
         ),
     )

@@ -34,11 +34,15 @@ def _first(*states: tuple[int, str], by: str) -> str:
     return " or ".join(f"0 * count by ({by}) ({expr}) + {state}" for state, expr in states)
 
 
+def _named(series: str) -> str:
+    """Give each series a label `cluster` such as "shop/config"."""
+    return f'label_join({series}, "cluster", "/", "namespace", "name")'
+
+
 def _listed(series: str, label: str) -> str:
     """Give each series a text such as "shop/config: QuorumLost"."""
-    named = f'label_join({series}, "cluster", "/", "namespace", "name")'
     unknown = labeled(f"absent(raftkv_operator_reconcile_total{_OPERATOR})", "text", "Unknown")
-    return f'label_join({named}, "text", ": ", "cluster", "{label}") or {unknown}'
+    return f'label_join({_named(series)}, "text", ": ", "cluster", "{label}") or {unknown}'
 
 
 def _overview(page: Layout) -> None:
@@ -90,12 +94,13 @@ def _overview(page: Layout) -> None:
 
 
 def _history(page: Layout) -> None:
+    reported = f"raftkv_operator_cluster_replicas{_CLUSTERS}"
     states = _first(
         (0, _UNAVAILABLE),
         (1, _condition("Degraded", 1)),
         (2, _condition("Ready", 0)),
         (3, _AWAKE),
-        (4, f"raftkv_operator_cluster_replicas{_CLUSTERS}"),
+        (4, reported),
         by="namespace, name",
     )
     conditions = _first(
@@ -105,11 +110,14 @@ def _history(page: Layout) -> None:
         (3, f'label_join({_condition("Paused|RollbackPossible", 1)}, "reason", "", "type")'),
         by="namespace, name, reason",
     )
+    rows = f'label_join({_named(conditions)}, "row", " ", "cluster", "reason")'
+    all_well = labeled(_first((4, reported), by=""), "row", "all")
     page.row(
         timeline(
             "State",
             "Each cluster, by its conditions Available, Degraded and Ready",
-            Query(states, "{{namespace}}/{{name}}"),
+            _named(states),
+            "cluster",
             {
                 "0": ("not available", "red"),
                 "1": ("degraded", "orange"),
@@ -120,15 +128,16 @@ def _history(page: Layout) -> None:
         ),
         timeline(
             "Conditions",
-            "Only those that need attention; a healthy cluster has no row",
-            Query(conditions, "{{namespace}}/{{name}} {{reason}}"),
+            "Only those that need attention; a healthy cluster has no row of its own",
+            f"{rows} or on () {all_well}",
+            "row",
             {
                 "0": ("not available", "red"),
                 "1": ("degraded", "orange"),
                 "2": ("warning", "yellow"),
                 "3": ("notice", "blue"),
+                "4": ("nothing needs attention", "green"),
             },
-            no_value="Nothing needs attention",
         ),
     )
 

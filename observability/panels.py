@@ -8,6 +8,7 @@ from grafana_foundation_sdk.builders import common, prometheus, stat, statetimel
 from grafana_foundation_sdk.builders.dashboard import (
     Dashboard,
     DatasourceVariable,
+    FieldColor,
     QueryVariable,
     Row,
     ThresholdsConfig,
@@ -41,6 +42,8 @@ CLIENTS: Final = (
 )
 #: Shown instead of a metric that nodes of 0.3 lack.
 NEEDS_NEWER_NODES: Final = "Needs nodes of 0.4 or later"
+#: The state of a timeline at times for which its query has no result.
+NO_DATA: Final = -1
 HEIGHT: Final = 8
 _COLUMNS: Final = 24
 
@@ -163,20 +166,20 @@ def findings(title: str, description: str, expr: str, otherwise: str) -> stat.Pa
 
 
 def timeline(
-    title: str,
-    description: str,
-    query: Query,
-    names: Mapping[str, tuple[str, str]],
-    *,
-    no_value: str | None = None,
+    title: str, description: str, expr: str, label: str, names: Mapping[str, tuple[str, str]]
 ) -> statetimeline.Panel:
-    """Build a state timeline. ``names`` maps values to a label and a color."""
+    """Build a state timeline with a row per ``label``. ``names`` maps values to text and color."""
+    # Without a series, Grafana shows an error and ignores `noValue`.
+    fallback = labeled(f"vector({NO_DATA})", label, "all")
+    query = Query(f"{expr} or on () {fallback}", f"{{{{{label}}}}}")
     panel = (
         statetimeline.Panel()
         .title(title)
         .description(description)
         .datasource(DATASOURCE)
-        .mappings([_mapping(names)])
+        .mappings([_mapping({**names, str(NO_DATA): ("no data", "#4d4d4d")})])
+        # The default mode is continuous, for which Grafana draws no legend.
+        .color_scheme(FieldColor().mode(model.FieldColorModeId.FIXED))
         .show_value(VisibilityMode.NEVER)
         .row_height(0.8)
         .tooltip(_tooltip(TooltipDisplayMode.SINGLE))
@@ -187,8 +190,6 @@ def timeline(
             .show_legend(True)
         )
     )
-    if no_value is not None:
-        panel = panel.no_value(no_value)
     for target in _targets([query], is_instant=False):
         panel = panel.with_target(target)
     return panel

@@ -6,6 +6,7 @@ from string import Template
 from typing import Any
 
 from observability.__main__ import DASHBOARDS
+from observability.panels import NO_DATA
 from tests.observability.prometheus import Prometheus
 
 #: Replaces Grafana's variable. It must span more than four scrapes.
@@ -30,11 +31,14 @@ def expressions(
     return [Template(target["expr"]).safe_substitute(variables) for target in panel["targets"]]
 
 
-async def values(prometheus: Prometheus, expr: str, seconds: float) -> list[float]:
-    """Return the values of all series, excluding NaN."""
+async def values(
+    prometheus: Prometheus, panel: dict[str, Any], expr: str, seconds: float
+) -> list[float]:
+    """Return the values of all series, excluding NaN and a timeline's "no data"."""
     series = await prometheus.query_range(expr, seconds)
     found = [float(text) for item in series for _, text in item["values"]]
-    return [value for value in found if not math.isnan(value)]
+    no_data = NO_DATA if panel["type"] == "state-timeline" else None
+    return [value for value in found if not math.isnan(value) and value != no_data]
 
 
 async def empty_panels(prometheus: Prometheus, dashboard: str, job: str) -> list[str]:
@@ -43,8 +47,7 @@ async def empty_panels(prometheus: Prometheus, dashboard: str, job: str) -> list
         f"{dashboard} / {panel['title']}: {expr}"
         for panel in panels(dashboard)
         for expr in expressions(panel, job)
-        if panel["title"] != "Conditions"  # has no row while all is well
-        and not await values(prometheus, expr, 60.0)
+        if not await values(prometheus, panel, expr, 60.0)
     ]
 
 
@@ -58,5 +61,5 @@ async def panel_values(
         value
         for panel in found
         for expr in expressions(panel, job)
-        for value in await values(prometheus, expr, seconds)
+        for value in await values(prometheus, panel, expr, seconds)
     ]

@@ -12,6 +12,7 @@ import pytest
 
 from observability.alerts import ALERTS
 from observability.health import NAME
+from observability.panels import NO_DATA
 from tests.observability.panels import expressions, panels
 from tests.observability.promtool import run
 
@@ -143,7 +144,7 @@ class World:
         return {"name": name, "interval": f"{STEP_SECONDS}s", "input_series": series, **tests}
 
     def panel(self, dashboard, title):
-        (panel,) = [each for each in panels(dashboard)[:4] if each["title"] == title]
+        (panel,) = [each for each in panels(dashboard) if each["title"] == title]
         if dashboard == "operator":
             return expressions(panel, self.operator_job)[0]
         return expressions(panel, self.job, "ns", "demo" * self.is_shared, "2m")[0]
@@ -454,3 +455,22 @@ def test_healthy_change_raises_no_alert(tmp_path, is_shared):
         ever = f'# {change.__name__}\nmax_over_time(ALERTS{{alertstate="firing"}}[1h])'
         cases.append(world.case(change.__name__, promql_expr_test=[expect(ever, END, [])]))
     run(tmp_path, cases, interval_seconds=STEP_SECONDS)
+
+
+# ---- panels without data ------------------------------------------------------------------------
+
+
+def test_conditions_tell_a_healthy_cluster_from_a_silent_operator(tmp_path):
+    world = World(is_shared=False)
+    world.condition("Degraded", 1, "UpdateStalled", 5, 10)
+    world.condition("Degraded", 0, "Healthy", 10)
+    OUTAGES["operator_is_down"].cause(world)
+    conditions, state = (world.panel("operator", title) for title in ("Conditions", "State"))
+    tests = [
+        expect(f"sum by (row) ({conditions})", 5, [('{row="ns/demo UpdateStalled"}', 1)]),
+        expect(conditions, 10, [('{row="all"}', 4)]),
+        expect(conditions, END, [('{row="all"}', NO_DATA)]),
+        expect(f"sum by (cluster) ({state})", 10, [('{cluster="ns/demo"}', 3)]),
+        expect(state, END, [('{cluster="all"}', NO_DATA)]),
+    ]
+    run(tmp_path, [world.case("timelines", promql_expr_test=tests)], interval_seconds=STEP_SECONDS)
