@@ -70,7 +70,9 @@ def latency() -> Layout:
         for name, q in (("median", 0.5), ("99th percentile", 0.99))
     ]
     waits = f"sum by (stage, reason) (rate(raftkv_write_wait_seconds_total{JOB}[{RATE}]))"
-    no_waits = labeled(f"0 * max(raftkv_ready{JOB})", "reason", "no waiting")
+    # With a single scrape in its range, a rate is empty even while writes wait.
+    measured = f"count_over_time(raftkv_ready{JOB}[{RATE}]) > 1"
+    no_waits = labeled(f"0 * max({measured})", "reason", "no waiting")
     page.row(
         *panels,
         graph(
@@ -78,7 +80,6 @@ def latency() -> Layout:
             "Share of the time that members held writes back, before proposing or applying them",
             "percentunit",
             Query(f"{waits} > 0 or on () {no_waits}", "{{stage}} {{reason}}"),
-            no_value=NEEDS_NEWER_NODES,
         ),
     )
     page.heading("Requests (HTTP and gRPC)")
@@ -162,7 +163,7 @@ def latency() -> Layout:
                 description,
                 unit,
                 Query(f"sum by (lane) ({series})", "{{lane}}"),
-                no_value="Needs nodes newer than 0.4",
+                no_value=None if RATE in series else "Needs nodes newer than 0.4",
             )
             for title, description, unit, series in _ADMISSION
         )

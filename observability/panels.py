@@ -31,7 +31,7 @@ from grafana_foundation_sdk.models.common import (
 from observability.health import NAME, labeled
 
 DATASOURCE: Final = model.DataSourceRef(type_val="prometheus", uid="${datasource}")
-#: Grafana's range for rates, which covers at least four scrapes.
+#: Grafana's range for rates: at least four times the scrape interval that the data source states.
 RATE: Final = "$__rate_interval"
 #: Selects the displayed cluster. A variable is empty if the nodes' series lack its label.
 SELECTED: Final = f'job="$job", namespace=~"$namespace", {NAME}=~"$name"'
@@ -40,7 +40,7 @@ JOB: Final = f"{{{SELECTED}}}"
 CLIENTS: Final = (
     f'{{{SELECTED}, route!~"/(livez|readyz|health|version|metrics|v1/status|v1/cluster).*"}}'
 )
-#: Shown instead of a metric that nodes of 0.3 lack.
+#: Shown instead of a metric that nodes of 0.3 lack. Not for a rate, which may lack only scrapes.
 NEEDS_NEWER_NODES: Final = "Needs nodes of 0.4 or later"
 #: The state of a timeline at times for which its query has no result.
 NO_DATA: Final = -1

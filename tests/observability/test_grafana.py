@@ -2,11 +2,15 @@
 
 import json
 import re
+import textwrap
+from pathlib import Path
 
 import pytest
+import yaml
 
 from observability.dashboards import dashboards
 
+MANUAL = (Path(__file__).parents[2] / "docs" / "monitoring.md").read_text()
 DASHBOARDS = {name: json.loads(text) for name, text in dashboards().items()}
 PANELS = [
     panel for page in DASHBOARDS.values() for panel in page["panels"] if panel["type"] != "row"
@@ -37,3 +41,30 @@ def test_timeline_always_has_a_series(panel):
     value, label = fallback.groups()
     assert defaults["mappings"][0]["options"][value]["text"] == "no data"
     assert target["legendFormat"] == f"{{{{{label}}}}}"
+
+
+def test_static_example_scrapes_as_often_as_the_data_source_assumes():
+    """By default, `$__rate_interval` can be a minute, and Prometheus scrapes once a minute."""
+    (example,) = re.findall(r"^    scrape_configs:\n(?:    .*\n)+", MANUAL, re.MULTILINE)
+    (job,) = yaml.safe_load(textwrap.dedent(example))["scrape_configs"]
+    assert job.get("scrape_interval") == "15s"
+    assert "`jsonData.timeInterval`" in MANUAL
+
+
+def test_rates_follow_the_scrape_interval_of_the_data_source():
+    """An interval of the panel or of its query would replace the data source's."""
+    targets = [target for panel in PANELS for target in panel["targets"]]
+    ranges = re.findall(r"\brate\(.*?\[(.*?)\]", "\n".join(each["expr"] for each in targets))
+    assert set(ranges) == {"$__rate_interval"}
+    assert [each for each in (*PANELS, *targets) if "interval" in each] == []
+
+
+def test_no_panel_explains_an_empty_rate():
+    """A rate is also empty if its range holds only one scrape."""
+    explaining = [
+        panel["title"]
+        for panel in PANELS
+        if "noValue" in panel["fieldConfig"]["defaults"]
+        and any("$__rate_interval" in target["expr"] for target in panel["targets"])
+    ]
+    assert explaining == []

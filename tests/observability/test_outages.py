@@ -474,3 +474,11 @@ def test_conditions_tell_a_healthy_cluster_from_a_silent_operator(tmp_path):
         expect(state, END, [('{cluster="all"}', NO_DATA)]),
     ]
     run(tmp_path, [world.case("timelines", promql_expr_test=tests)], interval_seconds=STEP_SECONDS)
+
+
+def test_one_scrape_does_not_show_that_no_write_waits(tmp_path):
+    world = World(is_shared=False)
+    (panel,) = [each for each in panels("latency") if each["title"] == "Why writes wait"]
+    short, long = (expressions(panel, world.job, rate_interval=each)[0] for each in ("20s", "2m"))
+    tests = [expect(short, END, []), expect(long, END, [('{reason="no waiting"}', 0)])]
+    run(tmp_path, [world.case("waits", promql_expr_test=tests)], interval_seconds=STEP_SECONDS)
