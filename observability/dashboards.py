@@ -1,6 +1,7 @@
 """The list of dashboards."""
 
 import json
+from itertools import permutations
 from typing import Final
 
 from grafana_foundation_sdk.cog.encoder import JSONEncoder
@@ -24,6 +25,8 @@ def dashboards() -> dict[str, str]:
         "watches": watches(),
         "operator": operator(),
     }
+    for page, other in permutations(pages.values(), 2):
+        page.link(other, has_same_variables=pages["operator"] not in (page, other))
     return {f"{name}.json": _encode(page) for name, page in pages.items()}
 
 
@@ -35,4 +38,6 @@ def _encode(page: Layout) -> str:
     for variable in dashboard["templating"]["list"]:
         for name in _VARIABLE_DEFAULTS:
             del variable[name]
+        # A hidden variable follows from the others, and must not be passed to another dashboard.
+        variable["skipUrlSync"] = bool(variable["hide"])
     return json.dumps(dashboard, sort_keys=True, indent=2) + "\n"

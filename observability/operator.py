@@ -3,7 +3,7 @@
 from typing import Final
 
 from observability.alerts import IF_CURRENT
-from observability.health import labeled
+from observability.health import NAME, Nodes, as_scraped, labeled
 from observability.panels import RATE, Layout, Query, findings, graph, number, quantile, timeline
 
 _OPERATOR: Final = '{job="$job"}'
@@ -150,6 +150,9 @@ def operator() -> Layout:
     everywhere = f"raftkv_operator_cluster_ready{_OPERATOR}"
     page.select("namespace", "Namespace", everywhere, "namespace", allows_all=True)
     page.select("name", "Cluster", clusters, "name", allows_all=True)
+    selected = as_scraped(f"raftkv_operator_cluster_ready{_CLUSTERS}")
+    nodes = " or ".join(f"({Nodes().known} and {on} {series})" for on, series in selected.items())
+    page.select_counterpart(nodes, NAME)
     _overview(page)
     _history(page)
     name = "{{namespace}}/{{name}}"

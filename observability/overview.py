@@ -14,6 +14,7 @@ def cluster_page(uid: str, title: str, description: str) -> Layout:
     """Start a dashboard that shows one cluster."""
     page = Layout(uid, title, description)
     page.select_cluster()
+    page.select_counterpart(_as_reported(), "name")
     page.row(
         number(
             "Clients",
@@ -64,6 +65,12 @@ def _of_this_cluster(clusters: str) -> str:
     """Select the displayed cluster from series of the operator."""
     matches = as_scraped(clusters).items()
     return " or ".join(f"({series} and {on} {NODES.known})" for on, series in matches)
+
+
+def _as_reported() -> str:
+    """Return a series of the displayed cluster with the labels that the operator gives it."""
+    saved = 'label_join(raftkv_operator_cluster_ready, "operator", "", "job")'
+    return f'label_join({_of_this_cluster(saved)}, "job", "", "operator")'
 
 
 # Only the operator knows whether the Service has an endpoint, which a failing sidecar can prevent.

@@ -7,6 +7,7 @@ from typing import Final
 from grafana_foundation_sdk.builders import common, prometheus, stat, statetimeline, timeseries
 from grafana_foundation_sdk.builders.dashboard import (
     Dashboard,
+    DashboardLink,
     DatasourceVariable,
     FieldColor,
     QueryVariable,
@@ -213,6 +214,8 @@ class Layout:
     """Arranges panels on a dashboard, row by row."""
 
     def __init__(self, uid: str, title: str, description: str) -> None:
+        self.uid = uid
+        self.title = title
         self._dashboard = (
             Dashboard(title)
             .uid(uid)
@@ -250,6 +253,37 @@ class Layout:
             everything = model.VariableOption(text="All", value="$__all")
             variable = variable.multi(True).include_all(True).all_value(".*").current(everything)
         self._dashboard = self._dashboard.with_variable(variable)
+
+    def select_counterpart(self, series: str, name_label: str) -> None:
+        """Add the hidden variable `link`, which selects the cluster of ``series`` in a URL.
+
+        The operator and the nodes have different jobs, and only a shared job labels the nodes with
+        their cluster's name. Links between their dashboards therefore cannot copy the variables.
+        """
+        joined = f'label_join({series}, "link", ";", "job", "namespace", "{name_label}")'
+        query = "var-job=$1&var-namespace=$2&var-name=$3"
+        links = f'label_replace({joined}, "link", "{query}", "link", "(.*);(.*);(.*)")'
+        self._dashboard = self._dashboard.with_variable(
+            QueryVariable("link")
+            .hide(model.VariableHide.HIDE_VARIABLE)
+            .datasource(DATASOURCE)
+            .query(f"query_result(count by (link) ({links}))")
+            .regex('/link="([^"]*)"/')
+            .refresh(model.VariableRefresh.ON_TIME_RANGE_CHANGED)
+            .sort(model.VariableSort.ALPHABETICAL_ASC)
+        )
+
+    def link(self, other: "Layout", *, has_same_variables: bool) -> None:
+        """Add a link that keeps the data source, the cluster and the time range."""
+        query = "" if has_same_variables else "?${datasource:queryparam}&${link:raw}"
+        self._dashboard = self._dashboard.link(
+            DashboardLink(other.title.removeprefix("RaftKV / "))
+            .type(model.DashboardLinkType.LINK)
+            .icon("dashboard")
+            .url(f"/d/{other.uid}{query}")
+            .include_vars(has_same_variables)
+            .keep_time(True)
+        )
 
     def heading(self, title: str) -> None:
         """Add a section heading."""

@@ -19,6 +19,13 @@ def panels(dashboard: str) -> list[dict[str, Any]]:
     return [panel for panel in found if panel["type"] != "row"]
 
 
+def link_query(dashboard: str) -> str:
+    """Return the PromQL of the variable that selects the cluster on a linked dashboard."""
+    variables = json.loads((DASHBOARDS / f"{dashboard}.json").read_text())["templating"]["list"]
+    (query,) = [str(each["query"]) for each in variables if each["name"] == "link"]
+    return query.removeprefix("query_result")
+
+
 def expressions(
     panel: dict[str, Any],
     job: str,

@@ -81,7 +81,7 @@ def test_dashboard_can_be_imported_anywhere(name: str) -> None:
     """No data source is hard-coded, and panels do not overlap."""
     dashboard = DASHBOARDS[name]
     variables = [item["name"] for item in dashboard["templating"]["list"]]
-    assert variables == ["datasource", "job", "namespace", "name"]
+    assert variables == ["datasource", "job", "namespace", "name", "link"]
     assert dashboard["uid"].startswith("raftkv-")
     taken: set[tuple[int, int]] = set()
     for panel in panels(dashboard):

@@ -68,3 +68,26 @@ def test_no_panel_explains_an_empty_rate():
         and any("$__rate_interval" in target["expr"] for target in panel["targets"])
     ]
     assert explaining == []
+
+
+@pytest.mark.parametrize("name", sorted(DASHBOARDS))
+def test_dashboard_links_to_the_others_with_its_cluster_and_time_range(name):
+    page = DASHBOARDS[name]
+    links = {link["url"].partition("?")[0]: link for link in page.get("links", [])}
+    others = {f"/d/{other['uid']}" for other in DASHBOARDS.values() if other is not page}
+    assert links.keys() == others
+    for path, link in links.items():
+        assert (link["type"], link["keepTime"]) == ("link", True)
+        # `job` is the operator's on one side, and Grafana keeps any value that a URL gives it.
+        is_crossing = "/d/raftkv-operator" in (path, f"/d/{page['uid']}")
+        assert link["includeVars"] is not is_crossing
+        query = "${datasource:queryparam}&${link:raw}" if is_crossing else ""
+        assert link["url"].partition("?")[2] == query
+
+
+@pytest.mark.parametrize("name", sorted(DASHBOARDS))
+def test_variable_for_links_is_hidden_and_never_taken_from_a_url(name):
+    variable = DASHBOARDS[name]["templating"]["list"][-1]
+    assert (variable["name"], variable["hide"], variable["skipUrlSync"]) == ("link", 2, True)
+    line = '{link="var-job=a/b&var-name="} 1 1700000000000'  # as `query_result` returns a series
+    assert re.findall(variable["regex"].strip("/"), line) == ["var-job=a/b&var-name="]

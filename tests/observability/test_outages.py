@@ -7,13 +7,14 @@ Every case runs with a job per cluster, and with one shared job that scrapes pod
 import shutil
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from string import Template
 
 import pytest
 
 from observability.alerts import ALERTS
 from observability.health import NAME
 from observability.panels import NO_DATA
-from tests.observability.panels import expressions, panels
+from tests.observability.panels import expressions, link_query, panels
 from tests.observability.promtool import run
 
 pytestmark = [
@@ -482,3 +483,28 @@ def test_one_scrape_does_not_show_that_no_write_waits(tmp_path):
     short, long = (expressions(panel, world.job, rate_interval=each)[0] for each in ("20s", "2m"))
     tests = [expect(short, END, []), expect(long, END, [('{reason="no waiting"}', 0)])]
     run(tmp_path, [world.case("waits", promql_expr_test=tests)], interval_seconds=STEP_SECONDS)
+
+
+# ---- links --------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("is_shared", [False, True], ids=["own job", "shared job"])
+def test_links_to_and_from_the_operator_keep_the_cluster_even_in_an_outage(tmp_path, is_shared):
+    world = World(is_shared=is_shared)
+    for namespace, name in (("ns", "a"), ("a", "demo")):
+        cluster = f'instance="o",namespace="{namespace}",name="{name}"'
+        world.put("raftkv_operator_cluster_ready", f'job="{world.operator_job}",{cluster}', 1, 0)
+        own = f'job="{SHARED_JOB}",{NAME}="{name}"' if is_shared else f'job="{namespace}/{name}"'
+        world.put("raftkv_term", f'{own},instance="{name}",namespace="{namespace}"', 1, 0)
+    for member in range(3):
+        world.stop(member)
+    variables = {
+        "cluster": {"job": world.job, "namespace": "ns", "name": "demo" * is_shared},
+        "operator": {"job": world.operator_job, "namespace": "ns", "name": "demo"},
+    }
+    tests = []
+    for source, target in (("cluster", "operator"), ("operator", "cluster")):
+        query = Template(link_query(source)).safe_substitute(variables[source])
+        link = "&".join(f"var-{name}={value}" for name, value in variables[target].items())
+        tests += [expect(f"0 * {query}", at, [(f'{{link="{link}"}}', 0)]) for at in (1, END)]
+    run(tmp_path, [world.case("links", promql_expr_test=tests)], interval_seconds=STEP_SECONDS)
