@@ -360,6 +360,7 @@ def watches() -> Layout:
         f'{{{SELECTED}, route=~"/(v1/(leases|locks|watch)|etcdserverpb.Lease|v3lockpb|v3elect).*"}}'
     )
     streams = f'{{{SELECTED}, grpc_type!="unary"}}'
+    no_streams = labeled("vector(0)", "grpc_method", "none")
     page.row(
         graph(
             "Requests for watches, leases and locks",
@@ -377,7 +378,8 @@ def watches() -> Layout:
             "none",
             Query(
                 f"sum by (grpc_method) (grpc_server_started_total{streams})"
-                f" - sum by (grpc_method) (grpc_server_handled_total{streams}) or on () vector(0)",
+                f" - sum by (grpc_method) (grpc_server_handled_total{streams})"
+                f" or on () {no_streams}",
                 "{{grpc_method}}",
             ),
         ),

@@ -91,3 +91,14 @@ def test_variable_for_links_is_hidden_and_never_taken_from_a_url(name):
     assert (variable["name"], variable["hide"], variable["skipUrlSync"]) == ("link", 2, True)
     line = '{link="var-job=a/b&var-name="} 1 1700000000000'  # as `query_result` returns a series
     assert re.findall(variable["regex"].strip("/"), line) == ["var-job=a/b&var-name="]
+
+
+def test_no_fallback_series_lacks_a_name():
+    """A bare `vector` has none of the labels that the legend refers to."""
+    nameless = [
+        panel["title"]
+        for panel in PANELS
+        for target in panel["targets"]
+        if "{{" in target["legendFormat"] and re.search(r"vector\([^()]*\)$", target["expr"])
+    ]
+    assert nameless == []
