@@ -2,6 +2,7 @@
 
 The pictures in the documentation come from here. Titles, positions, queries, units, thresholds and
 value names are read from the dashboard's JSON. tests/observability/screenshots.py runs the queries.
+A picture must not show what Grafana would omit, because it would hide a fault of the dashboard.
 """
 
 import math
@@ -130,9 +131,12 @@ def _panel(panel: dict[str, Any], series: list[Series], span: Span, width: int, 
         current = [item for item in series if item.points[-1][0] > span.end - span.step / 2]
         is_list = panel["options"].get("textMode") == "name"
         return _findings(panel, current) if is_list and current else _stat(panel, current)
-    if not series and (text := panel["fieldConfig"]["defaults"].get("noValue")):
+    is_timeline = panel["type"] == "state-timeline"
+    if not series:
+        no_value = panel["fieldConfig"]["defaults"].get("noValue", "No data")
+        text = "Error: a timeline needs a series" if is_timeline else no_value
         return f'<div class="stat" style="font-size:14px">{escape(text)}</div>'
-    if panel["type"] == "state-timeline":
+    if is_timeline:
         return _timeline(panel, series, span, width, tall)
     return _graph(panel, series, span, width, tall)
 
@@ -200,7 +204,10 @@ def _timeline(
             )
     y = tall - 24
     shapes += _times(span, left, right, y)
-    legend = [(item["text"], _color(item["color"])) for item in names.values()]
+    if panel["fieldConfig"]["defaults"].get("color", {}).get("mode") != "fixed":
+        return _svg(shapes, width, tall)
+    states = dict.fromkeys(f"{value:g}" for item in series for _, value in item.points)
+    legend = [(names[key]["text"], _color(names[key]["color"])) for key in states if key in names]
     return _svg(shapes, width, tall) + _legend(legend)
 
 
@@ -238,8 +245,6 @@ def _graph(panel: dict[str, Any], series: list[Series], span: Span, width: int, 
     low = min([0.0, *values]) if defaults.get("min") is not None else min(values, default=0.0)
     high = max(values, default=1.0)
     limit = _limit(defaults)
-    if limit is not None and limit <= high * 4:
-        high = max(high, limit)
     if high <= low:
         low, high = (low, low + 1) if low == 0 else (low - 1, low + 1)
     high += (high - low) * 0.05

@@ -48,7 +48,7 @@ async def series_of(
     for target, expr in zip(panel["targets"], expressions(panel, job), strict=True):
         for item in await prometheus.query_range(expr, SHOWN_SECONDS, STEP_SECONDS, end):
             labels = item["metric"]
-            name = legend(target["legendFormat"], labels) or panel["title"]
+            name = legend(target["legendFormat"], labels)
             points = [(float(at), float(text)) for at, text in item["values"] if text != "NaN"]
             if points:
                 found.append(Series(name, points))
@@ -103,6 +103,7 @@ async def run(directory: Path) -> int:
             Prometheus(directory / "prometheus", jobs) as prometheus,
             Load(cluster.urls, pause_seconds=0.03),
         ):
+            await prometheus.wait_scraped()  # or each timeline begins with "no data"
             await asyncio.sleep(SHOWN_SECONDS * 0.25)
             async with aiohttp.ClientSession() as session:
                 for node in cluster.nodes:

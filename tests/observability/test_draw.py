@@ -1,6 +1,7 @@
 """`observability.draw` renders what a dashboard's file defines."""
 
 import json
+import re
 
 import pytest
 
@@ -71,3 +72,44 @@ def test_missing_samples_are_a_gap_and_not_a_line() -> None:
     text = page(dashboard, {panel["id"]: series for panel in drawn}, span, "")
     assert text.count("<rect") == 2
     assert text.count('stroke-width="1.3"') == 2
+
+
+def draw_panel(title: str, values: list[float], **defaults: object) -> str:
+    """Draw a panel of the Cluster dashboard with other field defaults. None removes one."""
+    dashboard = json.loads(dashboards()["cluster.json"])
+    (panel,) = dashboard["panels"] = [p for p in dashboard["panels"] if p["title"] == title]
+    merged = panel["fieldConfig"]["defaults"] | defaults
+    panel["fieldConfig"]["defaults"] = {k: v for k, v in merged.items() if v is not None}
+    points = [(SPAN.start + n * SPAN.step, value) for n, value in enumerate(values)]
+    return page(dashboard, {panel["id"]: [Series("n1", points)] if points else []}, SPAN, "")
+
+
+def legend(text: str) -> list[str]:
+    return re.findall(r"</i>([^<]*)</span>", text)
+
+
+def test_legend_of_a_timeline_lists_only_the_states_that_occur() -> None:
+    assert legend(draw_panel("Roles", [4, 0, 4])) == ["leader", "follower"]
+
+
+@pytest.mark.parametrize("color", [None, {"mode": "continuous-blues"}, {"mode": "thresholds"}])
+def test_timeline_does_not_name_its_states_in_other_color_modes(color: object) -> None:
+    assert legend(draw_panel("Roles", [4, 0], color=color)) == []
+
+
+def test_empty_timeline_shows_an_error_despite_no_value() -> None:
+    text = draw_panel("Roles", [], noValue="All is well")
+    assert "All is well" not in text
+    assert "Error" in text
+
+
+@pytest.mark.parametrize(("no_value", "shown"), [(None, "No data"), ("Idle", "Idle")])
+def test_empty_graph_shows_a_text_instead_of_axes(no_value: str | None, shown: str) -> None:
+    text = draw_panel("Writes", [], noValue=no_value)
+    assert shown in text
+    assert "<svg" not in text
+
+
+@pytest.mark.parametrize(("highest", "is_drawn"), [(2, False), (4, True)])
+def test_axis_does_not_grow_to_include_a_threshold(highest: float, is_drawn: bool) -> None:
+    assert ("stroke-dasharray" in draw_panel("Leader changes", [0, highest])) is is_drawn
