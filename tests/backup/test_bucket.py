@@ -179,9 +179,12 @@ def test_retries_are_limited_by_time_and_not_by_number(store: Store, monkeypatch
 
 
 @pytest.mark.parametrize("size_bytes", [100, 78 << 30, 79 << 30, 2 << 40])
-def test_an_upload_never_needs_more_than_10000_parts(store: Store, size_bytes: int) -> None:
+def test_an_upload_never_needs_more_than_10000_parts(
+    monkeypatch: pytest.MonkeyPatch, store: Store, size_bytes: int
+) -> None:
+    uploader = Mock()
+    monkeypatch.setattr("raftkv.backup.bucket.from_url", Mock(return_value=uploader))
     bucket = Bucket("s3://backups")
-    bucket._uploader = uploader = Mock()
     bucket.put("file", Mock(seek=Mock(return_value=size_bytes), tell=Mock(return_value=0)))
     part_bytes = uploader.put.call_args.kwargs["chunk_size"]
     assert size_bytes <= part_bytes * 10_000

@@ -11,6 +11,7 @@
     virtual time; a server in a thread         `event_loops`
     a port; an address where nobody responds   `ports`; `dead_addresses`
     certificates; a bucket; etcd's users       `certificates`; `s3`; `users`
+    a bucket with a region, TLS or faults      `scripted_s3`
 
 Use the first row that is enough: an embedded node starts in a fraction of a process's time. The
 fixtures that we ship, such as `raftkv_cluster`, work here too, and suit blocking tests.

@@ -5,6 +5,7 @@ conditional PUT is needed to avoid overwriting, and repeating a PUT is harmless.
 """
 
 import io
+import logging
 import math
 import os
 import re
@@ -17,14 +18,22 @@ from functools import partial
 from pathlib import Path
 from typing import Any, BinaryIO, Final, TypeVar
 
-from obstore.exceptions import BaseError, GenericError, PermissionDeniedError
+from obstore.exceptions import BaseError, PermissionDeniedError
 from obstore.store import ObjectStore, S3Store, from_url
 from typing_extensions import Buffer, override
 
+from raftkv.backup.bucket_errors import (
+    LIBRARY_ERRORS,
+    has_transient_code,
+    is_retried_by_library,
+    reason,
+)
 from raftkv.backup.errors import BackupError, OutageError
 from raftkv.backup.stalls import run_upload
 
 Result = TypeVar("Result")
+
+_LOG: Final = logging.getLogger(__name__)
 
 # With two such parts in flight, an upload uses at most 50 MB of memory.
 _PART_BYTES: Final = 8 << 20
@@ -42,22 +51,14 @@ _PATIENT_RETRIES: Final = {
 _SILENCE_MAX: Final = timedelta(seconds=30)
 # Only silence should end a transfer, but the library always limits its total time too.
 _REQUEST_TIME_MAX: Final = timedelta(days=1)
+_NOTE_PAUSE_SECONDS: Final = 60.0
 
 _NEEDS_CHECKSUM: Final = re.compile(r"Content-MD5|x-amz-checksum", re.IGNORECASE)
 _UNSUPPORTED_NAME: Final = re.compile(r"invalid path|path segment|illegal character", re.IGNORECASE)
 _GENERATED_CLUSTER_ID: Final = re.compile(r"[0-9a-f-]{32,36}$")
-_SERVER_MESSAGE: Final = re.compile(r"<Code>(.*?)</Code>.*?<Message>(.*?)</Message>", re.DOTALL)
-# Stripped from errors: durations would change the reported status on every attempt.
-_RETRY_DETAILS: Final = re.compile(r" in [\d.]+\w*s, after \d+ retries.*?retry_timeout: \S+ +-")
-# A store that is starting may also respond with 408 or 429.
-_REFUSAL: Final = re.compile(r"status code:? (3\d\d|4(?!08|29)\d\d)")
-# The library retries by status alone. AWS's SDKs also retry these codes, with any status.
-_TRANSIENT_CODE: Final = re.compile(
-    r"<Code>(RequestTimeout|PriorRequestNotComplete|BadDigest|SlowDown|\w*Throttl(ed|ing)"
-    r"|TooManyRequests|(Request|Bandwidth)?LimitExceeded"
-    r"|ProvisionedThroughputExceeded|TransactionInProgress|IDPCommunicationError)(Exception)?<"
+_UNUSABLE_CA: Final = re.compile(
+    r"root_certificate|builder error.*certificate", re.IGNORECASE | re.DOTALL
 )
-_SYSTEM_MESSAGE: Final = re.compile(r'message: "(.*?)",')
 
 
 class Bucket:
@@ -69,129 +70,215 @@ class Bucket:
         Otherwise they fail in seconds, because the endpoint may be mistyped.
         """
         self._url = url
-        self._is_patient = is_patient
-        self._config: dict[str, Any] = {}
-        self._uploader: ObjectStore | None = None
-        self._store = _call(url, partial(self._connect, read_timeout=_SILENCE_MAX))
+        self._connection = _Connection(url, is_patient=is_patient)
 
     def list(self) -> dict[str, int]:
         """Return the size of every object that may be ours."""
-        sizes = _call(self._url, partial(self._list_folder, ""))
-        self._on_response()
+        sizes = self._connection.call(partial(self._list_folder, folder=""))
+        self._connection.become_patient()
         return sizes
 
-    def _list_folder(self, folder: str) -> dict[str, int]:
+    def _list_folder(self, store: ObjectStore, folder: str) -> dict[str, int]:
         """List around foreign names, such as `a//b`, for which the library rejects a whole page."""
         # Empty, `.` and `..` segments sort before digits, and our names after them.
         for offset in (None, f"{folder}/0".lstrip("/")):
             try:
-                pages = self._store.list(folder or None, offset=offset)
+                pages = store.list(folder or None, offset=offset)
                 return {each["path"]: each["size"] for page in pages for each in page}
             except (BaseError, ValueError) as error:
                 if not _UNSUPPORTED_NAME.search(str(error)):
                     raise
         try:
-            listing = self._store.list_with_delimiter(folder or None)
+            listing = store.list_with_delimiter(folder or None)
         except (BaseError, ValueError) as error:
             if not _UNSUPPORTED_NAME.search(str(error)):
                 raise
             # Skipping a cluster's folder could make a restore pick older data.
             if folder and not _GENERATED_CLUSTER_ID.search(folder):
                 return {}
-            reason = _reason(str(error))
             raise ValueError(
-                f"rename or delete the object that prevents listing: {reason}"
+                f"rename or delete the object that prevents listing: {reason(str(error))}"
             ) from None
         sizes = {each["path"]: each["size"] for each in listing["objects"]}
         for inner in listing["common_prefixes"]:
-            sizes |= self._list_folder(inner)
+            sizes |= self._list_folder(store, inner)
         return sizes
 
     def exists(self, path: str) -> bool:
         """Return whether an object exists. S3 may report a missing object as access denied."""
 
-        def exists() -> bool:
+        def exists(store: ObjectStore) -> bool:
             with suppress(FileNotFoundError, PermissionDeniedError):
-                self._store.head(path)
+                store.head(path)
                 return True
             return False
 
-        return _call(self._url, exists)
+        return self._connection.call(exists)
 
     def open(self, path: str) -> BinaryIO:
         """Open an object for reading."""
-        url = f"{self._url}/{path}"
-        size_bytes = _call(url, partial(self._store.head, path))["size"]
-        self._on_response()
-        reader = _Reader(self._store, url, path, size_bytes)
-        return io.BufferedReader(reader, max(1, min(size_bytes, _PART_BYTES)))
+        call = partial(self._connection.call, url=f"{self._url}/{path}")
+        size_bytes = call(lambda store: store.head(path))["size"]
+        self._connection.become_patient()
+
+        def read(start: int, length: int) -> Buffer:
+            return call(lambda store: store.get_range(path, start=start, length=length))
+
+        return io.BufferedReader(_Reader(read, size_bytes), max(1, min(size_bytes, _PART_BYTES)))
 
     def put(self, path: str, content: BinaryIO) -> None:
         """Create an object."""
+        size_bytes = content.seek(0, os.SEEK_END)
+        part_bytes = max(_PART_BYTES, math.ceil(size_bytes / _PARTS_MAX))
 
-        def put() -> None:
-            try:
-                self._upload(path, content)
-            except (BaseError, OSError) as error:
-                # Object Lock requires a checksum, but some other stores reject the header.
-                if not isinstance(self._store, S3Store) or not _NEEDS_CHECKSUM.search(str(error)):
-                    raise
-                self._config["checksum_algorithm"] = "SHA256"
-                self._uploader = None
-                self._upload(path, content)
+        def upload(store: ObjectStore) -> None:
+            content.seek(0)
+            put = partial(store.put, chunk_size=part_bytes, max_concurrency=_CONCURRENT_PARTS)
+            run_upload(partial(put, path, content), content)
 
-        _call(self._url, put)
-
-    def _upload(self, path: str, content: BinaryIO) -> None:
-        # Without a read timeout, which would also run while the request is being sent.
-        self._uploader = store = self._uploader or self._connect()
-        part_bytes = max(_PART_BYTES, math.ceil(content.seek(0, os.SEEK_END) / _PARTS_MAX))
-        content.seek(0)
-        put = partial(store.put, chunk_size=part_bytes, max_concurrency=_CONCURRENT_PARTS)
-        run_upload(partial(put, path, content), content)
+        has_parts = size_bytes > part_bytes
+        if has_parts:
+            self._connection.check(path)
+        self._connection.call(upload, is_upload=True, has_parts=has_parts)
 
     def delete(self, paths: Sequence[str]) -> None:
         """Delete objects, in any order."""
 
-        def delete(path: str) -> None:
+        def delete(path: str, store: ObjectStore) -> None:
             with suppress(FileNotFoundError):
-                self._store.delete(path)
+                store.delete(path)
 
         with ThreadPoolExecutor(_CONCURRENT_DELETES) as pool:
-            for _ in pool.map(lambda path: _call(self._url, partial(delete, path)), paths):
+            for _ in pool.map(self._connection.call, [partial(delete, each) for each in paths]):
                 pass
 
     def remove_leftovers(self) -> None:
         """Do nothing: only a lifecycle rule can remove the parts of an interrupted upload."""
 
-    def _on_response(self) -> None:
+
+class _Connection:
+    """Calls the library, adds the retries that it lacks, and converts its errors.
+
+    The library retries silently. So a request is first sent without retries, to log its failure.
+    """
+
+    def __init__(self, url: str, *, is_patient: bool) -> None:
+        self._url = url
+        self._is_patient = is_patient
+        self._config: dict[str, Any] = {}
+        self._stores: dict[tuple[bool, bool], ObjectStore] = {}
+        self._is_failing = False
+        self._silent_until = -math.inf
+        ca_file = os.environ.get("AWS_CA_BUNDLE")
+        about_ca = f"{url}: AWS_CA_BUNDLE names {ca_file}, which"
+        try:
+            self._ca = Path(ca_file).read_bytes() if ca_file else None
+        except OSError as error:
+            raise BackupError(f"{about_ca} cannot be read: {error.strerror}") from None
+        try:
+            self._is_s3 = isinstance(self._store(), S3Store)
+        except LIBRARY_ERRORS as error:
+            if ca_file and _UNUSABLE_CA.search(str(error)):
+                raise BackupError(f"{about_ca} is not a PEM file of certificates") from None
+            raise BackupError(f"{url}: {reason(str(error))}") from None
+        if self._is_s3:
+            self._configure(disable_bulk_delete=True)
+
+    def become_patient(self) -> None:
         if not self._is_patient:
             self._is_patient = True
-            self._store = _call(self._url, partial(self._connect, read_timeout=_SILENCE_MAX))
-            self._uploader = None
+            self._stores = {}
 
-    def _connect(self, **timeouts: timedelta) -> ObjectStore:
-        options: Any = {"timeout": _REQUEST_TIME_MAX, **timeouts}
+    def check(self, path: str) -> None:
+        """Log an outage, before an upload that is too large to be tried without retries."""
+        try:
+            self._store().head(path)
+        except LIBRARY_ERRORS as error:
+            if is_retried_by_library(error):
+                self._note(self._url, error)
+
+    def call(
+        self,
+        request: Callable[[ObjectStore], Result],
+        *,
+        url: str | None = None,
+        is_upload: bool = False,
+        has_parts: bool = False,
+    ) -> Result:
+        """Run ``request``. Errors name ``url``, which defaults to the bucket's."""
+        url = url or self._url
+        deadline, backoff = math.inf, _BACKOFF_MIN
+        retries = has_parts or self._is_failing
+        while True:
+            store = partial(self._store, is_upload=is_upload, retries=retries)
+            try:
+                result = self._send(request, store)
+            except LIBRARY_ERRORS as error:
+                message = f"{url}: {reason(str(error))}"
+                is_stalled = isinstance(error, TimeoutError)
+                is_retried = is_retried_by_library(error)
+                if not (is_stalled or is_retried or has_transient_code(error)):
+                    raise BackupError(message) from None
+                # Count from the first failure, because a large upload may already have taken long.
+                deadline = min(deadline, time.monotonic() + _RETRY_TIME_MAX.total_seconds())
+                if is_stalled or (is_retried and retries) or time.monotonic() >= deadline:
+                    raise OutageError(message) from None
+                self._note(url, error)
+                if is_retried:
+                    deadline = math.inf  # the library takes over, with its own limit
+            else:
+                self._is_failing = False
+                return result
+            retries = True
+            time.sleep(backoff.total_seconds())  # noqa: TID251 - never on an event loop
+            backoff = min(2 * backoff, _BACKOFF_MAX)
+
+    def _send(
+        self, request: Callable[[ObjectStore], Result], store: Callable[[], ObjectStore]
+    ) -> Result:
+        try:
+            return request(store())
+        except LIBRARY_ERRORS as error:
+            # Object Lock requires a checksum, but some other stores reject the header.
+            if not self._is_s3 or not _NEEDS_CHECKSUM.search(str(error)):
+                raise
+        self._configure(checksum_algorithm="SHA256")
+        return request(store())
+
+    def _note(self, url: str, error: Exception) -> None:
+        if not self._is_failing and time.monotonic() >= self._silent_until:
+            self._silent_until = time.monotonic() + _NOTE_PAUSE_SECONDS
+            _LOG.warning("Note: %s: retrying after: %s", url, reason(str(error)))
+        self._is_failing = True
+
+    def _configure(self, **settings: object) -> None:
+        self._config |= settings
+        self._stores = {}
+
+    def _store(self, *, is_upload: bool = False, retries: bool = False) -> ObjectStore:
+        stores = self._stores  # another thread may replace it
+        if (store := stores.get((is_upload, retries))) is not None:
+            return store
+        options: Any = {"timeout": _REQUEST_TIME_MAX}
         options["allow_http"] = True  # AWS_ENDPOINT_URL may say http://
-        if (ca_file := os.environ.get("AWS_CA_BUNDLE")) is not None:
-            options["root_certificate"] = Path(ca_file).read_bytes()
+        if not is_upload:  # the timeout would also run while the request is being sent
+            options["read_timeout"] = _SILENCE_MAX
+        if self._ca is not None:
+            options["root_certificate"] = self._ca
         retry: Any = {"retry_timeout": _RETRY_TIME_MAX}
-        if self._is_patient:
+        if not retries:
+            retry["max_retries"] = 0
+        elif self._is_patient:
             retry |= _PATIENT_RETRIES
         store = from_url(self._url, client_options=options, retry_config=retry, **self._config)
-        if isinstance(store, S3Store) and "disable_bulk_delete" not in self._config:
-            self._config["disable_bulk_delete"] = True
-            return self._connect(**timeouts)
-        return store
+        return stores.setdefault((is_upload, retries), store)
 
 
 class _Reader(io.RawIOBase):
     """A seekable file backed by an object. Each read is a separate, retryable request."""
 
-    def __init__(self, store: ObjectStore, url: str, path: str, size_bytes: int) -> None:
-        self._store = store
-        self._url = url
-        self._path = path
+    def __init__(self, read: Callable[[int, int], Buffer], size_bytes: int) -> None:
+        self._read = read
         self._size_bytes = size_bytes
         self._position = 0
 
@@ -220,39 +307,7 @@ class _Reader(io.RawIOBase):
         size = min(len(target), self._size_bytes - self._position)
         if size <= 0:
             return 0
-        get = partial(self._store.get_range, self._path, start=self._position, length=size)
-        data = _call(self._url, get)
+        data = memoryview(self._read(self._position, size))
         target[: len(data)] = data
         self._position += len(data)
         return len(data)
-
-
-def _call(url: str, request: Callable[[], Result]) -> Result:
-    """Call the library, add the retries that it lacks, and convert its errors."""
-    deadline, backoff = math.inf, _BACKOFF_MIN
-    while True:
-        try:
-            return request()
-        except (BaseError, OSError, ValueError) as error:
-            text = str(error)
-            is_retried = isinstance(error, GenericError | TimeoutError) and not _REFUSAL.search(
-                text
-            )
-        if not (is_retried or _TRANSIENT_CODE.search(text)):
-            raise BackupError(f"{url}: {_reason(text)}")
-        # Count from the first failure, because a large upload may already have taken long.
-        deadline = min(deadline, time.monotonic() + _RETRY_TIME_MAX.total_seconds())
-        if is_retried or time.monotonic() >= deadline:
-            raise OutageError(f"{url}: {_reason(text)}")
-        time.sleep(backoff.total_seconds())  # noqa: TID251 - never on an event loop
-        backoff = min(2 * backoff, _BACKOFF_MAX)
-
-
-def _reason(text: str) -> str:
-    """Extract the store's own message from the library's error."""
-    if (match := _SERVER_MESSAGE.search(text)) is not None:
-        message, _, _ = match[2].partition("\n")  # Azure appends request ids
-        return f"{match[1]}: {message}"
-    summary, _, details = _RETRY_DETAILS.sub(":", text).partition("\n\nDebug source:")
-    match = _SYSTEM_MESSAGE.search(details)
-    return summary if match is None else f"{summary}: {match[1]}"
