@@ -10,6 +10,7 @@ from random import Random
 from raftkv_operator.model.objects import JsonObject, time_text
 from tests.operator.fake_kubernetes import HOSTNAME, RefusedError
 from tests.operator.kubelets import Kubelets
+from tests.operator.scenarios import formed
 from tests.operator.world import Operator, World
 
 # The states of a machine that takes no pods, as the scheduler describes them.
@@ -20,6 +21,7 @@ TAINTED = "node(s) had untolerated taint(s)"
 _OTHER_POOL = "node(s) didn't match Pod's node affinity/selector"
 _ELSEWHERE = "node(s) didn't match PersistentVolume's node affinity"
 _TOO_CLOSE = "node(s) didn't match pod anti-affinity rules"
+_SKEWED = "node(s) didn't match pod topology spread constraints"
 ZONE = "topology.kubernetes.io/zone"
 _REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
 
@@ -187,6 +189,28 @@ class Machines(Kubelets):
             for place in filter(None, self.placement().values())
         )
 
+    def _is_skewed(self, pod: JsonObject, machine: str) -> bool:
+        """Apply the hard spread constraints, with the default policies for taints and affinity."""
+        eligible = [name for name in self.states if self._is_in_pool(pod, name)]
+        for rule in pod["spec"]["topologySpreadConstraints"]:
+            if rule["whenUnsatisfiable"] != "DoNotSchedule":
+                continue
+            key, selector = rule["topologyKey"], rule["labelSelector"]
+            counts = Counter({self._labels(name)[key]: 0 for name in eligible})
+            counts.update(
+                self._labels(other["spec"]["nodeName"])[key]
+                for other in self.world.kubernetes.of("pods")
+                if other["spec"].get("nodeName") in eligible and _is_counted(selector, other)
+            )
+            least = min(counts.values()) if len(counts) >= rule.get("minDomains", 1) else 0
+            count = counts[self._labels(machine)[key]] + _is_counted(selector, pod)
+            if count - least > rule["maxSkew"]:
+                return True
+        return False
+
+    def _is_in_pool(self, pod: JsonObject, machine: str) -> bool:
+        return _pool_of(pod) in (None, self._labels(machine)["pool"])
+
     def _schedule(self, pod: JsonObject) -> str | None:
         """Put the pod on the emptiest machine that suits it, or return why there is none."""
         claim = self.world.kubernetes.get(
@@ -197,8 +221,9 @@ class Machines(Kubelets):
         mounting = self.mounting(pod["metadata"]["name"])
         objections = {
             name: state
-            or (None if _pool_of(pod) in (None, self._labels(name)["pool"]) else _OTHER_POOL)
+            or (None if self._is_in_pool(pod, name) else _OTHER_POOL)
             or (None if name in mounting else _ELSEWHERE)
+            or (_SKEWED if self._is_skewed(pod, name) else None)
             or (_TOO_CLOSE if self._is_too_close(pod, name) else None)
             for name, state in self.states.items()
         }
@@ -223,6 +248,14 @@ def _pool_of(pod: JsonObject) -> str | None:
     )
 
 
+def _is_counted(selector: JsonObject, pod: JsonObject) -> bool:
+    """Apply a spread constraint's selector, whose only expression exempts the extra member."""
+    metadata = pod["metadata"]
+    exempt = [name for item in selector.get("matchExpressions", ()) for name in item["values"]]
+    is_selected = selector["matchLabels"].items() <= metadata["labels"].items()
+    return is_selected and metadata["name"] not in exempt and "deletionTimestamp" not in metadata
+
+
 def _ignored_by(pod: JsonObject) -> list[str]:
     """Return the pods that the pod's anti-affinity does not count."""
     if (avoided := pod["spec"]["affinity"].get("podAntiAffinity")) is None or _REQUIRED in avoided:
@@ -237,9 +270,7 @@ async def on_machines(
 ) -> tuple[Operator, Machines]:
     """An operator and a ready cluster on ``count`` machines."""
     world.kubernetes.default_class = default_class
-    world.apply_cluster(**spec)
-    operator = world.operator()
-    await world.settle(operator)
+    operator = await formed(world, **spec)
     machines = Machines(world, count, seed)
     await machines.run(operator, 2)
     assert world.condition("Ready") == ("True", "AsSpecified")

@@ -15,14 +15,24 @@ from raftkv_operator.model.observed import NodeUpgrade
 from raftkv_operator.model.status import CaRecord
 from raftkv_operator.planner.encryption import fingerprint
 from tests.operator.fake_kubernetes import HOSTNAME
+from tests.operator.planner.backup_pods import backup_pod
+from tests.operator.production import PRODUCTION, edited
 from tests.operator.world import CrashError, Operator, World
 
 
 async def formed(world: World, **spec: Any) -> Operator:
-    """An operator and a settled cluster."""
+    """An operator and a settled cluster. Its restore, if it has one, finds no backup."""
+    if spec.get("monitoring", {}).get("podMonitor"):
+        world.kubernetes.absent.clear()
     world.apply_cluster(**spec)
     operator = world.operator()
     await world.settle(operator)
+    if pod := world.kubernetes.get("pods", "demo-restore-x7k2p"):
+        ended = backup_pod("", "2026-11-21T10:00:00Z", message='{"restored": false}')
+        world.kubernetes.put("pods", {**pod, "status": ended["status"]})
+        await world.settle(operator)
+        world.kubernetes.remove("jobs", "demo-restore")  # as its TTL does
+        await world.settle(operator)
     assert world.condition("Available") == ("True", "Serving")
     operator.failpoints.reached.clear()
     return operator
@@ -80,11 +90,9 @@ class Scenario:
         expect: Callable[[World], None],
         *,
         then: dict[str, Any] | None = None,
-        knows_pod_monitors: bool = False,
         idle: timedelta = timedelta(),
     ) -> None:
         self.before = before
-        self.knows_pod_monitors = knows_pod_monitors
         self.idle = idle
         self.then = then  # applied and settled before the change
         self.change = change
@@ -324,7 +332,6 @@ SCENARIOS = {
             podDisruptionBudget={"enabled": False},
         ),
         settled(3, gone=lambda world: switched(world) == []),
-        knows_pod_monitors=True,
     ),
     "hibernate": Scenario({}, apply(replicas=0), asleep),
     "encrypt": Scenario(
@@ -365,6 +372,12 @@ SCENARIOS = {
         idle=TEN_MINUTES,
     ),
 }
+SCENARIOS |= {
+    f"{name}-in-production": Scenario(
+        edited(PRODUCTION, SCENARIOS[name].before), SCENARIOS[name].change, SCENARIOS[name].expect
+    )
+    for name in ("up", "image", "volume-lost", "machine-lost", "hibernate")
+}
 
 
 async def play(
@@ -376,8 +389,6 @@ async def play(
 ) -> Operator:
     """Run a scenario. After a crash at ``crash_at``, a new operator finishes it."""
     world.idle = scenario.idle
-    if scenario.knows_pod_monitors:
-        world.kubernetes.absent.clear()
     operator = await formed(world, **scenario.before)
     if scenario.then is not None:
         world.apply_cluster(**scenario.then)
