@@ -6,8 +6,7 @@
     can_update      Could this pod still reach its volume with a new node selector?
 
 Nothing is watched, and a healthy cluster raises no question. Machines are read a page at a time
-until one settles the question, and only results are kept. So memory does not grow with
-their number.
+until one settles the question, and only results and counts are kept.
 """
 
 import asyncio
@@ -17,7 +16,7 @@ from datetime import datetime, timedelta
 from functools import partial
 
 from raftkv_operator.kube.rest import Kube
-from raftkv_operator.model import machines, pod_status
+from raftkv_operator.model import machines, neighbors, pod_status
 from raftkv_operator.model.errors import ForbiddenError, KubeError, describe_error
 from raftkv_operator.model.machines import AUTOSCALER_SECONDS, Fact, Finding
 from raftkv_operator.model.objects import JsonObject, ResourceKind, labels_of
@@ -45,7 +44,15 @@ class Machines:
         self, pod: JsonObject, volume: str, members: list[JsonObject], now: datetime
     ) -> Fact:
         """``members`` are all pods of the cluster."""
-        return await self._ask("lost", pod, now, partial(self._is_lost, pod, volume, members, now))
+        fact = await self._ask("lost", pod, now, partial(self._is_lost, pod, volume, members, now))
+        may_return = fact.finding is Finding.HIDDEN and pod_status.may_await_own_machine(pod)
+        if may_return and neighbors.is_kept_apart(pod, members):
+            why = (
+                "a machine is cordoned or down, and the operator cannot tell whether the members' "
+                f"anti-affinity or spread constraints leave a new one a place: {fact.why}"
+            )
+            return Fact(Finding.NO, why)
+        return fact
 
     async def can_spread(
         self, pod: JsonObject, volume: str, voters: Counter[str], now: datetime
@@ -105,7 +112,10 @@ class Machines:
             return Fact(Finding.UNDECIDED, f"{why}, but an autoscaler may still add one", since)
         others = self._apart_from(pod, members)
         if state != "gone" and (await self._find_capacity(pod, others)).finding is Finding.NO:
-            remedy = "Add one that has room and suits the pod's affinity, or delete the old Node"
+            remedy = (
+                "Add one that has room and suits the pod's affinity and spread constraints, or "
+                "delete the old Node"
+            )
             return Fact(
                 Finding.NO, f"{why}, but no other machine would take a new member. {remedy}"
             )
@@ -114,15 +124,28 @@ class Machines:
     async def _apart_from(
         self, pod: JsonObject, members: list[JsonObject]
     ) -> AsyncIterator[JsonObject]:
-        """Yield the machines that no required anti-affinity among the members denies the pod."""
+        """Yield the machines that the pod's anti-affinity and spread constraints leave to it."""
         taken: set[tuple[str, str]] = set()  # such as ("topology.kubernetes.io/zone", "a")
         for other in members:
-            name, keys = other["spec"].get("nodeName"), machines.separating_labels(pod, other)
+            name, keys = other["spec"].get("nodeName"), neighbors.separating_labels(pod, other)
             if name and keys and (home := await self._named(name)) is not None:
                 taken |= {(key, value) for key, value in labels_of(home).items() if key in keys}
+        spreads = await self._spreads(pod)
         async for machine in self._kube.scan(MACHINE, selector=",".join(_labels_for(pod["spec"]))):
-            if taken.isdisjoint(labels_of(machine).items()):
+            is_apart = taken.isdisjoint(labels_of(machine).items())
+            if is_apart and all(spread.allows(machine) for spread in spreads):
                 yield machine
+
+    async def _spreads(self, pod: JsonObject) -> list[neighbors.Spread]:
+        """Count the pods for each constraint. Its selector may match more than the members."""
+        spreads, namespace = neighbors.spreads_of(pod), pod["metadata"]["namespace"]
+        for spread in spreads:
+            selector = ",".join(f"{key}={value}" for key, value in spread.labels.items())
+            async for other in self._kube.scan(POD, namespace, selector=selector):
+                spread.add_pod(other)
+            async for machine in self._kube.scan(MACHINE):
+                spread.add_machine(machine)
+        return spreads
 
     async def _named(self, name: str) -> JsonObject | None:
         # The operator may list Nodes, but not get them.

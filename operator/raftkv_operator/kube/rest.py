@@ -87,11 +87,13 @@ class Kube:
         items = [{**stamp, **item} for item in result.get("items") or ()]
         return items, str(result["metadata"]["resourceVersion"])
 
-    async def scan(self, kind: ResourceKind, *, selector: str = "") -> AsyncIterator[JsonObject]:
-        """Yield the matching objects of a cluster-wide kind, reading one page at a time."""
+    async def scan(
+        self, kind: ResourceKind, namespace: str | None = None, *, selector: str = ""
+    ) -> AsyncIterator[JsonObject]:
+        """Yield the matching objects, reading one page at a time."""
         query = {"labelSelector": selector, "limit": str(_PAGE_ITEMS)}
         while True:
-            page = await self._call("GET", _path(kind, None), query=query)
+            page = await self._call("GET", _path(kind, namespace), query=query)
             for item in page.get("items") or ():
                 yield item
             if not page["metadata"].get("continue"):

@@ -24,7 +24,7 @@ AUTOSCALER_SECONDS = 600.0
 # The labels by which drivers of local disks name a machine, such as kubernetes.io/hostname,
 # topology.topolvm.io/node and openebs.io/nodeid.
 _MACHINE_LABEL = re.compile(r"(host|node)-?(name|id)?$|^metadata\.name$", re.IGNORECASE)
-_REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
+REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
 _CORDON_TAINT = "node.kubernetes.io/unschedulable"
 
 
@@ -121,31 +121,9 @@ def takes(machine: JsonObject, pod_spec: JsonObject) -> bool:
 def is_selected(machine: JsonObject, pod_spec: JsonObject) -> bool:
     """Return whether the machine meets the pod's node selector and required node affinity."""
     affinity = pod_spec.get("affinity", {}).get("nodeAffinity", {})
-    required = affinity.get(_REQUIRED, {})
+    required = affinity.get(REQUIRED, {})
     has_labels = labels_of(machine).items() >= pod_spec.get("nodeSelector", {}).items()
     return has_labels and _matches(required.get("nodeSelectorTerms", []), machine)
-
-
-def separating_labels(pod: JsonObject, other: JsonObject) -> set[str]:
-    """Return the labels in which a required anti-affinity needs two pods' machines to differ."""
-    return {
-        term["topologyKey"]
-        for owner, target in ((pod, other), (other, pod))
-        for term in owner["spec"].get("affinity", {}).get("podAntiAffinity", {}).get(_REQUIRED, ())
-        if _selects(term, target)
-    }
-
-
-def _selects(term: JsonObject, pod: JsonObject) -> bool:
-    """Return whether an affinity term may mean the pod. A namespace's labels cannot be read."""
-    selector, labels = term.get("labelSelector"), labels_of(pod)
-    namespace = pod["metadata"]["namespace"]
-    return (
-        selector is not None
-        and ("namespaceSelector" in term or namespace in (term.get("namespaces") or [namespace]))
-        and labels.items() >= selector.get("matchLabels", {}).items()
-        and all(_meets(item, labels) for item in selector.get("matchExpressions", ()))
-    )
 
 
 def untolerated(machine: JsonObject, pod_spec: JsonObject) -> set[str]:
@@ -190,13 +168,13 @@ def _request(pod: JsonObject, resource: str) -> Decimal:
 def _matches(terms: list[JsonObject], machine: JsonObject) -> bool:
     fields = {"metadata.name": machine["metadata"]["name"]}
     return not terms or any(
-        all(_meets(item, labels_of(machine)) for item in term.get("matchExpressions", ()))
-        and all(_meets(item, fields) for item in term.get("matchFields", ()))
+        all(meets(item, labels_of(machine)) for item in term.get("matchExpressions", ()))
+        and all(meets(item, fields) for item in term.get("matchFields", ()))
         for term in terms
     )
 
 
-def _meets(requirement: JsonObject, labels: Mapping[str, str]) -> bool:
+def meets(requirement: JsonObject, labels: Mapping[str, str]) -> bool:
     value, values = labels.get(requirement["key"]), requirement.get("values", ())
     match requirement["operator"]:
         case "In":

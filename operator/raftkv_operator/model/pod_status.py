@@ -18,11 +18,11 @@ _KUBELET_SECONDS = 60.0
 #   0/3 nodes are available: 1 Insufficient cpu, 2 node(s) had volume node affinity conflict. ...
 _RULED_OUT = re.compile(r"(?:^|: |, )\d+ (.+?)(?=, \d+ |\. |\.?$)")
 _BOUND_ELSEWHERE = re.compile(r"volume('s)? node affinity", re.IGNORECASE)
-# The machine is drained or down, or it belongs to the control plane.
-_OUT_OF_USE = re.compile(
+_CORDONED_OR_DOWN = re.compile(
     r"were unschedulable|taint \{(node\.kubernetes\.io/(unreachable|not-ready|out-of-service)"
-    r"|node\.cloudprovider\.kubernetes\.io/shutdown|node-role\.kubernetes\.io/control-plane):"
+    r"|node\.cloudprovider\.kubernetes\.io/shutdown):"
 )
+_CONTROL_PLANE = "taint {node-role.kubernetes.io/control-plane:"
 
 # Provisioning and scheduling normally finish within this time.
 STARTING_SECONDS = 10.0
@@ -114,6 +114,18 @@ def is_new(pod: JsonObject) -> bool:
         return False
     changed = (_condition(pod, "Ready") or {"lastTransitionTime": began}).get("lastTransitionTime")
     return changed is not None and seconds_of(changed) - seconds_of(began) <= 2  # both are rounded
+
+
+def has_been_ready(pod: JsonObject) -> bool:
+    """Return whether the containers that run now have been ready, even if they no longer are."""
+    changed = _changed_at(_condition(pod, "Ready") or {})
+    starts = [
+        item.get("state", {}).get("running", {}).get("startedAt") for item in _containers(pod)
+    ]
+    if changed is None or not starts or not all(starts):
+        return is_ready(pod)
+    # The kubelet may restart a container before it reports that the exit made the pod unready.
+    return is_ready(pod) or changed - max(map(seconds_of, starts)) > STARTING_SECONDS
 
 
 def sidecars(pod: JsonObject) -> frozenset[str]:
@@ -258,7 +270,15 @@ def _is_volume_out_of_reach(scheduler_message: str) -> bool:
     """
     reasons = _RULED_OUT.findall(scheduler_message.partition(" preemption:")[0])
     others = [reason for reason in reasons if not _BOUND_ELSEWHERE.search(reason)]
-    return len(others) < len(reasons) and all(map(_OUT_OF_USE.search, others))
+    return len(others) < len(reasons) and all(
+        _CORDONED_OR_DOWN.search(reason) or _CONTROL_PLANE in reason for reason in others
+    )
+
+
+def may_await_own_machine(pod: JsonObject) -> bool:
+    """Return whether the scheduler has ruled out a machine that may return to service."""
+    message = (_condition(pod, "PodScheduled") or {}).get("message", "")
+    return _CORDONED_OR_DOWN.search(message) is not None
 
 
 def _containers(pod: JsonObject) -> list[JsonObject]:

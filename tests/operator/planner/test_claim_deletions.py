@@ -6,6 +6,7 @@ import pytest
 
 from tests.operator.fake_kubernetes import HOSTNAME, RefusedError
 from tests.operator.machines import BUSY, OFF, ZONE, apart, forbid_reading_machines, on_machines
+from tests.operator.production import PRODUCTION, spread
 from tests.operator.scenarios import assert_settled, message
 
 REPLACE = {"replaceAfter": "10m", "maxPerHour": 2}
@@ -185,6 +186,66 @@ async def test_drained_member_needs_a_place_that_its_anti_affinity_allows(
     await rig.wait(15)
     assert rig.deleted == deleted
     assert ("no other machine" in message(rig.world, "Degraded")) == (not deleted)
+
+
+@pytest.mark.parametrize(
+    ("constraint", "zone_of_the_spare", "deleted"),
+    [
+        ({}, None, []),
+        ({}, "demo-0", []),
+        ({}, "demo-2", ["demo-2"]),
+        ({}, "a fourth", ["demo-2"]),
+        ({"minDomains": 1}, None, []),  # the drained zone still counts, with no member
+        ({"maxSkew": 2}, None, ["demo-2"]),
+        ({"whenUnsatisfiable": "ScheduleAnyway"}, None, ["demo-2"]),
+    ],
+)
+async def test_drained_member_needs_a_place_that_its_spread_constraint_allows(
+    rig, constraint, zone_of_the_spare, deleted
+):
+    machines = await rig.start(3, **PRODUCTION | {"podTemplate": spread(**constraint)})
+    if zone_of_the_spare is not None:
+        machines.add("spare")
+        machines.zones["spare"] = machines.placement().get(zone_of_the_spare, "spare")
+    await machines.drain(rig.operator, machines.placement()["demo-2"])
+    await rig.wait(15)
+    assert rig.deleted == deleted
+    if not deleted:
+        assert "no other machine" in message(rig.world, "Degraded")
+        machines.states = dict.fromkeys(machines.states)
+        await rig.wait()
+        assert rig.deleted == []
+    assert_settled(rig.world, 3)
+
+
+async def test_claim_is_kept_while_the_pods_that_a_constraint_counts_cannot_be_read(rig):
+    machines = await rig.start(4, **PRODUCTION)
+    rig.world.kubernetes.rejections["GET pods"] = RefusedError(500, "", "try later")
+    await machines.drain(rig.operator, machines.placement()["demo-2"])
+    await rig.wait(15)
+    assert (rig.deleted, "try later" in message(rig.world, "Degraded")) == ([], True)
+
+
+@pytest.mark.parametrize(
+    ("template", "is_kept"),
+    [(spread(), True), (apart(), True), (apart(HOSTNAME, "another"), False), ({}, False)],
+)
+async def test_without_reading_nodes_a_drained_member_that_may_have_no_place_keeps_its_claim(
+    rig, template, is_kept
+):
+    forbid_reading_machines(rig.world)
+    machines = await rig.start(3, podTemplate=template)
+    machine = machines.placement()["demo-2"]
+    await machines.drain(rig.operator, machine)
+    await rig.wait(15)
+    if is_kept:
+        assert rig.deleted == []
+        assert "cannot tell whether" in message(rig.world, "Degraded")
+        machines.delete(machine)
+        machines.add("successor")
+        await rig.wait(15)
+    assert rig.deleted == ["demo-2"]
+    assert_settled(rig.world, 3)
 
 
 # ---- pods that do not vote ------------------------------------------------------------------
