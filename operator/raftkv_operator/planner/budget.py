@@ -9,6 +9,9 @@ pods: those of the voters, and any other once it is ready. Each other pod raises
 
 Two voters always allow one eviction. Otherwise `kubectl drain` would hang, whereas an eviction only
 delays requests until the pod is back.
+
+A hibernated cluster asks for no pod, because Kubernetes' standard alerts fire for a budget that is
+not met. When it wakes, the budget is applied before the StatefulSet.
 """
 
 from collections.abc import Sequence
@@ -29,6 +32,8 @@ def disruption_budget(cluster: Cluster, observed: Observed) -> Budget | None:
     voters = {member.name for member in members if member.voter}
     if len(voters) < 2:
         return None
+    if cluster.spec.replicas == 0 and cluster.status.hibernated and not observed.pods:
+        return Budget(pods=tuple(sorted(voters)), min_available=0)
     counted = voters - _unfit(observed, members)
     # Without a leader no pod is ready, and any that runs may hold the latest data.
     others = {

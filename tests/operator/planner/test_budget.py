@@ -7,6 +7,7 @@ import pytest
 from raftkv_operator.model.names import FIELD_MANAGER
 from tests.operator.fake_kubernetes import RefusedError
 from tests.operator.machines import BUSY, on_machines
+from tests.operator.production import PRODUCTION
 from tests.operator.scenarios import assert_settled, formed, message
 
 PODS = ["demo-0", "demo-1", "demo-2"]
@@ -200,3 +201,27 @@ async def test_budget_of_an_older_operator_stays_whole_if_the_new_one_is_refused
     world.kubernetes.webhook = lambda _: None
     await world.settle(operator)
     assert_settled(world, 3)
+
+
+async def test_hibernated_cluster_asks_for_no_pod_and_is_protected_before_it_wakes(
+    world, monkeypatch
+):
+    operator = await formed(world, **PRODUCTION)
+
+    def min_available():
+        return world.kubernetes.get("poddisruptionbudgets", "demo")["spec"]["minAvailable"]
+
+    def check(_point):
+        if (
+            world.kubernetes.of("pods")
+            or world.kubernetes.of("statefulsets")[0]["spec"]["replicas"]
+        ):
+            assert min_available() >= 2
+
+    monkeypatch.setattr(operator.failpoints, "reach", check)
+    world.apply_cluster(replicas=0)
+    await world.settle(operator)
+    assert (world.condition("Ready"), min_available()) == (("True", "Hibernated"), 0)
+    world.apply_cluster(replicas=3)
+    await world.settle(operator)
+    assert evictions(world) == 1
