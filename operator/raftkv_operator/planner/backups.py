@@ -20,7 +20,14 @@ from raftkv_operator.model.objects import (
     true_condition,
 )
 from raftkv_operator.model.observed import Observed
-from raftkv_operator.model.pod_status import describe_exit, down_reason, is_ready, termination
+from raftkv_operator.model.pod_status import (
+    describe_exit,
+    down_reason,
+    has_been_ready,
+    is_ready,
+    termination,
+    unready_seconds,
+)
 from raftkv_operator.model.schedule import due_times, schedule_error
 from raftkv_operator.model.status import ArchiveGap, BackupFailure, BackupStatus, VerifiedBackup
 from raftkv_operator.planner.actions import CleanUp
@@ -30,6 +37,10 @@ _MESSAGE_MAX = 2000
 _USAGE_EXIT_CODE = 2
 # The archiver starts with a full backup and a test restore.
 _ARCHIVE_START_SECONDS = 600.0
+# Its pod becomes unready at most this long after the time up to which the archive is complete.
+_ARCHIVE_PROBE_SECONDS = 180.0
+# A restart of the kubelet makes the pod unready until its next probe.
+_ARCHIVE_RECOVERY_SECONDS = 30.0
 # A due backup counts as missed after this long, or after half the time until the next one.
 _GRACE_SECONDS = 3600.0
 # How long a sidecar may outlive the container that it accompanies.
@@ -170,33 +181,39 @@ def is_archived(observed: Observed) -> bool:
 
 
 def _archive_gap(cluster: Cluster, observed: Observed) -> ArchiveGap | None:
-    """Return the interruption of continuous archiving, if there is one."""
+    """Return the interruption of continuous archiving, which lasts until an archiver is ready."""
     deployment = observed.get("Deployment", names.archive(cluster.name))
     if deployment is None or cluster.spec.replicas == 0 or is_archived(observed):
         return None
-    known = cluster.status.backup and cluster.status.backup.archive_gap
-    since = _unavailable_since(deployment) or time_text(observed.now_seconds)
-    is_starting = observed.now_seconds - seconds_of(since) < _ARCHIVE_START_SECONDS
-    since = known.since if known else since
-    last = last_termination(observed.archive_pods, "lastState")
-    if last is not None:
+    now, name = observed.now_seconds, f"deployment/{names.archive(cluster.name)}"
+    known = (cluster.status.backup or BackupStatus()).archive_gap
+    pods = [pod for pod in observed.archive_pods if not is_deleting(pod)]
+    if stuck := next(filter(has_been_ready, pods), None):
+        unready = unready_seconds(stuck, now)
+        if known is None and unready < _ARCHIVE_RECOVERY_SECONDS:
+            return None
+        since = known.since if known else time_text(now - unready - _ARCHIVE_PROBE_SECONDS)
+        return ArchiveGap(since=since, message=f"the archiver is stuck: see kubectl logs {name}")
+    unavailable = _unavailable_since(deployment) or time_text(now)
+    since = known.since if known else unavailable
+    last = last_termination(pods, "lastState")
+    if last is not None and last.get("exitCode") != 0:
         since = str(read_report(last).get("archived_until") or since)
         return ArchiveGap(since=since, message=failure_message(last))
-    reasons = [observed.stalled.get(pod["metadata"]["uid"]) for pod in observed.archive_pods]
+    reasons = [observed.stalled.get(pod["metadata"]["uid"]) for pod in pods]
     reasons.append((true_condition(deployment, "ReplicaFailure") or {}).get("message"))
-    if not is_starting:
-        reasons += map(down_reason, observed.archive_pods)
-        reasons.append(f"the pod of the Deployment {names.archive(cluster.name)} is not ready")
+    if now - seconds_of(unavailable) >= _ARCHIVE_START_SECONDS:
+        reasons += [*map(down_reason, pods), f"the pod of {name} is not ready"]
     message = next(filter(None, reasons), None)
-    return None if message is None else ArchiveGap(since=since, message=message)
+    return known if message is None else ArchiveGap(since=since, message=message)
 
 
 def _unavailable_since(deployment: JsonObject) -> str:
-    """Return when the Deployment became unavailable, or an empty string if unknown."""
-    conditions = deployment.get("status", {}).get("conditions") or ()
-    since = deployment["metadata"].get("creationTimestamp") or ""
-    found = (item["lastTransitionTime"] for item in conditions if item["type"] == "Available")
-    return str(next(found, since))
+    """Return when the Deployment became unavailable, or an empty string if it does not say yet."""
+    for item in deployment.get("status", {}).get("conditions") or ():
+        if item["type"] == "Available":
+            return "" if item["status"] == "True" else str(item["lastTransitionTime"])
+    return str(deployment["metadata"].get("creationTimestamp") or "")
 
 
 def freshness(cluster: Cluster, observed: Observed) -> Freshness | None:

@@ -34,6 +34,9 @@ _CLAIM_URL = "pvc://"
 _CLAIM_PATH = re.compile(rf"(?<![\w/.:-]){_CLAIM}(?![\w.-])")
 # A new grant can take this long to reach the nodes. Older images ignore the variable.
 _ACCESS_WAIT = {"name": "RAFTKV_ACCESS_WAIT", "value": "3m"}
+_LOST_MACHINE_TAINTS = ("node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable")
+# As for the operator. Kubernetes' default would interrupt the archive for five minutes.
+_BRIEF_TOLERATION = {"operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 30}
 
 
 def build(cluster: Cluster, backup: BackupSpec, *, assigns_users: bool) -> JsonObject:
@@ -68,8 +71,8 @@ def build_archive(
 ) -> JsonObject:
     """Build the archiver Deployment. Two pods may overlap briefly, which is harmless.
 
-    Upgrading the operator must restart no pod, so an older operator's template is kept until
-    ``backup`` or the nodes' template hash changes.
+    If an older operator built the template without a patch or an access wait, those are added only
+    once ``backup`` or the nodes' template hash changes.
     """
     inputs = _digest([node_hash, backup])
     is_legacy = (
@@ -87,6 +90,9 @@ def build_archive(
     }
     labels = names.archive_labels(cluster.name)
     pod = _backup_pod(cluster, backup, container, assigns_users=assigns_users, is_legacy=is_legacy)
+    # A claim may be unable to follow the pod, which would then only wait on another machine.
+    if not backup.to.startswith(_CLAIM_URL):
+        pod["tolerations"] = _leaving_lost_machines(pod.get("tolerations", []))
     metadata = {"labels": labels} if is_legacy else _pod_metadata(cluster, backup, labels)
     template = {"metadata": metadata, "spec": pod}
     patched = override.inherited(cluster, template)
@@ -106,6 +112,16 @@ def build_archive(
             "template": template,
         },
     }
+
+
+def _leaving_lost_machines(tolerations: list[JsonObject]) -> list[JsonObject]:
+    """Add a short toleration for each taint of a lost machine that the user has not covered."""
+    evicting = (item for item in tolerations if item.get("effect") in (None, "", "NoExecute"))
+    keys = [item.get("key") for item in evicting]
+    if not all(keys):  # a toleration without a key covers every taint
+        return tolerations
+    added = ({"key": key, **_BRIEF_TOLERATION} for key in _LOST_MACHINE_TAINTS if key not in keys)
+    return [*tolerations, *added]
 
 
 def _backup_container(

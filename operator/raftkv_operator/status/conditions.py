@@ -346,9 +346,13 @@ def backed_up(cluster: Cluster, observed: Observed) -> Verdict:
         return false(kind, Reason.SUSPENDED, "spec.backup.suspend is true")
     before = cluster.status.condition(kind)
     was_archived = before is not None and before.status is ConditionStatus.TRUE
-    if verified is None and (is_archived(observed) or was_archived):
+    if verified is None and is_archived(observed):
         return true(
             kind, Reason.VERIFIED, "continuous archiving is running, based on a verified backup"
+        )
+    if verified is None and was_archived:
+        return true(
+            kind, Reason.VERIFIED, "the archiver has verified a backup, but is not ready now"
         )
     if verified is None:
         job = names.backup_job(cluster.name)

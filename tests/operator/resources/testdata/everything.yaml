@@ -582,7 +582,7 @@ metadata:
   name: demo-archive
   annotations:
     raftkv.io/template-hash: d9d3b3ca61868a31
-    raftkv.io/applied-hash: 0b1172bac0800278
+    raftkv.io/applied-hash: 86c13ab98070b189
   namespace: default
   labels:
     app.kubernetes.io/name: raftkv
@@ -703,3 +703,11 @@ spec:
       tolerations:
       - key: dedicated
         operator: Exists
+      - key: node.kubernetes.io/not-ready
+        operator: Exists
+        effect: NoExecute
+        tolerationSeconds: 30
+      - key: node.kubernetes.io/unreachable
+        operator: Exists
+        effect: NoExecute
+        tolerationSeconds: 30
