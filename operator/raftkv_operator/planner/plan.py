@@ -137,6 +137,7 @@ def plan(
         formation=unpaused.formation,
         led=led,
         problems=unpaused.problems,
+        wait=None if led is None else _wait(cluster, observed, unpaused.formation),
         held=unpaused.ahead or tuple(map(describe, unpaused.changes)),
         growing=unpaused.growing,
         template=rollout.record,

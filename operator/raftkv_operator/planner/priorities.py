@@ -207,7 +207,9 @@ def spread(state: State) -> Step | None:
 def report_tls(state: State, step: Step) -> Step:
     """Report what a change of TLS waits for, unless there is an operation to report."""
     waits = _tls_step(state) if step.operation is None else None
-    return step if waits is None else structs.replace(waits, actions=step.actions)
+    if waits is None:
+        return step
+    return structs.replace(step, operation=waits.operation, wait=waits.wait, ahead=waits.ahead)
 
 
 def await_stateful_set(state: State, step: Step) -> Step:

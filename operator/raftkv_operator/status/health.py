@@ -214,11 +214,12 @@ def _expected(cluster: Cluster, observed: Observed, plan: Plan, membership: Memb
     starting = {pod.name for pod in observed.pods if is_starting(cluster, plan.led, pod)}
     expected = set() if (target := _target(plan)) is None else {target}
     # After a bootstrap or a hibernation, the last pods start when there already is a leader. A pod
-    # that replaces a lost one is no such case: the loss has made the cluster Degraded before.
+    # that replaces a lost one is no such case: the loss has made the cluster Degraded before. And
+    # a paused cluster is never Progressing, so only Degraded can say that a member is missing.
     before = cluster.status.condition(ConditionType.DEGRADED)
     was_well = before is not None and before.status is ConditionStatus.FALSE
     is_healing = plan.operation is not None and plan.operation.type == Reason.REPLACE_MEMBER
-    if was_well and membership.leader is not None and not is_healing:
+    if was_well and membership.leader is not None and not (is_healing or cluster.spec.paused):
         expected |= starting
     return expected - {
         pod.name
