@@ -5,7 +5,7 @@ metadata:
   name: raftkvclusters.raftkv.io
   annotations:
     helm.sh/resource-policy: keep
-    raftkv.io/schema: 1265e5b060b2e34e
+    raftkv.io/schema: b67fe97ad9f359cc
   labels:
     app.kubernetes.io/name: raftkv-operator
 spec:
@@ -707,8 +707,9 @@ spec:
                     type: object
                     additionalProperties:
                       anyOf:
-                      - type: integer
-                      - type: string
+                      - enum:
+                        - 'a whole number, or an amount with a unit: write 100m for 0.1 cores'
+                      - multipleOf: 1
                       x-kubernetes-int-or-string: true
                     description: Reserved resources. A member under load needs 256Mi of memory.
                     default:
@@ -718,8 +719,9 @@ spec:
                     type: object
                     additionalProperties:
                       anyOf:
-                      - type: integer
-                      - type: string
+                      - enum:
+                        - 'a whole number, or an amount with a unit: write 100m for 0.1 cores'
+                      - multipleOf: 1
                       x-kubernetes-int-or-string: true
                     description: Upper limits, as in a container. There are none by default.
                 default:
@@ -771,8 +773,9 @@ spec:
                 properties:
                   maxValueBytes:
                     anyOf:
-                    - type: integer
-                    - type: string
+                    - enum:
+                      - 'a whole number, or an amount with a unit: write 100m for 0.1 cores'
+                    - multipleOf: 1
                     x-kubernetes-int-or-string: true
                     description: The largest value that is accepted, such as 4Mi.
                     maxLength: 32
@@ -1006,8 +1009,9 @@ spec:
                         type: object
                         additionalProperties:
                           anyOf:
-                          - type: integer
-                          - type: string
+                          - enum:
+                            - 'a whole number, or an amount with a unit: write 100m for 0.1 cores'
+                          - multipleOf: 1
                           x-kubernetes-int-or-string: true
                         description: Reserved resources. A member under load needs 256Mi of memory.
                         default:
@@ -1017,8 +1021,9 @@ spec:
                         type: object
                         additionalProperties:
                           anyOf:
-                          - type: integer
-                          - type: string
+                          - enum:
+                            - 'a whole number, or an amount with a unit: write 100m for 0.1 cores'
+                          - multipleOf: 1
                           x-kubernetes-int-or-string: true
                         description: Upper limits, as in a container. There are none by default.
                     default:
@@ -1147,8 +1152,9 @@ spec:
                         type: object
                         additionalProperties:
                           anyOf:
-                          - type: integer
-                          - type: string
+                          - enum:
+                            - 'a whole number, or an amount with a unit: write 100m for 0.1 cores'
+                          - multipleOf: 1
                           x-kubernetes-int-or-string: true
                         description: Reserved resources. A member under load needs 256Mi of memory.
                         default:
@@ -1158,8 +1164,9 @@ spec:
                         type: object
                         additionalProperties:
                           anyOf:
-                          - type: integer
-                          - type: string
+                          - enum:
+                            - 'a whole number, or an amount with a unit: write 100m for 0.1 cores'
+                          - multipleOf: 1
                           x-kubernetes-int-or-string: true
                         description: Upper limits, as in a container. There are none by default.
                     default:
@@ -2690,8 +2697,9 @@ spec:
                     type: object
                     additionalProperties:
                       anyOf:
-                      - type: integer
-                      - type: string
+                      - enum:
+                        - 'a whole number, or an amount with a unit: write 100m for 0.1 cores'
+                      - multipleOf: 1
                       x-kubernetes-int-or-string: true
                     description: Reserved resources. A member under load needs 256Mi of memory.
                     default:
@@ -2701,8 +2709,9 @@ spec:
                     type: object
                     additionalProperties:
                       anyOf:
-                      - type: integer
-                      - type: string
+                      - enum:
+                        - 'a whole number, or an amount with a unit: write 100m for 0.1 cores'
+                      - multipleOf: 1
                       x-kubernetes-int-or-string: true
                     description: Upper limits, as in a container. There are none by default.
                 default:
@@ -2754,8 +2763,9 @@ spec:
                 properties:
                   maxValueBytes:
                     anyOf:
-                    - type: integer
-                    - type: string
+                    - enum:
+                      - 'a whole number, or an amount with a unit: write 100m for 0.1 cores'
+                    - multipleOf: 1
                     x-kubernetes-int-or-string: true
                     description: The largest value that is accepted, such as 4Mi.
                     maxLength: 32
@@ -2989,8 +2999,9 @@ spec:
                         type: object
                         additionalProperties:
                           anyOf:
-                          - type: integer
-                          - type: string
+                          - enum:
+                            - 'a whole number, or an amount with a unit: write 100m for 0.1 cores'
+                          - multipleOf: 1
                           x-kubernetes-int-or-string: true
                         description: Reserved resources. A member under load needs 256Mi of memory.
                         default:
@@ -3000,8 +3011,9 @@ spec:
                         type: object
                         additionalProperties:
                           anyOf:
-                          - type: integer
-                          - type: string
+                          - enum:
+                            - 'a whole number, or an amount with a unit: write 100m for 0.1 cores'
+                          - multipleOf: 1
                           x-kubernetes-int-or-string: true
                         description: Upper limits, as in a container. There are none by default.
                     default:
@@ -3130,8 +3142,9 @@ spec:
                         type: object
                         additionalProperties:
                           anyOf:
-                          - type: integer
-                          - type: string
+                          - enum:
+                            - 'a whole number, or an amount with a unit: write 100m for 0.1 cores'
+                          - multipleOf: 1
                           x-kubernetes-int-or-string: true
                         description: Reserved resources. A member under load needs 256Mi of memory.
                         default:
@@ -3141,8 +3154,9 @@ spec:
                         type: object
                         additionalProperties:
                           anyOf:
-                          - type: integer
-                          - type: string
+                          - enum:
+                            - 'a whole number, or an amount with a unit: write 100m for 0.1 cores'
+                          - multipleOf: 1
                           x-kubernetes-int-or-string: true
                         description: Upper limits, as in a container. There are none by default.
                     default:

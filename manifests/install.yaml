@@ -1,5 +1,5 @@
 # charts/raftkv-operator with its default values, rendered by `make manifests`.
-# Digest of the chart's sources: 71ff93bf1a4ade90a50e6d70ebc9a10cd11cca5aaeb020ec44c82f073f4ae0eb
+# Digest of the chart's sources: d46c87822d9037c3a830007c48baa3f5970ff91e594db0f6f75b7c27fb065925
 ---
 apiVersion: v1
 kind: Namespace
@@ -25,7 +25,7 @@ metadata:
   name: raftkvclusters.raftkv.io
   annotations:
     helm.sh/resource-policy: keep
-    raftkv.io/schema: 1265e5b060b2e34e
+    raftkv.io/schema: b67fe97ad9f359cc
   labels:
     app.kubernetes.io/name: raftkv-operator
 spec:
@@ -727,8 +727,9 @@ spec:
                     type: object
                     additionalProperties:
                       anyOf:
-                      - type: integer
-                      - type: string
+                      - enum:
+                        - 'a whole number, or an amount with a unit: write 100m for 0.1 cores'
+                      - multipleOf: 1
                       x-kubernetes-int-or-string: true
                     description: Reserved resources. A member under load needs 256Mi of memory.
                     default:
@@ -738,8 +739,9 @@ spec:
                     type: object
                     additionalProperties:
                       anyOf:
-                      - type: integer
-                      - type: string
+                      - enum:
+                        - 'a whole number, or an amount with a unit: write 100m for 0.1 cores'
+                      - multipleOf: 1
                       x-kubernetes-int-or-string: true
                     description: Upper limits, as in a container. There are none by default.
                 default:
@@ -791,8 +793,9 @@ spec:
                 properties:
                   maxValueBytes:
                     anyOf:
-                    - type: integer
-                    - type: string
+                    - enum:
+                      - 'a whole number, or an amount with a unit: write 100m for 0.1 cores'
+                    - multipleOf: 1
                     x-kubernetes-int-or-string: true
                     description: The largest value that is accepted, such as 4Mi.
                     maxLength: 32
@@ -1026,8 +1029,9 @@ spec:
                         type: object
                         additionalProperties:
                           anyOf:
-                          - type: integer
-                          - type: string
+                          - enum:
+                            - 'a whole number, or an amount with a unit: write 100m for 0.1 cores'
+                          - multipleOf: 1
                           x-kubernetes-int-or-string: true
                         description: Reserved resources. A member under load needs 256Mi of memory.
                         default:
@@ -1037,8 +1041,9 @@ spec:
                         type: object
                         additionalProperties:
                           anyOf:
-                          - type: integer
-                          - type: string
+                          - enum:
+                            - 'a whole number, or an amount with a unit: write 100m for 0.1 cores'
+                          - multipleOf: 1
                           x-kubernetes-int-or-string: true
                         description: Upper limits, as in a container. There are none by default.
                     default:
@@ -1167,8 +1172,9 @@ spec:
                         type: object
                         additionalProperties:
                           anyOf:
-                          - type: integer
-                          - type: string
+                          - enum:
+                            - 'a whole number, or an amount with a unit: write 100m for 0.1 cores'
+                          - multipleOf: 1
                           x-kubernetes-int-or-string: true
                         description: Reserved resources. A member under load needs 256Mi of memory.
                         default:
@@ -1178,8 +1184,9 @@ spec:
                         type: object
                         additionalProperties:
                           anyOf:
-                          - type: integer
-                          - type: string
+                          - enum:
+                            - 'a whole number, or an amount with a unit: write 100m for 0.1 cores'
+                          - multipleOf: 1
                           x-kubernetes-int-or-string: true
                         description: Upper limits, as in a container. There are none by default.
                     default:
@@ -2710,8 +2717,9 @@ spec:
                     type: object
                     additionalProperties:
                       anyOf:
-                      - type: integer
-                      - type: string
+                      - enum:
+                        - 'a whole number, or an amount with a unit: write 100m for 0.1 cores'
+                      - multipleOf: 1
                       x-kubernetes-int-or-string: true
                     description: Reserved resources. A member under load needs 256Mi of memory.
                     default:
@@ -2721,8 +2729,9 @@ spec:
                     type: object
                     additionalProperties:
                       anyOf:
-                      - type: integer
-                      - type: string
+                      - enum:
+                        - 'a whole number, or an amount with a unit: write 100m for 0.1 cores'
+                      - multipleOf: 1
                       x-kubernetes-int-or-string: true
                     description: Upper limits, as in a container. There are none by default.
                 default:
@@ -2774,8 +2783,9 @@ spec:
                 properties:
                   maxValueBytes:
                     anyOf:
-                    - type: integer
-                    - type: string
+                    - enum:
+                      - 'a whole number, or an amount with a unit: write 100m for 0.1 cores'
+                    - multipleOf: 1
                     x-kubernetes-int-or-string: true
                     description: The largest value that is accepted, such as 4Mi.
                     maxLength: 32
@@ -3009,8 +3019,9 @@ spec:
                         type: object
                         additionalProperties:
                           anyOf:
-                          - type: integer
-                          - type: string
+                          - enum:
+                            - 'a whole number, or an amount with a unit: write 100m for 0.1 cores'
+                          - multipleOf: 1
                           x-kubernetes-int-or-string: true
                         description: Reserved resources. A member under load needs 256Mi of memory.
                         default:
@@ -3020,8 +3031,9 @@ spec:
                         type: object
                         additionalProperties:
                           anyOf:
-                          - type: integer
-                          - type: string
+                          - enum:
+                            - 'a whole number, or an amount with a unit: write 100m for 0.1 cores'
+                          - multipleOf: 1
                           x-kubernetes-int-or-string: true
                         description: Upper limits, as in a container. There are none by default.
                     default:
@@ -3150,8 +3162,9 @@ spec:
                         type: object
                         additionalProperties:
                           anyOf:
-                          - type: integer
-                          - type: string
+                          - enum:
+                            - 'a whole number, or an amount with a unit: write 100m for 0.1 cores'
+                          - multipleOf: 1
                           x-kubernetes-int-or-string: true
                         description: Reserved resources. A member under load needs 256Mi of memory.
                         default:
@@ -3161,8 +3174,9 @@ spec:
                         type: object
                         additionalProperties:
                           anyOf:
-                          - type: integer
-                          - type: string
+                          - enum:
+                            - 'a whole number, or an amount with a unit: write 100m for 0.1 cores'
+                          - multipleOf: 1
                           x-kubernetes-int-or-string: true
                         description: Upper limits, as in a container. There are none by default.
                     default:

@@ -20,6 +20,7 @@ from raftkv_operator.model.objects import JsonObject
 from raftkv_operator.model.spec import Rule, Spec
 from raftkv_operator.model.status import ClusterStatus
 
+_FRACTION_ADVICE = "a whole number, or an amount with a unit: write 100m for 0.1 cores"
 _READY = '.status.conditions[?(@.type=="Ready")]'
 # Name, type, JSON path, and whether the column is shown only with `-o wide`.
 PRINTER_COLUMNS = (
@@ -242,8 +243,11 @@ def _union_schema(info: inspect.UnionType) -> JsonObject:
         # A nullable enum would have to list null. The API server drops a null that is not allowed,
         # which has the same effect.
         return schema if "enum" in schema else {**schema, "nullable": True}
+    # A CRD cannot accept `cpu: 0.1`, and after an error of type the API server runs no rule that
+    # could give advice. But it prints the enum of the first alternative, if the second fails too.
+    # Strings and whole numbers pass the second.
     return {
-        "anyOf": [{"type": "integer"}, {"type": "string"}],
+        "anyOf": [{"enum": [_FRACTION_ADVICE]}, {"multipleOf": 1}],
         "x-kubernetes-int-or-string": True,
     }
 

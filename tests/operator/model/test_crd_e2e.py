@@ -187,6 +187,8 @@ async def test_invalid_spec_is_rejected(
         ({"resources": {"requests": {"memory": "1GB"}}}, "requests.memory .* Gi for GB"),
         ({"resources": {"limits": {"memory": "1GiB"}}}, "limits.memory .* Gi for GB or GiB"),
         ({"resources": {"requests": {"cpu": "2 cores"}}}, "such as 2 or 500m"),
+        ({"resources": {"requests": {"cpu": 0.1}}}, "write 100m for 0.1"),
+        ({"backup": {"to": "s3://b", "resources": {"limits": {"cpu": 1.5}}}}, "write 100m for 0.1"),
         ({"resources": {"requests": {"cpu": -1}}}, "such as 2 or 500m"),
         ({"resources": {"requests": {}, "limits": {"memory": "512m"}}}, "write 512Mi"),
         ({"resources": {"requests": {}, "limits": {"memory": 512}}}, "write 512Mi"),
