@@ -13,18 +13,9 @@ from raftkv.backup.bucket_errors import reason
 from raftkv.backup.errors import BackupError, OutageError
 from tests.support.certificates import Authority
 from tests.support.dead_addresses import REFUSED
-from tests.support.scripted_s3 import scripted_s3
+from tests.support.scripted_s3 import OPERATIONS, PART_BYTES, scripted_s3
 
 URL = "s3://backups/shop"
-PART_BYTES = 1 << 10
-OPERATIONS = {
-    "list": lambda bucket: bucket.list(),
-    "exists": lambda bucket: bucket.exists("file"),
-    "read": lambda bucket: bucket.open("file").read(),
-    "put": lambda bucket: bucket.put("new", BytesIO(b"new")),
-    "multipart": lambda bucket: bucket.put("new", BytesIO(bytes(3 * PART_BYTES))),
-    "delete": lambda bucket: bucket.delete(["file"]),
-}
 
 
 @pytest.fixture

@@ -3,10 +3,21 @@
 import ssl
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from io import BytesIO
 from threading import Thread
 from urllib.parse import parse_qs, unquote, urlsplit
 
 REGION = "eu-west-1"
+PART_BYTES = 1 << 10
+# Each use of a `Bucket` that holds "file", and whose parts have `PART_BYTES`.
+OPERATIONS = {
+    "list": lambda bucket: bucket.list(),
+    "exists": lambda bucket: bucket.exists("file"),
+    "read": lambda bucket: bucket.open("file").read(),
+    "put": lambda bucket: bucket.put("new", BytesIO(b"new")),
+    "multipart": lambda bucket: bucket.put("new", BytesIO(bytes(3 * PART_BYTES))),
+    "delete": lambda bucket: bucket.delete(["file"]),
+}
 
 
 class ScriptedS3(ThreadingHTTPServer):

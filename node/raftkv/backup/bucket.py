@@ -27,11 +27,14 @@ from raftkv.backup.bucket_errors import (
     has_transient_code,
     is_retried_by_library,
     reason,
+    suggests_wrong_region,
 )
+from raftkv.backup.bucket_region import ask_region, locate, settings_for
 from raftkv.backup.errors import BackupError, OutageError
 from raftkv.backup.stalls import run_upload
 
 Result = TypeVar("Result")
+_Connect = Callable[..., ObjectStore]
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -59,6 +62,9 @@ _GENERATED_CLUSTER_ID: Final = re.compile(r"[0-9a-f-]{32,36}$")
 _UNUSABLE_CA: Final = re.compile(
     r"root_certificate|builder error.*certificate", re.IGNORECASE | re.DOTALL
 )
+
+# By name, for the buckets that are not in the configured region. A restore opens several folders.
+_REGION_SETTINGS: Final[dict[str, dict[str, str]]] = {}
 
 
 class Bucket:
@@ -176,13 +182,14 @@ class _Connection:
         except OSError as error:
             raise BackupError(f"{about_ca} cannot be read: {error.strerror}") from None
         try:
-            self._is_s3 = isinstance(self._store(), S3Store)
+            store = self._store()
         except LIBRARY_ERRORS as error:
             if ca_file and _UNUSABLE_CA.search(str(error)):
                 raise BackupError(f"{about_ca} is not a PEM file of certificates") from None
             raise BackupError(f"{url}: {reason(str(error))}") from None
-        if self._is_s3:
-            self._configure(disable_bulk_delete=True)
+        self._s3_bucket = store.config["bucket"] if isinstance(store, S3Store) else None
+        if self._s3_bucket is not None:
+            self._configure(disable_bulk_delete=True, **_REGION_SETTINGS.get(self._s3_bucket, {}))
 
     def become_patient(self) -> None:
         if not self._is_patient:
@@ -194,7 +201,7 @@ class _Connection:
         try:
             self._store().head(path)
         except LIBRARY_ERRORS as error:
-            if is_retried_by_library(error):
+            if is_retried_by_library(error) and not suggests_wrong_region(error):
                 self._note(self._url, error)
 
     def call(
@@ -210,9 +217,9 @@ class _Connection:
         deadline, backoff = math.inf, _BACKOFF_MIN
         retries = has_parts or self._is_failing
         while True:
-            store = partial(self._store, is_upload=is_upload, retries=retries)
+            connect = partial(self._store, is_upload=is_upload, retries=retries)
             try:
-                result = self._send(request, store)
+                result = self._send(request, connect)
             except LIBRARY_ERRORS as error:
                 message = f"{url}: {reason(str(error))}"
                 is_stalled = isinstance(error, TimeoutError)
@@ -233,17 +240,50 @@ class _Connection:
             time.sleep(backoff.total_seconds())  # noqa: TID251 - never on an event loop
             backoff = min(2 * backoff, _BACKOFF_MAX)
 
-    def _send(
-        self, request: Callable[[ObjectStore], Result], store: Callable[[], ObjectStore]
-    ) -> Result:
+    def _send(self, request: Callable[[ObjectStore], Result], connect: _Connect) -> Result:
         try:
-            return request(store())
+            return self._send_to_region(request, connect)
         except LIBRARY_ERRORS as error:
             # Object Lock requires a checksum, but some other stores reject the header.
-            if not self._is_s3 or not _NEEDS_CHECKSUM.search(str(error)):
+            if self._s3_bucket is None or not _NEEDS_CHECKSUM.search(str(error)):
                 raise
         self._configure(checksum_algorithm="SHA256")
-        return request(store())
+        return request(connect())
+
+    def _send_to_region(
+        self, request: Callable[[ObjectStore], Result], connect: _Connect
+    ) -> Result:
+        """Send a request. If S3 refuses its region, repeat it once in the region that S3 names."""
+        store = connect()
+        try:
+            return request(store)
+        except LIBRARY_ERRORS as refusal:
+            if not isinstance(store, S3Store) or not suggests_wrong_region(refusal):
+                raise
+            url, configured = locate(store.config)
+            region = ask_region(url, self._ca)
+            if region is None or region == configured:
+                raise
+            settings = settings_for(region, configured)
+            try:
+                result = request(connect(**settings))
+            except LIBRARY_ERRORS as error:
+                if suggests_wrong_region(error):
+                    raise refusal from None
+                self._adopt(settings, configured)
+                raise
+        self._adopt(settings, configured)
+        return result
+
+    def _adopt(self, settings: dict[str, str], configured: str) -> None:
+        assert self._s3_bucket is not None
+        if _REGION_SETTINGS.get(self._s3_bucket) != settings:
+            region = settings["region"]
+            _LOG.warning(
+                "Note: %s: using the bucket's region %s, not %s", self._url, region, configured
+            )
+        _REGION_SETTINGS[self._s3_bucket] = settings
+        self._configure(**settings)
 
     def _note(self, url: str, error: Exception) -> None:
         if not self._is_failing and time.monotonic() >= self._silent_until:
@@ -255,8 +295,11 @@ class _Connection:
         self._config |= settings
         self._stores = {}
 
-    def _store(self, *, is_upload: bool = False, retries: bool = False) -> ObjectStore:
-        stores = self._stores  # another thread may replace it
+    def _store(
+        self, *, is_upload: bool = False, retries: bool = False, **trial: str
+    ) -> ObjectStore:
+        """Return a cached store, or a new one if there are ``trial`` settings."""
+        stores = {} if trial else self._stores  # read once, because another thread may replace it
         if (store := stores.get((is_upload, retries))) is not None:
             return store
         options: Any = {"timeout": _REQUEST_TIME_MAX}
@@ -270,7 +313,8 @@ class _Connection:
             retry["max_retries"] = 0
         elif self._is_patient:
             retry |= _PATIENT_RETRIES
-        store = from_url(self._url, client_options=options, retry_config=retry, **self._config)
+        config = self._config | trial
+        store = from_url(self._url, client_options=options, retry_config=retry, **config)
         return stores.setdefault((is_upload, retries), store)
 
 

@@ -9,6 +9,11 @@ LIBRARY_ERRORS: Final = (BaseError, OSError, ValueError)
 
 # A store that is starting may also respond with 408 or 429.
 _REFUSAL: Final = re.compile(r"status code:? (3\d\d|4(?!08|29)\d\d)")
+# A response to HEAD has no body, and therefore no code.
+_WRONG_REGION: Final = re.compile(
+    r"redirect without LOCATION|status code:? (30[127]|400 Bad Request: *\n\nDebug source)"
+    r"|<Code>(AuthorizationHeaderMalformed|IllegalLocationConstraintException|InvalidRegion)<"
+)
 # The library retries by status alone. AWS's SDKs also retry these codes, with any status.
 _TRANSIENT_CODE: Final = re.compile(
     r"<Code>(RequestTimeout|PriorRequestNotComplete|BadDigest|SlowDown|\w*Throttl(ed|ing)"
@@ -42,6 +47,11 @@ def is_retried_by_library(error: Exception) -> bool:
 def has_transient_code(error: Exception) -> bool:
     """Return whether the store's error code says that a retry may succeed."""
     return _TRANSIENT_CODE.search(str(error)) is not None
+
+
+def suggests_wrong_region(error: Exception) -> bool:
+    """Return whether S3 may have refused the request because the bucket is in another region."""
+    return _WRONG_REGION.search(str(error)) is not None
 
 
 def reason(text: str) -> str:
