@@ -112,9 +112,9 @@ def test_the_links_of_a_release_still_lead_to_their_subject(
     links = links_in_sources(extract(release, tmp_path, *SHIPPED))
     links.discard(("docs/backup.md", ""))  # only in a docstring, which no user sees
     assert broken(links) == []
-    alerts = {anchor for link, anchor in links if ROOT / link == MONITORING and anchor}
-    assert len(alerts) > 10
-    for alert in alerts:
+    moved = {anchor for link, anchor in links if ROOT / link == MONITORING and anchor}
+    assert len(moved | {anchor for link, anchor in links if link == "docs/alerts.md"}) > 10
+    for alert in moved:
         section = re.split(rf"(?im)^#+ {alert}$", MONITORING.read_text())[1].partition("\n#")[0]
         assert f"(alerts.md#{alert})" in section
 
