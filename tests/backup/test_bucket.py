@@ -12,7 +12,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from raftkv.backup.bucket import _PATIENT_RETRIES, Bucket
+from raftkv.backup.bucket import Bucket
+from raftkv.backup.bucket_connection import _PATIENT_RETRIES
 from raftkv.backup.errors import BackupError, OutageError
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs Linux's TCP counters")
@@ -88,7 +89,7 @@ def store(monkeypatch: pytest.MonkeyPatch) -> Iterator[Store]:
         monkeypatch.setenv("AWS_ACCESS_KEY_ID", "test")
         monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "testtest")
         monkeypatch.setenv("AWS_REGION", "us-east-1")
-        monkeypatch.setattr("raftkv.backup.bucket._RETRY_TIME_MAX", timedelta(0))
+        monkeypatch.setattr("raftkv.backup.bucket_connection._RETRY_TIME_MAX", timedelta(0))
         yield server
         server.closing.set()
         server.shutdown()
@@ -97,7 +98,7 @@ def store(monkeypatch: pytest.MonkeyPatch) -> Iterator[Store]:
 @pytest.mark.long
 def test_slow_transfers_outlast_the_timeout(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftkv.backup.stalls._SILENCE_SECONDS_MAX", 5.0)
-    monkeypatch.setattr("raftkv.backup.bucket._SILENCE_MAX", timedelta(seconds=5))
+    monkeypatch.setattr("raftkv.backup.bucket_connection._SILENCE_MAX", timedelta(seconds=5))
     store.step_seconds, bucket = 0.07, Bucket("s3://backups")
     bucket.put("file", BytesIO(bytes(SIZE_BYTES)))
     assert store.received_bytes == SIZE_BYTES
@@ -116,7 +117,7 @@ def test_a_stalled_upload_fails(
 
 
 def test_a_stalled_download_fails(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftkv.backup.bucket._SILENCE_MAX", timedelta(seconds=0.3))
+    monkeypatch.setattr("raftkv.backup.bucket_connection._SILENCE_MAX", timedelta(seconds=0.3))
     store.stall_at = STEP_BYTES
     with pytest.raises(BackupError, match=r"^s3://backups/file: "):
         Bucket("s3://backups").open("file").read()
@@ -156,7 +157,7 @@ def test_the_error_code_can_mark_an_outage(store, status, code, is_outage):
 
 
 def test_transfers_are_repeated_after_a_request_timeout(store, monkeypatch):
-    monkeypatch.setattr("raftkv.backup.bucket._RETRY_TIME_MAX", timedelta(seconds=60))
+    monkeypatch.setattr("raftkv.backup.bucket_connection._RETRY_TIME_MAX", timedelta(seconds=60))
     bucket = Bucket("s3://backups")
     store.refusals, store.error = [400, 400], error_body("RequestTimeout")
     bucket.put("file", BytesIO(bytes(SIZE_BYTES)))
@@ -170,7 +171,7 @@ def test_transfers_are_repeated_after_a_request_timeout(store, monkeypatch):
 
 
 def test_retries_are_limited_by_time_and_not_by_number(store: Store, monkeypatch) -> None:
-    monkeypatch.setattr("raftkv.backup.bucket._RETRY_TIME_MAX", timedelta(seconds=60))
+    monkeypatch.setattr("raftkv.backup.bucket_connection._RETRY_TIME_MAX", timedelta(seconds=60))
     backoff = {"init_backoff": timedelta(milliseconds=1), "max_backoff": timedelta(milliseconds=2)}
     monkeypatch.setitem(_PATIENT_RETRIES, "backoff", _PATIENT_RETRIES["backoff"] | backoff)
     store.refusals = [503] * 30
@@ -183,7 +184,7 @@ def test_an_upload_never_needs_more_than_10000_parts(
     monkeypatch: pytest.MonkeyPatch, store: Store, size_bytes: int
 ) -> None:
     uploader = Mock()
-    monkeypatch.setattr("raftkv.backup.bucket.from_url", Mock(return_value=uploader))
+    monkeypatch.setattr("raftkv.backup.bucket_connection.from_url", Mock(return_value=uploader))
     bucket = Bucket("s3://backups")
     bucket.put("file", Mock(seek=Mock(return_value=size_bytes), tell=Mock(return_value=0)))
     part_bytes = uploader.put.call_args.kwargs["chunk_size"]

@@ -28,7 +28,7 @@ def s3(monkeypatch):
 
 @pytest.fixture
 def no_retries(monkeypatch):
-    monkeypatch.setattr("raftkv.backup.bucket._RETRY_TIME_MAX", timedelta(0))
+    monkeypatch.setattr("raftkv.backup.bucket_connection._RETRY_TIME_MAX", timedelta(0))
 
 
 def failure_of_put(path="file"):
@@ -76,7 +76,7 @@ def test_a_failed_part_does_not_restart_the_upload(s3):
 
 @pytest.mark.parametrize(("pause_seconds", "notes"), [(3600, 1), (0, 2)])
 def test_a_flapping_store_does_not_flood_the_log(s3, caplog, monkeypatch, pause_seconds, notes):
-    monkeypatch.setattr("raftkv.backup.bucket._NOTE_PAUSE_SECONDS", pause_seconds)
+    monkeypatch.setattr("raftkv.backup.bucket_connection._NOTE_PAUSE_SECONDS", pause_seconds)
     s3.fault = lambda *_: None if len(s3.requests) % 3 == 0 else (503, None)
     bucket = Bucket(URL)
     assert bucket.list() == bucket.list() == {"file": 7}

@@ -23,7 +23,7 @@ REFUSALS = [
 
 @pytest.fixture(autouse=True)
 def _isolated(monkeypatch):
-    monkeypatch.setattr("raftkv.backup.bucket._REGION_SETTINGS", {}, raising=False)
+    monkeypatch.setattr("raftkv.backup.bucket_connection._REGION_SETTINGS", {})
     monkeypatch.setattr("raftkv.backup.bucket._PART_BYTES", PART_BYTES)
     for name in ("http_proxy", "https_proxy", "all_proxy", "no_proxy", "aws_endpoint_url_sts"):
         monkeypatch.delenv(name, raising=False)

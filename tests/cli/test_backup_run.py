@@ -351,7 +351,7 @@ def test_a_store_that_refuses_is_quoted(  # noqa: PLR0917 - pytest passes them b
 ) -> None:
     """The last good backup stays."""
     good = run(bucket)
-    monkeypatch.setattr("raftkv.backup.bucket._RETRY_TIME_MAX", timedelta(seconds=1))
+    monkeypatch.setattr("raftkv.backup.bucket_connection._RETRY_TIME_MAX", timedelta(seconds=1))
     report = tmp_path / "report"
     with refusing(status, code, message) as (url, _), monkeypatch.context() as patch:
         patch.setenv("AWS_ENDPOINT_URL", url)
@@ -364,7 +364,9 @@ def test_a_store_that_refuses_is_quoted(  # noqa: PLR0917 - pytest passes them b
 
 def test_a_store_that_is_unreachable_is_named(bucket: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The message omits durations, so that it is the same each time."""
-    monkeypatch.setattr("raftkv.backup.bucket._RETRY_TIME_MAX", timedelta(milliseconds=100))
+    monkeypatch.setattr(
+        "raftkv.backup.bucket_connection._RETRY_TIME_MAX", timedelta(milliseconds=100)
+    )
     with socket() as nobody:
         nobody.bind(("127.0.0.1", 0))  # and does not listen
         monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{nobody.getsockname()[1]}")

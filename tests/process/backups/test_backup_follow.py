@@ -147,7 +147,7 @@ async def test_an_outage_of_the_object_store_leaves_no_gap(tmp_path, monkeypatch
     monkeypatch.setattr("raftkv.backup.archiver._PROBE_TIMEOUT_SECONDS", 30)
     monkeypatch.setattr("raftkv.backup.archiver._FLUSH_SECONDS", 0.1)
     if when == "streaming":
-        monkeypatch.setattr("raftkv.backup.bucket._RETRY_TIME_MAX", timedelta(0))
+        monkeypatch.setattr("raftkv.backup.bucket_connection._RETRY_TIME_MAX", timedelta(0))
     port, messages = free_port(), asyncio.Queue()
     for name, value in S3_ENVIRONMENT.items():
         monkeypatch.setenv(name, value.format(port=port))
