@@ -94,6 +94,7 @@ async def draw(prometheus: Prometheus, name: str, job: str, directory: Path, *, 
 
 async def run(directory: Path) -> int:
     cluster = Cluster(directory)
+    too_large = []
     operator = OperatorProcess(directory)
     operator.start()
     jobs = [job_of("demo", cluster), Job("operator", {"raftkv-operator": operator.port})]
@@ -127,10 +128,13 @@ async def run(directory: Path) -> int:
                 image = await draw(prometheus, name, job, directory, end=end)
                 size = image.stat().st_size
                 say(f"{image.name}: {size} bytes")
-                assert size < IMAGE_BYTES_MAX, f"{image.name} has {size} bytes"
+                if size >= IMAGE_BYTES_MAX:
+                    too_large.append(image.name)
     finally:
         operator.kill()
-    return 0
+    for name in too_large:
+        say(f"compress {name} to less than {IMAGE_BYTES_MAX} bytes")
+    return int(bool(too_large))
 
 
 def main() -> int:
