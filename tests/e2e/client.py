@@ -53,11 +53,19 @@ class Client:
         self._pods: dict[str, str] = {}  # by machine
         self._loading: list[str] = []  # the pods that generate the current load
         self._connections = 0
+        self._credentials: dict[str, str] = {}
 
     def start(self) -> None:
         """Create the pods and wait until they respond."""
         self._kubectl.apply(*_objects(self._namespace, self._image))
         self._pods = wait_until("the client pods run", self._require_ready, seconds=90)
+
+    def log_in(self, *, ca: str, token: str) -> None:
+        """Trust ``ca`` and send ``token`` in all requests to https URLs."""
+        self._credentials = {"ca": ca, "token": token}
+
+    def _credentials_for(self, url: str) -> JsonObject:
+        return self._credentials if url.startswith("https:") else {}
 
     def _require_ready(self) -> dict[str, str]:
         status = self._kubectl.get("daemonset", _NAME, "-n", self._namespace).get("status", {})
@@ -103,6 +111,7 @@ class Client:
             "body": body,
             "headers": dict(headers or {}),
             "timeout_seconds": timeout_seconds,
+            **self._credentials_for(url),
         }
         return Response(**json.loads(self._post(pod or self._home, "request", asked)))
 
@@ -146,6 +155,7 @@ class Client:
                 first_client=number * _CLIENTS_PER_POD,
                 is_patient=is_patient,
                 is_silence_a_break=is_silence_a_break,
+                **self._credentials_for(endpoint),
             )
             self._post(pods[number], "load", asdict(settings))
 

@@ -16,14 +16,22 @@ class RaftCluster:
     """A handle for the cluster ``name`` in ``namespace``, which need not exist."""
 
     def __init__(
-        self, kubectl: Kubectl, client: Client, namespace: str, name: str, image: str
+        self,
+        kubectl: Kubectl,
+        client: Client,
+        namespace: str,
+        name: str,
+        image: str,
+        *,
+        scheme: str = "http",
     ) -> None:
         self.kubectl = kubectl
         self.client = client
         self.namespace = namespace
         self.name = name
         self.image = image
-        self.endpoint = f"http://{name}.{namespace}.svc:{CLIENT_PORT}"
+        self._scheme = scheme
+        self.endpoint = f"{scheme}://{name}.{namespace}.svc:{CLIENT_PORT}"
 
     # ---- the custom resource ----------------------------------------------------------------
 
@@ -109,6 +117,14 @@ class RaftCluster:
         items = self.kubectl.items("pods", "-n", self.namespace, "-l", self.selector)
         return sorted(items, key=lambda pod: str(pod["metadata"]["name"]))
 
+    def archivers(self) -> list[JsonObject]:
+        """Return the pods that archive changes, including terminating ones."""
+        selector = self.selector.replace("component=node", "component=archive")
+        return self.kubectl.items("pods", "-n", self.namespace, "-l", selector)
+
+    def budget(self) -> JsonObject:
+        return self.kubectl.get("poddisruptionbudget", self.name, "-n", self.namespace)
+
     def pod(self, name: str) -> JsonObject:
         return self.kubectl.get("pod", name, "-n", self.namespace)
 
@@ -116,7 +132,7 @@ class RaftCluster:
         return self.kubectl.get("statefulset", self.name, "-n", self.namespace)
 
     def pod_url(self, pod: str, port: int = CLIENT_PORT) -> str:
-        return f"http://{pod}.{self.name}-peers.{self.namespace}.svc:{port}"
+        return f"{self._scheme}://{pod}.{self.name}-peers.{self.namespace}.svc:{port}"
 
     def node_status(self, pod: str) -> JsonObject:
         """Return a node's status. Raise NotYetError if it does not respond."""

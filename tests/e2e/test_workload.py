@@ -178,7 +178,7 @@ async def test_failed_retry_leaves_the_first_attempt_open(is_gone: bool) -> None
     listener = await asyncio.get_running_loop().create_server(web.Server(handle), "127.0.0.1", 0)
     port = listener.sockets[0].getsockname()[1]
     load = Workload(Settings(f"http://127.0.0.1:{port}", "t", is_patient=True))
-    async with listener, _session(10) as session:
+    async with listener, _session(load.settings) as session:
         is_sent_anew = await load._attempt(session, 0, OpKind.DELETE, "k", "")
     assert len(requests) == (1 if is_gone else 2)
     assert [item.certainty for item in load.history] == [Certainty.UNKNOWN]

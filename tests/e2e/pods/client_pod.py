@@ -11,7 +11,7 @@ import aiohttp
 import msgspec
 from aiohttp import web
 
-from tests.e2e.pods.workload import Settings, Workload
+from tests.e2e.pods.workload import Settings, Workload, authorization, trust
 from tests.linearizability.history import Operation
 
 PORT = 8080
@@ -48,7 +48,8 @@ async def make_request(request: web.Request) -> web.Response:
             session.request(
                 asked["method"],
                 asked["url"],
-                headers=asked.get("headers"),
+                headers=authorization(asked.get("token", "")) | asked.get("headers", {}),
+                ssl=trust(asked.get("ca", "")),
                 data=asked.get("body", "").encode("latin-1") or None,
             ) as response,
         ):

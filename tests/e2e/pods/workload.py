@@ -9,6 +9,7 @@ Requests follow a fixed schedule, so the load catches up after slow responses.
 import asyncio
 import errno
 import json
+import ssl
 import time
 from collections import Counter
 from collections.abc import Mapping
@@ -46,6 +47,8 @@ class Settings:
     is_patient: bool = False
     # A machine without power does not reset connections, so treat a timeout as a broken one.
     is_silence_a_break: bool = False
+    ca: str = ""  # the certificate to trust, for an https endpoint
+    token: str = ""
 
 
 @dataclass
@@ -98,7 +101,7 @@ class Workload:
         group = number % self.settings.groups
         await self._pause(period_seconds * group / self.settings.groups)
         number += self.settings.first_client
-        async with _session(self.settings.request_timeout_seconds) as session:
+        async with _session(self.settings) as session:
             count = 0
             due = time.monotonic()
             while not self._stopping.is_set():
@@ -125,7 +128,7 @@ class Workload:
 
     async def _read_back(self, client: int, keys: list[str]) -> None:
         client += self.settings.first_client
-        async with _session(self.settings.request_timeout_seconds) as session:
+        async with _session(self.settings) as session:
             for key in keys:
                 while True:
                     await self._attempt(session, client, OpKind.GET, key, "")
@@ -222,11 +225,21 @@ class Workload:
         return asked.kind is OpKind.GET or certainty is Certainty.NOT_COMMITTED
 
 
-def _session(timeout_seconds: float) -> aiohttp.ClientSession:
+def trust(ca: str) -> ssl.SSLContext | bool:
+    """Return aiohttp's option `ssl`, which trusts ``ca`` if there is one."""
+    return ssl.create_default_context(cadata=ca) if ca else True
+
+
+def authorization(token: str) -> dict[str, str]:
+    return {"Authorization": f"Bearer {token}"} if token else {}
+
+
+def _session(settings: Settings) -> aiohttp.ClientSession:
     """Create a session with a single keep-alive connection."""
     session = aiohttp.ClientSession(
-        connector=aiohttp.TCPConnector(limit=1, keepalive_timeout=60),
-        timeout=aiohttp.ClientTimeout(total=timeout_seconds, sock_connect=2),
+        connector=aiohttp.TCPConnector(limit=1, keepalive_timeout=60, ssl=trust(settings.ca)),
+        timeout=aiohttp.ClientTimeout(total=settings.request_timeout_seconds, sock_connect=2),
+        headers=authorization(settings.token),
     )
     # aiohttp would silently resend a PUT or DELETE on a broken keep-alive connection, which the
     # history would miss. There is no public switch; its own test client does the same.
