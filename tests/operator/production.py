@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+import pytest
 import yaml
 
 MANIFEST = Path(__file__).parents[2] / "manifests" / "production-cluster.yaml"
@@ -9,6 +10,8 @@ MANIFEST = Path(__file__).parents[2] / "manifests" / "production-cluster.yaml"
 _TEXT = MANIFEST.read_text().replace("BUCKET", "backups").replace("NAMESPACE", "default")
 (PRODUCTION,) = (item["spec"] for item in yaml.safe_load_all(_TEXT) if "spec" in item)
 (ZONE_CONSTRAINT,) = PRODUCTION["podTemplate"]["topologySpreadConstraints"]
+
+each_spec = pytest.mark.parametrize("spec", [{}, PRODUCTION], ids=["minimal", "production"])
 
 
 def edited(spec, change):

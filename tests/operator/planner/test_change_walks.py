@@ -6,6 +6,7 @@ from random import Random
 import pytest
 
 from raftkv_operator.planner.actions import action_points
+from tests.operator.production import each_spec
 from tests.operator.scenarios import TEN_MINUTES, assert_settled, formed
 from tests.operator.world import CrashError, Operator, World, new_world
 
@@ -13,12 +14,13 @@ from tests.operator.world import CrashError, Operator, World, new_world
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 20))]
 )
-async def test_random_changes_crashes_and_losses_converge(seed: int) -> None:
+@each_spec
+async def test_random_changes_crashes_and_losses_converge(seed: int, spec) -> None:
     """The operator never breaks the quorum, and the cluster converges to the spec."""
     random = Random(seed)
     async with new_world() as world:
         world.idle = TEN_MINUTES
-        operator = await formed(world)
+        operator = await formed(world, **spec)
         replicas = 3
         for _ in range(8):
             replicas = random_event(world, random, replicas)

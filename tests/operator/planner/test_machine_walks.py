@@ -23,6 +23,7 @@ from tests.operator.machines import (
     in_pool,
     on_machines,
 )
+from tests.operator.production import each_spec, edited
 from tests.operator.scenarios import assert_settled, classes, images, message, sizes, uids
 from tests.operator.world import CrashError, World, new_world
 
@@ -32,6 +33,7 @@ MISTAKES = (
     {"podTemplate": {"nodeSelector": {"a": "b"}}},
     {"storage": {"storageClassName": "misspelled"}},
 )
+REPLACE_SOON = {"replaceAfter": "1m", "maxPerHour": 9}
 CLASSES = ("cloud", "cloud-2", "local")
 POINTS = ("record-class-change", "record-spreading", "delete-claim", "stop-pod", "remove-member")
 
@@ -41,6 +43,15 @@ class Walk:
         self.machines, self.world, self.random = machines, machines.world, random
         self.operator = self.world.operator()
         self.replicas, self.storage_class = replicas, "cloud"
+        self.first_spec = self.world.kubernetes.get("raftkvclusters", "demo")["spec"]
+
+    def keep_zone(self, machine: str, pool: str | None = None) -> None:
+        """Add a machine beside this one, if a zone constraint needs one in every zone."""
+        machines = self.machines
+        if "topologySpreadConstraints" in self.first_spec.get("podTemplate", {}):
+            name = f"spare{len(machines.pools)}"
+            machines.add(name, pool or machines.pools.get(machine, "main"))
+            machines.zones[name] = machines.zones.get(machine, machine)
 
     def copies(self) -> set[str]:
         """Return the voters whose data is on a claim that is not being deleted."""
@@ -85,7 +96,9 @@ class Walk:
     def apply(self, **spec) -> None:
         if "storage" in spec:
             spec["storage"] = {**spec["storage"], "whenScaled": "Delete"}
-        self.world.apply_cluster(**spec)
+        self.world.apply_cluster(
+            **{name: edited(self.first_spec.get(name), value) for name, value in spec.items()}
+        )
 
     def correct(self) -> None:
         storage = {"storageClassName": self.storage_class}
@@ -139,15 +152,11 @@ class Walk:
         raise AssertionError("harm: the restarts do not end")
 
 
-async def start(world: World, seed: int, count: int) -> Walk:
+async def start(world: World, seed: int, count: int, **spec) -> Walk:
     world.kubernetes.broken_classes.add("misspelled")
-    _, machines = await on_machines(
-        world,
-        count,
-        seed=seed,
-        nodeFailure={"replaceAfter": "1m", "maxPerHour": 9},
-        storage={"storageClassName": "cloud", "whenScaled": "Delete"},
-    )
+    storage = {"storageClassName": "cloud", "whenScaled": "Delete"}
+    spec = edited(spec, {"nodeFailure": REPLACE_SOON, "storage": storage})
+    _, machines = await on_machines(world, count, seed=seed, **spec)
     return Walk(machines, Random(seed), 3)
 
 
@@ -159,9 +168,10 @@ def seeds(in_ci=range(12)):
 
 
 @pytest.mark.parametrize("seed", list(seeds()))
-async def test_no_needed_volume_is_deleted_and_restarts_end(seed: int) -> None:
+@each_spec
+async def test_no_needed_volume_is_deleted_and_restarts_end(seed: int, spec) -> None:
     async with new_world() as world:
-        walk = await start(world, seed, 3 + seed % 2)
+        walk = await start(world, seed, 3 + seed % 2, **spec)
         for _ in range(9):
             walk.event()
             await walk.steps(walk.random.randrange(20))
@@ -169,6 +179,7 @@ async def test_no_needed_volume_is_deleted_and_restarts_end(seed: int) -> None:
         if seed % 3 == 0:  # a machine is never uncordoned
             await walk.until_ready()
             if walk.storage_class != "local":
+                walk.keep_zone("m0")
                 await walk.machines.drain(world.operator(), "m0")
         await walk.until_ready()
         await walk.assert_restarts_end()
@@ -226,11 +237,12 @@ class TroubledWalk(Walk):
 
 
 @pytest.mark.parametrize("seed", list(seeds(in_ci=range(6)))[:60])
-async def test_no_claim_is_deleted_on_a_machine_in_service(world: World, seed: int) -> None:
+@each_spec
+async def test_no_claim_is_deleted_on_a_machine_in_service(world: World, seed: int, spec) -> None:
     if seed % 2:
         forbid_reading_machines(world)
-    limits = {"replaceAfter": "1m", "maxPerHour": 9}
-    _, machines = await on_machines(world, 5, default_class="local", seed=seed, nodeFailure=limits)
+    spec = spec | {"nodeFailure": REPLACE_SOON}
+    _, machines = await on_machines(world, 5, default_class="local", seed=seed, **spec)
     walk = TroubledWalk(machines, Random(seed), 3)
     for _ in range(9):
         walk.event()
@@ -253,6 +265,8 @@ class SharedWalk(Walk):
         )
         self.raised: dict[str, int] = {}  # the resizer's requests in bytes, by the claim's UID
         machines.autoscaler_seconds = random.choice((20, 90))
+        for machine in list(machines.states):
+            self.keep_zone(machine, "fast")
         machines.add("control-plane", state=TAINTED)
 
     def edit(self, *, is_rescue: bool = False) -> None:
@@ -300,6 +314,7 @@ class SharedWalk(Walk):
                 await self.reach_spec()
                 used = list(machines.placement().values())
                 if used.count(machine := random.choice(used)) == 1:
+                    self.keep_zone(machine)
                     machines.delete(machine)
             case "fill":
                 await self.reach_spec()
@@ -345,16 +360,19 @@ def _requested(claim) -> int:
 
 
 @pytest.mark.parametrize("seed", list(seeds(in_ci=(4, 6, 20, 28, 52, 125))))
+@each_spec
 async def test_every_correct_spec_is_reached_beside_other_controllers(
-    world: World, seed: int
+    world: World, seed: int, spec, request
 ) -> None:
-    _, machines = await on_machines(
-        world,
-        seed=seed,
-        podTemplate=in_pool("main"),
-        nodeFailure={"replaceAfter": "1m", "maxPerHour": 9},
-        storage={"storageClassName": "local-main", "whenScaled": "Delete"},
-    )
+    if spec and seed == 14:
+        why = "the pool changes after a new member has a local volume, but before it joins"
+        request.applymarker(pytest.mark.xfail(reason=why, raises=AssertionError, strict=True))
+    own = {
+        "podTemplate": in_pool("main"),
+        "nodeFailure": REPLACE_SOON,
+        "storage": {"storageClassName": "local-main", "whenScaled": "Delete"},
+    }
+    _, machines = await on_machines(world, seed=seed, **edited(spec, own))
     walk = SharedWalk(machines, Random(seed))
     for _ in range(6):
         await walk.act()

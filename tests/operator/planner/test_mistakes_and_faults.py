@@ -3,7 +3,8 @@
 Two more rules concern the client. Whenever it is refused for a minute, a condition says so. And if
 a majority of the data is left, a correct spec leads to Ready without manual help.
 
-The seed chooses the cluster's size, the victim, and the order and distance of the two events.
+The seed chooses the cluster's size, the victim, and the order and distance of the two events. The
+highest seeds start from the production manifest.
 """
 
 from collections.abc import Callable
@@ -18,6 +19,7 @@ from raftkv_operator.planner import canary, healing, plan, problems, rolling
 from raftkv_operator.planner.led_cluster import LedCluster
 from raftkv_operator.status import conditions, health
 from tests.operator.kubelets import STEP, Kubelets, is_bad, sidecar
+from tests.operator.production import PRODUCTION, edited
 from tests.operator.scenarios import assert_settled, delete_claims, formed, message
 from tests.operator.world import Operator, new_world
 
@@ -73,6 +75,7 @@ FAULTS: dict[str, Callable[[Kubelets, str], None]] = {
     "sidecars-crash": break_backend,
 }
 _DATA_LOSSES = ("volume-lost", "machine-lost")
+_PRODUCTION_SEED = 8
 
 
 class Run:
@@ -161,8 +164,11 @@ async def combine(mistake: str, fault: str, seed: int) -> None:
         secret = {"metadata": {"name": "mismatched", "namespace": "default"}}
         world.kubernetes.put("secrets", secret)
         good = {"image": "raftkv:dev", "replicas": size, "nodeFailure": {"replaceAfter": "2m"}}
+        good = PRODUCTION | good if seed >= _PRODUCTION_SEED else good
         has_shipper = fault == "sidecars-crash"
-        operator = await formed(world, **good, **(sidecar("shipper") if has_shipper else {}))
+        first = edited(good, sidecar("shipper") if has_shipper else {})
+        operator = await formed(world, **first)
+        change = {name: edited(good.get(name), value) for name, value in change.items()}
         run = Run(Kubelets(world), operator, size)
         await run.steps(1)
 
@@ -221,10 +227,11 @@ QUICK = {
 
 
 def cases():
-    """Run one seed of each combination in `make test-long`, and more in `make test-operator`."""
+    """Run a sample of each combination in `make test-long`, and all in `make test-operator`."""
     for number, (mistake, fault) in enumerate(product(MISTAKES, FAULTS)):
-        for seed in range(8):
+        for seed in range(_PRODUCTION_SEED + 3):
             is_sampled = seed == (number + number // len(FAULTS) * 2) % 4
+            is_sampled |= seed == _PRODUCTION_SEED + number % 12
             mark = pytest.mark.long if is_sampled else pytest.mark.own_target
             marks = [] if (mistake, fault, seed) in QUICK else [mark]
             yield pytest.param(mistake, fault, seed, marks=marks)
