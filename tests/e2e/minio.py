@@ -5,12 +5,20 @@ import tempfile
 from pathlib import Path
 
 from tests.e2e.environment import build_image
-from tests.e2e.kubectl import HELPER_RESOURCES, E2EError, Kubectl, restricted_pod, timeout_flag
+from tests.e2e.kubectl import (
+    HELPER_RESOURCES,
+    E2EError,
+    JsonObject,
+    Kubectl,
+    restricted_pod,
+    timeout_flag,
+)
 
 _PROGRAMS = Path(__file__).parents[2] / "build" / "minio" / "bin"
 _NAME = "raftkv-e2e-minio"
 _IMAGE = f"{_NAME}:dev"
 _PORT = 9000
+CONTAINER = "minio"
 _DOCKERFILE = f"""
 FROM python:3.13-slim
 COPY minio mc /usr/local/bin/
@@ -22,14 +30,29 @@ CMD ["minio", "server", "/tmp/data", "--address", ":{_PORT}"]
 
 
 def start(kubectl: Kubectl, namespace: str, bucket: str, policy: str) -> dict[str, str]:
-    """Start a server with a bucket. Return the AWS variables of a user who has only ``policy``."""
+    """Start a server unless one runs. Return the AWS variables of a user with only ``policy``."""
+    if kubectl.find("pod", _NAME, "-n", namespace) is None:
+        _create(kubectl, namespace, bucket, policy)
+    return {
+        "AWS_ENDPOINT_URL": f"http://{_NAME}.{namespace}.svc:{_PORT}",
+        "AWS_REGION": "us-east-1",
+        "AWS_ACCESS_KEY_ID": "test",
+        "AWS_SECRET_ACCESS_KEY": "testtest",
+    }
+
+
+def pod_in(kubectl: Kubectl, namespace: str) -> JsonObject:
+    return kubectl.get("pod", _NAME, "-n", namespace)
+
+
+def _create(kubectl: Kubectl, namespace: str, bucket: str, policy: str) -> None:
     _build(kubectl)
     labels = {"app.kubernetes.io/name": _NAME}
     metadata = {"name": _NAME, "namespace": namespace, "labels": labels}
     probe = {"httpGet": {"path": "/minio/health/cluster", "port": _PORT}, "timeoutSeconds": 5}
     mounts = [{"name": "tmp", "mountPath": "/tmp"}]
     pod = restricted_pod(
-        "minio", _IMAGE, resources=HELPER_RESOURCES, readinessProbe=probe, volumeMounts=mounts
+        CONTAINER, _IMAGE, resources=HELPER_RESOURCES, readinessProbe=probe, volumeMounts=mounts
     )
     pod["volumes"] = [{"name": "tmp", "emptyDir": {}}]
     service = {"selector": labels, "ports": [{"port": _PORT}]}
@@ -47,12 +70,6 @@ def start(kubectl: Kubectl, namespace: str, bucket: str, policy: str) -> dict[st
         mc admin policy attach own documented --user test
     """
     kubectl("exec", "-i", *target, "--", "sh", "-ec", script, stdin=policy)
-    return {
-        "AWS_ENDPOINT_URL": f"http://{_NAME}.{namespace}.svc:{_PORT}",
-        "AWS_REGION": "us-east-1",
-        "AWS_ACCESS_KEY_ID": "test",
-        "AWS_SECRET_ACCESS_KEY": "testtest",
-    }
 
 
 def _build(kubectl: Kubectl) -> None:

@@ -34,6 +34,7 @@ OPENSHIFT_NAMESPACE = "raftkv-e2e-openshift"  # has its own user ID range
 QUOTA_NAMESPACE = "raftkv-e2e-quota"  # has a small pod quota
 HOSTED_NAMESPACE = "raftkv-e2e-hosted"  # holds a kube-apiserver pod
 PRODUCTION_NAMESPACE = "raftkv-e2e-shop"  # holds the cluster of docs/production.md
+DISASTER_NAMESPACE = "raftkv-e2e-disaster"  # holds another one, which suffers failures
 APPLICATION_NAMESPACE = "raftkv-e2e-web"  # holds the application of docs/connect.md
 _NAMESPACES = {
     CLUSTERS_NAMESPACE: "restricted",
@@ -47,6 +48,7 @@ _NAMESPACES = {
     HOSTED_NAMESPACE: "restricted",
     OPENSHIFT_NAMESPACE: "restricted",
     PRODUCTION_NAMESPACE: "restricted",
+    DISASTER_NAMESPACE: "restricted",
     APPLICATION_NAMESPACE: "restricted",
     AGENT_NAMESPACE: "privileged",
     OPERATOR_NAMESPACE: "restricted",

@@ -9,6 +9,7 @@ from tests.e2e.scenarios import (
     control_plane,
     copies,
     crashes,
+    disasters,
     disks,
     encryption,
     failures,
@@ -82,6 +83,7 @@ GROUPS: dict[str, tuple[Scenario, ...]] = {
         *losses.LONG_SCENARIOS,
         *kubelets.LONG_SCENARIOS,
     ),
+    "production": disasters.LONG_SCENARIOS,  # before others leave bare pods on all machines
     "changes": (*changes.LONG_SCENARIOS, *encryption.LONG_SCENARIOS),
     "platforms": (
         *neighbors.LONG_SCENARIOS,

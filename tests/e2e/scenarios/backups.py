@@ -11,7 +11,6 @@ from tests.e2e.kubectl import (
     JsonObject,
     Kubectl,
     NotYetError,
-    hold,
     restricted_pod,
     timeout_flag,
     wait_until,
@@ -19,13 +18,12 @@ from tests.e2e.kubectl import (
 from tests.e2e.raft_cluster import RaftCluster
 from tests.e2e.scenario import Scenario, crash_scenarios
 from tests.e2e.scenarios.steps import require_event
-from tests.e2e.suite import CLUSTERS_NAMESPACE, LOST_NAMESPACE, Suite
+from tests.e2e.suite import CLUSTERS_NAMESPACE, Suite
 
 RESTORE_ACTIONS = ("start-restore",)
 _CLAIM = "backups"
-_STORE = "raftkv-e2e-store"  # an S3 server
+STORE = "raftkv-e2e-store"  # an S3 server
 _STORE_PORT = 9000
-_ARCHIVE_LAG_SECONDS = 15.0
 
 
 def operator_killed(suite: Suite, *, action: str) -> None:
@@ -51,10 +49,10 @@ def backed_up_and_restored(suite: Suite) -> None:
     """Back up to S3 on schedule and on demand, then restore under a new and the old name."""
     suite.need_operator()
     cluster, copy = suite.cluster("saved"), suite.cluster("saved-copy")
-    if not _start_store(suite):
+    if not start_store(suite):
         suite.row.notes.append("skipped: E2E_BUILD is not set, and an S3 server is to be built")
         return
-    access = {"secretName": _STORE}
+    access = {"secretName": STORE}
     backup = {"to": "s3://backups/raftkv", "keep": 2, **access}
     restore = {"from": f"s3://backups/raftkv/{cluster.namespace}/{cluster.name}", **access}
     cluster.apply(replicas=1, backup={**backup, "schedule": "* * * * *"})
@@ -82,8 +80,7 @@ def backed_up_and_restored(suite: Suite) -> None:
         raise E2EError("the new cluster's backups are among those of the old one")
     for used in (cluster, copy):
         used.discard()
-    where = ("-n", CLUSTERS_NAMESPACE, "--wait=false")
-    suite.kubectl("delete", "pod,service,secret", _STORE, "--ignore-not-found", *where)
+    stop_store(suite)
 
 
 def any_moment_restored(suite: Suite) -> None:
@@ -114,36 +111,6 @@ def any_moment_restored(suite: Suite) -> None:
     suite.kubectl("delete", "pvc", _CLAIM, "-n", CLUSTERS_NAMESPACE, "--wait=false")
 
 
-def namespace_lost(suite: Suite) -> None:
-    """One unchanged manifest starts empty, then restores itself after each namespace loss."""
-    suite.need_operator()
-    if not _start_store(suite):
-        suite.row.notes.append("skipped: E2E_BUILD is not set, so there is no S3 server")
-        return
-    secret = suite.kubectl.get("secret", _STORE, "-n", CLUSTERS_NAMESPACE)
-    secret["metadata"] = {"name": _STORE, "namespace": LOST_NAMESPACE}
-    backup = {"to": "s3://backups/gitops", "continuous": True, "secretName": _STORE}
-    folder = f"s3://backups/gitops/{LOST_NAMESPACE}/gitops"
-    restore = {"from": folder, "optional": True, "secretName": _STORE}
-    for losses in range(4):
-        suite.create_namespace(LOST_NAMESPACE)
-        cluster = suite.cluster("gitops", LOST_NAMESPACE)
-        suite.kubectl.apply(secret)
-        cluster.apply(replicas=1, backup=backup, restore=restore)
-        cluster.wait_condition("Ready", "True", seconds=180)
-        found = [cluster.get(f"life/{number}") for number in range(4)]
-        if found != ["kept"] * losses + [None] * (4 - losses):
-            raise E2EError(f"after {losses} losses the keys are {found}")
-        cluster.wait_condition("BackedUp", "True", "Verified", seconds=180)
-        if bool(cluster.status().get("restore")) != bool(losses):
-            raise E2EError(f"status.restore is {cluster.status().get('restore')}")
-        cluster.put(f"life/{losses}", "kept")
-        hold(_ARCHIVE_LAG_SECONDS)
-        suite.kubectl.delete("namespace", LOST_NAMESPACE, seconds=180)
-    where = ("-n", CLUSTERS_NAMESPACE, "--wait=false")
-    suite.kubectl("delete", "pod,service,secret", _STORE, "--ignore-not-found", *where)
-
-
 def _require_later(seconds: float) -> None:
     if time() < seconds:
         raise NotYetError("not yet")
@@ -151,14 +118,14 @@ def _require_later(seconds: float) -> None:
 
 @cache
 def _build_store(kubectl: Kubectl) -> str | None:
-    return build_image(f"{_STORE}:dev", kubectl, Path(__file__).parents[1] / "store")
+    return build_image(f"{STORE}:dev", kubectl, Path(__file__).parents[1] / "store")
 
 
-def _start_store(suite: Suite) -> bool:
+def start_store(suite: Suite) -> bool:
     """Start an S3 server with a bucket. Return False if its image cannot be loaded."""
     if _build_store(suite.kubectl) is None:
         return False
-    url = f"http://{_STORE}.{CLUSTERS_NAMESPACE}.svc:{_STORE_PORT}"
+    url = f"http://{STORE}.{CLUSTERS_NAMESPACE}.svc:{_STORE_PORT}"
     suite.kubectl.apply(*_store(url))
 
     def require_bucket() -> None:
@@ -170,10 +137,15 @@ def _start_store(suite: Suite) -> bool:
     return True
 
 
+def stop_store(suite: Suite) -> None:
+    where = ("-n", CLUSTERS_NAMESPACE, "--wait=false")
+    suite.kubectl("delete", "pod,service,secret", STORE, "--ignore-not-found", *where)
+
+
 def _store(url: str) -> tuple[JsonObject, ...]:
-    metadata = {"name": _STORE, "namespace": CLUSTERS_NAMESPACE}
-    labels = {"app.kubernetes.io/name": _STORE}
-    pod = restricted_pod("store", f"{_STORE}:dev", resources=HELPER_RESOURCES)
+    metadata = {"name": STORE, "namespace": CLUSTERS_NAMESPACE}
+    labels = {"app.kubernetes.io/name": STORE}
+    pod = restricted_pod("store", f"{STORE}:dev", resources=HELPER_RESOURCES)
     access = {
         "AWS_ENDPOINT_URL": url,
         "AWS_REGION": "us-east-1",
@@ -231,5 +203,4 @@ LIGHT_SCENARIOS = (
 LONG_SCENARIOS = (
     *crash_scenarios(operator_killed, RESTORE_ACTIONS),
     Scenario("any-moment", "a cluster as it was between two backups", any_moment_restored),
-    Scenario("namespace-lost", "one manifest restores itself three times", namespace_lost),
 )

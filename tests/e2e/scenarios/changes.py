@@ -267,15 +267,23 @@ def _set_conditions(suite: Suite, claim: tuple[str, ...], conditions: list[dict[
 
 
 def hibernate(suite: Suite) -> None:
-    """Scaling to zero and back keeps the members and the data."""
-    demo = suite.need_demo()
+    sleep_and_wake(suite.need_demo())
+
+
+def sleep_and_wake(demo: RaftCluster) -> None:
+    """Scaling to zero and back keeps the members and the data. Only pods need a budget."""
     before = member_ids(demo)
     demo.put("asleep", "kept")
     demo.patch_spec(replicas=0)
     demo.wait_condition("Available", "False", "Hibernated", seconds=60)
     wait_value("the pods are gone", lambda: len(demo.pods()), 0, 90)
+    wait_value("the budget asks for no pod", lambda: demo.budget()["status"]["desiredHealthy"], 0)
     demo.patch_spec(replicas=3)
+    wait_value("a pod resumes", lambda: bool(demo.pods()), True)
+    if not demo.budget()["spec"]["minAvailable"]:
+        raise E2EError("a pod resumed before the budget protected it")
     wait_changed(demo)
+    wait_value("the budget keeps a majority", lambda: demo.budget()["status"]["desiredHealthy"], 2)
     require_same_members(demo, before)
     if demo.get("asleep") != "kept":
         raise E2EError(f"woke with {demo.get('asleep')!r}")

@@ -2,7 +2,7 @@
 
 from tests.e2e.kubectl import CommandError, E2EError, NotYetError, hold, wait_until
 from tests.e2e.load import Load
-from tests.e2e.raft_cluster import RaftCluster, is_ready
+from tests.e2e.raft_cluster import RaftCluster
 from tests.e2e.runbook import Runbook
 from tests.e2e.scenario import Scenario
 from tests.e2e.scenarios.steps import (
@@ -45,29 +45,6 @@ def volume_emptied(suite: Suite) -> None:
     require_event(demo, "MemberReplaced")
 
 
-def machine_returns(suite: Suite) -> None:
-    """A member rejoins after its machine is powered off and on again."""
-    commands = power_controls(suite)
-    if commands is None:
-        return
-    demo = suite.need_demo()
-    lost, machine = spare_machine(suite, demo)
-    before = member_ids(demo)
-    _start_silent_load(suite, demo, machine)
-    try:
-        commands.stop(machine)
-        suite.client.wait_for_writes(5 * WRITES_BETWEEN, seconds=60)
-    finally:
-        commands.start(machine)
-    wait_machine(suite, machine)
-    wait_until(f"{lost} is ready", lambda: _require_ready(demo, lost), seconds=CHANGE_SECONDS)
-    suite.client.wait_for_writes(WRITES_BETWEEN)
-    _require_only_the_machine(suite, suite.stop_load())
-    suite.client.wait_back()
-    demo.wait_settled(seconds=CHANGE_SECONDS)
-    require_same_members(demo, before)
-
-
 def machine_lost(suite: Suite) -> None:
     """A machine is powered off and stays off: its member is replaced on another one."""
     commands = power_controls(suite)
@@ -77,7 +54,7 @@ def machine_lost(suite: Suite) -> None:
     lost, machine = spare_machine(suite, demo)
     before = member_ids(demo)
     demo.patch_spec(nodeFailure={"replaceAfter": "20s", "maxPerHour": 3})  # scenarios share `demo`
-    _start_silent_load(suite, demo, machine)
+    start_silent_load(suite, demo, machine)
     try:
         commands.stop(machine)
         wait_replaced(demo, lost, before[lost], seconds=_MACHINE_SECONDS)
@@ -85,7 +62,7 @@ def machine_lost(suite: Suite) -> None:
     finally:
         commands.start(machine)
         demo.patch_spec(nodeFailure={"replaceAfter": None})
-    _require_only_the_machine(suite, suite.stop_load())
+    require_only_the_machine(suite, suite.stop_load())
     require_event(demo, "MemberReplaced")
     wait_machine(suite, machine)
     suite.client.wait_back()
@@ -113,12 +90,7 @@ def machine_given_up(suite: Suite) -> None:
     before = member_ids(demo)
     try:
         commands.stop(machine)
-        wait_value(
-            f"{machine} is NotReady",
-            lambda: is_machine_ready(suite.kubectl.get("node", machine)),
-            False,
-            _MACHINE_SECONDS,
-        )
+        wait_machine_down(suite, machine)
         Runbook("A machine is permanently lost", demo).run_last(POD=lost)
         wait_replaced(demo, lost, before[lost], seconds=_MACHINE_SECONDS)
     finally:
@@ -174,7 +146,7 @@ def drain_machine(suite: Suite) -> None:
             suite.kubectl("cordon", second)
             _drain(suite, first, seconds=60)
             # The pod waits for its volume's machine, which uses up the budget.
-            _require_refused(suite, second)
+            require_drain_refused(suite, second)
             suite.kubectl("uncordon", first)
             wait_changed(demo)
             _drain(suite, second, seconds=60)
@@ -195,7 +167,7 @@ def drain_beside_pending_pod(suite: Suite) -> None:
         demo.patch_spec(replicas=5)
         wait_value("a fourth pod is there", lambda: len(demo.pods()), 4)
         _drain(suite, first, seconds=60)
-        _require_refused(suite, second)
+        require_drain_refused(suite, second)
     finally:
         demo.patch_spec(replicas=3)
         suite.kubectl("uncordon", *machines)
@@ -214,7 +186,7 @@ def _drain(suite: Suite, machine: str, *, seconds: float) -> None:
     )  # fmt: skip
 
 
-def _require_refused(suite: Suite, machine: str) -> None:
+def require_drain_refused(suite: Suite, machine: str) -> None:
     try:
         _drain(suite, machine, seconds=8)
     except CommandError as error:
@@ -224,11 +196,11 @@ def _require_refused(suite: Suite, machine: str) -> None:
         raise E2EError("a second pod was evicted, and the quorum with it")
 
 
-def _start_silent_load(suite: Suite, demo: RaftCluster, machine: str) -> None:
+def start_silent_load(suite: Suite, demo: RaftCluster, machine: str) -> None:
     suite.start_load(demo, is_patient=True, is_silence_a_break=True, without=[machine])
 
 
-def _require_only_the_machine(suite: Suite, load: Load) -> None:
+def require_only_the_machine(suite: Suite, load: Load) -> None:
     """Assert that requests failed only by hitting the dead machine twice.
 
     It stays in the Service for about 40 s.
@@ -259,18 +231,21 @@ def spare_machine(suite: Suite, demo: RaftCluster) -> tuple[str, str]:
     raise E2EError("no machine has just one follower and not the operator")
 
 
+def wait_machine_down(suite: Suite, machine: str) -> None:
+    wait_value(
+        f"{machine} is NotReady",
+        lambda: is_machine_ready(suite.kubectl.get("node", machine)),
+        False,
+        _MACHINE_SECONDS,
+    )
+
+
 def wait_machine(suite: Suite, machine: str) -> None:
     def require_ready() -> None:
         if not is_machine_ready(suite.kubectl.get("node", machine)):
             raise NotYetError("not Ready")
 
     wait_until(f"{machine} is back", require_ready, seconds=120)
-
-
-def _require_ready(demo: RaftCluster, pod: str) -> None:
-    # A returning machine's pod keeps its old status until the kubelet reports.
-    if not is_ready(demo.pod(pod)) or demo.node_status(pod)["state"] != "running":
-        raise NotYetError("not ready")
 
 
 def spread_again(suite: Suite, demo: RaftCluster) -> None:
@@ -295,7 +270,6 @@ SCENARIOS = (
 
 LONG_SCENARIOS = (
     Scenario("drain-pending", "a Pending extra pod blocks no drain", drain_beside_pending_pod),
-    Scenario("machine-returns", "powered off, and on again", machine_returns),
     # One retry is not always enough while the dead machine is still in the Service.
     Scenario("machine-lost", "powered off, its member replaced", machine_lost),
     Scenario("machine-lost-unseen", "replaced without readNodes", machine_lost_unseen),

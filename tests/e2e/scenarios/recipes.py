@@ -1,25 +1,31 @@
 """The manual's recipes. Like a reader, most of them continue with the production cluster."""
 
-import json
-import re
-import tempfile
-from collections.abc import Iterator
-from contextlib import contextmanager
-from datetime import UTC, datetime
 from pathlib import Path
 
-from tests.e2e import minio
-from tests.e2e.kubectl import CommandError, E2EError, JsonObject, NotYetError, wait_until
+from tests.e2e.kubectl import CommandError, E2EError, wait_until
 from tests.e2e.operator_install import NAMESPACE as OPERATOR_NAMESPACE
 from tests.e2e.raft_cluster import RaftCluster, restart_count
-from tests.e2e.runbook import ROOT, Runbook, sample_of
+from tests.e2e.runbook import Runbook
 from tests.e2e.scenario import Scenario
 from tests.e2e.scenarios.backups import back_up_now
-from tests.e2e.scenarios.network import install_monitoring_crd
-from tests.e2e.scenarios.steps import machines_of, member_ids, pod_uids, wait_value
-from tests.e2e.suite import APPLICATION_NAMESPACE, CLUSTERS_NAMESPACE, PRODUCTION_NAMESPACE, Suite
+from tests.e2e.scenarios.production_cluster import (
+    backups_of,
+    clone,
+    in_archiver,
+    list_backups,
+    need_production,
+    wait_archived,
+)
+from tests.e2e.scenarios.steps import (
+    machines_of,
+    member_ids,
+    pod_uids,
+    require_equal,
+    require_in,
+    wait_value,
+)
+from tests.e2e.suite import APPLICATION_NAMESPACE, Suite
 
-_BUCKET = "shop-backups"
 _SECRET = "correct-horse-battery-staple"
 _ORDERS = {"app/orders/1": "paid", "app/orders/2": "shipped"}
 _ROTATION_SECONDS = 1200.0
@@ -52,7 +58,7 @@ class _Raftkv:
         try:
             output = self(*args)
         except CommandError as error:
-            _require_in(word, error.stderr)
+            require_in(word, error.stderr)
         else:
             raise E2EError(f"raftkv {' '.join(args)} succeeded: {output}")
 
@@ -62,14 +68,14 @@ class _Raftkv:
 
 def production(suite: Suite) -> None:
     """The bucket's user has only the documented permissions."""
-    demo = _need_production(suite)
+    demo = need_production(suite)
     machines = [suite.kubectl.get("node", name) for name in machines_of(demo).values()]
     zones = {each["metadata"]["labels"]["topology.kubernetes.io/zone"] for each in machines}
-    _require("the number of zones", len(zones), 3)
+    require_equal("the number of zones", len(zones), 3)
     _Raftkv(demo, "not-a-token").must_fail("token", "get", "greeting")
     outside = suite.client.request("GET", f"{demo.endpoint}/livez", timeout_seconds=3)
-    _require("the response to another namespace", outside.status, 0)
-    with _clone() as folder:
+    require_equal("the response to another namespace", outside.status, 0)
+    with clone() as folder:
         Runbook("Turn on alerts", demo, "production.md").run_last(cwd=folder)
     for kind, namespace in (
         ("podmonitors", demo.namespace),
@@ -77,54 +83,18 @@ def production(suite: Suite) -> None:
         ("prometheusrules", OPERATOR_NAMESPACE),
     ):
         found = suite.kubectl.items(kind, "-n", namespace, "-l", "release=prometheus")
-        _require(f"the number of {kind}", len(found), 1)
+        require_equal(f"the number of {kind}", len(found), 1)
     back_up_now(demo)
     # The retention deletes nothing for 14 days, so this run has to show that deleting is allowed.
-    _in_archiver(demo, "backup", "run", "--to", _backups_of(demo), "--keep", "1")
-    _require("the number of backups", len(_list_backups(demo)), 1)
-
-
-def _need_production(suite: Suite) -> RaftCluster:
-    """Follow the recipe, unless an earlier scenario has."""
-    page, kubectl = "production.md", suite.kubectl
-    demo = RaftCluster(kubectl, suite.client, PRODUCTION_NAMESPACE, "demo", suite.image)
-    if kubectl.find("namespace", demo.namespace) is not None:
-        return demo
-    suite.need_operator()
-    suite.create_namespace(CLUSTERS_NAMESPACE)
-    for kind in ("PodMonitor", "ServiceMonitor", "PrometheusRule"):
-        install_monitoring_crd(suite, kind)
-    policy = sample_of(page, "json").replace("BUCKET", _BUCKET)
-    access = minio.start(kubectl, CLUSTERS_NAMESPACE, _BUCKET, policy)
-    documented = re.findall(r"(?m)^(\w+)=", sample_of(page, "ini"))
-    _require("the variables of the Secret", set(documented), set(access))
-    repository, _, tag = suite.image.rpartition(":")
-    values = {"REPOSITORY": repository, "TAG": tag, "BUCKET": _BUCKET}
-    with _clone() as folder:
-        config = folder / "kubeconfig"  # a copy, because the recipe changes its namespace
-        config.write_text(kubectl("config", "view", "--minify", "--flatten"))
-        install = Runbook("Install the operator", demo, page)
-        try:
-            install.run_last(cwd=folder, KUBECONFIG=str(config), **values)
-        finally:
-            suite.create_namespace(demo.namespace)  # marks it for the clean-up
-        lines = (f"{name}={value}\n" for name, value in access.items())
-        (folder / "backup-store.env").write_text("".join(lines))
-        Runbook("Give access to the bucket", demo, page).run_last(cwd=folder)
-        create = Runbook("Create the cluster", demo, page)
-        create.run_next(cwd=folder, **values)
-        create.run_last(cwd=folder)
-    check = Runbook("Check it", demo, page)
-    _require_in("hello", check.run_next())
-    _require_in(_backups_of(demo), check.run_last())
-    return demo
+    in_archiver(demo, "backup", "run", "--to", backups_of(demo), "--keep", "1")
+    require_equal("the number of backups", len(list_backups(demo)), 1)
 
 
 # ---- docs/undo.md ---------------------------------------------------------------------------
 
 
 def undone_from_history(suite: Suite) -> None:
-    demo, page = _need_production(suite), "undo.md"
+    demo, page = need_production(suite), "undo.md"
     raftkv = _with_orders(demo)
     undelete = Runbook("Undelete keys", demo, page)
     raftkv("del", "app/orders/1")
@@ -136,26 +106,26 @@ def undone_from_history(suite: Suite) -> None:
 
     revision = _damage_orders(raftkv)
     export = Runbook("Export keys from the history", demo, page)
-    _require_in(revision, export.run_next(TOKEN=raftkv.token))
-    with _clone() as folder:
+    require_in(revision, export.run_next(TOKEN=raftkv.token))
+    with clone() as folder:
         export.run_last(cwd=folder, TOKEN=raftkv.token, REVISION=revision)
         _copy_back(raftkv, folder)
 
 
 def undone_from_backups(suite: Suite) -> None:
-    demo = _need_production(suite)
+    demo = need_production(suite)
     raftkv = _with_orders(demo)
-    before = _wait_archived(demo)
+    before = wait_archived(demo)
     _damage_orders(raftkv)
-    _wait_archived(demo)  # so that a restore of the newest state would fail the test
+    wait_archived(demo)  # so that a restore of the newest state would fail the test
     restore = Runbook("Restore a copy beside the cluster", demo, "undo.md")
     restore.run_next(FOLDER=restore.run_next_for("FOLDER"), BEFORE=before)
-    with _clone() as folder:
+    with clone() as folder:
         restore.run_next(cwd=folder)
         restore.run_last()
         _copy_back(raftkv, folder)
     names = suite.kubectl("get", "pods,pvc,secrets", "-n", demo.namespace, "-o", "name").split()
-    _require("what is left of the copy", [name for name in names if "demo-before" in name], [])
+    require_equal("what is left of the copy", [name for name in names if "demo-before" in name], [])
     demo.wait_condition("Ready", "True", seconds=20)
 
 
@@ -177,44 +147,30 @@ def _copy_back(raftkv: _Raftkv, folder: Path) -> None:
     raftkv("put", "app/orders/later", "kept")
     copy = Runbook("Copy the keys back", raftkv.cluster, "undo.md")
     preview = copy.run_next(cwd=folder, TOKEN=raftkv.token)
-    _require_in("~ app/orders/1", preview)
-    _require_in("+ app/orders/2", preview)
-    _require("the value after the preview", raftkv("get", "app/orders/1"), "wrong")
+    require_in("~ app/orders/1", preview)
+    require_in("+ app/orders/2", preview)
+    require_equal("the value after the preview", raftkv("get", "app/orders/1"), "wrong")
     copy.run_last(cwd=folder, TOKEN=raftkv.token)
     _require_orders(raftkv)
-    _require("the later key", raftkv("del", "app/orders/later", "--prev"), "kept")
+    require_equal("the later key", raftkv("del", "app/orders/later", "--prev"), "kept")
 
 
 def _require_orders(raftkv: _Raftkv) -> None:
-    _require("the orders", {key: raftkv("get", key) for key in _ORDERS}, _ORDERS)
-
-
-def _wait_archived(demo: RaftCluster) -> str:
-    """Return a restorable time after all writes so far. The archiver has this machine's clock."""
-    now = datetime.now(UTC)
-
-    def require_later() -> str:
-        ends = [span["to"] for backup in _list_backups(demo) for span in backup["moments"]]
-        # A change is dated up to a second after its write.
-        if not ends or (datetime.fromisoformat(max(ends)) - now).total_seconds() < 1:
-            raise NotYetError(f"it ends at {ends}")
-        return str(max(ends))
-
-    return wait_until("the archive is current", require_later, seconds=120, interval_seconds=5)
+    require_equal("the orders", {key: raftkv("get", key) for key in _ORDERS}, _ORDERS)
 
 
 # ---- docs/operations.md ---------------------------------------------------------------------
 
 
 def maintained_with_access(suite: Suite) -> None:
-    demo = _need_production(suite)
+    demo = need_production(suite)
     token = Runbook("Call the admin port on Kubernetes", demo).run_next_for("TOKEN")
     _clear_alarm(_Raftkv(demo, token))
     _purge_secret(_Raftkv(demo, token))
-    _wait_archived(demo)  # the compaction has not stopped the archiver
-    older = _list_backups(demo)
+    wait_archived(demo)  # the compaction has not stopped the archiver
+    older = list_backups(demo)
     Runbook("Purge it from the backups", demo).run_last()
-    _require("which backups are old", [each in older for each in _list_backups(demo)], [False])
+    require_equal("which backups are old", [each in older for each in list_backups(demo)], [False])
 
 
 def maintained_without_access(suite: Suite) -> None:
@@ -235,7 +191,7 @@ def maintained_without_access(suite: Suite) -> None:
 def _clear_alarm(raftkv: _Raftkv) -> None:
     raftkv.exec("python", "-c", _RAISE_ALARM)
     raftkv.must_fail("alarm", "put", "alarmed", "1")
-    _require_in("NOSPACE", Runbook("Clear an alarm", raftkv.cluster).run_last(TOKEN=raftkv.token))
+    require_in("NOSPACE", Runbook("Clear an alarm", raftkv.cluster).run_last(TOKEN=raftkv.token))
     raftkv("put", "alarmed", "2")
 
 
@@ -246,7 +202,7 @@ def _purge_secret(raftkv: _Raftkv) -> None:
     revision = raftkv("put", "db/password", _SECRET * 200)
     raftkv("put", "db/password", "another")
     read = ("get", "db/password", "--revision", revision)
-    _require_in(_SECRET, raftkv(*read))
+    require_in(_SECRET, raftkv(*read))
     search = ("-n", cluster.namespace, "--", "sh", "-c", f"grep -rl {_SECRET} /data || test $? = 1")
 
     def holders() -> set[str]:
@@ -262,16 +218,16 @@ def _purge_secret(raftkv: _Raftkv) -> None:
 
 
 def application_connected(suite: Suite) -> None:
-    demo = _need_production(suite)
+    demo = need_production(suite)
     members = pod_uids(demo)
     _need_application(suite, demo)
-    _require("the members' pods", pod_uids(demo), members)
-    _require_in("does not allow", _in_application(suite, "! raftkv get greeting 2>&1"))
+    require_equal("the members' pods", pod_uids(demo), members)
+    require_in("does not allow", _in_application(suite, "! raftkv get greeting 2>&1"))
 
 
 def application_follows_rotation(suite: Suite) -> None:
     """The application exits on its first failed request, so it must not restart."""
-    demo, page = _need_production(suite), "connect.md"
+    demo, page = need_production(suite), "connect.md"
     _need_application(suite, demo)
 
     def restarts() -> list[int]:
@@ -285,7 +241,7 @@ def application_follows_rotation(suite: Suite) -> None:
     if members & pod_uids(demo) or demo.status()["tls"]["secret"] == issuer:
         raise E2EError("the wait ended before all members had a certificate of the new CA")
     _wait_counting(suite)
-    _require("the application's restarts", restarts(), before)
+    require_equal("the application's restarts", restarts(), before)
 
 
 def _need_application(suite: Suite, demo: RaftCluster) -> None:
@@ -306,7 +262,7 @@ def _need_application(suite: Suite, demo: RaftCluster) -> None:
     Runbook("Allow egress", demo, page).run_last(APP_NAMESPACE=namespace)
     Runbook("Deploy the application", demo, page).run_last(APP_NAMESPACE=namespace)
     check = Runbook("Check the connection", demo, page)
-    _require_in("shipped", check.run_last(APP_NAMESPACE=namespace))
+    require_in("shipped", check.run_last(APP_NAMESPACE=namespace))
     _wait_counting(suite)
 
 
@@ -321,41 +277,6 @@ def _wait_counting(suite: Suite) -> None:
 def _in_application(suite: Suite, script: str) -> str:
     target = ("deployment/checkout", "-n", APPLICATION_NAMESPACE)
     return suite.kubectl("exec", *target, "--", "sh", "-c", script)
-
-
-# ---- helpers --------------------------------------------------------------------------------
-
-
-@contextmanager
-def _clone() -> Iterator[Path]:
-    """Provide a stand-in for the reader's clone, in which the commands may create files."""
-    with tempfile.TemporaryDirectory() as folder:
-        for name in ("charts", "manifests"):
-            Path(folder, name).symlink_to(ROOT / name)
-        yield Path(folder)
-
-
-def _backups_of(demo: RaftCluster) -> str:
-    return f"s3://{_BUCKET}/raftkv/{demo.namespace}/{demo.name}"
-
-
-def _list_backups(demo: RaftCluster) -> list[JsonObject]:
-    return list(json.loads(_in_archiver(demo, "backups", _backups_of(demo), "-o", "json")))
-
-
-def _in_archiver(demo: RaftCluster, *args: str) -> str:
-    target = (f"deployment/{demo.name}-archive", "-n", demo.namespace)
-    return demo.kubectl("exec", *target, "--", "raftkv", *args)
-
-
-def _require(what: str, found: object, expected: object) -> None:
-    if found != expected:
-        raise E2EError(f"{what}: {found!r}, not {expected!r}")
-
-
-def _require_in(expected: str, output: str) -> None:
-    if expected not in output:
-        raise E2EError(f"{expected!r} is not in the output: {output}")
 
 
 LONG_SCENARIOS = (

@@ -264,6 +264,16 @@ def require_event(demo: RaftCluster, reason: str) -> None:
         raise E2EError(f"there is no Event {reason}")
 
 
+def require_equal(what: str, found: object, expected: object) -> None:
+    if found != expected:
+        raise E2EError(f"{what}: {found!r}, not {expected!r}")
+
+
+def require_in(expected: str, output: str) -> None:
+    if expected not in output:
+        raise E2EError(f"{expected!r} is not in the output: {output}")
+
+
 def wait_value(
     what: str, read: Callable[[], object], expected: object, seconds: float = 60
 ) -> None:

@@ -1,0 +1,141 @@
+"""The cluster of manifests/production-cluster.yaml, created from the text of docs/production.md."""
+
+import json
+import re
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from copy import copy
+from datetime import UTC, datetime
+from pathlib import Path
+
+from tests.e2e import minio
+from tests.e2e.client import Client
+from tests.e2e.kubectl import JsonObject, NotYetError, wait_until
+from tests.e2e.raft_cluster import RaftCluster
+from tests.e2e.runbook import ROOT, Runbook, sample_of
+from tests.e2e.scenarios.network import install_monitoring_crd
+from tests.e2e.scenarios.steps import require_equal, require_in
+from tests.e2e.suite import CLUSTERS_NAMESPACE, PRODUCTION_NAMESPACE, Suite
+
+_PAGE = "production.md"
+_BUCKET = "shop-backups"
+
+
+def need_production(suite: Suite, namespace: str = PRODUCTION_NAMESPACE) -> RaftCluster:
+    """Follow the recipe, unless an earlier scenario has. The suite's clients stay locked out."""
+    demo = RaftCluster(suite.kubectl, suite.client, namespace, "demo", suite.image)
+    if suite.kubectl.find("namespace", namespace) is None:
+        prepare_namespace(suite, demo)
+        create_cluster(demo, copy_manifest(demo))
+    return demo
+
+
+def as_administrator(suite: Suite, demo: RaftCluster) -> tuple[Suite, RaftCluster]:
+    """Return a suite and a handle whose clients run in the cluster's namespace, with a token."""
+    kubectl, where = suite.kubectl, ("-n", demo.namespace)
+    inside = copy(suite)
+    inside.client = client = Client(kubectl, demo.namespace, suite.image)
+    client.start()
+    audience = f"--audience=raftkv.io/{demo.namespace}/{demo.name}"
+    client.log_in(
+        ca=kubectl.get("configmap", f"{demo.name}-ca", *where)["data"]["ca.crt"],
+        token=kubectl("create", "token", f"{demo.name}-admin", audience, *where).strip(),
+    )
+    handle = RaftCluster(kubectl, client, demo.namespace, demo.name, demo.image, scheme="https")
+    return inside, handle
+
+
+# ---- the recipe's steps ---------------------------------------------------------------------
+
+
+def prepare_namespace(suite: Suite, demo: RaftCluster, **mistakes: str) -> dict[str, str]:
+    """Follow the steps before the cluster. Return the Secret's values without ``mistakes``."""
+    kubectl = suite.kubectl
+    suite.need_operator()
+    suite.create_namespace(CLUSTERS_NAMESPACE)
+    for kind in ("PodMonitor", "ServiceMonitor", "PrometheusRule"):
+        install_monitoring_crd(suite, kind)
+    policy = sample_of(_PAGE, "json").replace("BUCKET", _BUCKET)
+    access = minio.start(kubectl, CLUSTERS_NAMESPACE, _BUCKET, policy)
+    documented = re.findall(r"(?m)^(\w+)=", sample_of(_PAGE, "ini"))
+    require_equal("the variables of the Secret", set(documented), set(access))
+    with clone() as folder:
+        config = folder / "kubeconfig"  # a copy, because the recipe changes its namespace
+        config.write_text(kubectl("config", "view", "--minify", "--flatten"))
+        install = Runbook("Install the operator", demo, _PAGE)
+        try:
+            install.run_last(cwd=folder, KUBECONFIG=str(config), **_variables(demo))
+        finally:
+            suite.create_namespace(demo.namespace)  # marks it for the clean-up
+        lines = (f"{name}={value}\n" for name, value in (access | mistakes).items())
+        (folder / "backup-store.env").write_text("".join(lines))
+        Runbook("Give access to the bucket", demo, _PAGE).run_last(cwd=folder)
+    return access
+
+
+def copy_manifest(demo: RaftCluster) -> str:
+    """Return the recipe's `demo.yaml`."""
+    with clone() as folder:
+        Runbook("Create the cluster", demo, _PAGE).run_next(cwd=folder, **_variables(demo))
+        return (folder / "demo.yaml").read_text()
+
+
+def create_cluster(demo: RaftCluster, manifest: str) -> None:
+    """Apply ``manifest`` as `demo.yaml`, and check the cluster."""
+    create = Runbook("Create the cluster", demo, _PAGE)
+    create.skip_next()
+    with clone() as folder:
+        (folder / "demo.yaml").write_text(manifest)
+        create.run_last(cwd=folder)
+    check_cluster(demo)
+
+
+def check_cluster(demo: RaftCluster) -> None:
+    check = Runbook("Check it", demo, _PAGE)
+    require_in("hello", check.run_next())
+    require_in(backups_of(demo), check.run_last())
+
+
+def _variables(demo: RaftCluster) -> dict[str, str]:
+    repository, _, tag = demo.image.rpartition(":")
+    return {"REPOSITORY": repository, "TAG": tag, "BUCKET": _BUCKET}
+
+
+@contextmanager
+def clone() -> Iterator[Path]:
+    """Provide a stand-in for the reader's clone, in which the commands may create files."""
+    with tempfile.TemporaryDirectory() as folder:
+        for name in ("charts", "manifests"):
+            Path(folder, name).symlink_to(ROOT / name)
+        yield Path(folder)
+
+
+# ---- its backups ----------------------------------------------------------------------------
+
+
+def backups_of(demo: RaftCluster) -> str:
+    return f"s3://{_BUCKET}/raftkv/{demo.namespace}/{demo.name}"
+
+
+def list_backups(demo: RaftCluster) -> list[JsonObject]:
+    return list(json.loads(in_archiver(demo, "backups", backups_of(demo), "-o", "json")))
+
+
+def in_archiver(demo: RaftCluster, *args: str) -> str:
+    target = (f"deployment/{demo.name}-archive", "-n", demo.namespace)
+    return demo.kubectl("exec", *target, "--", "raftkv", *args)
+
+
+def wait_archived(demo: RaftCluster) -> str:
+    """Return a restorable time after all writes so far. The archiver has this machine's clock."""
+    now = datetime.now(UTC)
+
+    def require_later() -> str:
+        ends = [span["to"] for backup in list_backups(demo) for span in backup["moments"]]
+        # A change is dated up to a second after its write.
+        if not ends or (datetime.fromisoformat(max(ends)) - now).total_seconds() < 1:
+            raise NotYetError(f"it ends at {ends}")
+        return str(max(ends))
+
+    return wait_until("the archive is current", require_later, seconds=120, interval_seconds=5)
