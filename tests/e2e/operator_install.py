@@ -93,9 +93,13 @@ class OperatorInstall:
         self._install(_RELEASE, NAMESPACE, *options, command="upgrade", source=source, image=image)
         self.wait_running()
 
-    def roll_back_chart(self) -> None:
-        """Roll back to the previous chart and image, with the commands in docs/upgrades.md."""
-        for command in blocks_of("upgrades.md")["Roll back the operator"]:
+    def roll_back_chart(self, *, keeps_v1: bool) -> None:
+        """Roll back to the previous chart and image, with the commands in docs/upgrades.md.
+
+        Only a chart that lacks `raftkv.io/v1` needs the commands before `helm rollback`.
+        """
+        commands = blocks_of("upgrades.md")["Roll back the operator"]
+        for command in commands[-1:] if keeps_v1 else commands:
             run_command("sh", "-ec", command, environment=self._kubectl.environment, seconds=120)
         self.wait_running()
 

@@ -13,8 +13,9 @@ from tests.e2e.environment import build_image
 from tests.e2e.kubectl import E2EError
 from tests.e2e.operator_install import CRD
 from tests.e2e.operator_install import NAMESPACE as OPERATOR_NAMESPACE
-from tests.e2e.raft_cluster import RaftCluster
+from tests.e2e.raft_cluster import RaftCluster, is_ready
 from tests.e2e.scenario import Scenario
+from tests.e2e.scenarios.backups import STORE, start_store, stop_store
 from tests.e2e.scenarios.steps import (
     WRITES_BETWEEN,
     member_ids,
@@ -32,6 +33,7 @@ from tests.releases import (
     RELEASES,
     WITH_LEVEL_3,
     WITH_RECEIPTS,
+    WITH_V1,
     Release,
     extract,
 )
@@ -71,7 +73,7 @@ def upgrade(suite: Suite, release: Release) -> None:
         if release.level < WITH_LEVEL_3.level:
             _return_to_pruning_chart(suite, cluster, source, image)
         else:
-            _roll_chart_back(suite, cluster)
+            _roll_chart_back(suite, cluster, release)
     require_same_members(cluster, members)
     _require_keys(cluster)
     cluster.discard()
@@ -84,6 +86,7 @@ def same_level(suite: Suite, release: Release) -> None:
         if released is None:
             return
     _, old_image = released
+    old_version = "v1" if _serves_v1(release) else "v1alpha1"
     cluster = suite.cluster("upgraded")
 
     def apply(version: str, image: str, **spec: object) -> None:
@@ -104,9 +107,9 @@ def same_level(suite: Suite, release: Release) -> None:
         cluster.wait_condition("RollbackPossible", "True", seconds=60)
         as_v1 = ("raftkvclusters.v1.raftkv.io", cluster.name, "-n", cluster.namespace)
         suite.kubectl("annotate", *as_v1, "example.com/team=storage")
-        apply("v1alpha1", old_image, upgrade={"hold": True})
-        _roll_chart_back(suite, cluster)
-        apply("v1alpha1", old_image, upgrade={"hold": False})
+        apply(old_version, old_image, upgrade={"hold": True})
+        _roll_chart_back(suite, cluster, release)
+        apply(old_version, old_image, upgrade={"hold": False})
     require_same_members(cluster, members)
     _require_keys(cluster)
     cluster.discard()
@@ -114,16 +117,21 @@ def same_level(suite: Suite, release: Release) -> None:
 
 
 def operator_only(suite: Suite) -> None:
-    """Neither a new image nor a new chart restarts a pod, with or without `watchNamespaces`."""
+    """Neither a new image nor a new chart restarts a member, with or without `watchNamespaces`.
+
+    The archiver may restart once.
+    """
     for options in ((), ("--set", f"watchNamespaces={{{CLUSTERS_NAMESPACE}}}")):
         with _installed(suite, LATEST, *options) as released:
             if released is None:
                 return
             source, image = released
             cluster = suite.cluster("upgraded")
-            cluster.apply(image=image)
+            start_store(suite)
+            backup = {"to": "s3://backups/upgraded", "continuous": True, "secretName": STORE}
+            cluster.apply(image=image, backup=backup)
             wait_changed(cluster)
-            pods = pod_uids(cluster)
+            pods, revision = pod_uids(cluster), _archiver_revision(cluster)
             for step in (
                 partial(suite.operator.upgrade_image, source),
                 suite.operator.upgrade_chart,
@@ -132,7 +140,10 @@ def operator_only(suite: Suite) -> None:
                 _require_at_work(suite, cluster)
                 cluster.wait_condition("Ready", "True", seconds=60)
                 _require_same_pods(cluster, pods, "the new operator")
+                if (restarts := _archiver_revision(cluster) - revision) > 1:
+                    raise E2EError(f"the new operator restarted the archiver {restarts} times")
         cluster.discard()
+    stop_store(suite)
     suite.uninstall_operator()
 
 
@@ -202,7 +213,7 @@ def later_fields(suite: Suite) -> None:
         return cluster.object()["spec"].get("shards")
 
     wait_value("the field is set", set_field, 2)
-    suite.operator.roll_back_chart()
+    suite.operator.roll_back_chart(keeps_v1=True)
     cluster.patch_spec(restartAt="2026-11-21T10:00:00Z")
     cluster.wait_condition("Ready", "False", "UnknownFields", seconds=30)
     if cluster.object()["spec"].get("shards") != 2:
@@ -234,6 +245,15 @@ def _installed(suite: Suite, release: Release, *options: str) -> Iterator[tuple[
         yield source, image
 
 
+def _archiver_revision(cluster: RaftCluster) -> int:
+    """Wait until the archiver works. Return the number that each change of its pod raises."""
+    target = (f"deployment/{cluster.name}-archive", "-n", cluster.namespace)
+    wait_value("one archiver is ready", lambda: [*map(is_ready, cluster.archivers())], [True], 180)
+    cluster.wait_condition("BackedUp", "True", "Verified", seconds=60)
+    annotations = cluster.kubectl.get(*target)["metadata"]["annotations"]
+    return int(annotations["deployment.kubernetes.io/revision"])
+
+
 def _put_keys(cluster: RaftCluster) -> None:
     for number in range(_KEYS):
         cluster.put(f"before/{number}", str(number))
@@ -263,9 +283,13 @@ def _wait_finalized(cluster: RaftCluster, seconds: float) -> None:
         raise E2EError(f"the wrong release is offered for a rollback: {said['message']}")
 
 
-def _roll_chart_back(suite: Suite, cluster: RaftCluster) -> None:
+def _serves_v1(release: Release) -> bool:
+    return RELEASES.index(release) >= RELEASES.index(WITH_V1)
+
+
+def _roll_chart_back(suite: Suite, cluster: RaftCluster, release: Release) -> None:
     pods = pod_uids(cluster)
-    suite.operator.roll_back_chart()
+    suite.operator.roll_back_chart(keeps_v1=_serves_v1(release))
     _require_at_work(suite, cluster)
     wait_changed(cluster)
     _require_same_pods(cluster, pods, "the old operator")
@@ -315,7 +339,7 @@ SCENARIOS = (_upgrade_from(LATEST, "upgrade"),)
 OLDER_RELEASES = tuple(_upgrade_from(each, f"upgrade-{each}") for each in RELEASES[:-1])
 LONG_SCENARIOS = (
     Scenario("later-fields", "helm rollback loses no field", later_fields),
-    Scenario("operator-only", "a new operator restarts no pod", operator_only),
+    Scenario("operator-only", "a new operator restarts no member", operator_only),
     Scenario("level-kept", "a rollback within one command level is reported", level_kept),
     Scenario("too-old", "an image that cannot read the data stops at one pod", too_old),
 )
