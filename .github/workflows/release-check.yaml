@@ -31,6 +31,7 @@ jobs:
           - benchmarks
           - kubernetes-basics
           - kubernetes-machines
+          - kubernetes-production
           - kubernetes-changes
           - kubernetes-platforms
           - kubernetes-restores
