@@ -77,7 +77,6 @@ async def test_every_crash_point_is_passed_by_some_scenario() -> None:
     passed: set[str] = set()
     for name in SCENARIOS:
         passed |= {point.partition(":")[2] for point in (await played(name)).ever}
-    # Covered by the test above, `test_crash_around_the_adoption`, `test_restores` and
-    # `test_recovery`.
-    elsewhere = {"undrain", "record-adoption", "start-restore", "record-recovery", "recover"}
+    # Covered by the test above, `test_crash_around_the_adoption` and `test_recovery`.
+    elsewhere = {"undrain", "record-adoption", "record-recovery", "recover"}
     assert set(action_points()) - passed == elsewhere
