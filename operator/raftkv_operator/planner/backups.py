@@ -193,7 +193,11 @@ def _archive_gap(cluster: Cluster, observed: Observed) -> ArchiveGap | None:
         if known is None and unready < _ARCHIVE_RECOVERY_SECONDS:
             return None
         since = known.since if known else time_text(now - unready - _ARCHIVE_PROBE_SECONDS)
-        return ArchiveGap(since=since, message=f"the archiver is stuck: see kubectl logs {name}")
+        text = (
+            "the archiver is no longer ready, and may have stopped up to three minutes after that "
+            f"time. Check its machine, and kubectl logs {name}"
+        )
+        return ArchiveGap(since=since, message=text)
     unavailable = _unavailable_since(deployment) or time_text(now)
     since = known.since if known else unavailable
     last = last_termination(pods, "lastState")
