@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from tests.e2e import minio
-from tests.e2e.kubectl import E2EError, NotYetError, hold, timeout_flag, wait_until
+from tests.e2e.kubectl import E2EError, hold, timeout_flag
 from tests.e2e.raft_cluster import RaftCluster, is_ready
 from tests.e2e.runbook import Runbook
 from tests.e2e.scenario import Scenario
@@ -39,6 +39,7 @@ from tests.e2e.scenarios.steps import (
     require_in,
     require_same_members,
     wait_changed,
+    wait_degraded,
     wait_value,
 )
 from tests.e2e.suite import CLUSTERS_NAMESPACE, DISASTER_NAMESPACE, Suite
@@ -79,11 +80,11 @@ def machine_drained(suite: Suite) -> None:
         try:
             runbook.run_next(NODE=machine)
             demo.wait_condition("Paused", "True", seconds=60)
-            _wait_degraded(demo, pod)
+            wait_degraded(demo, pod)
             demo.patch_spec(paused=False)
-            _wait_degraded(demo, f"{pod} is not replaced for now")
+            wait_degraded(demo, f"{pod} is not replaced for now")
             hold(2 * _REPLACE_AFTER_SECONDS)  # time for a faulty operator to act
-            _wait_degraded(demo, f"{pod} is not replaced for now")
+            wait_degraded(demo, f"{pod} is not replaced for now")
             require_drain_refused(suite, other)
         finally:
             suite.kubectl("uncordon", other)
@@ -119,7 +120,7 @@ def machine_returns(suite: Suite) -> None:
             wait_machine_down(suite, machine)
             with _timed(suite, "the archiver moved after NotReady"):
                 wait_value("the archiver works on another machine", has_moved, True, 90)
-            _wait_degraded(demo, f"{pod} cannot run")
+            wait_degraded(demo, f"{pod} cannot run")
         except E2EError:
             suite.client.stop_load()
             raise
@@ -296,15 +297,6 @@ def _never_replaced(demo: RaftCluster, replace_after: str | None = None) -> Iter
         demo.patch_spec(nodeFailure={"replaceAfter": None})
     require_equal("the claims", claims(), before)
     require_same_members(demo, members)
-
-
-def _wait_degraded(demo: RaftCluster, text: str) -> None:
-    def require_text() -> None:
-        message = demo.wait_condition("Degraded", "True", seconds=60)["message"]
-        if text not in message:
-            raise NotYetError(message)
-
-    wait_until(f"Degraded says {text!r}", require_text, seconds=60)
 
 
 @contextmanager

@@ -7,10 +7,8 @@ from tests.e2e.kubectl import (
     CommandError,
     E2EError,
     JsonObject,
-    NotYetError,
     hold,
     restricted_pod,
-    wait_until,
 )
 from tests.e2e.raft_cluster import RaftCluster
 from tests.e2e.scenario import Scenario
@@ -24,6 +22,7 @@ from tests.e2e.scenarios.steps import (
     power_controls,
     require_same_members,
     wait_changed,
+    wait_degraded,
     wait_replaced,
     wait_value,
 )
@@ -75,9 +74,9 @@ def machine_full(suite: Suite) -> None:
     metadata = {"name": "other", "namespace": demo.namespace}
     suite.kubectl.apply({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec})
     try:
-        _wait_degraded(demo, f"{pod} is not replaced for now: {machine} is running")
+        wait_degraded(demo, f"{pod} is not replaced for now: {machine} is running", seconds=90)
         hold(40)
-        _wait_degraded(demo, "Insufficient cpu")
+        wait_degraded(demo, "Insufficient cpu", seconds=90)
     finally:
         suite.kubectl.delete("pod", "other", *where)
     wait_changed(demo)
@@ -118,7 +117,7 @@ def creation_refused(suite: Suite) -> None:
         try:
             wait_value("the policy is in force", lambda: _is_refused(cluster), True)
             cluster.patch_spec(storage={"size": "2Gi"})
-            _wait_degraded(cluster, _POLICY)
+            wait_degraded(cluster, _POLICY, seconds=90)
             wait_value("the volume's size", lambda: cluster.status()["storageSize"], "2Gi")
             if cluster.stateful_set()["metadata"]["uid"] != uid:
                 raise E2EError("the StatefulSet was deleted")
@@ -152,15 +151,6 @@ def _is_refused(cluster: RaftCluster) -> bool:
     except CommandError as error:
         return _POLICY in error.stderr
     return False
-
-
-def _wait_degraded(cluster: RaftCluster, words: str) -> None:
-    def require_words() -> None:
-        said = cluster.wait_condition("Degraded", "True", seconds=90)["message"]
-        if words not in said:
-            raise NotYetError(said)
-
-    wait_until(f"Degraded says {words!r}", require_words, seconds=90)
 
 
 LONG_SCENARIOS = (

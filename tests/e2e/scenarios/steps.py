@@ -164,6 +164,15 @@ def scale_to(demo: RaftCluster, replicas: int) -> None:
     wait_changed(demo)
 
 
+def wait_degraded(cluster: RaftCluster, words: str, *, seconds: float = 60) -> None:
+    def require_words() -> None:
+        said = cluster.wait_condition("Degraded", "True", seconds=seconds)["message"]
+        if words not in said:
+            raise NotYetError(said)
+
+    wait_until(f"Degraded says {words!r}", require_words, seconds=seconds)
+
+
 def wait_changed(demo: RaftCluster, *, seconds: float = CHANGE_SECONDS) -> None:
     """Wait until the operator has nothing left to do."""
     demo.wait_condition("Progressing", "False", "Settled", seconds=seconds)
