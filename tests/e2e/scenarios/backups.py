@@ -21,7 +21,6 @@ from tests.e2e.scenarios.steps import require_event
 from tests.e2e.suite import CLUSTERS_NAMESPACE, Suite
 
 RESTORE_ACTIONS = ("start-restore",)
-_CLAIM = "backups"
 STORE = "raftkv-e2e-store"  # an S3 server
 _STORE_PORT = 9000
 
@@ -30,19 +29,20 @@ def operator_killed(suite: Suite, *, action: str) -> None:
     """The operator crashes at ``action``, and exactly one cluster is restored."""
     suite.need_operator()
     source = suite.cluster("archived")
-    suite.kubectl.apply(_claim())
-    source.apply(replicas=1, backup={"to": f"pvc://{_CLAIM}"})
+    claim = f"backups-{action}"
+    suite.kubectl.apply(_claim(claim))
+    source.apply(replicas=1, backup={"to": f"pvc://{claim}"})
     source.wait_settled()
     source.put("key", action)
     back_up_now(source)
     cluster = suite.cluster(f"fire-{action}")
     with suite.operator.crashing_at(action):
-        cluster.apply(restore={"from": f"pvc://{_CLAIM}/{source.namespace}/{source.name}"})
+        cluster.apply(restore={"from": f"pvc://{claim}/{source.namespace}/{source.name}"})
     cluster.wait_settled(seconds=120)
     require_restored(cluster, source, {"key": action})
     for used in (source, cluster):
         used.discard()
-    suite.kubectl("delete", "pvc", _CLAIM, "-n", CLUSTERS_NAMESPACE, "--wait=false")
+    suite.kubectl("delete", "pvc", claim, "-n", CLUSTERS_NAMESPACE, "--wait=false")
 
 
 def backed_up_and_restored(suite: Suite) -> None:
@@ -87,8 +87,9 @@ def any_moment_restored(suite: Suite) -> None:
     """Point-in-time recovery from continuous archiving."""
     suite.need_operator()
     cluster, copy = suite.cluster("followed"), suite.cluster("followed-copy")
-    suite.kubectl.apply(_claim())
-    backup = {"to": f"pvc://{_CLAIM}", "continuous": True}
+    claim = "backups-followed"  # its own, because an earlier scenario's may still be terminating
+    suite.kubectl.apply(_claim(claim))
+    backup = {"to": f"pvc://{claim}", "continuous": True}
     cluster.apply(replicas=1, backup=backup)
     cluster.wait_settled()
     cluster.wait_condition("BackedUp", "True", "Verified", seconds=180)
@@ -101,14 +102,14 @@ def any_moment_restored(suite: Suite) -> None:
     gone = ("wait", "--for=delete", "pod", "-l", archive, "-n", cluster.namespace)
     suite.kubectl(*gone, timeout_flag(60), seconds=70)
 
-    folder = f"pvc://{_CLAIM}/{cluster.namespace}/{cluster.name}"
+    folder = f"pvc://{claim}/{cluster.namespace}/{cluster.name}"
     before = strftime("%Y-%m-%dT%H:%M:%SZ", gmtime(moment))
     copy.apply(replicas=1, restore={"from": folder, "before": before})
     copy.wait_settled(seconds=120)
     require_restored(copy, cluster, {"key": "good"})
     for used in (cluster, copy):
         used.discard()
-    suite.kubectl("delete", "pvc", _CLAIM, "-n", CLUSTERS_NAMESPACE, "--wait=false")
+    suite.kubectl("delete", "pvc", claim, "-n", CLUSTERS_NAMESPACE, "--wait=false")
 
 
 def _require_later(seconds: float) -> None:
@@ -183,11 +184,11 @@ def require_restored(cluster: RaftCluster, source: RaftCluster, expected: dict[s
         raise E2EError("two clusters have one id")
 
 
-def _claim() -> JsonObject:
+def _claim(name: str) -> JsonObject:
     return {
         "apiVersion": "v1",
         "kind": "PersistentVolumeClaim",
-        "metadata": {"name": _CLAIM, "namespace": CLUSTERS_NAMESPACE},
+        "metadata": {"name": name, "namespace": CLUSTERS_NAMESPACE},
         "spec": {
             "accessModes": ["ReadWriteOnce"],
             "resources": {"requests": {"storage": "64Mi"}},
