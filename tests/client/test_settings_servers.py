@@ -78,12 +78,12 @@ def test_every_process_of_uvicorn_follows_a_change(raftkv_client, tmp_path, flag
     assert "Traceback" not in log.read_text()
 
 
-async def test_only_settings_and_caches_may_block_an_event_loop(raftkv_server):
-    """An application factory runs in the server's loop, and is not part of an import."""
+async def test_settings_open_and_close_in_an_event_loop(raftkv_server):
+    """An application factory runs in the server's loop."""
     with SyncClient(raftkv_server.endpoints) as client:
         settings = client.settings("app/", Config).open()
         assert settings.value == Config()
-        with pytest.raises(RuntimeError, match="would block the running event loop"):
-            client.get("app/workers")
+        settings.wait_for(client.put("app/workers", "8").revision)
+        assert settings.value.workers == 8
         settings.close()
         assert settings.state == "closed"

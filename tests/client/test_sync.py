@@ -9,8 +9,9 @@ import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -320,17 +321,57 @@ def test_failed_open_is_retried(client: SyncClient, monkeypatch: pytest.MonkeyPa
         assert client.get_lease(lease.id) is not None
 
 
-def test_use_in_an_event_loop_suggests_the_async_client(client: SyncClient) -> None:
-    async def use() -> None:
-        client.get("a")
+async def test_client_works_in_a_running_event_loop(client: SyncClient) -> None:
+    with client.watch(prefix="a") as watch, client.lock("jobs", 600) as lock:
+        client.put("a1", "fenced", fence=lock.fence)
+        with client.batch() as batch:
+            batch.put("a2", "batched")
+        assert [watch.get().key for _ in range(2)] == [b"a1", b"a2"]
+    assert [item.text for item in client.range("a")] == ["fenced", "batched"]
+    with client.backup() as backup:
+        assert b"batched" in b"".join(backup)
+    assert client.get_lock("jobs") is None
 
-    with pytest.raises(RuntimeError, match=r"use `async with Client\(\.\.\.\)`"):
-        asyncio.run(use())
 
-    async def in_a_thread_of_its_own() -> Any:
-        return await asyncio.to_thread(client.get, "a")
+@pytest.mark.parametrize("is_shared", [True, False])
+async def test_waiting_for_a_task_of_the_blocked_loop_warns(client, is_shared, monkeypatch, caplog):
+    monkeypatch.setattr("raftkv.client.deadlocks._WARN_AFTER_SECONDS", 0.05)
+    held = client.lock("jobs", 600)
 
-    assert asyncio.run(in_a_thread_of_its_own()) is None
+    async def wait() -> None:
+        with held if is_shared else client.lock("jobs", 600):
+            pass
+
+    def end_the_deadlock() -> None:
+        try:
+            until_sync(lambda: "deadlock" in caplog.text)
+        finally:
+            held.release()
+
+    with held:
+        rescue = asyncio.get_running_loop().run_in_executor(None, end_the_deadlock)
+        await asyncio.create_task(wait())
+    await rescue
+    assert "still waiting for the lock 'jobs', which this process holds" in caplog.text
+
+
+def test_own_thread_can_only_release(client: SyncClient) -> None:
+    held = client.acquire_lock("jobs", 600, owner="me")
+    lease = client.grant_lease(600)
+
+    @dataclass
+    class Config:
+        def __post_init__(self) -> None:  # a validator runs in the client's thread
+            for call in (partial(client.get, "a"), client.lock("other").acquire):
+                with pytest.raises(RuntimeError, match="cannot be used in its own thread"):
+                    call()
+            if not released:
+                released.append(client.release_lock("jobs", held.token))
+                released.append(client.revoke_lease(lease.id))
+
+    released = []
+    with client.settings("app/", Config):
+        assert (client.list_locks(), client.list_leases()) == ([], [])
 
 
 def test_client_works_after_a_fork(node) -> None:

@@ -47,7 +47,6 @@ from raftkv.client.errors import ClientError, InvalidSettingsError
 from raftkv.client.locks import Lock
 from raftkv.client.managed_lock import ManagedLock
 from raftkv.client.model import Data, Event, Fence, Item
-from raftkv.client.runtime.home import refuse_running_loop
 from raftkv.client.runtime.loop_thread import LoopThread, call_in_thread
 from raftkv.client.runtime.termination import is_at_exit
 from raftkv.client.runtime.threads import (
@@ -105,6 +104,18 @@ def _signature_of(
     return lambda constructor: constructor
 
 
+def _in_any_thread(
+    method: Callable[Concatenate[Client, Arguments], Coroutine[Any, Any, Result]],
+) -> Callable[Concatenate["SyncClient", Arguments], Result]:
+    """Like `direct`, for a release: a finalizer may run in the client's own thread."""
+
+    @wraps(method)
+    def call(self: "SyncClient", /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Result:
+        return run_here(method(self._process().direct, *args, **kwargs))
+
+    return call
+
+
 def _one_at_a_time(
     method: Callable[Concatenate[Batch, Arguments], Coroutine[Any, Any, Result]],
 ) -> Callable[Concatenate["SyncBatch", Arguments], Result]:
@@ -133,7 +144,6 @@ class SyncBatch:
     __exit__ = _one_at_a_time(Batch.__aexit__)
 
     def __enter__(self) -> Self:
-        refuse_running_loop()
         run_here(self._direct.__aenter__())
         return self
 
@@ -178,9 +188,6 @@ class _CachingBlock(OpenableBlock[Cached]):
     """A cache that reopens itself on first use in a forked process."""
 
     _client: "SyncClient"  # type: ignore[mutable-override]  # only the constructor assigns it
-    # A cache is opened once per process, and reading it never blocks. That makes it useful to async
-    # applications, whose servers may start or fork them inside an event loop.
-    _may_block_loop = True
 
     def __init__(self, client: "SyncClient", inner: Cached) -> None:
         super().__init__(client, inner)
@@ -296,7 +303,6 @@ class SyncBackup:
         self._block = block
 
     def __enter__(self) -> Self:
-        refuse_running_loop()
         self._direct = run_here(self._block.__aenter__())
         # None if the node does not know the size in advance.
         self.size_bytes = self._direct.size_bytes
@@ -355,7 +361,8 @@ class SyncClient:
     """The blocking client. A whole program can share one instance, even at module level.
 
     It is thread-safe and can be used after a fork. It connects on the first call and closes at
-    exit, on `close`, or at the end of a ``with`` block.
+    exit, on `close`, or at the end of a ``with`` block. Where an event loop is running, as in a
+    notebook, its calls block that loop.
     """
 
     @_signature_of(Client)
@@ -423,14 +430,14 @@ class SyncClient:
     lease = _factory(Client.lease, SyncLease)
     grant_lease = direct(Client.grant_lease)
     keep_lease_alive = direct(Client.keep_lease_alive)
-    revoke_lease = direct(Client.revoke_lease, may_block_loop=True)
+    revoke_lease = _in_any_thread(Client.revoke_lease)
     get_lease = direct(Client.get_lease)
     list_leases = direct(Client.list_leases)
 
     lock = _factory(Client.lock, SyncLock)
     acquire_lock = direct(Client.acquire_lock)
     keep_lock_alive = direct(Client.keep_lock_alive)
-    release_lock = direct(Client.release_lock, may_block_loop=True)
+    release_lock = _in_any_thread(Client.release_lock)
     get_lock = direct(Client.get_lock)
     list_locks = direct(Client.list_locks)
 
@@ -495,7 +502,9 @@ class SyncClient:
     @property
     def _direct(self) -> Client:
         """The client whose calls run on their caller's thread."""
-        return self._process().direct
+        process = self._process()
+        process.thread.refuse_own_thread()
+        return process.direct
 
     @property
     def _thread(self) -> LoopThread:

@@ -11,7 +11,6 @@ from inspect import signature, unwrap
 from types import GenericAlias, TracebackType
 from typing import (
     Any,
-    ClassVar,
     Concatenate,
     Generic,
     ParamSpec,
@@ -24,7 +23,6 @@ from typing import (
 from raftkv.client.client import Client
 from raftkv.client.feed import Feed
 from raftkv.client.runtime.clock import monotonic
-from raftkv.client.runtime.home import refuse_running_loop
 from raftkv.client.runtime.loop_thread import HeldBlock, LoopThread
 from raftkv.client.runtime.threads import ClosedError, native_lock
 from raftkv.client.transport.blocking import run_here
@@ -53,15 +51,11 @@ def declare_result(wrapper: Callable[..., object], result: object) -> None:
 
 def direct(
     method: Callable[Concatenate[Inner, Arguments], Coroutine[Any, Any, Result]],
-    *,
-    may_block_loop: bool = False,
 ) -> Callable[Concatenate[_Direct[Inner], Arguments], Result]:
     """Wrap a coroutine method as a method that runs on its caller's thread."""
 
     @wraps(method)
     def call(self: _Direct[Inner], /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Result:
-        if not may_block_loop:
-            refuse_running_loop()
         return run_here(method(self._direct, *args, **kwargs))
 
     return call
@@ -77,7 +71,6 @@ def direct_iterator(
     def iterate(
         self: _Direct[Inner], /, *args: Arguments.args, **kwargs: Arguments.kwargs
     ) -> Iterator[Result]:
-        refuse_running_loop()
         values: AsyncGenerator[Result, None] = unbound(self._direct, *args, **kwargs)
         try:
             while True:
@@ -121,8 +114,6 @@ def blocking(
 class BlockWrapper(Generic[Block]):
     """A blocking wrapper around an async context manager."""
 
-    # Whether the block may be entered inside a task of the application. Any may be left there.
-    _may_block_loop: ClassVar[bool] = False
     # Whether the open block has an effect even if the program no longer refers to it. It then
     # keeps the client from being garbage-collected, which would end it.
     _works_unattended = False
@@ -139,7 +130,7 @@ class BlockWrapper(Generic[Block]):
 
     def _enter(self, thread: LoopThread, block: AbstractAsyncContextManager[Any]) -> None:
         kept = self if self._works_unattended else None
-        held = HeldBlock(thread, block, may_block_loop=self._may_block_loop, keeps_alive=kept)
+        held = HeldBlock(thread, block, keeps_alive=kept)
         try:
             held.enter()
             self._held = held  # only now, because another thread may have been inside the block

@@ -64,8 +64,6 @@ class SyncCampaign(OpenableBlock[Campaign]):
     It belongs to the process that opens it, which may be a worker forked after it was created.
     """
 
-    # Servers start and stop an application inside their event loop, when it has nothing else to do.
-    _may_block_loop = True
     _works_unattended = True
 
     def __init__(self, client: ThreadOwner, create: Callable[[], Campaign]) -> None:

@@ -1,9 +1,7 @@
 """Ensures that a client is used only in the event loop and process that opened it (its `Home`)."""
 
 import asyncio
-import inspect
 import os
-import threading
 from collections.abc import AsyncGenerator, Callable, Coroutine
 from functools import wraps
 from types import TracebackType
@@ -28,10 +26,6 @@ _FORKED: Final = (
 _FORKED_THREAD: Final = (
     "this object was created before the process was forked and belongs to the parent; create a"
     " new one from the same SyncClient in this process"
-)
-_IN_A_LOOP: Final = (
-    "a SyncClient would block the running event loop; in async functions and notebooks use"
-    " `async with Client(...)`, which has the same methods with `await`"
 )
 
 
@@ -120,33 +114,6 @@ class ThreadHome(Home):
     def check(self) -> None:
         if self._process != os.getpid():
             raise RuntimeError(_FORKED_THREAD)
-
-
-def refuse_running_loop() -> None:
-    """Raise RuntimeError if a blocking call would stall a task of the application.
-
-    A running loop alone is no reason: Playwright's blocking API leaves one in the calling thread.
-    """
-    loop = asyncio._get_running_loop()  # noqa: SLF001
-    if loop is None or asyncio.current_task(loop) is None:
-        return
-    # Under eventlet, all green threads see the loop that one of them runs.
-    is_ours = getattr(loop, "_thread_id", None) in (None, threading.get_ident())
-    if is_ours and not _is_importing():
-        raise RuntimeError(_IN_A_LOOP)
-
-
-def _is_importing() -> bool:
-    """Return whether the caller is module-level code that the current coroutine is importing.
-
-    uvicorn's workers import the application inside their event loop. An import blocks it anyway.
-    """
-    frame = inspect.currentframe()
-    while frame is not None and not frame.f_code.co_flags & inspect.CO_COROUTINE:
-        if frame.f_code.co_filename == "<frozen importlib._bootstrap>":
-            return True
-        frame = frame.f_back
-    return False
 
 
 class LoopBound:

@@ -17,7 +17,7 @@ from typing_extensions import override
 
 from raftkv.client.errors import LeaseLostError
 from raftkv.client.runtime.clock import monotonic
-from raftkv.client.runtime.home import ThreadHome, refuse_running_loop
+from raftkv.client.runtime.home import ThreadHome
 from raftkv.client.runtime.threads import (
     POLL_SECONDS,
     ClosedError,
@@ -105,11 +105,9 @@ class LoopThread:
         self.wait(task, task.outcome)
         return task.outcome.result()
 
-    def submit(
-        self, start: Callable[[], Coroutine[Any, Any, Result]], *, may_block_loop: bool = False
-    ) -> "LoopTask[Result]":
+    def submit(self, start: Callable[[], Coroutine[Any, Any, Result]]) -> "LoopTask[Result]":
         """Start a coroutine in the loop without waiting for it."""
-        self.check_caller(may_block_loop=may_block_loop)
+        self.check_caller()
         task = LoopTask(start, self._opened(), self._tasks)
         try:
             task.start()
@@ -118,15 +116,17 @@ class LoopThread:
             raise
         return task
 
-    def check_caller(self, *, may_block_loop: bool) -> None:
+    def check_caller(self) -> None:
         """Raise RuntimeError if the calling thread cannot wait for this one."""
         self.check_process()
-        if not may_block_loop:
-            refuse_running_loop()
-        if self._thread_id == _thread_id():
-            raise RuntimeError("a SyncClient cannot be used in its own thread, as by a validator")
+        self.refuse_own_thread()
         if self._is_closed:
             raise ClosedError
+
+    def refuse_own_thread(self) -> None:
+        """Raise RuntimeError in this thread, where a blocking call would stop all renewals."""
+        if self._thread_id == _thread_id():
+            raise RuntimeError("a SyncClient cannot be used in its own thread, as by a validator")
 
     def wait(self, task: "LoopTask[Any]", outcome: Future[Any]) -> None:
         """Wait for ``outcome``, which ``task`` produces. Cancel the task if interrupted."""
@@ -266,7 +266,6 @@ class HeldBlock(Generic[Entered]):
         thread: LoopThread,
         block: AbstractAsyncContextManager[Entered],
         *,
-        may_block_loop: bool = False,
         keeps_alive: object = None,
     ) -> None:
         self._kept_alive = keeps_alive
@@ -276,7 +275,6 @@ class HeldBlock(Generic[Entered]):
         self._exited = asyncio.Event()
         self._has_failed = False
         self._task: LoopTask[None] | None = None
-        self._may_block_loop = may_block_loop
 
     @property
     def is_open(self) -> bool:
@@ -290,7 +288,7 @@ class HeldBlock(Generic[Entered]):
         return self._task is not None and self._task.outcome.done() and self.is_open
 
     def enter(self) -> Entered:
-        self._task = self._thread.submit(self._hold, may_block_loop=self._may_block_loop)
+        self._task = self._thread.submit(self._hold)
         self._thread.wait(self._task, self._entered)
         return self._entered.result()
 
@@ -309,7 +307,7 @@ class HeldBlock(Generic[Entered]):
             return
         self._has_failed = has_failed
         try:
-            self._thread.check_caller(may_block_loop=True)  # a release is never refused
+            self._thread.check_caller()
             self._task.call_soon(self._exited.set)
             self._thread.wait(self._task, self._task.outcome)
             self._task.outcome.result()
