@@ -1,6 +1,7 @@
 """`watch`, `txn`, `lease`, `lock`, and options that need a full server."""
 
 import json
+import shlex
 import signal
 import subprocess
 from pathlib import Path
@@ -312,6 +313,30 @@ def test_a_lost_lock_ends_the_command(node) -> None:
         _, stderr = process.communicate(timeout=WAIT_SECONDS)
         assert process.returncode == 1
     assert "the lock 'jobs' was lost, and the command was stopped" in stderr
+
+
+def test_a_limit_runs_the_command_under_a_free_permit(node) -> None:
+    raftkv("lock", "acquire", "jobs/semaphore/0", "--ttl", "1h")
+    script = f'echo "$RAFTKV_LOCK_NAME"; {shlex.join(RAFTKV)} put k v >/dev/null && exit 7'
+    done = lock("jobs", "--limit", "2", "--ttl", "1h", "sh", "-c", script)
+    assert (done.returncode, done.stdout, done.stderr) == (7, "jobs/semaphore/1\n", "")
+    assert any("X-RaftKV-Fence" in request.headers for request in node.relay.requests)
+    assert list(lock_tokens(node)) == ["jobs/semaphore/0"]
+
+
+@pytest.mark.parametrize(
+    ("options", "code", "says"),
+    [
+        (("--limit", "1", "--wait", "0"), 4, "no permit of the semaphore 'jobs' is available"),
+        (("--limit", "1", "--wait", "100ms"), 4, "no permit of the semaphore 'jobs' is available"),
+        (("--limit", "0"), 2, "0 is not in the range 1<=x<=1000"),
+        (("--limit", "2", "--owner", "me"), 2, "--owner cannot be used with --limit"),
+    ],
+)
+def test_a_limit_that_admits_nobody(node, options: tuple[str, ...], code: int, says: str) -> None:
+    raftkv("lock", "acquire", "jobs/semaphore/0", "--ttl", "1h")
+    done = raftkv("lock", "jobs", *options, "--", "true")
+    assert (done.exit_code, says in done.stderr) == (code, True), done.stderr
 
 
 def test_a_lock_that_is_held_exits_with_4(node) -> None:

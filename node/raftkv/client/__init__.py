@@ -52,12 +52,14 @@ ONE LOCK
 `transport.lock_waits` has a place for it. `keepalive.KeptAlive` then renews it until it is released
 or lost, or the client closes (`runtime.home.Home.finish`). `SyncLock` and elections use all that
 through `managed_lock`. The requests are in `lock_calls`, and `overrides` shows them to a subclass.
+`semaphores` builds on several locks.
 """
 
 from raftkv.client.backup import Backup
 from raftkv.client.batch import Batch, Writer
 from raftkv.client.blocking.coordination import SyncLease, SyncLock, SyncRegistration
 from raftkv.client.blocking.elections import SyncCampaign, SyncElection, SyncObserver, SyncTerm
+from raftkv.client.blocking.semaphores import SyncSemaphore
 from raftkv.client.cache import Cache, CacheState
 from raftkv.client.client import Client
 from raftkv.client.elections import Campaign, Election, Observer, Term
@@ -98,6 +100,7 @@ from raftkv.client.model import (
 )
 from raftkv.client.registrations import Registration
 from raftkv.client.runtime.threads import ClosedError
+from raftkv.client.semaphores import Semaphore
 from raftkv.client.settings import LiveSettings
 from raftkv.client.sync import (
     SyncBackup,
@@ -166,6 +169,7 @@ __all__ = [
     "PutResult",
     "Registration",
     "RequestFailedError",
+    "Semaphore",
     "StaleCacheError",
     "SyncBackup",
     "SyncBatch",
@@ -178,6 +182,7 @@ __all__ = [
     "SyncLock",
     "SyncObserver",
     "SyncRegistration",
+    "SyncSemaphore",
     "SyncTerm",
     "SyncTxn",
     "SyncWatch",

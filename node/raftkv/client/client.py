@@ -4,6 +4,7 @@ from raftkv.client.backup import BackupCalls
 from raftkv.client.batch import BatchCalls
 from raftkv.client.cluster import ClusterCalls
 from raftkv.client.elections import ElectionCalls
+from raftkv.client.semaphores import SemaphoreCalls
 from raftkv.client.settings import SettingsCalls
 
 
@@ -11,6 +12,7 @@ class Client(
     SettingsCalls,
     BatchCalls,
     ElectionCalls,
+    SemaphoreCalls,
     ClusterCalls,
     BackupCalls,
 ):

@@ -1,5 +1,6 @@
 """The requests for locks. `raftkv.client.locks` adds the object that waits and renews."""
 
+import base64
 from collections.abc import Awaitable, Callable, Hashable
 from functools import partial
 from math import inf
@@ -21,6 +22,7 @@ from raftkv.client.model import LockInfo
 from raftkv.client.overrides import OwnRequest, own_request
 from raftkv.client.protocol.grants import Grant, Grants
 from raftkv.client.protocol.requests import CallKind, Request
+from raftkv.client.protocol.responses import Response
 from raftkv.client.protocol.wire import bytes_fields, decode, duration, segment, to_name
 from raftkv.client.transport.lock_waits import Place
 from raftkv.quantities import parse_seconds
@@ -30,6 +32,7 @@ _LAST_SECONDS: Final = 1.25
 # A client with a longer timeout than the default expects a slower link, and gets up to this.
 _LAST_SECONDS_MAX: Final = 5.0
 _CHECK_RETRY_SECONDS: Final = 0.5
+_PAGE_MAX: Final = 1000
 
 
 class LockRequests(NamedTuple):
@@ -270,19 +273,25 @@ class ManualLockCalls(ClientBase):
     async def _get_lock(
         self, name: str, retry_seconds: float | None, seconds_left: float = inf
     ) -> LockInfo | None:
+        response = await self._read_for_wait(_path(name), {}, retry_seconds, seconds_left)
+        try:
+            return decode(response, _LockBody).info()
+        except NotFoundError:
+            return None
+
+    async def _read_for_wait(
+        self, path: str, query: dict[str, str], retry_seconds: float | None, seconds_left: float
+    ) -> Response:
         request = Request(
             "GET",
-            _path(name),
+            path,
+            query,
             has_deadline=True,
             retry_seconds=retry_seconds,
             kind=CallKind.CONTROL,
             timeout_seconds=self._timeout_with(seconds_left),
         )
-        response = await self._read(request)
-        try:
-            return decode(response, _LockBody).info()
-        except NotFoundError:
-            return None
+        return await self._read(request)
 
     async def list_locks(self) -> list[LockInfo]:
         """Return all held locks, sorted by name."""
@@ -295,6 +304,24 @@ class ManualLockCalls(ClientBase):
             if page.next_cursor is None:
                 return found
             query = {"cursor": segment(page.next_cursor)}
+
+    async def _list_locks_under(
+        self, prefix: str, page_size: int, seconds_left: float
+    ) -> list[LockInfo]:
+        """Return the held locks whose names continue ``prefix``, without reading all others."""
+        found: list[LockInfo] = []
+        start = checked_bytes("name", prefix)  # a cursor is the name after which a page starts
+        cursor: str | None = base64.urlsafe_b64encode(start).rstrip(b"=").decode()
+        while cursor is not None:
+            query = {"cursor": segment(cursor), "limit": str(min(page_size, _PAGE_MAX))}
+            response = await self._read_for_wait(
+                "/v1/locks", query, _CHECK_RETRY_SECONDS, seconds_left
+            )
+            page = decode(response, _LocksBody)
+            under = [lock for each in page.locks if (lock := each.info()).name.startswith(prefix)]
+            found += under
+            cursor = page.next_cursor if 0 < len(under) == len(page.locks) else None
+        return found
 
 
 def _path(name: str) -> str:

@@ -273,6 +273,19 @@ def checked_label(label: str | None, owner: str | None) -> str | None:
     return label
 
 
+def checked_lock_options(given: LockOptions) -> LockOptions:
+    wait_seconds = given.wait_seconds
+    if wait_seconds is not None and wait_seconds != inf:
+        wait_seconds = checked_wait("wait_seconds", wait_seconds)
+    return LockOptions(
+        checked_seconds("ttl_seconds", given.ttl_seconds),
+        wait_seconds,
+        None if given.owner is None else checked_text("owner", given.owner),
+        checked_label(given.label, given.owner),
+        given.cancel_on_loss,
+    )
+
+
 class LockCalls(ManualLockCalls):
     """Acquire, renew and release locks."""
 
@@ -307,17 +320,9 @@ class LockCalls(ManualLockCalls):
             cancel_on_loss: if the lock is lost, cancel an ``async with`` block, and raise
                 `LockLostError` when any block exits. If False, check ``is_lost`` instead.
         """
-        if wait_seconds is not None and wait_seconds != inf:
-            wait_seconds = checked_wait("wait_seconds", wait_seconds)
         name = checked_text("name", name)
-        options = LockOptions(
-            checked_seconds("ttl_seconds", ttl_seconds),
-            wait_seconds,
-            None if owner is None else checked_text("owner", owner),
-            checked_label(label, owner),
-            cancel_on_loss,
-        )
-        return self._create_lock(self._lock_class, name, options)
+        options = LockOptions(ttl_seconds, wait_seconds, owner, label, cancel_on_loss)
+        return self._create_lock(self._lock_class, name, checked_lock_options(options))
 
     def _create_lock(self, kind: type[AnyLock], name: str, options: LockOptions) -> AnyLock:
         fail_fast = self._transport.context.fail_fast

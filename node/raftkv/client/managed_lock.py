@@ -78,5 +78,16 @@ def lending_lease(lock: Lock) -> Iterator[str]:
         lock._requests.grants.discard(grant)
 
 
+@contextmanager
+def as_queue(lock: Lock) -> Iterator[Lock]:
+    """Use a lock that only orders waiters. It protects no work, so nobody awaits its release."""
+    lock._key = object()  # its wait is never a deadlock: its holder is waiting too
+    try:
+        yield lock
+    finally:
+        if lock.locked():
+            lock._end_hold()
+
+
 def note_expiry(lock: Lock) -> None:
     lock._lose(LockLostError(f"the lock {lock.name!r} has expired or was revoked"))

@@ -41,6 +41,7 @@ from raftkv.client.blocking.coordination import (
     SyncRegistration,
 )
 from raftkv.client.blocking.elections import SyncElection
+from raftkv.client.blocking.semaphores import SyncSemaphore
 from raftkv.client.cache import Cache, CacheState, Contents, check_callback
 from raftkv.client.client import Client
 from raftkv.client.errors import ClientError, InvalidSettingsError
@@ -440,6 +441,7 @@ class SyncClient:
     release_lock = _in_any_thread(Client.release_lock)
     get_lock = direct(Client.get_lock)
     list_locks = direct(Client.list_locks)
+    semaphore = _factory(Client.semaphore, SyncSemaphore)
 
     register = _factory(Client.register, SyncRegistration)
     election = _factory(Client.election, SyncElection)

@@ -23,8 +23,9 @@ from raftkv.cli.support.printing import (
 from raftkv.cli.support.quantity_types import duration
 from raftkv.cli.support.session import Session
 from raftkv.cli.support.streams import OutputFormat
-from raftkv.client import Client, LockInfo, RequestFailedError
+from raftkv.client import Client, Lock, LockInfo, RequestFailedError, Semaphore
 from raftkv.client.locks import checked_label, unique_owner
+from raftkv.client.semaphores import LIMIT_MAX
 
 _HEADER: Final = ("lock", "token", "owner", "remaining (s)", "waiting")
 
@@ -101,6 +102,7 @@ def lock_group() -> None:
 
     \b
         raftkv lock nightly-report -- ./report.sh
+        raftkv lock exports --limit 3 -- ./export.sh
         raftkv lock list
 
     `raftkv lock NAME -- COMMAND` is short for `raftkv lock run NAME -- COMMAND`. Use the long form
@@ -116,6 +118,12 @@ def lock_group() -> None:
     type=duration(),
     help="How long to wait for the lock before exiting with 4.  [default: no limit]",
 )
+@click.option(
+    "--limit",
+    type=click.IntRange(1, LIMIT_MAX),
+    metavar="N",
+    help="Use the semaphore NAME instead, which admits N holders at a time.",
+)
 @_ttl
 @_label
 @_owner
@@ -126,6 +134,7 @@ def run_command(
     name: str,
     command: tuple[str, ...],
     wait: float | None,
+    limit: int | None,
     ttl: float,
     label: str | None,
     owner: str | None,
@@ -145,15 +154,27 @@ def run_command(
     If the lock is lost, all its processes get SIGTERM, then SIGKILL after 1 s. Outside Linux, that
     reaches only its process group. Only fenced writes are safe: a paused command may resume after
     another client has acquired the lock.
+
+    With --limit, the lock is one of the semaphore's permits, such as NAME/semaphore/0. A semaphore
+    and a lock of the same name do not exclude each other.
     """
+    if limit is not None and owner is not None:
+        raise click.UsageError("--owner cannot be used with --limit; use --label")
+
+    def block(client: Client) -> Lock | Semaphore:
+        if limit is None:
+            return client.lock(
+                name, ttl, wait_seconds=wait, label=label, owner=owner, cancel_on_loss=False
+            )
+        return client.semaphore(
+            name, limit, ttl_seconds=ttl, wait_seconds=wait, label=label, cancel_on_loss=False
+        )
 
     async def call(client: Client) -> JobResult:
         if session.connect_seconds:  # waiting for the lock would retry a wrong address forever
             with suppress(RequestFailedError):
                 await client.get_lock(name)
-        async with client.lock(
-            name, ttl, wait_seconds=wait, label=label, owner=owner, cancel_on_loss=False
-        ) as lock:
+        async with block(client) as lock:
             variables = {
                 "RAFTKV_LOCK_NAME": lock.name,
                 "RAFTKV_LOCK_TOKEN": str(lock.token),
@@ -164,14 +185,15 @@ def run_command(
         survivors = job.survivors and f", but this may still be running: {job.survivors}"
         if job.code is None:
             raise CommandError(
-                f"the lock {name!r} was lost, and the command was stopped{survivors}"
+                f"the lock {lock.name!r} was lost, and the command was stopped{survivors}"
             )
         if lock.is_lost:
             raise CommandError(
-                f"the lock {name!r} was lost before the command exited with {job.code}{survivors}"
+                f"the lock {lock.name!r} was lost before the command exited with"
+                f" {job.code}{survivors}"
             )
         if survivors:
-            print_note(f"Note: the lock {name!r} was released{survivors}")
+            print_note(f"Note: the lock {lock.name!r} was released{survivors}")
         return job
 
     with suppress(KeyboardInterrupt):

@@ -240,6 +240,7 @@ def _listed(lock: LockInfo) -> ListedLock:
 
 
 def _name_at(cursor: str) -> bytes:
+    """Decode a cursor. Its format must stay, because the client builds one for each semaphore."""
     try:
         if cursor.isascii() and "%" not in cursor:
             return take.key_of_base64url(cursor)

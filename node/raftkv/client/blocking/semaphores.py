@@ -1,0 +1,51 @@
+"""Blocking semaphores."""
+# ruff: noqa: SLF001
+
+import threading
+from types import TracebackType
+from typing import Final
+
+from raftkv.client.blocking.blocks import ThreadOwner
+from raftkv.client.blocking.coordination import SyncLock
+from raftkv.client.deadlocks import find_call_site
+from raftkv.client.open_permits import OpenPermits
+from raftkv.client.runtime.loop_thread import HeldBlock
+from raftkv.client.semaphores import Semaphore
+
+# gevent may replace `get_ident` after this import.
+_open: Final = OpenPermits[SyncLock](lambda: threading.get_ident())  # noqa: PLW0108
+
+
+class SyncSemaphore:
+    """A blocking `Semaphore`: ``with client.semaphore("jobs", limit=3) as permit``.
+
+    The permit is a `SyncLock`, and the block is that lock's block. Threads can share one object,
+    also after a fork, and each gets its own permit.
+    """
+
+    def __init__(self, client: ThreadOwner, inner: Semaphore) -> None:
+        self._client = client
+        self._inner = inner
+        self.name = inner.name
+        self.limit = inner.limit
+
+    def __enter__(self) -> SyncLock:
+        site, thread = find_call_site(), self._client._thread
+        _open.warn_of_deadlock(self)
+        held = HeldBlock(thread, self._inner._copy_for_thread(thread.client))
+        try:
+            permit = SyncLock(self._client, held.enter())
+            permit._thread, permit._held = thread, held
+            _open.add(permit, self, site)  # this also keeps the client from being collected
+        except BaseException:
+            held.abandon()
+            raise
+        return permit
+
+    def __exit__(
+        self,
+        error_type: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        _open.pop(self, find_call_site()).__exit__(error_type, error, traceback)
