@@ -125,6 +125,39 @@ def test_invalid_value_names_its_key(model, stored):
     assert "hunter2" not in str(caught.value)
 
 
+@dataclass
+class Pool:
+    size: int = 1
+    ports: dict[int, bool] = field(default_factory=dict)
+
+
+@pytest.mark.parametrize("decorate", [dataclass, pydantic.dataclasses.dataclass])
+@pytest.mark.parametrize(
+    ("stored", "key"),
+    [
+        ({"flags/a": b"on", "flags/b.c": b"hunter2", "flags/d": b"hunter2"}, "flags/b.c"),
+        ({"flags": b'{"a": true, "b": "hunter2"}'}, "flags/b"),
+        ({"pools/a/size": b"2", "pools/b/size": b"hunter2"}, "pools/b/size"),
+        (
+            {"pools/a/ports/1": b"on", "pools/a/ports/2": b"?", "pools/b/ports/1": b"?"},
+            "pools/a/ports/2",
+        ),
+        ({"pools/a/ports/80": b"on", "pools/a/ports/http": b"on"}, "pools/a/ports/http"),
+        ({"rules": b'[{"a": 1}, {"b": 2, "c": "hunter2"}]'}, "rules/1/c"),
+    ],
+)
+def test_invalid_entry_of_a_dict_names_its_key(decorate, stored, key):
+    @decorate
+    class Config:
+        flags: dict[str, bool] = field(default_factory=lambda: {"z": True})
+        pools: dict[str, Pool] = field(default_factory=dict)
+        rules: list[dict[str, int]] = field(default_factory=list)
+
+    with pytest.raises(ValueError, match=rf"^{key}(/\[key\])?: ") as caught:
+        parse_settings(Config, stored)
+    assert "hunter2" not in str(caught.value)
+
+
 def test_pydantic_aliases_and_extra_keys():
     class Strict(pydantic.BaseModel, extra="forbid"):
         max_size: int = pydantic.Field(alias="maxSize")
@@ -175,6 +208,12 @@ async def test_invalid_settings_at_start_raise_unless_there_is_a_default(client)
     async with client.settings("app/", Range, default=Range(0)) as settings:
         assert settings.value == Range(0)
         assert settings.validation_error is not None
+
+
+async def test_missing_key_gets_the_models_default_rather_than_the_given_one(client):
+    await client.put("app/low", "1")
+    async with client.settings("app/", Range, default=Range(0, 99)) as settings:
+        assert settings.value == Range(1, 10)
 
 
 async def test_start_from_the_default_during_an_outage(tmp_path):

@@ -7,11 +7,8 @@ as it is, and a `list` field parses JSON. msgspec or pydantic then converts and 
 import json
 from collections.abc import Mapping
 from contextlib import suppress
-from pathlib import PurePath
 from types import NoneType
 from typing import Any, Literal, TypeVar
-
-import msgspec
 
 from raftkv.client.binding.scalars import read_scalar
 from raftkv.client.binding.types import (
@@ -28,6 +25,7 @@ from raftkv.client.binding.types import (
     options_of,
     origin_of,
 )
+from raftkv.client.binding.validation import describe, validate
 from raftkv.text_files import decode_text
 
 Model = TypeVar("Model")
@@ -60,15 +58,12 @@ def parse_settings(model: type[Model], stored: _Keys) -> tuple[Model, frozenset[
         # A pydantic validator that runs before the conversion may expect text, as from a variable.
         with suppress(Exception, SystemExit):
             return _parse(model, stored, _Reader(converts_text=False))
-        raise ValueError(_describe(error)) from None
+        raise ValueError(describe(error)) from None
 
 
 def _parse(model: type[Model], stored: _Keys, reader: "_Reader") -> tuple[Model, frozenset[str]]:
     data = reader.folder(options_of(model), stored, "", None)
-    validator = getattr(model, "__pydantic_validator__", None)
-    if validator is not None:
-        return validator.validate_python(data), frozenset(reader.unknown)
-    return msgspec.convert(data, model, strict=False, dec_hook=_to_path), frozenset(reader.unknown)
+    return validate(model, data), frozenset(reader.unknown)
 
 
 class _Reader:
@@ -266,19 +261,3 @@ def _options_of_all(fields: list[Field]) -> list[Annotation]:
 def _member_options(options: list[Annotation], name: str) -> list[Annotation]:
     fields = (field for each in options if has_fields(each) for field in fields_of(class_of(each)))
     return _options_of_all([f for f in fields if name in f.names]) or entry_options(options)
-
-
-def _to_path(kind: type, value: object) -> object:
-    if isinstance(value, kind):  # part of a default
-        return value
-    if issubclass(kind, PurePath) and isinstance(value, str):
-        return kind(value)
-    raise NotImplementedError(f"fields of type {kind.__name__} are not supported")
-
-
-def _describe(error: BaseException) -> str:
-    """Describe a validation error. pydantic's own text would put the values into logs."""
-    if not hasattr(error, "errors"):
-        return str(error) or type(error).__name__
-    problems = error.errors()
-    return "; ".join(f"{'/'.join(map(str, each['loc']))}: {each['msg']}" for each in problems)

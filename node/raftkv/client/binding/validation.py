@@ -1,0 +1,90 @@
+"""Validates parsed settings with pydantic or msgspec, and names the key that is at fault."""
+
+import re
+from bisect import bisect_left
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import PurePath
+from typing import Any, Final, TypeVar
+
+import msgspec
+
+Model = TypeVar("Model")
+
+# msgspec leaves out the keys of dicts: "Expected `int`, got `str` - at `$.pools[...].size`". If the
+# key itself is invalid, the message ends in "at `key` in `$.pools`".
+_MESSAGE: Final = re.compile(
+    r"(?P<problem>.*) - at (?P<in_key>`key` in )?`\$(?P<path>.*)`", re.DOTALL
+)
+_STEP: Final = re.compile(r"\[(?:\d+|\.\.\.)\]|\.[^.\[]+")
+_ENTRY: Final = "[...]"
+
+
+def validate(model: type[Model], data: object) -> Model:
+    validator = getattr(model, "__pydantic_validator__", None)
+    if validator is not None:
+        validated: Model = validator.validate_python(data)
+        return validated
+    try:
+        return _convert(model, data)
+    except msgspec.ValidationError as error:
+        raise ValueError(_with_entry(str(error), model, data)) from None
+
+
+def describe(error: BaseException) -> str:
+    """Describe a validation error. pydantic's own text would put the values into logs."""
+    if not hasattr(error, "errors"):
+        return str(error) or type(error).__name__
+    problems = error.errors()
+    return "; ".join(f"{'/'.join(map(str, each['loc']))}: {each['msg']}" for each in problems)
+
+
+def _convert(model: type[Model], data: object) -> Model:
+    return msgspec.convert(data, model, strict=False, dec_hook=_to_path)
+
+
+def _with_entry(message: str, model: type, data: object) -> str:
+    """Rewrite a message about a dict as "pools/web/size: Expected `int`, got `str`"."""
+
+    def fails(candidate: object) -> bool:
+        try:
+            _convert(model, candidate)
+        except Exception as error:  # noqa: BLE001 - a validator can raise anything
+            return str(error) == message
+        return False
+
+    if found := _MESSAGE.fullmatch(message):
+        steps = _STEP.findall(found["path"]) + [_ENTRY] * bool(found["in_key"])
+        if _ENTRY in steps:
+            with suppress(LookupError, TypeError, AttributeError):  # the path leads into a default
+                return f"{'/'.join(_locate(data, steps, fails))}: {found['problem']}"
+    return message
+
+
+def _locate(data: Any, steps: list[str], fails: Callable[[object], bool]) -> list[str]:  # noqa: ANN401
+    """Return the names along ``steps``. ``fails`` tries a substitute for ``data``."""
+    if not steps:
+        return []
+    step, *rest = steps
+    if step == _ENTRY:
+        # Validation stops at the first invalid entry, so that ends the shortest failing prefix.
+        items = list(data.items())
+        at = bisect_left(range(len(items)), True, key=lambda last: fails(dict(items[: last + 1])))
+        name, data = items[at][0], dict([items[at]])
+    else:
+        name = step[1:] if step.startswith(".") else int(step[1:-1])
+
+    def fails_with(part: object) -> bool:
+        substitute = data.copy()
+        substitute[name] = part
+        return fails(substitute)
+
+    return [str(name), *_locate(data[name], rest, fails_with)]
+
+
+def _to_path(kind: type, value: object) -> object:
+    if isinstance(value, kind):  # part of a default
+        return value
+    if issubclass(kind, PurePath) and isinstance(value, str):
+        return kind(value)
+    raise NotImplementedError(f"fields of type {kind.__name__} are not supported")
