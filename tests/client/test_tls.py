@@ -1,10 +1,12 @@
 """Certificate verification and TLS error messages."""
 
 import gc
+import shutil
 import subprocess
 import sys
 import warnings
 from contextlib import closing
+from functools import partial
 from http.client import HTTPSConnection
 from pathlib import Path
 
@@ -13,6 +15,7 @@ import uvloop
 from click.testing import CliRunner
 
 from raftkv.cli.main import main
+from raftkv.cli.support.session import Session
 from raftkv.client import Client, OutcomeUnknownError, SyncClient, UnreachableError, ssl_context
 from tests.client.support import served_routes, skippable_clock, tls_flags
 from tests.support.certificates import Authority, Issued, be_strict
@@ -57,6 +60,49 @@ async def test_trusted_node_is_accepted(ours: Authority, mine: Issued, mutual_no
     async with Client([mutual_node.url], ssl=context, timeout_seconds=60) as client:
         await client.put(b"k", b"v")
     assert (mutual_node.get("k"), mutual_node.revision) == (b"v", before + 1)
+
+
+@pytest.fixture
+def from_environment(ours: Authority, mutual_node, tmp_path: Path, monkeypatch) -> Issued:
+    """The files in RAFTKV_CERT and RAFTKV_KEY, which hold an expired certificate."""
+    expired = ours.issue("application", days=-1)
+    monkeypatch.setenv("RAFTKV_ENDPOINTS", mutual_node.url)
+    for name, path in (("CACERT", ours.cert), ("CERT", expired.cert), ("KEY", expired.key)):
+        monkeypatch.setenv(f"RAFTKV_{name}", str(path))
+    return expired
+
+
+def test_new_connections_use_the_latest_usable_certificate(
+    ours: Authority, mine: Issued, from_environment: Issued, caplog
+) -> None:
+    with SyncClient(timeout_seconds=60, prefer_leader=False) as client:
+        with SyncClient(timeout_seconds=0.5) as impatient, pytest.raises(UnreachableError):
+            impatient.get("k")
+        assert ours.issue("application") == from_environment
+        client.put("k", "v")
+
+        for damage in (partial(shutil.copy, mine.key), Path.unlink):
+            damage(from_environment.key)
+            caplog.clear()
+            for _ in range(2):
+                client.close()  # the next call needs a new connection
+                assert client.get("k").text == "v"
+            assert caplog.text.count("keeping the previous certificates") == 1
+
+
+def test_command_uses_a_certificate_that_is_renewed_while_it_runs(
+    ours: Authority, from_environment: Issued, mutual_node, monkeypatch
+) -> None:
+    create_client = Session.client
+
+    def renew_after_creating(*arguments, **options):
+        client = create_client(*arguments, **options)
+        ours.issue("application")
+        return client
+
+    monkeypatch.setattr(Session, "client", renew_after_creating)
+    assert CliRunner().invoke(main, ["put", "k", "v", "--timeout", "60s"]).exit_code == 0
+    assert mutual_node.get("k") == b"v"
 
 
 PATCHED_LATER = """

@@ -10,6 +10,7 @@ from typing import Final, TypeVar, cast
 
 from raftkv.client.model import Fence, IfMatch
 from raftkv.client.protocol.origin import Origin, parse_endpoint
+from raftkv.client.tls import TlsFiles
 
 Part = TypeVar("Part")
 
@@ -145,9 +146,9 @@ def _is_url(value: object) -> bool:
     return "yarl" in sys.modules and isinstance(value, sys.modules["yarl"].URL)
 
 
-def checked_ssl(value: object) -> ssl_module.SSLContext | bool | None:
+def checked_ssl(value: object) -> ssl_module.SSLContext | TlsFiles | bool | None:
     """Validate the ``ssl`` argument. False accepts any certificate, and True the system's CAs."""
-    if value is None or isinstance(value, bool):
+    if value is None or isinstance(value, bool | TlsFiles):  # the command line passes files
         return value
     # Since the context was created, gevent or truststore may have replaced its class.
     if isinstance(value, type) or not hasattr(value, "wrap_bio"):

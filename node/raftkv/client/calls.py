@@ -17,7 +17,7 @@ from raftkv.client.arguments import (
     checked_seconds,
     checked_ssl,
 )
-from raftkv.client.defaults import default_endpoints, default_ssl, default_token
+from raftkv.client.defaults import default_endpoints, default_tls_files, default_token
 from raftkv.client.errors import ClientError
 from raftkv.client.model import Fence
 from raftkv.client.protocol.grants import Grant
@@ -80,7 +80,7 @@ class ClientBase:
                 A string may list several, separated by commas. If omitted, the client is
                 configured like the command line: from RAFTKV_ENDPOINTS (by default the nodes of
                 `raftkv local`), RAFTKV_TOKEN, RAFTKV_TOKEN_FILE, RAFTKV_CACERT, RAFTKV_CERT and
-                RAFTKV_KEY.
+                RAFTKV_KEY. If the last three files are renewed, new connections use them.
             token: a bearer token. Defaults to the file ``token`` in /var/run/raftkv, if it exists.
             ssl: the TLS context for https endpoints, see `ssl_context`. By default the system's
                 CAs and the mounted CA are trusted.
@@ -97,12 +97,12 @@ class ClientBase:
         Raises:
             TypeError, ValueError: an argument is invalid.
         """
-        is_from_environment = endpoints is None
+        is_from_environment, tls = endpoints is None, checked_ssl(ssl)
         if endpoints is None:
             # Credentials from the environment must not be sent to explicitly given endpoints.
             endpoints = default_endpoints()
             token = default_token() if token is None else token
-            ssl = default_ssl() if ssl is None else ssl
+            tls = default_tls_files() if tls is None else tls
         identity = find_identity()
         is_known = identity is not None and identity.has_ca
         context = Context(
@@ -110,7 +110,7 @@ class ClientBase:
             identity=identity,
             timeout_seconds=checked_seconds("timeout_seconds", timeout_seconds),
             token=None if token is None else checked_header("token", token),
-            tls=checked_ssl(ssl),
+            tls=tls,
             cluster_id=None if cluster_id is None else checked_header("cluster_id", cluster_id),
             fail_fast=fail_fast,
             is_from_environment=is_from_environment,

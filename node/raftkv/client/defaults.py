@@ -1,12 +1,11 @@
 """Default client configuration, read from the same environment variables as the CLI."""
 
 import os
-import ssl
 from pathlib import Path
 from typing import Final
 
 from raftkv.client.arguments import ArgumentError
-from raftkv.client.tls import ssl_context
+from raftkv.client.tls import TlsFiles
 from raftkv.text_files import BYTE_ORDER_MARK, decode_text
 
 #: The nodes of `raftkv local`.
@@ -37,10 +36,10 @@ def default_token() -> str | None:
     return token
 
 
-def default_ssl() -> ssl.SSLContext | None:
-    """Return a TLS context from RAFTKV_CACERT, RAFTKV_CERT and RAFTKV_KEY, if any is set."""
+def default_tls_files() -> TlsFiles | None:
+    """Return the files in RAFTKV_CACERT, RAFTKV_CERT and RAFTKV_KEY, if any is set."""
     cacert, cert, key = map(_path, ("RAFTKV_CACERT", "RAFTKV_CERT", "RAFTKV_KEY"))
-    return ssl_context(cacert=cacert, cert=cert, key=key) if cacert or cert or key else None
+    return TlsFiles(cacert, cert, key) if cacert or cert or key else None
 
 
 def _variable(name: str) -> str:

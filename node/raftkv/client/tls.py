@@ -1,7 +1,12 @@
 """TLS configuration for clients."""
 
+import logging
 import ssl
 from pathlib import Path
+from stat import S_ISREG
+from typing import Final
+
+_log: Final = logging.getLogger("raftkv.client")
 
 
 def ssl_context(
@@ -32,3 +37,37 @@ def ssl_context(
         except (OSError, ssl.SSLError) as error:
             raise ValueError(f"cannot load {cert} and its private key: {error}") from None
     return context
+
+
+class TlsFiles:
+    """The arguments of `ssl_context`, for files that may be renewed while the program runs."""
+
+    def __init__(self, cacert: Path | None, cert: Path | None, key: Path | None) -> None:
+        """Raise ValueError if a file is unreadable or invalid."""
+        self._paths = [path and path.absolute() for path in (cacert, cert, key)]
+        self._versions = self._read_versions()
+        self._context = ssl_context(cacert=cacert, cert=cert, key=key)
+
+    def context(self) -> ssl.SSLContext:
+        """Return the context for a new connection: that of the latest files that were usable."""
+        if (versions := self._read_versions()) != self._versions:
+            cacert, cert, key = self._paths
+            try:
+                # A new context, because a failed load would leave the previous one without a key.
+                self._context = ssl_context(cacert=cacert, cert=cert, key=key)
+            except ValueError as error:
+                _log.warning("%s; keeping the previous certificates", error)
+            self._versions = versions
+        return self._context
+
+    def _read_versions(self) -> list[object]:
+        return [path and _version_of(path) for path in self._paths]
+
+
+def _version_of(path: Path) -> object:
+    try:
+        status = path.stat()
+    except OSError:
+        return None
+    # A pipe, as from `--key <(command)`, can be read only once.
+    return S_ISREG(status.st_mode) and (status.st_ino, status.st_mtime_ns, status.st_size)

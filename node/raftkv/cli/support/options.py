@@ -1,11 +1,11 @@
 """The options that the client commands share."""
 
 import os
-import ssl as ssl_module
 from collections.abc import Callable
 from functools import wraps
 from pathlib import Path
-from typing import Final
+from ssl import SSLContext
+from typing import Final, cast
 
 import click
 from click.core import ParameterSource
@@ -14,12 +14,10 @@ from typing_extensions import override
 from raftkv.cli.support.quantity_types import duration
 from raftkv.cli.support.session import Session
 from raftkv.cli.support.streams import OutputFormat, is_terminal
-from raftkv.client import (
-    Fence,
-    ssl_context,
-)
+from raftkv.client import Fence
 from raftkv.client.defaults import LOCAL_ENDPOINTS
 from raftkv.client.protocol.origin import parse_endpoint
+from raftkv.client.tls import TlsFiles
 from raftkv.client.transport.identity import find_identity
 from raftkv.text_files import BYTE_ORDER_MARK, decode_text
 
@@ -138,11 +136,12 @@ def _token(token: str | None, token_file: Path | None) -> str | None:
     return token
 
 
-def _ssl(cacert: Path | None, cert: Path | None, key: Path | None) -> ssl_module.SSLContext | None:
+def _ssl(cacert: Path | None, cert: Path | None, key: Path | None) -> SSLContext | None:
     if cacert is None and cert is None and key is None:
         return None
     try:
-        return ssl_context(cacert=cacert, cert=cert, key=key)
+        # The client takes these in place of a context, and loads them again if they are renewed.
+        return cast("SSLContext", TlsFiles(cacert, cert, key))
     except ValueError as error:
         raise click.BadParameter(str(error)) from None
 

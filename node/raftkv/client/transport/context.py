@@ -11,7 +11,7 @@ from raftkv.client.protocol.origin import Origin
 from raftkv.client.protocol.responses import Response
 from raftkv.client.protocol.slots import Slots
 from raftkv.client.runtime.threads import native_lock
-from raftkv.client.tls import ssl_context
+from raftkv.client.tls import TlsFiles, ssl_context
 from raftkv.client.transport.identity import Identity
 from raftkv.client.transport.isolation import Guard
 from raftkv.client.transport.sockets import Resolver
@@ -26,7 +26,7 @@ class Context:
         *,
         timeout_seconds: float,
         token: str | None,
-        tls: ssl.SSLContext | bool | None,
+        tls: ssl.SSLContext | TlsFiles | bool | None,
         cluster_id: str | None,
         fail_fast: bool,
         identity: Identity | None,
@@ -63,8 +63,10 @@ class Context:
 
     def tls(self) -> ssl.SSLContext:
         """Return the TLS context. It is created on first use, because loading the CAs is slow."""
+        if isinstance(given := self._tls, TlsFiles):
+            return given.context()
         # gevent and truststore replace the class `ssl.SSLContext`, so it cannot be used for this.
-        if not ((given := self._tls) is None or isinstance(given, bool)):
+        if not (given is None or isinstance(given, bool)):
             return given
         context = unverified_tls() if given is False else ssl_context()
         with self._lock:
