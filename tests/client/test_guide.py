@@ -1,13 +1,16 @@
 """The samples in docs/client.md run as written."""
 
+import asyncio
 import inspect
 import json
 import os
 import re
 import shlex
 import shutil
+import signal
 import stat
 import subprocess
+import sys
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -17,6 +20,7 @@ import pytest
 
 import raftkv.client
 from raftkv.client import AccessError, Client, Event, RequestFailedError, SyncClient, compare, op
+from tests.client.support import run
 from tests.support.cluster import COMMAND
 
 DOCS = Path(__file__).parents[2] / "docs"
@@ -27,21 +31,37 @@ SAMPLES = re.findall(r"^```python\n(.*?)^```", GUIDE, re.DOTALL | re.MULTILINE)
 
 @pytest.mark.long
 @pytest.mark.process
-def test_samples_run(raftkv_client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("is_in_loop", [False, True], ids=["script", "notebook"])
+def test_samples_run(
+    raftkv_client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_in_loop: bool
+) -> None:
     monkeypatch.chdir(tmp_path)
     assert len(SAMPLES) > 8
     names: dict[str, Any] = {}
-    umask = os.umask(0o022)
-    try:
+
+    def run_samples() -> None:
         for number, sample in enumerate(SAMPLES):
             if sample != LOGIN:  # it needs users, so it has its own test
                 exec(compile(sample, f"<sample {number}>", "exec"), names)
+
+    async def run_as_cells() -> None:  # Jupyter's kernel runs them in a task
+        run_samples()
+        raftkv_client.put("greeting", "again")
+        await names["main"]()
+
+    umask = os.umask(0o022)
+    try:
+        if is_in_loop:
+            asyncio.run(run_as_cells())
+        else:
+            run_samples()
     finally:
         os.umask(umask)
         names["client"].close()
     assert raftkv_client.count() > 1000
     assert raftkv_client.get("log").text == "one line\norder 7\n"
     assert raftkv_client.get("report").text == "done"
+    assert raftkv_client.get("exports/7").text == "done"
     assert (tmp_path / "store.backup").stat().st_size > 1000
     assert stat.S_IMODE((tmp_path / "store.backup").stat().st_mode) == 0o600
 
@@ -65,6 +85,81 @@ def test_a_watch_that_crashes_inside_a_revision_resumes_without_a_loss(raftkv_cl
         with pytest.raises(InterruptedError):
             names["follow"](saved[-1], partial(handle, crash_at), saved.append)
     assert handled == ["first", "a", *"abcde"]
+
+
+WITH_A_THREAD = """
+async def serve_with_jobs(serve, job):
+    async with Client() as leader:
+        election = leader.election("leader/jobs")
+        async with election.campaign(lambda term: asyncio.to_thread(job, term)):
+            await serve()
+"""
+TERMINATED_DURING_A_JOB = """
+import asyncio, time
+from contextlib import suppress
+from raftkv.client import Client, ConditionFailedError, SyncClient
+
+client = SyncClient(timeout_seconds=60)
+{sample}
+
+def job(term):
+    print("started", flush=True)
+    while not term.is_over:
+        time.sleep(0.01)
+    print("terminated", flush=True)
+    input()
+    with suppress(ConditionFailedError):
+        client.put("job", "done", fence=term.fence)
+
+asyncio.run(serve_with_jobs(asyncio.Event().wait, job))
+"""
+
+
+@pytest.mark.long
+@pytest.mark.process
+@pytest.mark.parametrize("is_safe", [True, False])
+def test_sigterm_during_a_job_hands_over_early_only_without_the_safe_form(
+    raftkv_client, is_safe: bool
+) -> None:
+    sample = next(each for each in SAMPLES if "serve_with_jobs" in each)
+    program = TERMINATED_DURING_A_JOB.format(sample=sample if is_safe else WITH_A_THREAD)
+    successor = raftkv_client.lock("leader/jobs")
+    with subprocess.Popen(
+        [sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+    ) as leader:
+        try:
+            assert leader.stdout.readline() == "started\n"
+            leader.send_signal(signal.SIGTERM)
+            assert leader.stdout.readline() == "terminated\n"
+            assert successor.acquire(timeout=2 if is_safe else 60) != is_safe
+            leader.communicate("\n", timeout=60)
+        finally:
+            leader.kill()
+    assert (raftkv_client.get("job") is not None) == is_safe
+    if is_safe:
+        assert leader.returncode == 128 + signal.SIGTERM
+        assert raftkv_client.get_lock("leader/jobs") is None
+
+
+@pytest.mark.process
+def test_exit_handler_that_is_registered_after_the_client_still_has_its_locks(node) -> None:
+    program = """
+        import atexit, threading
+        holding, exiting = threading.Event(), threading.Event()
+
+        def work():
+            with client.lock("jobs", 600) as lock:
+                holding.set()
+                exiting.wait()
+                client.put("job", "done", fence=lock.fence)
+
+        worker = threading.Thread(target=work, daemon=True)
+        atexit.register(lambda: (exiting.set(), worker.join()))
+        worker.start()
+        holding.wait()
+        """
+    assert run(node, program) == (0, "", "")
+    assert node.get("job") == b"done"
 
 
 @pytest.mark.process
