@@ -1,6 +1,7 @@
 """Certificate verification and TLS error messages."""
 
 import gc
+import logging
 import shutil
 import subprocess
 import sys
@@ -88,6 +89,18 @@ def test_new_connections_use_the_latest_usable_certificate(
                 client.close()  # the next call needs a new connection
                 assert client.get("k").text == "v"
             assert caplog.text.count("keeping the previous certificates") == 1
+
+
+def test_logging_handler_can_use_the_client_while_the_files_are_unusable(
+    ours: Authority, from_environment: Issued, monkeypatch
+) -> None:
+    ours.issue("application")
+    with SyncClient(timeout_seconds=60, prefer_leader=False) as client:
+        handler = logging.Handler()
+        handler.emit = lambda _record: client.increment("warnings")
+        monkeypatch.setattr(logging.getLogger("raftkv.client"), "handlers", [handler])
+        from_environment.key.unlink()
+        assert client.get("warnings").text == "1"
 
 
 def test_command_uses_a_certificate_that_is_renewed_while_it_runs(

@@ -51,13 +51,13 @@ class TlsFiles:
     def context(self) -> ssl.SSLContext:
         """Return the context for a new connection: that of the latest files that were usable."""
         if (versions := self._read_versions()) != self._versions:
+            self._versions = versions  # first, because a logging handler may use the client
             cacert, cert, key = self._paths
             try:
                 # A new context, because a failed load would leave the previous one without a key.
                 self._context = ssl_context(cacert=cacert, cert=cert, key=key)
             except ValueError as error:
                 _log.warning("%s; keeping the previous certificates", error)
-            self._versions = versions
         return self._context
 
     def _read_versions(self) -> list[object]:
