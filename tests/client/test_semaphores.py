@@ -284,17 +284,19 @@ async def test_waiting_for_ones_own_permits_warns(client, sync, caplog):
     async with client.semaphore("jobs", 1):
         with pytest.raises(LockHeldError):
             await asyncio.create_task(take(client.semaphore("jobs", 1, wait_seconds=0.01)))
+        with pytest.raises(LockHeldError):
+            await take(client.semaphore("jobs", 1, wait_seconds=0))
         assert "semaphore 'jobs'" not in caplog.text
         with pytest.raises(LockHeldError):
             await take(client.semaphore("jobs", 1, wait_seconds=0.01))
-        assert "already holds all permits of the semaphore 'jobs'" in caplog.text
+        assert "the semaphore 'jobs' is a deadlock" in caplog.text
 
     async def block_the_loop():
         take_blocking(sync.semaphore("cells", 1, wait_seconds=0.01))
 
     with sync.semaphore("cells", 1), pytest.raises(LockHeldError):
         await asyncio.create_task(block_the_loop())
-    assert "already holds all permits of the semaphore 'cells'" in caplog.text
+    assert "the semaphore 'cells' is a deadlock" in caplog.text
 
 
 # ---- a permit is a lock ---------------------------------------------------------------------
@@ -351,9 +353,21 @@ def test_forked_child_takes_its_own_permit_and_leaves_the_parents(node):
 # ---- which permit a block releases ----------------------------------------------------------
 
 
-def test_generators_release_their_own_permits_in_any_thread(sync, node):
+class Wrapper:
+    def __init__(self, inner):
+        self._inner = inner
+
+    def __enter__(self):
+        return self._inner.__enter__()
+
+    def __exit__(self, *error):
+        return self._inner.__exit__(*error)
+
+
+@pytest.mark.parametrize("wrap", [lambda semaphore: semaphore, Wrapper], ids=["plain", "wrapped"])
+def test_generators_release_their_own_permits_in_any_thread(sync, caplog, wrap):
     """FastAPI runs the two halves of a dependency in arbitrary threads of a pool."""
-    semaphore = sync.semaphore("jobs", 3, ttl_seconds=600)
+    semaphore = wrap(sync.semaphore("jobs", 3, ttl_seconds=600, wait_seconds=0.01))
 
     def dependency():
         with semaphore as permit:
@@ -361,6 +375,9 @@ def test_generators_release_their_own_permits_in_any_thread(sync, node):
 
     generators = [dependency() for _ in range(3)]
     permits = [next(each) for each in generators]
+    with pytest.raises(LockHeldError):
+        next(dependency())
+    assert "deadlock" not in caplog.text
     with ThreadPoolExecutor(1) as pool:
         pool.submit(next, generators[1], None).result()
     assert [permit.locked() for permit in permits] == [True, False, True]
@@ -369,31 +386,38 @@ def test_generators_release_their_own_permits_in_any_thread(sync, node):
     generators[2].close()
 
 
-async def test_exit_stacks_of_several_tasks_release_their_own_permits(client):
-    semaphore, permits = client.semaphore("jobs", 3, ttl_seconds=600), asyncio.Queue()
-
-    async def work():
-        async with AsyncExitStack() as stack:
-            await permits.put(await stack.enter_async_context(semaphore))
-            await asyncio.Event().wait()
-
-    started = [(asyncio.create_task(work()), await permits.get()) for _ in range(3)]
-    for task, permit in started:
-        assert permit.locked()
-        task.cancel()
-        await asyncio.wait([task])
-        assert not permit.locked()
-
-
-def test_another_thread_can_leave_a_block_only_if_that_is_unambiguous(sync):
+def test_exit_stacks_release_their_own_permits_in_any_order_and_thread(sync):
     semaphore = sync.semaphore("jobs", 3, ttl_seconds=600)
-    with ThreadPoolExecutor(1) as pool, ExitStack() as stack:
-        first = stack.enter_context(semaphore)
+    stacks = [ExitStack() for _ in range(3)]
+    permits = [stack.enter_context(semaphore) for stack in stacks]
+    stacks[0].close()
+    assert [permit.locked() for permit in permits] == [False, True, True]
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(stacks[1].pop_all().close).result()
+    assert [permit.locked() for permit in permits] == [False, False, True]
+    stacks[2].close()
+
+
+async def test_async_exit_stacks_release_their_own_permits_in_any_order_and_task(client):
+    semaphore = client.semaphore("jobs", 3, ttl_seconds=600)
+    stacks = [AsyncExitStack() for _ in range(2)]
+    permits = [await stack.enter_async_context(semaphore) for stack in stacks]
+    async with semaphore as own:
+        await stacks[0].aclose()
+        assert [permit.locked() for permit in (*permits, own)] == [False, True, True]
+        await asyncio.create_task(stacks[1].aclose())
+        assert [permit.locked() for permit in (*permits, own)] == [False, False, True]
+
+
+def test_direct_exit_in_another_thread_works_only_if_it_is_unambiguous(sync):
+    semaphore = sync.semaphore("jobs", 3, ttl_seconds=600)
+    with ThreadPoolExecutor(1) as pool:
+        first = semaphore.__enter__()
         with semaphore as second:
-            error = pool.submit(semaphore.__exit__, None, None, None).exception()
-            assert "holds no permit of the semaphore 'jobs'" in str(error)
+            error = pool.submit(Wrapper(semaphore).__exit__, None, None, None).exception()
+            assert "it is unknown which permit of the semaphore 'jobs'" in str(error)
             assert (first.locked(), second.locked()) == (True, True)
-        pool.submit(stack.close).result()
+        pool.submit(Wrapper(semaphore).__exit__, None, None, None).result()
         assert not first.locked()
 
 

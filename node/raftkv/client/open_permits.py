@@ -1,18 +1,26 @@
 """Remembers which permit each open block of a semaphore holds.
 
-Python does not say which `__enter__` an `__exit__` belongs to, and the blocks of a shared object
-end in any order. A ``with`` statement calls both from one frame, even if its generator has moved to
-another thread meanwhile. Other callers, such as an `ExitStack`, are recognized by task and thread.
+The blocks of a shared object end in any order and in any thread, and `__exit__` gets no argument
+that identifies one. But a ``with`` statement or an `ExitStack` loads `__exit__` just before it
+calls `__enter__`, and keeps what it has loaded. So each load returns a method with a new ticket,
+and the next `__enter__` files its permit under that ticket.
+
+A wrapper that calls both methods itself has no ticket. It gets the block that was entered from the
+nearest function that is still running, which is the one with the wrapper's own ``with`` statement.
 """
 
+import asyncio
 import logging
-import threading
-from collections.abc import Callable
-from typing import Final, Generic, NamedTuple, Protocol, TypeVar
+from collections.abc import Callable, Iterator
+from contextvars import ContextVar
+from functools import wraps
+from types import FrameType, MethodType
+from typing import Concatenate, Final, Generic, NamedTuple, ParamSpec, Protocol, TypeVar
 
 from raftkv.client.deadlocks import CallSite
 
 _log: Final = logging.getLogger("raftkv.client")
+_loaded_ticket: Final[ContextVar[object]] = ContextVar("raftkv_ticket", default=None)
 
 
 class _Permit(Protocol):
@@ -26,53 +34,85 @@ class _Semaphore(Protocol):
 
 class _Block(NamedTuple):
     semaphore: _Semaphore
+    ticket: object
     site: CallSite
-    thread: int
-    runner: object
+    frames: frozenset[FrameType]
+    loop: object  # the running one, if the semaphore blocks it while it waits
 
 
 Permit = TypeVar("Permit", bound=_Permit)
+Owner = TypeVar("Owner")
+Result = TypeVar("Result")
+Arguments = ParamSpec("Arguments")
+
+
+class _TicketDescriptor(NamedTuple):
+    method: Callable[..., object]
+
+    def __get__(self, instance: object, _owner: type | None = None) -> Callable[..., object]:
+        _loaded_ticket.set(ticket := object())
+
+        @wraps(self.method)
+        def call(semaphore: object, /, *args: object) -> object:
+            return self.method(semaphore, ticket, *args)
+
+        return call if instance is None else MethodType(call, instance)
+
+
+def with_ticket(
+    method: Callable[Concatenate[Owner, object, Arguments], Result],
+) -> Callable[Concatenate[Owner, Arguments], Result]:
+    """Decorate an `__exit__` so that it gets the ticket as its first argument."""
+    return _TicketDescriptor(method)  # type: ignore[return-value]
 
 
 class OpenPermits(Generic[Permit]):
     """The permits of this process. Any thread can use it."""
 
-    def __init__(self, current_runner: Callable[[], object]) -> None:
-        """``current_runner`` identifies what a wait suspends: a task, or a whole thread."""
-        self._current_runner = current_runner
+    def __init__(self, *, is_blocking: bool) -> None:
+        self._is_blocking = is_blocking
         self._blocks: dict[Permit, _Block] = {}  # oldest first
 
-    def add(self, permit: Permit, semaphore: _Semaphore, site: CallSite) -> None:
-        self._blocks[permit] = _Block(
-            semaphore, site, threading.get_ident(), self._current_runner()
-        )
-
-    def pop(self, semaphore: _Semaphore, site: CallSite) -> Permit:
-        """Remove and return the permit of the block that ``site`` is leaving."""
-        blocks = {
-            p: block for p, block in self._blocks.copy().items() if block.semaphore is semaphore
-        }
-        caller = (threading.get_ident(), site.task)
-        own = [p for p, block in blocks.items() if block.site.frame is site.frame] or [
-            p for p, block in blocks.items() if (block.thread, block.site.task) == caller
+    def begin(self, semaphore: _Semaphore, site: CallSite, wait_seconds: float | None) -> _Block:
+        """Describe a block before its wait, and warn if that wait cannot succeed."""
+        loop = asyncio._get_running_loop() if self._is_blocking else None  # noqa: SLF001
+        block = _Block(semaphore, _loaded_ticket.get(), site, frozenset(_frames(site)), loop)
+        _loaded_ticket.set(None)
+        waiting_for_us = [
+            permit
+            for permit, other in self._blocks.copy().items()
+            if other.semaphore.name == semaphore.name
+            and (other.site.is_waiting_for_us or (loop is not None and other.loop is loop))
+            and permit.locked()
         ]
+        if wait_seconds != 0 and len(waiting_for_us) >= semaphore.limit:
+            _log.warning(
+                "waiting for the semaphore %r is a deadlock: this task or thread holds all permits",
+                semaphore.name,
+            )
+        return block
+
+    def add(self, block: _Block, permit: Permit) -> None:
+        self._blocks[permit] = block
+
+    def pop(self, semaphore: _Semaphore, ticket: object, site: CallSite) -> Permit:
+        """Remove and return the permit of the block that ``site`` is leaving."""
+        blocks = [each for each in self._blocks.copy().items() if each[1].semaphore is semaphore]
+        own = [permit for permit, block in blocks if block.ticket is ticket]
+        for frame in _frames(site):
+            own = own or [permit for permit, block in blocks if frame in block.frames]
         if not own and len(blocks) != 1:
             raise RuntimeError(
-                f"this task or thread holds no permit of the semaphore {semaphore.name!r}. To leave"
-                " a block elsewhere, give it a semaphore object of its own"
+                f"it is unknown which permit of the semaphore {semaphore.name!r} to release: use a"
+                " with statement, an ExitStack, or one semaphore object for each block"
             )
-        permit = (own or list(blocks))[-1]
+        permit = own[-1] if own else blocks[0][0]
         del self._blocks[permit]
         return permit
 
-    def warn_of_deadlock(self, semaphore: _Semaphore) -> None:
-        """Warn if the caller is about to wait for permits that it holds itself."""
-        key = (semaphore.name, self._current_runner())
-        blocks = self._blocks.copy().items()
-        held = sum((each.semaphore.name, each.runner) == key and p.locked() for p, each in blocks)
-        if held >= semaphore.limit:
-            _log.warning(
-                "this task or thread already holds all permits of the semaphore %r, so waiting for"
-                " another is a deadlock unless it has handed one over",
-                semaphore.name,
-            )
+
+def _frames(site: CallSite) -> Iterator[FrameType]:
+    frame = site.frame
+    while frame is not None:
+        yield frame
+        frame = frame.f_back

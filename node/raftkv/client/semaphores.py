@@ -23,7 +23,7 @@ from raftkv.client.deadlocks import find_call_site
 from raftkv.client.errors import ClientError, LockHeldError, LockLostError
 from raftkv.client.locks import Lock, LockCalls, LockOptions, checked_lock_options
 from raftkv.client.managed_lock import as_queue
-from raftkv.client.open_permits import OpenPermits
+from raftkv.client.open_permits import OpenPermits, with_ticket
 
 LIMIT_MAX: Final = 1000
 # The first waiter looks again after a pause, which doubles between these bounds.
@@ -33,7 +33,7 @@ _PAUSE_SECONDS_MAX: Final = 0.2
 _QUEUE_TTL_SECONDS_MAX: Final = 5.0
 
 _log: Final = logging.getLogger("raftkv.client")
-_open: Final = OpenPermits[Lock](asyncio.current_task)
+_open: Final = OpenPermits[Lock](is_blocking=False)
 
 
 class Semaphore:
@@ -53,25 +53,27 @@ class Semaphore:
         self.limit = limit
 
     async def __aenter__(self) -> Lock:
-        site, home = find_call_site(), self._calls._check_loop()
+        block = _open.begin(self, find_call_site(), self._options.wait_seconds)
         permit: Lock
 
         async def acquire() -> None:
             nonlocal permit
             permit = await self._acquire()
 
-        _open.warn_of_deadlock(self)
-        await home.acquisitions.run(acquire)  # closing ends this like the wait for a lock
-        _open.add(permit, self, site)
+        # Closing the client ends this wait as it ends the wait for a lock.
+        await self._calls._check_loop().acquisitions.run(acquire)
+        _open.add(block, permit)
         return permit
 
-    async def __aexit__(
+    @with_ticket
+    async def __aexit__(  # noqa: PLE0302
         self,
+        ticket: object,
         error_type: type[BaseException] | None,
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        await _open.pop(self, find_call_site()).__aexit__(error_type, error, traceback)
+        await _open.pop(self, ticket, find_call_site()).__aexit__(error_type, error, traceback)
 
     def _copy_for_thread(self, calls: LockCalls) -> "Semaphore":
         copy = Semaphore(calls, self.name, self.limit, self._options)

@@ -1,19 +1,17 @@
 """Blocking semaphores."""
 # ruff: noqa: SLF001
 
-import threading
 from types import TracebackType
 from typing import Final
 
 from raftkv.client.blocking.blocks import ThreadOwner
 from raftkv.client.blocking.coordination import SyncLock
 from raftkv.client.deadlocks import find_call_site
-from raftkv.client.open_permits import OpenPermits
+from raftkv.client.open_permits import OpenPermits, with_ticket
 from raftkv.client.runtime.loop_thread import HeldBlock
 from raftkv.client.semaphores import Semaphore
 
-# gevent may replace `get_ident` after this import.
-_open: Final = OpenPermits[SyncLock](lambda: threading.get_ident())  # noqa: PLW0108
+_open: Final = OpenPermits[SyncLock](is_blocking=True)
 
 
 class SyncSemaphore:
@@ -30,22 +28,24 @@ class SyncSemaphore:
         self.limit = inner.limit
 
     def __enter__(self) -> SyncLock:
-        site, thread = find_call_site(), self._client._thread
-        _open.warn_of_deadlock(self)
+        block = _open.begin(self, find_call_site(), self._inner._options.wait_seconds)
+        thread = self._client._thread
         held = HeldBlock(thread, self._inner._copy_for_thread(thread.client))
         try:
             permit = SyncLock(self._client, held.enter())
             permit._thread, permit._held = thread, held
-            _open.add(permit, self, site)  # this also keeps the client from being collected
+            _open.add(block, permit)  # this also keeps the client from being collected
         except BaseException:
             held.abandon()
             raise
         return permit
 
-    def __exit__(
+    @with_ticket
+    def __exit__(  # noqa: PLE0302
         self,
+        ticket: object,
         error_type: type[BaseException] | None,
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        _open.pop(self, find_call_site()).__exit__(error_type, error, traceback)
+        _open.pop(self, ticket, find_call_site()).__exit__(error_type, error, traceback)
