@@ -152,7 +152,7 @@ simulate: $(DEV) ## simulate clusters under faults: SEEDS=200
 	$(BIN)/python -m tests.simulation --seeds $(SEEDS) $(SIMULATE_ARGS)
 
 chaos: $(DEV) ## inject faults into real nodes and check all histories: CHAOS_SECONDS=300
-	$(BIN)/python -m pytest -m own_target tests/process/members/test_leader_kills.py tests/process/storage/test_crash_loops.py tests/process/members/test_old_copy.py tests/process/limits/test_overload.py tests/process/limits/test_memory.py tests/client/test_contention.py tests/client/test_waits.py
+	$(BIN)/python -m pytest -m own_target tests/process/members/test_leader_kills.py tests/process/storage/test_crash_loops.py tests/process/members/test_old_copy.py tests/process/limits/test_overload.py tests/process/limits/test_memory.py tests/client/test_contention.py tests/client/test_semaphore_contention.py tests/client/test_waits.py
 	$(BIN)/python -m tests.process.chaos.run --seconds $(CHAOS_SECONDS) --seed $(CHAOS_SEED)
 
 test-disk: $(DEV) ## test full, hanging and failing disks (needs root): three minutes
