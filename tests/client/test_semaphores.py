@@ -34,7 +34,7 @@ from tests.client.support import (
 from tests.process.upgrades.released import released_cluster
 from tests.releases import LATEST
 from tests.support.embedded import embedded_node
-from tests.support.http_relay import refusal
+from tests.support.http_relay import in_turn, refusal
 from tests.support.timing import IS_TIMED
 from tests.support.waiting import until, until_sync
 
@@ -218,7 +218,7 @@ async def test_wait_ends_at_its_deadline(client, node):
     hold_lock(node, PERMITS[0])
     with pytest.raises(LockHeldError, match="no permit"):
         await take(client.semaphore("jobs", 1, wait_seconds=0.05))
-    await until_only(node, PERMITS[0])
+    assert list(lock_tokens(node)) == PERMITS[:1]
 
 
 async def test_waiter_whose_time_is_up_takes_only_a_permit_that_nobody_waits_for(client, node):
@@ -226,6 +226,14 @@ async def test_waiter_whose_time_is_up_takes_only_a_permit_that_nobody_waits_for
     assert await take(client.semaphore("jobs", 2, wait_seconds=0.05)) in PERMITS
     with pytest.raises(LockHeldError, match="no permit"):
         await take(client.semaphore("jobs", 1, wait_seconds=0.05))
+
+
+async def test_waiter_whose_time_is_up_tries_every_free_permit(client, node):
+    hold_lock(node, QUEUE)
+    taken = refusal(409, "lock_held", retryable=False)
+    attempts = in_turn(taken, taken)  # as by others whose time is up too
+    node.relay.faults = lambda request: attempts(request) if request.path[-1].isdigit() else None
+    assert await take(client.semaphore("jobs", 3, wait_seconds=0.05)) in PERMITS
 
 
 async def test_first_waiter_has_a_short_ttl_and_continues_without_the_queue(client, node):

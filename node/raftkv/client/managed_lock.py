@@ -80,7 +80,7 @@ def lending_lease(lock: Lock) -> Iterator[str]:
 
 @contextmanager
 def as_queue(lock: Lock) -> Iterator[Lock]:
-    """Use a lock that only orders waiters. It protects no work, so nobody awaits its release."""
+    """Use a lock that only orders waiters. Leaving starts its release, and does not wait."""
     lock._key = object()  # its wait is never a deadlock: its holder is waiting too
     try:
         yield lock

@@ -99,7 +99,11 @@ class Semaphore:
                 if not await queue.acquire(timeout=seconds):
                     # In a burst, the queue can be slow although there are permits for everyone.
                     return await self._take_permit(is_late=True)
-            return await self._wait_as_first(deadline)
+            permit = await self._wait_as_first(deadline)
+            if permit is None and queue.locked():  # the process may end now, without any cleanup
+                with suppress(LockLostError):
+                    await queue.release()
+            return permit
 
     async def _wait_as_first(self, deadline: float) -> Lock | None:
         """Look for a permit, also through an outage, or raise the last error at ``deadline``."""
@@ -119,15 +123,16 @@ class Semaphore:
             pause_seconds = min(2 * pause_seconds, _PAUSE_SECONDS_MAX)
 
     async def _take_permit(self, seconds: float = inf, *, is_late: bool = False) -> Lock | None:
-        """Enter the block of a free permit. If ``is_late``, leave one for each queued waiter."""
+        """Enter the block of a free permit. If ``is_late``, the queued waiters come first."""
         # One page has the permits, the queue, and another name that shows where they end.
         listed = await self._calls._list_locks_under(self._prefix, self.limit + 2, seconds)
         held = {lock.name: lock for lock in listed}
         names = (f"{self._prefix}{number}" for number in range(self.limit))
         free = [name for name in names if name not in held]
+        queue = held.get(self._queue_name)
+        if is_late and queue is not None and len(free) <= 1 + len(queue.waiters):
+            return None
         SystemRandom().shuffle(free)  # or simultaneous attempts would all collide
-        if is_late and (queue := held.get(self._queue_name)):
-            del free[: 1 + len(queue.waiters)]
         for name in free:
             with suppress(LockHeldError):
                 # Through the class, as `async with` calls it; see `Lock.__init__`.
