@@ -4,13 +4,13 @@ import asyncio
 import contextlib
 import gc
 import inspect
+import logging
 import signal
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 
 import pytest
@@ -355,23 +355,38 @@ async def test_waiting_for_a_task_of_the_blocked_loop_warns(client, is_shared, m
     assert "still waiting for the lock 'jobs', which this process holds" in caplog.text
 
 
-def test_own_thread_can_only_release(client: SyncClient) -> None:
-    held = client.acquire_lock("jobs", 600, owner="me")
-    lease = client.grant_lease(600)
+def test_own_thread_cannot_wait_for_itself(client: SyncClient) -> None:
+    client.put("region", "eu")
 
     @dataclass
     class Config:
         def __post_init__(self) -> None:  # a validator runs in the client's thread
-            for call in (partial(client.get, "a"), client.lock("other").acquire):
-                with pytest.raises(RuntimeError, match="cannot be used in its own thread"):
-                    call()
-            if not released:
-                released.append(client.release_lock("jobs", held.token))
-                released.append(client.revoke_lease(lease.id))
+            with pytest.raises(RuntimeError, match="cannot be used in its own thread"):
+                client.lock("jobs").acquire()
+            self.region = client.get("region").text  # this call does not need that thread
 
-    released = []
-    with client.settings("app/", Config):
-        assert (client.list_locks(), client.list_leases()) == ([], [])
+    with client.settings("app/", Config) as settings:
+        assert settings.value.region == "eu"
+
+
+def test_a_logging_handler_can_store_the_warnings_of_its_client(client, monkeypatch) -> None:
+    class Handler(logging.Handler):
+        def emit(self, record):
+            client.append("log", record.getMessage())
+
+    monkeypatch.setattr("raftkv.client.deadlocks._WARN_AFTER_SECONDS", 0.05)
+    monkeypatch.setattr(logging.getLogger("raftkv.client"), "handlers", [Handler(logging.WARNING)])
+
+    def wait() -> None:
+        with client.lock("jobs", 600):
+            pass
+
+    with ThreadPoolExecutor() as pool:
+        with client.lock("jobs", 600):
+            waiting = pool.submit(wait)
+            until_sync(lambda: client.get("log"))
+        waiting.result()
+    assert "still waiting for the lock 'jobs'" in client.get("log").text
 
 
 def test_client_works_after_a_fork(node) -> None:

@@ -105,18 +105,6 @@ def _signature_of(
     return lambda constructor: constructor
 
 
-def _in_any_thread(
-    method: Callable[Concatenate[Client, Arguments], Coroutine[Any, Any, Result]],
-) -> Callable[Concatenate["SyncClient", Arguments], Result]:
-    """Like `direct`, for a release: a finalizer may run in the client's own thread."""
-
-    @wraps(method)
-    def call(self: "SyncClient", /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Result:
-        return run_here(method(self._process().direct, *args, **kwargs))
-
-    return call
-
-
 def _one_at_a_time(
     method: Callable[Concatenate[Batch, Arguments], Coroutine[Any, Any, Result]],
 ) -> Callable[Concatenate["SyncBatch", Arguments], Result]:
@@ -431,14 +419,14 @@ class SyncClient:
     lease = _factory(Client.lease, SyncLease)
     grant_lease = direct(Client.grant_lease)
     keep_lease_alive = direct(Client.keep_lease_alive)
-    revoke_lease = _in_any_thread(Client.revoke_lease)
+    revoke_lease = direct(Client.revoke_lease)
     get_lease = direct(Client.get_lease)
     list_leases = direct(Client.list_leases)
 
     lock = _factory(Client.lock, SyncLock)
     acquire_lock = direct(Client.acquire_lock)
     keep_lock_alive = direct(Client.keep_lock_alive)
-    release_lock = _in_any_thread(Client.release_lock)
+    release_lock = direct(Client.release_lock)
     get_lock = direct(Client.get_lock)
     list_locks = direct(Client.list_locks)
     semaphore = _factory(Client.semaphore, SyncSemaphore)
@@ -504,9 +492,7 @@ class SyncClient:
     @property
     def _direct(self) -> Client:
         """The client whose calls run on their caller's thread."""
-        process = self._process()
-        process.thread.refuse_own_thread()
-        return process.direct
+        return self._process().direct
 
     @property
     def _thread(self) -> LoopThread:

@@ -119,14 +119,10 @@ class LoopThread:
     def check_caller(self) -> None:
         """Raise RuntimeError if the calling thread cannot wait for this one."""
         self.check_process()
-        self.refuse_own_thread()
-        if self._is_closed:
-            raise ClosedError
-
-    def refuse_own_thread(self) -> None:
-        """Raise RuntimeError in this thread, where a blocking call would stop all renewals."""
         if self._thread_id == _thread_id():
             raise RuntimeError("a SyncClient cannot be used in its own thread, as by a validator")
+        if self._is_closed:
+            raise ClosedError
 
     def wait(self, task: "LoopTask[Any]", outcome: Future[Any]) -> None:
         """Wait for ``outcome``, which ``task`` produces. Cancel the task if interrupted."""
