@@ -46,6 +46,7 @@ CALLS: dict[str, Callable[[Client], Any]] = {
     "get_lease": lambda c: c.get_lease("1"),
     "list_leases": lambda c: c.list_leases(),
     "lock": lambda c: c.lock("jobs"),
+    "semaphore": lambda c: c.semaphore("jobs", 2),
     "acquire_lock": lambda c: c.acquire_lock("jobs", 5, owner="me"),
     "keep_lock_alive": lambda c: c.keep_lock_alive("jobs", 1),
     "release_lock": lambda c: c.release_lock("jobs", 1),

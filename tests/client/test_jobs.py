@@ -296,13 +296,14 @@ def test_a_running_loop_without_a_task_is_no_reason_to_refuse(client):
     assert (client.count(), client.list_locks()) == (1, [])
 
 
-def test_a_task_may_release_but_not_acquire(client):
+def test_a_task_may_release_and_acquire(client):
     async def release():
         lock.release()
         client.release_lock("manual", manual.token)
         client.revoke_lease(lease.id)
-        with pytest.raises(RuntimeError, match="would block"):
-            lock.acquire()
+        assert client.list_locks() == []
+        with lock:
+            assert client.get_lock("jobs").token == lock.token
 
     lock, lease = client.lock("jobs", 600), client.grant_lease(600)
     manual = client.acquire_lock("manual", 600, owner="me")
