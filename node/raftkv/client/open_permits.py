@@ -73,7 +73,7 @@ class OpenPermits(Generic[Permit]):
         self._is_blocking = is_blocking
         self._blocks: dict[Permit, _Block] = {}  # oldest first
 
-    def begin(self, semaphore: _Semaphore, site: CallSite, wait_seconds: float | None) -> _Block:
+    def start(self, semaphore: _Semaphore, site: CallSite, wait_seconds: float | None) -> _Block:
         """Describe a block before its wait, and warn if that wait cannot succeed."""
         loop = asyncio._get_running_loop() if self._is_blocking else None  # noqa: SLF001
         block = _Block(semaphore, _loaded_ticket.get(), site, frozenset(_frames(site)), loop)

@@ -3,7 +3,7 @@
     exports/semaphore/0        one lock for each permit, here with a limit of 3
     exports/semaphore/1
     exports/semaphore/2
-    exports/semaphore/queue    the waiters queue for this lock, and its holder looks for a permit
+    exports/semaphore/queue    the waiters queue for this lock, and its holder polls the permits
 
 These names are a released format. Only the permits enforce the limit. The queue keeps the waiters
 in order, and all but one of them quiet, so losing its lock does no harm.
@@ -26,7 +26,7 @@ from raftkv.client.managed_lock import as_queue
 from raftkv.client.open_permits import OpenPermits, with_ticket
 
 LIMIT_MAX: Final = 1000
-# The first waiter looks again after a pause, which doubles between these bounds.
+# The first waiter polls again after a pause, which doubles between these bounds.
 _PAUSE_SECONDS_MIN: Final = 0.01
 _PAUSE_SECONDS_MAX: Final = 0.2
 # A first waiter that crashes delays the others by the TTL of the queue's lock.
@@ -53,7 +53,7 @@ class Semaphore:
         self.limit = limit
 
     async def __aenter__(self) -> Lock:
-        block = _open.begin(self, find_call_site(), self._options.wait_seconds)
+        block = _open.start(self, find_call_site(), self._options.wait_seconds)
         permit: Lock
 
         async def acquire() -> None:
@@ -106,7 +106,7 @@ class Semaphore:
             return permit
 
     async def _wait_as_first(self, deadline: float) -> Lock | None:
-        """Look for a permit, also through an outage, or raise the last error at ``deadline``."""
+        """Poll for a permit, also through an outage, or raise the last error at ``deadline``."""
         now = asyncio.get_running_loop().time
         pause_seconds, has_warned = _PAUSE_SECONDS_MIN, False
         while True:

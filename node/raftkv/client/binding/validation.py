@@ -65,7 +65,7 @@ def _locate(data: Any, steps: list[str], fails: Callable[[object], bool]) -> lis
     """Return the names along ``steps``. ``fails`` tries a substitute for ``data``."""
     if not steps:
         return []
-    step, *rest = steps
+    step, *remaining = steps
     if step == _ENTRY:
         # Validation stops at the first invalid entry, so that ends the shortest failing prefix.
         items = list(data.items())
@@ -79,7 +79,7 @@ def _locate(data: Any, steps: list[str], fails: Callable[[object], bool]) -> lis
         substitute[name] = part
         return fails(substitute)
 
-    return [str(name), *_locate(data[name], rest, fails_with)]
+    return [str(name), *_locate(data[name], remaining, fails_with)]
 
 
 def _to_path(kind: type, value: object) -> object:

@@ -28,7 +28,7 @@ class SyncSemaphore:
         self.limit = inner.limit
 
     def __enter__(self) -> SyncLock:
-        block = _open.begin(self, find_call_site(), self._inner._options.wait_seconds)
+        block = _open.start(self, find_call_site(), self._inner._options.wait_seconds)
         thread = self._client._thread
         held = HeldBlock(thread, self._inner._copy_for_thread(thread.client))
         try:
