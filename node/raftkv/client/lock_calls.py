@@ -1,6 +1,5 @@
 """The requests for locks. `raftkv.client.locks` adds the object that waits and renews."""
 
-import base64
 from collections.abc import Awaitable, Callable, Hashable
 from functools import partial
 from math import inf
@@ -23,7 +22,7 @@ from raftkv.client.overrides import OwnRequest, own_request
 from raftkv.client.protocol.grants import Grant, Grants
 from raftkv.client.protocol.requests import CallKind, Request
 from raftkv.client.protocol.responses import Response
-from raftkv.client.protocol.wire import bytes_fields, decode, duration, segment, to_name
+from raftkv.client.protocol.wire import base64url, bytes_fields, decode, duration, segment, to_name
 from raftkv.client.transport.lock_waits import Place
 from raftkv.quantities import parse_seconds
 
@@ -311,7 +310,7 @@ class ManualLockCalls(ClientBase):
         """Return the held locks whose names continue ``prefix``, without reading all others."""
         found: list[LockInfo] = []
         start = checked_bytes("name", prefix)  # a cursor is the name after which a page starts
-        cursor: str | None = base64.urlsafe_b64encode(start).rstrip(b"=").decode()
+        cursor: str | None = base64url(start)
         while cursor is not None:
             query = {"cursor": segment(cursor), "limit": str(min(page_size, _PAGE_MAX))}
             response = await self._read_for_wait(

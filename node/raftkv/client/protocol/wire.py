@@ -36,8 +36,13 @@ def key_path(key: bytes) -> str:
         return "/v1/kv/" + key.decode()
     segments = key.split(b"/")
     if b"" in segments or b"." in segments or b".." in segments:
-        return "/v1/k/" + base64.urlsafe_b64encode(key).rstrip(b"=").decode("ascii")
+        return "/v1/k/" + base64url(key)
     return "/v1/kv/" + quote_from_bytes(key, safe="/")
+
+
+def base64url(data: bytes) -> str:
+    """Encode bytes for a URL as the nodes do, without padding."""
+    return base64.urlsafe_b64encode(data).rstrip(b"=").decode("ascii")
 
 
 def segment(text: str) -> str:
