@@ -48,6 +48,10 @@ ANNOTATION_ACCESS_HASH = f"{GROUP}/access-hash"
 # On every owned object: a hash of what was applied, which reveals removed fields.
 ANNOTATION_APPLIED_HASH = f"{GROUP}/applied-hash"
 
+# On an application's ConfigMap: "true" asks for the CA of the cluster that the annotation names.
+LABEL_INJECT_CA = f"{GROUP}/inject-ca"
+ANNOTATION_CA_FROM = f"{GROUP}/ca-from"
+
 CLIENT_PORT = 7400
 PEER_PORT = 7401
 METRICS_PORT = 7402
