@@ -1,5 +1,5 @@
 # charts/raftkv-operator with its default values, rendered by `make manifests`.
-# Digest of the chart's sources: d46c87822d9037c3a830007c48baa3f5970ff91e594db0f6f75b7c27fb065925
+# Digest of the chart's sources: 1c719963c8e86dff3f5eebfb4f557bbb967da1184b4a23dc7e3e63e0a0b1af31
 ---
 apiVersion: v1
 kind: Namespace
@@ -25,7 +25,7 @@ metadata:
   name: raftkvclusters.raftkv.io
   annotations:
     helm.sh/resource-policy: keep
-    raftkv.io/schema: b67fe97ad9f359cc
+    raftkv.io/schema: 0cc7de66ee46ac1e
   labels:
     app.kubernetes.io/name: raftkv-operator
 spec:
@@ -1016,6 +1016,14 @@ spec:
                     nullable: true
                     description: A Secret with storage credentials. Its keys are exposed as environment
                       variables, such as AWS_ACCESS_KEY_ID, and as files in /etc/raftkv/backup.
+                  encryptionSecretName:
+                    type: string
+                    pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
+                    maxLength: 253
+                    nullable: true
+                    description: 'A Secret whose entry `keys` has one key from `raftkv keygen` per line.
+                      The first key encrypts backups, and all keys decrypt them. Keep a copy outside Kubernetes:
+                      a backup cannot be restored without its key.'
                   serviceAccountName:
                     type: string
                     nullable: true
@@ -1159,6 +1167,14 @@ spec:
                     nullable: true
                     description: A Secret with storage credentials. Its keys are exposed as environment
                       variables, such as AWS_ACCESS_KEY_ID, and as files in /etc/raftkv/backup.
+                  encryptionSecretName:
+                    type: string
+                    pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
+                    maxLength: 253
+                    nullable: true
+                    description: 'A Secret whose entry `keys` has one key from `raftkv keygen` per line.
+                      The first key encrypts backups, and all keys decrypt them. Keep a copy outside Kubernetes:
+                      a backup cannot be restored without its key.'
                   serviceAccountName:
                     type: string
                     nullable: true
@@ -3006,6 +3022,14 @@ spec:
                     nullable: true
                     description: A Secret with storage credentials. Its keys are exposed as environment
                       variables, such as AWS_ACCESS_KEY_ID, and as files in /etc/raftkv/backup.
+                  encryptionSecretName:
+                    type: string
+                    pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
+                    maxLength: 253
+                    nullable: true
+                    description: 'A Secret whose entry `keys` has one key from `raftkv keygen` per line.
+                      The first key encrypts backups, and all keys decrypt them. Keep a copy outside Kubernetes:
+                      a backup cannot be restored without its key.'
                   serviceAccountName:
                     type: string
                     nullable: true
@@ -3149,6 +3173,14 @@ spec:
                     nullable: true
                     description: A Secret with storage credentials. Its keys are exposed as environment
                       variables, such as AWS_ACCESS_KEY_ID, and as files in /etc/raftkv/backup.
+                  encryptionSecretName:
+                    type: string
+                    pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
+                    maxLength: 253
+                    nullable: true
+                    description: 'A Secret whose entry `keys` has one key from `raftkv keygen` per line.
+                      The first key encrypts backups, and all keys decrypt them. Keep a copy outside Kubernetes:
+                      a backup cannot be restored without its key.'
                   serviceAccountName:
                     type: string
                     nullable: true

@@ -95,14 +95,14 @@
     v != null).map(v, v.filter(k, !(k in ["podMonitor"]) && !(oldObject != null && [oldObject.?spec.?monitoring.orValue(null)].filter(v,
     v != null).exists(old, k in old)))).filter(found, size(found) > 0)[0][0]'
 - expression: size([object.?spec.?backup.orValue(null)].filter(v, v != null).map(v, v.filter(k, !(k in
-    ["secretName", "serviceAccountName", "resources", "podTemplate", "to", "schedule", "keep", "keepFor",
-    "suspend", "scratchSize", "continuous"]) && !(oldObject != null && [oldObject.?spec.?backup.orValue(null)].filter(v,
+    ["secretName", "encryptionSecretName", "serviceAccountName", "resources", "podTemplate", "to", "schedule",
+    "keep", "keepFor", "suspend", "scratchSize", "continuous"]) && !(oldObject != null && [oldObject.?spec.?backup.orValue(null)].filter(v,
     v != null).exists(old, k in old)))).filter(found, size(found) > 0)) == 0
   messageExpression: '''unknown field spec.backup.'' + [object.?spec.?backup.orValue(null)].filter(v,
-    v != null).map(v, v.filter(k, !(k in ["secretName", "serviceAccountName", "resources", "podTemplate",
-    "to", "schedule", "keep", "keepFor", "suspend", "scratchSize", "continuous"]) && !(oldObject != null
-    && [oldObject.?spec.?backup.orValue(null)].filter(v, v != null).exists(old, k in old)))).filter(found,
-    size(found) > 0)[0][0]'
+    v != null).map(v, v.filter(k, !(k in ["secretName", "encryptionSecretName", "serviceAccountName",
+    "resources", "podTemplate", "to", "schedule", "keep", "keepFor", "suspend", "scratchSize", "continuous"])
+    && !(oldObject != null && [oldObject.?spec.?backup.orValue(null)].filter(v, v != null).exists(old,
+    k in old)))).filter(found, size(found) > 0)[0][0]'
 - expression: size([object.?spec.?backup.?resources.orValue(null)].filter(v, v != null).map(v, v.filter(k,
     !(k in ["requests", "limits"]) && !(oldObject != null && [oldObject.?spec.?backup.?resources.orValue(null)].filter(v,
     v != null).exists(old, k in old)))).filter(found, size(found) > 0)) == 0
@@ -118,13 +118,14 @@
     "topologySpreadConstraints", "priorityClassName"]) && !(oldObject != null && [oldObject.?spec.?backup.?podTemplate.orValue(null)].filter(v,
     v != null).exists(old, k in old)))).filter(found, size(found) > 0)[0][0]'
 - expression: size([object.?spec.?restore.orValue(null)].filter(v, v != null).map(v, v.filter(k, !(k in
-    ["secretName", "serviceAccountName", "resources", "podTemplate", "from", "before", "optional", "discardNewer"])
-    && !(oldObject != null && [oldObject.?spec.?restore.orValue(null)].filter(v, v != null).exists(old,
-    k in old)))).filter(found, size(found) > 0)) == 0
+    ["secretName", "encryptionSecretName", "serviceAccountName", "resources", "podTemplate", "from", "before",
+    "optional", "discardNewer"]) && !(oldObject != null && [oldObject.?spec.?restore.orValue(null)].filter(v,
+    v != null).exists(old, k in old)))).filter(found, size(found) > 0)) == 0
   messageExpression: '''unknown field spec.restore.'' + [object.?spec.?restore.orValue(null)].filter(v,
-    v != null).map(v, v.filter(k, !(k in ["secretName", "serviceAccountName", "resources", "podTemplate",
-    "from", "before", "optional", "discardNewer"]) && !(oldObject != null && [oldObject.?spec.?restore.orValue(null)].filter(v,
-    v != null).exists(old, k in old)))).filter(found, size(found) > 0)[0][0]'
+    v != null).map(v, v.filter(k, !(k in ["secretName", "encryptionSecretName", "serviceAccountName",
+    "resources", "podTemplate", "from", "before", "optional", "discardNewer"]) && !(oldObject != null
+    && [oldObject.?spec.?restore.orValue(null)].filter(v, v != null).exists(old, k in old)))).filter(found,
+    size(found) > 0)[0][0]'
 - expression: size([object.?spec.?restore.?resources.orValue(null)].filter(v, v != null).map(v, v.filter(k,
     !(k in ["requests", "limits"]) && !(oldObject != null && [oldObject.?spec.?restore.?resources.orValue(null)].filter(v,
     v != null).exists(old, k in old)))).filter(found, size(found) > 0)) == 0

@@ -5,7 +5,7 @@ metadata:
   name: raftkvclusters.raftkv.io
   annotations:
     helm.sh/resource-policy: keep
-    raftkv.io/schema: b67fe97ad9f359cc
+    raftkv.io/schema: 0cc7de66ee46ac1e
   labels:
     app.kubernetes.io/name: raftkv-operator
 spec:
@@ -996,6 +996,14 @@ spec:
                     nullable: true
                     description: A Secret with storage credentials. Its keys are exposed as environment
                       variables, such as AWS_ACCESS_KEY_ID, and as files in /etc/raftkv/backup.
+                  encryptionSecretName:
+                    type: string
+                    pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
+                    maxLength: 253
+                    nullable: true
+                    description: 'A Secret whose entry `keys` has one key from `raftkv keygen` per line.
+                      The first key encrypts backups, and all keys decrypt them. Keep a copy outside Kubernetes:
+                      a backup cannot be restored without its key.'
                   serviceAccountName:
                     type: string
                     nullable: true
@@ -1139,6 +1147,14 @@ spec:
                     nullable: true
                     description: A Secret with storage credentials. Its keys are exposed as environment
                       variables, such as AWS_ACCESS_KEY_ID, and as files in /etc/raftkv/backup.
+                  encryptionSecretName:
+                    type: string
+                    pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
+                    maxLength: 253
+                    nullable: true
+                    description: 'A Secret whose entry `keys` has one key from `raftkv keygen` per line.
+                      The first key encrypts backups, and all keys decrypt them. Keep a copy outside Kubernetes:
+                      a backup cannot be restored without its key.'
                   serviceAccountName:
                     type: string
                     nullable: true
@@ -2986,6 +3002,14 @@ spec:
                     nullable: true
                     description: A Secret with storage credentials. Its keys are exposed as environment
                       variables, such as AWS_ACCESS_KEY_ID, and as files in /etc/raftkv/backup.
+                  encryptionSecretName:
+                    type: string
+                    pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
+                    maxLength: 253
+                    nullable: true
+                    description: 'A Secret whose entry `keys` has one key from `raftkv keygen` per line.
+                      The first key encrypts backups, and all keys decrypt them. Keep a copy outside Kubernetes:
+                      a backup cannot be restored without its key.'
                   serviceAccountName:
                     type: string
                     nullable: true
@@ -3129,6 +3153,14 @@ spec:
                     nullable: true
                     description: A Secret with storage credentials. Its keys are exposed as environment
                       variables, such as AWS_ACCESS_KEY_ID, and as files in /etc/raftkv/backup.
+                  encryptionSecretName:
+                    type: string
+                    pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
+                    maxLength: 253
+                    nullable: true
+                    description: 'A Secret whose entry `keys` has one key from `raftkv keygen` per line.
+                      The first key encrypts backups, and all keys decrypt them. Keep a copy outside Kubernetes:
+                      a backup cannot be restored without its key.'
                   serviceAccountName:
                     type: string
                     nullable: true

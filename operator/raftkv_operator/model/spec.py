@@ -359,6 +359,7 @@ class LocalObjectReference(Value, frozen=True, kw_only=True):
     name: Annotated[str, Meta(description="The name of the Secret.")]
 
 
+_OBJECT_NAME = Annotated[str, Meta(pattern=r"^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$", max_length=253)]
 _STORE_URL = Annotated[
     str,
     Meta(
@@ -382,6 +383,14 @@ class StoreAccess(Value, frozen=True, kw_only=True):
         Meta(
             description="A Secret with storage credentials. Its keys are exposed as environment "
             "variables, such as AWS_ACCESS_KEY_ID, and as files in /etc/raftkv/backup."
+        ),
+    ] = None
+    encryption_secret_name: Annotated[
+        _OBJECT_NAME | None,
+        Meta(
+            description="A Secret whose entry `keys` has one key from `raftkv keygen` per line. "
+            "The first key encrypts backups, and all keys decrypt them. Keep a copy outside "
+            "Kubernetes: a backup cannot be restored without its key."
         ),
     ] = None
     service_account_name: Annotated[
@@ -523,9 +532,6 @@ class UpgradeSpec(Value, frozen=True, kw_only=True):
             "hold. The value has no effect on later upgrades."
         ),
     ] = None
-
-
-_OBJECT_NAME = Annotated[str, Meta(pattern=r"^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$", max_length=253)]
 
 
 class TlsMode(StrEnum):

@@ -25,6 +25,7 @@ from raftkv_operator.model.pod_status import (
     down_reason,
     has_been_ready,
     is_ready,
+    ready_seconds,
     termination,
     unready_seconds,
 )
@@ -120,6 +121,46 @@ def stalled_backup(observed: Observed) -> str | None:
         if reason is not None:
             return f"Job {job['metadata']['name']} cannot start: {reason}"
     return None
+
+
+def stalled_archiver(cluster: Cluster, observed: Observed) -> str | None:
+    """Return why an archiver that should encrypt cannot replace the one that still runs.
+
+    This is not a gap in the archive, but the previous archiver may be writing plain text.
+    """
+    backup = cluster.spec.backup
+    deployment = observed.get("Deployment", names.archive(cluster.name))
+    if backup is None or backup.encryption_secret_name is None or deployment is None:
+        return None
+    pods = [pod for pod in observed.archive_pods if not is_deleting(pod)]
+    new = [
+        pod
+        for pod in pods
+        if backup_job.encryption_secret(pod) == backup.encryption_secret_name
+        and ready_seconds(pod, observed.now_seconds) < backup_job.ARCHIVER_READY_SECONDS
+    ]
+    previous = [backup_job.encryption_secret(p) for p in pods if p not in new and is_ready(p)]
+    cause = _why_not_started(deployment, new, observed)
+    if not previous or cause is None:
+        return None
+    state = (
+        "unencrypted" if None in previous else f"encrypted with the keys of Secret {previous[0]}"
+    )
+    return f"changes are still archived {state}, because the new archiver cannot start: {cause}"
+
+
+def _why_not_started(
+    deployment: JsonObject, pods: list[JsonObject], observed: Observed
+) -> str | None:
+    last = last_termination(pods, "lastState")
+    if last is not None and last.get("exitCode") != 0:
+        return failure_message(last)
+    reasons = [observed.stalled.get(pod["metadata"]["uid"]) for pod in pods]
+    # The pod was not created, or is not ready by the Deployment's deadline.
+    for failed in (("ReplicaFailure", "True"), ("Progressing", "False")):
+        conditions = deployment.get("status", {}).get("conditions") or ()
+        reasons += [c.get("message") for c in conditions if (c["type"], c["status"]) == failed]
+    return next(filter(None, reasons), None)
 
 
 def invalid_schedule(cluster: Cluster) -> str | None:

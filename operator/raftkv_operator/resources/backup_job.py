@@ -1,7 +1,8 @@
 """The backup CronJob, the archiver Deployment and the restore Job. All run the nodes' image.
 
 Backups continue while the operator is down, and `kubectl create job --from` starts one on demand.
-Only these pods receive the storage credentials; the nodes and the operator never do.
+Only these pods receive the storage credentials and the encryption keys; the nodes and the operator
+never do.
 """
 
 import hashlib
@@ -12,7 +13,7 @@ import msgspec
 from msgspec import structs
 
 from raftkv_operator.model import names
-from raftkv_operator.model.cluster import Cluster
+from raftkv_operator.model.cluster import Cluster, to_json
 from raftkv_operator.model.durations import days_as_hours
 from raftkv_operator.model.objects import JsonObject, annotations_of
 from raftkv_operator.model.spec import BackupSpec, RestoreSpec, StoreAccess
@@ -30,6 +31,12 @@ _REPORT = "/dev/termination-log"  # Kubernetes copies this file into the pod's s
 _CLAIM = "/backups"
 #: Mount point of the Secret, for credentials that are files, such as a CA or a Google key.
 _SECRET = "/etc/raftkv/backup"  # noqa: S105 - a path
+_KEYS_VOLUME = "encryption"
+_KEYS_FOLDER = "/etc/raftkv/encryption"
+_KEYS_ENTRY = "keys"
+#: How long an archiver that encrypts must be ready before it replaces the previous one. A pod
+#: that rejects its flag or its keys can pass a probe just before it exits.
+ARCHIVER_READY_SECONDS = 10
 _CLAIM_URL = "pvc://"
 _CLAIM_PATH = re.compile(rf"(?<![\w/.:-]){_CLAIM}(?![\w.-])")
 # A new grant can take this long to reach the nodes. Older images ignore the variable.
@@ -74,7 +81,7 @@ def build_archive(
     If an older operator built the template without a patch or an access wait, those are added only
     once ``backup`` or the nodes' template hash changes.
     """
-    inputs = _digest([node_hash, backup])
+    inputs = _digest([node_hash, _hashed_fields(backup)])
     is_legacy = (
         live is not None
         and _ACCESS_WAIT not in live["spec"]["template"]["spec"]["containers"][0].get("env", ())
@@ -99,6 +106,9 @@ def build_archive(
     recorded = None if live is None else annotations_of(live).get(names.ANNOTATION_TEMPLATE_HASH)
     if patched != template and recorded != inputs:  # equal if an older operator ignored the patch
         template, inputs = patched, _digest([inputs, "patched"])
+    spec = {"replicas": replicas, "selector": {"matchLabels": labels}, "template": template}
+    if backup.encryption_secret_name is not None:
+        spec["minReadySeconds"] = ARCHIVER_READY_SECONDS
     return {
         "apiVersion": "apps/v1",
         "kind": "Deployment",
@@ -106,12 +116,16 @@ def build_archive(
             "name": names.archive(cluster.name),
             "annotations": {names.ANNOTATION_TEMPLATE_HASH: inputs},
         },
-        "spec": {
-            "replicas": replicas,
-            "selector": {"matchLabels": labels},
-            "template": template,
-        },
+        "spec": spec,
     }
+
+
+def _hashed_fields(backup: BackupSpec) -> JsonObject:
+    """Omit an unset `encryptionSecretName`, to keep the hashes of existing archivers unchanged."""
+    fields = to_json(backup)
+    if backup.encryption_secret_name is None:
+        del fields["encryptionSecretName"]
+    return fields
 
 
 def _leaving_lost_machines(tolerations: list[JsonObject]) -> list[JsonObject]:
@@ -138,11 +152,7 @@ def _backup_container(
             f"--report={_REPORT}",
             "--timeout=60s",  # long enough to outlast an election
         ],
-        "env": [
-            _endpoint(cluster, _client_urls(cluster)),
-            {"name": "TMPDIR", "value": _SCRATCH},
-        ],
-        "volumeMounts": [{"name": "scratch", "mountPath": _SCRATCH}],
+        "env": [_endpoint(cluster, _client_urls(cluster))],
     }
 
 
@@ -155,11 +165,15 @@ def _backup_pod(
     is_legacy: bool = False,
 ) -> JsonObject:
     """Build a pod with scratch space for the test restore."""
-    pod = _pod(
-        cluster, backup, backup.to, container, assigns_users=assigns_users, is_legacy=is_legacy
+    return _pod(
+        cluster,
+        backup,
+        backup.to,
+        container,
+        scratch_size=backup.scratch_size or cluster.volume_size,
+        assigns_users=assigns_users,
+        is_legacy=is_legacy,
     )
-    pod["volumes"] = [_scratch(cluster, backup), *pod.get("volumes", ())]
-    return pod
 
 
 def account(cluster: Cluster, access: StoreAccess) -> str:
@@ -190,7 +204,15 @@ def build_restore(
     if backup is not None and _shares_storage(backup, restore):
         # Lets the restore notice newer backups that it would discard.
         container["env"].append({"name": "RAFTKV_BACKUPS_TO", "value": _folder(cluster, backup)})
-    pod = _pod(cluster, restore, restore.source, container, assigns_users=assigns_users)
+    pod = _pod(
+        cluster,
+        restore,
+        restore.source,
+        container,
+        # A plain backup is streamed, but an encrypted one is first decrypted into a file.
+        scratch_size=None if restore.encryption_secret_name is None else cluster.volume_size,
+        assigns_users=assigns_users,
+    )
     # A short TTL, so that a failed Job is soon retried.
     job = _job(cluster, restore, names.restore_labels(cluster.name), pod, _RESTORE_KEPT_SECONDS)
     job["metadata"] |= {
@@ -240,13 +262,14 @@ def _pod(
     url: str,
     container: JsonObject,
     *,
+    scratch_size: str | None,
     assigns_users: bool,
     is_legacy: bool = False,
 ) -> JsonObject:
     """Build a single-container pod with access to the backup storage at ``url``."""
     user = {} if assigns_users else dict.fromkeys(_USER, names.USER_ID)
     nodes, own = cluster.spec.pod_template, access.pod_template
-    mounts: list[JsonObject] = list(container.get("volumeMounts", ()))
+    mounts: list[JsonObject] = []
     volumes: list[JsonObject] = []
     container = {
         "image": cluster.spec.image,
@@ -262,6 +285,19 @@ def _pod(
     }
     if cluster.spec.image_pull_policy is not None:
         container["imagePullPolicy"] = cluster.spec.image_pull_policy.value
+    if scratch_size is not None:
+        container["env"] = [*container["env"], {"name": "TMPDIR", "value": _SCRATCH}]
+        mounts.append({"name": "scratch", "mountPath": _SCRATCH})
+        volumes.append(_scratch(cluster, scratch_size))
+    if access.encryption_secret_name is not None:
+        path = f"{_KEYS_FOLDER}/{_KEYS_ENTRY}"
+        # An older image rejects the flag, but would ignore the variable and write plain text.
+        # The variable is for commands that are started with `kubectl exec`.
+        container["args"] = [*container["args"], f"--encryption-keys={path}"]
+        container["env"] = [*container["env"], {"name": "RAFTKV_ENCRYPTION_KEYS", "value": path}]
+        # Without subPath, so that a running archiver sees a new key.
+        mounts.append({"name": _KEYS_VOLUME, "mountPath": _KEYS_FOLDER, "readOnly": True})
+        volumes.append(_keys_volume(access.encryption_secret_name))
     if access.secret_name is not None:
         container["envFrom"] = [{"secretRef": {"name": access.secret_name}}]
         mounts.append({"name": "secret", "mountPath": _SECRET, "readOnly": True})
@@ -298,6 +334,21 @@ def _pod(
         "priorityClassName": own.priority_class_name,
     }
     return pod | _non_empty(optional)
+
+
+def _keys_volume(secret: str) -> JsonObject:
+    # Naming the entry makes Kubernetes report a Secret that lacks it.
+    items = [{"key": _KEYS_ENTRY, "path": _KEYS_ENTRY}]
+    source = {"secretName": secret, "items": items, "defaultMode": 0o440}
+    return {"name": _KEYS_VOLUME, "secret": source}
+
+
+def encryption_secret(pod: JsonObject) -> str | None:
+    """Return the Secret whose keys a pod encrypts with, or None if it writes plain text."""
+    volumes = pod.get("spec", {}).get("volumes", ())
+    found: JsonObject = next((item for item in volumes if item["name"] == _KEYS_VOLUME), {})
+    name: str | None = found.get("secret", {}).get("secretName")
+    return name
 
 
 def _non_empty(values: JsonObject) -> JsonObject:
@@ -345,11 +396,11 @@ def _in_pod(url: str) -> str:
     return f"{_CLAIM}{slash}{folder}"
 
 
-def _scratch(cluster: Cluster, backup: BackupSpec) -> JsonObject:
+def _scratch(cluster: Cluster, size: str) -> JsonObject:
     storage = cluster.spec.storage
     claim: JsonObject = {
         "accessModes": ["ReadWriteOnce"],
-        "resources": {"requests": {"storage": backup.scratch_size or cluster.volume_size}},
+        "resources": {"requests": {"storage": size}},
     }
     if storage.storage_class_name is not None:
         claim["storageClassName"] = storage.storage_class_name

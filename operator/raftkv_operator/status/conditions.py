@@ -20,6 +20,7 @@ from raftkv_operator.planner.backups import (
     freshness,
     invalid_schedule,
     is_archived,
+    stalled_archiver,
     stalled_backup,
 )
 from raftkv_operator.planner.bootstrap import (
@@ -325,7 +326,8 @@ def backed_up(cluster: Cluster, observed: Observed) -> Verdict:
         return false(kind, Reason.NOT_CONFIGURED, "spec.backup is not set")
     if error := invalid_schedule(cluster):
         return false(kind, Reason.INVALID_SCHEDULE, error)
-    if stalled := stalled_backup(observed):
+    # The archiver comes first: the same cause also stops Jobs, which would hide its plain text.
+    if stalled := stalled_archiver(cluster, observed) or stalled_backup(observed):
         return false(kind, Reason.STALLED, stalled)
     verified, failure = status.last_verified, status.last_failure
     if failure is not None and (verified is None or failure.at > verified.at):

@@ -163,6 +163,8 @@ def granting(**grant: str) -> dict[str, Any]:
         ({"tls": {"mode": "Optional", "clientCA": "ca"}}, "spec.tls.clientCA"),
         (granting(role="read", commonName="a"), "tls.clientCA"),
         ({"backup": {"to": "s3://b", "keepFor": "soon"}}, "keepFor"),
+        ({"backup": {"to": "s3://b", "encryptionSecretName": ""}}, "backup.encryptionSecretName"),
+        ({"restore": {"from": "s3://b", "encryptionSecretName": "Keys"}}, "encryptionSecretName"),
         ({"access": []}, "access needs tls.mode Optional or Required"),
         ({"tls": {"mode": "Disabled"}, "access": []}, "access needs tls.mode"),
         (granting(role="read"), "either serviceAccount or tokenSHA256"),

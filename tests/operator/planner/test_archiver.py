@@ -23,12 +23,14 @@ class Archiver:
     def now(self):
         return time_text(self.world.now.timestamp())
 
-    def start(self, name="first"):
-        self.pod = backup_pod(name, "")
+    def start(self, name="first", *, is_deployment_current=True):
+        template = self.world.kubernetes.get("deployments", "demo-archive")["spec"]["template"]
+        self.pod = backup_pod(name, "") | {"spec": template["spec"] | {"nodeName": "node1"}}
+        self.pod["metadata"]["creationTimestamp"] = self.now
         self.pod["metadata"]["labels"]["app.kubernetes.io/component"] = "archive"
         self.container = self.pod["status"]["containerStatuses"][0]
         self.container["state"] = {"running": {"startedAt": self.now}}
-        self.set_ready(False)
+        self.set_ready(False, is_deployment_current=is_deployment_current)
 
     def set_ready(self, is_ready, *, is_deployment_current=True):
         changed = {"status": str(is_ready), "lastTransitionTime": self.now}
@@ -137,3 +139,125 @@ async def test_archiver_alone_leaves_a_lost_machine_early(world, change, expecte
     assert tolerated_seconds(archiver) == expected
     for other in (members, cron_job["spec"]["jobTemplate"]):
         assert all(seconds is None for _, seconds in tolerated_seconds(other))
+
+
+# ---- A new archiver that encrypts -----------------------------------------------------------
+
+USAGE = "Usage: raftkv backup follow [OPTIONS]\n\nError: No such option '--encryption-keys'."
+
+
+async def successor(previous, secret="backup-keys", name="second"):
+    """Set the Secret of the keys, and create the new template's pod beside the previous one."""
+    world = previous.world
+    world.apply_cluster(**edited(PRODUCTION, {"backup": {"encryptionSecretName": secret}}))
+    await world.settle(previous.operator)
+    new = Archiver(world, previous.operator)
+    new.start(name, is_deployment_current=False)
+    return new
+
+
+async def take_over(new, previous):
+    new.set_ready(True)
+    assert await new.backed_up_after(seconds=10) == ("True", "Verified")
+    new.world.kubernetes.remove("pods", previous.pod["metadata"]["name"])
+    assert await new.backed_up_after(minutes=1) == ("True", "Verified")
+
+
+def missing_secret(new):
+    new.container["state"] = {"waiting": {"reason": "ContainerCreating"}}
+    new.set_ready(False, is_deployment_current=False)
+    pod = new.world.kubernetes.get("pods", new.pod["metadata"]["name"])
+    new.world.kubernetes.warn(pod, "FailedMount", 'secret "backup-keys" not found')
+    return 'secret "backup-keys" not found'
+
+
+def old_image(new):
+    new.container["lastState"] = {"terminated": {"exitCode": 2, "message": USAGE}}
+    new.container["state"] = {"waiting": {"reason": "CrashLoopBackOff"}}
+    new.set_ready(False, is_deployment_current=False)
+    return "spec.image is too old"
+
+
+def malformed_keys(new):
+    ended = {"exitCode": 1, "message": json.dumps({"error": "line 1 is not a key"})}
+    new.container["lastState"] = {"terminated": ended}
+    new.set_ready(False, is_deployment_current=False)
+    return "line 1 is not a key"
+
+
+def report_on_deployment(world, **condition):
+    deployment = world.kubernetes.get("deployments", "demo-archive")
+    status = {"conditions": [*deployment["status"]["conditions"], condition]}
+    world.kubernetes.put("deployments", deployment | {"status": status})
+    return condition["message"]
+
+
+def refused_pod(new):
+    new.world.kubernetes.remove("pods", new.pod["metadata"]["name"])
+    return report_on_deployment(new.world, type="ReplicaFailure", status="True", message="quota")
+
+
+def never_ready(new):
+    return report_on_deployment(new.world, type="Progressing", status="False", message="timed out")
+
+
+@pytest.mark.parametrize(
+    "fault", [missing_secret, old_image, malformed_keys, refused_pod, never_ready]
+)
+async def test_archiver_that_cannot_start_encrypting_is_reported(world, archiver, fault):
+    new = await successor(archiver)
+    cause = fault(new)
+    assert await new.backed_up_after(seconds=20) == ("False", "Stalled")
+    assert cause in message(world, "BackedUp")
+    assert "still archived unencrypted" in message(world, "BackedUp")
+    assert "BackupStalled" in reasons(world)
+    assert "archiveGap" not in world.status()["backup"]
+    new.container["state"] = {"running": {"startedAt": new.now}}
+    await take_over(new, archiver)
+
+
+async def test_stalled_job_does_not_hide_that_changes_are_unencrypted(world, archiver):
+    new = await successor(archiver)
+    missing_secret(new)
+    world.kubernetes.start_backup()
+    world.kubernetes.remove("pods", "now-x7k2p")
+    world.kubernetes.refused_pods["now"] = "exceeded quota"
+    assert await new.backed_up_after(seconds=20) == ("False", "Stalled")
+    assert "still archived unencrypted" in message(world, "BackedUp")
+
+
+async def test_failing_archiver_stays_reported_while_it_is_briefly_ready(archiver):
+    new = await successor(archiver)
+    malformed_keys(new)
+    new.set_ready(True)  # its probe has found the report of the error
+    assert await new.backed_up_after(seconds=2) == ("False", "Stalled")
+
+
+@pytest.mark.parametrize(("secret", "fault"), [("typo", missing_secret), ("first", old_image)])
+async def test_previous_archiver_that_encrypts_is_reported_as_such(world, archiver, secret, fault):
+    encrypting = await successor(archiver, "first")
+    await take_over(encrypting, archiver)
+    fault(await successor(encrypting, secret, "third"))
+    assert await archiver.backed_up_after(seconds=20) == ("False", "Stalled")
+    assert "encrypted with the keys of Secret first" in message(world, "BackedUp")
+    assert "unencrypted" not in message(world, "BackedUp")
+
+
+async def test_missing_keys_are_a_gap_without_a_previous_archiver(world, archiver):
+    new = await successor(archiver)
+    world.kubernetes.remove("pods", "first")
+    cause = missing_secret(new)
+    assert await new.backed_up_after(seconds=20) == ("False", "ArchiveGap")
+    assert cause in message(world, "BackedUp")
+
+
+async def test_ordinary_rollout_of_an_encrypting_archiver_is_quiet(world, archiver):
+    for name in ("second", "third"):
+        archiver.exit(1, error="an old error")
+        archiver.set_ready(True)
+        await archiver.backed_up_after(minutes=1)
+        new = await successor(archiver, name=name)
+        assert await new.backed_up_after(minutes=5) == ("True", "Verified")
+        await take_over(new, archiver)
+        archiver = new
+    assert "BackupStalled" not in reasons(world)
