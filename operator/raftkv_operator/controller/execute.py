@@ -17,6 +17,7 @@ from msgspec import Struct, structs
 from raftkv_operator.controller.failpoints import Failpoints
 from raftkv_operator.controller.repair_limit import REPAIR_INTERVAL_SECONDS, RepairLimit
 from raftkv_operator.kube.clusters import ClusterKey, Clusters, cluster_key
+from raftkv_operator.kube.events import post_event
 from raftkv_operator.kube.lease import Gate
 from raftkv_operator.kube.rest import Kube
 from raftkv_operator.kube.watch import Caches
@@ -73,7 +74,7 @@ from raftkv_operator.planner.actions import (
     describe,
 )
 from raftkv_operator.planner.step import Fault
-from raftkv_operator.resources import CLAIM, EVENT, JOB, OWNED_KINDS, POD, SECRET, STATEFUL_SET
+from raftkv_operator.resources import CLAIM, JOB, OWNED_KINDS, POD, SECRET, STATEFUL_SET
 
 logger = logging.getLogger(__name__)
 
@@ -217,7 +218,9 @@ class Executor:
             case Bootstrap() | Recover():
                 await self._bootstrap(body, action, nodes)
             case PostEvent():
-                await self._post_event(body, action, now)
+                version = f"{names.GROUP}/{names.PREFERRED_VERSION}"
+                subject = {**body, "apiVersion": version, "kind": names.CLUSTER_KIND.name}
+                await post_event(self._kube, subject, action, now)
             case WriteStatus(status=status):
                 await self._write_status(body, to_json(status))
             case _:
@@ -368,41 +371,6 @@ class Executor:
             return
         members = [_target(key, member.pod, member.member_id) for member in action.record.members]
         await nodes.bootstrap(action.ip, action.record.cluster_id, members)
-
-    async def _post_event(self, body: JsonObject, action: PostEvent, now: datetime) -> None:
-        """Post an Event. An existing Event with the same name counts as success."""
-        metadata = body["metadata"]
-        at = now.strftime("%Y-%m-%dT%H:%M:%SZ")
-        event = {
-            "apiVersion": "v1",
-            "kind": "Event",
-            "metadata": {
-                "name": f"{metadata['name']}.{action.name}",
-                "namespace": metadata["namespace"],
-            },
-            "involvedObject": {
-                "apiVersion": f"{names.GROUP}/{names.PREFERRED_VERSION}",
-                "kind": names.CLUSTER_KIND.name,
-                "namespace": metadata["namespace"],
-                "name": metadata["name"],
-                "uid": metadata["uid"],
-            },
-            "type": action.type,
-            "reason": action.reason,
-            "message": action.message[:1024],  # the API server's limit
-            "source": {"component": names.FIELD_MANAGER},
-            "reportingComponent": names.FIELD_MANAGER,
-            "firstTimestamp": at,
-            "lastTimestamp": at,
-            "count": 1,
-        }
-        try:
-            await self._kube.create(EVENT, event)
-        except ConflictError:
-            logger.debug("event %s was already posted", action.name)
-        except KubeError as error:
-            # Events are best effort; the status has the same information.
-            logger.warning("event %s was not posted: %s", action.reason, error)
 
     async def _refresh(self, body: JsonObject) -> None:
         """Read the cluster again instead of failing until the watch catches up."""

@@ -1,15 +1,15 @@
-"""The work queue: one task per cluster, with coalesced wake-ups.
+"""The work queue: one task per object, with coalesced wake-ups.
 
-A cluster is never processed concurrently. Any number of wake-ups during a pass cause one more pass.
-Without wake-ups, each cluster is reconciled at a jittered interval.
+An object is never processed concurrently. Any number of wake-ups during a pass cause one more pass.
+Without wake-ups, each object is reconciled at a jittered interval.
 """
 
 import asyncio
 import logging
 import random
 from collections.abc import Awaitable, Callable
+from typing import Generic, TypeVar
 
-from raftkv_operator.kube.clusters import ClusterKey
 from raftkv_operator.model.errors import OperatorError
 
 logger = logging.getLogger(__name__)
@@ -18,16 +18,17 @@ COALESCE_SECONDS = 0.1
 _BACKOFF_MIN_SECONDS = 1.0
 _BACKOFF_MAX_SECONDS = 30.0
 
+Key = TypeVar("Key", bound=tuple[str, str])  # namespace and name
 # Runs one pass and returns the delay until the next, or None for the periodic resync.
-Process = Callable[[ClusterKey], Awaitable[float | None]]
+Process = Callable[[Key], Awaitable[float | None]]
 
 
-class WorkQueue:
-    """Runs one task per cluster. Requires a running event loop."""
+class WorkQueue(Generic[Key]):
+    """Runs one task per key. Requires a running event loop."""
 
     def __init__(
         self,
-        process: Process,
+        process: Process[Key],
         *,
         resync_seconds: float,
         on_error: Callable[[], None],
@@ -37,19 +38,17 @@ class WorkQueue:
         self._resync_seconds = resync_seconds
         self._on_error = on_error
         self._rng = rng
-        self._wakes: dict[ClusterKey, asyncio.Event] = {}
-        self._tasks: dict[ClusterKey, asyncio.Task[None]] = {}
+        self._wakes: dict[Key, asyncio.Event] = {}
+        self._tasks: dict[Key, asyncio.Task[None]] = {}
 
-    def wake(self, key: ClusterKey) -> None:
+    def wake(self, key: Key) -> None:
         """Schedule a pass for ``key``."""
         if key not in self._tasks:
             self._wakes[key] = asyncio.Event()
-            self._tasks[key] = asyncio.create_task(
-                self._run(key), name=f"{key.namespace}/{key.name}"
-            )
+            self._tasks[key] = asyncio.create_task(self._run(key), name="/".join(key))
         self._wakes[key].set()
 
-    def remove(self, key: ClusterKey) -> None:
+    def remove(self, key: Key) -> None:
         """Stop processing ``key``, canceling a running pass."""
         self._wakes.pop(key, None)
         task = self._tasks.pop(key, None)
@@ -69,7 +68,7 @@ class WorkQueue:
             self.remove(key)
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _run(self, key: ClusterKey) -> None:
+    async def _run(self, key: Key) -> None:
         wake = self._wakes[key]
         failures = 0
         while True:
@@ -82,7 +81,7 @@ class WorkQueue:
                 delay = self._backoff_seconds(failures)
                 failures += 1
                 self._on_error()
-            except Exception:  # a bug in one cluster's pass must not stop the others
+            except Exception:  # a bug in one object's pass must not stop the others
                 logger.exception("%s/%s: internal error in the operator", *key)
                 delay = self._backoff_seconds(failures)
                 failures += 1

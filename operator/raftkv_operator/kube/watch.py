@@ -26,7 +26,7 @@ _FORBIDDEN_MAX_SECONDS = 60.0
 # How often to check for a missing CRD that no cluster needs.
 _ABSENT_SECONDS = 300.0
 
-# Called with the namespace and name of the cluster that owns a changed object.
+# Called with the namespace of a changed object, and by default the name of its cluster.
 Wake = Callable[[str, str], None]
 _Version = tuple[int, str]
 
@@ -40,6 +40,10 @@ def _version_of(item: JsonObject) -> _Version:
     return _version(item["metadata"]["resourceVersion"])
 
 
+def _cluster_of(item: JsonObject) -> str | None:
+    return labels_of(item).get(names.LABEL_INSTANCE)
+
+
 class Cache:
     """Objects of one kind, in one namespace or in all."""
 
@@ -51,6 +55,8 @@ class Cache:
         wake: Wake,
         *,
         on_served: Callable[[], None] | None = None,
+        selector: str = names.MANAGED_BY_SELECTOR,
+        name_to_wake: Callable[[JsonObject], str | None] = _cluster_of,
     ) -> None:
         """``on_served`` marks the kind as optional, and is called whenever its CRD appears."""
         self.kind = kind
@@ -60,7 +66,9 @@ class Cache:
         self._on_served = on_served
         self._is_requested = asyncio.Event()
         self._kube = kube
+        self._selector = selector
         self._wake = wake
+        self._name_to_wake = name_to_wake
         self._items: dict[tuple[str, str], JsonObject] = {}
         self._applied: dict[tuple[str, str], Applied] = {}
         self._seen: _Version | None = None  # how far the list and its watch have come
@@ -68,12 +76,15 @@ class Cache:
     def get(self, namespace: str, name: str) -> JsonObject | None:
         return self._items.get((namespace, name))
 
+    def all(self) -> Iterable[JsonObject]:
+        return self._items.values()
+
     def of_cluster(self, namespace: str, cluster: str) -> list[JsonObject]:
         """Return the objects that have the cluster's instance label."""
         return [
             item
             for (where, _), item in sorted(self._items.items())
-            if where == namespace and labels_of(item).get(names.LABEL_INSTANCE) == cluster
+            if where == namespace and _cluster_of(item) == cluster
         ]
 
     def put(self, result: JsonObject, *, applied: JsonObject) -> None:
@@ -131,9 +142,7 @@ class Cache:
     async def list(self) -> str | None:
         """Reload all objects. Return the resourceVersion, or None if the kind is not served."""
         try:
-            items, since = await self._kube.list(
-                self.kind, self.namespace, selector=names.MANAGED_BY_SELECTOR
-            )
+            items, since = await self._kube.list(self.kind, self.namespace, selector=self._selector)
         except NotFoundError:
             if self._on_served is None:
                 raise
@@ -150,7 +159,7 @@ class Cache:
         self._seen = _version(since)
         self.is_current = True
         # Include objects that were deleted while the watch was down.
-        self._wake_owners([*before.values(), *items])
+        self._wake_for([*before.values(), *items])
         if self._on_served is not None and not was_served:
             self._on_served()
         return since
@@ -159,7 +168,7 @@ class Cache:
         """Apply watch events, resuming whenever the server ends the watch normally."""
         while True:
             async for change in self._kube.watch(
-                self.kind, self.namespace, since=since, selector=names.MANAGED_BY_SELECTOR
+                self.kind, self.namespace, since=since, selector=self._selector
             ):
                 item = change["object"]
                 since = item["metadata"]["resourceVersion"]
@@ -174,16 +183,13 @@ class Cache:
                     self._applied.pop(key, None)
                 else:
                     self._items[key] = item
-                self._wake_owners([item])
+                self._wake_for([item])
 
-    def _wake_owners(self, items: Iterable[JsonObject]) -> None:
-        owners = {
-            (item["metadata"]["namespace"], labels_of(item).get(names.LABEL_INSTANCE))
-            for item in items
-        }
-        for namespace, cluster in owners:
-            if cluster is not None:
-                self._wake(namespace, cluster)
+    def _wake_for(self, items: Iterable[JsonObject]) -> None:
+        keys = {(item["metadata"]["namespace"], self._name_to_wake(item)) for item in items}
+        for namespace, name in keys:
+            if name is not None:
+                self._wake(namespace, name)
 
 
 class Caches:
