@@ -477,10 +477,22 @@ class FakeKubernetes:
             changed = self._changed  # read first, so that no change is missed
             for version, plural, change, item in list(self._after(seen)):
                 seen = version
-                if plural == kind.plural and _matches(item, namespace, selector):
-                    line = json.dumps({"type": change, "object": item}) + "\n"
-                    await response.write(line.encode())
+                if plural != kind.plural:
+                    continue
+                if _matches(item, namespace, selector):
+                    event = {"type": change, "object": item}
+                elif change == "MODIFIED" and _matches(self._before(item), namespace, selector):
+                    event = {"type": "DELETED", "object": item}  # it has lost its label
+                else:
+                    continue
+                await response.write(f"{json.dumps(event)}\n".encode())
             await changed.wait()
+
+    def _before(self, item: JsonObject) -> JsonObject:
+        """Return the previous version of an object."""
+        uid, version = item["metadata"]["uid"], int(item["metadata"]["resourceVersion"])
+        older = (each for at, _, _, each in reversed(self.history) if at < version)
+        return next((each for each in older if each["metadata"]["uid"] == uid), item)
 
     def _after(self, version: int) -> Iterator[tuple[int, str, str, JsonObject]]:
         return (entry for entry in self.history if entry[0] > version)

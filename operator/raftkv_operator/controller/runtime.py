@@ -23,6 +23,7 @@ import kopf
 from aiohttp import web
 from msgspec import Struct
 
+from raftkv_operator.controller.ca_injector import CaInjector
 from raftkv_operator.controller.execute import Executor
 from raftkv_operator.controller.failpoints import Failpoints
 from raftkv_operator.controller.metrics import Metrics, build_app
@@ -105,6 +106,7 @@ async def operate(settings: Settings, failpoints: Failpoints) -> None:
         def wake(namespace: str, name: str) -> None:
             if ClusterKey(namespace, name) in clusters:
                 queue.wake(ClusterKey(namespace, name))
+            injector.follow_cluster(ClusterKey(namespace, name))
 
         def wake_all() -> None:
             for key in clusters.keys():  # noqa: SIM118 - not a dict
@@ -145,15 +147,21 @@ async def operate(settings: Settings, failpoints: Failpoints) -> None:
             on_error=metrics.reconcile_errors_total.inc,
             rng=random.Random(),  # noqa: S311 - jitter
         )
+        injector = CaInjector(
+            kube=kube, caches=caches, clusters=clusters, gate=leases, namespaces=settings.namespaces
+        )
         # A write can wait a minute for admission, by which time another operator may be acting.
         # Canceling its pass closes the connection, and the API server then drops the request. So
         # passes are canceled when a Lease is lost, and before the Leases are released.
         renewals = [asyncio.create_task(lease.run(), name="lease") for lease in leases.all]
         background = [
             asyncio.create_task(leases.watch(on_lost=queue.restart), name="gate"),
+            asyncio.create_task(leases.watch(on_lost=injector.queue.restart), name="gate"),
             asyncio.create_task(caches.run(), name="caches"),
+            asyncio.create_task(injector.run(), name="injector"),
         ]
         stack.push_async_callback(_cancel_all, renewals)
+        stack.push_async_callback(injector.queue.close)
         stack.push_async_callback(queue.close)
         stack.push_async_callback(_cancel_all, background)
 
@@ -161,7 +169,7 @@ async def operate(settings: Settings, failpoints: Failpoints) -> None:
             if clusters.follow(change, body):
                 key = cluster_key(body)
                 caches.follow(key.namespace)
-                queue.wake(key)
+                wake(*key)
 
         watch = ClusterWatch(settings.namespaces)
         metrics.view_current.set_function(

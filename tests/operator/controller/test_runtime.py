@@ -1,64 +1,24 @@
 """The whole operator, including kopf, with slow calls and late events."""
 
-import asyncio
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
-from unittest.mock import AsyncMock, patch
 
 import pytest
 from aiohttp import web
 
 from raftkv_operator.controller import runtime
-from raftkv_operator.controller.failpoints import Failpoints
 from raftkv_operator.controller.metrics import Metrics
 from raftkv_operator.kube.lease import LEASE_NAME
 from raftkv_operator.model.objects import JsonObject, is_controlled_by
-from tests.operator.examples import body
+from tests.operator.controller.support import create, operating
 from tests.operator.fake_kubernetes import RefusedError
 from tests.operator.slow_api import SlowApi, slow_api
 from tests.support.waiting import until
-
-SETTINGS = runtime.Settings(
-    namespaces=(),
-    own_namespace=None,
-    lease_namespace="default",
-    assigns_users=False,
-    release=None,
-    identity="one",
-    metrics_host="127.0.0.1",
-    metrics_port=0,
-    resync_seconds=3600,
-)
 
 
 @pytest.fixture
 async def api() -> AsyncIterator[SlowApi]:
     async with slow_api() as result:
         yield result
-
-
-@asynccontextmanager
-async def operating(api: SlowApi) -> AsyncIterator[None]:
-    with (
-        patch.object(runtime, "load_api_client", AsyncMock(return_value=api.access)),
-        patch.object(runtime, "_allow_open_files"),
-        # At its exit, kopf cancels all newer tasks, which here include the API server's.
-        patch.object(asyncio, "all_tasks", set),
-    ):
-        task = asyncio.create_task(runtime.operate(SETTINGS, Failpoints()))
-        try:
-            yield
-        finally:
-            task.cancel()
-            await asyncio.wait([task])
-    assert task.cancelled()
-
-
-def create(api: SlowApi, name: str = "demo") -> JsonObject:
-    item = body()
-    del item["metadata"]["uid"]
-    item["metadata"]["name"] = name
-    return api.kubernetes.put("raftkvclusters", item)
 
 
 def is_handled(api: SlowApi, cluster: JsonObject) -> bool:
