@@ -236,7 +236,6 @@ def application_follows_rotation(suite: Suite) -> None:
     members, issuer, before = pod_uids(demo), demo.status()["tls"]["secret"], restarts()
     rotate = Runbook("Rotate the CA", demo, page, seconds=_ROTATION_SECONDS)
     rotate.run_next()
-    Runbook("Copy the CA", demo, page).run_last(APP_NAMESPACE=APPLICATION_NAMESPACE)
     rotate.run_last()
     if members & pod_uids(demo) or demo.status()["tls"]["secret"] == issuer:
         raise E2EError("the wait ended before all members had a certificate of the new CA")
