@@ -1,6 +1,9 @@
 """A MinIO server in a pod. Unlike the mock in `store/`, it checks signatures and policies."""
 
+import base64
+import io
 import shutil
+import tarfile
 import tempfile
 from pathlib import Path
 
@@ -43,6 +46,20 @@ def start(kubectl: Kubectl, namespace: str, bucket: str, policy: str) -> dict[st
 
 def pod_in(kubectl: Kubectl, namespace: str) -> JsonObject:
     return kubectl.get("pod", _NAME, "-n", namespace)
+
+
+def download(kubectl: Kubectl, namespace: str, url: str) -> dict[str, bytes]:
+    """Return all objects below an s3:// URL, by their relative names."""
+    script = f"""
+        cd "$(mktemp -d)"
+        mc mirror own/{url.removeprefix("s3://")} . >&2
+        tar -c . | base64
+        rm -r "$PWD"
+    """
+    encoded = kubectl("exec", _NAME, "-n", namespace, "--", "sh", "-ec", script)
+    with tarfile.open(fileobj=io.BytesIO(base64.b64decode(encoded))) as archive:
+        files = ((each.name, archive.extractfile(each)) for each in archive)
+        return {name.removeprefix("./"): file.read() for name, file in files if file is not None}
 
 
 def _create(kubectl: Kubectl, namespace: str, bucket: str, policy: str) -> None:

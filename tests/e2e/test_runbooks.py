@@ -19,7 +19,9 @@ def monitoring_setup() -> list[str]:
     return re.findall(r"```yaml\n(.*?)```", page, re.DOTALL)
 
 
-@pytest.mark.parametrize("page", ["operations.md", "production.md", "connect.md", "undo.md"])
+@pytest.mark.parametrize(
+    "page", ["operations.md", "production.md", "connect.md", "undo.md", "backup-encryption.md"]
+)
 def test_a_scenario_runs_every_runbook(page: str) -> None:
     sources = "".join(path.read_text() for path in Path(__file__).parent.glob("scenarios/*.py"))
     used = set(re.findall(r'Runbook\("([^"]+)"', sources))

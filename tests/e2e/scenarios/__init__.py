@@ -3,6 +3,7 @@
 from tests.e2e.scenario import Scenario
 from tests.e2e.scenarios import (
     alerts,
+    application,
     backups,
     bootstrap,
     changes,
@@ -71,6 +72,7 @@ _IN_THE_GATE = (
     *("install", "kill-leader", "scale", "roll", "volume-emptied"),
     *("backup-and-restore", "tokens", "upgrade"),
 )
+_NEW_CA = [each for each in recipes.LONG_SCENARIOS if each.name == "application-new-ca"]
 _HALF_OF_THE_CRASHES = len(crashes.LONG_SCENARIOS) // 2
 
 #: `.ci/run` runs the first group. Each other is a part of `.ci/release`, and must fit 45 minutes.
@@ -98,7 +100,13 @@ GROUPS: dict[str, tuple[Scenario, ...]] = {
     "upgrades": upgrades.LONG_SCENARIOS,
     "older-releases": upgrades.OLDER_RELEASES,
     # The recipes come last, because their cluster stays, with large requests.
-    "recipes": (*alerts.LONG_SCENARIOS, *recipes.LONG_SCENARIOS),
+    "recipes": (
+        *alerts.LONG_SCENARIOS,
+        *(each for each in recipes.LONG_SCENARIOS if each not in _NEW_CA),
+        *application.BEFORE_NEW_CA,
+        *_NEW_CA,  # it takes over ten minutes, so the two around it share this rotation
+        *application.AFTER_NEW_CA,
+    ),
 }
 
 LONG_SCENARIOS: tuple[Scenario, ...] = tuple(
