@@ -6,6 +6,7 @@ from tests.e2e.scenarios import (
     application,
     backups,
     bootstrap,
+    ca_copies,
     changes,
     control_plane,
     copies,
@@ -102,6 +103,7 @@ GROUPS: dict[str, tuple[Scenario, ...]] = {
     # The recipes come last, because their cluster stays, with large requests.
     "recipes": (
         *alerts.LONG_SCENARIOS,
+        *ca_copies.LONG_SCENARIOS,
         *(each for each in recipes.LONG_SCENARIOS if each not in _NEW_CA),
         *application.BEFORE_NEW_CA,
         *_NEW_CA,  # it takes over ten minutes, so the two around it share this rotation
