@@ -4,6 +4,7 @@ from io import BytesIO
 
 from msgspec.structs import replace
 
+from raftkv.backup.encryption import NO_KEYS, Keys
 from raftkv.backup.repository import Manifest, Repository
 from raftkv.backup.restore import load_backup, read_info
 from raftkv.backup.source import open_source
@@ -26,13 +27,13 @@ def back_up(store: Store, repository: Repository, taken_ms: int) -> None:
     disk.perform((Mkdir(SNAPSHOTS),))
     meta = SnapshotMeta("c", EntryId(1, 1), 1, ConfState(), store.chain_hash, store.revision, 1)
     info = run_task(disk, write_snapshot(meta, store.engine.start_copy()))
-    content = BytesIO(disk.read(f"{SNAPSHOTS}/{info.name}"))
+    content = BytesIO(repository.keys.encrypt(disk.read(f"{SNAPSHOTS}/{info.name}")))
     path = repository.put_backup("c", store.revision, taken_ms, content)
     repository.put_manifest(path, Manifest(0, "", "c", store.revision, 1, "", ""))
 
 
-def restored_store(url: str, before_ms: int | None) -> Store:
-    source, disk = open_source(url, before_ms), SimDisk()
+def restored_store(url: str, before_ms: int | None, keys: Keys = NO_KEYS) -> Store:
+    source, disk = open_source(url, before_ms, keys), SimDisk()
     disk.perform((Mkdir(SNAPSHOTS),))
     with source.content as file:
         info = read_info(file)

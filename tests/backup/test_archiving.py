@@ -8,6 +8,7 @@ import pytest
 
 from raftkv.backup import recorder as recorder_module
 from raftkv.backup.archiver import read_timeline
+from raftkv.backup.encryption import NO_KEYS, Keys
 from raftkv.backup.recorder import Instant, Probe, Recorder
 from raftkv.backup.repository import Repository
 from raftkv.backup.times import parse_time
@@ -17,6 +18,7 @@ from raftkv.kv.store import Store
 from tests.backup.support import back_up, restored_store
 from tests.kv.memory_engine import MemoryEngineFactory
 from tests.kv.support import archived, run
+from tests.support.keys import add_key
 
 START_MS = parse_time("2025-01-01T00:00:00Z")
 TICK_MS = 250
@@ -28,9 +30,9 @@ FAULTS = ("archiver paused", "node paused", "watch stuck", "crashed", "clock ste
 class Simulation:
     """A store, and a `Recorder` that is driven as the archiver drives it, through faults."""
 
-    def __init__(self, folder: Path, seed: int) -> None:
+    def __init__(self, folder: Path, seed: int, keys: Keys) -> None:
         self.random = Random(seed)
-        self.repository = Repository(str(folder))
+        self.repository = Repository(str(folder), keys=keys)
         self.store = Store(MemoryEngineFactory().open())
         run(self.store, Put(b"a", b""))
         back_up(self.store, self.repository, START_MS)
@@ -97,7 +99,7 @@ class Simulation:
             self.repository.put_segment(segment, cut.until_ms, **flags)
 
     def restore(self, at_ms: int) -> list[object]:
-        return self.state(restored_store(self.repository.url, at_ms))
+        return self.state(restored_store(self.repository.url, at_ms, self.repository.keys))
 
     def states_at(self, at_ms: int) -> list[list[object]]:
         """Return the true state each time that the clock showed ``at_ms``, or jumped over it.
@@ -112,8 +114,8 @@ class Simulation:
         ]
 
 
-def check(folder: Path, seed: int) -> None:
-    simulation = Simulation(folder, seed)
+def check(folder: Path, seed: int, keys: Keys = NO_KEYS) -> None:
+    simulation = Simulation(folder, seed, keys)
     simulation.run()
     timeline = read_timeline(simulation.repository, "c")
     assert timeline is not None
@@ -135,6 +137,12 @@ def small_segments(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize("seed", range(40))
 def test_every_listed_time_restores_the_state_of_that_time(tmp_path: Path, seed: int) -> None:
     check(tmp_path, seed)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(10))
+def test_every_listed_time_of_an_encrypted_archive_restores(tmp_path: Path, seed: int) -> None:
+    check(tmp_path, seed, Keys(add_key(tmp_path / "keys")))
 
 
 def test_the_simulation_catches_an_archiver_that_ignores_delays(

@@ -11,6 +11,7 @@ import pytest
 from click.testing import CliRunner
 from msgspec.structs import replace
 
+from raftkv.backup.encryption import NO_KEYS, Keys
 from raftkv.backup.repository import Repository
 from raftkv.backup.restore import opened_store
 from raftkv.backup.source import open_source
@@ -22,6 +23,7 @@ from raftkv.kv.store import Store
 from tests.backup.support import back_up, restored_store
 from tests.kv.memory_engine import MemoryEngineFactory
 from tests.kv.support import archived, run
+from tests.support.keys import add_key
 
 # Written by the archiver of 0.5.0, with shorter intervals. `history.jsonl` is what a watch of the
 # cluster delivered: the revision, the key, and its value, create revision and version, or null.
@@ -174,13 +176,39 @@ def test_archivers_overlap_and_backups_lie_in_between(tmp_path, seed):
         assert state_of(restored_store(str(tmp_path), at_ms)) == world.states[revision], revision
 
 
-def test_the_search_downloads_no_segment_twice_and_no_empty_one(tmp_path, monkeypatch):
+@pytest.mark.parametrize("is_encrypted", [False, True])
+def test_the_search_downloads_no_segment_twice_and_no_empty_one(
+    tmp_path, monkeypatch, is_encrypted
+):
     """Every segment ends with a lease, and then the cluster is idle."""
     world, paths, read = World(tmp_path), [], Repository.read
+    keys = world.repository.keys = Keys(add_key(tmp_path / "keys")) if is_encrypted else NO_KEYS
     for _ in range(10):
         world.apply(Put(b"a", b""))
         world.apply(GrantLease(9, 9))
     world.follow([1, *(last for last in range(3, 22, 2) for _ in range(5))])
     monkeypatch.setattr(Repository, "read", lambda *call: paths.append(call[1]) or read(*call))
-    assert state_of(restored_store(str(tmp_path), None)) == world.states[21]
+    assert state_of(restored_store(str(tmp_path), None, keys)) == world.states[21]
     assert len(paths) == 10
+
+
+def test_the_plain_part_of_an_archive_needs_no_key(tmp_path):
+    """Its last segment ends with a lease, so the replay searches the segments that touch it."""
+    world = World(tmp_path)
+    for command in (Put(b"b", b""), GrantLease(9, 9), Put(b"c", b"")):
+        world.apply(command)
+    (plain_until,) = world.follow([1, 3])
+    world.repository.keys = Keys(add_key(tmp_path / "keys"))
+    world.follow([3, 3, 3, 4])
+    assert state_of(restored_store(str(tmp_path), plain_until)) == world.states[3]
+
+
+def test_an_encrypted_segment_supplies_the_change_that_a_plain_one_lacks(tmp_path):
+    world = World(tmp_path)
+    for key in KEYS:
+        world.apply(Put(key, b"new"))
+    until_ms, _ = world.follow([1, 3, 4], lambda: True)
+    (tmp_path / segment_ending_at(tmp_path, 4).path).unlink()
+    keys = world.repository.keys = Keys(add_key(tmp_path / "keys"))
+    world.follow([2, 4])
+    assert state_of(restored_store(str(tmp_path), until_ms, keys)) == world.states[3]

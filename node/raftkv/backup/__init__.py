@@ -1,7 +1,7 @@
 """Backups, continuous archiving and restores, independent of the command line.
 
-`repository` lists and stores the files, in a `folder` or a `bucket`. `verify` takes a backup and
-`archiver` records every change after it. `source` selects what to restore, with `lineage` choosing
-the cluster and `timeline` the point in time. `restore` builds the new data directory, also from an
-`etcd_snapshot`; `upload` sends the same input to a running node.
+`repository` lists and stores the files, in a `folder` or a `bucket`, with optional `encryption`.
+`verify` takes a backup and `archiver` records every change after it. `source` selects what to
+restore, with `lineage` choosing the cluster and `timeline` the point in time. `restore` builds the
+new data directory, also from an `etcd_snapshot`; `upload` sends the same input to a running node.
 """

@@ -345,7 +345,7 @@ def read_timeline(repository: Repository, cluster_id: str) -> Timeline | None:
     """Return the cluster's timeline, or None if the repository has no verified backup of it."""
     listing = repository.scan()
     # Skip backups from `raftkv backup DIRECTORY`, which prunes without regard to the archive.
-    listing.backups[:] = [each for each in listing.backups if not each.is_plain]
+    listing.backups[:] = [each for each in listing.backups if not each.is_standalone]
     for history in find_histories(repository, listing):
         if (history.place, history.cluster_id) == ("", cluster_id):
             return history.timeline

@@ -43,13 +43,13 @@ def find_histories(repository: Repository, listing: Listing) -> list[History]:
     segments: defaultdict[str, list[SegmentInfo]] = defaultdict(list)
     for each in listing.backups:
         if each.is_verified:
-            place = each.folder if each.is_plain else each.folder.rpartition("/")[0]
+            place = each.folder if each.is_standalone else each.folder.rpartition("/")[0]
             backups[place, each.cluster_id].append(each)
     for segment in listing.segments:
         segments[segment.folder].append(segment)
     histories = []
     for (place, cluster_id), own in backups.items():
-        folder = next((each.folder for each in own if not each.is_plain), None)
+        folder = next((each.folder for each in own if not each.is_standalone), None)
         archive = [] if folder is None else segments[folder]
         timeline = Timeline(own, archive, now_ms())
         url = repository.url_of(timeline.backups[-1].path if folder is None else folder)
@@ -63,7 +63,7 @@ def find_histories(repository: Repository, listing: Listing) -> list[History]:
 def read_ancestry(repository: Repository, histories: Sequence[History]) -> None:
     """Fill in each history's ancestors, key count and creation time from its manifests."""
     for history in histories:
-        backups = [each for each in history.timeline.backups if not each.is_plain]
+        backups = [each for each in history.timeline.backups if not each.is_standalone]
         if backups and (manifest := repository.manifest(backups[-1])) is not None:
             history.keys, history.ancestors = manifest.keys, manifest.ancestors
             history.created_ms = manifest.restored_ms or history.created_ms

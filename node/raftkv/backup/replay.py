@@ -73,11 +73,12 @@ class Replay:
 
     def _completed(self, segment: Segment, info: SegmentInfo) -> Segment:
         """Return ``segment`` with the changes of its last revision, if any segment holds them."""
-        if segment.revisions and segment.revisions[-1].number == segment.last:
+        has_last = segment.revisions and segment.revisions[-1].number == segment.last
+        if has_last or info.is_encrypted:  # those releases could not encrypt
             return segment
         damaged = []
         for other in self._touching[segment.last]:
-            if other == info or self._is_empty(other):
+            if other == info or not self._may_hold(other, segment.last):
                 continue
             try:
                 holder = self._read(other)
@@ -100,15 +101,18 @@ class Replay:
             )
         return segment
 
-    def _is_empty(self, info: SegmentInfo) -> bool:
-        """Decide by its size, because an idle cluster adds an empty segment every minute."""
+    def _may_hold(self, info: SegmentInfo, revision: int) -> bool:
+        """Decide from the listing, because an idle cluster adds an empty segment every minute."""
+        if info.is_encrypted:  # its size varies, but it holds nothing outside of its range
+            return info.after < revision
         empty = Segment(self._cluster_id, info.after, info.last, ())
-        return info.size_bytes == len(encode_segment(empty))
+        return info.size_bytes != len(encode_segment(empty))
 
     def _read(self, info: SegmentInfo) -> Segment:
         """Raise `ValueError` if the segment is damaged."""
         future = self._prefetched.get(info)
         content = self._repository.read(info.path) if future is None else future.result()
+        content = self._repository.keys.decrypt(content, self._repository.url_of(info.path))
         segments = list(read_segments(io.BytesIO(content)))
         found = [(each.cluster_id, each.after, each.last) for each in segments]
         if found != [(self._cluster_id, info.after, info.last)]:

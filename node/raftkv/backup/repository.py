@@ -6,7 +6,8 @@
     raftkv-<time>-r<revision>-<cluster id>.backup            from `raftkv backup DIRECTORY`
 
 The last kind has no manifest, because it only gets its name after its checksum is verified.
-Files with other names are ignored.
+Files with other names are ignored. The random part of an encrypted object is `ec` and eight digits.
+That is still hexadecimal, so an older release fails on the object instead of overlooking it.
 """
 
 import io
@@ -19,6 +20,7 @@ from urllib.parse import quote, unquote, urlsplit
 
 import msgspec
 
+from raftkv.backup.encryption import NO_KEYS, Keys
 from raftkv.backup.errors import BackupError, NoBackupError
 from raftkv.backup.folder import Folder, make_folder
 from raftkv.backup.times import format_time, now_ms, parse_time
@@ -28,10 +30,11 @@ if TYPE_CHECKING:
     from raftkv.backup.bucket import Bucket
 
 _BACKUP: Final = re.compile(r"(\d{8}T\d{6}Z)-r(\d+)-[0-9a-f]+\.backup")
-_PLAIN_BACKUP: Final = re.compile(r"raftkv-(\d{8}T\d{6}Z)-r(\d+)-(.+)\.backup")
+_STANDALONE_BACKUP: Final = re.compile(r"raftkv-(\d{8}T\d{6}Z)-r(\d+)-(.+)\.backup")
 _SEGMENT: Final = re.compile(
     r"(\d{8}T\d{6}\.\d{3}Z)-r(\d+)-r(\d+)(-late)?(-partial)?-[0-9a-f]+\.changes"
 )
+_ENCRYPTED_SEGMENT: Final = re.compile(r"-ec[0-9a-f]{8}\.changes$")
 # Where the operator mounts the claim of a pvc:// URL.
 _CLAIM_MOUNT: Final = Path("/backups")
 _DAY_MS: Final = 86_400_000
@@ -40,7 +43,7 @@ _DAY_MS: Final = 86_400_000
 class Manifest(msgspec.Struct, frozen=True):
     """The result of verifying a backup."""
 
-    size_bytes: int
+    size_bytes: int  # as it is stored
     digest: str  # from the file's trailer, in hexadecimal
     cluster_id: str
     revision: int
@@ -62,7 +65,7 @@ class BackupInfo(msgspec.Struct, frozen=True):
     revision: int
     size_bytes: int
     is_verified: bool
-    is_plain: bool = False  # written by `raftkv backup DIRECTORY`
+    is_standalone: bool = False  # written by `raftkv backup DIRECTORY`
 
     @property
     def folder(self) -> str:
@@ -82,6 +85,10 @@ class SegmentInfo(msgspec.Struct, frozen=True):
     size_bytes: int = 0
 
     @property
+    def is_encrypted(self) -> bool:
+        return _ENCRYPTED_SEGMENT.search(self.path) is not None
+
+    @property
     def folder(self) -> str:
         """The directory part of the path."""
         return self.path.rpartition("/")[0]
@@ -97,8 +104,9 @@ class Listing(NamedTuple):
 class Repository:
     """A location that holds backups. Its methods block, and raise `BackupError`."""
 
-    def __init__(self, url: str, *, create: bool = False) -> None:
+    def __init__(self, url: str, *, create: bool = False, keys: Keys = NO_KEYS) -> None:
         self.url = url.rstrip("/") or "/"
+        self.keys = keys
         self._files: Folder | Bucket
         if (folder := local_path(url)) is None:
             from raftkv.backup import bucket  # noqa: PLC0415 - its library is slow to import
@@ -137,9 +145,9 @@ class Repository:
                     cluster_id = unquote(folder.rpartition("/")[2] or own_name)
                     fields = (cluster_id, parse_time(match[1]), int(match[2]), size)
                     listing.backups.append(BackupInfo(path, *fields, _manifest_path(path) in sizes))
-                elif match := _PLAIN_BACKUP.fullmatch(name):
+                elif match := _STANDALONE_BACKUP.fullmatch(name):
                     fields = (unquote(match[3]), parse_time(match[1]), int(match[2]), size)
-                    listing.backups.append(BackupInfo(path, *fields, True, is_plain=True))
+                    listing.backups.append(BackupInfo(path, *fields, True, is_standalone=True))
                 elif match := _SEGMENT.fullmatch(name):
                     numbers = (int(match[2]), int(match[3]), parse_time(match[1]))
                     flags = (bool(match[4]), bool(match[5]))
@@ -158,7 +166,7 @@ class Repository:
 
     def manifest(self, backup: BackupInfo) -> Manifest | None:
         """Read the manifest of a verified backup. Return None if it has none, or a damaged one."""
-        if backup.is_plain:
+        if backup.is_standalone:
             return None
         try:
             return msgspec.json.decode(self.read(_manifest_path(backup.path)), type=Manifest)
@@ -166,8 +174,8 @@ class Repository:
             return None
 
     def put_backup(self, cluster_id: str, revision: int, taken_ms: int, content: BinaryIO) -> str:
-        """Store a backup and return its path."""
-        name = f"{_timestamp(taken_ms, 'seconds')}-r{revision}-{secrets.token_hex(4)}.backup"
+        """Store a backup, which was written through `keys`, and return its path."""
+        name = f"{_timestamp(taken_ms, 'seconds')}-r{revision}-{self._random_part()}.backup"
         path = f"{quote(cluster_id, safe='')}/{name}"
         self._files.put(path, content)
         return path
@@ -183,8 +191,11 @@ class Repository:
         """Append a segment to the archive. `SegmentInfo` explains the arguments."""
         flags = "-late" * is_late + "-partial" * is_partial
         name = f"{_timestamp(until_ms)}-r{segment.after}-r{segment.last}{flags}"
-        path = f"{quote(segment.cluster_id, safe='')}/{name}-{secrets.token_hex(4)}.changes"
-        self._files.put(path, io.BytesIO(encode_segment(segment)))
+        path = f"{quote(segment.cluster_id, safe='')}/{name}-{self._random_part()}.changes"
+        self._files.put(path, io.BytesIO(self.keys.encrypt(encode_segment(segment))))
+
+    def _random_part(self) -> str:
+        return "ec" * self.keys.is_encrypting + secrets.token_hex(4)
 
     def delete(self, path: str) -> None:
         """Delete a backup that has no manifest."""
@@ -232,17 +243,21 @@ class Repository:
         old = backups[: backups.index(oldest)] if first_kept else []
         # Delete manifests first, so that a manifest never outlives its backup.
         self._files.delete(
-            [_manifest_path(each.path) for each in old if each.is_verified and not each.is_plain]
+            [
+                _manifest_path(each.path)
+                for each in old
+                if each.is_verified and not each.is_standalone
+            ]
         )
         self._files.delete([each.path for each in old])
-        if not latest.is_plain:
+        if not latest.is_standalone:
             start = (oldest.revision, oldest.taken_ms)
             own = (each for each in segments if each.folder == latest.folder)
             self._files.delete([each.path for each in own if (each.last, each.until_ms) < start])
         return [each.path for each in old]
 
 
-def plain_backup_name(cluster_id: str, revision: int, taken_ms: int) -> str:
+def standalone_backup_name(cluster_id: str, revision: int, taken_ms: int) -> str:
     """Return the name of a backup that `raftkv backup DIRECTORY` writes."""
     time = _timestamp(taken_ms, "seconds")
     return f"raftkv-{time}-r{revision}-{quote(cluster_id, safe='')}.backup"

@@ -25,6 +25,7 @@ import msgspec
 
 from raftkv import __version__
 from raftkv.backup import etcd_files, etcd_snapshot
+from raftkv.backup.encryption import AGE_MAGIC
 from raftkv.backup.times import now_ms
 from raftkv.fsync import sync_directory, sync_file
 from raftkv.kv import restoring
@@ -136,7 +137,8 @@ def restore_file(
 ) -> Restored:
     """Restore a backup or an etcd snapshot, and replay ``segments`` on top.
 
-    ``segments`` defaults to the segments appended to the backup file, if any.
+    ``segments`` defaults to the segments appended to the backup file, if any. Otherwise a backup
+    is closed as soon as it has been copied, so that a temporary one leaves its space to the store.
     """
     with ExitStack() as stack:
         loader: Loader
@@ -145,8 +147,12 @@ def restore_file(
         else:
             info = read_info(source)
             advance = stack.enter_context(progress("restore", info.size_bytes))
-            loader = partial(load_backup, info, _chunks(source, info.size_bytes, advance))
-            segments = _appended_segments(source, info) if segments is None else segments
+            chunks = _chunks(source, info.size_bytes, advance)
+            if segments is None and _has_segments(source, info):
+                segments = _appended_segments(source, info)
+            else:
+                chunks = _then_close(chunks, source)
+            loader = partial(load_backup, info, chunks)
         return _restore_into(
             data, loader, settings, cluster_id, segments or (), member_id=member_id, is_etcd=is_etcd
         )
@@ -475,10 +481,9 @@ def payload_bytes(source: BinaryIO, *, has_segments: bool) -> int:
     """Return the number of bytes to restore, optionally including appended segments."""
     if etcd_files.is_snapshot(source):
         return source.seek(0, os.SEEK_END)
-    size_bytes = read_info(source).size_bytes
-    source.seek(size_bytes)
-    is_appended = has_segments and source.read(len(MAGIC)) == MAGIC
-    return source.seek(0, os.SEEK_END) if is_appended else size_bytes
+    info = read_info(source)
+    is_appended = has_segments and _has_segments(source, info)
+    return source.seek(0, os.SEEK_END) if is_appended else info.size_bytes
 
 
 def verify_file(source: BinaryIO, data: Path) -> None:
@@ -512,7 +517,10 @@ def verify_file(source: BinaryIO, data: Path) -> None:
 def read_info(source: BinaryIO) -> SnapshotInfo:
     """Read the header and trailer of a backup. Raise `ValueError` if they are invalid."""
     source.seek(0)
-    meta, blob_bytes = decode_header(source.read(HEADER_BYTES))
+    header = source.read(HEADER_BYTES)
+    if header.startswith(AGE_MAGIC):
+        raise ValueError("the backup is encrypted: use `raftkv restore run --encryption-keys`")
+    meta, blob_bytes = decode_header(header)
     source.seek(HEADER_BYTES + blob_bytes)
     tail = source.read(TRAILER_BYTES + _ETCD_BLOCK_BYTES + _ETCD_DIGEST_BYTES)
     padding = etcd_padding(HEADER_BYTES + blob_bytes + TRAILER_BYTES)
@@ -528,9 +536,13 @@ def etcd_padding(size_bytes: int) -> bytes:
     return bytes(-size_bytes % _ETCD_BLOCK_BYTES)
 
 
-def _appended_segments(file: BinaryIO, info: SnapshotInfo) -> Iterator[Segment]:
+def _has_segments(file: BinaryIO, info: SnapshotInfo) -> bool:
     file.seek(info.size_bytes)
-    if file.read(len(MAGIC)) == MAGIC:
+    return file.read(len(MAGIC)) == MAGIC
+
+
+def _appended_segments(file: BinaryIO, info: SnapshotInfo) -> Iterator[Segment]:
+    if _has_segments(file, info):
         file.seek(info.size_bytes)
         try:
             yield from read_segments(file)
@@ -544,3 +556,8 @@ def _chunks(source: BinaryIO, size_bytes: int, advance: Callable[[int], None]) -
         size_bytes -= len(chunk)
         yield chunk
         advance(len(chunk))
+
+
+def _then_close(chunks: Iterator[bytes], source: BinaryIO) -> Iterator[bytes]:
+    yield from chunks
+    source.close()

@@ -3,9 +3,11 @@
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import BinaryIO
 from urllib.parse import unquote
 
+from raftkv.backup.encryption import NO_KEYS, Keys
 from raftkv.backup.errors import BackupError, NoBackupError
 from raftkv.backup.lineage import History, find_histories, find_successor, read_ancestry, select
 from raftkv.backup.replay import Replay
@@ -18,7 +20,7 @@ from raftkv.kv.archive import Segment
 class Source:
     """The input of a restore."""
 
-    content: BinaryIO  # the backup or etcd snapshot
+    content: BinaryIO  # the backup or etcd snapshot, decrypted
     url: str  # the file's URL
     cluster_id: str
     revision: int | None  # advances as `segments` is read; unknown for an etcd snapshot
@@ -32,19 +34,22 @@ class Source:
         return _unusable(self.url, reason, self.previous_url)
 
 
-def open_source(url: str, before_ms: int | None = None) -> Source:
+def open_source(
+    url: str, before_ms: int | None = None, keys: Keys = NO_KEYS, scratch: Path | None = None
+) -> Source:
     """Open a single file, or select the state at ``before_ms`` (default: newest) from a folder.
 
+    An encrypted backup is decrypted into ``scratch``, because a backup is read from both ends.
     Raises `NoBackupError` if the folder is missing or has no backups, and otherwise `BackupError`.
     """
     path = local_path(url)
     if not url.endswith(".backup") and (path is None or not path.is_file()):
-        repository = Repository(url)
+        repository = Repository(url, keys=keys)
         listing = repository.scan()
         if histories := find_histories(repository, listing):
             if len(histories) > 1:
                 read_ancestry(repository, histories)
-            return _open_history(repository, select(histories, url, before_ms), before_ms)
+            return _open_history(repository, select(histories, url, before_ms), before_ms, scratch)
         if listing.backups or listing.segments:
             raise BackupError(
                 f"there is no verified backup in {url}. `raftkv backups {url}` lists the others, "
@@ -56,14 +61,21 @@ def open_source(url: str, before_ms: int | None = None) -> Source:
         raise BackupError(f"{url} is a single backup; point-in-time recovery needs its folder")
     folder, name = _split(url)
     try:
-        return open_file(Repository(folder).open(name), url)
+        return open_file(Repository(folder).open(name), url, keys, scratch)
     except NoBackupError as error:  # a missing file is always an error, unlike a missing folder
         raise BackupError(str(error)) from None
 
 
-def open_file(content: BinaryIO, url: str, previous_url: str | None = None) -> Source:
+def open_file(
+    content: BinaryIO,
+    url: str,
+    keys: Keys = NO_KEYS,
+    scratch: Path | None = None,
+    previous_url: str | None = None,
+) -> Source:
     """Create a `Source` from a single backup or etcd snapshot."""
     try:
+        content = keys.decrypted(content, url, scratch)
         cluster_id, revision = identify(content)
     except ValueError as error:
         content.close()
@@ -102,12 +114,15 @@ def _read_histories(url: str) -> list[History]:
     return histories
 
 
-def _open_history(repository: Repository, history: History, before_ms: int | None) -> Source:
+def _open_history(
+    repository: Repository, history: History, before_ms: int | None, scratch: Path | None
+) -> Source:
     plan = history.timeline.plan(before_ms)
     backups, path = history.timeline.backups, plan.backup.path
     index = backups.index(plan.backup)
     previous_url = repository.url_of(backups[index - 1].path) if index else None
-    source = open_file(repository.open(path), repository.url_of(path), previous_url)
+    url = repository.url_of(path)
+    source = open_file(repository.open(path), url, repository.keys, scratch, previous_url)
     if source.revision != plan.backup.revision:
         source.content.close()
         raise source.unusable(f"its revision, {source.revision}, does not match its name")

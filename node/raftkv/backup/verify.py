@@ -7,10 +7,12 @@ import shutil
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
-from typing import BinaryIO, Final
+from typing import BinaryIO, Final, NamedTuple
 
 from raftkv import __version__
+from raftkv.backup.encryption import Keys
 from raftkv.backup.errors import BackupError
 from raftkv.backup.folder import private
 from raftkv.backup.repository import Manifest, Repository
@@ -25,22 +27,42 @@ from raftkv.backup.restore import (
 from raftkv.backup.times import format_time, now_ms
 from raftkv.client import Client
 from raftkv.node.settings import NodeSettings
+from raftkv.storage.snapshots import SnapshotMeta, decode_header
+from raftkv.storage.trailer import HEADER_BYTES
 
 _SCRATCH_PREFIX: Final = "raftkv-backup-"
 _TEST_NODE: Final = NodeSettings(name="test", peer_url="test:1", client_url="", version="")
 
 
-async def download(client: Client, target: BinaryIO, progress: Progress) -> tuple[int, int]:
-    """Write a backup to ``target``, verifying its checksum. Return its size and revision."""
-    size_bytes = 0
+class Downloaded(NamedTuple):
+    """A backup that has been written to a file."""
+
+    size_bytes: int  # as it is stored
+    revision: int
+    header: bytes  # plain, even if the file is encrypted
+
+    @property
+    def meta(self) -> SnapshotMeta:
+        return decode_header(self.header)[0]
+
+
+async def download(client: Client, target: BinaryIO, progress: Progress, keys: Keys) -> Downloaded:
+    """Write a backup to ``target``, verifying its checksum."""
+    size_bytes, header = 0, b""
+
+    def store(data: bytes) -> None:
+        nonlocal size_bytes
+        target.write(data)
+        size_bytes += len(data)
+
     async with client.backup() as backup:
-        with progress("backup", backup.size_bytes) as advance:
+        with progress("backup", backup.size_bytes) as advance, keys.encrypting(store) as write:
             async for chunk in aiter(backup):
-                target.write(chunk)
-                size_bytes += len(chunk)
+                write(chunk)
+                header += chunk[: HEADER_BYTES - len(header)]
                 advance(len(chunk))
     target.flush()
-    return size_bytes, backup.revision
+    return Downloaded(size_bytes, backup.revision, header)
 
 
 async def back_up(
@@ -60,8 +82,9 @@ async def back_up(
             # A local copy releases the node sooner and allows a failed upload to be retried.
             copy = directory / "backup"
             with open(copy, "w+b", opener=private) as file:  # noqa: ASYNC230 - nothing else runs
-                await download(client, file, progress)
-                path = await asyncio.to_thread(_upload, repository, file, taken_ms, unverified_max)
+                backup = await download(client, file, progress, repository.keys)
+                upload = partial(_upload, repository, file, backup, taken_ms, unverified_max)
+                path = await asyncio.to_thread(upload)
             copy.unlink()
             return path, await asyncio.to_thread(_verify, repository, path, directory, progress)
     except OSError as error:
@@ -70,9 +93,13 @@ async def back_up(
 
 
 def _upload(
-    repository: Repository, file: BinaryIO, taken_ms: int, unverified_max: int | None
+    repository: Repository,
+    file: BinaryIO,
+    backup: Downloaded,
+    taken_ms: int,
+    unverified_max: int | None,
 ) -> str:
-    meta = read_info(file).meta
+    meta = backup.meta
     if unverified_max is not None:
         repository.remove_unverified(meta.cluster_id, unverified_max)
     file.seek(0)
@@ -81,19 +108,21 @@ def _upload(
 
 def _verify(repository: Repository, path: str, scratch: Path, progress: Progress) -> Manifest:
     """Read the stored copy back, restore it, read every key, and write the manifest."""
+    url = repository.url_of(path)
     try:
-        with repository.open(path) as source:
-            info = read_info(source)
-            restored = restore_file(source, scratch / "data", _TEST_NODE, "a test", progress)
+        with repository.open(path) as stored:
+            size_bytes = stored.seek(0, os.SEEK_END)
+            with repository.keys.decrypted(stored, url, scratch) as source:
+                info = read_info(source)
+                restored = restore_file(source, scratch / "data", _TEST_NODE, "a test", progress)
         keys = count_keys(scratch / "data")
     except (*RESTORE_ERRORS, ValueError) as error:
         with suppress(BackupError):  # the bucket may forbid deletes
             repository.delete(path)
-        url = repository.url_of(path)
         raise BackupError(f"the test restore of {url} in {scratch} failed: {error}") from None
     origin = restored.source_origin
     manifest = Manifest(
-        size_bytes=info.size_bytes,
+        size_bytes=size_bytes,
         digest=info.digest.hex(),
         cluster_id=info.meta.cluster_id,
         revision=info.meta.revision,

@@ -74,6 +74,7 @@ _SECTIONS: Final = {
         "backup run": "data.backup:backup_run_command",
         "backup follow": "data.backup:backup_follow_command",
         "backups": "data.backup:backups_command",
+        "keygen": "data.encryption:keygen_command",
         "restore": "data.restore:restore_command",
         "restore run": "data.restore:restore_run_command",
         "new-cluster": "data.restore:new_cluster_command",

@@ -6,12 +6,16 @@ import os
 import shutil
 import subprocess
 from collections.abc import AsyncIterator
+from io import BytesIO
 from pathlib import Path
 
 import aiohttp
 import pytest
 import pytest_asyncio
 
+from raftkv.backup.encryption import Keys
+from raftkv.backup.repository import Manifest, Repository
+from raftkv.backup.restore import read_info
 from raftkv.kv.restoring import REVISION_JUMP
 from tests.process.backups.archives import restore
 from tests.process.security.credentials import (
@@ -26,6 +30,7 @@ from tests.process.security.credentials import (
 )
 from tests.server.auth.service_accounts import jwks
 from tests.support.cluster import COMMAND, Cluster, NodeProcess
+from tests.support.keys import add_key
 from tests.support.ports import free_port
 
 pytestmark = pytest.mark.process
@@ -240,3 +245,32 @@ async def test_restore_run_does_not_discard_the_backups_of_a_later_cluster(
     result = await confirmed
     assert (result["restored"], result["url"]) == (True, str(backup))
     assert result["source_revision"] in (20, 21)  # enabling etcd's API may take one
+
+
+@pytest.mark.long
+async def test_an_encrypted_backup_is_never_taken_for_a_missing_one(content, empty, tmp_path):
+    keys, wrong, folder = add_key(tmp_path / "keys"), add_key(tmp_path / "wrong"), tmp_path / "all"
+    revision = read_info(BytesIO(content)).meta.revision
+    repository = Repository(str(folder), create=True, keys=Keys(keys))
+    encrypted = repository.keys.encrypt(content)
+    path = repository.put_backup("old", revision, 0, BytesIO(encrypted))
+    repository.put_manifest(path, Manifest(0, "", "old", revision, 20, "", ""))
+    member_id = (await until_status(empty, "uninitialised"))["member_id"]
+
+    async def run(*options):
+        command = ("restore", "run", "--from", folder, "--if-present", "--cluster-id", NEW)
+        options = (*options, "--endpoint", empty.url, "--report", tmp_path / "report")
+        process = await asyncio.create_subprocess_exec(*COMMAND, *command, *options)
+        return await process.wait(), json.loads((tmp_path / "report").read_text())
+
+    for options in ((), ("--encryption-keys", wrong)):
+        code, report = await run(*options)
+        assert code == 1
+        assert f"{folder / path} is encrypted" in report["error"]
+    status, problem = await send(empty, encrypted)
+    assert (status, "the backup is encrypted" in str(problem)) == (400, True)
+    restoring = asyncio.create_task(run("--encryption-keys", keys))
+    assert await empty.wait_exit(90) == 0
+    empty.start()
+    assert (await restoring)[0] == 0
+    await check_restored(empty, member_id)

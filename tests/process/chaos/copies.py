@@ -1,8 +1,9 @@
 """A chaos workload that keeps copies of the data, and compares each of them with the cluster.
 
 Writers put, delete, commit transactions and let keys expire. A cache, a watch that resumes from its
-checkpoints, and an archiver follow them; the archiver is paused, stopped and killed in turn. A
-backup and an export are taken while the writers still run.
+checkpoints, and an archiver follow them; the archiver is paused, stopped and killed in turn, and
+every second one encrypts with a new key. A plain backup, an encrypted one and an export are taken
+while the writers still run.
 """
 
 import asyncio
@@ -20,6 +21,7 @@ from pathlib import Path
 from random import Random
 
 from raftkv.backup.archiver import read_timeline
+from raftkv.backup.encryption import Keys
 from raftkv.backup.recorder import LAG_MS
 from raftkv.backup.repository import Repository
 from raftkv.backup.restore import opened_store, restore_file
@@ -30,6 +32,7 @@ from raftkv.kv.archive import read_segments
 from raftkv.kv.engine import Table
 from raftkv.node.settings import NodeSettings
 from tests.support.cluster import COMMAND
+from tests.support.keys import add_key
 from tests.support.waiting import until
 
 #: Each key's value, create revision, mod revision and version.
@@ -53,6 +56,8 @@ class ArchiverService:
 
     def __init__(self, folder: Path, urls: Callable[[], Sequence[str]]) -> None:
         self.folder, self.log = folder, folder.with_suffix(".log")
+        self.key_file = folder.with_suffix(".keys")
+        self._is_encrypting = cycle((False, True))
         self._urls = urls
         self._process: subprocess.Popen[bytes] | None = None
         self._log_offset = 0  # where the output of the current process starts
@@ -67,6 +72,8 @@ class ArchiverService:
 
     def _start(self) -> None:
         command = [*_ARCHIVER, "backup", "follow", "--to", str(self.folder)]
+        if next(self._is_encrypting):
+            command += ["--encryption-keys", add_key(self.key_file)]
         with self.log.open("ab") as log:
             self._log_offset = log.tell()
             self._process = subprocess.Popen(
@@ -120,6 +127,8 @@ class Copying:
                         writers.create_task(self._write(client, b"%d/" % number, is_written))
                     await self._harm_archiver(stopping)
                     await self._raftkv("backup", self._directory / "copy.backup")
+                    keys = ("--encryption-keys", self._archiver.key_file)
+                    await self._raftkv("backup", self._directory / "encrypted.backup", *keys)
                     await self._raftkv("export", _PREFIX.decode(), "--to", self._export)
                     is_written.set()
                 self._end_revision = (await client.put(_END, b"")).revision
@@ -131,6 +140,10 @@ class Copying:
     @property
     def _export(self) -> Path:
         return self._directory / "export.jsonl"
+
+    @property
+    def _keys(self) -> Keys:
+        return Keys(str(self._archiver.key_file))
 
     async def _write(self, client: Client, name: bytes, is_written: asyncio.Event) -> None:
         """Most keys are written once, so that a later write does not repair a lost one."""
@@ -213,6 +226,7 @@ class Copying:
         segments = await self._check_segments(client)
         restores = await self._check_restores(client)
         await self._check_restore(client, self._directory / "copy.backup")
+        await self._check_restore(client, self._directory / "encrypted.backup")
         await self._check_export(client)
         for revision, state in (*self._random.choices(self._cached, k=10), self._cached[-1]):
             _assert_same("the cache", state, await state_at(client, revision, _PREFIX))
@@ -222,7 +236,7 @@ class Copying:
         assert watched == history, f"the watch differs, and missed the revisions {missed}"
         faults = ", ".join(f"{number} {name}" for name, number in self._faults.items())
         return (
-            f"{len(history)} changes in a cache and a watch; an export, a backup, {segments} "
+            f"{len(history)} changes in a cache and a watch; an export, 2 backups, {segments} "
             f"segments and {restores} restores equal the cluster; the archiver's faults: {faults}"
         )
 
@@ -235,8 +249,10 @@ class Copying:
             history.setdefault(event.revision, []).append(change)
         repository = Repository(str(self._archiver.folder))
         listed = [each for each in repository.scan().segments if each.last <= self._end_revision]
+        assert {each.is_encrypted for each in listed} == {False, True}
+        keys = self._keys
         for info in listed:
-            (segment,) = read_segments(BytesIO(repository.read(info.path)))
+            (segment,) = read_segments(BytesIO(keys.decrypt(repository.read(info.path), info.path)))
             held = {
                 each.number: [
                     (*change, each.leases[index] if each.leases else 0)
@@ -267,7 +283,7 @@ class Copying:
 
     async def _check_restore(self, client: Client, path: Path, at_ms: int | None = None) -> int:
         """Return the revision that the restore has reached."""
-        data, source = self._directory / "restored", open_source(str(path), at_ms)
+        data, source = self._directory / "restored", open_source(str(path), at_ms, self._keys)
         settings = NodeSettings(name="r1", peer_url="", client_url="", version="")
         with source.content as file:
             await asyncio.to_thread(

@@ -13,11 +13,13 @@ from typing import BinaryIO, Final, TypeVar
 import click
 
 from raftkv.backup.archiver import Archiver, read_timeline
+from raftkv.backup.encryption import Keys
 from raftkv.backup.folder import make_folder, publish, temporary_file
 from raftkv.backup.lineage import find_histories
-from raftkv.backup.repository import Repository, plain_backup_name
+from raftkv.backup.repository import Repository, standalone_backup_name
 from raftkv.backup.times import format_time, now_ms
-from raftkv.backup.verify import back_up, download
+from raftkv.backup.verify import Downloaded, back_up, download
+from raftkv.cli.data.encryption import keys_option
 from raftkv.cli.data.output_names import is_stdout, is_stream, open_stream, refuse_terminal
 from raftkv.cli.data.report import report_option, report_result, reporting_errors, write_report
 from raftkv.cli.support.errors import CommandError
@@ -31,12 +33,9 @@ from raftkv.cli.support.streams import OutputFormat
 from raftkv.client import AccessError, Client
 from raftkv.interchange.records import format_of_name
 from raftkv.quantities import to_milliseconds
-from raftkv.storage.snapshots import decode_header
-from raftkv.storage.trailer import HEADER_BYTES
 
 Result = TypeVar("Result")
-# Downloads a backup, and returns its size and revision.
-_Save = Callable[[BinaryIO], tuple[int, int]]
+_Save = Callable[[BinaryIO], Downloaded]
 
 # `Path` collapses the two slashes of a URL.
 _URL: Final = re.compile(r"[a-z][a-z0-9]+:/")
@@ -106,8 +105,11 @@ def run_with_access(
     metavar="N",
     help="In a directory, delete all but the newest N backups of this cluster.",
 )
+@keys_option
 @client_options
-def backup_command(session: Session, *, name: str, force: bool, keep: int | None) -> None:
+def backup_command(
+    session: Session, *, name: str, force: bool, keep: int | None, encryption_keys: str | None
+) -> None:
     """Save a backup of the whole store, at one revision, to FILE (- for standard output).
 
     FILE appears only once it is on disk and its checksum is verified. A named pipe or a device is
@@ -122,31 +124,33 @@ def backup_command(session: Session, *, name: str, force: bool, keep: int | None
     """  # noqa: D301 - click needs the control character
     progress = partial(bar, is_silent=session.form is not OutputFormat.TABLE)
 
-    def save(target: BinaryIO) -> tuple[int, int]:
-        return session.run(lambda client: download(client, target, progress))
+    def save(target: BinaryIO) -> Downloaded:
+        return session.run(lambda client: download(client, target, progress, keys))
 
     file, removed = Path(name), []
     with reporting_errors():
+        keys = Keys(encryption_keys)
         try:
             if is_stream(name):
                 note_unused("when no file is written", "force", "keep")
                 with open_stream(name) as stream:
                     refuse_terminal(stream, "a backup")
-                    size_bytes, revision = save(stream)
+                    saved = save(stream)
             elif _URL.match(name) and not file.parent.exists():
                 raise click.UsageError("to write to a bucket, use raftkv backup run --to URL")
             elif name.endswith("/") or file.is_dir():
                 note_unused("in a directory", "force")
-                file, size_bytes, revision = _save_in_folder(file, save)
+                file, saved = _save_in_folder(file, save)
                 if keep is not None:
                     removed = Repository(str(file.parent)).prune(file.name, keep)
             else:
                 note_unused("for a file", "keep")
-                size_bytes, revision = _save_as_file(file, save, force=force)
+                saved = _save_as_file(file, save, force=force)
         except OSError as error:
             raise CommandError(f"cannot write {file}: {os.strerror(error.errno or 0)}") from None
     if is_stdout(name):
         return
+    size_bytes, revision = saved.size_bytes, saved.revision
     fields: dict[str, object] = {"file": str(file), "size_bytes": size_bytes, "revision": revision}
     summary = f"{file}: {size_bytes} bytes, revision {revision}, checksum verified"
     if removed:
@@ -155,19 +159,17 @@ def backup_command(session: Session, *, name: str, force: bool, keep: int | None
     print_outcome(session.form, fields, summary)
 
 
-def _save_in_folder(folder: Path, save: _Save) -> tuple[Path, int, int]:
+def _save_in_folder(folder: Path, save: _Save) -> tuple[Path, Downloaded]:
     make_folder(folder)
     taken_ms = now_ms()
     with temporary_file(folder / "raftkv") as (path, content):
-        size_bytes, revision = save(content)
-        with path.open("rb") as written:
-            meta, _ = decode_header(written.read(HEADER_BYTES))
-        file = folder / plain_backup_name(meta.cluster_id, meta.revision, taken_ms)
+        saved = save(content)
+        file = folder / standalone_backup_name(saved.meta.cluster_id, saved.meta.revision, taken_ms)
         publish(content, path, file)
-    return file, size_bytes, revision
+    return file, saved
 
 
-def _save_as_file(file: Path, save: _Save, *, force: bool) -> tuple[int, int]:
+def _save_as_file(file: Path, save: _Save, *, force: bool) -> Downloaded:
     if format_of_name(file) or file.suffix.lower() in _ARCHIVE_SUFFIXES:
         print_note(
             f"Warning: despite its name, {file} gets RaftKV's uncompressed binary format."
@@ -200,6 +202,7 @@ def _save_as_file(file: Path, save: _Save, *, force: bool) -> tuple[int, int]:
     help="Afterward, delete files not needed for this retention period, such as 30d. With"
     " --keep, a backup is deleted only if both allow it.",
 )
+@keys_option
 @_scratch_option
 @access_wait_option
 @report_option
@@ -210,6 +213,7 @@ def backup_run_command(
     to: str,
     keep: int | None,
     keep_for: float | None,
+    encryption_keys: str | None,
     scratch: Path | None,
     access_wait: float,
     report: Path | None,
@@ -231,7 +235,7 @@ def backup_run_command(
     `raftkv backup follow` archives every change between them.
     """  # noqa: D301 - click needs the control character
     with reporting_errors(report):
-        repository = Repository(to, create=True)
+        repository = Repository(to, create=True, keys=Keys(encryption_keys))
         take = partial(
             back_up, repository=repository, scratch=scratch, progress=bar, unverified_max=keep
         )
@@ -264,12 +268,19 @@ def backup_run_command(
 
 @click.command("backup follow")
 @_to_option
+@keys_option
 @_scratch_option
 @access_wait_option
 @report_option
 @client_options
 def backup_follow_command(
-    session: Session, *, to: str, scratch: Path | None, access_wait: float, report: Path | None
+    session: Session,
+    *,
+    to: str,
+    encryption_keys: str | None,
+    scratch: Path | None,
+    access_wait: float,
+    report: Path | None,
 ) -> None:
     """Archive every change alongside the backups, for point-in-time recovery.
 
@@ -302,7 +313,8 @@ def backup_follow_command(
         await archiver.run(client, stop, session.connect_seconds)
 
     with reporting_errors(report, status):
-        archiver = Archiver(Repository(to, create=True), scratch, print_note, update)
+        repository = Repository(to, create=True, keys=Keys(encryption_keys))
+        archiver = Archiver(repository, scratch, print_note, update)
         # A call that waits for a node would delay the upload of the last changes.
         run_with_access(session, access_wait, follow, fail_fast=True)
 

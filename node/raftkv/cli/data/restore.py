@@ -13,6 +13,7 @@ from typing import Any, BinaryIO, Final
 import click
 
 from raftkv.backup import etcd_export, etcd_files, upload
+from raftkv.backup.encryption import Keys
 from raftkv.backup.errors import BackupError, NoBackupError
 from raftkv.backup.folder import private, publish
 from raftkv.backup.restore import (
@@ -26,6 +27,7 @@ from raftkv.backup.restore import (
 from raftkv.backup.source import Source, find_latest, find_newer, open_file, open_source
 from raftkv.backup.times import format_time, parse_time
 from raftkv.cli.data.backup import access_wait_option, run_with_access
+from raftkv.cli.data.encryption import keys_option
 from raftkv.cli.data.output_names import is_stdout, is_stream, open_stream, refuse_terminal
 from raftkv.cli.data.report import report_option, report_result, reporting_errors
 from raftkv.cli.support.errors import CommandError
@@ -93,6 +95,7 @@ _skip_hash_check_option: Final = click.option(
 )
 @_cluster_id_option
 @_before_option
+@keys_option
 @_skip_hash_check_option
 def restore_command(
     source: str,
@@ -103,6 +106,7 @@ def restore_command(
     client_url: str,
     cluster_id: str,
     before_ms: int | None,
+    encryption_keys: str | None,
     skip_hash_check: bool,
 ) -> None:
     """Create the first node of a NEW cluster from a backup, etcd snapshot or data directory.
@@ -138,10 +142,16 @@ def restore_command(
         before_ms = None
     try:
         with reporting_errors(), keeping_owner(data), ExitStack() as stack:
+            keys = Keys(encryption_keys)
             if is_member:
                 restored = restore_member(path, data, settings, cluster_id)
             else:
-                opened = _read_stdin(data) if source == "-" else open_source(source, before_ms)
+                # On the volume of the data, which may be the only one that is large or writable.
+                scratch = next(each for each in (data, *data.absolute().parents) if each.is_dir())
+                if source == "-":
+                    opened = open_file(_read_stdin(data), source, keys, scratch)
+                else:
+                    opened = open_source(source, before_ms, keys, scratch)
                 if skip_hash_check:
                     data.parent.mkdir(parents=True, exist_ok=True)
                     opened = _with_checksum(opened, data.parent)
@@ -187,14 +197,14 @@ def _with_checksum(source: Source, scratch: Path | None) -> Source:
         raise source.unusable(error) from None
 
 
-def _read_stdin(data: Path) -> Source:
+def _read_stdin(data: Path) -> BinaryIO:
     """Spool standard input next to ``data``, because a backup is read from both ends."""
     if sys.stdin.isatty():
         raise click.UsageError("standard input is a terminal; use raftkv restore - ... < FILE")
     data.parent.mkdir(parents=True, exist_ok=True)
     copy = TemporaryFile(dir=data.parent, prefix=f"{data.name}-restore-")  # noqa: SIM115
     shutil.copyfileobj(sys.stdin.buffer, copy)
-    return open_file(copy, "-")
+    return copy
 
 
 @click.command("restore run")
@@ -207,6 +217,7 @@ def _read_stdin(data: Path) -> Source:
 )
 @_cluster_id_option
 @_before_option
+@keys_option
 @_skip_hash_check_option
 @click.option(
     "--if-present",
@@ -233,6 +244,7 @@ def restore_run_command(
     url: str,
     cluster_id: str,
     before_ms: int | None,
+    encryption_keys: str | None,
     skip_hash_check: bool,
     if_present: bool,
     discard_newer: str | None,
@@ -250,7 +262,8 @@ def restore_run_command(
     therefore fails if a cluster was already restored from this source and has its own backups,
     unless --discard-newer names that cluster.
 
-    For credentials, see `raftkv backup run --help`.
+    An encrypted backup is decrypted into the system's temporary directory, which needs space for
+    it. For credentials, see `raftkv backup run --help`.
     """
 
     async def call(client: Client) -> dict[str, Any]:
@@ -261,7 +274,9 @@ def restore_run_command(
             raise BackupError(f"the node belongs to cluster {current}; its data is unchanged")
         if current is None:
             try:
-                source = await asyncio.to_thread(_select, url, before_ms, backups_to, discard_newer)
+                source = await asyncio.to_thread(
+                    _select, url, before_ms, keys, backups_to, discard_newer
+                )
             except NoBackupError:
                 if if_present:
                     return {"restored": False}
@@ -281,6 +296,7 @@ def restore_run_command(
         return result
 
     with reporting_errors(report):
+        keys = Keys(encryption_keys)
         result = run_with_access(session, access_wait, call)
     summary = f"there is no backup in {url}, so nothing was restored"
     if result["restored"]:
@@ -291,7 +307,8 @@ def restore_run_command(
 @click.command("to-etcd")
 @click.argument("source")
 @click.argument("file", type=click.Path(dir_okay=False, readable=False))
-def to_etcd_command(source: str, file: str) -> None:
+@keys_option
+def to_etcd_command(source: str, file: str, *, encryption_keys: str | None) -> None:
     """Convert a backup into an etcd snapshot, for `etcdutl snapshot restore`.
 
     SOURCE is a backup, or a folder of backups whose newest state is used. The directory of FILE
@@ -299,7 +316,7 @@ def to_etcd_command(source: str, file: str) -> None:
     the system's temporary directory does.
 
     Keys keep their revisions and leases, and leases keep their IDs. Users and roles are copied,
-    but passwords cannot be, so authentication is disabled in the snapshot.
+    but passwords cannot be, so authentication is disabled in the snapshot. It is not encrypted.
     """
     if file.endswith("/"):
         raise click.UsageError(f"{file} names a folder; specify a FILE")
@@ -310,9 +327,10 @@ def to_etcd_command(source: str, file: str) -> None:
     settings = NodeSettings(name="export", peer_url="", client_url="", version="")
     try:
         with reporting_errors(), ExitStack() as stack:
+            keys = Keys(encryption_keys)
             scratch = TemporaryDirectory(dir=path and path.parent, prefix=".raftkv-")
             data = Path(stack.enter_context(scratch))
-            opened = open_source(source)
+            opened = open_source(source, None, keys, data.parent)
             with opened.content:
                 restored = _restore_source(opened, data, settings, secrets.token_hex(16))
             temporary = data / "snapshot.db"
@@ -344,11 +362,11 @@ def _copy_to_stream(snapshot: BinaryIO, name: str) -> None:
 
 
 def _select(
-    url: str, before_ms: int | None, backups_to: str | None, discard_newer: str | None
+    url: str, before_ms: int | None, keys: Keys, backups_to: str | None, discard_newer: str | None
 ) -> Source:
     """Open the source, unless using it, or starting empty, would discard other backups."""
     try:
-        source = open_source(url, before_ms)
+        source = open_source(url, before_ms, keys)
     except NoBackupError as error:
         own = None if backups_to is None else find_latest(backups_to)
         if own is None or own.cluster_id == discard_newer:
