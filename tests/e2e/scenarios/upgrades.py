@@ -9,11 +9,12 @@ from pathlib import Path
 
 import pytest
 
+from raftkv.backup.encryption import generate_key
 from tests.e2e.environment import build_image
 from tests.e2e.kubectl import E2EError
 from tests.e2e.operator_install import CRD
 from tests.e2e.operator_install import NAMESPACE as OPERATOR_NAMESPACE
-from tests.e2e.raft_cluster import RaftCluster, is_ready
+from tests.e2e.raft_cluster import RaftCluster, is_ready, restart_count
 from tests.e2e.scenario import Scenario
 from tests.e2e.scenarios.backups import STORE, start_store, stop_store
 from tests.e2e.scenarios.steps import (
@@ -21,6 +22,8 @@ from tests.e2e.scenarios.steps import (
     member_ids,
     no_failed_request,
     pod_uids,
+    require_equal,
+    require_in,
     require_same_members,
     wait_changed,
     wait_value,
@@ -310,6 +313,43 @@ def _return_to_pruning_chart(suite: Suite, cluster: RaftCluster, source: Path, i
     _require_same_pods(cluster, pods, "the old operator")
 
 
+def too_old_to_encrypt(suite: Suite) -> None:
+    """The previous archiver goes on, and the status says so, until the image is upgraded."""
+    with _installed(suite, WITH_V1) as released:  # the last release without encryption
+        if released is None:
+            return
+    suite.operator.upgrade_chart()
+    cluster, (_, image) = suite.cluster("upgraded"), released
+    start_store(suite)
+    backup = {"to": "s3://backups/encrypted", "continuous": True, "secretName": STORE}
+    cluster.apply(image=image, replicas=1, backup=backup)
+    cluster.wait_condition("BackedUp", "True", "Verified", seconds=180)
+    (previous,) = (pod["metadata"]["name"] for pod in cluster.archivers())
+    secret = ("secret", "generic", "upgraded-keys", "-n", cluster.namespace)
+    suite.kubectl("create", *secret, "--from-file=keys=/dev/stdin", stdin=generate_key())
+
+    def ready() -> list[str]:
+        return [pod["metadata"]["name"] for pod in cluster.archivers() if is_ready(pod)]
+
+    def has_failed_twice() -> bool:
+        return any(restart_count(pod) >= 2 for pod in cluster.archivers())
+
+    cluster.patch_spec(backup={"encryptionSecretName": "upgraded-keys"})
+    wait_value("the new archiver keeps failing", has_failed_twice, True, 120)
+    said = cluster.wait_condition("BackedUp", "False", "Stalled", seconds=60)["message"]
+    require_in("still archived unencrypted", said)
+    require_in("spec.image is too old", said)
+    require_equal("the ready archivers", ready(), [previous])
+
+    _set_image(cluster, suite.image)
+    wait_value("the previous archiver has stopped", lambda: previous in ready(), False, 180)
+    cluster.wait_condition("BackedUp", "True", "Verified", seconds=60)
+    cluster.discard()
+    suite.kubectl.delete("secret", "upgraded-keys", "-n", cluster.namespace)
+    stop_store(suite)
+    suite.uninstall_operator()
+
+
 def _require_formed_without_tls(cluster: RaftCluster, image: str) -> None:
     """A new cluster on an image without TLS uses plain text unless the spec requests TLS."""
     cluster.apply(image=image, replicas=1)
@@ -342,4 +382,5 @@ LONG_SCENARIOS = (
     Scenario("operator-only", "a new operator restarts no member", operator_only),
     Scenario("level-kept", "a rollback within one command level is reported", level_kept),
     Scenario("too-old", "an image that cannot read the data stops at one pod", too_old),
+    Scenario("too-old-to-encrypt", "the previous archiver goes on", too_old_to_encrypt),
 )
