@@ -104,6 +104,21 @@ def test_a_file_a_directory_and_a_stream(tmp_path, folder, keys):
     assert "20 keys" in succeeds("to-etcd", folder, tmp_path / "etcd.db", *keys)
 
 
+@pytest.mark.skipif(os.geteuid() == 0, reason="root can enter any directory")
+def test_a_restore_below_a_directory_that_the_user_cannot_enter(tmp_path, monkeypatch, keys):
+    """As with `sudo -u raftkv` in an administrator's home."""
+    (tmp_path / "home" / "work").mkdir(parents=True)
+    monkeypatch.chdir(tmp_path / "home" / "work")
+    succeeds("backup", "plain")
+    succeeds("backup", "encrypted", *keys)
+    (tmp_path / "home").chmod(0)
+    try:
+        for name in ("plain", "encrypted"):
+            assert "20 keys" in succeeds("restore", name, "--data", f"{name}.d", *NEW_NODE, *keys)
+    finally:
+        (tmp_path / "home").chmod(0o700)
+
+
 def test_a_bucket_holds_no_key_and_no_value(tmp_path, node, bucket, keys, monkeypatch):
     monkeypatch.setenv("RAFTKV_ENCRYPTION_KEYS", keys[1])
     result = back_up(bucket)

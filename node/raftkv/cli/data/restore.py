@@ -147,7 +147,7 @@ def restore_command(
                 restored = restore_member(path, data, settings, cluster_id)
             else:
                 # On the volume of the data, which may be the only one that is large or writable.
-                scratch = next(each for each in (data, *data.absolute().parents) if each.is_dir())
+                scratch = next(each for each in (data, *data.parents) if each.is_dir())
                 if source == "-":
                     opened = open_file(_read_stdin(data), source, keys, scratch)
                 else:
