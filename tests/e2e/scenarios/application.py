@@ -154,7 +154,8 @@ def _stored(demo: RaftCluster) -> set[int]:
     token = Runbook("Get a token", demo, "undo.md").run_next_for("TOKEN")
     member = (f"{demo.name}-0", "-n", demo.namespace)
     export = ("raftkv", "export", ledger.KEY_PREFIX, "--token-file", "/dev/stdin")
-    _, *lines = demo.kubectl("exec", "-i", *member, "--", *export, stdin=token).splitlines()
+    dump = demo.kubectl("exec", "-i", *member, "--", *export, stdin=token)
+    _header, *lines, _trailer = dump.splitlines()
     entries = {
         each["key"].removeprefix(ledger.KEY_PREFIX): each["value"]
         for each in map(json.loads, lines)
