@@ -156,3 +156,9 @@ def test_failures_of_the_source_or_the_scratch_disk_are_not_damage(keys, tmp_pat
         monkeypatch.setattr("tempfile.TemporaryFile", lambda **_: open("/dev/full", "wb"))  # noqa: PTH123, SIM115
         with pytest.raises(BackupError, match=f"cannot decrypt x into {tmp_path}: No space"):
             keys.decrypted(BytesIO(keys.encrypt(b"text")), "x", tmp_path)
+
+
+def test_a_missing_key_is_reported_even_without_scratch_space(keys, tmp_path):
+    """A restore's pod gets its scratch volume only together with its keys."""
+    with pytest.raises(BackupError, match="x is encrypted"):
+        NO_KEYS.decrypted(BytesIO(keys.encrypt(b"text")), "x", tmp_path / "missing")

@@ -72,7 +72,7 @@ class Keys:
         if not content.startswith(AGE_MAGIC):
             return content
         output = io.BytesIO()
-        self._decrypt(io.BytesIO(content), name, output.write)
+        self._decrypt(io.BytesIO(content), name, self._keys_for(name), output.write)
         return output.getvalue()
 
     def decrypted(self, file: BinaryIO, name: str, scratch: Path | None) -> BinaryIO:
@@ -87,8 +87,9 @@ class Keys:
         file.seek(0)
         try:
             with file, ExitStack() as on_failure:
+                keys = self._keys_for(name)  # first, because scratch space may be missing too
                 copy = on_failure.enter_context(tempfile.TemporaryFile(dir=scratch))
-                self._decrypt(file, name, copy.write)
+                self._decrypt(file, name, keys, copy.write)
                 copy.flush()
                 on_failure.pop_all()
         except OSError as error:
@@ -96,13 +97,15 @@ class Keys:
             raise BackupError(f"cannot decrypt {name} into {place}: {error.strerror}") from None
         return copy
 
-    def _decrypt(self, file: BinaryIO, name: str, write: Write) -> None:
+    def _keys_for(self, name: str) -> list[Identity]:
         if not (keys := self._read()):
             raise BackupError(
                 f"{name} is encrypted. Provide its key with --encryption-keys "
                 "(spec.restore.encryptionSecretName)"
             )
+        return keys
 
+    def _decrypt(self, file: BinaryIO, name: str, keys: list[Identity], write: Write) -> None:
         def decrypt(pipe: _Pipe) -> None:
             try:
                 pyrage.decrypt_io(pipe, pipe, keys)
