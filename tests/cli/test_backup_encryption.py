@@ -1,5 +1,6 @@
 """Encrypted backups and archives, through the commands that write and read them."""
 
+import errno
 import json
 import os
 import shutil
@@ -9,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from raftkv.backup import restore
 from raftkv.backup.encryption import AGE_MAGIC, Keys, generate_key
 from raftkv.backup.repository import Repository
 from raftkv.backup.times import format_time
@@ -117,6 +119,24 @@ def test_a_restore_below_a_directory_that_the_user_cannot_enter(tmp_path, monkey
             assert "20 keys" in succeeds("restore", name, "--data", f"{name}.d", *NEW_NODE, *keys)
     finally:
         (tmp_path / "home").chmod(0o700)
+
+
+@pytest.mark.parametrize("has_links", [True, False])
+def test_the_decrypted_file_is_copied_again_only_without_links(
+    tmp_path, folder, keys, monkeypatch, has_links
+):
+    def refuse(*_arguments):
+        raise OSError(errno.EOPNOTSUPP, "not supported")
+
+    monkeypatch.setattr(*((restore, "load_backup") if has_links else (Path, "symlink_to")), refuse)
+    back_up(folder, *keys)
+    assert restored(folder, tmp_path / "data", *keys) == SECRETS
+
+
+def test_a_damaged_backup_is_refused_even_if_its_encryption_is_intact(tmp_path, keys):
+    plain = raftkv("backup", "-").stdout_bytes.replace(b"secret value", b"forged value", 1)
+    (tmp_path / "file").write_bytes(Keys(keys[1]).encrypt(plain))
+    assert "hash does not match" in refusal(tmp_path / "file", tmp_path / "data", *keys)
 
 
 def test_a_bucket_holds_no_key_and_no_value(tmp_path, node, bucket, keys, monkeypatch):

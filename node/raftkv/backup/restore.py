@@ -137,8 +137,8 @@ def restore_file(
 ) -> Restored:
     """Restore a backup or an etcd snapshot, and replay ``segments`` on top.
 
-    ``segments`` defaults to the segments appended to the backup file, if any. Otherwise a backup
-    is closed as soon as it has been copied, so that a temporary one leaves its space to the store.
+    ``segments`` defaults to the segments appended to the backup file, if any. A temporary
+    ``source`` may be closed as soon as it has been loaded, to free its space.
     """
     with ExitStack() as stack:
         loader: Loader
@@ -147,12 +147,12 @@ def restore_file(
         else:
             info = read_info(source)
             advance = stack.enter_context(progress("restore", info.size_bytes))
-            chunks = _chunks(source, info.size_bytes, advance)
-            if segments is None and _has_segments(source, info):
-                segments = _appended_segments(source, info)
+            if _is_temporary_copy(source, info):
+                advance(info.size_bytes)  # the progress is that of copying
+                loader = partial(_load_in_place, source, info, data)
             else:
-                chunks = _then_close(chunks, source)
-            loader = partial(load_backup, info, chunks)
+                loader = partial(load_backup, info, _chunks(source, info.size_bytes, advance))
+                segments = _appended_segments(source, info) if segments is None else segments
         return _restore_into(
             data, loader, settings, cluster_id, segments or (), member_id=member_id, is_etcd=is_etcd
         )
@@ -282,6 +282,36 @@ def load_backup(
     for chunk in chunks:
         run_task(disk, receiver.write(receiver.received_bytes, chunk))
     run_task(disk, receiver.finish())
+    return _install(info, disk, engines)
+
+
+def _is_temporary_copy(source: BinaryIO, info: SnapshotInfo) -> bool:
+    """Return whether ``source`` is a nameless file with only a backup, as after decrypting one."""
+    try:
+        status = os.fstat(source.fileno())
+    except OSError:  # it is in a bucket
+        return False
+    return status.st_nlink == 0 and status.st_size == info.size_bytes
+
+
+def _load_in_place(
+    source: BinaryIO, info: SnapshotInfo, data: Path, disk: Disk, engines: EngineFactory
+) -> tuple[Engine, str]:
+    """Load a temporary copy through a link, which saves the time and space of a second copy."""
+    _check_format(info.meta)
+    with source:
+        try:
+            descriptor = Path(f"/dev/fd/{source.fileno()}")
+            descriptor.open("rb").close()
+            (data / SNAPSHOTS / info.name).symlink_to(descriptor)
+        except OSError:  # a sandbox may lack /dev/fd, and a file system may lack links
+            chunks = _chunks(source, info.size_bytes, lambda _: None)
+            return load_backup(info, chunks, disk, engines)
+        return _install(info, disk, engines)
+
+
+def _install(info: SnapshotInfo, disk: Disk, engines: EngineFactory) -> tuple[Engine, str]:
+    """Verify the backup in the snapshot directory, fill the store from it, and delete it."""
     engines.rebuild("a backup is being restored")
     install = engines.start_install()
     run_task(disk, load(info.name, install))
@@ -556,8 +586,3 @@ def _chunks(source: BinaryIO, size_bytes: int, advance: Callable[[int], None]) -
         size_bytes -= len(chunk)
         yield chunk
         advance(len(chunk))
-
-
-def _then_close(chunks: Iterator[bytes], source: BinaryIO) -> Iterator[bytes]:
-    yield from chunks
-    source.close()
