@@ -108,7 +108,7 @@ test-data: $(COMPILED) ## run the part of test-long that guards data, against th
 
 # These tests use the dependencies. The store and the planner hardly do, so a sample is enough.
 LOWEST_LONG := tests/cli tests/client tests/lmdb_store tests/operator/test_process.py tests/server
-LOWEST := $(LOWEST_LONG) tests/backup tests/examples \
+LOWEST := $(LOWEST_LONG) tests/backup tests/examples tests/tools \
   tests/operator/controller tests/operator/kube tests/operator/nodes tests/operator/resources \
   tests/operator/model tests/operator/test_main.py tests/operator/planner/test_backups.py \
   tests/kv/test_commands.py tests/kv/test_copies.py tests/kv/test_engines.py \
@@ -117,7 +117,7 @@ LOWEST := $(LOWEST_LONG) tests/backup tests/examples \
 # The reference page is left out because older versions of msgspec generate different text.
 test-lowest: $(VENV)-lowest/.installed ## test with the oldest supported version of each dependency
 	$(VENV)-lowest/bin/python $(PYTEST) -m "$(DEFAULT_TESTS)" \
-	  --deselect tests/server/http/test_reference.py::test_the_page_is_current $(LOWEST)
+	  --deselect tests/tools/test_http_reference.py::test_the_page_is_current $(LOWEST)
 	$(VENV)-lowest/bin/python $(PYTEST) -m long $(LOWEST_LONG)
 
 test-previous: $(COMPILED) ## run the previous release's tests of the client and the command line
@@ -141,7 +141,7 @@ tools: ## build etcd, etcdctl and h2spec in build/tools, for the PATH of test-lo
 	go test -C tests/compatibility/robustness -c -vet=off -o /dev/null
 
 test-chart: $(DEV) ## test the chart (needs helm), and the CRD on the Kubernetes in KUBECONFIG
-	$(BIN)/python -m pytest -q $(CHART_ARGS) tests/operator/test_manifests.py tests/operator/model/test_crd_e2e.py tests/e2e/test_runbooks.py
+	$(BIN)/python -m pytest -q $(CHART_ARGS) tests/tools/test_crd.py tests/tools/test_manifests.py tests/operator/test_manifests.py tests/operator/model/test_crd_e2e.py tests/e2e/test_runbooks.py
 
 e2e: $(DEV) ## test on the Kubernetes in KUBECONFIG, or on a new kind cluster: E2E_GROUP=basics
 	$(BIN)/python -m tests.e2e --group $(E2E_GROUP) --report build/e2e.md
@@ -224,12 +224,12 @@ docs: $(VENV)-docs/.installed ## build the documentation site in build/site
 	@echo "open build/site/index.html"
 
 reference: $(DEV) ## generate docs/cli.md, docs/http-reference.md and docs/client-reference.md
-	$(BIN)/python -m raftkv.cli.reference > docs/cli.md
-	$(BIN)/python -m raftkv.server.http.reference > docs/http-reference.md
-	$(BIN)/python -m tests.client.reference > docs/client-reference.md
+	$(BIN)/python -m tools.cli_reference > docs/cli.md
+	$(BIN)/python -m tools.http_reference > docs/http-reference.md
+	$(BIN)/python -m tools.client_reference > docs/client-reference.md
 
 manifests: $(DEV) ## generate the CRD and manifests/install.yaml
-	$(BIN)/python -m tests.operator.render_manifests --write
+	$(BIN)/python -m tools.manifests --write
 
 dashboards: $(DEV) ## generate the chart's dashboards and alerts from observability/
 	$(BIN)/python -m observability --write

@@ -51,7 +51,7 @@ _MAKE = re.compile(r"(?:`|^ {4,})make ([a-z0-9-]+)", re.MULTILINE)
 _TARGET = re.compile(r"^([a-z0-9-]+):", re.MULTILINE)
 # Paths are relative to the repository root or to a package.
 _ROOTED = re.compile(
-    r"`((?:benchmarks|charts|docs|manifests|node|observability|operator|requirements|tests)/"
+    r"`((?:benchmarks|charts|docs|manifests|node|observability|operator|requirements|tests|tools)/"
     r"[\w./*-]*)`"
 )
 
@@ -83,7 +83,7 @@ def links_in_sources(root: Path) -> set[tuple[str, str]]:
     """Return the pages and anchors that comments, messages and alerts link to."""
     return {
         link
-        for name in (*SHIPPED, "benchmarks", "observability")
+        for name in (*SHIPPED, "benchmarks", "observability", "tools")
         for path in (root / name).rglob("*.*")
         if path.is_file() and path.suffix in {".py", ".yaml", ".txt", ".js", ".json", ".html"}
         for link in re.findall(r"\b(docs/[\w-]+\.md)(?:#([\w-]+))?", path.read_text())

@@ -10,7 +10,7 @@ from raftkv_operator.model.cluster import parse_cluster
 from raftkv_operator.resources import pod_monitor
 from tests.e2e.operator_install import EXAMPLE
 from tests.e2e.runbook import ROOT, blocks_of
-from tests.operator import render_manifests as rendered
+from tools import manifests
 
 
 def monitoring_setup() -> list[str]:
@@ -39,13 +39,13 @@ def test_pod_monitor_gets_the_release_label() -> None:
 
 
 @pytest.mark.e2e  # runs with the tests that have helm
-@pytest.mark.skipif(not rendered.has_helm(), reason="helm is not installed")
+@pytest.mark.skipif(not manifests.has_helm(), reason="helm is not installed")
 def test_chart_gives_its_monitor_and_rules_the_release_label(tmp_path: Path) -> None:
     values = tmp_path / "values.yaml"
     values.write_text(monitoring_setup()[0])
     releases = {
         item["kind"]: item["metadata"]["labels"].get("release")
-        for item in yaml.safe_load_all(rendered.render_chart("--values", str(values)))
+        for item in yaml.safe_load_all(manifests.render_chart("--values", str(values)))
         if item and item["apiVersion"].startswith("monitoring.coreos.com/")
     }
     assert releases == {"ServiceMonitor": "prometheus", "PrometheusRule": "prometheus"}

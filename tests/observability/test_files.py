@@ -14,7 +14,7 @@ from observability.alerts import ALERTS, CLUSTER_ALERTS, OPERATOR_ALERTS
 from observability.dashboards import dashboards
 from raftkv.server.metrics import Metrics
 from raftkv_operator.controller.metrics import Metrics as OperatorMetrics
-from tests.operator import render_manifests as rendered
+from tools import manifests
 
 PAGE = (Path(__file__).parents[2] / "docs" / "alerts.md").read_text()
 DASHBOARDS = {name: json.loads(text) for name, text in dashboards().items()}
@@ -157,10 +157,10 @@ def test_every_alert_has_a_runbook() -> None:
         assert re.search(r"```sh\n.*kubectl ", text), alert.name
 
 
-@pytest.mark.skipif(not rendered.has_helm(), reason="helm is not installed")
+@pytest.mark.skipif(not manifests.has_helm(), reason="helm is not installed")
 def test_chart_renders_rules_and_dashboards() -> None:
     values = "prometheusRule.enabled=true,dashboards.enabled=true"
-    text = rendered.render_chart("--set", f"{values},prometheusRule.for.RaftKVNodeDown=7m")
+    text = manifests.render_chart("--set", f"{values},prometheusRule.for.RaftKVNodeDown=7m")
     objects = [item for item in yaml.safe_load_all(text) if item]
     (rule,) = [item for item in objects if item["kind"] == "PrometheusRule"]
     found = {rule["alert"]: rule for group in rule["spec"]["groups"] for rule in group["rules"]}
@@ -173,22 +173,22 @@ def test_chart_renders_rules_and_dashboards() -> None:
     assert shown == {f"raftkv-{name}": dashboard for name, dashboard in DASHBOARDS.items()}
 
 
-@pytest.mark.skipif(not rendered.has_helm(), reason="helm is not installed")
+@pytest.mark.skipif(not manifests.has_helm(), reason="helm is not installed")
 @pytest.mark.parametrize("value", ["for.NoSuch=7m", "disabled.NoSuch=true"])
 def test_chart_rejects_a_value_for_an_unknown_alert(value: str) -> None:
     options = ("--set", f"prometheusRule.enabled=true,prometheusRule.{value}")
     with pytest.raises(subprocess.CalledProcessError) as failed:
-        rendered.render_chart(*options)
+        manifests.render_chart(*options)
     assert "there is no alert NoSuch" in failed.value.stderr
 
 
 def chart_objects(kind: str, **values: object) -> list[dict[str, Any]]:
     options = [f"--set-json={name}={json.dumps(value)}" for name, value in values.items()]
-    items = yaml.load_all(rendered.render_chart(*options), yaml.CSafeLoader)
+    items = yaml.load_all(manifests.render_chart(*options), yaml.CSafeLoader)
     return [item for item in items if item and item["kind"] == kind]
 
 
-@pytest.mark.skipif(not rendered.has_helm(), reason="helm is not installed")
+@pytest.mark.skipif(not manifests.has_helm(), reason="helm is not installed")
 def test_chart_omits_disabled_alerts_and_a_group_without_any() -> None:
     first, *kept = (alert.name for alert in CLUSTER_ALERTS)
     disabled = {first: True, kept[0]: False} | {alert.name: True for alert in OPERATOR_ALERTS}
@@ -199,7 +199,7 @@ def test_chart_omits_disabled_alerts_and_a_group_without_any() -> None:
     assert [rule["alert"] for rule in group["rules"]] == kept
 
 
-@pytest.mark.skipif(not rendered.has_helm(), reason="helm is not installed")
+@pytest.mark.skipif(not manifests.has_helm(), reason="helm is not installed")
 def test_runbook_url_leads_to_the_section_of_each_alert() -> None:
     url = "https://manual.example/docs/alerts.html"
     (item,) = chart_objects("PrometheusRule", prometheusRule={"enabled": True, "runbookUrl": url})
@@ -208,8 +208,8 @@ def test_runbook_url_leads_to_the_section_of_each_alert() -> None:
     assert links == [f"{url}#{alert.name.lower()}" for alert in ALERTS]
 
 
-@pytest.mark.skipif(not rendered.has_helm(), reason="helm is not installed")
-@pytest.mark.parametrize(("given", "used"), [("", rendered.NAMESPACE), ("grafana", "grafana")])
+@pytest.mark.skipif(not manifests.has_helm(), reason="helm is not installed")
+@pytest.mark.parametrize(("given", "used"), [("", manifests.NAMESPACE), ("grafana", "grafana")])
 def test_dashboards_go_to_the_chosen_namespace(given: str, used: str) -> None:
     maps = chart_objects("ConfigMap", dashboards={"enabled": True, "namespace": given})
     assert {item["metadata"]["namespace"] for item in maps} == {used}

@@ -5,10 +5,10 @@ from collections.abc import Iterator
 from typing import Any
 
 from raftkv_operator.controller.metrics import Metrics
-from raftkv_operator.model.crd import PRINTER_COLUMNS, build_crd
 from raftkv_operator.model.reasons import Reason
 from raftkv_operator.model.status import ConditionType
 from tests.operator.pages import ROOT
+from tools.crd import PRINTER_COLUMNS, build_crd
 
 PAGE = (ROOT / "docs" / "kubernetes-reference.md").read_text()
 MONITORING = (ROOT / "docs" / "monitoring.md").read_text()

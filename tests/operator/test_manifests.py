@@ -1,162 +1,27 @@
-"""The generated files agree with their sources: types, CRD, chart, plain manifests."""
+"""What the chart installs, with its default values and with others."""
 
 import json
 import re
 import shutil
 import subprocess
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 import yaml
 
-from raftkv.server.config.flags import parse_flags
-from raftkv.server.config.settings import resolve
-from raftkv_operator.model.cluster import parse_cluster
-from raftkv_operator.model.crd import build_crd, field_validations
-from raftkv_operator.model.spec import Spec
-from raftkv_operator.model.status import OWN_STATE, ClusterStatus
-from raftkv_operator.resources import OWNED_KINDS, WATCHED_KINDS, config_map
-from tests.operator import render_manifests as rendered
-from tests.operator.examples import cluster
+from raftkv_operator.resources import OWNED_KINDS, WATCHED_KINDS
 from tests.releases import Release, each_release, extract
+from tools import manifests
 
-NEEDS_HELM = pytest.mark.skipif(not rendered.has_helm(), reason="helm is not installed")
-
-
-def test_crd_is_generated_from_the_types() -> None:
-    assert rendered.CRD_IN_CHART.read_text() == rendered.crd_yaml()
-    assert rendered.CRD.read_text() == rendered.crd_yaml()
-
-
-def test_both_versions_are_served_alike_and_the_released_one_is_stored() -> None:
-    alpha, stable = build_crd()["spec"]["versions"]
-    assert (alpha["name"], alpha["served"], alpha["storage"]) == ("v1alpha1", True, True)
-    assert stable == {**alpha, "name": "v1", "storage": False}
-
-
-def test_crd_fits_in_the_annotation_of_a_client_side_apply() -> None:
-    text = json.dumps(build_crd(), separators=(",", ":"))
-    escaped = re.sub("[<>&]", r"\\u0000", text)  # as Go encodes them
-    assert len(escaped) < 255 * 1024
-
-
-def test_uninstalling_the_chart_keeps_the_crd() -> None:
-    annotations = build_crd()["metadata"]["annotations"]
-    assert annotations["helm.sh/resource-policy"] == "keep"
-
-
-def test_install_manifest_was_rendered_from_this_chart() -> None:
-    """Works without Helm. Run `make manifests` if this fails."""
-    assert rendered.stored_digest() == rendered.chart_digest()
-
-
-@NEEDS_HELM
-def test_install_manifest_equals_the_rendered_chart() -> None:
-    assert rendered.INSTALL.read_text() == rendered.install_yaml()
-
-
-def schemas(schema: dict[str, Any], path: str = "") -> Iterator[tuple[str, dict[str, Any]]]:
-    """Every schema within ``schema``, with its path."""
-    yield path, schema
-    for name, inner in (schema.get("properties") or {}).items():
-        yield from schemas(inner, f"{path}.{name}")
-    if isinstance(schema.get("items"), dict):
-        yield from schemas(schema["items"], f"{path}[]")
-
-
-ROOT = build_crd()["spec"]["versions"][0]["schema"]["openAPIV3Schema"]
-
-
-@pytest.mark.parametrize("bound", ["minimum", "maximum"])
-def test_node_accepts_every_timing_that_the_crd_allows(bound: str) -> None:
-    raft = ROOT["properties"]["spec"]["properties"]["raft"]["properties"]
-    timing = {name: raft[name][bound] for name in ("heartbeatIntervalMs", "electionTimeoutMs")}
-    settings = config_map.settings(cluster(raft=timing))
-    flags = parse_flags(
-        data=Path("data"),
-        heartbeat_ms=int(settings["RAFTKV_HEARTBEAT_MS"]),
-        election_ms=int(settings["RAFTKV_ELECTION_MS"]),
-    )
-    assert resolve(flags, "demo-0").flags.election_ms == timing["electionTimeoutMs"]
-
-
-def test_nested_defaults_are_repeated_in_the_outer_default() -> None:
-    for path, schema in schemas(ROOT["properties"]["spec"]):
-        inner = {
-            name: part["default"]
-            for name, part in (schema.get("properties") or {}).items()
-            if "default" in part
-        }
-        if path and inner and not schema.get("required"):  # else it is absent by default
-            assert schema.get("default") == inner, path
-
-
-def test_api_server_adds_nothing_to_a_status() -> None:
-    """Status defaults would cause endless writes.
-
-    The only default is for a missing status, so that a new object is not considered ready.
-    """
-    status = ROOT["properties"]["status"]
-    assert status["default"] == {"observedGeneration": -1}
-    assert [path for path, schema in schemas(status) if path and "default" in schema] == []
-
-
-def test_schema_keeps_the_fields_of_later_versions() -> None:
-    """Otherwise `helm rollback` would prune them from every resource."""
-    closed = [
-        path
-        for path, schema in schemas(ROOT)
-        if "properties" in schema and "x-kubernetes-preserve-unknown-fields" not in schema
-    ]
-    assert closed == [""]
-
-
-def test_policy_rejects_unknown_fields_in_every_object_of_the_spec() -> None:
-    assert rendered.KNOWN_FIELDS.read_text() == rendered.known_fields_yaml()
-    checked = {item["messageExpression"].split("'")[1] for item in field_validations()}
-    spec = schemas(ROOT["properties"]["spec"], "spec")
-    paths = [path.removesuffix("[]") for path, schema in spec if "properties" in schema]
-    assert checked == {f"unknown field {path}." for path in paths}
-
-
-def test_every_field_of_the_types_is_in_the_schema() -> None:
-    spec, status = ROOT["properties"]["spec"], ROOT["properties"]["status"]
-    assert set(spec["properties"]) == set(Spec.__struct_encode_fields__)
-    assert set(status["properties"]) == set(ClusterStatus.__struct_encode_fields__)
-    assert spec["required"] == ["image"]
-
-
-def test_kubectl_explain_describes_every_field_of_the_spec() -> None:
-    fields = [each for each in schemas(ROOT["properties"]["spec"]) if not each[0].endswith("[]")]
-    assert len(fields) > 100
-    assert [path for path, schema in fields if not schema.get("description")] == []
-
-
-def test_kubectl_explain_tells_reports_from_the_operators_own_state() -> None:
-    """A new field of the status must be marked as state, or be listed here as one for users."""
-    fields = ROOT["properties"]["status"]["properties"]
-    reports = {name for name, schema in fields.items() if OWN_STATE not in schema["description"]}
-    assert reports == {
-        *("observedGeneration", "clusterID", "leader", "term", "replicas", "readyReplicas"),
-        *("selector", "faultTolerance", "members", "backup", "restore", "recovery", "upgrade"),
-        *("operation", "plan", "blockedBy", "conditions"),
-    }
-
-
-def test_example_cluster_is_valid() -> None:
-    example = yaml.safe_load((rendered.ROOT / "manifests" / "example-cluster.yaml").read_text())
-    example["metadata"] |= {"namespace": "default", "uid": "u"}
-    parsed = parse_cluster(example)
-    assert (parsed.name, parsed.spec.replicas, parsed.spec.image) == ("demo", 3, "raftkv:dev")
-    known = set(ROOT["properties"]["spec"]["properties"])
-    assert set(example["spec"]) <= known
+NEEDS_HELM = pytest.mark.skipif(not manifests.has_helm(), reason="helm is not installed")
 
 
 # ---- the chart, as it stands in install.yaml ------------------------------------------------
 
-INSTALLED = [item for item in yaml.load_all(rendered.INSTALL.read_text(), yaml.CSafeLoader) if item]
+INSTALLED = [
+    item for item in yaml.load_all(manifests.INSTALL.read_text(), yaml.CSafeLoader) if item
+]
 ROLES = [item for item in INSTALLED if item["kind"] in ("ClusterRole", "Role")]
 
 
@@ -245,7 +110,7 @@ def test_operator_pod_leaves_a_lost_node_within_a_minute() -> None:
 
 @NEEDS_HELM
 def test_namespaced_install_has_a_role_in_each_namespace_and_no_cluster_rights() -> None:
-    text = rendered.render_chart("--set", "watchNamespaces={team-a,team-b},crds.install=false")
+    text = manifests.render_chart("--set", "watchNamespaces={team-a,team-b},crds.install=false")
     items = [item for item in yaml.safe_load_all(text) if item]
     assert not [item for item in items if item["kind"].startswith("ClusterRole")]
     roles = [item["metadata"]["namespace"] for item in items if item["kind"] == "Role"]
@@ -261,7 +126,7 @@ def test_namespaced_install_has_a_role_in_each_namespace_and_no_cluster_rights()
     ("option", "present"), [("crds.install=false", False), ("crds.install=true", True)]
 )
 def test_crd_has_a_switch(option: str, present: bool) -> None:
-    text = rendered.render_chart("--set", option)
+    text = manifests.render_chart("--set", option)
     assert ("kind: CustomResourceDefinition" in text) is present
 
 
@@ -277,14 +142,14 @@ def test_crd_has_a_switch(option: str, present: bool) -> None:
     ],
 )
 def test_namespaced_install_reads_nodes_only_on_request(options: str, may_read: bool) -> None:
-    assert ("resources: [nodes]" in rendered.render_chart("--set", options)) is may_read
+    assert ("resources: [nodes]" in manifests.render_chart("--set", options)) is may_read
 
 
 @NEEDS_HELM
 def test_chart_passes_helms_own_checks() -> None:
     everything = "serviceMonitor.enabled=true,prometheusRule.enabled=true,dashboards.enabled=true"
     for options in ("crds.install=true", everything, "watchNamespaces={a,b}"):
-        command = ["helm", "lint", "--strict", str(rendered.CHART), "--set", options]
+        command = ["helm", "lint", "--strict", str(manifests.CHART), "--set", options]
         linted = subprocess.run(command, capture_output=True, text=True, check=False)
         assert linted.returncode == 0, linted.stdout + linted.stderr
 
@@ -292,7 +157,7 @@ def test_chart_passes_helms_own_checks() -> None:
 @NEEDS_HELM
 def test_scraped_metrics_keep_the_namespace_of_their_cluster() -> None:
     """Otherwise Prometheus overwrites the label with the operator's namespace."""
-    text = rendered.render_chart("--set", "serviceMonitor.enabled=true")
+    text = manifests.render_chart("--set", "serviceMonitor.enabled=true")
     (monitor,) = [
         item
         for item in yaml.safe_load_all(text)
@@ -306,7 +171,7 @@ def test_scraped_metrics_keep_the_namespace_of_their_cluster() -> None:
 @NEEDS_HELM
 @pytest.mark.parametrize("text", ["1d", "1h30m"])
 def test_chart_accepts_the_durations_of_the_resource(text: str) -> None:
-    chart = rendered.render_chart(
+    chart = manifests.render_chart(
         f"--set=serviceMonitor.enabled=true,serviceMonitor.interval={text}",
         f"--set=prometheusRule.enabled=true,prometheusRule.for.RaftKVNoLeader={text}",
     )
@@ -331,12 +196,12 @@ def test_chart_accepts_the_durations_of_the_resource(text: str) -> None:
 )
 def test_invalid_value_is_rejected(option: str) -> None:
     with pytest.raises(subprocess.CalledProcessError) as refused:
-        rendered.render_chart("--set", option)
+        manifests.render_chart("--set", option)
     assert "values don't meet the specifications of the schema" in refused.value.stderr
 
 
 def deployment(*options: str) -> dict[str, Any]:
-    items = yaml.safe_load_all(rendered.render_chart(*options))
+    items = yaml.safe_load_all(manifests.render_chart(*options))
     (found,) = [item for item in items if item and item["kind"] == "Deployment"]
     return dict(found)
 
@@ -397,7 +262,7 @@ def test_security_contexts_keep_the_defaults_that_are_not_replaced() -> None:
 
 @NEEDS_HELM
 def test_longest_name_of_a_release_fits() -> None:
-    text = rendered.render_chart(release="r" * 53)
+    text = manifests.render_chart(release="r" * 53)
     for item in yaml.safe_load_all(text):
         if item and item["kind"] == "Service":
             assert len(item["metadata"]["name"]) <= 63
@@ -421,15 +286,15 @@ def test_operator_pod_meets_the_restricted_standard_and_is_probed() -> None:
 
 def test_the_notes_can_be_pasted() -> None:
     """A here-document's terminator must start its line."""
-    notes = (rendered.CHART / "templates" / "NOTES.txt").read_text().splitlines()
+    notes = (manifests.CHART / "templates" / "NOTES.txt").read_text().splitlines()
     assert any(line.endswith("<<'YAML'") for line in notes)
     assert "YAML" in notes
 
 
 def test_the_notes_request_the_resources_of_the_example() -> None:
-    notes = (rendered.CHART / "templates" / "NOTES.txt").read_text()
+    notes = (manifests.CHART / "templates" / "NOTES.txt").read_text()
     manifest = re.sub(r"{{.*?}}", "", notes.partition("<<'YAML'")[2].partition("\nYAML")[0])
-    example = yaml.safe_load((rendered.ROOT / "manifests" / "example-cluster.yaml").read_text())
+    example = yaml.safe_load((manifests.ROOT / "manifests" / "example-cluster.yaml").read_text())
     assert yaml.safe_load(manifest)["spec"]["resources"] == example["spec"]["resources"]
 
 
@@ -438,7 +303,7 @@ def test_the_notes_request_the_resources_of_the_example() -> None:
 def test_chart_renders_with_only_the_values_of_a_release(release: Release, tmp_path: Path) -> None:
     """`helm upgrade --reuse-values` replaces the chart's defaults with the release's values."""
     values = "charts/raftkv-operator/values.yaml"
-    chart = shutil.copytree(rendered.CHART, tmp_path / "chart")
+    chart = shutil.copytree(manifests.CHART, tmp_path / "chart")
     shutil.copy(extract(release, tmp_path / "release", values) / values, chart)
     everything = "serviceMonitor.enabled=true,prometheusRule.enabled=true,dashboards.enabled=true"
     command = ["helm", "template", "raftkv", str(chart), "--set", everything]

@@ -1,7 +1,7 @@
-"""The spec of the custom resource as Python types, from which `crd.py` generates the CRD.
+"""The spec of the custom resource as Python types, from which tools/crd.py generates the CRD.
 
 Class docstrings and field descriptions appear in `kubectl explain`. Each CEL rule belongs to the
-class that it validates. A rule that could refuse a stored value belongs in `amounts.py`.
+class that it validates. A rule that could refuse a stored value belongs in tools/crd_amounts.py.
 
 A new field must default to None or be empty. The API server stores any other default in every
 resource, and after a rollback the previous operator would then stop changing all of them.

@@ -17,12 +17,12 @@ from raftkv_operator.kube.api_client import load_api_client
 from raftkv_operator.kube.rest import Kube
 from raftkv_operator.model import names
 from raftkv_operator.model.cluster import ROOT_RULES, to_json
-from raftkv_operator.model.crd import build_crd
 from raftkv_operator.model.errors import KubeError, NotFoundError, RejectedError
 from raftkv_operator.model.objects import JsonObject, ResourceKind
 from raftkv_operator.status.report import build_status
 from tests.operator.examples import NOW, cluster, encrypted, make_plan, observed, running_pods
 from tests.support.timing import time_limit
+from tools.crd import build_crd
 
 pytestmark = [
     pytest.mark.e2e,

@@ -11,7 +11,6 @@ from msgspec import structs
 from raftkv.server.auth.access_file import parse_access
 from raftkv.server.config.flags import parse_flags
 from raftkv.server.config.settings import resolve
-from raftkv_operator.model.crd import schema_of
 from raftkv_operator.model.spec import NodeSettings
 from raftkv_operator.resources import access_config_map, backup_job, client_service, config_map
 from raftkv_operator.resources.stateful_set import pod_template, template_hash
@@ -19,6 +18,7 @@ from tests.operator.examples import cluster, encrypted, record
 from tests.operator.pages import PAGE
 from tests.operator.scenarios import assert_settled, formed, message
 from tests.support.certificates import Authority
+from tools.crd import schema_of
 
 TEAM = {"labels": {"team": "a", "app.kubernetes.io/name": "x"}, "annotations": {"mesh": "off"}}
 

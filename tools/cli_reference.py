@@ -1,4 +1,4 @@
-"""Generates docs/cli.md from `--help`: ``python -m raftkv.cli.reference > docs/cli.md``."""
+"""Generates docs/cli.md from `--help`: `make reference`."""
 
 import copy
 import sys
@@ -17,7 +17,7 @@ _INTRO: Final = """\
 # Command line
 
 Every command and its options, as `raftkv COMMAND --help` shows them. This page is generated; after
-a change run `python -m raftkv.cli.reference > docs/cli.md`.
+a change run `make reference`.
 
 ## For scripts
 

@@ -9,8 +9,9 @@ import inspect
 import re
 import sys
 import textwrap
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import cache
+from types import FunctionType, ModuleType
 from typing import NamedTuple, get_args
 
 import raftkv.client
@@ -54,7 +55,10 @@ OTHER_NAMES = {
     coordination: ("Lost",),
     backup: ("Readable",),
 }
+STARS: dict[int, str] = {inspect.Parameter.VAR_POSITIONAL: "*", inspect.Parameter.VAR_KEYWORD: "**"}
 WIDTH = 96
+
+Definition = ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef
 
 
 class Member(NamedTuple):
@@ -76,9 +80,9 @@ def reference() -> str:
                     blocks += _definition(twin)
                 blocks += _definition(EXPORTS[name], twin)
     blocks.append("## Types and constants")
-    for module, names in OTHER_NAMES.items():
+    for owner, names in OTHER_NAMES.items():
         for name in names:
-            blocks += _other(module, name)
+            blocks += _other(owner, name)
     return "\n\n".join(filter(None, blocks)) + "\n"
 
 
@@ -86,26 +90,27 @@ def _defined_in(module: str) -> list[str]:
     """Return a module's exported classes and functions, with the results of transactions last."""
     package = "testing" if module == "cluster" else "client"
     tree, _ = _source(f"raftkv.{package}.{module}")
-    names = [node.name for node in tree.body if getattr(node, "name", None) in EXPORTS]
+    names = [name for node in tree.body if (name := getattr(node, "name", "")) in EXPORTS]
     return sorted(names, key=lambda name: name.endswith("Result"))
 
 
 # ---- Markdown ------------------------------------------------------------------------------
 
 
-def _definition(value, twin=None) -> Iterator[str]:
+def _definition(value: type | FunctionType, twin: type | None = None) -> Iterator[str]:
     name = value.__name__
     yield f"### {name}"
-    if inspect.isfunction(value):
+    if isinstance(value, FunctionType):
         yield from _method(name, _function(value))
         return
     base = value.__bases__[0]
     is_derived = base.__name__ in EXPORTS
-    yield _prose(inspect.cleandoc(value.__doc__))
+    yield _prose(inspect.cleandoc(value.__doc__ or ""))
     if is_derived:
         yield _prose(f"A subclass of `{base.__name__}`.")
     if name in CONSTRUCTED:
-        yield from _method(name, _function(value.__init__)._replace(type=""), keyword="class")
+        constructor = _function(inspect.getattr_static(value, "__init__"))
+        yield from _method(name, constructor._replace(type=""), keyword="class")
     members = _members(value)
     inherited = _members(base) if is_derived else {}
     shared = _members(twin) if twin else {}
@@ -113,7 +118,7 @@ def _definition(value, twin=None) -> Iterator[str]:
     own = {each: members[each] for each in members if each not in (*inherited, *same)}
     for is_async, how in ((False, ""), (True, ", with `await`")):
         names = [f"`{each}`" for each in same if members[each].is_async == is_async]
-        if names:
+        if twin and names:
             yield _prose(f"As in `{twin.__name__}`{how}: {', '.join(names)}.")
     if attributes := [_attribute(each, own[each]) for each in own if own[each].parameters is None]:
         yield "Attributes:\n\n" + "\n".join(attributes)
@@ -129,7 +134,7 @@ def _is_like(member: Member, other: Member | None) -> bool:
     return (member.doc.split(), member.parameters) == (other.doc.split(), other.parameters)
 
 
-def _other(module, name: str) -> Iterator[str]:
+def _other(module: ModuleType, name: str) -> Iterator[str]:
     tree, lines = _source(module.__name__)
     for node in tree.body:
         if isinstance(node, ast.ClassDef) and node.name == name:
@@ -147,6 +152,7 @@ def _attribute(name: str, member: Member) -> str:
 
 
 def _method(name: str, member: Member, keyword: str = "def") -> Iterator[str]:
+    assert member.parameters is not None
     start = f"{'async ' * member.is_async}{keyword} {name}("
     end = f") -> {member.type}" if member.type else ")"
     signature = start + ", ".join(member.parameters) + end
@@ -184,11 +190,10 @@ def _source(module: str) -> tuple[ast.Module, list[str]]:
     return ast.parse(text), text.splitlines()
 
 
-def _node(module: str, qualified_name: str):
-    node, _ = _source(module)
-    for part in qualified_name.split("."):
-        node = next(child for child in node.body if getattr(child, "name", None) == part)
-    return node
+def _node(module: str, qualified_name: str) -> Definition:
+    outer, _, name = qualified_name.rpartition(".")
+    parent = _node(module, outer) if outer else _source(module)[0]
+    return next(each for each in parent.body if isinstance(each, Definition) and each.name == name)
 
 
 def _members(owner: type) -> dict[str, Member]:
@@ -203,12 +208,12 @@ def _members(owner: type) -> dict[str, Member]:
             value = getattr(base, name, None)
             if name.startswith("_"):
                 continue
-            if isinstance(value, property):
+            if isinstance(value, property) and value.fget:
                 found.setdefault(name, _function(value.fget)._replace(parameters=None))
             elif inspect.isfunction(value):
                 found.setdefault(name, _function(value))
     if "get" in found and found["get"].type == "Value | None":  # the last argument of a `Feed`
-        value = get_args(owner.__orig_bases__[0])[-1]
+        value = get_args(inspect.getattr_static(owner, "__orig_bases__")[0])[-1]
         found["get"] = found["get"]._replace(type=f"{value.__name__} | None")
     return found
 
@@ -217,13 +222,20 @@ def _attributes(owner: type) -> Iterator[tuple[str, Member]]:
     """Yield the fields of a struct, and the public attributes that methods assign."""
     definition, (_, lines) = _node(owner.__module__, owner.__name__), _source(owner.__module__)
     for node in ast.walk(definition):
-        if isinstance(node, ast.AnnAssign | ast.Assign):
-            is_typed = isinstance(node, ast.AnnAssign)
-            target = ast.unparse(node.target if is_typed else node.targets[0])
-            is_field = is_typed and node in definition.body
-            if match := re.fullmatch(r"([a-z]\w*)" if is_field else r"self\.([a-z]\w*)", target):
-                kind = _annotation(node.annotation) if is_typed else ""
-                yield match[1], Member(_comment(node, lines), kind)
+        target: ast.expr
+        if isinstance(node, ast.AnnAssign):
+            target, kind, is_field = (
+                node.target,
+                _annotation(node.annotation),
+                node in definition.body,
+            )
+        elif isinstance(node, ast.Assign):
+            target, kind, is_field = node.targets[0], "", False
+        else:
+            continue
+        pattern = r"([a-z]\w*)" if is_field else r"self\.([a-z]\w*)"
+        if match := re.fullmatch(pattern, ast.unparse(target)):
+            yield match[1], Member(_comment(node, lines), kind)
 
 
 def _comment(node: ast.stmt, lines: list[str]) -> str:
@@ -237,14 +249,16 @@ def _comment(node: ast.stmt, lines: list[str]) -> str:
     return text and f"{text[0].upper()}{text[1:].removesuffix('.')}."
 
 
-def _function(function) -> Member:
+def _function(function: Callable[..., object]) -> Member:
     original = inspect.unwrap(function)
     node = _node(original.__module__, original.__qualname__)
+    assert not isinstance(node, ast.ClassDef)
+    assert node.returns is not None
     arguments = [each for each in ast.walk(node.args) if isinstance(each, ast.arg)]
     annotations = {each.arg: _annotation(each.annotation) for each in arguments if each.annotation}
     signature, parameters = inspect.signature(function), []
     for name, parameter in signature.parameters.items():
-        stars = {parameter.VAR_POSITIONAL: "*", parameter.VAR_KEYWORD: "**"}.get(parameter.kind, "")
+        stars = STARS.get(parameter.kind, "")
         if parameter.kind == parameter.KEYWORD_ONLY and "*" not in parameters:
             parameters.append("*")
         if name != "self":
@@ -257,15 +271,16 @@ def _function(function) -> Member:
     return Member(inspect.cleandoc(function.__doc__ or ""), result, tuple(parameters), is_async)
 
 
-def _blocking_result(annotation, async_result: str) -> str:
+def _blocking_result(annotation: type, async_result: str) -> str:
     if get_args(annotation):
         return re.sub(r"AsyncGenerator\[(.*), None]", r"Iterator[\1]", async_result)
     return annotation.__name__
 
 
 def _annotation(node: ast.expr) -> str:
-    is_quoted = isinstance(node, ast.Constant) and isinstance(node.value, str)
-    return node.value if is_quoted else ast.unparse(node).replace("'", '"')
+    if isinstance(node, ast.Constant) and isinstance(node.value, str):
+        return node.value
+    return ast.unparse(node).replace("'", '"')
 
 
 if __name__ == "__main__":

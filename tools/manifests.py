@@ -1,7 +1,7 @@
 """Generate the CRD from the Python types, and the plain manifest from the chart.
 
-`make manifests` writes them and `test_manifests.py` checks them. Without Helm, the check uses a
-digest of the chart that is stored in the manifest.
+`make manifests` writes them and tests/tools checks them. Without Helm, the check uses a digest
+of the chart that is stored in the manifest.
 """
 
 import argparse
@@ -13,9 +13,9 @@ from pathlib import Path
 
 import yaml
 
-from raftkv_operator.model.crd import build_crd, field_validations
+from tools.crd import build_crd, field_validations
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[1]
 CHART = ROOT / "charts" / "raftkv-operator"
 CRD_IN_CHART = CHART / "files" / "raftkvclusters.yaml"
 KNOWN_FIELDS = CHART / "files" / "known-fields.yaml"
@@ -43,7 +43,7 @@ def _generated(value: object) -> str:
 
 
 def chart_digest() -> str:
-    """Hash of every file that the rendered chart depends on."""
+    """Return a hash of every file that the rendered chart depends on."""
     digest = hashlib.sha256()
     sources = sorted(path for path in CHART.rglob("*") if path.is_file())
     for path in sources:
@@ -53,7 +53,7 @@ def chart_digest() -> str:
 
 
 def stored_digest() -> str:
-    """The digest that manifests/install.yaml was rendered from."""
+    """Return the digest that manifests/install.yaml was rendered from."""
     for line in INSTALL.read_text().splitlines():
         if line.startswith(_DIGEST_MARK):
             return line.removeprefix(_DIGEST_MARK)
@@ -61,18 +61,18 @@ def stored_digest() -> str:
 
 
 def has_helm() -> bool:
-    """Whether the chart can be rendered here."""
+    """Return whether the chart can be rendered here."""
     return shutil.which("helm") is not None
 
 
 def render_chart(*options: str, release: str = "raftkv") -> str:
     """Run `helm template`."""
     command = ["helm", "template", release, str(CHART), "--namespace", NAMESPACE, *options]
-    return subprocess.run(command, check=True, capture_output=True, text=True).stdout
+    return subprocess.run(command, check=True, capture_output=True, text=True).stdout  # noqa: S603
 
 
 def install_yaml() -> str:
-    """The plain manifest: the namespace, then the rendered chart, as one file to apply."""
+    """Return the plain manifest: the namespace, then the rendered chart, as one file to apply."""
     namespace = {
         "apiVersion": "v1",
         "kind": "Namespace",

@@ -13,12 +13,12 @@ import msgspec
 from msgspec import inspect
 
 from raftkv_operator.model import names
-from raftkv_operator.model.amounts import amount_rules
 from raftkv_operator.model.cluster import ROOT_RULES
 from raftkv_operator.model.fields import fields_of
 from raftkv_operator.model.objects import JsonObject
 from raftkv_operator.model.spec import Rule, Spec
 from raftkv_operator.model.status import ClusterStatus
+from tools.crd_amounts import amount_rules
 
 _FRACTION_ADVICE = "a whole number, or an amount with a unit: write 100m for 0.1 cores"
 _READY = '.status.conditions[?(@.type=="Ready")]'
