@@ -13,12 +13,15 @@ from raftkv_operator.resources import Targets
 class State(Struct, frozen=True, kw_only=True):
     cluster: Cluster
     observed: Observed
-    is_formed: bool
-    led: LedCluster | None  # None without a leader
+    is_formed: bool  # the members have formed the cluster that the bootstrap record describes
+    led: LedCluster | None  # None if no leader was observed
     targets: Targets
-    rollout: Rollout  # how far the spec's pod template has come
-    has_repairs: bool  # this pass repairs some of the cluster's objects
-    awaits_stateful_set: bool  # that includes the StatefulSet, beyond a new pod template
-    # Random values, for a step that records a new cluster or CA.
+    rollout: Rollout  # the progress of updating the pods to the spec's template
+    # Some of the cluster's objects are missing or have drifted, so this pass applies them.
+    has_repairs: bool
+    # The StatefulSet needs a repair other than a new pod template, so operations wait.
+    awaits_stateful_set: bool
+    # A step that records a new cluster or CA needs random values. The planner is deterministic, so
+    # its caller provides them.
     new_cluster_id: str
     new_ca: CreateCa | None
