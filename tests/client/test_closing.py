@@ -457,7 +457,7 @@ def test_a_blocking_lock_stays_usable(client, is_held):
 
 @pytest.mark.parametrize("kind", ["lock", "lease"])
 def test_closing_keeps_what_another_thread_has_taken(client, monkeypatch, kind):
-    monkeypatch.setattr("raftkv.client.runtime.loop_thread._CLEANUP_SECONDS", 60)
+    monkeypatch.setattr("raftkv.client.blocking.loop_thread._CLEANUP_SECONDS", 60)
     with ThreadPoolExecutor(1) as pool:
         kept = pool.submit(UNATTENDED[kind](client).__enter__).result()
         before = [each.id for each in client.list_leases()]

@@ -7,11 +7,11 @@ from functools import partial
 import pytest
 
 from raftkv.client import Lease, Lock, SyncLock, Term
+from raftkv.client.blocking.loop_thread import LoopThread
 from raftkv.client.calls import ClientBase
 from raftkv.client.keepalive import KeptAlive, _LostEvent
 from raftkv.client.lock_queue import Waiter
 from raftkv.client.runtime.home import Home
-from raftkv.client.runtime.loop_thread import LoopThread
 from tests.client.contention import contend
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(400)]

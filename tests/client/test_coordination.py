@@ -244,7 +244,7 @@ def test_blocking_campaign_hands_over_only_after_its_function_returns(client):
 
 @pytest.mark.parametrize("how", ["campaign.close", "client.close", "client.close in run"])
 def test_blocking_lead_keeps_the_leadership_until_it_returns(raftkv_server, monkeypatch, how):
-    monkeypatch.setattr("raftkv.client.runtime.loop_thread._CLEANUP_SECONDS", 0.01)
+    monkeypatch.setattr("raftkv.client.blocking.loop_thread._CLEANUP_SECONDS", 0.01)
     renew_often(monkeypatch)
     client, other = raftkv_server.client(), raftkv_server.client()
     terms, may_return = queue.SimpleQueue(), threading.Event()

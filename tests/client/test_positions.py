@@ -8,7 +8,7 @@ import pytest
 
 from raftkv.client import SyncClient
 from raftkv.client.binding import model as parser
-from raftkv.client.runtime import loop_thread
+from raftkv.client.blocking import loop_thread
 from tests.support.waiting import until_sync
 
 

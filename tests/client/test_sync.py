@@ -30,7 +30,7 @@ from raftkv.client import (
     op,
     sync,
 )
-from raftkv.client.runtime.loop_thread import HeldBlock, LoopThread
+from raftkv.client.blocking.loop_thread import HeldBlock, LoopThread
 from raftkv.client.runtime.threads import ClosedError
 from tests.client.support import break_lock, hold_lock, lock_tokens, renew_often, requests_to, run
 from tests.support.dead_addresses import REFUSED

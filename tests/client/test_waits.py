@@ -13,9 +13,9 @@ from contextlib import closing, contextmanager
 import pytest
 
 from raftkv.client import Client, ClientError, LockHeldError, LockInfo
+from raftkv.client.blocking.loop_thread import _Loop
 from raftkv.client.protocol.requests import CallKind, Request
 from raftkv.client.protocol.retries import InterruptedRequestError
-from raftkv.client.runtime.loop_thread import _Loop
 from raftkv.client.runtime.threads import start_thread
 from raftkv.client.transport.lock_waits import Place
 from tests.client.locking import aclient, client, queued
@@ -461,7 +461,7 @@ def test_a_time_limit_interrupts_the_start_of_the_thread(client, has_started):
         raise TimeoutError
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("raftkv.client.runtime.loop_thread.start_thread", interrupted)
+        patch.setattr("raftkv.client.blocking.loop_thread.start_thread", interrupted)
         with pytest.raises(TimeoutError):
             client.lock("jobs").acquire()
     assert client.lock("jobs").acquire()

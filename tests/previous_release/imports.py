@@ -19,7 +19,11 @@ PUBLIC_PACKAGES = ("raftkv.client", "raftkv.testing")
 NODE_PACKAGES = ("kv", "lmdb_store", "node", "raft", "server", "storage")
 #: Internal names that have moved since the release, wherever its tests spell them out.
 #: For example, {"raftkv.client.sse": "raftkv.client.protocol.sse"}.
-MOVED = {"raftkv.backup.bucket._RETRY_TIME_MAX": "raftkv.backup.bucket_connection._RETRY_TIME_MAX"}
+MOVED = {
+    "raftkv.backup.bucket._RETRY_TIME_MAX": "raftkv.backup.bucket_connection._RETRY_TIME_MAX",
+    "raftkv.client.runtime.loop_thread": "raftkv.client.blocking.loop_thread",
+    "raftkv.client.runtime import loop_thread": "raftkv.client.blocking import loop_thread",
+}
 
 # The start of a target such as that of `monkeypatch.setattr("raftkv.server.http.routes.x", 1)`.
 _PATCH_OF_THE_NODE = re.compile(rf'(?<=setattr\(")(?=raftkv\.({"|".join(NODE_PACKAGES)})\.)')

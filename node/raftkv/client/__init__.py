@@ -13,11 +13,11 @@ See docs/client.md for a guide, and docs/client-reference.md for every class and
 THE PARTS
 
     keys.py, locks.py, ...   the operations, each written once, and the objects that users hold
-    blocking/                those objects as a `SyncClient` returns them
+    blocking/                those objects as a `SyncClient` returns them, and their thread
     binding/                 how keys and files become the fields of live settings
     protocol/                the core, without I/O: requests, responses, and when to retry where
     transport/               executes a call on sockets, for blocking programs and for asyncio
-    runtime/                 the background thread, forks, gevent and signals
+    runtime/                 event loops, closing, forks, gevent and signals
 
 ONE CALL
 
@@ -43,7 +43,7 @@ suspends the caller's task until a protocol has data (`transport.asynchronous`).
 never suspends, so one ``send(None)`` runs it to its end, without an event loop.
 
 Locks, leases, watches and caches keep working between calls, so they need tasks. For those, a
-`SyncClient` starts a thread that runs an async `Client` (`runtime.loop_thread`). Both share what
+`SyncClient` starts a thread that runs an async `Client` (`blocking.loop_thread`). Both share what
 they know about the cluster (`transport.context`).
 
 ONE LOCK

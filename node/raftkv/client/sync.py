@@ -41,6 +41,7 @@ from raftkv.client.blocking.coordination import (
     SyncRegistration,
 )
 from raftkv.client.blocking.elections import SyncElection
+from raftkv.client.blocking.loop_thread import LoopThread, call_in_thread
 from raftkv.client.blocking.semaphores import SyncSemaphore
 from raftkv.client.cache import Cache, CacheState, Contents, check_callback
 from raftkv.client.client import Client
@@ -48,7 +49,6 @@ from raftkv.client.errors import ClientError, InvalidSettingsError
 from raftkv.client.locks import Lock
 from raftkv.client.managed_lock import ManagedLock
 from raftkv.client.model import Data, Event, Fence, Item
-from raftkv.client.runtime.loop_thread import LoopThread, call_in_thread
 from raftkv.client.runtime.termination import is_at_exit
 from raftkv.client.runtime.threads import (
     Outcome,

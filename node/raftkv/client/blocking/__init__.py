@@ -1,1 +1,1 @@
-"""The parts of `SyncClient` that wrap blocks and streams of the asyncio client."""
+"""The background thread of `SyncClient`, and the wrappers of the objects that live in it."""

@@ -20,10 +20,10 @@ from typing import (
     get_args,
 )
 
+from raftkv.client.blocking.loop_thread import HeldBlock, LoopThread
 from raftkv.client.client import Client
 from raftkv.client.feed import Feed
 from raftkv.client.runtime.clock import monotonic
-from raftkv.client.runtime.loop_thread import HeldBlock, LoopThread
 from raftkv.client.runtime.threads import ClosedError, native_lock
 from raftkv.client.transport.blocking import run_here
 

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple, Self, TypeVar
 from typing_extensions import override
 
 from raftkv.client.blocking.blocks import BlockWrapper, OpenableBlock, ThreadOwner
+from raftkv.client.blocking.loop_thread import HeldBlock, LoopThread
 from raftkv.client.deadlocks import CallSite, find_call_site, reentry_error
 from raftkv.client.errors import LockHeldError
 from raftkv.client.keepalive import KeptAlive
@@ -20,7 +21,6 @@ from raftkv.client.managed_lock import ManagedLock
 from raftkv.client.model import Fence, always_true
 from raftkv.client.registrations import Registration
 from raftkv.client.runtime.clock import monotonic
-from raftkv.client.runtime.loop_thread import HeldBlock, LoopThread
 from raftkv.client.runtime.threads import ClosedError, Outcome, wait_until
 
 Kept = TypeVar("Kept", bound=KeptAlive)

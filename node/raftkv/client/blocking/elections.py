@@ -14,6 +14,7 @@ from typing import Any, Final, Self, TypeVar
 from typing_extensions import override
 
 from raftkv.client.blocking.blocks import FeedWrapper, OpenableBlock, ThreadOwner
+from raftkv.client.blocking.loop_thread import HeldBlock, LoopThread, call_in_thread
 from raftkv.client.elections import (
     Campaign,
     Candidate,
@@ -26,7 +27,6 @@ from raftkv.client.elections import (
 from raftkv.client.errors import ClientError
 from raftkv.client.model import Data, Leader
 from raftkv.client.registrations import RESTART_SECONDS
-from raftkv.client.runtime.loop_thread import HeldBlock, LoopThread, call_in_thread
 from raftkv.client.runtime.termination import exit_on_sigterm
 from raftkv.client.runtime.threads import ClosedError, Outcome, remember_hub, start_callback
 

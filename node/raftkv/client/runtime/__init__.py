@@ -1,1 +1,1 @@
-"""The client's surroundings: event loops, the background thread, forks, gevent and signals."""
+"""The client's surroundings: event loops, threads, forks, gevent and signals."""

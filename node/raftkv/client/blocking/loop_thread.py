@@ -11,10 +11,11 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypeVar
+from typing import Any, Final, Generic, ParamSpec, TypeVar
 
 from typing_extensions import override
 
+from raftkv.client.client import Client
 from raftkv.client.errors import LeaseLostError
 from raftkv.client.runtime.clock import monotonic
 from raftkv.client.runtime.home import ThreadHome
@@ -28,9 +29,6 @@ from raftkv.client.runtime.threads import (
     wait_for,
     waiter,
 )
-
-if TYPE_CHECKING:
-    from raftkv.client.client import Client
 
 Result = TypeVar("Result")
 Entered = TypeVar("Entered")
@@ -71,7 +69,7 @@ def _thread_id() -> tuple[int, int]:
 class LoopThread:
     """Runs coroutines on behalf of blocking threads. Each process needs its own."""
 
-    def __init__(self, client: "Client") -> None:
+    def __init__(self, client: Client) -> None:
         self.client = client
         self._home = ThreadHome()
         self._lock = native_lock()  # guards startup and shutdown
