@@ -46,7 +46,8 @@ def make_sources(target: Path) -> None:
     )
     (target / "raftkv" / "client" / "py.typed").touch()  # PEP 561
     (target / "raftkv" / "client" / "__init__.pyi").write_text(facade)
-    for module in (SOURCES / "client").glob("[!_]*.py"):
+    packages = [each.parent for each in (SOURCES / "client").glob("*/__init__.py")]
+    for module in (*(SOURCES / "client").glob("[!_]*.py"), *packages):
         stub = f"from raftkv_client.client.{module.stem} import *\n"
         (target / "raftkv" / "client" / f"{module.stem}.pyi").write_text(stub)
 

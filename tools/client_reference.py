@@ -35,7 +35,7 @@ SECTIONS = {
     "Results": ("model",),
     "Transactions and batches": ("txn", "batch"),
     "Watches, caches and settings": ("watch", "cache", "settings"),
-    "Coordination": ("leases", "locks", "semaphores", "registrations", "elections"),
+    "Coordination": ("leases", "locks.lock", "locks.semaphores", "registrations", "elections"),
     "Backups": ("backup",),
     "Errors": ("errors", "runtime.threads"),
     "Testing": ("cluster",),

@@ -19,7 +19,7 @@ from queue import Empty, SimpleQueue
 from random import Random
 
 from raftkv.client import Client, ClientError, ConditionFailedError, LockLostError, SyncClient
-from raftkv.client.semaphores import Semaphore, SemaphoreCalls
+from raftkv.client.locks.semaphores import Semaphore, SemaphoreCalls
 from tests.client.contention import TTL_SECONDS, cancel_at
 
 NAME, LIMIT = "jobs", 3

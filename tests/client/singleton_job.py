@@ -13,7 +13,9 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 
-from raftkv.client import Client, SyncClient, keepalive, lock_queue, locks
+from raftkv.client import Client, SyncClient, keepalive
+from raftkv.client.locks import lock as lock_module
+from raftkv.client.locks import waiter
 from raftkv.client.runtime.clock import lease_time
 
 TTL = 600
@@ -26,7 +28,7 @@ class Job:
         self.started, self.finished = threading.Semaphore(0), threading.Event()
         self.may_end = threading.Event()
         self.starts = self.skipped_seconds = 0
-        for module in (keepalive, lock_queue, locks):  # so that an outage can outlast the TTL
+        for module in (keepalive, lock_module, waiter):  # so that an outage can outlast the TTL
             module.lease_time = lambda loop: lease_time(loop) + self.skipped_seconds
 
     # ---- the work ---------------------------------------------------------------------------

@@ -10,7 +10,7 @@ from raftkv.client import Lease, Lock, SyncLock, Term
 from raftkv.client.blocking.loop_thread import LoopThread
 from raftkv.client.calls import ClientBase
 from raftkv.client.keepalive import KeptAlive, _LostEvent
-from raftkv.client.lock_queue import Waiter
+from raftkv.client.locks.waiter import Waiter
 from raftkv.client.runtime.home import Home
 from tests.client.contention import contend
 

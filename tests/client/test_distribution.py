@@ -78,6 +78,7 @@ print(*sorted(name for name in sys.modules if name.startswith("raftkv.")))
 def test_type_checker_resolves_the_package(installed: Path, tmp_path: Path) -> None:
     (tmp_path / "program.py").write_text(
         "from raftkv.client import SyncClient, SyncLock\n"
+        "from raftkv.client.locks import Lock, LockCalls\n"
         "from raftkv.client.sync import SyncCache\n"
         "cache: SyncCache = SyncClient().cache('a')\n"
         "lock: SyncLock = SyncClient().lock('a')\n"
@@ -89,7 +90,7 @@ def test_type_checker_resolves_the_package(installed: Path, tmp_path: Path) -> N
     shutil.copytree(installed, site, dirs_exist_ok=True)
     command = [sys.executable, "-m", "mypy", "--python-executable=env/bin/python", "program.py"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
-    assert re.findall(r"program.py:(\d+): error.*\[(.*)\]", done.stdout) == [("5", "call-arg")]
+    assert re.findall(r"program.py:(\d+): error.*\[(.*)\]", done.stdout) == [("6", "call-arg")]
 
 
 def test_minimum_versions_are_in_the_lowest_lock() -> None:

@@ -181,7 +181,7 @@ async def test_lock_held_by_another_owner(client):
 
 
 async def test_long_lock_wait_spans_several_requests(node, client, monkeypatch):
-    monkeypatch.setattr("raftkv.client.lock_queue._WAIT_SECONDS_MAX", 0.1)
+    monkeypatch.setattr("raftkv.client.locks.waiter._WAIT_SECONDS_MAX", 0.1)
     first = await client.acquire_lock("jobs", TTL_SECONDS, owner="one")
 
     async def wait() -> int:

@@ -123,7 +123,7 @@ async def test_dispatching_task_waits_for_its_worker(aclient, how):
 
 @pytest.mark.parametrize("is_shared", [False, True], ids=["new object", "one object"])
 async def test_possible_deadlock_is_logged(aclient, caplog, monkeypatch, is_shared):
-    monkeypatch.setattr("raftkv.client.deadlocks._WARN_AFTER_SECONDS", 0.01)
+    monkeypatch.setattr("raftkv.client.locks.deadlocks._WARN_AFTER_SECONDS", 0.01)
 
     async def has_warned():
         return "'jobs', which this process holds" in caplog.text
@@ -138,7 +138,7 @@ async def test_possible_deadlock_is_logged(aclient, caplog, monkeypatch, is_shar
 
 
 async def test_ordinary_waits_are_not_logged(aclient, caplog, monkeypatch):
-    monkeypatch.setattr("raftkv.client.deadlocks._WARN_AFTER_SECONDS", 0.01)
+    monkeypatch.setattr("raftkv.client.locks.deadlocks._WARN_AFTER_SECONDS", 0.01)
     await aclient.acquire_lock("jobs", 600, owner="another process")
     assert not await aclient.lock("jobs").acquire(timeout=0.2)
     election = aclient.election("leader")
@@ -358,8 +358,8 @@ async def test_waiter_that_gives_up_leaves_the_queue(aclient):
 
 @pytest.mark.long
 async def test_waiters_keep_their_places_across_requests(aclient, monkeypatch):
-    monkeypatch.setattr("raftkv.client.lock_queue._WAIT_SECONDS_MAX", 3.0)
-    monkeypatch.setattr("raftkv.client.lock_queue._OVERLAP", 0.9)
+    monkeypatch.setattr("raftkv.client.locks.waiter._WAIT_SECONDS_MAX", 3.0)
+    monkeypatch.setattr("raftkv.client.locks.waiter._OVERLAP", 0.9)
     held = await aclient.acquire_lock("jobs", 600, owner="other")
     served, tasks, ended = [], [], []
     acquire = aclient._request_lock

@@ -173,7 +173,7 @@ async def test_access_to_the_documented_prefix_is_enough(tmp_path):
 
 
 async def test_waiters_are_served_in_order(client, node, caplog, monkeypatch):
-    monkeypatch.setattr("raftkv.client.deadlocks._WARN_AFTER_SECONDS", 0.001)
+    monkeypatch.setattr("raftkv.client.locks.deadlocks._WARN_AFTER_SECONDS", 0.001)
     semaphore, served = client.semaphore("jobs", 1), []
 
     async def work(number):

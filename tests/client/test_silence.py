@@ -69,7 +69,7 @@ async def test_short_locks_and_leases_survive(service, front, node, monkeypatch)
 
 @pytest.mark.long
 async def test_waiters_and_watches_move(service, node, monkeypatch):
-    monkeypatch.setattr("raftkv.client.lock_queue._WAIT_SECONDS_MAX", 600)
+    monkeypatch.setattr("raftkv.client.locks.waiter._WAIT_SECONDS_MAX", 600)
     monkeypatch.setattr("raftkv.client.watch._READ_TIMEOUT_SECONDS", 600)
     client, silence = service
 

@@ -335,7 +335,7 @@ async def test_client_works_in_a_running_event_loop(client: SyncClient) -> None:
 
 @pytest.mark.parametrize("is_shared", [True, False])
 async def test_waiting_for_a_task_of_the_blocked_loop_warns(client, is_shared, monkeypatch, caplog):
-    monkeypatch.setattr("raftkv.client.deadlocks._WARN_AFTER_SECONDS", 0.05)
+    monkeypatch.setattr("raftkv.client.locks.deadlocks._WARN_AFTER_SECONDS", 0.05)
     held = client.lock("jobs", 600)
 
     async def wait() -> None:
@@ -374,7 +374,7 @@ def test_a_logging_handler_can_store_the_warnings_of_its_client(client, monkeypa
         def emit(self, record):
             client.append("log", record.getMessage())
 
-    monkeypatch.setattr("raftkv.client.deadlocks._WARN_AFTER_SECONDS", 0.05)
+    monkeypatch.setattr("raftkv.client.locks.deadlocks._WARN_AFTER_SECONDS", 0.05)
     monkeypatch.setattr(logging.getLogger("raftkv.client"), "handlers", [Handler(logging.WARNING)])
 
     def wait() -> None:

@@ -144,7 +144,7 @@ NO_LEADER = refusal(503, "no_leader", headers={"Retry-After": "3600"})
 @pytest.mark.parametrize("fault", [Fault(before=True), NO_LEADER], ids=["down", "no leader"])
 @pytest.mark.parametrize("fail_fast", [False, True])
 async def test_lock_waiter_outlives_an_outage(node, fault, fail_fast, monkeypatch, caplog):
-    monkeypatch.setattr("raftkv.client.lock_queue._RETRY_SECONDS", 0.01)
+    monkeypatch.setattr("raftkv.client.locks.waiter._RETRY_SECONDS", 0.01)
     skip = skippable_clock()
 
     async def wait():

@@ -14,10 +14,10 @@ import pytest
 
 from raftkv.client import Client, ClientError, LockHeldError, LockInfo
 from raftkv.client.blocking.loop_thread import _Loop
+from raftkv.client.locks.places import Place
 from raftkv.client.protocol.requests import CallKind, Request
 from raftkv.client.protocol.retries import InterruptedRequestError
 from raftkv.client.runtime.threads import start_thread
-from raftkv.client.transport.lock_waits import Place
 from tests.client.locking import aclient, client, queued
 from tests.client.outages import endpoints, start
 from tests.client.support import hold_lock, requests_to, skippable_clock

@@ -213,7 +213,7 @@ def test_work_queue(client: SyncClient, other: SyncClient) -> None:
 @pytest.mark.long
 def test_every_recipe_survives_an_outage(raftkv_cluster, monkeypatch, caplog) -> None:
     """The majority stays down until each recipe has seen a whole call fail."""
-    monkeypatch.setattr("raftkv.client.lock_queue._WAIT_SECONDS_MAX", 0.3)
+    monkeypatch.setattr("raftkv.client.locks.waiter._WAIT_SECONDS_MAX", 0.3)
     queue = example("work_queue")
     monkeypatch.setattr(queue, "TTL_SECONDS", 2.0)
     client, admin = raftkv_cluster.client(timeout_seconds=0.5), raftkv_cluster.client()
@@ -261,7 +261,7 @@ def test_every_recipe_survives_an_outage(raftkv_cluster, monkeypatch, caplog) ->
 @pytest.mark.long
 def test_lock_command_waits_through_an_outage(raftkv_server, raftkv_client) -> None:
     held = raftkv_client.acquire_lock("jobs", 600, owner="other")
-    program = "import raftkv.client.lock_queue as locks, raftkv.__main__ as cli\n"
+    program = "import raftkv.client.locks.waiter as locks, raftkv.__main__ as cli\n"
     program += "locks._WAIT_SECONDS_MAX = 1; cli.main()"
     command = [
         sys.executable,

@@ -21,6 +21,11 @@ NODE_PACKAGES = ("kv", "lmdb_store", "node", "raft", "server", "storage")
 #: For example, {"raftkv.client.sse": "raftkv.client.protocol.sse"}.
 MOVED = {
     "raftkv.backup.bucket._RETRY_TIME_MAX": "raftkv.backup.bucket_connection._RETRY_TIME_MAX",
+    "raftkv.client.deadlocks": "raftkv.client.locks.deadlocks",
+    "raftkv.client.lock_queue": "raftkv.client.locks.waiter",
+    "raftkv.client import lock_queue": "raftkv.client.locks import waiter as lock_queue",
+    "raftkv.client import locks": "raftkv.client.locks import lock as locks",
+    "raftkv.client.transport.lock_waits": "raftkv.client.locks.places",
     "raftkv.client.runtime.loop_thread": "raftkv.client.blocking.loop_thread",
     "raftkv.client.runtime import loop_thread": "raftkv.client.blocking import loop_thread",
 }

@@ -12,7 +12,8 @@ See docs/client.md for a guide, and docs/client-reference.md for every class and
 
 THE PARTS
 
-    keys.py, locks.py, ...   the operations, each written once, and the objects that users hold
+    keys.py, watch.py, ...   the operations, each written once, and the objects that users hold
+    locks/                   the same for locks and semaphores; its essay follows a lock's life
     blocking/                those objects as a `SyncClient` returns them, and their thread
     binding/                 how keys and files become the fields of live settings
     protocol/                the core, without I/O: requests, responses, and when to retry where
@@ -45,14 +46,6 @@ never suspends, so one ``send(None)`` runs it to its end, without an event loop.
 Locks, leases, watches and caches keep working between calls, so they need tasks. For those, a
 `SyncClient` starts a thread that runs an async `Client` (`blocking.loop_thread`). Both share what
 they know about the cluster (`transport.context`).
-
-ONE LOCK
-
-`locks.Lock` is the object that users hold. Its `lock_queue.Waiter` waits for the lock, on a node if
-`transport.lock_waits` has a place for it. `keepalive.KeptAlive` then renews it until it is released
-or lost, or the client closes (`runtime.home.Home.finish`). `SyncLock` and elections use all that
-through `managed_lock`. The requests are in `lock_calls`, and `overrides` shows them to a subclass.
-`semaphores` builds on several locks.
 """
 
 from raftkv.client.backup import Backup
@@ -82,7 +75,8 @@ from raftkv.client.errors import (
     UnreachableError,
 )
 from raftkv.client.leases import Lease
-from raftkv.client.locks import Lock
+from raftkv.client.locks.lock import Lock
+from raftkv.client.locks.semaphores import Semaphore
 from raftkv.client.model import (
     NO_LEASE,
     Change,
@@ -100,7 +94,6 @@ from raftkv.client.model import (
 )
 from raftkv.client.registrations import Registration
 from raftkv.client.runtime.threads import ClosedError
-from raftkv.client.semaphores import Semaphore
 from raftkv.client.settings import LiveSettings
 from raftkv.client.sync import (
     SyncBackup,

@@ -4,7 +4,7 @@ from raftkv.client.backup import BackupCalls
 from raftkv.client.batch import BatchCalls
 from raftkv.client.cluster import ClusterCalls
 from raftkv.client.elections import ElectionCalls
-from raftkv.client.semaphores import SemaphoreCalls
+from raftkv.client.locks.semaphores import SemaphoreCalls
 from raftkv.client.settings import SettingsCalls
 
 

@@ -25,8 +25,8 @@ from raftkv.client.arguments import (
 )
 from raftkv.client.errors import ClientError, HistoryLostError, LeaseLostError
 from raftkv.client.feed import Feed
-from raftkv.client.locks import Lock, LockCalls, unique_owner
-from raftkv.client.managed_lock import lending_lease, lock_for_term, note_expiry
+from raftkv.client.locks.lock import Lock, LockCalls, unique_owner
+from raftkv.client.locks.managed import lending_lease, lock_for_term, note_expiry
 from raftkv.client.model import NO_LEASE, Data, Fence, Item, Leader
 from raftkv.client.registrations import (
     RESTART_SECONDS,

@@ -46,8 +46,8 @@ from raftkv.client.blocking.semaphores import SyncSemaphore
 from raftkv.client.cache import Cache, CacheState, Contents, check_callback
 from raftkv.client.client import Client
 from raftkv.client.errors import ClientError, InvalidSettingsError
-from raftkv.client.locks import Lock
-from raftkv.client.managed_lock import ManagedLock
+from raftkv.client.locks.lock import Lock
+from raftkv.client.locks.managed import ManagedLock
 from raftkv.client.model import Data, Event, Fence, Item
 from raftkv.client.runtime.termination import is_at_exit
 from raftkv.client.runtime.threads import (

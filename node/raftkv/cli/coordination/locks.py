@@ -24,8 +24,8 @@ from raftkv.cli.support.quantity_types import duration
 from raftkv.cli.support.session import Session
 from raftkv.cli.support.streams import OutputFormat
 from raftkv.client import Client, Lock, LockInfo, RequestFailedError, Semaphore
-from raftkv.client.locks import checked_label, unique_owner
-from raftkv.client.semaphores import LIMIT_MAX
+from raftkv.client.locks.lock import checked_label, unique_owner
+from raftkv.client.locks.semaphores import LIMIT_MAX
 
 _HEADER: Final = ("lock", "token", "owner", "remaining (s)", "waiting")
 

@@ -12,12 +12,12 @@ from typing_extensions import override
 
 from raftkv.client.blocking.blocks import BlockWrapper, OpenableBlock, ThreadOwner
 from raftkv.client.blocking.loop_thread import HeldBlock, LoopThread
-from raftkv.client.deadlocks import CallSite, find_call_site, reentry_error
 from raftkv.client.errors import LockHeldError
 from raftkv.client.keepalive import KeptAlive
 from raftkv.client.leases import Lease
-from raftkv.client.locks import Lock, check_releasable, held_locally_error
-from raftkv.client.managed_lock import ManagedLock
+from raftkv.client.locks.deadlocks import CallSite, find_call_site, reentry_error
+from raftkv.client.locks.lock import Lock, check_releasable, held_locally_error
+from raftkv.client.locks.managed import ManagedLock
 from raftkv.client.model import Fence, always_true
 from raftkv.client.registrations import Registration
 from raftkv.client.runtime.clock import monotonic

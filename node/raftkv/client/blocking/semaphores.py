@@ -7,9 +7,9 @@ from typing import Final
 from raftkv.client.blocking.blocks import ThreadOwner
 from raftkv.client.blocking.coordination import SyncLock
 from raftkv.client.blocking.loop_thread import HeldBlock
-from raftkv.client.deadlocks import find_call_site
-from raftkv.client.open_permits import OpenPermits, with_ticket
-from raftkv.client.semaphores import Semaphore
+from raftkv.client.locks.deadlocks import find_call_site
+from raftkv.client.locks.open_permits import OpenPermits, with_ticket
+from raftkv.client.locks.semaphores import Semaphore
 
 _open: Final = OpenPermits[SyncLock](is_blocking=True)
 

@@ -77,7 +77,7 @@ class Places(Permits):
 
 
 class LockWaits:
-    """The permits of the waiters for locks; see `raftkv.client.transport.lock_waits`."""
+    """The permits of the waiters for locks; see `raftkv.client.locks.places`."""
 
     def __init__(self, connections_max: int) -> None:
         self.connections = Permits(connections_max)

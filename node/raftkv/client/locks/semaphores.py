@@ -19,11 +19,11 @@ from types import TracebackType
 from typing import Final
 
 from raftkv.client.arguments import ArgumentError, checked_number, checked_text
-from raftkv.client.deadlocks import find_call_site
 from raftkv.client.errors import ClientError, LockHeldError, LockLostError
-from raftkv.client.locks import Lock, LockCalls, LockOptions, checked_lock_options
-from raftkv.client.managed_lock import as_queue
-from raftkv.client.open_permits import OpenPermits, with_ticket
+from raftkv.client.locks.deadlocks import find_call_site
+from raftkv.client.locks.lock import Lock, LockCalls, LockOptions, checked_lock_options
+from raftkv.client.locks.managed import as_queue
+from raftkv.client.locks.open_permits import OpenPermits, with_ticket
 
 LIMIT_MAX: Final = 1000
 # The first waiter polls again after a pause, which doubles between these bounds.

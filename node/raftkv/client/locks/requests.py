@@ -1,4 +1,4 @@
-"""The requests for locks. `raftkv.client.locks` adds the object that waits and renews."""
+"""The requests for locks. `raftkv.client.locks.lock` adds the object that waits and renews."""
 
 from collections.abc import Awaitable, Callable, Hashable
 from functools import partial
@@ -17,13 +17,13 @@ from raftkv.client.arguments import (
 from raftkv.client.calls import ClientBase
 from raftkv.client.errors import ClientError, LockHeldError, NotFoundError
 from raftkv.client.keepalive import RETRY_SECONDS, Upkeep
+from raftkv.client.locks.overrides import OwnRequest, own_request
+from raftkv.client.locks.places import Place
 from raftkv.client.model import LockInfo
-from raftkv.client.overrides import OwnRequest, own_request
 from raftkv.client.protocol.grants import Grant, Grants
 from raftkv.client.protocol.requests import CallKind, Request
 from raftkv.client.protocol.responses import Response
 from raftkv.client.protocol.wire import base64url, bytes_fields, decode, duration, segment, to_name
-from raftkv.client.transport.lock_waits import Place
 from raftkv.quantities import parse_seconds
 
 # How long a call may outlast the wait that it belongs to. That covers a change of leader.

@@ -21,11 +21,16 @@ from raftkv.client.arguments import (
     checked_text,
     checked_wait,
 )
-from raftkv.client.deadlocks import CallSite, find_call_site, reentry_error, warning_of_deadlock
 from raftkv.client.errors import ClientError, LockHeldError, LockLostError, UnreachableError
 from raftkv.client.keepalive import KeptAlive
-from raftkv.client.lock_calls import ManualLockCalls
-from raftkv.client.lock_queue import Waiter
+from raftkv.client.locks.deadlocks import (
+    CallSite,
+    find_call_site,
+    reentry_error,
+    warning_of_deadlock,
+)
+from raftkv.client.locks.requests import ManualLockCalls
+from raftkv.client.locks.waiter import Waiter
 from raftkv.client.model import Fence
 from raftkv.client.runtime.clock import lease_time
 from raftkv.client.runtime.home import Home

@@ -11,7 +11,7 @@ A waiting request is silent, and so is a dead node. The waiter therefore also re
 regularly, and sends a new request if it is missing from the queue. That returns the lock if it was
 granted in the meantime.
 
-`raftkv.client.transport.lock_waits` decides which waiters of a client may be in the queue at all.
+`raftkv.client.locks.places` decides which waiters of a client may be in the queue at all.
 """
 
 import asyncio
@@ -29,7 +29,7 @@ from raftkv.client.errors import (
     NotFoundError,
 )
 from raftkv.client.keepalive import retry_seconds_for
-from raftkv.client.lock_calls import LockRequests
+from raftkv.client.locks.requests import LockRequests
 from raftkv.client.model import LockInfo
 from raftkv.client.runtime.clock import lease_time
 from raftkv.client.runtime.home import Home

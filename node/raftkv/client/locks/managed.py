@@ -7,9 +7,9 @@ from functools import partial
 from types import TracebackType
 from typing import NamedTuple, Self, cast
 
-from raftkv.client.deadlocks import CallSite
 from raftkv.client.errors import LockLostError
-from raftkv.client.locks import Lock, LockCalls, unique_owner
+from raftkv.client.locks.deadlocks import CallSite
+from raftkv.client.locks.lock import Lock, LockCalls, unique_owner
 
 
 class _Held(NamedTuple):

@@ -17,7 +17,7 @@ from functools import wraps
 from types import FrameType, MethodType
 from typing import Concatenate, Final, Generic, NamedTuple, ParamSpec, Protocol, TypeVar
 
-from raftkv.client.deadlocks import CallSite
+from raftkv.client.locks.deadlocks import CallSite
 
 _log: Final = logging.getLogger("raftkv.client")
 _loaded_ticket: Final[ContextVar[object]] = ContextVar("raftkv_ticket", default=None)
