@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import pytest
 
-from raftkv.kv.commands import COMMAND_LEVEL
+from raftkv.levels import LATEST_LEVEL
 
 ROOT = Path(__file__).parents[1]
 
@@ -43,7 +43,7 @@ RELEASES = (
 )
 LATEST = RELEASES[-1]
 #: The latest release whose upgrade has to be finalized. A later one can return at any time.
-LATEST_TO_FINALIZE = [each for each in RELEASES if each.level < COMMAND_LEVEL][-1]
+LATEST_TO_FINALIZE = [each for each in RELEASES if each.level < LATEST_LEVEL.number][-1]
 
 
 def each_of(releases):

@@ -9,11 +9,12 @@ from hypothesis import strategies as st
 
 from raftkv.backup import bbolt, etcd_export, etcd_files, etcd_snapshot
 from raftkv.kv import restoring
-from raftkv.kv.commands import COMMAND_LEVEL, ETCD_LEASE, ChangeUsers, Put, RaiseLevel
+from raftkv.kv.commands import ETCD_LEASE, ChangeUsers, Put, RaiseLevel
 from raftkv.kv.engine import Table
 from raftkv.kv.listing import GetLease, ListLeases, list_leases, read_lease
 from raftkv.kv.store import Store
 from raftkv.kv.users import Permission, User
+from raftkv.levels import LATEST_LEVEL
 from tests.kv.memory_engine import MemoryEngine
 from tests.kv.random_logs import apply_entry, random_log
 from tests.kv.support import DETERMINISTIC, all_commands, counted_bytes, entry, one
@@ -54,7 +55,7 @@ def check_round_trip(log):
 
 @pytest.mark.parametrize("seed", range(5))
 def test_keys_leases_and_locks_of_a_random_log(seed):
-    check_round_trip(random_log(seed, 60, level=COMMAND_LEVEL))
+    check_round_trip(random_log(seed, 60, level=LATEST_LEVEL.number))
 
 
 @pytest.mark.long
@@ -63,7 +64,7 @@ def test_keys_leases_and_locks_of_a_random_log(seed):
 def test_the_state_after_any_commands(commands):
     # The strategy's permissions include some that the API refuses.
     commands = [each for each in commands if not isinstance(each, ChangeUsers)]
-    commands = [RaiseLevel(COMMAND_LEVEL), *commands]
+    commands = [RaiseLevel(LATEST_LEVEL.number), *commands]
     check_round_trip([entry(index, each) for index, each in enumerate(commands, start=1)])
 
 

@@ -15,12 +15,9 @@ from raftkv.backup.restore import (
     restore,
     verify_file,
 )
-from raftkv.kv.commands import (
-    COMMAND_LEVEL,
-)
 from raftkv.kv.engine import StoreError
 from raftkv.kv.restoring import first_revision
-from raftkv.node.cluster.versions import SNAPSHOT_FORMATS
+from raftkv.levels import LATEST_LEVEL, SNAPSHOT_FORMATS
 from raftkv.node.events import DiskDone, SubmitDisk
 from raftkv.node.node import Node
 from raftkv.node.settings import NodeSettings
@@ -105,13 +102,13 @@ def test_a_damaged_backup_is_refused(offset: int) -> None:
 
 
 def test_a_backup_of_a_later_level_is_refused() -> None:
-    info, backup, _ = make_backup(level=COMMAND_LEVEL + 1)
-    with pytest.raises(StoreError, match=f"command level {COMMAND_LEVEL + 1}, which raftkv"):
+    info, backup, _ = make_backup(level=LATEST_LEVEL.number + 1)
+    with pytest.raises(StoreError, match=f"command level {LATEST_LEVEL.number + 1}, which raftkv"):
         run_restore(SimDisk(), MemoryEngineFactory(), backup, info)
 
 
 def test_a_backup_of_a_later_format_is_refused_by_its_header(tmp_path) -> None:
-    later = max(SNAPSHOT_FORMATS.values()) + 1
+    later = max(SNAPSHOT_FORMATS) + 1
     info, backup, _ = make_backup(record_format=later)
     with pytest.raises(StoreError, match=f"format {later}, which raftkv"):
         run_restore(SimDisk(), MemoryEngineFactory(), backup, info)

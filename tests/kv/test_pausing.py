@@ -138,7 +138,7 @@ def test_a_paused_store_cannot_be_opened(kind):
         at_pause()
         do(store, DELETE_ALL, at_pause)
         reopened = Store(engine)
-        assert (reopened.chain_hash, reopened.command_level) == (store.chain_hash, 2)
+        assert (reopened.chain_hash, reopened.command_level.number) == (store.chain_hash, 2)
 
 
 @pytest.mark.parametrize(

@@ -5,8 +5,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftkv.kv.commands import (
-    LEVEL_3,
-    LEVEL_4,
     Increment,
     Once,
     RaiseLevel,
@@ -41,7 +39,7 @@ def store_at(level):
 
 @pytest.fixture
 def store():
-    return store_at(LEVEL_4)
+    return store_at(4)
 
 
 def count(store):
@@ -88,15 +86,15 @@ def test_a_write_without_a_session_is_offered_one_and_leaves_no_record(store):
 
 
 def test_a_write_from_before_finalizing_is_replayed_after_it():
-    store = store_at(LEVEL_3)
+    store = store_at(3)
     first = write(0, ends_at_ms=0)
     assert one(store, first) == Incremented(1, 1, 1)
-    run(store, RaiseLevel(LEVEL_4))
+    run(store, RaiseLevel(4))
     assert one(store, first) == Replayed(1, Incremented(1, 1, 1))
 
 
 def test_below_level_4_the_keys_are_ordinary_ones():
-    store = store_at(LEVEL_3)
+    store = store_at(3)
     run(store, write(2), write(1), write(3, ends_at_ms=10 * KEEP_MS))
     assert (count(store), store.once_count) == (3, 3)
 
@@ -125,7 +123,7 @@ small = st.integers(0, 2)
 writes = st.builds(
     write, small, slot=small, nonce=small, ends_at_ms=st.sampled_from((0, 500, 1000, 1500))
 )
-others = st.sampled_from((Stamp(300), Sweep(2), RaiseLevel(LEVEL_4)))
+others = st.sampled_from((Stamp(300), Sweep(2), RaiseLevel(4)))
 
 
 @settings(max_examples=100, deadline=None, derandomize=True)

@@ -2,7 +2,7 @@
 
 from concurrent.futures import ThreadPoolExecutor
 
-from raftkv.lmdb_store.format3 import downgraded
+from raftkv.lmdb_store.compat.format3 import downgraded
 from tests.kv.memory_engine import MemoryEngine
 
 

@@ -7,7 +7,7 @@ expected values.
 from raftkv.kv import commands as c
 from raftkv.kv.engine import Table
 from raftkv.kv.store import Store
-from raftkv.lmdb_store import format3
+from raftkv.lmdb_store.compat import format3
 from raftkv.lmdb_store.tables import DATABASES
 from tests.kv.support import open_engine, run
 

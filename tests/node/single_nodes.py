@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from typing_extensions import override
 
 from raftkv.kv.budget import Budget
-from raftkv.kv.commands import COMMAND_LEVEL, Put, encode_command, join_batch
+from raftkv.kv.commands import Put, encode_command, join_batch
 from raftkv.kv.environment import EngineFactory
 from raftkv.node.cluster.bootstrap import initial_configuration
 from raftkv.node.events import (
@@ -176,7 +176,7 @@ class Stepped(Alone):
     def raise_level(self):
         for _ in range(round(SLOW_TICK_SECONDS / SETTINGS.tick_seconds) + 3):
             self.tick(probes=True)
-        assert self.store.command_level == COMMAND_LEVEL
+        assert self.store.command_level.is_latest
 
     @property
     def replies(self):

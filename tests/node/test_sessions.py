@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftkv.kv.commands import LEVEL_4, Once, Put, encode_command
+from raftkv.kv.commands import Once, Put, encode_command
 from raftkv.kv.outcomes import SessionRequired, Written
 from raftkv.kv.slots import session_name
 from raftkv.node.events import WriteRequest
@@ -18,7 +18,7 @@ def test_the_first_write_to_an_idle_cluster_takes_one_entry(idle_seconds, is_at_
     script.cluster.probes_members = True
     leader = script.elected(script.voters)
     member = next(each for each in script.voters if (each is leader) == is_at_leader)
-    script.until(lambda: member.process.node.core.store.command_level == LEVEL_4, "finalizing")
+    script.until(lambda: member.process.node.core.store.command_level.has_slots, "finalizing")
     idle_until = script.world.now + idle_seconds
     while script.world.now < idle_until:
         script.world.step()

@@ -4,6 +4,7 @@ from collections.abc import Callable
 from functools import partial
 
 import pytest
+from msgspec.structs import replace
 
 from raftkv.node.events import (
     BackupChunk,
@@ -18,7 +19,6 @@ from raftkv.node.events import (
     SubmitDisk,
 )
 from raftkv.node.messages import Failure, FailureCode
-from raftkv.node.snapshots import lifecycle as snapshots_module
 from raftkv.node.snapshots.lifecycle import BACKUPS_MAX, IDLE_SECONDS
 from raftkv.node.tuning import REQUEST_SECONDS
 from raftkv.raft import Input, InstallSnapshot
@@ -107,7 +107,8 @@ def test_a_snapshot_of_another_format_is_refused_when_it_is_offered(
     leader, follower = leave_behind(script, writes=100)
     machines = script.cluster.machines
     with monkeypatch.context() as newer:
-        newer.setattr(snapshots_module, "SNAPSHOT_FORMATS", {0: 99})
+        store = leader.process.node.core.store
+        newer.setattr(store, "command_level", replace(store.command_level, snapshot_format=99))
         taken: list[Result] = []
         script.cluster.request(leader, SnapshotRequest, taken.append)
         script.until(lambda: bool(taken), "the snapshot of the newer version")

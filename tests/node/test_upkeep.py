@@ -6,7 +6,6 @@ import pytest
 from msgspec import structs
 
 from raftkv.kv.commands import (
-    COMMAND_LEVEL,
     Compact,
     DeleteRange,
     EnableEtcd,
@@ -19,6 +18,7 @@ from raftkv.kv.commands import (
     Sweep,
     decode_command,
 )
+from raftkv.levels import LATEST_LEVEL
 from raftkv.node.requests.upkeep import (
     ENTRIES_IN_FLIGHT_MAX,
     EXPIRIES_PER_ENTRY_MAX,
@@ -204,7 +204,7 @@ def test_compacted_history_is_swept_incrementally() -> None:
 def after_a_delete(value_bytes, **options):
     """Return a leader without etcd clients, whose current revision, 2, is a deletion."""
     leader = Leader(segment_bytes=100_000, **options)
-    leader.apply(RaiseLevel(COMMAND_LEVEL))
+    leader.apply(RaiseLevel(LATEST_LEVEL.number))
     leader.apply(Put(b"k", bytes(value_bytes)), DeleteRange(b"k", b"l", 9))
     return leader
 

@@ -6,9 +6,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftkv.kv.commands import COMMAND_LEVEL, EnableEtcd, RaiseLevel
+from raftkv.kv.commands import EnableEtcd, RaiseLevel
+from raftkv.levels import LATEST_LEVEL, LEVELS
 from raftkv.node.cluster.reports import Reports
-from raftkv.node.cluster.versions import SNAPSHOT_FORMATS, Versions
+from raftkv.node.cluster.versions import Versions
 from raftkv.node.events import HoldUpgrade, PollMembers, Tick
 from raftkv.node.messages import Report, ReportRequest
 from raftkv.raft import Role
@@ -74,7 +75,7 @@ class Member:
             FIRST: (),
             SECOND: (request.poll_id,),
             PREVIOUS: (request.poll_id, 2),
-            CURRENT: (request.poll_id, COMMAND_LEVEL, other.versions.own_report()),
+            CURRENT: (request.poll_id, LATEST_LEVEL.number, other.versions.own_report()),
         }[other.release]
         report = Report("follower", 1, 1, 1, 1, 1, 1, (), *fields)
         self.reports._received[receiver] = now, report
@@ -89,7 +90,7 @@ class Cluster:
 
     def __init__(self, release=PREVIOUS, size=3):
         self.now, self.leader, self.sent = 1000.0, 1, 0
-        self.command_level, self.etcd_enabled = 2 if release == PREVIOUS else 0, False
+        self.command_level, self.etcd_enabled = LEVELS[2 if release == PREVIOUS else 0], False
         self.members = [Member(self, number + 1, release) for number in range(size)]
 
     def __getitem__(self, number):
@@ -97,7 +98,7 @@ class Cluster:
 
     @property
     def is_finalized(self):
-        return self.command_level == COMMAND_LEVEL
+        return self.command_level.is_latest
 
     def upgrade(self, period=PERIOD):
         for member in self.members:
@@ -114,8 +115,8 @@ class Cluster:
                 if member.is_up and member.release == CURRENT:
                     member.versions.slow_tick(member.core, self.now)
                     due = member.versions.due(member.core, self.now)
-                    if member.id == self.leader and RaiseLevel(COMMAND_LEVEL) in due:
-                        self.command_level = COMMAND_LEVEL
+                    if member.id == self.leader and RaiseLevel(LATEST_LEVEL.number) in due:
+                        self.command_level = LATEST_LEVEL
                     self.etcd_enabled |= member.id == self.leader and EnableEtcd() in due
         return self.is_finalized
 
@@ -288,11 +289,6 @@ def test_a_full_disk_fails_the_save_but_not_the_node():
     task = upgrade_files.write_progress(upgrade_files.Progress())
     assert run_task(SimpleNamespace(perform=perform), task) is False
     assert len(closed) == 1
-
-
-def test_the_current_level_has_its_files_and_its_snapshot_format():
-    assert upgrade_files.LEVEL == COMMAND_LEVEL == max(SNAPSHOT_FORMATS)
-    assert len(set(SNAPSHOT_FORMATS.values())) == len(SNAPSHOT_FORMATS)
 
 
 # ---- etcd's API -----------------------------------------------------------------------------

@@ -2,7 +2,7 @@
 
 from itertools import count
 
-from raftkv.kv.commands import LEVEL_3, Compact, DeleteRange, Put, Txn, encode_command
+from raftkv.kv.commands import Compact, DeleteRange, Put, Txn, encode_command
 from raftkv.node.events import WriteRequest
 from raftkv.node.messages import Failure, FailureCode
 from tests.simulation.cluster import Climate
@@ -25,7 +25,7 @@ class OnVolumes(Script):
         self.volumes = Volumes(self.cluster, VOLUME_BYTES)
         self.first = self.elected(self.voters)
         self.followers = [each for each in self.voters if each is not self.first]
-        self.until(lambda: all(store(m).command_level >= LEVEL_3 for m in self.voters), "level 3")
+        self.until(lambda: all(store(m).command_level.number >= 3 for m in self.voters), "level 3")
 
     def apply(self, command):
         data = encode_command(command)

@@ -6,7 +6,7 @@ from pathlib import Path
 from random import Random
 
 from raftkv.kv.changes import ChangesAfter
-from raftkv.kv.commands import COMMAND_LEVEL, encode_command
+from raftkv.kv.commands import encode_command
 from raftkv.kv.listing import GetLease
 from raftkv.kv.store import Store
 from raftkv.node.events import Consistency, Get, ReadRequest, Stale, WriteRequest
@@ -65,7 +65,7 @@ class Load(Script):
         """Let the members probe each other, and wait until they have raised the command level."""
         self.cluster.probes_members = True
         self.until(
-            lambda: all(store_of(m).command_level == COMMAND_LEVEL for m in self.voters),
+            lambda: all(store_of(m).command_level.is_latest for m in self.voters),
             "the command level",
         )
 

@@ -14,6 +14,7 @@ import msgspec
 
 from raftkv.kv import store
 from raftkv.kv.commands import Command, EnableEtcd, EtcdCommand, EtcdSweep, RaiseLevel, decode_batch
+from raftkv.levels import FIRST_LEVEL
 from raftkv.node.cluster import reports
 from raftkv.node.cluster.versions import Versions
 from raftkv.node.messages import ReportRequest
@@ -75,7 +76,7 @@ def older_version() -> Iterator[None]:
         patch.object(store, "decode_batch", _decode_batch),
         patch.object(reports.Reports, "received", _received_by_older),
         patch.object(reports.Reports, "announce", lambda *_: None),
-        patch.object(reports, "COMMAND_LEVEL", 0),
+        patch.object(reports, "LATEST_LEVEL", FIRST_LEVEL),
         patch.object(Versions, "due", lambda *_: ()),
         patch.object(raft_messages, "_conf_state_encoder", OlderEncoder()),
         patch.object(wal_records, "_ENCODER", OlderEncoder()),

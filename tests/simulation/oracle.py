@@ -150,7 +150,7 @@ class Oracle:
             "equal stores: the revision differs from the model"
         )
         assert store.log_time_ms == self.model.log_time_ms
-        assert store.command_level == self.model.command_level
+        assert store.command_level.number == self.model.command_level
         assert store.users == Users(*self.model.users), (
             "equal stores: the users differ from the model"
         )

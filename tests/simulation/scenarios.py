@@ -9,7 +9,6 @@ from pathlib import Path
 
 from raftkv.backup.restore import restore
 from raftkv.kv.commands import (
-    COMMAND_LEVEL,
     Command,
     Condition,
     DeleteRange,
@@ -22,6 +21,7 @@ from raftkv.kv.listing import GetLease
 from raftkv.kv.outcomes import TxnFailed
 from raftkv.kv.ranges import Page, Range
 from raftkv.kv.store import Store
+from raftkv.levels import FIRST_LEVEL
 from raftkv.node.events import (
     Bootstrapped,
     ConfigChangeRequest,
@@ -429,12 +429,10 @@ def older_member_holds_the_level(seed: int) -> None:
     assert late.process is not None
     late.process.is_older = script.cluster.probes_members = True
     script.world.run_until(script.world.now + 1.5)
-    if _store(leader).command_level:
+    if _store(leader).command_level != FIRST_LEVEL:
         raise InvariantError(f"seed {seed}: {late.name} does not support the raised level")
     late.process.is_older = False
-    script.until(
-        lambda: all(_store(m).command_level == COMMAND_LEVEL for m in script.voters), "the level"
-    )
+    script.until(lambda: all(_store(m).command_level.is_latest for m in script.voters), "the level")
 
 
 _LEASE = 1  # the revision that grants it
@@ -554,7 +552,7 @@ def slots_across_finalizing_and_a_restore(seed: int) -> None:
     world.run_until(world.now + 2.0)
     leader = script.elected(script.voters)
     script.until(lambda: not _store(leader).is_paused, "a complete entry")
-    assert _store(leader).command_level == COMMAND_LEVEL
+    assert _store(leader).command_level.is_latest
 
     # The data of this moment becomes a new cluster, which gets all attempts and duplicates.
     tables = Tables.decode(_store(leader).engine.tables.encode())

@@ -18,7 +18,7 @@ from raftkv.client.protocol.requests import Repeat, Request
 from raftkv.client.protocol.responses import Response
 from raftkv.client.protocol.retries import Call, InterruptedRequestError, NotSentError
 from raftkv.client.protocol.slots import Slots
-from raftkv.kv.commands import LEVEL_4, Append, Once, encode_command
+from raftkv.kv.commands import Append, Once, encode_command
 from raftkv.kv.outcomes import Replayed, SessionRequired, StaleWrite, Written
 from raftkv.node.events import WriteRequest
 from raftkv.node.messages import Failure
@@ -88,7 +88,7 @@ class SlotUsers:
             respond(NotSentError("connection refused"))
             return
         core = machine.process.node.core
-        keep_ms = SESSION_MS if core.store.command_level >= LEVEL_4 else ORDINARY_KEEP_MS
+        keep_ms = SESSION_MS if core.store.command_level.has_slots else ORDINARY_KEEP_MS
         fingerprint = blake2b(word, digest_size=16).digest()
         command = encode_command(
             Once(key.encode(), fingerprint, keep_ms, Append(KEY, word, 1 << 20))

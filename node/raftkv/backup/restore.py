@@ -30,15 +30,14 @@ from raftkv.backup.times import now_ms
 from raftkv.fsync import sync_directory, sync_file
 from raftkv.kv import restoring
 from raftkv.kv.archive import MAGIC, Segment, read_segments
-from raftkv.kv.commands import COMMAND_LEVEL
 from raftkv.kv.engine import Engine, EngineCopy, StoreError, Table
 from raftkv.kv.environment import EngineFactory
 from raftkv.kv.ranges import Range, read_range
 from raftkv.kv.records import LEVEL_KEY
 from raftkv.kv.store import Store
+from raftkv.levels import LATEST_LEVEL, SNAPSHOT_FORMATS
 from raftkv.lmdb_store.environment import LmdbEngineFactory
 from raftkv.node.cluster.bootstrap import initial_configuration
-from raftkv.node.cluster.versions import SNAPSHOT_FORMATS
 from raftkv.node.replica.opening import open_store
 from raftkv.node.settings import NodeSettings
 from raftkv.raft.messages import EntryId, HardState, Member, NodeId
@@ -237,7 +236,7 @@ def restore(
         raise StorageError(f"the data is from cluster {cluster_id}: choose a different cluster ID")
     with engine.read() as reader:
         level = int.from_bytes(reader.get(Table.META, LEVEL_KEY) or b"")
-    if level > COMMAND_LEVEL:
+    if level > LATEST_LEVEL.number:
         raise StoreError(f"the data has command level {level}, {_TOO_NEW}")
     origin = restoring.read_origin(engine)
     restoring.restore(
@@ -257,7 +256,7 @@ def restore(
         chain_hash=store.chain_hash,
         revision=store.revision,
         state_bytes=engine.size_bytes(),
-        record_format=SNAPSHOT_FORMATS[store.command_level],
+        record_format=store.command_level.snapshot_format,
     )
     copy = engine.start_copy()
     try:
@@ -321,7 +320,7 @@ def _install(info: SnapshotInfo, disk: Disk, engines: EngineFactory) -> tuple[En
 
 def _check_format(meta: SnapshotMeta) -> None:
     """Refuse a backup of a later release. Each command level has its own format number."""
-    if meta.record_format not in (0, *SNAPSHOT_FORMATS.values()):
+    if meta.record_format not in SNAPSHOT_FORMATS:
         raise StoreError(f"the backup has format {meta.record_format}, {_TOO_NEW}")
 
 

@@ -18,6 +18,7 @@ import msgspec
 
 from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.kv.users import RolePermissions, User
+from raftkv.levels import LATEST_LEVEL
 
 Key = Annotated[bytes, msgspec.Meta(min_length=1, max_length=KEY_BYTES_MAX)]
 # A range bound, which may be a key followed by a zero byte.
@@ -368,24 +369,10 @@ class SetAlarm(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=37):
 class RaiseLevel(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=38):
     """Raise the store's command level. Releases that support only lower levels then cannot run."""
 
-    level: Annotated[int, msgspec.Meta(ge=2, le=4)]
+    level: Annotated[int, msgspec.Meta(ge=2, le=LATEST_LEVEL.number)]
 
 
-#: The highest level that this release supports. A store's level is 0 until it is first raised.
-#:
-#: Level 2 (release 0.2) adds `EtcdGrantNegative`, `SetAlarm` and member reservations. Keys may
-#: exceed `SHORT_KEY_BYTES_MAX`, and a delete, lease or revision may have any number of keys. The
-#: chain hash is computed incrementally, and snapshots have format 4. No release had level 1.
-COMMAND_LEVEL: Final = 4
-#: The level of everything that releases 0.3 and 0.4 would apply differently.
-#: - a `Once` whose key names a slot (`raftkv.kv.slots`)
-LEVEL_4: Final = 4
-#: The level of everything that release 0.2 cannot decode, or would apply differently.
-#: - `ScopedOnce`, and idempotency records that name their caller
-LEVEL_3: Final = 3
-#: The level from which keys may be long, and a command may touch any number of them.
-LEVEL_WITHOUT_LIMITS: Final = 2
-#: The longest key that release 0.1 can decode.
+#: The longest key that release 0.1 can decode (`CommandLevel.has_key_limits`).
 SHORT_KEY_BYTES_MAX: Final = 511
 
 KeyCommand = Put | Delete | Append | Increment

@@ -90,7 +90,8 @@ def delete_range(
     slice_: Slice, command: DeleteRange, keys_max: int
 ) -> Steps[Deleted | TooManyKeys]:
     """Remove the keys of a range, unless there are more than ``keys_max`` and that applies."""
-    if slice_.has_key_limits and slice_.count(command.start, command.end, keys_max) > keys_max:
+    is_limited = slice_.command_level.has_key_limits
+    if is_limited and slice_.count(command.start, command.end, keys_max) > keys_max:
         return TooManyKeys(slice_.revision)
     count = yield from slice_.remove_range(command.start, command.end)
     return Deleted(slice_.revision, count)

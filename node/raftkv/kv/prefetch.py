@@ -26,6 +26,7 @@ from raftkv.kv.records import (
     rev_key,
     revision_of,
 )
+from raftkv.levels import LATEST_LEVEL
 from raftkv.raft.messages import Entry, EntryType
 
 T = TypeVar("T")
@@ -144,7 +145,7 @@ def fetches_of(part: object, swept: bytes = b"") -> Iterator[Fetch]:  # noqa: C9
         case commands.Fenced():
             yield from fetches_of(part.command)
         case commands.Once():
-            key = slots.record_key(part) if slots.uses_slot(part, commands.LEVEL_4) else part.key
+            key = slots.record_key(part) if slots.uses_slot(part, LATEST_LEVEL) else part.key
             yield partial(_touch_record, Table.ONCE, key)
             yield from fetches_of(part.command)
         case commands.KeepLeaseAlive() if 0 < part.lease < 1 << 64:

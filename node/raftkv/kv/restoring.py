@@ -20,11 +20,12 @@ from msgspec.structs import replace
 
 from raftkv.kv import records
 from raftkv.kv.archive import Revision, Segment
-from raftkv.kv.commands import COMMAND_LEVEL, ETCD_LEASE
+from raftkv.kv.commands import ETCD_LEASE
 from raftkv.kv.engine import Engine, Pair, StoreError, Table
 from raftkv.kv.records import Lease, Lock, Meta
 from raftkv.kv.slice import Slice
 from raftkv.kv.store import SLICE_BYTES_MAX
+from raftkv.levels import LATEST_LEVEL
 
 #: The minimum increase over a backup's revision when the clock cannot be used. Earlier releases
 #: always added exactly this.
@@ -133,7 +134,7 @@ def restore(
         writer.put(Table.META, records.META_KEY, records.encode_meta(meta))
         writer.put(Table.META, _ORIGIN_KEY, msgspec.msgpack.encode(Origin(ancestors, now_ms)))
         # The keys may need this level, and only this version can read the new cluster's snapshot.
-        writer.put(Table.META, records.LEVEL_KEY, bytes((COMMAND_LEVEL,)))
+        writer.put(Table.META, records.LEVEL_KEY, bytes((LATEST_LEVEL.number,)))
 
 
 def check_continuity(

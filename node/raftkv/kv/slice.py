@@ -20,7 +20,7 @@ from typing import Final, TypeVar, cast
 import msgspec
 from google_crc32c import extend as crc32c
 
-from raftkv.kv.commands import LEVEL_WITHOUT_LIMITS, NEGATIVE_LEASE_MIN
+from raftkv.kv.commands import NEGATIVE_LEASE_MIN
 from raftkv.kv.engine import EngineWriter, Pair, Table
 from raftkv.kv.history import item_of
 from raftkv.kv.outcomes import Item, LockGrant, Written
@@ -45,6 +45,7 @@ from raftkv.kv.records import (
     rev_keys,
 )
 from raftkv.kv.users import NO_USERS, Users
+from raftkv.levels import FIRST_LEVEL, CommandLevel
 from raftkv.raft.messages import Entry
 
 T = TypeVar("T")
@@ -82,7 +83,7 @@ class Slice:
         etcd_enabled: bool = False,
         users: Users = NO_USERS,
         alarms: tuple[int, ...] = (),
-        command_level: int = 0,
+        command_level: CommandLevel = FIRST_LEVEL,
         chunk_keys: int = CHUNK_KEYS,
         pins: Pins | None = None,
     ) -> None:
@@ -118,11 +119,6 @@ class Slice:
         self.sub_revision = 0  # of its next change, which is also the number of its changes
         self._leases_created = 0
         self._savepoint: tuple[tuple[object, ...], Mark] | None = None
-
-    @property
-    def has_key_limits(self) -> bool:
-        """Whether the limits on the keys of a delete, lease and revision still apply."""
-        return self.command_level < LEVEL_WITHOUT_LIMITS
 
     @property
     def complete_revision(self) -> int:
@@ -350,7 +346,8 @@ class Slice:
 
     def is_full(self, lease: Lease) -> bool:
         """Return whether no further key may be attached to a lease."""
-        return lease.key_count >= lease.keys_max and (lease.is_private or self.has_key_limits)
+        has_limit = lease.is_private or self.command_level.has_key_limits
+        return has_limit and lease.key_count >= lease.keys_max
 
     def _move(self, key: bytes, current: Current | None, at: bytes, lease: int) -> None:
         """Update ATTACHED and the key counts now that ``key`` is at ``at``, under ``lease``."""

@@ -37,7 +37,7 @@ from typing import Final
 import msgspec
 
 from raftkv.kv import idempotency
-from raftkv.kv.commands import LEVEL_4, Once, ScopedOnce
+from raftkv.kv.commands import Once, ScopedOnce
 from raftkv.kv.engine import Lookup, Table
 from raftkv.kv.outcomes import (
     IdempotencyMismatch,
@@ -48,6 +48,7 @@ from raftkv.kv.outcomes import (
     StaleWrite,
 )
 from raftkv.kv.slice import Slice
+from raftkv.levels import CommandLevel
 
 _PREFIX: Final = b"raftkv:"
 _NO_SESSION: Final = _PREFIX + b"0" * 20
@@ -77,8 +78,8 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 _decode: Final = msgspec.msgpack.Decoder(_Record).decode
 
 
-def uses_slot(once: Once, command_level: int) -> bool:
-    return command_level >= LEVEL_4 and _KEY.fullmatch(once.key) is not None
+def uses_slot(once: Once, command_level: CommandLevel) -> bool:
+    return command_level.has_slots and _KEY.fullmatch(once.key) is not None
 
 
 def record_key(once: Once) -> bytes:

@@ -22,9 +22,9 @@ from typing import Any, Final, cast
 import msgspec
 
 from raftkv.kv import commands, compaction, etcd, idempotency, keys, leases, locks, records, slots
-from raftkv.kv.commands import COMMAND_LEVEL, Command, EtcdSweep, LeaderCommand, Sweep, decode_batch
+from raftkv.kv.commands import Command, EtcdSweep, LeaderCommand, Sweep, decode_batch
+from raftkv.kv.compat.etcd_level0 import LimitedTransaction
 from raftkv.kv.engine import Engine, EngineReader, EngineWriter, StoreError, Table
-from raftkv.kv.etcd_level0 import LimitedTransaction
 from raftkv.kv.history import RevisionCompacted, check_not_compacted, item_before, item_of
 from raftkv.kv.outcomes import (
     Applied,
@@ -43,6 +43,7 @@ from raftkv.kv.rewrite import Rewrite
 from raftkv.kv.slice import CHUNK_KEYS, FIRST_CHUNK_KEYS, Slice, Steps
 from raftkv.kv.txn import transact
 from raftkv.kv.users import NO_USERS, Users, decode_users
+from raftkv.levels import LATEST_LEVEL, LEVELS, CommandLevel
 from raftkv.raft.messages import Entry, EntryType
 
 __all__ = ["AppliedEntry", "ApplyError", "RevisionCompacted", "Store", "StoreError"]
@@ -95,8 +96,8 @@ class Store:
         with engine.read() as reader:
             if reader.get(Table.META, records.PAUSED_KEY) is not None:
                 raise StoreError("the previous process stopped in the middle of an entry")
-            #: The level that all members support (`raftkv.kv.commands.RaiseLevel`), or 0.
-            self.command_level = int.from_bytes(reader.get(Table.META, records.LEVEL_KEY) or b"")
+            #: The level that all members support (`raftkv.kv.commands.RaiseLevel`).
+            self.command_level = _decode_level(reader.get(Table.META, records.LEVEL_KEY))
             data = reader.get(Table.META, records.META_KEY)
             hashes = reader.get(Table.META, records.HASHES_KEY)
             #: Whether etcd's API is enabled, which requires that all members support it.
@@ -152,7 +153,7 @@ class Store:
         reached = records.revision_of(self.swept_position)
         is_started = self.swept_revision < reached == self.compacted_revision
         # The first client of etcd's API may come later, so it is enough that all members know it.
-        is_known = self.etcd_enabled or self.command_level >= commands.LEVEL_WITHOUT_LIMITS
+        is_known = self.etcd_enabled or self.command_level.implies_etcd
         return EtcdSweep if is_known and not is_started else Sweep
 
     @property
@@ -285,7 +286,7 @@ class Store:
         self.client_compaction = slice_.client_compaction or self.client_compaction
         return applied
 
-    def _start_slice(self, writer: EngineWriter, command_level: int) -> Slice:
+    def _start_slice(self, writer: EngineWriter, command_level: CommandLevel) -> Slice:
         return Slice(
             writer,
             self._meta,
@@ -306,7 +307,7 @@ class Store:
         with self.engine.read() as reader:
             # The cast is safe because a read-only transaction never writes. Nor does it reach other
             # members, so their command level does not matter.
-            slice_ = self._start_slice(cast("EngineWriter", reader), COMMAND_LEVEL)
+            slice_ = self._start_slice(cast("EngineWriter", reader), LATEST_LEVEL)
             steps = etcd.Transaction(slice_, txn).run()
             try:
                 for _ in range(_READ_STEPS_MAX):
@@ -358,7 +359,7 @@ class Store:
 
 def _execute(slice_: Slice, entry: Entry) -> _EntrySteps:
     """Apply the commands of one entry. The changes of each share one revision."""
-    slice_.effects.is_folded = not slice_.has_key_limits
+    slice_.effects.is_folded = not slice_.command_level.has_key_limits
     if entry.type != EntryType.NORMAL:
         return None
     try:
@@ -396,7 +397,7 @@ def _do(slice_: Slice, command: Command) -> Steps[PlainOutcome]:
     """Apply a command. Those that may touch any number of keys do so in steps."""
     match command:
         case commands.EtcdTxn():
-            kind = LimitedTransaction if slice_.has_key_limits else etcd.Transaction
+            kind = LimitedTransaction if slice_.command_level.has_key_limits else etcd.Transaction
             return (yield from kind(slice_, command).run())
         case commands.Txn():
             return (yield from transact(slice_, command))
@@ -439,9 +440,16 @@ def _stamp(slice_: Slice, command: commands.Stamp) -> Applied:
     return Applied(slice_.revision, 0)
 
 
+def _decode_level(data: bytes | None) -> CommandLevel:
+    number = int.from_bytes(data or b"")
+    if number not in LEVELS:
+        raise StoreError(f"the store has command level {number}, which needs a later release")
+    return LEVELS[number]
+
+
 def _raise_level(slice_: Slice, command: commands.RaiseLevel) -> Applied:
-    slice_.command_level = max(slice_.command_level, command.level)
-    slice_.set_meta(records.LEVEL_KEY, bytes((slice_.command_level,)))
+    slice_.command_level = max(slice_.command_level, LEVELS[command.level])
+    slice_.set_meta(records.LEVEL_KEY, bytes((slice_.command_level.number,)))
     return Applied(slice_.revision, 0)
 
 

@@ -60,7 +60,7 @@ def transact(slice_: Slice, txn: Txn) -> Steps[TxnDone | TxnFailed]:
                 gathered_bytes += len(outcome.item.key) + len(outcome.item.value)
             if gathered_bytes > txn.result_bytes_max:
                 outcome = TooLarge(slice_.revision, gathered_bytes)
-        elif slice_.has_key_limits and slice_.sub_revision > txn.keys_max:
+        elif slice_.command_level.has_key_limits and slice_.sub_revision > txn.keys_max:
             outcome = TooManyKeys(slice_.revision)
         if not isinstance(outcome, OpOutcome):
             yield from slice_.roll_back()

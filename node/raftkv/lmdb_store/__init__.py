@@ -8,5 +8,5 @@
     environment.py   the directory: reusing, rebuilding and replacing the environment
     page_cache.py    warming and prefetching, so that the event loop does not wait for the disk
     write_back.py    when the kernel writes the store's pages to the disk
-    format3.py       conversion of the snapshots of earlier releases
+    compat/          conversion of the snapshots of earlier releases
 """

@@ -31,7 +31,7 @@ from raftkv.kv.engine import (
     EngineWriter,
 )
 from raftkv.kv.records import FORMAT, OLD_FORMAT
-from raftkv.lmdb_store.format3 import downgraded
+from raftkv.lmdb_store.compat.format3 import downgraded
 from raftkv.lmdb_store.pages import LIB_VERSION, verify_copy
 from raftkv.lmdb_store.tables import DATABASES, LmdbTables
 

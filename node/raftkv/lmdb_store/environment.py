@@ -35,8 +35,8 @@ from raftkv.kv.environment import (
     why_rebuild,
 )
 from raftkv.kv.records import FORMAT
+from raftkv.lmdb_store.compat.format3 import upgrade
 from raftkv.lmdb_store.engine import MAP_BYTES_DEFAULT, NAME, CommitGuard, LmdbEngine, check_copied
-from raftkv.lmdb_store.format3 import upgrade
 from raftkv.lmdb_store.page_cache import PageCache
 from raftkv.lmdb_store.write_back import WriteBack
 

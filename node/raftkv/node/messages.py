@@ -207,7 +207,7 @@ class Report(msgspec.Struct, frozen=True, array_like=True, tag=107):
     matches: tuple[tuple[NodeId, Index], ...] = ()
     # The request's `poll_id`, or 0 if the sender does not support etcd's API.
     poll_id: int = 0
-    command_level: int = 0  # see `raftkv.kv.commands.COMMAND_LEVEL`
+    command_level: int = 0  # the latest that its release supports (`raftkv.levels`)
     upgrade: UpgradeReport | None = None  # None before level 3
     condition: Condition | None = None  # None before release 0.4
     quota_bytes: int = 0  # as configured, or the default for its volume; 0 before release 0.4

@@ -6,7 +6,6 @@ from functools import partial
 
 import msgspec
 
-from raftkv.kv.commands import COMMAND_LEVEL
 from raftkv.node.cluster.reports import MemberReport, RoleChange, role_of
 from raftkv.node.messages import Level, Pressure
 from raftkv.node.node import Node
@@ -218,7 +217,7 @@ def problems_of(node: Node) -> Iterator[NodeProblem]:
         yield problem
     if verdict.level is Level.REFUSED:
         message = f"writes are refused: {verdict.reason}"
-        if node.core.store.command_level < COMMAND_LEVEL:
+        if not node.core.store.command_level.is_latest:
             message += "; until then, the upgrade is not finalized automatically"
         yield NodeProblem(verdict.code, Severity.ERROR, message)
     elif problem is None and (space.is_nearly_full or space.volume.pressure >= Pressure.SHORT):

@@ -17,6 +17,7 @@ from typing import Final
 
 import msgspec
 
+from raftkv.levels import LATEST_LEVEL
 from raftkv.storage.disk import (
     Close,
     DiskError,
@@ -33,12 +34,10 @@ from raftkv.storage.durable_file import read_file
 from raftkv.storage.errors import DataTooNewError
 from raftkv.storage.layout import TEMPORARY_SUFFIX, WAL
 
-#: The command level of this release, and the first release that supports it.
-LEVEL: Final = 4
-_RELEASE: Final = "0.5"
-
-PROGRESS: Final = f"upgrade-to-{LEVEL}{TEMPORARY_SUFFIX}"
-MARKER: Final = f"level-{LEVEL}.needs-raftkv-{_RELEASE}-or-later.do-not-remove"
+PROGRESS: Final = f"upgrade-to-{LATEST_LEVEL.number}{TEMPORARY_SUFFIX}"
+MARKER: Final = (
+    f"level-{LATEST_LEVEL.number}.needs-raftkv-{LATEST_LEVEL.first_release}-or-later.do-not-remove"
+)
 _ANY_MARKER: Final = re.compile(r"level-([0-9]+)\.needs-raftkv-(.+)-or-later\.do-not-remove")
 _PROGRESS_BYTES_MAX: Final = 4096
 
@@ -70,7 +69,7 @@ def refuse_later_levels(names: Iterable[str]) -> None:
     """Raise `DataTooNewError` if the files in `WAL` show that only a later release can run."""
     for name in names:
         match = _ANY_MARKER.fullmatch(name)
-        if match is not None and int(match[1]) > LEVEL:
+        if match is not None and int(match[1]) > LATEST_LEVEL.number:
             raise DataTooNewError(release=match[2])
 
 

@@ -19,7 +19,8 @@ from raftkv_operator.planner.led_cluster import LedCluster
 
 # The nodes derive the time from a countdown, so it varies a little with each request.
 _JITTER_SECONDS = 60.0
-#: The release that introduced each command level. Nodes name it only until they finalize.
+#: The release that introduced each command level, from the first that nodes report. They name it
+#: only until they finalize, so this repeats `raftkv.levels`, and a test compares the two.
 FIRST_RELEASES = {3: "0.3", 4: "0.5"}
 
 

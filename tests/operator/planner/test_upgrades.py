@@ -5,12 +5,12 @@ from collections.abc import Sequence
 import pytest
 from msgspec import structs
 
-from raftkv.kv.commands import COMMAND_LEVEL
+from raftkv.levels import LEVELS
 from raftkv_operator.model.observed import NodeStatus, NodeUpgrade
 from raftkv_operator.planner.upgrades import FIRST_RELEASES
 from tests.operator.scenarios import PENDING, formed, message, uids
 from tests.operator.world import World
-from tests.releases import RELEASES, WITH_LEVEL_3
+from tests.releases import WITH_LEVEL_3
 
 
 def run_releases(
@@ -83,11 +83,9 @@ async def test_earlier_release_of_the_same_level_can_return_at_any_time(
     assert world.nodes.calls == []
 
 
-def test_first_release_of_every_level_is_known() -> None:
-    assert COMMAND_LEVEL in FIRST_RELEASES
-    for release in RELEASES[RELEASES.index(WITH_LEVEL_3) :]:
-        first = next(each for each in RELEASES if each.level == release.level)
-        assert f"{FIRST_RELEASES[release.level]}.0" == first.version
+def test_the_operator_knows_the_first_release_of_each_level_that_nodes_report() -> None:
+    reported = [level for level in LEVELS.values() if level.number >= WITH_LEVEL_3.level]
+    assert {level.number: level.first_release for level in reported} == FIRST_RELEASES
 
 
 async def test_hold_from_the_command_line_is_left_alone(world: World) -> None:

@@ -12,7 +12,8 @@ import aiohttp
 import pytest
 
 from raftkv.client import Client, RequestFailedError
-from raftkv.kv.commands import COMMAND_LEVEL, LEVEL_3, SHORT_KEY_BYTES_MAX
+from raftkv.kv.commands import SHORT_KEY_BYTES_MAX
+from raftkv.levels import LATEST_LEVEL
 from tests.process.upgrades.released import assert_same_state, released_cluster
 from tests.releases import LATEST_TO_FINALIZE, RELEASES, each_of
 from tests.support.cluster import COMMAND, Cluster
@@ -25,7 +26,7 @@ pytestmark = pytest.mark.process
 async def settled_cluster(release, directory, count=3):
     """Start a cluster of ``release``, and wait until it has raised its command level."""
     async with released_cluster(release, directory, count) as cluster:
-        if release.level >= LEVEL_3:  # earlier releases do not report it
+        if release.level >= 3:  # earlier releases do not report it
             await cluster.wait_upgrade("finalized")
         elif release.level:
             await until(partial(accepts_long_keys, cluster), 60, what="it accepts long keys")
@@ -95,7 +96,7 @@ async def load(cluster):
 
 @pytest.mark.long
 @pytest.mark.timeout(300)
-@each_of([each for each in RELEASES if each.level < COMMAND_LEVEL])
+@each_of([each for each in RELEASES if each.level < LATEST_LEVEL.number])
 async def test_upgrade_hold_roll_back_upgrade_and_finalize_under_load(tmp_path, release):
     async with settled_cluster(release, tmp_path) as cluster, load(cluster):
         released = cluster.nodes[0].command
@@ -128,7 +129,9 @@ async def test_upgrade_hold_roll_back_upgrade_and_finalize_under_load(tmp_path, 
         remaining = datetime.fromisoformat(pending["finalizes_at"]) - datetime.now(UTC)
         assert timedelta(hours=23.9) < remaining <= timedelta(hours=24)
         assert "until 20" in await raftkv(second, "upgrade", "status")
-        assert f"finalized at level {COMMAND_LEVEL}" in await raftkv(second, "upgrade", "finalize")
+        assert f"finalized at level {LATEST_LEVEL.number}" in await raftkv(
+            second, "upgrade", "finalize"
+        )
         assert not (await cluster.wait_upgrade("finalized"))["rollback_possible"]
 
         # The released version now refuses the data, says why, and changes nothing.
@@ -145,7 +148,7 @@ async def test_upgrade_hold_roll_back_upgrade_and_finalize_under_load(tmp_path, 
 
 @pytest.mark.long
 @pytest.mark.timeout(300)
-@each_of([each for each in RELEASES if each.level == COMMAND_LEVEL])
+@each_of([each for each in RELEASES if each.level == LATEST_LEVEL.number])
 async def test_a_release_of_the_same_level_can_return_at_any_time(tmp_path, release):
     async with settled_cluster(release, tmp_path) as cluster, load(cluster):
         released = cluster.nodes[0].command
@@ -183,4 +186,4 @@ async def test_an_upgrade_is_finalized_after_the_period_unless_it_is_held(tmp_pa
 @pytest.mark.long
 async def test_a_new_cluster_has_no_upgrade_to_wait_for(tmp_path):
     async with Cluster(tmp_path, 3, ("--finalize-after", "never")) as cluster:
-        assert (await cluster.wait_upgrade("finalized"))["level"] == COMMAND_LEVEL
+        assert (await cluster.wait_upgrade("finalized"))["level"] == LATEST_LEVEL.number

@@ -7,7 +7,7 @@ import aiohttp
 import pytest
 
 from raftkv.client import Client, RequestFailedError
-from raftkv.kv.commands import LEVEL_WITHOUT_LIMITS
+from raftkv.levels import LEVELS
 from raftkv.server.etcd import rpc_pb2 as rpc
 from tests.process.upgrades.released import assert_same_state, bearer, released_cluster, view
 from tests.releases import FIRST, WITH_LEVEL_3, Release, each_release, each_release_with_etcd
@@ -187,7 +187,7 @@ async def test_snapshots_cross_versions_and_long_keys_wait_for_their_level(
         await upgrade(cluster, second)
         await catch_up_by_snapshot(third, third.command)
         await upgrade(cluster, third)
-        if release.level < LEVEL_WITHOUT_LIMITS:
+        if LEVELS[release.level].has_key_limits:
             async with Client([first.url], timeout_seconds=30) as client:
                 with pytest.raises(RequestFailedError, match="the upgrade is finalized"):
                     await client.put(long_key, b"v")

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftkv.kv.commands import LEVEL_3, RaiseLevel, encode_command
+from raftkv.kv.commands import RaiseLevel, encode_command
 from raftkv.server.api import new_cluster
 from raftkv.server.auth.access import AccessRole, Grant
 from raftkv.server.auth.access_file import AccessRules
@@ -39,7 +39,7 @@ def tokens_for(**prefixes):
 
 
 def finalize(driver):
-    driver.apply(encode_command(RaiseLevel(LEVEL_3)))
+    driver.apply(encode_command(RaiseLevel(3)))
     return driver
 
 

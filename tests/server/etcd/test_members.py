@@ -5,6 +5,7 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
+from raftkv.levels import LEVELS
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.raft.configuration import (
     AddLearner,
@@ -130,7 +131,7 @@ async def test_a_node_that_has_not_started_gets_a_reserved_id(client, nodes):
 
 async def test_no_id_is_reserved_while_a_member_runs_an_older_version(client, nodes, monkeypatch):
     monkeypatch.setattr(service, "TIMEOUT_SECONDS", 0)
-    client.driver.store.command_level = 0
+    client.driver.store.command_level = LEVELS[0]
     with pytest.raises(RpcError, match="older version"):
         await client.call("Cluster/MemberAdd", rpc.MemberAddRequest(peerURLs=["http://n5:7401"]))
     assert client.driver.changes == []
@@ -164,7 +165,7 @@ async def test_unsafe_change_has_etcds_error(client, nodes, *, method, message, 
 @pytest.mark.parametrize("connected_seconds", [4, 6])
 async def test_strict_check_needs_a_steady_quorum(nodes, method, message, connected_seconds):
     driver = FakeDriver(members=replace(CLUSTER, voters=(NODE_ID, LEADER_ID)))
-    driver.store.command_level = 2
+    driver.store.command_level = LEVELS[2]
     driver.transport = SimpleNamespace(
         tls=None, connected=lambda seconds=0: {LEADER_ID} if seconds <= connected_seconds else set()
     )

@@ -324,7 +324,7 @@ class FakeDriver:
         return self.store.alarms
 
     @property
-    def command_level(self) -> int:
+    def command_level(self):
         return self.store.command_level
 
     def all_alarms(self):

@@ -158,7 +158,7 @@ class Health:
         if report is None:
             return "it has not reported: it is not running, or its release is too old", False
         lacks_etcd = store.etcd_enabled and not report.poll_id
-        if report.command_level < store.command_level or lacks_etcd:
+        if report.command_level < store.command_level.number or lacks_etcd:
             return "it runs a release that cannot read this cluster's data: upgrade it", True
         condition = self._reports.condition(learner, now)
         if condition.problem:

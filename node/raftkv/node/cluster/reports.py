@@ -17,8 +17,8 @@ from typing import Final
 
 import msgspec
 
-from raftkv.kv.commands import COMMAND_LEVEL
 from raftkv.kv.store import Store
+from raftkv.levels import LATEST_LEVEL
 from raftkv.node.messages import (
     ALL_IS_WELL,
     Chore,
@@ -270,5 +270,5 @@ def own_report(raft: RawNode, store: Store) -> Report:
         applied_index=raft.applied_index,
         revision=store.revision,
         matches=tuple(matches),
-        command_level=COMMAND_LEVEL,
+        command_level=LATEST_LEVEL.number,
     )

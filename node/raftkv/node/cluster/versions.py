@@ -1,8 +1,8 @@
 """Upgrades: which release each member runs, and when the cluster starts to use what is new.
 
-The store has a *command level*, which says what may be logged, stored and sent. A node behaves like
-the release of its store's level, so it can serve alongside that release and be replaced by it.
-*Finalizing* an upgrade raises the level, and ends the way back:
+The store has a *command level* (`raftkv.levels`), which says what may be logged, stored and sent. A
+node behaves like the release of its store's level, so it can serve alongside that release and be
+replaced by it. *Finalizing* an upgrade raises the level, and ends the way back:
 
     upgrading    some member is silent, or runs an earlier release
     pending      all members run this release, and the waiting period is counting down
@@ -31,15 +31,8 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from raftkv.kv.commands import (
-    COMMAND_LEVEL,
-    LEVEL_3,
-    LEVEL_4,
-    LEVEL_WITHOUT_LIMITS,
-    EnableEtcd,
-    RaiseLevel,
-)
-from raftkv.kv.records import FORMAT, OLD_FORMAT
+from raftkv.kv.commands import EnableEtcd, RaiseLevel
+from raftkv.levels import LATEST_LEVEL
 from raftkv.node.cluster.reports import Reports
 from raftkv.node.events import HoldUpgrade
 from raftkv.node.messages import PeerMessage, Report, ReportRequest, UpgradeReport
@@ -56,12 +49,6 @@ from raftkv.raft import Member, NodeId, RawNode, Role
 from raftkv.storage.disk import DiskQueue
 from raftkv.storage.recovery import Recovered
 from raftkv.storage.upgrade_files import Progress, mark_finalized, write_progress
-
-#: The oldest release that can read the data at each earlier level.
-_OLDEST_RELEASES: Final = {0: "0.1", LEVEL_WITHOUT_LIMITS: "0.2", LEVEL_3: "0.3"}
-#: The format that a snapshot's header names at each level. Formats 5 and 6 have the layout of
-#: format 4, and only make earlier releases refuse the snapshot.
-SNAPSHOT_FORMATS: Final = {0: OLD_FORMAT, LEVEL_WITHOUT_LIMITS: FORMAT, LEVEL_3: 5, LEVEL_4: 6}
 
 # An older report cannot justify finalizing, because that member may have been rolled back since.
 _FRESH_SECONDS: Final = 1.5 * REPORT_SECONDS
@@ -128,7 +115,7 @@ class Versions:
         # A long gap between two ticks means that the process was suspended, and does not count.
         elapsed = 0.0 if self._ticked_at is None else now - self._ticked_at
         self._ticked_at = now
-        if not _is_finalized(core):
+        if not core.store.command_level.is_latest:
             waited = self._progress.waited_seconds
             counts = core.raft.leader_id and self.has_space and elapsed <= REQUEST_SECONDS
             if waited is None and core.identity.founding is not None:
@@ -137,7 +124,7 @@ class Versions:
                 self._progress = replace(self._progress, waited_seconds=waited + elapsed)
         if not (self._is_writing or self._is_marked) and now >= self._write_not_before:
             self._write_files(core, now)
-        if not (_is_finalized(core) and core.store.etcd_enabled):
+        if not (core.store.command_level.is_latest and core.store.etcd_enabled):
             self._probe(core.raft, now, REPORT_SECONDS)
 
     # ---- the other members ------------------------------------------------------------------
@@ -166,10 +153,10 @@ class Versions:
 
     def _merge(self, report: Report) -> None:
         own = self._progress
-        if report.command_level < COMMAND_LEVEL:
+        if report.command_level < LATEST_LEVEL.number:
             predates_etcd = own.predates_etcd or not _supports_etcd(report)
             self._progress = Progress(0.0, False, own.hold_changes, predates_etcd)
-        elif report.command_level == COMMAND_LEVEL and report.upgrade is not None:
+        elif report.command_level == LATEST_LEVEL.number and report.upgrade is not None:
             other = report.upgrade.progress
             # A new member takes over the count, or replacing members could postpone it forever.
             self._progress = replace(
@@ -181,7 +168,7 @@ class Versions:
     def _upgraded(self, member: NodeId, now: float, age_max: float) -> UpgradeReport | None:
         """Return the member's report if it is recent, and from this release or a later one."""
         report = self._reports.latest(member, now, age_max)
-        if report is None or report.command_level < COMMAND_LEVEL:
+        if report is None or report.command_level < LATEST_LEVEL.number:
             return None
         return report.upgrade
 
@@ -224,8 +211,8 @@ class Versions:
     def due(self, core: Core, now: float) -> tuple[RaiseLevel | EnableEtcd, ...]:
         """Return the commands that this node should propose if it is the leader."""
         due: tuple[RaiseLevel | EnableEtcd, ...] = ()
-        if not _is_finalized(core) and self._can_finalize(core.raft, now):
-            due += (RaiseLevel(COMMAND_LEVEL),)
+        if not core.store.command_level.is_latest and self._can_finalize(core.raft, now):
+            due += (RaiseLevel(LATEST_LEVEL.number),)
         if not core.store.etcd_enabled and self._can_enable_etcd(core, now):
             due += (EnableEtcd(),)
         return due
@@ -246,7 +233,7 @@ class Versions:
         if now - self._etcd_requested_at > REPORT_SECONDS:
             return False
         # The first release and the second have the same level, and only the second knows the API.
-        may_be_first = core.store.command_level < LEVEL_WITHOUT_LIMITS
+        may_be_first = not core.store.command_level.implies_etcd
         if may_be_first and (self._progress.predates_etcd or self._remaining_seconds() is None):
             return False
         # Members get half a second to confirm their support. One may be down when the first client
@@ -271,8 +258,8 @@ class Versions:
 
     def status(self, core: Core, now: float) -> UpgradeStatus:
         level = core.store.command_level
-        if _is_finalized(core):
-            return UpgradeStatus(UpgradeState.FINALIZED, level, COMMAND_LEVEL, False)
+        if level.is_latest:
+            return UpgradeStatus(UpgradeState.FINALIZED, level.number, LATEST_LEVEL.number, False)
         reports = {
             member.name: self._upgraded(member.id, now, STALE_SECONDS)
             for member in _others(core.raft)
@@ -286,10 +273,10 @@ class Versions:
             state = UpgradeState.HELD if seconds is None else UpgradeState.PENDING
         return UpgradeStatus(
             state,
-            level,
-            COMMAND_LEVEL,
+            level.number,
+            LATEST_LEVEL.number,
             rollback_possible=True,
-            rollback_to=_OLDEST_RELEASES[level],
+            rollback_to=level.first_release,
             held=self._progress.is_held,
             finalizes_in_seconds=None if seconds is None else round(seconds, 1),
             waiting_for=waiting_for,
@@ -298,7 +285,7 @@ class Versions:
     # ---- files ------------------------------------------------------------------------------
 
     def _write_files(self, core: Core, now: float) -> None:
-        progress, is_finalized = self._progress, _is_finalized(core)
+        progress, is_finalized = self._progress, core.store.command_level.is_latest
         if not (is_finalized or self._is_save_due()):
             return
 
@@ -323,10 +310,6 @@ class Versions:
             return True
         step = min(RETRY_SECONDS, (self._period_seconds or inf) / _SAVES_PER_PERIOD)
         return not 0 <= progress.waited_seconds - saved.waited_seconds < step
-
-
-def _is_finalized(core: Core) -> bool:
-    return core.store.command_level >= COMMAND_LEVEL
 
 
 def _others(raft: RawNode) -> list[Member]:

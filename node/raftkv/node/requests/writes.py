@@ -16,7 +16,6 @@ from math import inf
 
 from raftkv.kv import slots
 from raftkv.kv.commands import (
-    LEVEL_WITHOUT_LIMITS,
     SHORT_KEY_BYTES_MAX,
     LeaderCommand,
     Once,
@@ -28,6 +27,7 @@ from raftkv.kv.commands import (
 from raftkv.kv.outcomes import Replayed, SessionRequired, StaleWrite, decode_outcome, encode_outcome
 from raftkv.kv.store import AppliedEntry, Store
 from raftkv.kv.users import NO_USERS
+from raftkv.levels import FIRST_LEVEL
 from raftkv.node.events import LockRequest, Result, WriteRequest
 from raftkv.node.messages import (
     Failure,
@@ -123,7 +123,7 @@ class Writes:
         self._send = send
         self._is_caught_up = is_caught_up
         # When parked writes were last offered again, and the store's size and level at that time.
-        self._retried = -inf, 0, 0
+        self._retried = -inf, 0, FIRST_LEVEL
         self._last_own_id = 0
         self._now = 0.0  # the time of the current turn
 
@@ -234,7 +234,7 @@ class Writes:
             assert write.refusal is not None
             self._settle(write, write.refusal)
         at, size_bytes, level = self._retried
-        may_pass = store.logical_bytes < size_bytes or store.command_level > level
+        may_pass = store.logical_bytes < size_bytes or store.command_level != level
         if may_pass or now - at >= _PAUSE_SECONDS:
             self._retried = now, store.logical_bytes, store.command_level
             for write in pending.unpark(settings.batch_commands_max, settings.batch_bytes_max):
@@ -438,7 +438,7 @@ class Writes:
         """Take the next batch, and return the writes in it that the users and the level allow."""
         settings, users = self._settings, store.users
         batch = self.throttle.take_batch(settings.batch_commands_max, settings.batch_bytes_max)
-        takes_long_keys = store.command_level >= LEVEL_WITHOUT_LIMITS
+        takes_long_keys = not store.command_level.has_key_limits
         if users is NO_USERS and takes_long_keys:
             return batch
         allowed = []

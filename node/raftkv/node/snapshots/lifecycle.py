@@ -19,11 +19,11 @@ log on disk is kept longer for it, as long as the volume has space.
 from collections.abc import Callable
 from typing import Final
 
-from raftkv.kv.commands import LEVEL_WITHOUT_LIMITS
 from raftkv.kv.engine import CopyReads, DamagedError, Engine
 from raftkv.kv.environment import EngineFactory
+from raftkv.kv.records import OLD_FORMAT
 from raftkv.kv.store import Store
-from raftkv.node.cluster.versions import SNAPSHOT_FORMATS
+from raftkv.levels import SNAPSHOT_FORMATS
 from raftkv.node.events import (
     BackupChunk,
     BackupEndRequest,
@@ -216,7 +216,7 @@ class Snapshots:
         assert term is not None, "the log reaches back to what is applied"
         config_index, conf = raft.log.conf_at(store.applied_index)
         # Until all members are upgraded, any of them may need this snapshot.
-        in_format_3 = store.command_level < LEVEL_WITHOUT_LIMITS
+        in_format_3 = store.command_level.snapshot_format == OLD_FORMAT
         meta = SnapshotMeta(
             cluster_id=core.identity.cluster_id or "",
             last=EntryId(term, store.applied_index),
@@ -225,7 +225,7 @@ class Snapshots:
             chain_hash=store.chain_hash,
             revision=store.revision,
             state_bytes=store.engine.used_bytes(),
-            record_format=SNAPSHOT_FORMATS[store.command_level],
+            record_format=store.command_level.snapshot_format,
         )
         self.is_creating = self.is_copying = True
         requests = self._take_requests()
@@ -416,7 +416,7 @@ class Snapshots:
             # The snapshot is obsolete. The core responds with this node's commit index.
             self._step(core, sender, offer)
             return
-        if meta.record_format not in (0, *SNAPSHOT_FORMATS.values()):
+        if meta.record_format not in SNAPSHOT_FORMATS:
             # Refuse it before the download, because installing it would stop this node.
             self.last_refusal = (
                 f"the leader's snapshot {offer.info.name} holds records of format "

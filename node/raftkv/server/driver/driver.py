@@ -23,6 +23,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from raftkv.kv.prefetch import Residency
 from raftkv.kv.users import Users
+from raftkv.levels import FIRST_LEVEL, CommandLevel
 from raftkv.lmdb_store.page_cache import PageCache
 from raftkv.node.events import (
     Advanced,
@@ -191,7 +192,7 @@ class Driver:
         self._commit_timer: asyncio.TimerHandle | None = None
         self._commit_due_at = 0.0
         self._is_closing = False
-        self._logged = (0, 0), True, Level.OPEN
+        self._logged = (FIRST_LEVEL, 0), True, Level.OPEN
         #: Loop time at which the current drain started.
         self.draining_since: float | None = None
         #: Resolves to the reason when the node cannot continue.
@@ -524,12 +525,12 @@ class Driver:
             missed=missed,
         )
 
-    def _log_news(self, level: int, early_compactions: int) -> None:
+    def _log_news(self, level: CommandLevel, early_compactions: int) -> None:
         (old_level, old_compactions), was_healthy, old_space = self._logged
         problem, verdict = self._node.health.problem, self._node.writes.quota.verdict
         self._logged = (level, early_compactions), problem is None, verdict.level
         if level != old_level:
-            _LOG.info("the cluster's data is at level %d", level)
+            _LOG.info("the cluster's data is at level %d", level.number)
         if early_compactions != old_compactions:
             message = "history was compacted before its retention time to free space, up to %d"
             _LOG.warning(message, self.view.compacted_revision)

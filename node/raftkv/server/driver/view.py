@@ -4,6 +4,7 @@ import asyncio
 
 from raftkv.kv.restoring import read_origin
 from raftkv.kv.users import Users
+from raftkv.levels import FIRST_LEVEL, CommandLevel
 from raftkv.lmdb_store.page_cache import PageCache
 from raftkv.node.cluster.versions import UpgradeStatus
 from raftkv.node.node import Node
@@ -149,6 +150,6 @@ class NodeView:
         return not needs_all_members or versions.is_hold_shared(core.raft, self._loop.time())
 
     @property
-    def command_level(self) -> int:
+    def command_level(self) -> CommandLevel:
         """The command level that this node knows all members to support."""
-        return 0 if self._node.core is None else self._node.core.store.command_level
+        return FIRST_LEVEL if self._node.core is None else self._node.core.store.command_level

@@ -12,7 +12,6 @@ from google.protobuf.message import Message
 from msgspec.structs import replace
 
 from raftkv.kv.commands import (
-    LEVEL_WITHOUT_LIMITS,
     Command,
     EtcdBranch,
     EtcdCompact,
@@ -294,7 +293,7 @@ class Keys:
 
     def _txn_of(self, branch: EtcdBranch, scans_max: int, *, is_local: bool = False) -> EtcdTxn:
         value_bytes = self._service.settings.etcd_request_bytes_max
-        if is_local or self._etcd.driver.view.command_level >= LEVEL_WITHOUT_LIMITS:
+        if is_local or not self._etcd.driver.view.command_level.has_key_limits:
             bytes_max = max(_GATHERED_BYTES_MAX, value_bytes)
             return EtcdTxn(branch, KEYS_MAX, _GATHERED_KEYS_MAX, bytes_max)
         return EtcdTxn(branch, KEYS_MAX, scans_max, max(_RESULT_BYTES_MAX, value_bytes))

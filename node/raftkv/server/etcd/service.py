@@ -15,7 +15,7 @@ from typing import Any, Final, TypeVar, cast
 
 from google.protobuf.message import Message
 
-from raftkv.kv.commands import LEVEL_WITHOUT_LIMITS, Command, encode_command
+from raftkv.kv.commands import Command, encode_command
 from raftkv.kv.outcomes import EtcdRefused, Outcome, PlainOutcome
 from raftkv.kv.users import Users
 from raftkv.node.events import PollMembers, Result
@@ -284,10 +284,10 @@ class EtcdService:
                 raise EtcdError(errors.NOT_YET if has_leader else errors.NO_LEADER)
 
     async def wait_for_new_commands(self) -> None:
-        """Wait for command level 2, which a new cluster reaches within moments."""
+        """Wait for `CommandLevel.has_etcd_extensions`, which takes a new cluster only moments."""
 
         def has_level() -> bool:
-            return self.driver.view.command_level >= LEVEL_WITHOUT_LIMITS
+            return self.driver.view.command_level.has_etcd_extensions
 
         if not await self.service.until(has_level, HandlerWait.COMMAND_LEVEL, TIMEOUT_SECONDS):
             raise EtcdError(errors.NOT_YET)

@@ -16,8 +16,9 @@ from urllib.parse import unquote_to_bytes
 
 from multidict import istr
 
-from raftkv.kv.commands import LEVEL_3, Fenceable, Fenced, LockCommand, Once, ScopedOnce
+from raftkv.kv.commands import Fenceable, Fenced, LockCommand, Once, ScopedOnce
 from raftkv.kv.engine import KEY_BYTES_MAX
+from raftkv.levels import CommandLevel
 from raftkv.server.auth.access import Caller, ReadKey
 from raftkv.server.problems import BAD_HEADER, Refused
 from raftkv.server.web.calls import Headers, Request
@@ -68,7 +69,7 @@ def once(
     key: bytes,
     digest: bytes,
     caller: Caller,
-    command_level: int,
+    command_level: CommandLevel,
 ) -> Once:
     """Wrap ``command`` in an idempotency key. ``digest`` is the request's fingerprint."""
     if scope := scope_of(caller, command_level):
@@ -100,12 +101,12 @@ def refuse_guards(headers: Headers) -> None:
             raise Refused(BAD_HEADER, f"this call does not accept {name}")
 
 
-def scope_of(caller: Caller, command_level: int) -> bytes:
+def scope_of(caller: Caller, command_level: CommandLevel) -> bytes:
     """Return the scope of the caller's idempotency keys (see `raftkv.kv.idempotency`).
 
     It is empty for an anonymous caller, and for all callers until the upgrade is finalized.
     """
-    if command_level < LEVEL_3 or caller.identify is None or caller.who is None:
+    if caller.identify is None or caller.who is None or not command_level.scopes_idempotency_keys:
         return b""
     principal = caller.identify()
     if principal.is_static_token:

@@ -11,7 +11,7 @@ from typing import Final
 
 from multidict import istr
 
-from raftkv.kv.commands import LEVEL_3
+from raftkv.levels import CommandLevel
 from raftkv.server.api.service import Service
 from raftkv.server.api.settings import ADMIN, ANY, CLIENT, Listener
 from raftkv.server.auth.access import Admin
@@ -224,12 +224,12 @@ class Api:
                 self._check_epochs(epochs)
         return route
 
-    def _command_level(self, request: Request) -> int:
+    def _command_level(self, request: Request) -> CommandLevel:
         """Return the command level, which decides whether idempotency keys are kept per caller."""
         driver = self.service.driver
         level = driver.view.command_level
         if (
-            level < LEVEL_3
+            not level.scopes_idempotency_keys
             and not driver.view.is_caught_up
             and request.headers.get(_IDEMPOTENCY_KEY)
         ):

@@ -10,7 +10,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftkv.kv.commands import COMMAND_LEVEL
 from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.kv.outcomes import (
     ConditionFailed,
@@ -25,6 +24,7 @@ from raftkv.kv.outcomes import (
     TooLarge,
     Written,
 )
+from raftkv.levels import LATEST_LEVEL
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.server.api.settings import ApiSettings
 from raftkv.server.auth.tokens import Tokens
@@ -292,7 +292,7 @@ def test_key_in_the_last_line(both: Both, path: str, headers: list[str]) -> None
     both.pair.reset()
     last_lines = "".join(f"\r\n{line}" for line in headers).encode() + b"\r\n\r\n"
     plain = request("PUT", path, [], b"v", has_token=True)
-    with patch.object(type(both.pair.fast.driver), "command_level", COMMAND_LEVEL):
+    with patch.object(type(both.pair.fast.driver), "command_level", LATEST_LEVEL):
         both.compare(([plain.replace(b"\r\n\r\n", last_lines)], 1))
 
 

@@ -18,7 +18,7 @@ from typing import Final, NoReturn
 
 from typing_extensions import override
 
-from raftkv.kv.commands import LEVEL_3, Once, Put, encode_command
+from raftkv.kv.commands import Once, Put, encode_command
 from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.kv.outcomes import Item, Outcome, Written
 from raftkv.node.events import (
@@ -244,8 +244,11 @@ class Exchanges:
         if method == b"GET":
             is_plain = block.is_plain_read
         else:
-            # Below level 3, `Api.admit` decides whose record a key may find.
-            is_keyed = block.only_key is not None and self._driver.view.command_level >= LEVEL_3
+            # While callers share their idempotency keys, `Api.admit` must check such a request.
+            is_keyed = (
+                block.only_key is not None
+                and self._driver.view.command_level.scopes_idempotency_keys
+            )
             is_plain = method == b"PUT" and (block.is_plain_write or is_keyed)
         how = _only_timeout(query) if is_plain and path.startswith(_KEYS) else None
         if how is None:

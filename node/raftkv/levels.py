@@ -1,0 +1,78 @@
+"""The command levels: what each release added to the data that members store and exchange.
+
+Two releases apply the same log during an upgrade, so a new one behaves like the release of its
+store's level until every member runs it (`raftkv.node.cluster.versions`). Code that depends on the
+level asks one of the predicates below, and does not compare numbers:
+
+    if store.command_level.has_slots:
+        ...
+
+A level is stored and sent as its number. A member may report one that is not in the table, because
+it runs a later release.
+"""
+
+from typing import Final
+
+import msgspec
+
+
+class CommandLevel(msgspec.Struct, frozen=True, order=True):
+    """One row of the table."""
+
+    number: int
+    #: The oldest release that can read the data.
+    first_release: str
+    #: The format that a snapshot's header names. Formats 5 and 6 have the layout of format 4, and
+    #: only make earlier releases refuse the snapshot.
+    snapshot_format: int
+
+    @property
+    def has_key_limits(self) -> bool:
+        """Whether keys must be short, and a delete, lease or revision may have only so many.
+
+        The chain hash then takes the effects of an entry in full, instead of their checksums.
+        """
+        return self.number < 2
+
+    @property
+    def implies_etcd(self) -> bool:
+        """Whether every release of this level can apply the commands of etcd's API."""
+        return self.number >= 2
+
+    @property
+    def has_etcd_extensions(self) -> bool:
+        """Whether there are alarms, negative lease IDs and member reservations."""
+        return self.number >= 2
+
+    @property
+    def scopes_idempotency_keys(self) -> bool:
+        """Whether each caller has its own idempotency keys (`ScopedOnce`)."""
+        return self.number >= 3
+
+    @property
+    def has_slots(self) -> bool:
+        """Whether an idempotency key may name a slot (`raftkv.kv.slots`)."""
+        return self.number >= 4
+
+    @property
+    def is_latest(self) -> bool:
+        """Whether the upgrade to this release is finalized."""
+        return self == LATEST_LEVEL
+
+
+#: The levels by number. No release had level 1.
+LEVELS: Final = {
+    level.number: level
+    for level in (
+        CommandLevel(0, first_release="0.1", snapshot_format=3),
+        CommandLevel(2, first_release="0.2", snapshot_format=4),
+        CommandLevel(3, first_release="0.3", snapshot_format=5),
+        CommandLevel(4, first_release="0.5", snapshot_format=6),
+    )
+}
+#: The level of every store until it is first raised, even in a new cluster.
+FIRST_LEVEL: Final = min(LEVELS.values())
+#: The level of this release.
+LATEST_LEVEL: Final = max(LEVELS.values())
+#: The formats of the snapshots that this release can read. The oldest headers name none.
+SNAPSHOT_FORMATS: Final = frozenset({0, *(level.snapshot_format for level in LEVELS.values())})

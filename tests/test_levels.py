@@ -1,0 +1,31 @@
+"""The table of command levels, against the releases that introduced them."""
+
+import pytest
+
+from raftkv.kv.engine import StoreError, Table
+from raftkv.kv.records import FORMAT, LEVEL_KEY, OLD_FORMAT
+from raftkv.kv.store import Store
+from raftkv.levels import LATEST_LEVEL, LEVELS
+from tests.kv.memory_engine import MemoryEngineFactory
+from tests.releases import RELEASES
+
+
+def test_each_released_level_names_its_first_release():
+    first_versions = {release.level: release.version for release in reversed(RELEASES)}
+    assert first_versions.keys() | {LATEST_LEVEL.number} == LEVELS.keys()
+    for number, version in first_versions.items():
+        assert f"{LEVELS[number].first_release}.0" == version
+
+
+def test_each_level_has_a_snapshot_format_that_earlier_releases_refuse():
+    formats = [level.snapshot_format for level in sorted(LEVELS.values())]
+    assert formats[:2] == [OLD_FORMAT, FORMAT]
+    assert formats == sorted(set(formats))
+
+
+def test_a_store_of_a_later_level_is_not_opened():
+    engine, later = MemoryEngineFactory().open(), LATEST_LEVEL.number + 1
+    with engine.write() as writer:
+        writer.put(Table.META, LEVEL_KEY, bytes((later,)))
+    with pytest.raises(StoreError, match=f"command level {later}, which needs a later release"):
+        Store(engine)
