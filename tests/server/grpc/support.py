@@ -103,8 +103,8 @@ class Server:
 
     def flush(self) -> bytes:
         """Flush the output, as the end of an event loop turn would, and return it."""
-        while self.connection._out:
-            self.connection._flush()
+        while self.connection.sender._out:
+            self.connection.sender.flush()
         return self.transport.take()
 
     @property

@@ -11,9 +11,10 @@ from hypothesis import strategies as st
 
 from raftkv.server.api.settings import ApiSettings
 from raftkv.server.config.flags import Flags
-from raftkv.server.grpc import connection
+from raftkv.server.grpc import connection, sender
 from raftkv.server.grpc.call import Code, Method
-from raftkv.server.grpc.connection import CALLS_MAX, GrpcConnection
+from raftkv.server.grpc.connection import CALLS_MAX
+from raftkv.server.grpc.sender import Sender
 from raftkv.server.grpc.stream import IncomingMessages
 from tests.server.grpc.support import Client, Server, headers, message
 from tests.support.waiting import until
@@ -60,9 +61,9 @@ async def test_response_respects_flow_control():
 
 async def test_unread_responses_cost_no_cpu(monkeypatch):
     frames_sent = []
-    original = GrpcConnection._send_burst
+    original = Sender._send_burst
     monkeypatch.setattr(
-        GrpcConnection,
+        Sender,
         "_send_burst",
         lambda self, call: frames_sent.append(1) or original(self, call),
     )
@@ -428,7 +429,7 @@ async def test_ping_acknowledgements_are_delayed(client, monkeypatch):
 
 
 async def test_ping_is_acknowledged_immediately_while_a_response_is_blocked(client, monkeypatch):
-    monkeypatch.setattr(connection, "_PONG_SECONDS", 3600.0)
+    monkeypatch.setattr(sender, "_PONG_SECONDS", 3600.0)
     client.h2.acknowledge_received_data = lambda *_: None
     stream = client.call(ECHO, message(b"x" * 100_000))
     assert stream not in client.ended
@@ -471,7 +472,7 @@ async def test_large_response_is_written_in_bounded_turns_and_shares_the_connect
     other.respond(b"small")
     turns = 0
     while large not in client.ended:
-        server.connection._flush()
+        server.connection.sender.flush()
         written = server.transport.take()
         assert 0 < len(written) < 1 << 20
         client._take(written)

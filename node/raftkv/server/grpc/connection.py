@@ -1,7 +1,7 @@
-"""One client's HTTP/2 connection: frame handling and flow control.
+"""One client's HTTP/2 connection: reads its frames, and opens and closes its streams.
 
-Input is processed for a bounded time per turn of the event loop, and all output from one turn is
-sent in a single write.
+Input is processed for a bounded time per turn of the event loop. All output goes through a
+`Sender`.
 
 A client can make the node hold only a bounded amount of streams, headers, partial messages and
 unread responses. A protocol violation resets the stream, or closes the connection if the two sides
@@ -42,6 +42,7 @@ from raftkv.server.grpc.frames import (
     frame,
 )
 from raftkv.server.grpc.headers import CompressionError, HeaderCache, MalformedError
+from raftkv.server.grpc.sender import Sender
 from raftkv.server.grpc.stream import GrpcCall, IncomingMessages
 from raftkv.server.loop.turns import Turns
 from raftkv.server.metrics.etcd import Traffic
@@ -57,18 +58,12 @@ _WINDOW: Final = 4 << 20  # the connection's receive window
 _CONTINUATIONS_MAX: Final = 16
 # Closed streams to remember, because frames for them may still be in flight.
 _REMEMBERED_MAX: Final = 100
-# The limit per write, because the transport signals backpressure only after accepting the data.
-_WRITTEN_BYTES_MAX: Final = 512 << 10
-# How much one call sends before the next waiting call may send.
-_BURST_BYTES_MAX: Final = 128 << 10
 # The time for processing a connection's input in one turn, and the limit on unprocessed input.
 _TURN_SECONDS: Final = 0.003
 _INPUT_BYTES_MAX: Final = 256 << 10
 # One frame of a stream can hold thousands of messages, so it is delivered in chunks of this size.
 _CHUNK_BYTES: Final = 1024
 _CANCELS_PER_TURN: Final = 128
-# The delay before a PING is acknowledged, far below the keepalive timeouts of clients.
-_PONG_SECONDS: Final = 0.1
 
 _SETTING: Final = struct.Struct(">HL")
 
@@ -85,15 +80,12 @@ class GrpcConnection(asyncio.Protocol):
         "_calls_max",
         "_connections",
         "_ended",
-        "_frame_bytes_max",
         "_has_progress",
         "_has_settings",
         "_header_cache",
         "_idle_since",
         "_input",
-        "_is_blocked",
         "_is_closing",
-        "_is_flush_due",
         "_is_held",
         "_is_input_due",
         "_is_reading",
@@ -102,14 +94,9 @@ class GrpcConnection(asyncio.Protocol):
         "_new_calls",
         "_open_block",
         "_opened_at",
-        "_out",
-        "_out_bytes",
         "_plain_clients",
-        "_pongs",
         "_progress_at",
         "_receive_window",
-        "_send_window",
-        "_sending_pongs",
         "_settings",
         "_traffic",
         "_transport",
@@ -117,12 +104,11 @@ class GrpcConnection(asyncio.Protocol):
         "_turns",
         "_unacknowledged_windows",
         "_undelivered",
-        "_waiting",
         "incoming",
         "initial_receive_window",
-        "initial_send_window",
         "message_bytes_max",
         "observe",
+        "sender",
         "shares",
     )  # fmt: skip
 
@@ -151,7 +137,6 @@ class GrpcConnection(asyncio.Protocol):
         self._plain_clients = plain_clients
         self._turns = turns
         self._connections = connections
-        self.initial_send_window = INITIAL_WINDOW
         self.message_bytes_max = settings.etcd_request_bytes_max
         self.incoming = IncomingMessages()
         # Any request fits, so that none waits a round trip for its window. But such a window also
@@ -174,6 +159,7 @@ class GrpcConnection(asyncio.Protocol):
         self._undelivered: tuple[GrpcCall, bytes, bool] | None = None
         self._buffer = b""  # an incomplete frame
         self._calls: dict[int, GrpcCall] = {}
+        self.sender = Sender(self._calls, turns, self._traffic)
         self._new_calls = NewCalls(self._calls, deadlines or Deadlines())
         self._last_stream = 0
         self._ended: deque[int] = deque(maxlen=_REMEMBERED_MAX)
@@ -181,16 +167,7 @@ class GrpcConnection(asyncio.Protocol):
         # An incomplete header block: stream, flags, bytes, number of frames.
         self._open_block: tuple[int, int, bytes, int] | None = None
         self._has_settings = False
-        self._send_window = INITIAL_WINDOW
-        self._frame_bytes_max = FRAME_BYTES_MAX
         self._receive_window = _WINDOW
-        self._waiting: dict[GrpcCall, None] = {}  # calls with unsent data, in sending order
-        self._out: list[bytes | memoryview] = []  # written at the end of this turn
-        self._out_bytes = 0
-        self._is_flush_due = False
-        self._pongs: list[bytes] = []
-        self._sending_pongs: asyncio.TimerHandle | None = None
-        self._is_blocked = False  # the transport's buffer is full
         self._is_reading = True
         self._is_closing = False  # no new calls
         self._opened_at = self._idle_since = perf_counter()
@@ -249,7 +226,7 @@ class GrpcConnection(asyncio.Protocol):
 
     def force_close(self) -> None:
         if self._transport is not None:
-            self._flush()
+            self.sender.flush()
             self._transport.close()
 
     def abort(self) -> None:
@@ -284,6 +261,7 @@ class GrpcConnection(asyncio.Protocol):
     @override
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)  # uvloop does not subclass it
+        self.sender.open(self._transport)
         self._connections.add(self)
         if not self._is_held:
             self._send_settings()
@@ -297,8 +275,10 @@ class GrpcConnection(asyncio.Protocol):
         }
         self._unacknowledged_windows.append(self.initial_receive_window)
         payload = b"".join(_SETTING.pack(name, value) for name, value in settings.items())
-        self.write(frame(FrameType.SETTINGS, 0, 0, payload))
-        self.write(frame(FrameType.WINDOW_UPDATE, 0, 0, NUMBER.pack(_WINDOW - INITIAL_WINDOW)))
+        self.sender.write(frame(FrameType.SETTINGS, 0, 0, payload))
+        self.sender.write(
+            frame(FrameType.WINDOW_UPDATE, 0, 0, NUMBER.pack(_WINDOW - INITIAL_WINDOW))
+        )
 
     def narrow_windows(self, window: int = INITIAL_WINDOW) -> None:
         """Make every stream ask for more than ``window``, because this client sends too much.
@@ -317,7 +297,7 @@ class GrpcConnection(asyncio.Protocol):
         self._announced_window = window
         self._unacknowledged_windows.append(window)
         payload = _SETTING.pack(Setting.INITIAL_WINDOW_SIZE, window)
-        self.write(frame(FrameType.SETTINGS, 0, 0, payload))
+        self.sender.write(frame(FrameType.SETTINGS, 0, 0, payload))
         self._apply_window(max(window, self.initial_receive_window))
 
     def _on_settings_acknowledged(self) -> None:
@@ -338,18 +318,16 @@ class GrpcConnection(asyncio.Protocol):
         if self._receive_window < _WINDOW and not is_narrowing:
             more = NUMBER.pack(_WINDOW - self._receive_window)
             self._receive_window = _WINDOW
-            self.write(frame(FrameType.WINDOW_UPDATE, 0, 0, more))
+            self.sender.write(frame(FrameType.WINDOW_UPDATE, 0, 0, more))
 
     @override
     def connection_lost(self, exc: Exception | None) -> None:
         self._transport = None
-        self._out.clear()
+        self.sender.close()
         self._connections.discard(self)
         calls = list(self._calls.values())
         self._calls.clear()
-        self._waiting.clear()
         self.incoming.blocked.clear()  # so that no call is granted what another one releases
-        self._is_blocked = True
         self._undelivered = None
         self._cancel(calls)
 
@@ -363,18 +341,18 @@ class GrpcConnection(asyncio.Protocol):
 
     @override
     def pause_writing(self) -> None:
-        self._is_blocked = True
-        # Accept no more requests from a client that does not read the responses. A large response
+        self.sender.is_blocked = True
+        # The client does not read its responses, so accept no more requests. But a large response
         # blocks again as soon as it resumes, so one more read is allowed while it is being sent.
-        if not self._waiting:
+        if not self.sender.has_waiting_streams:
             self._set_reading(is_reading=False)
 
     @override
     def resume_writing(self) -> None:
-        self._is_blocked = False
+        self.sender.is_blocked = False
         if self._transport is not None and not self._transport.is_closing():
             self._set_reading(is_reading=len(self._input) <= _INPUT_BYTES_MAX)
-            self._send_waiting()
+            self.sender.send_waiting()
 
     def _set_reading(self, *, is_reading: bool) -> None:
         transport = self._transport
@@ -388,7 +366,7 @@ class GrpcConnection(asyncio.Protocol):
         self._traffic.received_bytes += len(data)
         if self.plain_client is not None:
             self.plain_client.seen_at = perf_counter()  # streams count too
-        if self._is_blocked or len(self._input) > _INPUT_BYTES_MAX:
+        if self.sender.is_blocked or len(self._input) > _INPUT_BYTES_MAX:
             self._set_reading(is_reading=False)
         if not self._is_input_due:
             self._is_input_due = True
@@ -412,7 +390,7 @@ class GrpcConnection(asyncio.Protocol):
         if self._input or self._undelivered is not None:
             self._is_input_due = True
             self._turns.before(self._process_input)
-        if not (self._is_reading or self._is_blocked):
+        if not (self._is_reading or self.sender.is_blocked):
             self._set_reading(is_reading=len(self._input) <= _INPUT_BYTES_MAX)
 
     # ---- frames -----------------------------------------------------------------------------
@@ -600,26 +578,13 @@ class GrpcConnection(asyncio.Protocol):
         self._has_settings = True
         for name, value in _SETTING.iter_unpack(payload):
             if name == Setting.INITIAL_WINDOW_SIZE:
-                self._change_windows(value)
+                self.sender.set_initial_window(value)
             elif name == Setting.MAX_FRAME_SIZE:
-                if not FRAME_BYTES_MAX <= value < 1 << 24:
-                    raise Http2Error(ErrorCode.PROTOCOL_ERROR, "invalid MAX_FRAME_SIZE")
-                self._frame_bytes_max = min(value, 1 << 20)
+                self.sender.set_frame_bytes_max(value)
             elif name == Setting.ENABLE_PUSH and value > 1:
                 raise Http2Error(ErrorCode.PROTOCOL_ERROR, "ENABLE_PUSH must be 0 or 1")
-        self.write(frame(FrameType.SETTINGS, ACK, 0))
-        self._send_waiting()
-
-    def _change_windows(self, first: int) -> None:
-        if first > WINDOW_MAX:
-            raise Http2Error(ErrorCode.FLOW_CONTROL_ERROR, "window overflow")
-        for call in self._calls.values():
-            call.send_window += first - self.initial_send_window
-            if call.send_window > WINDOW_MAX:
-                raise Http2Error(ErrorCode.FLOW_CONTROL_ERROR, "window overflow")
-            if call.unsent:
-                self._waiting[call] = None
-        self.initial_send_window = first
+        self.sender.write(frame(FrameType.SETTINGS, ACK, 0))
+        self.sender.send_waiting()
 
     def _on_push(self, _stream: int, _flags: int, _payload: bytes) -> None:
         raise Http2Error(ErrorCode.PROTOCOL_ERROR, "clients must not send PUSH_PROMISE")
@@ -629,16 +594,8 @@ class GrpcConnection(asyncio.Protocol):
             raise Http2Error(ErrorCode.PROTOCOL_ERROR, "PING must use stream 0")
         if len(payload) != 8:
             raise Http2Error(ErrorCode.FRAME_SIZE_ERROR, "PING must be 8 bytes")
-        if flags & ACK:
-            return
-        self._pongs.append(frame(FrameType.PING, ACK, 0, payload))
-        if self._sending_pongs is None:
-            # The Go client estimates bandwidth with a PING after a response, one at a time. A PING
-            # costs as much as a small call, so delay the acknowledgement, unless a response is
-            # waiting for the larger window that the estimate brings.
-            is_needed = any(call.unsent for call in self._calls.values())
-            wait = 0.0 if is_needed else _PONG_SECONDS
-            self._sending_pongs = self._loop.call_later(wait, self._send_pongs)
+        if not flags & ACK:
+            self.sender.acknowledge_ping(payload)
 
     def _on_goaway(self, stream: int, _flags: int, payload: bytes) -> None:
         """Only validate the frame: the client closes the connection after its last call."""
@@ -651,25 +608,14 @@ class GrpcConnection(asyncio.Protocol):
         if len(payload) != 4:
             raise Http2Error(ErrorCode.FRAME_SIZE_ERROR, "WINDOW_UPDATE must be 4 bytes")
         more = NUMBER.unpack(payload)[0] & WINDOW_MAX
-        if stream == 0:
-            if more == 0:
-                raise Http2Error(ErrorCode.PROTOCOL_ERROR, "window increment is 0")
-            self._send_window += more
-            if self._send_window > WINDOW_MAX:
-                raise Http2Error(ErrorCode.FLOW_CONTROL_ERROR, "window overflow")
-        else:
+        if stream != 0:
             self._check_not_idle(stream)
-            if more == 0:
-                raise Http2Error(ErrorCode.PROTOCOL_ERROR, "window increment is 0", stream)
-            call = self._calls.get(stream)
-            if call is None:
-                return
-            call.send_window += more
-            if call.send_window > WINDOW_MAX:
-                raise Http2Error(ErrorCode.FLOW_CONTROL_ERROR, "window overflow", stream)
-            if call.unsent:
-                self._waiting[call] = None
-        self._send_waiting()
+        if more == 0:
+            raise Http2Error(ErrorCode.PROTOCOL_ERROR, "window increment is 0", stream)
+        if stream == 0:
+            self.sender.widen_connection_window(more)
+        elif (call := self._calls.get(stream)) is not None:
+            self.sender.widen_stream_window(call, more)
 
     _HANDLERS: Final[Mapping[int, Callable[["GrpcConnection", int, int, bytes], None]]] = {
         FrameType.DATA: _on_data,
@@ -690,8 +636,8 @@ class GrpcConnection(asyncio.Protocol):
         """Remove a call whose status was written, or that the client reset (``is_reset``)."""
         if self._calls.pop(call.stream, None) is None:
             return
-        if self._waiting:
-            self._waiting.pop(call, None)
+        if call.unsent:
+            self.sender.discard(call)
         call.close()
         if call.is_half_closed or is_reset:
             self._ended.append(call.stream)
@@ -699,7 +645,7 @@ class GrpcConnection(asyncio.Protocol):
             # Stop the client from sending the rest of its request.
             self._abandoned.append(call.stream)
             reason = NUMBER.pack(ErrorCode.NO_ERROR)
-            self.write(frame(FrameType.RST_STREAM, 0, call.stream, reason))
+            self.sender.write(frame(FrameType.RST_STREAM, 0, call.stream, reason))
         if not self._calls:
             self._idle_since = perf_counter()
             if self._is_closing:
@@ -719,12 +665,12 @@ class GrpcConnection(asyncio.Protocol):
         """Reset one stream, because of a protocol error or a slow reader."""
         call = self._calls.pop(stream, None)
         if call is not None:
-            self._waiting.pop(call, None)
+            self.sender.discard(call)
             call.close()
             call.cancelled()
         if stream not in self._abandoned:
             self._abandoned.append(stream)
-        self.write(frame(FrameType.RST_STREAM, 0, stream, NUMBER.pack(code)))
+        self.sender.write(frame(FrameType.RST_STREAM, 0, stream, NUMBER.pack(code)))
 
     def _fail(self, error: Http2Error) -> None:
         self._send_goaway(error.code, str(error))
@@ -732,13 +678,13 @@ class GrpcConnection(asyncio.Protocol):
 
     def _send_goaway(self, code: ErrorCode, text: str) -> None:
         payload = NUMBER.pack(self._last_stream) + NUMBER.pack(code) + text.encode("ascii")
-        self.write(frame(FrameType.GOAWAY, 0, 0, payload))
+        self.sender.write(frame(FrameType.GOAWAY, 0, 0, payload))
 
     def expire(self, now: float) -> None:
         """Enforce the timeouts. Called about once a second."""
         settings = self._settings
         # Only stalls time out, so slow links work. Time during which we do not read is not a stall.
-        if self._has_progress or self._is_blocked:
+        if self._has_progress or self.sender.is_blocked:
             self._has_progress, self._progress_at = False, now
         is_partial = self._buffer or self._open_block is not None or not self._has_settings
         since = self._progress_at if self._has_settings else self._opened_at
@@ -758,96 +704,6 @@ class GrpcConnection(asyncio.Protocol):
                 is_stream = call.headers.method is not None and call.headers.method.is_stream
                 code = Code.UNAVAILABLE if is_stream else Code.DEADLINE_EXCEEDED
                 call.end(code, "timed out receiving the request")
-
-    # ---- sending ----------------------------------------------------------------------------
-
-    def write(self, raw: bytes) -> None:
-        """Queue bytes for the write at the end of this turn."""
-        if not self._is_flush_due:
-            self._is_flush_due = True
-            self._turns.after(self._flush)
-        self._out.append(raw)
-        self._out_bytes += len(raw)
-
-    def _send_pongs(self) -> None:
-        self._sending_pongs = None
-        self.write(b"".join(self._pongs))
-        self._pongs.clear()
-
-    def _flush(self) -> None:
-        self._is_flush_due = False
-        if self._out and self._transport is not None:
-            self._transport.write(b"".join(self._out))
-            self._traffic.sent_bytes += self._out_bytes
-        self._out.clear()
-        self._out_bytes = 0
-        if self._waiting:
-            self._send_waiting()
-
-    def try_reserve_window(self, call: GrpcCall, size: int) -> bool:
-        """Take ``size`` bytes from the send windows if one frame of that size can be sent now."""
-        if (
-            size > self._send_window
-            or size > call.send_window
-            or size > self._frame_bytes_max
-            or self._is_blocked
-            or self._out_bytes >= _WRITTEN_BYTES_MAX
-        ):
-            return False
-        self._send_window -= size
-        call.send_window -= size
-        return True
-
-    def send_later(self, call: GrpcCall) -> None:
-        """Schedule a call that has unsent data."""
-        self._waiting[call] = None
-        self._send_waiting()
-
-    def _send_waiting(self) -> None:
-        """Send what the windows allow, round-robin so that no call starves.
-
-        A call whose own window is closed leaves the rotation until it reopens, so unread responses
-        cost no CPU time.
-        """
-        waiting = self._waiting
-        while (
-            waiting
-            and self._send_window > 0
-            and not self._is_blocked
-            and self._out_bytes < _WRITTEN_BYTES_MAX
-        ):
-            call = next(iter(waiting))
-            del waiting[call]
-            if call.send_window > 0:
-                self._send_burst(call)
-                if call.unsent:
-                    waiting[call] = None
-
-    def _send_burst(self, call: GrpcCall) -> None:
-        """Send some DATA frames, followed by the trailers if they were the last."""
-        kind, flags, data = call.unsent[0]
-        size = min(len(data), call.send_window, self._send_window, _BURST_BYTES_MAX)
-        call.send_window -= size
-        self._send_window -= size
-        call.sent(size)
-        is_partial = size < len(data)
-        # The payloads of full frames are views, which are copied only once, by `_flush`.
-        step = self._frame_bytes_max
-        last = (size - 1) // step * step
-        header = FRAME.pack(step >> 16, step & 0xFFFF, kind, 0, call.stream)
-        for start in range(0, last, step):
-            self._out += header, data[start : start + step]
-            self._out_bytes += FRAME.size + step
-        self.write(frame(kind, 0 if is_partial else flags, call.stream, data[last:size]))
-        if is_partial:
-            call.unsent[0] = kind, flags, data[size:]
-            return
-        call.unsent.popleft()
-        if call.unsent and call.unsent[0][0] is FrameType.HEADERS:
-            kind, flags, data = call.unsent.popleft()
-            self.write(frame(kind, flags, call.stream, data))
-        if flags & END_STREAM:
-            self.remove(call)
 
 
 def _unpadded(payload: bytes) -> bytes:

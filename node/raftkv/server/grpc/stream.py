@@ -28,6 +28,7 @@ from raftkv.server.grpc.frames import (
     frame,
 )
 from raftkv.server.grpc.headers import RequestHeaders, literal, timeout_in
+from raftkv.server.grpc.sender import Sender
 from raftkv.server.problems import Refused
 
 _PREFIX: Final = struct.Struct(">BL")  # compression flag and length of a message
@@ -112,7 +113,7 @@ class IncomingMessages:
 class Connection(Protocol):
     """The part of `GrpcConnection` that its streams use."""
 
-    initial_send_window: int
+    sender: Sender
     initial_receive_window: int
     message_bytes_max: int
     incoming: "IncomingMessages"
@@ -125,11 +126,8 @@ class Connection(Protocol):
     def certified(self) -> str | None: ...
     @property
     def scheme(self) -> str | None: ...
-    def write(self, raw: bytes) -> None: ...
     def narrow_windows(self, window: int = INITIAL_WINDOW) -> None: ...
     def restore_windows(self) -> None: ...
-    def try_reserve_window(self, call: "GrpcCall", size: int) -> bool: ...
-    def send_later(self, call: "GrpcCall") -> None: ...
     def remove(self, call: "GrpcCall") -> None: ...
     def reset(self, stream: int, code: ErrorCode) -> None: ...
 
@@ -150,7 +148,7 @@ class GrpcCall(Call):
         self.connection = connection
         self.stream = stream
         self.header_block = block  # `headers` as they were sent
-        self.send_window = connection.initial_send_window
+        self.send_window = connection.sender.initial_window
         self.started_at = perf_counter()
         self.buffer = bytearray()  # received bytes that are not yet a whole message
         self.receive_window = connection.initial_receive_window
@@ -198,8 +196,8 @@ class GrpcCall(Call):
     @override
     def respond(self, message: bytes) -> None:
         connection, stream, size = self.connection, self.stream, len(message)
-        length = size + _PREFIX_BYTES
-        if self.is_over or self._headers_sent or not connection.try_reserve_window(self, length):
+        sender, length = connection.sender, size + _PREFIX_BYTES
+        if self.is_over or self._headers_sent or not sender.try_reserve_window(self, length):
             super().respond(message)
             return
         # Fast path: the same bytes as `send` and `end`, in a fraction of the time.
@@ -215,7 +213,7 @@ class GrpcCall(Call):
             number,
             _TRAILERS_OK,
         )
-        connection.write(b"".join(parts))
+        sender.write(b"".join(parts))
         connection.remove(self)
         connection.observe(self, Code.OK)
 
@@ -239,17 +237,17 @@ class GrpcCall(Call):
     def send_part(self, part: bytes) -> None:
         if self.is_over or not part:
             return
-        connection = self.connection
+        sender = self.connection.sender
         if not self._headers_sent:
             self._close_share()  # the client may take long to read the result
             self._headers_sent = True
-            connection.write(frame(FrameType.HEADERS, END_HEADERS, self.stream, _HEADERS))
-        if not self.unsent and connection.try_reserve_window(self, len(part)):
-            connection.write(frame(FrameType.DATA, 0, self.stream, part))
+            sender.write(frame(FrameType.HEADERS, END_HEADERS, self.stream, _HEADERS))
+        if not self.unsent and sender.try_reserve_window(self, len(part)):
+            sender.write(frame(FrameType.DATA, 0, self.stream, part))
             return
         self.unsent.append((FrameType.DATA, 0, memoryview(part)))
         self.unsent_bytes += len(part)
-        connection.send_later(self)
+        sender.send_later(self)
 
     @override
     def end(self, code: int = Code.OK, text: str = "") -> None:
@@ -262,7 +260,7 @@ class GrpcCall(Call):
         if self.unsent:
             self.unsent.append((FrameType.HEADERS, END, memoryview(trailers)))
         else:
-            self.connection.write(frame(FrameType.HEADERS, END, self.stream, trailers))
+            self.connection.sender.write(frame(FrameType.HEADERS, END, self.stream, trailers))
             self.connection.remove(self)
         self.connection.observe(self, code)
         self._drop_handler()
@@ -292,6 +290,9 @@ class GrpcCall(Call):
         if not was_over:
             self.connection.observe(self, Code.CANCELLED)
         self._drop_handler()
+
+    def sent_last(self) -> None:
+        self.connection.remove(self)
 
     # ---- requests ---------------------------------------------------------------------------
 
@@ -490,7 +491,7 @@ class GrpcCall(Call):
             self.receive_window = window
             self._message_started_at = perf_counter()
             payload = NUMBER.pack(increment)
-            self.connection.write(frame(FrameType.WINDOW_UPDATE, 0, self.stream, payload))
+            self.connection.sender.write(frame(FrameType.WINDOW_UPDATE, 0, self.stream, payload))
 
     def _release(self) -> None:
         if self._is_buffering:
@@ -504,9 +505,9 @@ class GrpcCall(Call):
             return
         self.is_over = True
         headers = literal(b":status", b"%d" % status) + literal(b"content-type", b"text/plain")
-        self.connection.write(frame(FrameType.HEADERS, END_HEADERS, self.stream, headers))
+        self.connection.sender.write(frame(FrameType.HEADERS, END_HEADERS, self.stream, headers))
         self.unsent.append((FrameType.DATA, END_STREAM, memoryview(_NOT_GRPC)))
-        self.connection.send_later(self)
+        self.connection.sender.send_later(self)
 
     def _abort(self, code: Code, text: str) -> None:
         """End the call and discard the rest of its input."""
