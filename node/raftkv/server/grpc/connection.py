@@ -1,7 +1,7 @@
 """One client's HTTP/2 connection: reads its frames, and opens and closes its streams.
 
-Input is processed for a bounded time per turn of the event loop. All output goes through a
-`Sender`.
+Input is processed for a bounded time per turn of the event loop. `ReceiveWindows` limits how
+much may arrive, and all output goes through a `Sender`.
 
 A client can make the node hold only a bounded amount of streams, headers, partial messages and
 unread responses. A protocol violation resets the stream, or closes the connection if the two sides
@@ -10,7 +10,6 @@ would no longer agree on its state. Sources: RFC 9113 and gRPC's PROTOCOL-HTTP2.
 
 import asyncio
 import logging
-import struct
 from collections import deque
 from collections.abc import Callable, Mapping
 from functools import cached_property
@@ -34,14 +33,17 @@ from raftkv.server.grpc.frames import (
     NUMBER,
     PADDED,
     PRIORITY,
+    SETTING,
     WINDOW_MAX,
     ErrorCode,
     FrameType,
     Http2Error,
     Setting,
     frame,
+    unpadded,
 )
 from raftkv.server.grpc.headers import CompressionError, HeaderCache, MalformedError
+from raftkv.server.grpc.receive_windows import CONNECTION_WINDOW, ReceiveWindows
 from raftkv.server.grpc.sender import Sender
 from raftkv.server.grpc.stream import GrpcCall, IncomingMessages
 from raftkv.server.loop.turns import Turns
@@ -51,10 +53,9 @@ from raftkv.server.net.sockets import common_name, is_plain
 
 _LOG: Final = logging.getLogger(__name__)
 
-# Concurrent streams per connection, in addition to one for each watcher that the node allows:
-# jetcd opens a stream per watcher, and at the limit clients wait without reporting an error.
+# jetcd opens a stream per watcher, and at the limit on streams clients wait without reporting an
+# error. So a connection may have this many in addition to one for each watcher that is allowed.
 CALLS_MAX: Final = 1000
-_WINDOW: Final = 4 << 20  # the connection's receive window
 _CONTINUATIONS_MAX: Final = 16
 # Closed streams to remember, because frames for them may still be in flight.
 _REMEMBERED_MAX: Final = 100
@@ -65,8 +66,6 @@ _INPUT_BYTES_MAX: Final = 256 << 10
 _CHUNK_BYTES: Final = 1024
 _CANCELS_PER_TURN: Final = 128
 
-_SETTING: Final = struct.Struct(">HL")
-
 
 class GrpcConnection(asyncio.Protocol):
     """A client's connection, which handles all bytes after `PREFACE`."""
@@ -74,7 +73,6 @@ class GrpcConnection(asyncio.Protocol):
     __slots__ = (
         "__dict__",  # for the cached properties
         "_abandoned",
-        "_announced_window",
         "_buffer",
         "_calls",
         "_calls_max",
@@ -96,18 +94,16 @@ class GrpcConnection(asyncio.Protocol):
         "_opened_at",
         "_plain_clients",
         "_progress_at",
-        "_receive_window",
         "_settings",
         "_traffic",
         "_transport",
         "_turn_ends_at",
         "_turns",
-        "_unacknowledged_windows",
         "_undelivered",
         "incoming",
-        "initial_receive_window",
         "message_bytes_max",
         "observe",
+        "receive_windows",
         "sender",
         "shares",
     )  # fmt: skip
@@ -139,15 +135,7 @@ class GrpcConnection(asyncio.Protocol):
         self._connections = connections
         self.message_bytes_max = settings.etcd_request_bytes_max
         self.incoming = IncomingMessages()
-        # Any request fits, so that none waits a round trip for its window. But such a window also
-        # admits data without a grant, so it is only for as many connections as memory allows.
-        self.initial_receive_window = min(WINDOW_MAX, self.message_bytes_max + INITIAL_WINDOW)
-        has_many = len(connections) * _WINDOW >= shares.admission.budget.half_bytes
-        if has_many or shares.admission.writes.waiting_count:
-            self.initial_receive_window = INITIAL_WINDOW
         self.shares = shares
-        self._announced_window = self.initial_receive_window
-        self._unacknowledged_windows: deque[int] = deque()  # one for each SETTINGS frame
         self._calls_max = settings.flags.max_watchers + CALLS_MAX
         self._transport: asyncio.Transport | None = None
         self._loop = asyncio.get_running_loop()
@@ -160,6 +148,13 @@ class GrpcConnection(asyncio.Protocol):
         self._buffer = b""  # an incomplete frame
         self._calls: dict[int, GrpcCall] = {}
         self.sender = Sender(self._calls, turns, self._traffic)
+        # A stream's window normally fits any request, which saves a round trip. But it also admits
+        # data without a grant, so only as many connections get it as memory allows.
+        window = min(WINDOW_MAX, self.message_bytes_max + INITIAL_WINDOW)
+        has_many = len(connections) * CONNECTION_WINDOW >= shares.admission.budget.half_bytes
+        if has_many or shares.admission.writes.waiting_count:
+            window = INITIAL_WINDOW
+        self.receive_windows = ReceiveWindows(self._calls, self.sender, window)
         self._new_calls = NewCalls(self._calls, deadlines or Deadlines())
         self._last_stream = 0
         self._ended: deque[int] = deque(maxlen=_REMEMBERED_MAX)
@@ -167,7 +162,6 @@ class GrpcConnection(asyncio.Protocol):
         # An incomplete header block: stream, flags, bytes, number of frames.
         self._open_block: tuple[int, int, bytes, int] | None = None
         self._has_settings = False
-        self._receive_window = _WINDOW
         self._is_reading = True
         self._is_closing = False  # no new calls
         self._opened_at = self._idle_since = perf_counter()
@@ -270,55 +264,12 @@ class GrpcConnection(asyncio.Protocol):
         settings = {
             Setting.HEADER_TABLE_SIZE: 0,
             Setting.MAX_CONCURRENT_STREAMS: self._calls_max,
-            Setting.INITIAL_WINDOW_SIZE: self.initial_receive_window,
+            Setting.INITIAL_WINDOW_SIZE: self.receive_windows.initial_window,
             Setting.MAX_HEADER_LIST_SIZE: 16 << 10,
         }
-        self._unacknowledged_windows.append(self.initial_receive_window)
-        payload = b"".join(_SETTING.pack(name, value) for name, value in settings.items())
+        payload = b"".join(SETTING.pack(name, value) for name, value in settings.items())
         self.sender.write(frame(FrameType.SETTINGS, 0, 0, payload))
-        self.sender.write(
-            frame(FrameType.WINDOW_UPDATE, 0, 0, NUMBER.pack(_WINDOW - INITIAL_WINDOW))
-        )
-
-    def narrow_windows(self, window: int = INITIAL_WINDOW) -> None:
-        """Make every stream ask for more than ``window``, because this client sends too much.
-
-        The connection's window stays closed until the client has acknowledged that.
-        """
-        if window < self._announced_window:
-            self._announce_window(window)
-
-    def restore_windows(self) -> None:
-        """Let small requests arrive in one round trip again, now that the large ones have ended."""
-        if self._announced_window < INITIAL_WINDOW and self._transport is not None:
-            self._announce_window(INITIAL_WINDOW)
-
-    def _announce_window(self, window: int) -> None:
-        self._announced_window = window
-        self._unacknowledged_windows.append(window)
-        payload = _SETTING.pack(Setting.INITIAL_WINDOW_SIZE, window)
-        self.sender.write(frame(FrameType.SETTINGS, 0, 0, payload))
-        self._apply_window(max(window, self.initial_receive_window))
-
-    def _on_settings_acknowledged(self) -> None:
-        if windows := self._unacknowledged_windows:
-            self._apply_window(max(windows))  # the client may already use a later one
-            windows.popleft()
-            self._open_window()
-
-    def _apply_window(self, window: int) -> None:
-        if change := window - self.initial_receive_window:
-            self.initial_receive_window = window
-            for call in list(self._calls.values()):
-                call.receive_window += change
-                call.open_window()
-
-    def _open_window(self) -> None:
-        is_narrowing = self._announced_window < self.initial_receive_window
-        if self._receive_window < _WINDOW and not is_narrowing:
-            more = NUMBER.pack(_WINDOW - self._receive_window)
-            self._receive_window = _WINDOW
-            self.sender.write(frame(FrameType.WINDOW_UPDATE, 0, 0, more))
+        self.receive_windows.start()
 
     @override
     def connection_lost(self, exc: Exception | None) -> None:
@@ -327,7 +278,8 @@ class GrpcConnection(asyncio.Protocol):
         self._connections.discard(self)
         calls = list(self._calls.values())
         self._calls.clear()
-        self.incoming.blocked.clear()  # so that no call is granted what another one releases
+        # Each canceled call releases its reservation, which must not pass to another of them.
+        self.incoming.blocked.clear()
         self._undelivered = None
         self._cancel(calls)
 
@@ -433,11 +385,12 @@ class GrpcConnection(asyncio.Protocol):
             raise Http2Error(ErrorCode.PROTOCOL_ERROR, "DATA on stream 0")
         size = len(payload)
         self._has_progress = True
-        self._receive_window -= size
-        if self._receive_window < 0:
+        windows = self.receive_windows
+        windows.connection_window -= size
+        if windows.connection_window < 0:
             raise Http2Error(ErrorCode.FLOW_CONTROL_ERROR, "connection window exceeded")
-        if self._receive_window < _WINDOW // 2:
-            self._open_window()
+        if windows.connection_window < CONNECTION_WINDOW // 2:
+            windows.open_connection_window()
         call = self._calls.get(stream)
         if call is None or call.is_half_closed:
             self._on_late_data(stream)
@@ -446,7 +399,7 @@ class GrpcConnection(asyncio.Protocol):
         if call.receive_window < 0 < size:
             raise Http2Error(ErrorCode.FLOW_CONTROL_ERROR, "stream window exceeded", stream)
         if flags & PADDED:
-            payload = _unpadded(payload)
+            payload = unpadded(payload)
         method = call.headers.method
         if size > _CHUNK_BYTES and method is not None and method.is_stream:
             self._deliver_chunks(call, payload, bool(flags & END_STREAM))
@@ -478,7 +431,7 @@ class GrpcConnection(asyncio.Protocol):
         if stream == 0:
             raise Http2Error(ErrorCode.PROTOCOL_ERROR, "HEADERS on stream 0")
         if flags & PADDED:
-            payload = _unpadded(payload)
+            payload = unpadded(payload)
         if flags & PRIORITY:
             if len(payload) < 5:
                 raise Http2Error(ErrorCode.FRAME_SIZE_ERROR, "HEADERS priority is truncated")
@@ -570,13 +523,13 @@ class GrpcConnection(asyncio.Protocol):
     def _on_settings(self, stream: int, flags: int, payload: bytes) -> None:
         if stream != 0:
             raise Http2Error(ErrorCode.PROTOCOL_ERROR, "SETTINGS must use stream 0")
-        if len(payload) % _SETTING.size or (flags & ACK and payload):
+        if len(payload) % SETTING.size or (flags & ACK and payload):
             raise Http2Error(ErrorCode.FRAME_SIZE_ERROR, "invalid SETTINGS length")
         if flags & ACK:
-            self._on_settings_acknowledged()
+            self.receive_windows.on_settings_acknowledged()
             return
         self._has_settings = True
-        for name, value in _SETTING.iter_unpack(payload):
+        for name, value in SETTING.iter_unpack(payload):
             if name == Setting.INITIAL_WINDOW_SIZE:
                 self.sender.set_initial_window(value)
             elif name == Setting.MAX_FRAME_SIZE:
@@ -683,7 +636,8 @@ class GrpcConnection(asyncio.Protocol):
     def expire(self, now: float) -> None:
         """Enforce the timeouts. Called about once a second."""
         settings = self._settings
-        # Only stalls time out, so slow links work. Time during which we do not read is not a stall.
+        # A request on a slow link may take long, so only a stall times out. While the output is
+        # blocked, we do not read, so that time does not count.
         if self._has_progress or self.sender.is_blocked:
             self._has_progress, self._progress_at = False, now
         is_partial = self._buffer or self._open_block is not None or not self._has_settings
@@ -698,15 +652,10 @@ class GrpcConnection(asyncio.Protocol):
                 self.end()
             return
         since = now - settings.body_seconds_max
-        if self._progress_at < since:  # otherwise a stream may just be waiting behind others
+        # While any data arrives, a silent stream may just be waiting behind the others.
+        if self._progress_at < since:
             for call in [call for call in self._calls.values() if call.is_late(since)]:
                 # Clients reopen a watch after UNAVAILABLE, but not after DEADLINE_EXCEEDED.
                 is_stream = call.headers.method is not None and call.headers.method.is_stream
                 code = Code.UNAVAILABLE if is_stream else Code.DEADLINE_EXCEEDED
                 call.end(code, "timed out receiving the request")
-
-
-def _unpadded(payload: bytes) -> bytes:
-    if not payload or payload[0] >= len(payload):
-        raise Http2Error(ErrorCode.PROTOCOL_ERROR, "padding exceeds the frame length")
-    return payload[1 : len(payload) - payload[0]]

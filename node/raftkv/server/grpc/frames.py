@@ -72,9 +72,17 @@ class Http2Error(Exception):
 
 FRAME: Final = struct.Struct(">BHBBL")  # length in 24 bits, type, flags, stream
 NUMBER: Final = struct.Struct(">L")
+SETTING: Final = struct.Struct(">HL")  # parameter, value
 
 
 def frame(kind: FrameType, flags: int, stream: int, payload: bytes | memoryview = b"") -> bytes:
     """Encode one frame."""
     size = len(payload)
     return FRAME.pack(size >> 16, size & 0xFFFF, kind, flags, stream) + payload
+
+
+def unpadded(payload: bytes) -> bytes:
+    """Return the payload of a PADDED frame without its padding."""
+    if not payload or payload[0] >= len(payload):
+        raise Http2Error(ErrorCode.PROTOCOL_ERROR, "padding exceeds the frame length")
+    return payload[1 : len(payload) - payload[0]]

@@ -74,6 +74,10 @@ class Sender:
         self._is_flush_due = False
         self._pongs: list[bytes] = []  # a timer is running unless this is empty
 
+    @property
+    def is_open(self) -> bool:
+        return self._transport is not None
+
     def open(self, transport: asyncio.WriteTransport) -> None:
         self._transport = transport
 

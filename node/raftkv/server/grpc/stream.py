@@ -28,6 +28,7 @@ from raftkv.server.grpc.frames import (
     frame,
 )
 from raftkv.server.grpc.headers import RequestHeaders, literal, timeout_in
+from raftkv.server.grpc.receive_windows import ReceiveWindows
 from raftkv.server.grpc.sender import Sender
 from raftkv.server.problems import Refused
 
@@ -114,7 +115,7 @@ class Connection(Protocol):
     """The part of `GrpcConnection` that its streams use."""
 
     sender: Sender
-    initial_receive_window: int
+    receive_windows: ReceiveWindows
     message_bytes_max: int
     incoming: "IncomingMessages"
     shares: Shares
@@ -126,8 +127,6 @@ class Connection(Protocol):
     def certified(self) -> str | None: ...
     @property
     def scheme(self) -> str | None: ...
-    def narrow_windows(self, window: int = INITIAL_WINDOW) -> None: ...
-    def restore_windows(self) -> None: ...
     def remove(self, call: "GrpcCall") -> None: ...
     def reset(self, stream: int, code: ErrorCode) -> None: ...
 
@@ -151,7 +150,7 @@ class GrpcCall(Call):
         self.send_window = connection.sender.initial_window
         self.started_at = perf_counter()
         self.buffer = bytearray()  # received bytes that are not yet a whole message
-        self.receive_window = connection.initial_receive_window
+        self.receive_window = connection.receive_windows.initial_window
         self.unsent: deque[tuple[FrameType, int, memoryview]] = deque()
         self._is_buffering = False  # whether the call is registered in `IncomingMessages`
         self._received = 0
@@ -267,14 +266,14 @@ class GrpcCall(Call):
 
     @override
     def reset(self, *, is_refusal: bool = False) -> None:
-        # gRPC's libraries report the first as RESOURCE_EXHAUSTED.
+        # gRPC's libraries report ENHANCE_YOUR_CALM as RESOURCE_EXHAUSTED.
         code = ErrorCode.ENHANCE_YOUR_CALM if is_refusal else ErrorCode.INTERNAL_ERROR
         self.connection.reset(self.stream, code)
 
     @override
     def pause(self) -> None:
         super().pause()
-        self.connection.narrow_windows()
+        self.connection.receive_windows.narrow()
 
     @override
     def resume(self) -> None:
@@ -341,13 +340,14 @@ class GrpcCall(Call):
             self._share.on_wake = self._on_wake
             incoming.add_large(self, size)
             if incoming.size_bytes > incoming.RESERVED_BYTES_MAX:
-                connection.narrow_windows()
+                connection.receive_windows.narrow()
 
     def _is_admitted(self, share: Share) -> bool:
         """Account for a large request. Return False if it is complete, but has no permit yet."""
         if not share.receive(len(self.buffer)):
             is_greedy = self.connection.shares.admission.budget.is_greedy(share.client)
-            self.connection.narrow_windows(_NARROWEST_WINDOW if is_greedy else INITIAL_WINDOW)
+            window = _NARROWEST_WINDOW if is_greedy else INITIAL_WINDOW
+            self.connection.receive_windows.narrow(window)
         if not self.is_half_closed or self._missing_bytes() != 0:
             return True
         share.inflated_bytes = self._inflated_bytes()
@@ -380,7 +380,7 @@ class GrpcCall(Call):
             self.buffer = bytearray()
             self.connection.incoming.remove_large(self)
             if not self.connection.incoming.large:
-                self.connection.restore_windows()
+                self.connection.receive_windows.restore()
 
     def _is_message(self, data: bytes) -> bool:
         """Return whether ``data`` is exactly one uncompressed message."""
@@ -457,8 +457,8 @@ class GrpcCall(Call):
             self._is_buffering = True
             incoming.expect(self, len(buffer) + missing)
             if incoming.size_bytes > incoming.RESERVED_BYTES_MAX:
-                self.connection.narrow_windows()
-        initial_window = self.connection.initial_receive_window
+                self.connection.receive_windows.narrow()
+        initial_window = self.connection.receive_windows.initial_window
         if missing > max(self.receive_window, INITIAL_WINDOW):
             incoming.reserve(self, missing)
         elif self.receive_window < max(missing, min(initial_window, INITIAL_WINDOW) // 2):
@@ -471,8 +471,12 @@ class GrpcCall(Call):
         return _PREFIX_BYTES + size - len(self.buffer)
 
     def _open_window_of_large(self, share: Share, missing: int) -> None:
-        """A window cannot be taken back, so it needs a grant. A stalled client asks for none."""
-        is_half_used = 2 * self.receive_window < self.connection.initial_receive_window
+        """Open the window for the rest of a large request, once admission grants the memory.
+
+        A window cannot be taken back. So the grant is requested only after the client has used half
+        of its first window, and a client that stalls before that holds none.
+        """
+        is_half_used = 2 * self.receive_window < self.connection.receive_windows.initial_window
         is_needed = missing > max(self.receive_window, 0) and (is_half_used or share.is_granted)
         if is_needed and share.try_reserve(len(self.buffer) + missing):
             self.grant(missing)
