@@ -13,7 +13,7 @@ class Bottleneck:
         self.world = World(1)
         self.bytes_per_second, self.round_trip_seconds = bytes_per_second, round_trip_seconds
         self.longest_queue_seconds = self._free_at = 0.0
-        self._loaded = set()
+        self._congested_flows = set()
 
     def connect(self, data):
         """Send ``data`` on a new flow, and return the buffer at which it arrives."""
@@ -37,7 +37,7 @@ class Bottleneck:
                 self.world.after(delay, lambda packet=packet: arrive(packet))
             self.longest_queue_seconds = max(self.longest_queue_seconds, self._free_at - now)
 
-        flow = Flow(write, lambda: self.world.now, self._loaded)
+        flow = Flow(write, lambda: self.world.now, self._congested_flows)
         flow.send((data[:12],), 12)
         return received
 

@@ -246,7 +246,8 @@ Certificate = Mapping[str, Any]
 
 # The TLS handshake and the opening take up to three round trips.
 OPENING_SECONDS_MAX: Final = 5.0
-# Reconnecting after a partition is faster than waiting for TCP's exponential backoff.
+# During a partition, TCP backs off exponentially. Afterward, a new connection works sooner than the
+# old one would, so a connection is closed once its data has been unacknowledged for this long.
 UNACKNOWLEDGED_SECONDS_MAX: Final = 3.0
 # A connection that receives nothing for this many sweeps of `PeerTransport` is dead.
 SILENT_SWEEPS_MAX: Final = 5
@@ -257,14 +258,17 @@ async def open_outgoing(
     opening: Opening,
     received: Callable[[PeerFrame, int], None] | None = None,
     tls: PeerTls | None = None,
-    loaded: set[Flow] | None = None,
+    congested_flows: set[Flow] | None = None,
 ) -> "Outgoing":
     """Connect and send ``opening``. Raises OSError, ProtocolError or ValueError.
 
     ``received`` gets each frame that comes back, and its size. With ``tls``, the peer's
-    certificate must match the host of ``peer_url``. For ``loaded``, see `Flow`.
+    certificate must match the host of ``peer_url``. ``congested_flows`` are this node's
+    connections that may have filled a network queue; the new one adds and removes itself.
     """
-    create = partial(Outgoing, opening, received, set() if loaded is None else loaded)
+    if congested_flows is None:
+        congested_flows = set()
+    create = partial(Outgoing, opening, received, congested_flows)
     if tls is None or not tls.encrypts:
         return await _open(peer_url, create, None)
     try:
@@ -299,7 +303,8 @@ async def _open(
         was_connected = connection is not None
         if connection is not None:
             connection.abort()
-            connection = None  # it stores the error, whose traceback holds this variable
+            # The connection stores the error, whose traceback holds this variable: a cycle.
+            connection = None
         if isinstance(error, TimeoutError):
             raise TimeoutError(f"no reply within {OPENING_SECONDS_MAX:g} s") from None
         if isinstance(error, ssl.SSLError):
@@ -372,7 +377,10 @@ class Outgoing(Connection):
     """The connecting end: sends the opening and then frames, and receives replies."""
 
     def __init__(
-        self, opening: Opening, received: Callable[[PeerFrame, int], None] | None, loaded: set[Flow]
+        self,
+        opening: Opening,
+        received: Callable[[PeerFrame, int], None] | None,
+        congested_flows: set[Flow],
     ) -> None:
         super().__init__(FrameReader(expects_preamble=False))
         self.opening = opening
@@ -381,7 +389,7 @@ class Outgoing(Connection):
         self.reply: asyncio.Future[Reply] = loop.create_future()
         self.opening_reply: Reply | None = None
         self.ended: asyncio.Future[None] = loop.create_future()
-        self._flow = Flow(super().write, loop.time, loaded)
+        self._flow = Flow(super().write, loop.time, congested_flows)
 
     @override
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -415,7 +423,8 @@ class Outgoing(Connection):
                     self._on_reply(decode_reply(body))
         except ProtocolError as error:
             if not self.reply.done():
-                self.reply.set_exception(ProtocolError(error.reason))  # without a cycle to self
+                # The traceback of `error` refers to `self`, so storing it would make a cycle.
+                self.reply.set_exception(ProtocolError(error.reason))
             self.abort()
 
     def _on_reply(self, reply: Reply) -> None:
@@ -442,6 +451,6 @@ class Outgoing(Connection):
         self._flow.close()
         if not self.reply.done():
             self.reply.set_exception(exc or ConnectionResetError("the peer disconnected"))
-            self.reply.exception()  # mark it retrieved: the waiter may have been canceled
+            self.reply.exception()  # the waiter may have been canceled, so mark it retrieved
         if not self.ended.done():
             self.ended.set_result(None)

@@ -26,15 +26,19 @@ class Flow:
         self,
         write: Callable[[Sequence[Part]], None],
         clock: Callable[[], float],
-        loaded: "set[Flow]",
+        congested_flows: "set[Flow]",
     ) -> None:
-        """``loaded`` is shared by a node's flows. It has those that may have built a queue."""
+        """``congested_flows`` are this node's connections that may have filled a network queue.
+
+        They may share a link with this one. So a delay counts as the path's own only if that set,
+        which all flows of the node maintain, was empty.
+        """
         self.backlog_bytes = 0
         #: False until the first receipt. Earlier releases send none, and get all data immediately.
         self.has_receipts = False
         self._write = write
         self._clock = clock
-        self._loaded = loaded
+        self._congested_flows = congested_flows
         self._window = Window(_QUEUE_SECONDS)
         self._backlog: deque[Part] = deque()
         self._sent_bytes = self._received_bytes = 0
@@ -62,13 +66,14 @@ class Flow:
             self._timed_bytes = 0
             self._window.delivered(self._clock())
         if self._sent_bytes - received_bytes <= WINDOW_BYTES_MIN:
-            self._loaded.discard(self)
+            self._congested_flows.discard(self)
         self._send_backlog()
 
     def close(self) -> None:
-        self._loaded.discard(self)
+        self._congested_flows.discard(self)
         self._backlog.clear()
-        self._write = lambda _parts: None  # it refers to the connection, which refers to this
+        # `_write` refers to the connection, which refers to this flow. Break that cycle.
+        self._write = lambda _parts: None
 
     def _free_bytes(self) -> int:
         return self._window.limit_bytes - (self._sent_bytes - self._received_bytes)
@@ -92,8 +97,9 @@ class Flow:
         if beyond_receipt < size:  # this data will cause a receipt
             in_flight_bytes = self._sent_bytes - self._received_bytes
             if in_flight_bytes > WINDOW_BYTES_MIN:
-                self._loaded.add(self)
+                self._congested_flows.add(self)
             if not self._timed_bytes:
                 self._timed_bytes = self._sent_bytes - beyond_receipt
-                self._window.start_timing(in_flight_bytes, self._clock(), is_alone=not self._loaded)
+                is_alone = not self._congested_flows
+                self._window.start_timing(in_flight_bytes, self._clock(), is_alone=is_alone)
         self._write(parts)

@@ -103,7 +103,8 @@ class PeerTransport:
         self._logged_at: dict[RejectReason, float] = {}
         #: Frames not sent because the peer was not connected or its queue was full.
         self.frames_dropped = 0
-        self.loaded_flows: set[Flow] = set()
+        #: The outgoing connections that may have filled a network queue.
+        self.congested_flows: set[Flow] = set()
 
     async def listen(
         self, address: Address, reply_to_probe: Callable[[NodeId], ProbeReply | None]
@@ -507,7 +508,7 @@ class _Link:
                     self._hello,
                     self._owner.received,
                     self._owner.tls,
-                    self._owner.loaded_flows,
+                    self._owner.congested_flows,
                 )
             except (OSError, ProtocolError, ValueError) as error:
                 self._peer.log_failure(str(error) or type(error).__name__)
