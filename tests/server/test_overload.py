@@ -73,7 +73,7 @@ def without_memory(client, lane):
     share = Share(shares_of(client), lane, Client("elsewhere", None), None)
     with closing(share):
         assert share.try_reserve(lanes(client).budget.size_bytes * 3 // 4)
-        lanes(client)._heard_at.pop(share, None)
+        lanes(client)._progress_at.pop(share, None)
         yield
 
 
@@ -457,7 +457,7 @@ async def test_a_slow_reader_of_a_sorted_list_holds_only_its_keys():
         await client.get(b"k0000")
         slow.transport.pause_reading()
         listing = asyncio.create_task(slow.call("KV/Range", SORTED))
-        await until(lambda: lanes(client)._heard_at)
+        await until(lambda: lanes(client)._progress_at)
         expected = await client.call("KV/Range", SORTED)
         assert lanes(client).budget.overdrawn is None
         await client.put(b"k1199", b"too late")
@@ -502,7 +502,7 @@ async def test_an_unread_sorted_list_is_reset_when_another_waits(monkeypatch, is
         stream = slow.open("/etcdserverpb.KV/Txn", rpc.TxnResponse)
         stream.send(rpc.TxnRequest(success=ops))
         stream.end()
-        await until(lambda: lanes(client).budget.overdrawn in lanes(client)._heard_at)
+        await until(lambda: lanes(client).budget.overdrawn in lanes(client)._progress_at)
         lose_patience(lanes(client).reads, 0.2)
         assert len((await client.call("KV/Range", SORTED)).kvs) == KEYS
         slow.transport.resume_reading()
@@ -540,7 +540,7 @@ async def test_slow_readers_of_large_values_delay_only_each_other(range_end, siz
         for each in slow:
             each.transport.pause_reading()
         getting = asyncio.gather(*(each.call("KV/Range", request) for each in slow))
-        await until(lambda: len(lanes(client)._heard_at) + reads.waiting_count == len(slow))
+        await until(lambda: len(lanes(client)._progress_at) + reads.waiting_count == len(slow))
         assert len((await client.call("KV/Range", LIST)).kvs) == KEYS
         assert len((await client.get(b"medium")).kvs[0].value) == 200_000
         assert reads.waiting_count
@@ -574,7 +574,7 @@ async def test_streams_that_are_not_read_delay_no_other_request():
             slow = await stack.enter_async_context(connected(client.served.port))
             slow.transport.pause_reading()
             open_stream(slow)
-        await until(lambda: len(both._heard_at) == 64)
+        await until(lambda: len(both._progress_at) == 64)
         waited_seconds = both.reads.waited_seconds
         assert len((await client.served.ask("GET", "/v1/kv?prefix=k")).json()["items"]) == 1000
         await asyncio.gather(*(client.put(b"%d" % n, bytes(1_000_000)) for n in range(6)))
@@ -588,7 +588,7 @@ async def test_streams_that_are_not_read_do_not_block_their_connection():
         streams = [open_stream(client) for _ in range(8)]
         unread, acknowledge = {each.number for each in streams}, client.h2.acknowledge_received_data
         client.h2.acknowledge_received_data = lambda size, n: n in unread or acknowledge(size, n)
-        await until(lambda: len(lanes(client)._heard_at) == 8)
+        await until(lambda: len(lanes(client)._progress_at) == 8)
         assert len((await client.call("KV/Range", LIST)).kvs) == KEYS
         for stream in streams:
             client.h2.increment_flow_control_window(1 << 30, stream.number)

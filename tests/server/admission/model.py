@@ -35,7 +35,7 @@ class Request(ShareState):
         self.cursors = options.pop("cursors", (None, None))  # that it sends, and that it gets
         self.on_end = options.pop("on_end", lambda _: None)
         assert not options
-        self.real_bytes = self.real_kept_bytes = 0
+        self.real_bytes = self.real_cached_bytes = 0
         self.outcome = self.ended_at = self.node = self.steps = None
         self.is_asleep = False
 
@@ -56,16 +56,16 @@ class Request(ShareState):
 
     def wake(self):
         if self.refusal:
-            self.real_bytes = self.real_kept_bytes = 0
+            self.real_bytes = self.real_cached_bytes = 0
             self.node.call_at(self.node.now, self.node.end, self, self.refusal)
         elif self.is_asleep:
             self.is_asleep = False
             self.node.call_at(self.node.now, self.node.resume, self)
 
-    def give_back(self, size_bytes):
-        given_bytes = min(self.real_kept_bytes, -(-size_bytes // PAGE_BYTES) * PAGE_BYTES)
-        self.real_kept_bytes -= given_bytes
-        return given_bytes
+    def evict(self, size_bytes):
+        evicted_bytes = min(self.real_cached_bytes, -(-size_bytes // PAGE_BYTES) * PAGE_BYTES)
+        self.real_cached_bytes -= evicted_bytes
+        return evicted_bytes
 
     def with_permit(self, cpu_seconds):
         if not self.node.admission.ask_for_permit(self, self.node.now):
@@ -90,7 +90,7 @@ class Request(ShareState):
         steps = 1 if self.rate == inf else 4
         for _ in range(steps):
             yield from self.transfer(size_bytes / steps)
-            self.node.admission.hear(self, self.node.now)
+            self.node.admission.note_progress(self, self.node.now)
         self.real_bytes -= size_bytes
 
 
@@ -135,11 +135,11 @@ def whole_list(request):
     admission = request.node.admission
     for _ in range(request.pages):
         yield from request.with_permit(PAGE_SECONDS)
-        request.real_kept_bytes += PAGE_BYTES * admission.budget.keep(request, PAGE_BYTES)
+        request.real_cached_bytes += PAGE_BYTES * admission.budget.try_cache(request, PAGE_BYTES)
     for _ in range(request.pages):
-        if request.real_kept_bytes:
-            request.real_kept_bytes -= PAGE_BYTES
-            admission.budget.drop(request, PAGE_BYTES)
+        if request.real_cached_bytes:
+            request.real_cached_bytes -= PAGE_BYTES
+            admission.budget.release_cached(request, PAGE_BYTES)
         else:
             yield from request.with_permit(PAGE_SECONDS)
         request.real_bytes = PAGE_BYTES
@@ -238,7 +238,7 @@ class Node:
             assert (lane.held_bytes, lane.is_busy) == (0, False)
             assert not any(pool.granted_bytes or pool.granted_by_connection for pool in lane.pools)
         assert self.admission.budget.overdrawn is None
-        assert (self.admission._started_writes, self.admission._heard_at) == (set(), {})
+        assert (self.admission._started_writes, self.admission._progress_at) == (set(), {})
         return requests
 
     def start(self, request):
@@ -285,7 +285,7 @@ class Node:
             self.call_at(self.now + TICK_SECONDS, self._tick)
 
     def _check_memory(self):
-        sizes = [each.real_bytes + each.real_kept_bytes for each in self._open]
+        sizes = [each.real_bytes + each.real_cached_bytes for each in self._open]
         assert sum(sizes) - max(sizes, default=0) <= self.admission.budget.size_bytes
 
     def _check_counters(self):

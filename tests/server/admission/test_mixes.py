@@ -235,7 +235,7 @@ class EverySortExceedsTheBudget(MemoryBudget):
         return True
 
 
-class EveryPageIsKept(MemoryBudget):
+class EveryPageIsCached(MemoryBudget):
     def has_spare(self, size_bytes):
         return True
 
@@ -262,7 +262,7 @@ class EachPageIsANewList(Admission):
         (WritesKeepTheirTurns, check_ordinary_mix, 1),
         (OneConnectionTakesAll, check_mix_with_nuisance, 1),
         (EverySortExceedsTheBudget, check_ordinary_mix, 5),
-        (EveryPageIsKept, check_ordinary_mix, 2),
+        (EveryPageIsCached, check_ordinary_mix, 2),
         (FailuresChangeNoOrder, check_retrying_crowd, 4),
         (EachPageIsANewList, check_retrying_crowd, 3),
     ],

@@ -140,16 +140,16 @@ async def test_deferred_results_equal_gathered_ones(
     monkeypatch.setattr(ranges, "_PAGE_KEYS", 6)
     monkeypatch.setattr(ranges, "_PAGE_KEYS_SORTED", 7)
     monkeypatch.setattr(ranges, "_PAGE_BYTES", 30)
-    keep_at_most(monkeypatch, buffered_bytes)
+    cache_at_most(monkeypatch, buffered_bytes)
     assert await responses(filled(40)) == gathered
 
 
-def keep_at_most(monkeypatch, size_bytes):
-    keep = Share.keep
+def cache_at_most(monkeypatch, size_bytes):
+    try_cache = Share.try_cache
     monkeypatch.setattr(
         Share,
-        "keep",
-        lambda share, more: share.kept_bytes + more <= size_bytes and keep(share, more),
+        "try_cache",
+        lambda share, more: share.cached_bytes + more <= size_bytes and try_cache(share, more),
     )
 
 
@@ -186,7 +186,7 @@ async def test_a_compaction_does_not_change_a_result_that_is_being_read(
     monkeypatch.setattr(keys, "_GATHERED_KEYS_MAX", 3)
     for name in ("_PAGE_KEYS", "_PAGE_KEYS_SORTED", "COUNTED_KEYS"):
         monkeypatch.setattr(ranges, name, 6)
-    keep_at_most(monkeypatch, 100)
+    cache_at_most(monkeypatch, 100)
     compact_between_reads(monkeypatch)
     assert await response() == expected
 
@@ -205,7 +205,7 @@ async def test_an_unbuffered_range_keeps_its_size_if_keys_are_added(
 ) -> None:
     """New keys move the page boundaries of the second pass, and those determine the padding."""
     monkeypatch.setattr(ranges, "_PAGE_KEYS", 100)
-    keep_at_most(monkeypatch, 100)
+    cache_at_most(monkeypatch, 100)
     driver = filled(450)
     driver.apply(*(encode_command(Put(b"k0120", b"")) for _ in range(200)))  # a wider version
     expected = [key_value(item) for _, item in sorted(driver.items.items())]

@@ -3,7 +3,7 @@
 `raftkv.server.admission.rules` decides who waits. This module only counts and compares:
 
     for what                                     the limit                   at most, of the budget
-    uploads without a grant, kept pages, growth  half of the budget in all   1/2
+    uploads without a grant, cache, growth       half of the budget in all   1/2
     the grants of one connection                 a third of what is free     1/4
     the grants of one pool, such as streams      three times what is free    3/4
     waiting requests                             an eighth stays for grants  7/8
@@ -31,7 +31,7 @@ class MemoryBudget:
         self.ungranted = FairQueue[ShareState]()
         self._ungranted_bytes = 0  # the sum of their `held_bytes`
         self._ungranted_by_connection = Counter[object]()  # the same sum, without zero entries
-        self._lenders: dict[ShareState, None] = {}  # their kept data is taken back on demand
+        self._evictable: dict[ShareState, None] = {}  # their cached data is evicted on demand
 
     # ---- limits -----------------------------------------------------------------------------
 
@@ -87,24 +87,24 @@ class MemoryBudget:
         self.grant(share, size_bytes)
         return True
 
-    def keep(self, share: ShareState, size_bytes: int) -> bool:
-        """Return whether a read may keep ``size_bytes`` more, which it could also read again."""
+    def try_cache(self, share: ShareState, size_bytes: int) -> bool:
+        """Return whether a read may cache ``size_bytes`` more, and count them if so."""
         if not self.has_spare(size_bytes):
             return False
-        share.kept_bytes += size_bytes
+        share.cached_bytes += size_bytes
         self._count(share)
         return True
 
-    def drop(self, share: ShareState, size_bytes: int) -> None:
-        """Record that a read no longer keeps ``size_bytes``."""
+    def release_cached(self, share: ShareState, size_bytes: int) -> None:
+        """Record that a read no longer caches ``size_bytes``."""
         if size_bytes:
-            share.kept_bytes -= size_bytes
+            share.cached_bytes -= size_bytes
             self._count(share)
 
     def shrink(self, share: ShareState, used_bytes: int) -> None:
-        """Cut a grant down to ``used_bytes``, and let others take the kept data from now on."""
+        """Cut a grant down to ``used_bytes``, and let others evict the cached data from now on."""
         share.reserved_bytes = 0
-        self._lenders[share] = None
+        self._evictable[share] = None
         if share is self.overdrawn and 4 * used_bytes <= self._free_bytes:
             self.overdrawn = None
         self.use(share, used_bytes)
@@ -118,18 +118,18 @@ class MemoryBudget:
     def release(self, share: ShareState) -> None:
         share.is_over = True
         self._count(share)
-        self._lenders.pop(share, None)
+        self._evictable.pop(share, None)
         if share is self.overdrawn:
             self.overdrawn = None
 
     def _reclaim(self, size_bytes: int) -> None:
-        while size_bytes > 0 and self._lenders:
-            lender = next(iter(self._lenders))
-            given_bytes = lender.give_back(size_bytes)
-            if given_bytes < size_bytes:
-                del self._lenders[lender]
-            size_bytes -= given_bytes
-            self.drop(lender, given_bytes)
+        while size_bytes > 0 and self._evictable:
+            share = next(iter(self._evictable))
+            evicted_bytes = share.evict(size_bytes)
+            if evicted_bytes < size_bytes:
+                del self._evictable[share]
+            size_bytes -= evicted_bytes
+            self.release_cached(share, evicted_bytes)
 
     def _count(self, share: ShareState, *, is_leaving: bool = False) -> None:
         """Bring the totals up to date with the share's fields."""
@@ -137,7 +137,7 @@ class MemoryBudget:
         needed_bytes = max(share.used_bytes, share.reserved_bytes)
         if share is self.overdrawn:
             needed_bytes = 0
-        held_bytes = needed_bytes + share.kept_bytes + _SHARE_BYTES
+        held_bytes = needed_bytes + share.cached_bytes + _SHARE_BYTES
         if is_leaving or share.is_over:
             needed_bytes = held_bytes = 0
         change = held_bytes - share.held_bytes

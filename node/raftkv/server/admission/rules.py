@@ -50,7 +50,7 @@ class Admission:
         # Exactly the shares that are in a queue, in the order in which they have entered it.
         self._waiting_since: dict[ShareState, float] = {}
         # The requests that wait for their clients, and when those last sent or read anything.
-        self._heard_at: dict[ShareState, float] = {}
+        self._progress_at: dict[ShareState, float] = {}
         self._started_writes: set[ShareState] = set()
         self._has_backlog, self._backlog_at = False, -inf  # as of the last tick
 
@@ -88,10 +88,10 @@ class Admission:
     def receive(self, share: ShareState, received_bytes: int, now: float) -> bool:
         """Record how much of an upload has arrived. Return whether more may without a grant."""
         if not (share.is_over or share.has_started):
-            share.first_heard_at = min(share.first_heard_at, now)
+            share.first_progress_at = min(share.first_progress_at, now)
             self.budget.use(share, received_bytes)
             if share.queue is None:
-                self._heard_at[share] = now
+                self._progress_at[share] = now
             if self.budget.is_used_up():
                 self._advance(now)
         if share.is_over or share.is_granted:
@@ -106,7 +106,7 @@ class Admission:
             share.wanted_bytes = size_bytes
             if not share.is_granted:
                 # On a node with a backlog, every upload arrives slowly.
-                seconds = (now - share.first_heard_at) * size_bytes / max(share.used_bytes, 1)
+                seconds = (now - share.first_progress_at) * size_bytes / max(share.used_bytes, 1)
                 if seconds > _SLOW_SECONDS and not self._has_backlog:
                     self.budget.transfer(share, self._slow_uploads)
                 elif share.pool is self._short_lists:
@@ -136,7 +136,7 @@ class Admission:
         return share.has_permit
 
     def wait_for_client(self, share: ShareState, unsent_bytes: int, now: float) -> None:
-        """Return the permit of a read, which now holds only ``unsent_bytes`` and its kept data."""
+        """Return the permit of a read, which now holds only ``unsent_bytes`` and its cache."""
         if share.is_granted and not share.is_over:
             permits = share.permits
             if share.has_overtaken and permits.favored in (None, share):
@@ -145,13 +145,13 @@ class Admission:
             permits.running.pop(share, None)
             self.budget.shrink(share, unsent_bytes)
             if share.reports_progress:
-                self._heard_at[share] = now
+                self._progress_at[share] = now
             self._advance(now)
 
-    def hear(self, share: ShareState, now: float) -> None:
+    def note_progress(self, share: ShareState, now: float) -> None:
         """Note that the client has read a part of its response."""
-        if share in self._heard_at:
-            self._heard_at[share] = now
+        if share in self._progress_at:
+            self._progress_at[share] = now
 
     def close(self, share: ShareState, now: float, *, has_failed: bool = False) -> None:
         """Free all that a request holds or waits for."""
@@ -168,7 +168,8 @@ class Admission:
         Its writes then wait for each other rather than for a quorum, so they keep their permits.
         """
         self._backlog_at = now if has_backlog else self._backlog_at
-        # A backlog has short gaps. And it must not be remembered beyond the last tick.
+        # A backlog has short gaps, so it is remembered for a while. But once no request waits, the
+        # ticks stop, and nothing would reset it.
         self._has_backlog = now - self._backlog_at < _QUORUM_SECONDS and self.needs_ticks
         for share, since in list(self._waiting_since.items()):
             left_seconds = share.left_seconds - (now - since)
@@ -183,14 +184,17 @@ class Admission:
         self._refuse_stalled(now)
 
     def _return_permits_of_waiting_writes(self, now: float) -> None:
-        """The node refuses pending writes beyond half of the budget, so stay well below that."""
+        """Let more writes start while the running ones only wait for a quorum.
+
+        The node refuses pending writes beyond half of the budget, so this stops at a quarter.
+        """
         if sum(each.used_bytes for each in self._started_writes) <= self.budget.size_bytes // 4:
             permits, since = self._write_permits, now - _QUORUM_SECONDS
             permits.running = {share: at for share, at in permits.running.items() if at > since}
 
     def _refuse_stalled(self, now: float) -> None:
-        heard = self._heard_at.items()
-        stalled = [share for share, at in heard if now - at > share.pool.stalled_seconds]
+        progress = self._progress_at.items()
+        stalled = [share for share, at in progress if now - at > share.pool.stalled_seconds]
         for share in stalled:
             if share is self.budget.overdrawn and self._for_growth:
                 self._refuse(share, Refusal.STALLED, now)
@@ -199,7 +203,7 @@ class Admission:
             in_pool = [each for each in stalled if each.pool is pool]
             in_pool.sort(key=lambda each: each.held_bytes)
             stalled_bytes = sum(each.held_bytes for each in in_pool)
-            # If they hold only a minor part, then the others keep the queue moving.
+            # While the stalled hold at most half of the pool, the others keep its queue moving.
             while in_pool and 2 * stalled_bytes > pool.granted_bytes and self._is_full(pool):
                 share = in_pool.pop()
                 stalled_bytes -= share.held_bytes
@@ -302,18 +306,19 @@ class Admission:
                 continue
             self._end_wait(share, now, is_served=True)
             if share.lane is self.writes:
-                self._heard_at[share] = now
+                self._progress_at[share] = now
             share.wake()
 
     def _has_enough_uploads(self, share: ShareState) -> bool:
-        """While the node is the bottleneck, more uploads would only hold memory and grow old.
+        """Return whether the upload of ``share`` should wait although there may be memory for it.
 
-        But this one must not be overtaken for ever by those that arrived later, without a grant.
+        While the node is the bottleneck, more uploads would only hold memory and grow old. But
+        later writes that needed no grant must not overtake this one forever.
         """
         permits = self._write_permits
         is_busy = bool(permits.running) and self._has_backlog
         if following := next(permits.queue.candidates(), None):
-            is_busy = following.is_granted or following.first_heard_at < share.first_heard_at
+            is_busy = following.is_granted or following.first_progress_at < share.first_progress_at
         return is_busy and share.pool.granted_bytes + share.wanted_bytes > _WRITE_PERMITS_BYTES
 
     # ---- entering and leaving the queues ----------------------------------------------------
@@ -321,7 +326,7 @@ class Admission:
     def _wait(self, share: ShareState, queue: Queue, now: float, *, wants_permit: bool) -> None:
         self._end_wait(share, now, is_served=True)
         share.permits.running.pop(share, None)
-        self._heard_at.pop(share, None)
+        self._progress_at.pop(share, None)
         if isinstance(queue, FairQueue):
             queue.add(share)
         else:
@@ -361,5 +366,5 @@ class Admission:
         self._end_wait(share, now)
         self.budget.release(share)
         share.permits.running.pop(share, None)
-        self._heard_at.pop(share, None)
+        self._progress_at.pop(share, None)
         self._started_writes.discard(share)

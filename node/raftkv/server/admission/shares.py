@@ -1,8 +1,11 @@
 """Connects `raftkv.server.admission` to the clock and the event loop.
 
 A large request opens a `Share`, asks it for permits and memory, and closes it. Each `try_` method
-either succeeds or puts the share into a queue. A task then calls `Share.wait`, and a protocol
-continues in `Share.on_wake`.
+except `try_cache` either succeeds or puts the share into a queue. A task then calls `Share.wait`,
+and a protocol continues in `Share.on_wake`.
+
+A result has two kinds of parts. One that cannot be read again must be *reserved*, and may have to
+wait for memory. One that can is *cached* if there is spare memory, and may be evicted later.
 """
 
 import asyncio
@@ -20,9 +23,9 @@ from raftkv.server.admission.rules import READ_BYTES, TICK_SECONDS, Admission
 from raftkv.server.admission.state import Lane, ShareState
 from raftkv.server.problems import OVERLOADED, ApiProblem, Refused
 
-#: An HTTP body asks for memory once this much has arrived, so a stalled client mostly takes none.
+#: A client may stall after its headers, so an HTTP body asks for memory only after this much.
 ASKING_BYTES: Final = 32 << 10
-# Thousands of timeouts can pass together, and each refusal costs a response.
+# Thousands of timeouts can pass together, and each costs a response, so the wakes are spread out.
 _WAKES_PER_ITERATION: Final = 50
 
 
@@ -72,9 +75,9 @@ class Share(ShareState):
 
     #: Called from the event loop after a wait, or with a `refusal`. It must not raise.
     on_wake: Callable[[], None] | None = None
-    #: See `ShareState.give_back`.
-    on_give_back: Callable[[int], int] | None = None
-    #: The response belongs to a write that has been applied, so it must not look like a refusal.
+    #: See `ShareState.evict`.
+    on_evict: Callable[[int], int] | None = None
+    #: Set if the response belongs to an applied write. Its failure must not look like a refusal.
     follows_write = False
     _has_queued = False
     _woken: asyncio.Future[None] | None = None
@@ -98,7 +101,7 @@ class Share(ShareState):
         return ApiProblem(OVERLOADED, detail)
 
     def try_permit(self) -> bool:
-        return self._note(self._admission.ask_for_permit(self, monotonic()))
+        return self._track_wait(self._admission.ask_for_permit(self, monotonic()))
 
     async def take_permit(self) -> None:
         """Wait until a write may start, or a read may read one page. Raises Refused."""
@@ -120,7 +123,7 @@ class Share(ShareState):
         self.close(has_failed=error_type is not None)
 
     def close(self, *, has_failed: bool = False) -> None:
-        self.on_wake = self.on_give_back = None
+        self.on_wake = self.on_evict = None
         if self.is_granted:
             self._shares.has_worked.set()
         self._admission.close(self, monotonic(), has_failed=has_failed)
@@ -133,12 +136,15 @@ class Share(ShareState):
 
     def try_reserve(self, size_bytes: int) -> bool:
         """Ask for the memory of the whole request."""
-        return self._note(self._admission.ask_for_memory(self, size_bytes, monotonic()))
+        return self._track_wait(self._admission.ask_for_memory(self, size_bytes, monotonic()))
 
-    def try_read_on(self, received_bytes: int, size_bytes: int, body_seconds: float) -> bool:
+    def may_continue_upload(
+        self, received_bytes: int, size_bytes: int, body_seconds: float
+    ) -> bool:
         """Like `receive` and `try_reserve`, for an HTTP body, which can be paused at any point.
 
-        Its timeout begins after the upload, so a slow one may wait for ``body_seconds`` instead.
+        Return False if the body must pause until `on_wake`. The request's timeout begins only
+        after the upload, so a slow upload may wait for ``body_seconds`` instead.
         """
         if self.receive(received_bytes) or (received_bytes < ASKING_BYTES and not self.refusal):
             return True
@@ -156,50 +162,50 @@ class Share(ShareState):
         self._admission.expect_pages(self, pages)
 
     async def continue_list(self, cursor: str) -> None:
-        """Declare a later page of a list. That of a favored list starts without being measured."""
+        """Declare that this request continues a list. If that is favored, take a permit now."""
         if self._admission.continue_list(self, cursor):
             await self.take_permit()
 
-    def try_hold(self, size_bytes: int) -> bool:
+    def try_reserve_result(self, size_bytes: int) -> bool:
         """Ask for the memory of one more part of the result, which cannot be read again."""
         is_granted = self.try_reserve(self._result_bytes + size_bytes)
         self._result_bytes += size_bytes if is_granted else 0
         return is_granted
 
-    async def hold(self, size_bytes: int) -> None:
-        while not self.try_hold(size_bytes):
+    async def reserve_result(self, size_bytes: int) -> None:
+        while not self.try_reserve_result(size_bytes):
             await self.wait()
 
-    def let_go(self, size_bytes: int) -> None:
-        """Undo a part of `hold`, so that the memory can be used to `keep` something."""
+    def release_result(self, size_bytes: int) -> None:
+        """Undo a part of `reserve_result`, which frees that memory for `try_cache`."""
         self._result_bytes -= size_bytes
         if self.is_granted:
             self._admission.budget.grant(self, max(self._result_bytes, READ_BYTES))
 
-    def keep(self, size_bytes: int) -> bool:
-        """Return whether there is memory for a part of the result that could be read again."""
-        return self._admission.budget.keep(self, size_bytes)
+    def try_cache(self, size_bytes: int) -> bool:
+        """Take spare memory for a part of the result that could be read again. Never waits."""
+        return self._admission.budget.try_cache(self, size_bytes)
 
-    def drop(self, size_bytes: int) -> None:
-        self._admission.budget.drop(self, size_bytes)
+    def release_cached(self, size_bytes: int) -> None:
+        self._admission.budget.release_cached(self, size_bytes)
 
     def drop_result(self) -> None:
         self._result_bytes = 0
-        self.drop(self.kept_bytes)
+        self.release_cached(self.cached_bytes)
 
     def wait_for_client(self, unsent_bytes: int) -> None:
-        """Return the permit, and hold only ``unsent_bytes`` and what is kept."""
+        """Return the permit, and hold only ``unsent_bytes`` and the cached data."""
         self._admission.wait_for_client(self, unsent_bytes, monotonic())
 
-    def hear(self) -> None:
+    def note_progress(self) -> None:
         """Note that the client has read a part of the response."""
-        self._admission.hear(self, monotonic())
+        self._admission.note_progress(self, monotonic())
 
     # ---- `ShareState` -----------------------------------------------------------------------
 
     @override
-    def give_back(self, size_bytes: int) -> int:
-        return 0 if self.on_give_back is None else self.on_give_back(size_bytes)
+    def evict(self, size_bytes: int) -> int:
+        return 0 if self.on_evict is None else self.on_evict(size_bytes)
 
     @override
     def wake(self) -> None:
@@ -213,7 +219,8 @@ class Share(ShareState):
         if self.on_wake is not None:
             self.on_wake()
 
-    def _note(self, is_granted: bool) -> bool:
+    def _track_wait(self, is_granted: bool) -> bool:
+        """Return ``is_granted``. If it is False, the share has queued, and needs the timer."""
         if not is_granted:
             self._has_queued = True
             self._shares.start_ticks()

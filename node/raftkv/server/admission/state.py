@@ -21,7 +21,7 @@ class ShareState(ABC):
     """The part of a `Share` that needs neither a clock nor an event loop."""
 
     # ---- set by its request, like the timeout ----
-    #: Whether `Admission.hear` is called as its client reads. Only then can it count as stalled.
+    #: Whether `Admission.note_progress` is called as its client reads. Only then can it stall.
     reports_progress = False
     #: The size of a compressed write once it has started.
     inflated_bytes = 0
@@ -31,7 +31,7 @@ class ShareState(ABC):
     # ---- set by `Admission` ----
     refusal: Refusal | None = None
     queue: "Queue | None" = None  # never set while it has a permit
-    first_heard_at = inf
+    first_progress_at = inf  # when its upload began
     wants_permit = False
     wanted_bytes = 0  # while it waits for memory
     waited_seconds = 0.0  # before its current wait
@@ -42,7 +42,7 @@ class ShareState(ABC):
 
     # ---- set by `MemoryBudget` ----
     used_bytes = 0  # data that it cannot drop
-    kept_bytes = 0  # data that it could read again
+    cached_bytes = 0  # data that it could read again
     reserved_bytes = 0  # what it may use without asking again
     is_granted = False  # from then on, it stays in its pool
     is_over = False  # from then on, it holds nothing and waits for nothing
@@ -71,8 +71,8 @@ class ShareState(ABC):
         """Note that a wait has ended, or that there is a `refusal`. Must not call admission."""
 
     @abstractmethod
-    def give_back(self, size_bytes: int) -> int:
-        """Drop about this much kept data, and return how much it was. Must not call admission."""
+    def evict(self, size_bytes: int) -> int:
+        """Drop about this much cached data, and return its size. Must not call admission."""
 
 
 Queue = FairQueue[ShareState] | OrderedDict[ShareState, None]

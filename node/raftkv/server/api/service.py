@@ -358,7 +358,7 @@ class Service:
             fitting = query.bytes_max * max(page.count, 1) // max(page_bytes, 1)
             page_keys = max(1, min(query.scan_max, fitting))
             # A crowd of lists arrives here together, so each may keep its page only if it fits.
-            if not (is_kept := is_kept and share.keep(page_bytes)):
+            if not (is_kept := is_kept and share.try_cache(page_bytes)):
                 first = msgspec.structs.replace(first, found=(page := Page(0)))
             is_large = probe is query  # after a sample, the list may still turn out to be small
             self._lists_being_counted += is_large
@@ -366,7 +366,7 @@ class Service:
                 keys = await self._keys_in(query, limit, how, caller)
             finally:
                 self._lists_being_counted -= is_large
-            share.drop(page_bytes if is_kept else 0)
+            share.release_cached(page_bytes if is_kept else 0)
             share.expect_pages(keys / page_keys)
         if probe is not query and keys <= page_keys:  # so it needs no permit after all
             limit = min(limit or query.scan_max, query.scan_max)

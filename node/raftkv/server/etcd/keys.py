@@ -177,7 +177,7 @@ class Keys:
     ) -> None:
         """Send a large value, or read it again later if there is no memory for it now."""
         with self._share_of(call) as share:
-            if not share.try_hold(size_of(parts)):
+            if not share.try_reserve_result(size_of(parts)):
                 parts.clear()
                 await share.wait()
                 how = HowToRead(Consistency.LOCAL, 0, self._etcd.timeout_of(call))
@@ -237,7 +237,7 @@ class Keys:
         share.mark_stream()
         while True:
             page = (await service.first_page(scan, limit, how, caller, share)).found
-            if share.has_permit or share.try_hold(page.size_bytes):
+            if share.has_permit or share.try_reserve_result(page.size_bytes):
                 break
             page = Page(0)  # it must hold nothing while it waits
             await share.wait()

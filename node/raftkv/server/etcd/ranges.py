@@ -52,7 +52,7 @@ class _Measured:
     position: bytes | list[bytes] | None
     count: int
     size: int
-    chunk: bytes | None = None  # None if it is not kept in memory
+    chunk: bytes | None = None  # None if it is not cached
 
     @property
     def held_bytes(self) -> int:
@@ -71,23 +71,23 @@ class _Items:
         self._number = number
         self._share = share
         self._pages: deque[_Measured] = deque()
-        self._kept: deque[_Measured] = deque()
+        self._cached: deque[_Measured] = deque()
 
-    def give_back(self, size_bytes: int) -> int:
-        """Drop kept pages of about this size, starting with the last. Return their size."""
-        given_bytes = 0
-        while self._kept and given_bytes < size_bytes:
-            page = self._kept.pop()
-            page.chunk, given_bytes = None, given_bytes + page.size
-        return given_bytes
+    def evict(self, size_bytes: int) -> int:
+        """Drop cached pages of about this size, starting with the last. Return their size."""
+        evicted_bytes = 0
+        while self._cached and evicted_bytes < size_bytes:
+            page = self._cached.pop()
+            page.chunk, evicted_bytes = None, evicted_bytes + page.size
+        return evicted_bytes
 
     def add(self, position: bytes | list[bytes] | None, count: int, chunk: bytes) -> None:
         self._pages.append(page := _Measured(position, count, len(chunk)))
         self.size += page.size
         self.held_bytes += page.held_bytes
-        if self._share.keep(page.size):
+        if self._share.try_cache(page.size):
             page.chunk = chunk
-            self._kept.append(page)
+            self._cached.append(page)
 
     async def next_part(self) -> bytes | None:
         """Remove the first page that has not been sent, and return it."""
@@ -97,7 +97,7 @@ class _Items:
         self.held_bytes -= page.held_bytes
         if page.chunk is None:
             return await self._read_again(page)
-        self._share.drop(self._kept.popleft().size)
+        self._share.release_cached(self._cached.popleft().size)
         return page.chunk
 
     async def _read_again(self, measured: _Measured) -> bytes:
@@ -174,7 +174,7 @@ class Ranges:
                 chunk = encode_items(number, found)
             else:
                 chunk, has_more = encode_packed(number, first.packed), False
-            if share.try_hold(len(chunk)):
+            if share.try_reserve_result(len(chunk)):
                 total = await service.counts.total(scan, first, first.count, share=share)
                 return Selection(first.revision, [chunk], total, has_more or total > first.count)
             chunk, found, first = b"", (), Page(0)  # it must hold nothing while it waits
@@ -183,7 +183,7 @@ class Ranges:
     async def _measure(
         self, scan: Range, first: Page, limit: int, number: int, share: Share
     ) -> Selection:
-        """Read and encode all pages, and keep those for which there is memory."""
+        """Read and encode all pages, and cache those for which there is memory."""
         service, fixed = self._service, replace(scan, revision=first.revision, is_continued=True)
         items, count, position = _Items(service, fixed, number, share), 0, None
         async for page in service.pages(scan, first, limit, share):
@@ -215,7 +215,7 @@ class Ranges:
             run_bytes = sum(len(item.key) + len(item.value) + _SORTED_ITEM_BYTES for item in run)
             if (runs_bytes := runs_bytes + run_bytes) > bytes_max:
                 raise EtcdError(errors.sort_too_large(bytes_max))
-            await share.hold(run_bytes)
+            await share.reserve_result(run_bytes)
         # Each item is freed as soon as it has been encoded.
         merged = heapq.merge(*map(_drained, runs), key=order, reverse=is_reverse)
         chosen: Iterator[Item] = islice(merged, query.limit or None)
@@ -226,7 +226,7 @@ class Ranges:
         needs_values = query.with_values and not scan.with_values
         async for batch in self._batches(chosen, fixed, share, needs_values=needs_values):
             values_bytes = 0 if needs_values else sum(len(item.value) for item in batch)
-            share.let_go(values_bytes + len(batch) * (_SORTED_ITEM_BYTES - _KEY_BYTES))
+            share.release_result(values_bytes + len(batch) * (_SORTED_ITEM_BYTES - _KEY_BYTES))
             items.add([item.key for item in batch], len(batch), encode_items(number, batch))
             if items.size > bytes_max:
                 raise EtcdError(errors.sort_too_large(bytes_max))
@@ -336,13 +336,13 @@ async def send_parts(call: Call, parts: Parts, share: Share) -> None:
         call.respond(b"".join(cast("list[bytes]", parts)))
         return
 
-    def give_back(size_bytes: int) -> int:
-        given_bytes = 0
+    def evict(size_bytes: int) -> int:
+        evicted_bytes = 0
         for items in reversed(ranges):
-            given_bytes += items.give_back(size_bytes - given_bytes)
-        return given_bytes
+            evicted_bytes += items.evict(size_bytes - evicted_bytes)
+        return evicted_bytes
 
-    share.on_give_back = give_back
+    share.on_evict = evict
     held_bytes = size - sum(items.size - items.held_bytes for items in ranges)
     call.start_message(size)
     parts.reverse()

@@ -195,7 +195,7 @@ class Call(ABC):
         """Record that ``size`` of the `unsent_bytes` have gone to the client."""
         self.unsent_bytes -= size
         if self._reader is not None:
-            self._reader.hear()
+            self._reader.note_progress()
         if self._drained is not None and self.unsent_bytes <= self.unsent_bytes_max:
             self._drained.set()
             self._drained = None

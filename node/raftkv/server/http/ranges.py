@@ -186,8 +186,8 @@ async def _fill_page(
     pages, count, size = [page], page.count, 0
     while page.resume is not None and count < first.limit:
         size += page.size_bytes
-        extra_bytes = size + _ITEM_BYTES * count - READ_BYTES - share.kept_bytes
-        if size >= PAGE_BYTES_MAX or (extra_bytes > 0 and not share.keep(extra_bytes)):
+        extra_bytes = size + _ITEM_BYTES * count - READ_BYTES - share.cached_bytes
+        if size >= PAGE_BYTES_MAX or (extra_bytes > 0 and not share.try_cache(extra_bytes)):
             break
         await share.take_permit()
         left = first.limit - count

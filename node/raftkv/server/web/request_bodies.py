@@ -112,7 +112,8 @@ class BodyReader:
 
     async def _wait_for_memory(self, size_bytes: int, timeout: asyncio.Timeout) -> None:
         share = self._open_share()
-        if share.try_read_on(self._received_bytes, size_bytes, self._settings.body_seconds_max):
+        seconds = self._settings.body_seconds_max
+        if share.may_continue_upload(self._received_bytes, size_bytes, seconds):
             return
         share.receive(min(size_bytes, self._received_bytes + _READ_AHEAD_BYTES))
         timeout.reschedule(None)

@@ -336,7 +336,7 @@ class FastConnection(asyncio.Protocol):
     def _is_admitted(self, exchange: Exchange, share: Share) -> bool:
         if self._missing:
             seconds = self._server.settings.body_seconds_max
-            return share.try_read_on(len(self._body), exchange.body_bytes, seconds)
+            return share.may_continue_upload(len(self._body), exchange.body_bytes, seconds)
         share.receive(len(self._body))
         exchange.left_seconds = share.left_seconds
         return share.try_permit()
