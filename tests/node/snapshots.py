@@ -19,7 +19,7 @@ NEVER = Climate(Weather(), log_bytes_max=20_000)
 
 def snapshots_of(machine: Machine) -> Snapshots:
     assert machine.process is not None
-    return machine.process.node.snapshots
+    return machine.process.node.parts.snapshots
 
 
 def applied_of(script: Script, machine: Machine) -> int:

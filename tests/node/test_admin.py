@@ -144,7 +144,7 @@ def test_forwarded_request_is_unknown_when_the_link_breaks() -> None:
 
 def _orders(machine: Machine) -> AdminRequests:
     assert machine.process is not None
-    return machine.process.node.admin
+    return machine.process.node.parts.admin
 
 
 def test_request_without_a_leader_is_not_carried_out() -> None:

@@ -65,7 +65,7 @@ def test_the_log_is_not_kept_at_the_cost_of_the_volume(monkeypatch):
     monkeypatch.setattr(catch_up, "_WINDOW_BYTES", 20_000)
     script, leader, follower = hang_during_the_install(TINY)
     kept = len(files_in(leader, "wal"))
-    space = leader.process.node.space
+    space = leader.process.node.parts.space
     monkeypatch.setattr(space, "check", lambda *_: None)
     snapshots_of(leader).may_keep_log = False
     script.until(lambda: len(files_in(leader, "wal")) < kept - 3, "the kept segments to go")

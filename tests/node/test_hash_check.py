@@ -79,7 +79,7 @@ def test_a_difference_is_shown() -> None:
     alone = Alone()
     own_id = status_of(alone.node, 0.0).member_id
     assert not any(member.diverged for member in cluster_of(alone.node, 0.0).members)
-    check = alone.node.hash_check
+    check = alone.node.parts.hash_check
     store: Any = FakeStore((1024, b"a"))
     check.received(store, own_id, StateHash(1024, b"x", is_response=True))
     assert status_of(alone.node, 0.0).hash_mismatches == 1

@@ -156,7 +156,7 @@ def test_long_keys_wait_for_the_command_level():
 
 def test_long_key_is_refused_near_its_deadline_if_the_level_is_not_raised():
     alone = Stepped()
-    while not alone.node.reads.is_caught_up:
+    while not alone.node.parts.reads.is_caught_up:
         alone.tick()
     alone.write(1, Put(LONG_KEY, b"v"), seconds=0.25 + 1.5 * SETTINGS.tick_seconds)
     alone.tick()

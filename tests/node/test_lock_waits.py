@@ -328,7 +328,7 @@ def _has_places(script: Script, machines: list[Machine], count: int) -> bool:
     return all(
         _waiting(script, machine) == count
         and machine.process is not None
-        and not machine.process.node.writes.pending.has_any
+        and not machine.process.node.parts.writes.pending.has_any
         for machine in machines
     )
 

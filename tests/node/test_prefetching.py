@@ -183,7 +183,7 @@ def test_a_read_can_expire_or_be_canceled_during_its_prefetch(cold):
     assert {id_: reply.code for id_, reply in cold.replies.items()} == {
         REQUEST: FailureCode.DEADLINE
     }
-    assert cold.node.reads.count == 0
+    assert cold.node.parts.reads.count == 0
 
 
 def test_a_prefetch_that_never_ends_only_delays_a_write(cold):

@@ -35,7 +35,7 @@ def test_a_backup_download_does_not_lower_the_capacity(sparse):
     alone.settle()
     # The removed file is neither free space nor among the node's files.
     alone.handle(VolumeMeasured(100 * MIB, 90 * MIB - downloaded_bytes, 10 * MIB))
-    assert max(alone.node.space._usable) == 100 * MIB
+    assert max(alone.node.parts.space._usable) == 100 * MIB
 
 
 @pytest.fixture
@@ -81,7 +81,7 @@ def test_the_space_of_a_replaced_snapshot_is_used_only_once_it_is_measured(
     alone.settle()
     alone.write(101, Delete(b"k0"))
     alone.handle(VolumeMeasured(100 * MIB, 40 * MIB, 50 * MIB), SnapshotRequest(102))
-    while not alone.node.snapshots.allocated_bytes:
+    while not alone.node.parts.snapshots.allocated_bytes:
         alone.complete()
     if is_measured_meanwhile:
         alone.handle(VolumeMeasured(100 * MIB, 28 * MIB, 62 * MIB))
@@ -89,8 +89,8 @@ def test_the_space_of_a_replaced_snapshot_is_used_only_once_it_is_measured(
     alone.settle()
     alone.tick()
     assert isinstance(alone.replies[102], SnapshotTaken)
-    assert alone.node.space.free_bytes <= 28 * MIB
-    assert not alone.node.space.reclaiming.is_running
+    assert alone.node.parts.space.free_bytes <= 28 * MIB
+    assert not alone.node.parts.space.reclaiming.is_running
     assert 103 not in alone.replies
 
     alone.handle(VolumeMeasured(100 * MIB, 40 * MIB, 50 * MIB))
@@ -108,7 +108,7 @@ def test_entries_wait_for_the_copy_if_the_volume_is_nearly_full(sparse, free_meb
     alone.tick()
     alone.write(101, Delete(b"k0"))
     assert (101 not in alone.replies) == waits
-    assert not alone.node.applying.can_continue, "waiting must not keep the loop busy"
+    assert not alone.node.parts.applying.can_continue, "waiting must not keep the loop busy"
     alone.waiting.append(copying)
     alone.settle()
     alone.tick()
@@ -119,10 +119,10 @@ def test_entries_wait_for_the_copy_if_the_volume_is_nearly_full(sparse, free_meb
 def test_a_lagging_member_on_a_small_volume_copies_before_it_applies(sparse, free_mebibytes, waits):
     alone, _ = sparse
     alone.handle(SnapshotRequest(100))
-    alone.node.health.is_lagging = True
+    alone.node.parts.health.is_lagging = True
     alone.handle(VolumeMeasured((free_mebibytes + 10) * MIB, free_mebibytes * MIB, 0))
-    assert not alone.node.space.is_tight
-    assert alone.node.applying.is_held == waits
+    assert not alone.node.parts.space.is_tight
+    assert alone.node.parts.applying.is_held == waits
 
 
 def test_defragment_shrinks_the_file_and_keeps_concurrent_writes(sparse):
@@ -167,7 +167,7 @@ def long_keys(empty):
 
 def run_on_a_volume(alone, total_mebibytes, free_mebibytes):
     """Let three seconds pass on a volume without other files."""
-    space = alone.node.space
+    space = alone.node.parts.space
     space._settings = replace(space._settings, segment_bytes=64 << 10, snapshot_bytes_min=64 * MIB)
     total_bytes, free_bytes = total_mebibytes * MIB, free_mebibytes * MIB
     until = alone.now + 3
@@ -179,20 +179,20 @@ def run_on_a_volume(alone, total_mebibytes, free_mebibytes):
 def test_a_lagging_member_postpones_the_rewrite_of_a_sparse_store(sparse, monkeypatch):
     alone, _ = sparse
     with monkeypatch.context() as patch:
-        patch.setattr(type(alone.node.health), "slow_tick", lambda *_: None)
-        alone.node.health.is_lagging = True
+        patch.setattr(type(alone.node.parts.health), "slow_tick", lambda *_: None)
+        alone.node.parts.health.is_lagging = True
         for _ in range(7):
             run_on_a_volume(alone, 1000, 900)
-    assert alone.node.space.reclaiming.count == 0
+    assert alone.node.parts.space.reclaiming.count == 0
     run_on_a_volume(alone, 1000, 900)
-    assert alone.node.space.reclaiming.count == 1
+    assert alone.node.parts.space.reclaiming.count == 1
 
 
 @pytest.mark.parametrize("cause", ["snapshot", "delete", "request", "abandoned request"])
 def test_a_snapshot_follows_a_rewrite_unless_it_would_only_grow_the_file_again(start, cause):
     script = start()
     script.volumes.size_bytes[script.first] = 4 * VOLUME_BYTES
-    engine, snapshots = store(script.first).engine, node(script.first).snapshots
+    engine, snapshots = store(script.first).engine, node(script.first).parts.snapshots
     assert all(script.put(number) for number in range(10))
     with closing(engine.start_copy()):
         for _ in range(30):
@@ -201,7 +201,7 @@ def test_a_snapshot_follows_a_rewrite_unless_it_would_only_grow_the_file_again(s
             script.wait(0.1)
             engine.commit()
     script.call(script.first, lambda request, _: SnapshotRequest(request))
-    made_count, space = snapshots.made_count, node(script.first).space
+    made_count, space = snapshots.made_count, node(script.first).parts.space
     assert script.put(0)
     if cause == "delete":
         script.delete_all()
@@ -219,7 +219,7 @@ def test_a_snapshot_follows_a_rewrite_unless_it_would_only_grow_the_file_again(s
 def test_a_rewrite_also_frees_the_log_that_was_written_during_the_last_snapshot(start, monkeypatch):
     script = start()
     script.volumes.size_bytes[script.first] = 4 * VOLUME_BYTES
-    core, snapshots = node(script.first).core, node(script.first).snapshots
+    core, snapshots = node(script.first).core, node(script.first).parts.snapshots
     assert all(script.put(number) for number in range(10))
     submit, held = script.cluster._submit, []
     with monkeypatch.context() as patch:
@@ -231,18 +231,18 @@ def test_a_rewrite_also_frees_the_log_that_was_written_during_the_last_snapshot(
     script.apply(Compact(core.store.revision))
     submit(*held.pop())
     script.wait(20.0)
-    assert (node(script.first).space.reclaiming.count, snapshots.made_count) == (1, 2)
+    assert (node(script.first).parts.space.reclaiming.count, snapshots.made_count) == (1, 2)
 
 
 def test_a_tight_volume_gets_a_snapshot_only_if_that_frees_space(long_keys):
-    alone, space = long_keys, long_keys.node.space
+    alone, space = long_keys, long_keys.node.parts.space
     space._rewrite_not_before = float("inf")  # a snapshot would follow it
     run_on_a_volume(alone, 200, 24)
-    assert (space.is_tight, alone.node.snapshots.made_count) == (True, 0)
+    assert (space.is_tight, alone.node.parts.snapshots.made_count) == (True, 0)
     for number in range(101, 121):  # these fill only the log
         alone.write(number, Put(b"absent", bytes(200_000), Condition(exists=True)))
     run_on_a_volume(alone, 200, 24)
-    assert alone.node.snapshots.made_count == 1
+    assert alone.node.parts.snapshots.made_count == 1
 
 
 @pytest.mark.parametrize(("free_mebibytes", "is_compacted"), [(2, True), (4, False)])
@@ -259,7 +259,7 @@ def test_history_ends_if_it_keeps_a_sparse_store_from_being_rewritten(
 
 def test_a_large_delete_ends_a_rewrite_that_nobody_asked_for(long_keys):
     alone = long_keys
-    alone.node.space._start_rewrite(alone.node.core)
+    alone.node.parts.space._start_rewrite(alone.node.core)
     alone.write(101, DeleteRange(b"k", b"l", 1000))
     assert alone.store.rewrite is not None
     for _ in range(10):
@@ -352,7 +352,7 @@ def test_a_small_store_is_rewritten_in_the_last_free_space(sparse):
         alone.handle(VolumeMeasured(100 * MIB, SETTINGS.segment_bytes, 99 * MIB))
         alone.tick()
     assert alone.store.engine.size_bytes() < MIB
-    assert alone.node.snapshots.made_count == 1
+    assert alone.node.parts.snapshots.made_count == 1
 
 
 def test_the_log_continues_in_less_space_than_a_segment():

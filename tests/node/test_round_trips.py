@@ -34,5 +34,5 @@ def test_an_idle_leader_reports_the_delay_of_its_links(seconds):
     script = Script(1, 3, Climate(weather))
     leader = script.elected(script.voters)
     script.world.run_until(script.world.now + 2)
-    measured = list(leader.process.node.round_trips.seconds.values())
+    measured = list(leader.process.node.turn.round_trips.seconds.values())
     assert measured == [pytest.approx(seconds, rel=0.1, abs=0.002)] * 2

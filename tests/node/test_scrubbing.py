@@ -56,7 +56,7 @@ def test_scrubber_replaces_a_damaged_snapshot_file(has_later_writes, monkeypatch
         alone.write(3, Put(b"k", b"later"))
     for _ in range(100):
         alone.tick()
-    snapshots = alone.node.snapshots
+    snapshots = alone.node.parts.snapshots
     assert (snapshots.made_count, snapshots.last_refusal, alone.stops()) == (2, "", [])
     name = snapshots.newest.name
     assert [p for p in alone.disk.paths() if p.startswith(SNAPSHOTS)] == [f"{SNAPSHOTS}/{name}"]

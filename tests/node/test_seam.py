@@ -106,7 +106,7 @@ def first_turns(seed: int) -> tuple[int, int, list[Effect]]:
         asked = list(node.handle(done, 0.0)) if done else []
         effects += asked
     assert node.identity is not None
-    return node.identity.member_id, node.writes._incarnation, effects
+    return node.identity.member_id, node.parts.writes._incarnation, effects
 
 
 def test_ids_and_nonces_come_from_the_injected_random() -> None:

@@ -370,7 +370,7 @@ def test_backup_that_is_canceled_at_any_moment_frees_its_slot() -> None:
             script.world.step()
         script.cluster.deliver(machine, machine.process, CancelRequest(request))
     assert all(isinstance(result, BackupOpened) for result in results)
-    backups = machine.process.node.snapshots.backups
+    backups = machine.process.node.parts.snapshots.backups
     script.until(lambda: not backups.bytes_besides(None), "all files are closed")
 
 

@@ -48,7 +48,7 @@ def test_writes_stop_before_the_volume_is_full_and_the_rest_continues(start, siz
     (machine,) = script.voters
     script.fill(*sizes)
     assert VOLUME_BYTES / 6 < store(machine).engine.used_bytes() < VOLUME_BYTES / 4
-    assert store(machine).logical_bytes > 0.9 * node(machine).writes.quota.verdict.limit_bytes
+    assert store(machine).logical_bytes > 0.9 * node(machine).parts.writes.quota.verdict.limit_bytes
     script.wait(1.0)
     assert problems(machine) == ["DiskFull"]
     assert isinstance(script.call(machine, lambda rid, _: SnapshotRequest(rid)), SnapshotTaken)
@@ -61,7 +61,7 @@ def test_the_log_stays_within_the_volume_whatever_its_setting_is(start):
     script = start()
     for number in range(400):  # more than the volume holds
         assert script.put(number % 10, 16, 99_000)
-    assert node(script.first).snapshots.made_count > 5
+    assert node(script.first).parts.snapshots.made_count > 5
 
 
 @pytest.mark.long
@@ -92,8 +92,8 @@ def test_a_full_follower_stops_applying_before_its_last_megabytes(start, role, a
     assert all(script.put(number, 16, 99_000) for number in range(20))
     script.volumes.fill(full, budget.COMMIT_BYTES + MIB)
     script.wait(0.5)
-    assert not node(full).supervisor.takes_entries
-    assert node(full).applying.is_held != applies
+    assert not node(full).parts.supervisor.takes_entries
+    assert node(full).parts.applying.is_held != applies
 
 
 @pytest.mark.parametrize(("seconds", "applies"), [(0.5, False), (6.0, True)])
@@ -110,7 +110,9 @@ def test_a_follower_keeps_its_last_megabytes_until_writes_are_refused(start, sec
     assert not isinstance(script.apply(Delete(b"k00000/000".ljust(16))), Failure)
     script.wait(0.5)
     assert store(full).key_count == 20 - applies
-    assert not node(other).supervisor.takes_entries, "the store's next commit needs that space"
+    assert not node(other).parts.supervisor.takes_entries, (
+        "the store's next commit needs that space"
+    )
 
 
 def test_a_slow_follower_does_not_fill_its_volume_with_unapplied_entries(start):
@@ -118,16 +120,16 @@ def test_a_slow_follower_does_not_fill_its_volume_with_unapplied_entries(start):
     slow = script.followers[0]
     assert all(script.put(number, 16, 99_000) for number in range(20))
     script.wait(1.0)
-    node(slow).applying._is_prefetching = True  # it waits for its disk
+    node(slow).parts.applying._is_prefetching = True  # it waits for its disk
     assert all(script.put(number % 20, 16, 99_000) for number in range(120))
     assert node(slow).core.wal.bytes_from(store(slow).applied_index) < VOLUME_BYTES // 8
-    node(slow).applying._is_prefetching = False
+    node(slow).parts.applying._is_prefetching = False
     script.until(lambda: store(slow).revision == store(script.first).revision, "it to catch up")
 
 
 def test_entries_that_were_unapplied_at_the_last_snapshot_count_toward_the_next(start):
     script = start()
-    space, wal = node(script.first).space, node(script.first).core.wal
+    space, wal = node(script.first).parts.space, node(script.first).core.wal
     space._settings = replace(space._settings, snapshot_bytes_min=MIB)
     base_index = wal.base_index
     for _ in range(40):
@@ -145,7 +147,7 @@ def test_a_slow_snapshot_postpones_the_next_within_bounds(
     start, snapshot_seconds, log_share, is_postponed
 ):
     script = start()
-    space, snapshots = node(script.first).space, node(script.first).snapshots
+    space, snapshots = node(script.first).parts.space, node(script.first).parts.snapshots
     for number in range(20):
         assert script.put(number, 16, 99_000)
     script.call(script.first, lambda request, _: SnapshotRequest(request))
@@ -166,7 +168,7 @@ def test_a_member_that_is_short_of_space_is_no_spare(start):
     script.volumes.fill(short, 64 * MIB)
     for free_mib in range(63, 0, -1):
         script.wait(0.5)
-        if node(short).space.volume.pressure >= Pressure.SHORT:
+        if node(short).parts.space.volume.pressure >= Pressure.SHORT:
             break
         assert cluster_of(node(script.leader()), script.world.now).fault_tolerance == 1
         script.volumes.fill(short, free_mib * MIB)
@@ -232,7 +234,7 @@ def test_deleted_keys_are_compacted_even_if_the_volume_is_short_of_space(start):
     assert isinstance(script.call(script.first, lambda rid, _: SnapshotRequest(rid)), SnapshotTaken)
     script.volumes.size_bytes[script.first] = int(0.6 * VOLUME_BYTES)
     script.wait(10.0)
-    assert node(script.first).writes.quota.verdict.limit_bytes == 0
+    assert node(script.first).parts.writes.quota.verdict.limit_bytes == 0
     script.apply(DeleteRange(b"k%05d" % (written // 8), b"l", 0xFFFF))
     script.wait(10.0)
     assert script.put(0)
@@ -271,10 +273,10 @@ def test_a_small_volume_does_not_lower_the_default_quota(start):
     script = start(3)
     for machine in script.voters:
         settings = replace(node(machine).settings, quota_follows_volume=True)
-        node(machine).space._settings = node(machine).supervisor._settings = settings
+        node(machine).parts.space._settings = node(machine).parts.supervisor._settings = settings
     script.volumes.size_bytes[script.followers[0]] = 1024 * MIB
     script.wait(0.5)
-    assert node(script.first).space.quota_bytes == MIB
+    assert node(script.first).parts.space.quota_bytes == MIB
     assert all(script.put(number) for number in range(15))
 
 
@@ -298,7 +300,7 @@ def test_members_give_space_back_by_themselves_one_at_a_time(start):
     def count_busy(*_):
         nodes = map(node, script.voters)
         busy_counts.add(
-            sum(n.snapshots.is_creating or n.space.reclaiming.is_running for n in nodes)
+            sum(n.parts.snapshots.is_creating or n.parts.space.reclaiming.is_running for n in nodes)
         )
 
     script.cluster.on_turn = count_busy
@@ -323,14 +325,14 @@ def behind(start):
     script.call(script.first, lambda request, _: SnapshotRequest(request))
     script.wait(1.0)
     message = SnapshotOffer(
-        1, script.raft(script.first).term, 0, node(script.first).snapshots.newest
+        1, script.raft(script.first).term, 0, node(script.first).parts.snapshots.newest
     )
 
     def offer():
-        node(follower).snapshots.on_message(
+        node(follower).parts.snapshots.on_message(
             node(follower).core, script.raft(script.first).id, message
         )
-        return node(follower).snapshots._incoming is not None
+        return node(follower).parts.snapshots._incoming is not None
 
     return script, follower, offer
 
@@ -339,7 +341,7 @@ def behind(start):
 def test_a_download_waits_for_another_copy_of_the_store(behind, request_type):
     script, follower, offer = behind
     results = script.ask(follower, lambda request, _: request_type(request))
-    while not (store(follower).rewrite or node(follower).snapshots.is_creating):
+    while not (store(follower).rewrite or node(follower).parts.snapshots.is_creating):
         assert not results
         script.wait(0.0001)
     assert not offer()
@@ -358,12 +360,12 @@ def test_a_rewrite_waits_for_a_download_until_the_leader_is_silent(behind):
 
 def test_the_default_quota_follows_a_grown_volume():
     alone = Stepped()
-    space = alone.node.space
+    space = alone.node.parts.space
     space._settings = replace(space._settings, quota_follows_volume=True)
     for total_bytes, quota_bytes in ((1024 * MIB, 206 * MIB), (2048 * MIB, 462 * MIB)):
         alone.handle(VolumeMeasured(total_bytes, total_bytes, 0))
         alone.tick()
-        assert alone.node.writes.quota.quota_bytes == quota_bytes
+        assert alone.node.parts.writes.quota.quota_bytes == quota_bytes
 
 
 @pytest.mark.parametrize("mebibytes", [256, 1024, 2048, 100_000])

@@ -75,7 +75,7 @@ def test_follower_repeats_its_read_index_when_the_link_to_the_leader_comes_up() 
     node.handle(PeerUp(LEADER))
     (request,) = [message for message in node.sent if isinstance(message, ReadIndex)]
     node.hear(ReadIndexResp(LEADER, node.id, 1, request.context, 1))
-    assert node.node.reads.barrier_index == 1
+    assert node.node.parts.reads.barrier_index == 1
 
 
 def test_missed_ticks_do_not_bring_a_follower_closer_to_an_election() -> None:
@@ -93,7 +93,7 @@ def test_a_busy_leader_sends_heartbeats_with_each_late_tick() -> None:
     node, raft = leader.process.node, script.raft(leader)
 
     def heartbeats(tick):
-        frames = (each.frame for each in node.handle([tick], node._now) if type(each) is Send)
+        frames = (each.frame for each in node.handle([tick], node.turn.now) if type(each) is Send)
         return sum(type(message) is Heartbeat for frame in frames for message in frame.messages)
 
     assert sum(heartbeats(Tick()) for _ in range(raft.config.heartbeat_ticks)) == 2
@@ -266,7 +266,7 @@ def test_response_to_a_forwarded_write_does_not_carry_the_commit_notice():
         deliver(machine, process, event)
 
     script.cluster.deliver = watch
-    notices = leader.process.node._commit_notices
+    notices = leader.process.node.turn.commit_notices
     notices._is_worth_waiting, notices._due_at = True, None  # as after a series of writes
     script.write(follower)
     index = script.raft(leader).last_index + 1

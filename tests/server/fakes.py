@@ -74,10 +74,11 @@ class FakeNode:
     patient: Sequence[Event] = ()
     sleeps: int = 0
     is_closed: bool = False
-    applying: SimpleNamespace = field(default_factory=SimpleNamespace)
     core: None = None  # as during recovery
-    health = SimpleNamespace(problem=None)
-    writes = SimpleNamespace(quota=Quota(NodeSettings("n1", "n1:1", "http://n1", "0")))
+    parts = SimpleNamespace(
+        health=SimpleNamespace(problem=None),
+        writes=SimpleNamespace(quota=Quota(NodeSettings("n1", "n1:1", "http://n1", "0"))),
+    )
     settings: NodeSettings = field(
         default_factory=lambda: NodeSettings("n1", "n1:1", "http://n1", "0")
     )

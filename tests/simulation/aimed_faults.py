@@ -66,7 +66,7 @@ class AimedFaults:
 
     def after_turn(self, machine: Machine, process: Process) -> None:
         """Call this after every turn of a node."""
-        snapshots = process.node.snapshots
+        snapshots = process.node.parts.snapshots
         if not snapshots.is_installing and not snapshots.is_creating:
             self._amid_a_snapshot.discard(machine)
         elif machine not in self._amid_a_snapshot:

@@ -160,7 +160,7 @@ class Invariants:
         paths = machine.disk.paths()
         snapshots = [path for path in paths if path.startswith("snapshots/")]
         segments = [path for path in paths if path.startswith("wal/")]
-        pending = process.node.reads.count + len(process.node.writes)
+        pending = process.node.parts.reads.count + len(process.node.parts.writes)
         if len(snapshots) > SNAPSHOT_FILES_MAX or len(segments) > SEGMENT_FILES_MAX:
             raise InvariantError(f"bounds: {machine.name} holds {snapshots} and {segments}")
         if pending > PENDING_MAX:

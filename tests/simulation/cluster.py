@@ -277,7 +277,7 @@ class Cluster:
 
     def note_reached(self, process: Process) -> None:
         """Collect the counters of a process that has ended."""
-        snapshots = process.node.snapshots
+        snapshots = process.node.parts.snapshots
         self.reached["snapshot made"] += snapshots.made_count
         self.reached["snapshot installed"] += snapshots.installed_count
 
@@ -459,7 +459,7 @@ class Cluster:
 
     def _note_crash(self, process: Process, ops: DiskOps) -> None:
         """Record what the process was doing when it crashed in a disk operation."""
-        core, snapshots = process.node.core, process.node.snapshots
+        core, snapshots = process.node.core, process.node.parts.snapshots
         if core is None:
             self.reached["crash in recovery"] += 1
         elif snapshots.is_installing:

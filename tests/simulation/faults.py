@@ -219,7 +219,7 @@ class Faults:
             not self._turn_crash
             or self.is_over
             or process is None
-            or not process.node.applying.waiting
+            or not process.node.parts.applying.waiting
             or random.random() >= self._turn_crash
         ):
             return False

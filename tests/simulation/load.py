@@ -38,7 +38,7 @@ def problem_codes(machine: Machine) -> set[str]:
 def is_ready(machine: Machine) -> bool:
     """Return what `/readyz` says."""
     node = machine.process.node
-    status = status_of(node, node._now)
+    status = status_of(node, node.turn.now)
     return not serving_of(Facts(status, status.seconds_since_leader or 0.0)).failed_checks
 
 

@@ -82,7 +82,7 @@ def acknowledged_before_fsync() -> Iterator[None]:
 
     def start_write(self: Node, core: Core, write: Write) -> None:
         for message in write.messages:
-            self._send(message.receiver, message)
+            self.turn.send(message.receiver, message)
         original(self, core, Write(write.number, write.hard_state, write.entries, []))
 
     with patch.object(Node, "_start_write", start_write):

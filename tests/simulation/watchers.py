@@ -102,7 +102,7 @@ class Watchers:
         """Return whether all reading watchers are at ``revision``, and writers are not slowed."""
         servers = [server for server in self._servers.values() if server.is_running]
         return all(w.is_stalled or w.after == revision for w in self._watchers) and not any(
-            server.process.node.writes.is_slowed for server in servers
+            server.process.node.parts.writes.is_slowed for server in servers
         )
 
     def check(self) -> None:

@@ -72,12 +72,14 @@ THE LAYERS
 Each imports only those below it, which `make lint` checks.
 
     status      what the node reports about itself
-    node        the turn
+    node        the steps of a turn
+    parts       what the node consists of, and how that is connected
     supervisor  acts on the verdicts on space and health
     applying    when committed entries are applied
     requests/   reads, writes and admin requests, until they have a response
     space/      the quota and the volume
     snapshots/  taking them, and catching a follower up
+    turn        the time and the effects of the current turn
     cluster/    joining, reports, health and upgrades
     replica/    the log and the store: opening, disk tasks, verifying
     events, messages, settings and other plain values

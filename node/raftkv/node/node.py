@@ -1,8 +1,8 @@
 """A complete node without asyncio or I/O: it consumes events and produces effects.
 
-This class sequences the consensus core, the write-ahead log and the state machine, and leaves all
-other decisions to them. The asyncio driver (`raftkv.server.driver`) or the simulation calls
-`handle` once per event-loop turn, with all inputs of that turn:
+This class sequences the consensus core, the write-ahead log, the state machine and the other
+`parts`, and leaves all decisions to them. The asyncio driver (`raftkv.server.driver`) or the
+simulation calls `handle` once per event-loop turn, with all inputs of that turn:
 
     1. Process every event: step messages, queue requests, resume disk tasks.
     2. Propose (leader) or forward (follower) the held writes, and request a read index.
@@ -24,22 +24,14 @@ from raftkv.kv.listing import find_lock
 from raftkv.kv.store import Store, StoreError
 from raftkv.kv.users import Users
 from raftkv.node import events
-from raftkv.node.applying import Applying
-from raftkv.node.cluster.bootstrap import Joining
-from raftkv.node.cluster.outbox import CommitNotices, Outbox, RoundTrips
-from raftkv.node.cluster.reports import Reports
-from raftkv.node.cluster.versions import Versions
 from raftkv.node.events import (
     Advanced,
     Continue,
     Effect,
     HistoryCompacted,
     PeersChanged,
-    Reply,
-    Result,
     RoleChanged,
     Stop,
-    SubmitDisk,
     UsersKnown,
 )
 from raftkv.node.messages import (
@@ -51,30 +43,19 @@ from raftkv.node.messages import (
     ForwardWrites,
     Level,
     PeerFrame,
-    PeerMessage,
     Report,
     ReportRequest,
-    RequestId,
     SnapshotOffer,
     SpaceReport,
     SpaceTurn,
     StateHash,
 )
-from raftkv.node.replica.disk_tasks import DiskTasks, WalWrites
-from raftkv.node.replica.hash_check import HashCheck
+from raftkv.node.parts import Parts
 from raftkv.node.replica.opening import Core, open_store
-from raftkv.node.replica.prefetches import Prefetches
-from raftkv.node.replica.scrubber import Scrubber
-from raftkv.node.requests.admin import AdminRequests, HandOver
 from raftkv.node.requests.pending import NO_CLUSTER, NO_LEADER
-from raftkv.node.requests.reads import Reads
-from raftkv.node.requests.writes import Writes
 from raftkv.node.settings import NodeSettings
-from raftkv.node.snapshots.lifecycle import Snapshots
-from raftkv.node.space.housekeeping import Space
-from raftkv.node.space.reclaiming import Reclaiming
-from raftkv.node.supervisor import Supervisor
 from raftkv.node.tuning import IDLE_SECONDS, SLOW_TICK_SECONDS
+from raftkv.node.turn import Turn
 from raftkv.node.waits import Wait
 from raftkv.raft import (
     Append,
@@ -102,88 +83,20 @@ class Node:
     """One node. Call all methods from one thread, with a monotonic ``now``."""
 
     __slots__ = (
-        "_commit_notices", "_disk", "_effects", "_engine_factory", "_handlers", "_is_tick_taken",
-        "_joining", "_now", "_outbox", "_prefetches", "_reported_revision", "_reported_users",
-        "_rng", "_scrubber", "_slow_tick_at", "_submissions", "_waiting_at", "_wal_writes",
-        "admin", "applying", "core", "frames_dropped", "hand_over", "hash_check", "health",
-        "in_cluster_since", "is_stopped", "leader_seen_at", "reads", "reports", "round_trips",
-        "settings", "snapshots", "space", "supervisor", "versions", "waited_seconds", "writes",
+        "_engine_factory", "_handlers", "_is_tick_taken", "_reported_revision", "_reported_users",
+        "_rng", "_slow_tick_at", "_waiting_at", "core", "frames_dropped", "in_cluster_since",
+        "is_stopped", "leader_seen_at", "parts", "settings", "turn", "waited_seconds",
     )  # fmt: skip
 
     def __init__(self, settings: NodeSettings, engine_factory: EngineFactory, rng: Rng) -> None:
+        # Public attributes are read by `raftkv.node.status`, and written only by this class.
         self.settings = settings
+        self.turn = Turn(settings.commit_notice_seconds)
+        self.parts = parts = Parts(settings, engine_factory, rng, self.turn)
+        self.core: Core | None = None
         self.frames_dropped = 0  # addressed to another cluster or member id
         self._engine_factory = engine_factory
         self._rng = rng
-        self._now = 0.0
-        self._effects: list[Effect] = []
-        self._submissions: list[SubmitDisk] = []
-        self._outbox = Outbox()
-        self._disk = DiskTasks(self._submissions.append)
-        self._wal_writes = WalWrites(self._disk, self._clock)
-        self.snapshots = Snapshots(
-            settings,
-            self._disk,
-            self._wal_writes,
-            engine_factory,
-            rng,
-            clock=self._clock,
-            respond=self._reply,
-            send=self._send,
-        )
-        reclaiming = Reclaiming(self._disk, engine_factory)
-        self.space = Space(settings, self.snapshots, reclaiming, self._reply)
-        # Public attributes are read by `raftkv.node.status`, and written only by this class.
-        self.core: Core | None = None
-        incarnation = rng.getrandbits(48)
-        self._prefetches = Prefetches(self._emit)
-        self.reads = Reads(
-            self._reply,
-            first_context=rng.getrandbits(48),
-            count_max=settings.pending_requests_max,
-            knows_users=self.knows_users,
-            prefetches=self._prefetches,
-        )
-        self.writes = Writes(
-            settings,
-            incarnation=incarnation,
-            respond=self._reply,
-            send=self._send,
-            is_caught_up=lambda: self.reads.is_caught_up,
-        )
-        self.reports: Reports = Reports(
-            self._send,
-            lambda: self.versions.own_report(),  # noqa: PLW0108 - it does not exist yet
-            lambda: self.space.quota_bytes,
-        )
-        self.versions: Versions = Versions(
-            settings.finalize_after_seconds, self._disk, self.reports, self._send
-        )
-        self.applying = Applying(
-            settings.slice_commands_max, self.reads, self.writes, self._prefetches
-        )
-        quota = self.writes.quota
-        self.supervisor = Supervisor(
-            settings, self.space, quota, self.snapshots, self.reports, applying=self.applying
-        )
-        self.health = self.supervisor.health
-        self.admin = AdminRequests(
-            settings,
-            incarnation=incarnation,
-            respond=self._reply,
-            send=self._send,
-            users_in_force=self._users_in_force,
-            obstacle_to_voting=self._obstacle_to_voting,
-            unfit_to_lead=lambda: self.health.unfit_to_lead(self._now),
-        )
-        self.hash_check = HashCheck(self._send, self._emit)
-        self._joining = Joining(self._disk, self._reply)
-        self._scrubber = Scrubber(
-            settings.tick_seconds, self.snapshots.verify_newest, self._prefetches
-        )
-        self.hand_over = HandOver()
-        self.round_trips = RoundTrips()
-        self._commit_notices = CommitNotices(settings.commit_notice_seconds, self._emit)
         self._reported_revision = 0  # last reported in `Advanced`
         self._reported_users: Users | None = None
         self._is_tick_taken = False  # whether this turn has already processed a tick
@@ -197,29 +110,29 @@ class Node:
         self._handlers: dict[type, Callable[..., None]] = {
             events.Tick: self._on_tick,
             events.CommitTimerExpired: self._on_commit_timer,
-            events.AwaitWatches: self.applying.await_watches,
+            events.AwaitWatches: parts.applying.await_watches,
             events.FrameReceived: self._on_frame,
             events.IdAssigned: self._on_id_assigned,
             events.PeerUp: self._on_peer_up,
             events.PeerDown: self._on_peer_down,
-            events.DiskDone: self._disk.complete,
-            events.Prefetched: self._prefetches.on_done,
-            events.WriteRequest: self.writes.on_write,
-            events.LockRequest: self.writes.on_lock,
-            events.ReadRequest: self.reads.on_read,
+            events.DiskDone: parts.disk.complete,
+            events.Prefetched: parts.prefetches.on_done,
+            events.WriteRequest: parts.writes.on_write,
+            events.LockRequest: parts.writes.on_lock,
+            events.ReadRequest: parts.reads.on_read,
             events.CancelRequest: self._on_cancel,
-            events.ConfigChangeRequest: self.admin.on_request,
-            events.TransferRequest: self.admin.on_request,
+            events.ConfigChangeRequest: parts.admin.on_request,
+            events.TransferRequest: parts.admin.on_request,
             events.BootstrapRequest: self._on_bootstrap,
             events.DrainRequest: self._on_drain,
             events.SnapshotRequest: self._on_snapshot_request,
             events.BackupRequest: self._on_snapshot_request,
             events.DefragmentRequest: self._on_defragment,
             events.VolumeMeasured: self._on_volume_measured,
-            events.BackupReadRequest: self.snapshots.backups.on_read,
-            events.BackupEndRequest: self.snapshots.backups.on_end,
+            events.BackupReadRequest: parts.snapshots.backups.on_read,
+            events.BackupEndRequest: parts.snapshots.backups.on_end,
             events.PollMembers: self._on_poll_members,
-            events.HoldUpgrade: self.versions.on_hold,
+            events.HoldUpgrade: parts.versions.on_hold,
             events.FinalizeUpgrade: self._on_finalize,
         }
 
@@ -235,32 +148,10 @@ class Node:
         """Whether this node accepts commands of etcd's API."""
         return self.core is not None and self.core.store.etcd_enabled
 
-    def knows_users(self) -> bool:
-        """Return whether the user table is up to date, as far as is known without a quorum."""
-        core = self.core
-        return core is not None and self.writes.user_tracker.are_known(
-            core.raft, core.store, is_caught_up=self.reads.is_caught_up
-        )
-
-    def _users_in_force(self) -> Users | None:
-        core = self.core
-        if core is None:
-            return None
-        # A follower's user table may be stale: the leader checks its revision on forwarding.
-        is_leader = core.raft.role.kind is Role.LEADER
-        if self.writes.user_tracker.has_pending(core.raft, core.store, is_strict=is_leader):
-            return None
-        return core.store.users
-
-    def _obstacle_to_voting(self, learner: NodeId) -> tuple[str, bool]:
-        assert self.core is not None
-        self.reports.ask(learner, self._now, SLOW_TICK_SECONDS / 2)
-        return self.health.obstacle_to_voting(self.core, learner, self._now)
-
     def start(self, now: float) -> list[Effect]:
         """Start recovery. Call this once, before anything else."""
-        self._now = now
-        self._disk.start(
+        self.turn.now = now
+        self.parts.disk.start(
             open_storage(
                 self._rng,
                 segment_bytes=self.settings.segment_bytes,
@@ -269,7 +160,7 @@ class Node:
             self._on_recovered,
             queue=DiskQueue.WAL,
         )
-        return self._take_effects()
+        return self.turn.take_effects(self.core)
 
     def handle(self, inputs: Sequence[events.Event], now: float) -> Iterator[Effect]:
         """Process the events of one loop turn, and yield the resulting effects.
@@ -280,7 +171,7 @@ class Node:
         """
         if self.is_stopped:
             return
-        self._now = now
+        self.turn.now = now
         try:
             for event in inputs:
                 self._handlers[type(event)](event)
@@ -290,11 +181,11 @@ class Node:
                     self._watch_disk(core)
                 if not self.is_stopped:
                     ready = self._offer(core)
-                    if self._submissions or self._outbox.messages:
-                        yield from self._take_effects()
-                    has_entries = bool(self.applying.waiting)
-                    is_writing = self._wal_writes.started_at is not None
-                    if not has_entries or not self.applying.should_defer(
+                    if self.turn.submissions or self.turn.outbox.messages:
+                        yield from self.turn.take_effects(self.core)
+                    has_entries = bool(self.parts.applying.waiting)
+                    is_writing = self.parts.wal_writes.started_at is not None
+                    if not has_entries or not self.parts.applying.should_defer(
                         core.raft, is_ticking=is_ticking, is_writing=is_writing
                     ):
                         self._apply_and_respond(core, ready)
@@ -310,7 +201,7 @@ class Node:
             # The cause is a bug or undetected corruption in the engine.
             self._engine_factory.distrust()
             raise
-        yield from self._take_effects()
+        yield from self.turn.take_effects(self.core)
 
     def may_wait(self, event: events.Event) -> bool:
         """Return whether ``event`` causes no work, and so can be delivered with the next one.
@@ -324,8 +215,8 @@ class Node:
         if type(event) is events.DiskDone:
             return (
                 not isinstance(event.results, DiskError)
-                and len(self._disk) == 1  # only the WAL write is running
-                and not self._wal_writes.waiting
+                and len(self.parts.disk) == 1  # only the WAL write is running
+                and not self.parts.wal_writes.waiting
                 and self.core.raft.can_defer_write_completion()
             )
         return type(event) is events.FrameReceived and _is_idle_ack(self.core, event.frame)
@@ -335,12 +226,12 @@ class Node:
 
         The host starts its next turn with one `Tick` for those that have passed, and asks again.
         """
-        core, writes = self.core, self.writes
-        if core is None or self.reads.count or self.reads.needs_barrier or len(self.admin):
+        core, parts, writes = self.core, self.parts, self.parts.writes
+        if core is None or parts.reads.count or parts.reads.needs_barrier or len(parts.admin):
             return 0
-        if writes.pending.has_any or writes.locks or self._disk:
+        if writes.pending.has_any or writes.locks or parts.disk:
             return 0
-        if core.store.rewrite is not None or self.hand_over.is_draining:
+        if core.store.rewrite is not None or parts.hand_over.is_draining:
             return 0
         ticks_max = int(IDLE_SECONDS / self.settings.tick_seconds)
         return min(core.raft.idle_ticks(), ticks_max + (core.raft.role.kind is not Role.LEADER))
@@ -364,13 +255,14 @@ class Node:
     # ---- recovery and bootstrap -------------------------------------------------------------
 
     def _on_recovered(self, recovered: Recovered) -> None:
-        self._disk.start(
+        self.parts.disk.start(
             open_store(recovered, self._engine_factory, recovered.base.index),
             lambda store: self._start_core(recovered, store),
         )
 
     def _start_core(self, recovered: Recovered, store: Store) -> None:
         """Start the consensus core, now that the log and the state machine are consistent."""
+        parts = self.parts
         raft = RawNode(
             self.settings.raft_config(recovered.identity.member_id),
             hard_state=recovered.hard_state,
@@ -382,11 +274,11 @@ class Node:
             rng=self._rng,
         )
         store.chunk_keys = self.settings.chunk_keys
-        self.core = Core(recovered.identity, recovered.wal, raft, store)
+        self.core = parts.core = Core(recovered.identity, recovered.wal, raft, store)
         self._reported_revision = store.revision
-        self.writes.user_tracker.is_joining = raft.last_index == 0
-        self.snapshots.newest = recovered.snapshot
-        self.versions.recovered(recovered)
+        parts.writes.user_tracker.is_joining = raft.last_index == 0
+        parts.snapshots.newest = recovered.snapshot
+        parts.versions.recovered(recovered)
         founding = recovered.identity.founding
         if founding is not None and raft.last_index == 0:
             # The node crashed after writing its identity but before the first entry. Resume the
@@ -396,11 +288,11 @@ class Node:
             self._peers_changed(self.core)
 
     def _on_bootstrap(self, request: events.BootstrapRequest) -> None:
-        self._joining.bootstrap(self.core, request, self._peers_changed)
+        self.parts.joining.bootstrap(self.core, request, self._peers_changed)
 
     def _on_id_assigned(self, assigned: events.IdAssigned) -> None:
         if self.core is not None:
-            self._joining.take_id(self.core, assigned, self._restart_empty_core)
+            self.parts.joining.take_id(self.core, assigned, self._restart_empty_core)
 
     def _restart_empty_core(self, core: Core) -> None:
         """Replace the consensus core, which has no state yet, after the node's id has changed."""
@@ -418,9 +310,9 @@ class Node:
     # ---- events -----------------------------------------------------------------------------
 
     def _on_tick(self, tick: events.Tick) -> None:
-        core = self.core
-        self.applying.is_watched = tick.is_watched
-        self.writes.is_slowed = tick.slows_writes
+        core, parts, now = self.core, self.parts, self.turn.now
+        parts.applying.is_watched = tick.is_watched
+        parts.writes.is_slowed = tick.slows_writes
         if core is None:
             self._expire_requests()
             return
@@ -430,54 +322,59 @@ class Node:
             count += min(tick.missed, self.settings.heartbeat_ticks - 1)
         for _ in range(count):
             core.raft.tick()
-        self._prefetches.tick(tick.residency, self._now)
-        makes_progress = core.raft.leader_id is not None and self.health.problem is None
-        self.reads.tick(makes_progress=makes_progress)
-        self.writes.tick(self._now, is_draining=self.hand_over.is_draining)
-        self.writes.retry_parked(self._now, core.store)
-        self.admin.pending.tick()
-        self._scrubber.tick(core.store, tick.count)
+        parts.prefetches.tick(tick.residency, now)
+        makes_progress = core.raft.leader_id is not None and parts.health.problem is None
+        parts.reads.tick(makes_progress=makes_progress)
+        parts.writes.tick(now, is_draining=parts.hand_over.is_draining)
+        parts.writes.retry_parked(now, core.store)
+        parts.admin.pending.tick()
+        parts.scrubber.tick(core.store, tick.count)
         if core.raft.leader_id is not None:
-            self.leader_seen_at = self._now
+            self.leader_seen_at = now
         self._expire_requests()
         self._is_tick_taken = True
-        if self._now >= self._slow_tick_at:
+        if now >= self._slow_tick_at:
             self._on_slow_tick(core, probes_members=tick.probes_members)
-        elif self.space.needs_check(core):
-            self.supervisor.check(core, self._now)
-        self.snapshots.tick(core)
+        elif parts.space.needs_check(core):
+            parts.supervisor.check(core, now)
+        parts.snapshots.tick(core)
         if core.raft.role.kind is Role.LEADER:
-            self.versions.has_space = self.writes.quota.verdict.level is Level.OPEN
-            self.writes.upkeep.new_commands = self.versions.due(core, self._now)
-            self.admin.promote_learners(core.raft)
-            if self.hand_over.is_draining or self.health.must_hand_over:
+            parts.versions.has_space = parts.writes.quota.verdict.level is Level.OPEN
+            parts.writes.upkeep.new_commands = parts.versions.due(core, now)
+            parts.admin.promote_learners(core.raft)
+            if parts.hand_over.is_draining or parts.health.must_hand_over:
                 self._hand_over(core)
-        # A large command delays the ticks. Before a wait, the node may have slept.
-        seconds = self._now - (self._waiting_at or self._now - self.settings.tick_seconds)
+        self._count_waits(core)
+
+    def _count_waits(self, core: Core) -> None:
+        now = self.turn.now
+        # Count real time, because ticks can be late. A new wait counts as one tick, because the
+        # node may have been idle before it.
+        seconds = now - (self._waiting_at or now - self.settings.tick_seconds)
         self._waiting_at = None
-        applying = self.applying.waits_for(core.store, self._now)
-        for stage, wait in (("propose", self.writes.waits_for), ("apply", applying)):
+        applying = self.parts.applying.waits_for(core.store, now)
+        for stage, wait in (("propose", self.parts.writes.waits_for), ("apply", applying)):
             if wait:
                 self.waited_seconds[stage, wait] += seconds
-                self._waiting_at = self._now
+                self._waiting_at = now
 
     def _on_slow_tick(self, core: Core, *, probes_members: bool) -> None:
-        now = self._now
+        parts, now = self.parts, self.turn.now
         self._slow_tick_at = now + SLOW_TICK_SECONDS - self.settings.tick_seconds / 2
         core.store.pins.saved_bytes_max = self.settings.pinned_bytes_max
         core.store.pins.tick(now)
-        self.hash_check.slow_tick(core.store, core.raft.leader_id, core.raft.id, now)
+        parts.hash_check.slow_tick(core.store, core.raft.leader_id, core.raft.id, now)
         if probes_members:
-            self.versions.has_space = self.writes.quota.verdict.level is Level.OPEN
-            self.versions.slow_tick(core, now)
+            parts.versions.has_space = parts.writes.quota.verdict.level is Level.OPEN
+            parts.versions.slow_tick(core, now)
         if core.identity.cluster_id is not None:
             if self.in_cluster_since is None:
                 self.in_cluster_since = now
-            self.supervisor.slow_tick(core, now)
+            parts.supervisor.slow_tick(core, now)
 
     def _on_commit_timer(self, _: events.CommitTimerExpired) -> None:
-        for message in self._commit_notices.take_all():
-            self._send(message.receiver, message)
+        for message in self.turn.commit_notices.take_all():
+            self.turn.send(message.receiver, message)
 
     def _on_frame(self, event: events.FrameReceived) -> None:
         core, frame = self.core, event.frame
@@ -490,15 +387,16 @@ class Node:
             self._step_all(core, frame)
         elif (
             identity.cluster_id is None
-            and not self._joining.is_in_progress
+            and not self.parts.joining.is_in_progress
             and any(isinstance(message, Append | SnapshotOffer) for message in frame.messages)
         ):
-            self._joining.adopt(core, frame.cluster_id, lambda _: self._step_all(core, frame))
+            self.parts.joining.adopt(core, frame.cluster_id, lambda _: self._step_all(core, frame))
         else:
             self.frames_dropped += 1
 
     def _step_all(self, core: Core, frame: PeerFrame) -> None:
         """Dispatch each message of a frame that is addressed to this node."""
+        parts = self.parts
         for message in frame.messages:
             if isinstance(message, Message):
                 if message.sender == frame.sender:
@@ -507,109 +405,118 @@ class Node:
                     self.frames_dropped += 1
             elif isinstance(message, ForwardWrites):
                 is_leader = core.raft.role.kind is Role.LEADER
-                self.writes.on_forward(frame.sender, message, self._now, is_leader=is_leader)
+                parts.writes.on_forward(frame.sender, message, self.turn.now, is_leader=is_leader)
             elif isinstance(message, ForwardReplies):
-                self.writes.on_forward_replies(frame.sender, message)
+                parts.writes.on_forward_replies(frame.sender, message)
             elif isinstance(message, StateHash):
-                self.hash_check.received(core.store, frame.sender, message)
+                parts.hash_check.received(core.store, frame.sender, message)
             elif isinstance(message, ReportRequest | Report | SpaceReport):
                 self._on_report(core, frame.sender, message)
             elif isinstance(message, ForwardAdmin):
-                self.admin.on_forward(frame.sender, message, core.raft, self._now)
+                parts.admin.on_forward(frame.sender, message, core.raft, self.turn.now)
             elif isinstance(message, AdminReply):
-                self.admin.on_reply(frame.sender, message)
+                parts.admin.on_reply(frame.sender, message)
             elif not isinstance(message, SpaceTurn):  # only release 0.3 waits for that
-                self.snapshots.on_message(core, frame.sender, message)
+                parts.snapshots.on_message(core, frame.sender, message)
 
     def _on_report(
         self, core: Core, sender: NodeId, message: ReportRequest | Report | SpaceReport
     ) -> None:
+        parts, now = self.parts, self.turn.now
         if not isinstance(message, SpaceReport):
-            self.versions.received(sender, message, core.raft, self._now)
+            parts.versions.received(sender, message, core.raft, now)
         if isinstance(message, Report):
-            self.snapshots.catch_up.on_report(core.raft, sender, message)
+            parts.snapshots.catch_up.on_report(core.raft, sender, message)
         elif core.raft.is_learner:
-            self.supervisor.check(core, self._now)  # its promotion depends on this report
-        before = self.reports.condition(sender, self._now)
-        self.reports.received(sender, message, core.raft, core.store, self._now)
-        if self.reports.condition(sender, self._now) != before:
-            self.supervisor.check(core, self._now)
+            parts.supervisor.check(core, now)  # its promotion depends on this report
+        before = parts.reports.condition(sender, now)
+        parts.reports.received(sender, message, core.raft, core.store, now)
+        if parts.reports.condition(sender, now) != before:
+            parts.supervisor.check(core, now)
 
     def _step(self, core: Core, message: Message) -> None:
-        if isinstance(message, TimeoutNow) and (self.hand_over.is_draining or self.health.problem):
+        parts = self.parts
+        if isinstance(message, TimeoutNow) and (
+            parts.hand_over.is_draining or parts.health.problem
+        ):
             return  # the sender will try another voter, or remain leader
-        if type(message) is Append and not self.supervisor.takes(message):
+        if type(message) is Append and not parts.supervisor.takes(message):
             return
-        self.round_trips.received(message, self._now)
+        self.turn.round_trips.received(message, self.turn.now)
         core.raft.step(message)
-        if self.snapshots.catch_up.streams and type(message) is AppendResp:
-            self.snapshots.catch_up.on_response(core.raft, message)
+        if parts.snapshots.catch_up.streams and type(message) is AppendResp:
+            parts.snapshots.catch_up.on_response(core.raft, message)
 
     def _on_peer_up(self, event: events.PeerUp) -> None:
-        self.writes.pending.peer_up(event.peer)
-        self.admin.pending.peer_up(event.peer)
+        parts = self.parts
+        parts.writes.pending.peer_up(event.peer)
+        parts.admin.pending.peer_up(event.peer)
         if self.core is not None and event.peer == self.core.raft.leader_id:
-            self.reads.abandon_round()  # its request may be lost, so start another one now
+            parts.reads.abandon_round()  # its request may be lost, so start another one now
 
     def _on_peer_down(self, event: events.PeerDown) -> None:
-        self.writes.on_peer_down(event.peer)
-        self.admin.on_peer_down(event.peer)
+        parts = self.parts
+        parts.writes.on_peer_down(event.peer)
+        parts.admin.on_peer_down(event.peer)
         if self.core is not None:
-            self.snapshots.on_peer_down(self.core, event.peer)
+            parts.snapshots.on_peer_down(self.core, event.peer)
 
     def _on_cancel(self, request: events.CancelRequest) -> None:
-        self.reads.cancel(request.id)
-        self.writes.on_cancel(request.id)
-        self.admin.pending.cancel(request.id)
-        self.space.on_cancel(request.id)
-        self.snapshots.on_cancel(request.id)
+        parts = self.parts
+        parts.reads.cancel(request.id)
+        parts.writes.on_cancel(request.id)
+        parts.admin.pending.cancel(request.id)
+        parts.space.on_cancel(request.id)
+        parts.snapshots.on_cancel(request.id)
 
     def _on_snapshot_request(self, request: events.SnapshotRequest | events.BackupRequest) -> None:
         if self.core is None:
-            self._reply(request.id, Failure(FailureCode.UNINITIALISED, "the node is starting"))
+            self.turn.reply(request.id, Failure(FailureCode.UNINITIALISED, "the node is starting"))
         else:
-            self.snapshots.on_request(self.core, request)
+            self.parts.snapshots.on_request(self.core, request)
 
     def _on_defragment(self, request: events.DefragmentRequest) -> None:
         if self.core is None or self.core.identity.cluster_id is None:
-            self._reply(request.id, NO_CLUSTER)
+            self.turn.reply(request.id, NO_CLUSTER)
         else:
-            self.space.on_request(request, self._now)
+            self.parts.space.on_request(request, self.turn.now)
 
     def _on_volume_measured(self, volume: events.VolumeMeasured) -> None:
+        parts = self.parts
         if self.core is not None:
-            self.space.on_measured(self.core, volume)
-            if self.space.is_notable(volume.free_bytes - self.space.free_bytes):
-                self.supervisor.check(self.core, self._now)
+            parts.space.on_measured(self.core, volume)
+            if parts.space.is_notable(volume.free_bytes - parts.space.free_bytes):
+                parts.supervisor.check(self.core, self.turn.now)
 
     def _on_poll_members(self, event: events.PollMembers) -> None:
         if self.core is not None:
             if event.wants_etcd:
-                self.versions.request_etcd(self.core.raft, self._now)
+                self.parts.versions.request_etcd(self.core.raft, self.turn.now)
             else:
-                self.reports.poll(self.core.raft, self._now)
+                self.parts.reports.poll(self.core.raft, self.turn.now)
 
     def _on_finalize(self, _: events.FinalizeUpgrade) -> None:
         if self.core is not None:
-            self.versions.request_finalize(self.core.raft, self._now)
+            self.parts.versions.request_finalize(self.core.raft, self.turn.now)
 
     def _on_drain(self, request: events.DrainRequest) -> None:
-        self.hand_over.drain(request.avoid, draining=request.draining)
+        self.parts.hand_over.drain(request.avoid, draining=request.draining)
         if request.draining and self.core is not None:
             self._hand_over(self.core)
-        self._reply(request.id, events.Drained(request.draining))
+        self.turn.reply(request.id, events.Drained(request.draining))
 
     # ---- one turn ---------------------------------------------------------------------------
 
     def _offer(self, core: Core) -> Ready | None:
         """Pass pending requests to the core, then carry out and return its `Ready`, if any."""
-        admin, writes, raft = self.admin, self.writes, core.raft
-        if self.supervisor.is_full:
-            self.supervisor.check(core, self._now)
+        parts = self.parts
+        admin, writes, raft = parts.admin, parts.writes, core.raft
+        if parts.supervisor.is_full:
+            parts.supervisor.check(core, self.turn.now)
         if admin.pending.held_count or admin.running_requests:
             admin.turn(raft)
         if writes.pending.held_count or writes.upkeep.is_check_due:
-            writes.offer(raft, core.store, core.identity.cluster_id, self._now)
+            writes.offer(raft, core.store, core.identity.cluster_id, self.turn.now)
         self._offer_reads(core)
         # Most turns have no work, and cost only this one check.
         if not raft.has_ready():
@@ -620,99 +527,104 @@ class Node:
 
     def _apply_and_respond(self, core: Core, ready: Ready | None) -> None:
         """Apply committed entries and respond to waiting requests, given this turn's `Ready`."""
-        reads, writes = self.reads, self.writes
+        parts, now = self.parts, self.turn.now
+        reads, writes = parts.reads, parts.writes
         # Applying entries or starting a snapshot calls the core, which may produce another `Ready`.
-        has_entries = bool(self.applying.waiting)
+        has_entries = bool(parts.applying.waiting)
         core_has_input = has_entries or bool(ready and ready.snapshots_needed)
-        if has_entries and self.applying.slice(core, self._now):
-            self._effects.append(HistoryCompacted(core.store.compacted_revision))
+        if has_entries and parts.applying.slice(core, now):
+            self.turn.emit(HistoryCompacted(core.store.compacted_revision))
         if core.store.revision > self._reported_revision:
             self._reported_revision = core.store.revision
-            self._effects.append(Advanced(self._reported_revision))
+            self.turn.emit(Advanced(self._reported_revision))
         if core.store.users is not self._reported_users:
             self._reported_users = core.store.users
-            self._effects.append(UsersKnown(self._reported_users))
+            self.turn.emit(UsersKnown(self._reported_users))
         has_reads = reads.count > 0 or not reads.is_caught_up
-        are_reads_left = has_reads and reads.serve(core.store, self._now)
-        if writes.quota.verdict is not self.supervisor.announced_verdict:
-            self.supervisor.announce(core, self._now)  # before a follower's client is refused
+        are_reads_left = has_reads and reads.serve(core.store, now)
+        if writes.quota.verdict is not parts.supervisor.announced_verdict:
+            # A follower that is about to refuse its client needs the verdict to give the reason.
+            parts.supervisor.announce(core, now)
         if writes.replies.waiting:
-            writes.replies.flush(self._send)
+            writes.replies.flush(self.turn.send)
         # Delay the next read round by a turn, so that the clients served now can join it.
         has_next = ready is not None and bool(ready.read_states and reads.waiting)
         if not has_next:
             core_has_input = self._offer_reads(core) or core_has_input
-        has_work = self.applying.can_continue or are_reads_left or has_next
-        if writes.held_for is Wait.USERS and self._users_in_force() is not None:
+        has_work = parts.applying.can_continue or are_reads_left or has_next
+        if writes.held_for is Wait.USERS and parts.users_in_force() is not None:
             writes.held_for, has_work = None, True
         if writes.upkeep.wants_turn:
             writes.upkeep.wants_turn, has_work = False, True
         if has_work or (core_has_input and core.raft.has_ready()):
-            self._effects.append(Continue())
+            self.turn.emit(Continue())
 
     def _continue_rewrite(self, core: Core, *, is_ticking: bool, is_writing: bool) -> None:
-        if self.space.continue_rewrite(core, is_ticking=is_ticking, is_writing=is_writing):
-            self._effects.append(Continue())
+        if self.parts.space.continue_rewrite(core, is_ticking=is_ticking, is_writing=is_writing):
+            self.turn.emit(Continue())
 
     def _offer_reads(self, core: Core) -> bool:
         """Request a read index if any read needs one. Return whether the core was called."""
-        is_needed = self.reads.waiting or self.reads.needs_barrier
-        return bool(is_needed) and self.reads.offer(core.raft, self._now)
+        reads = self.parts.reads
+        return bool(reads.waiting or reads.needs_barrier) and reads.offer(core.raft, self.turn.now)
 
     def _carry_out(self, core: Core, ready: Ready) -> None:
+        parts, turn = self.parts, self.turn
         if ready.soft_state is not None:
             self._role_changed(core)
         if ready.contacts is not None:
             self._peers_changed(core)
         for message in ready.messages:
-            if not (type(message) is Append and self._commit_notices.hold(message, self._now)):
-                self._send(message.receiver, message)
+            if not (type(message) is Append and turn.commit_notices.hold(message, turn.now)):
+                turn.send(message.receiver, message)
         if ready.write is not None:
             self._start_write(core, ready.write)
         for need in ready.snapshots_needed:
-            self.snapshots.on_needed(core, need)
-        self.applying.waiting += ready.committed_entries
+            parts.snapshots.on_needed(core, need)
+        parts.applying.waiting += ready.committed_entries
         for read_state in ready.read_states:
-            self.reads.confirm(read_state.context, read_state.index)
+            parts.reads.confirm(read_state.context, read_state.index)
         for context in ready.reads_dropped:
-            self.reads.drop_round(context)
+            parts.reads.drop_round(context)
 
     def _start_write(self, core: Core, write: Write) -> None:
+        parts = self.parts
+
         def durable(_: None = None) -> None:
             core.raft.persisted(write.number)
             for message in write.messages:
-                self._send(message.receiver, message)
-            if self._joining.bootstraps:
-                self._joining.durable(core)
+                self.turn.send(message.receiver, message)
+            if parts.joining.bootstraps:
+                parts.joining.durable(core)
 
         if write.snapshot is not None:
             # The snapshot replaces the whole state, so unapplied entries are obsolete.
-            self.applying.waiting.clear()
-            self.space.reclaiming.cancel(core.store)
-            self.writes.skip_to(write.snapshot.last.index)
+            parts.applying.waiting.clear()
+            parts.space.reclaiming.cancel(core.store)
+            parts.writes.skip_to(write.snapshot.last.index)
 
             def installed() -> None:
-                self.writes.locks.reconcile(core.store.revision, partial(find_lock, core.store))
+                parts.writes.locks.reconcile(core.store.revision, partial(find_lock, core.store))
                 durable()
 
-            self.snapshots.install(core, write, installed)
+            parts.snapshots.install(core, write, installed)
             return
-        self._wal_writes.run(lambda: core.wal.append(write.hard_state, write.entries), durable)
+        parts.wal_writes.run(lambda: core.wal.append(write.hard_state, write.entries), durable)
 
     # ---- deadlines, disk stalls, drain ------------------------------------------------------
 
     def _expire_requests(self) -> None:
-        core = self.core
-        if not (self.reads.count or self.writes.pending.has_any or len(self.admin)):
+        core, parts, now = self.core, self.parts, self.turn.now
+        if not (parts.reads.count or parts.writes.pending.has_any or len(parts.admin)):
             return
         # Before recovery it is unknown whether there is a cluster, so report a missing leader.
         has_cluster = core is None or core.identity.cluster_id is not None
         no_leader = NO_LEADER if has_cluster else NO_CLUSTER
         knows_leader = core is not None and core.raft.leader_id is not None
-        self.reads.expire(self._now, None if knows_leader else no_leader)
-        is_paused = core is not None and core.store.is_paused and not self.applying.is_held
-        self.writes.expire(self._now, no_leader, is_paused=is_paused)
-        self.admin.expire(self._now, no_leader)
+        parts.reads.expire(now, None if knows_leader else no_leader)
+        is_paused = core is not None and core.store.is_paused and not parts.applying.is_held
+        parts.writes.expire(now, no_leader, is_paused=is_paused)
+        parts.admin.expire(now, no_leader)
 
     def _watch_disk(self, core: Core) -> None:
         """Transfer leadership if the disk is stalled, and stop the node if the stall persists.
@@ -721,51 +633,32 @@ class Node:
         tick may arrive before the write's completion.
         """
         self._engine_factory.check_written()
-        if self._wal_writes.started_at is None:
+        if self.parts.wal_writes.started_at is None:
             return
-        stalled_seconds = self._now - self._wal_writes.started_at
+        stalled_seconds = self.turn.now - self.parts.wal_writes.started_at
         if stalled_seconds > self.settings.disk_stall_exit_seconds:
             self._stop(f"the disk has not finished a write for {stalled_seconds:.0f} s")
         elif stalled_seconds > self.settings.disk_stall_transfer_seconds:
             self._hand_over(core)
 
     def _hand_over(self, core: Core) -> None:
-        self.hand_over.run(core.raft, self._now, self.health.unfit_to_lead(self._now))
+        self.parts.hand_over.run(core.raft, self.turn.now, self.parts.unfit_to_lead())
 
     # ---- helpers ----------------------------------------------------------------------------
-
-    def _clock(self) -> float:
-        return self._now
-
-    def _reply(self, request_id: RequestId, result: Result) -> None:
-        self._effects.append(Reply(request_id, result))
-
-    def _emit(self, effect: Effect) -> None:
-        self._effects.append(effect)
-
-    def _send(self, receiver: NodeId, message: PeerMessage) -> None:
-        # The responses to forwarded writes lead to the next entry, for which the notice is waiting.
-        is_reply = type(message) is ForwardReplies
-        notice = None if is_reply else self._commit_notices.take(receiver)
-        # Another Append carries the same commit index, which makes the notice redundant.
-        if notice is not None and type(message) is not Append:
-            self._outbox.add(receiver, notice)
-        self.round_trips.sent(message, self._now)
-        self._outbox.add(receiver, message)
 
     def _role_changed(self, core: Core) -> None:
         raft = core.raft
         if raft.leader_id is not None:
-            self.leader_seen_at = self._now
-        self.reports.role_changed(raft, self._now)
+            self.leader_seen_at = self.turn.now
+        self.parts.reports.role_changed(raft, self.turn.now)
         self._slow_tick_at = -inf
-        self._effects.append(RoleChanged(str(raft.role.kind), raft.term, raft.leader_id))
+        self.turn.emit(RoleChanged(str(raft.role.kind), raft.term, raft.leader_id))
 
     def _peers_changed(self, core: Core) -> None:
         cluster_id = core.identity.cluster_id
         if cluster_id is not None:
-            self._effects.append(PeersChanged(cluster_id, core.raft.contacts))
-            self.round_trips.keep_only({member.id for member in core.raft.contacts})
+            self.turn.emit(PeersChanged(cluster_id, core.raft.contacts))
+            self.turn.round_trips.keep_only({member.id for member in core.raft.contacts})
 
     def _stop(self, reason: str, *, is_refused: bool = False, is_repairable: bool = False) -> None:
         if not self.is_stopped:
@@ -773,18 +666,7 @@ class Node:
             if not is_refused:
                 # If one write has failed, others may have failed unnoticed.
                 self._engine_factory.distrust()
-            self._effects.append(Stop(reason, is_repairable))
-
-    def _take_effects(self) -> list[Effect]:
-        core = self.core
-        if core is not None and self._outbox.messages:
-            self._effects += self._outbox.take(core.identity.cluster_id, core.identity.member_id)
-        # Followers write in parallel with the leader (thesis 10.2.1). Send to them before
-        # submitting to the disk, because the driver may write to the page cache synchronously.
-        self._effects += self._submissions
-        self._submissions.clear()
-        effects, self._effects = self._effects, []
-        return effects
+            self.turn.emit(Stop(reason, is_repairable))
 
 
 def _is_idle_ack(core: Core, frame: PeerFrame) -> bool:

@@ -144,7 +144,7 @@ def status_of(node: Node, now: float) -> Status:
     core = node.core
     if core is None:
         return _starting(node)
-    raft, store, snapshots = core.raft, core.store, node.snapshots
+    raft, store, snapshots = core.raft, core.store, node.parts.snapshots
     seen_at = node.leader_seen_at
     return Status(
         name=node.settings.name,
@@ -163,9 +163,9 @@ def status_of(node: Node, now: float) -> Status:
         revision=store.revision,
         db_bytes=store.engine.size_bytes(),
         keys=store.key_count,
-        pending_requests=node.reads.count + len(node.writes) + len(node.admin),
+        pending_requests=node.parts.reads.count + len(node.parts.writes) + len(node.parts.admin),
         is_voter=raft.is_voter,
-        caught_up=node.reads.is_caught_up,
+        caught_up=node.parts.reads.is_caught_up,
         seconds_since_leader=None if seen_at is None else now - seen_at,
         is_transferring=raft.transferee is not None,
         version=node.settings.version,
@@ -178,31 +178,31 @@ def status_of(node: Node, now: float) -> Status:
         compacted_revision=store.compacted_revision,
         log_time_ms=store.log_time_ms,
         users_revision=store.users.revision,
-        quota_bytes=node.supervisor.quota_in_force(raft, now),
-        idempotency_hits=node.writes.replayed_count,
-        early_compactions=node.writes.upkeep.retention.early_compaction_count,
-        hash_mismatches=node.hash_check.mismatch_count,
+        quota_bytes=node.parts.supervisor.quota_in_force(raft, now),
+        idempotency_hits=node.parts.writes.replayed_count,
+        early_compactions=node.parts.writes.upkeep.retention.early_compaction_count,
+        hash_mismatches=node.parts.hash_check.mismatch_count,
         snapshot_index=0 if snapshots.newest is None else snapshots.newest.meta.last.index,
         snapshot_age_seconds=None if snapshots.taken_at is None else now - snapshots.taken_at,
         snapshot_duration_seconds=snapshots.duration_seconds,
         snapshot_error=snapshots.last_refusal,
         last_log_term=raft.last_term,
         known_commit_index=max(raft.commit_index, raft.leader_commit),
-        healthy=node.health.problem is None,
+        healthy=node.parts.health.problem is None,
     )
 
 
 def vitals_of(node: Node) -> Vitals:
-    volume = node.space.measured
+    volume = node.parts.space.measured
     total, free = (None, None) if volume is None else (volume.total_bytes, volume.free_bytes)
-    return Vitals(node.health.lag_seconds, total, free, node.waited_seconds)
+    return Vitals(node.parts.health.lag_seconds, total, free, node.waited_seconds)
 
 
 def alarms_of(node: Node) -> tuple[NodeId, ...]:
     """Return the members with etcd's NOSPACE alarm: raised by hand, or by the verdict on space."""
     if node.core is None:
         return ()
-    verdict, raised = node.writes.quota.verdict, node.core.store.alarms
+    verdict, raised = node.parts.writes.quota.verdict, node.core.store.alarms
     if verdict.level is not Level.REFUSED or verdict.code == ProblemCode.NO_SPACE_ALARM:
         return raised
     return tuple(sorted({*raised, *(verdict.members or (node.core.raft.id,))}))
@@ -212,7 +212,8 @@ def problems_of(node: Node) -> Iterator[NodeProblem]:
     """Yield what is wrong with the node's store. The server adds the problems of its files."""
     if node.core is None:
         return
-    verdict, space, problem = node.writes.quota.verdict, node.space, node.health.problem
+    parts = node.parts
+    verdict, space, problem = parts.writes.quota.verdict, parts.space, parts.health.problem
     if problem is not None:
         yield problem
     if verdict.level is Level.REFUSED:
@@ -227,17 +228,17 @@ def problems_of(node: Node) -> Iterator[NodeProblem]:
             "enlarge it, remove other files from it, or delete keys"
         )
         yield NodeProblem(ProblemCode.DISK_NEARLY_FULL, Severity.WARNING, message)
-    if not node.writes.quota.has_space_for_keys(node.core.store):
+    if not parts.writes.quota.has_space_for_keys(node.core.store):
         message = (
             f"{node.core.store.once_count} idempotency records have reached their limit, so writes "
             "with a new Idempotency-Key get 429: upgrade Python clients, or send fewer keys"
         )
         yield NodeProblem(ProblemCode.IDEMPOTENCY_FULL, Severity.WARNING, message)
-    if node.snapshots.last_refusal:
-        message = f"the last snapshot failed: {node.snapshots.last_refusal}"
+    if parts.snapshots.last_refusal:
+        message = f"the last snapshot failed: {parts.snapshots.last_refusal}"
         yield NodeProblem(ProblemCode.SNAPSHOT_FAILED, Severity.WARNING, message)
     members = node.core.raft.conf_state.members
-    if names := [member.name for member in members if node.hash_check.differs_from(member.id)]:
+    if names := [member.name for member in members if parts.hash_check.differs_from(member.id)]:
         message = f"this member's data differs from that of {', '.join(names)}"
         yield NodeProblem(ProblemCode.STATE_DIVERGED, Severity.WARNING, message)
 
@@ -272,12 +273,12 @@ def _starting(node: Node) -> Status:
 def _state(node: Node) -> State:
     if node.is_stopped:
         return State.FAILED
-    if node.hand_over.is_draining:
+    if node.parts.hand_over.is_draining:
         return State.DRAINING
     identity = node.identity
     if identity is None or identity.cluster_id is None:
         return State.UNINITIALISED
-    return State.RUNNING if node.reads.is_caught_up else State.JOINING
+    return State.RUNNING if node.parts.reads.is_caught_up else State.JOINING
 
 
 def _name_of(conf: ConfState, member_id: NodeId | None) -> str | None:
@@ -309,8 +310,8 @@ def cluster_of(node: Node, now: float) -> ClusterStatus:
             Unstarted(each.id, each.peer_url, each.promote_when_caught_up)
             for each in conf.reservations
         ),
-        hash_mismatches=node.hash_check.mismatch_count,
-        role_changes=node.reports.role_changes(partial(_name_of, conf), now),
+        hash_mismatches=node.parts.hash_check.mismatch_count,
+        role_changes=node.parts.reports.role_changes(partial(_name_of, conf), now),
     )
 
 
@@ -342,14 +343,15 @@ def _member(node: Node, member: Member, now: float) -> MemberStatus:
     else:
         match = contact = None
     is_known = is_self or progress is not None
-    problem = node.health.problem_of(raft, member.id, now) if is_known else ""
+    problem = node.parts.health.problem_of(raft, member.id, now) if is_known else ""
     healthy = not problem if is_known else None
     if progress is not None and not is_self and member.id in raft.conf_state.learners:
-        obstacle, is_final = node.health.obstacle_to_voting(core, member.id, now)
+        obstacle, is_final = node.parts.health.obstacle_to_voting(core, member.id, now)
         problem = obstacle if is_final else problem or obstacle
     is_voter = member.id in raft.conf_state.voters or member.id in raft.conf_state.voters_outgoing
     role = "leader" if member.id == raft.leader_id else "follower" if is_voter else "learner"
-    volume = node.space.volume if is_self else node.reports.condition(member.id, now).volume
+    parts = node.parts
+    volume = parts.space.volume if is_self else parts.reports.condition(member.id, now).volume
     return MemberStatus(
         id=member.id,
         name=member.name,
@@ -360,11 +362,11 @@ def _member(node: Node, member: Member, now: float) -> MemberStatus:
         match_index=match,
         lag_entries=None if match is None else max(0, raft.last_index - match),
         last_contact_seconds=contact,
-        rtt_seconds=None if progress is None else node.round_trips.seconds.get(member.id),
+        rtt_seconds=None if progress is None else node.turn.round_trips.seconds.get(member.id),
         healthy=healthy,
         problem=problem,
         has_space=volume.pressure < Pressure.SHORT,
-        diverged=node.hash_check.differs_from(member.id),
-        unanswered_seconds=node.reports.unanswered_seconds(member.id, now),
-        report=node.reports.of(member.id, raft, core.store, now),
+        diverged=parts.hash_check.differs_from(member.id),
+        unanswered_seconds=parts.reports.unanswered_seconds(member.id, now),
+        report=parts.reports.of(member.id, raft, core.store, now),
     )

@@ -101,7 +101,7 @@ def describe_shortage(volumes: Mapping[str, Volume]) -> str:
         f"the volume of {name} has {format_bytes(volume.free_bytes)} free "
         f"and needs more than {format_bytes(volume.needed_bytes)}"
         if volume.needed_bytes
-        else f"the volume of {name} needs more free space"  # an earlier release
+        else f"the volume of {name} needs more free space"  # old releases report no figures
         for name, volume in sorted(volumes.items())
     ]
     return (
@@ -117,7 +117,9 @@ def headroom_of(quorum: Quorum, leader: NodeId, volumes: Mapping[NodeId, Volume]
         for member, volume in volumes.items()
     }
     if not quorum.is_reached(lambda voter: voter in headrooms):
-        return headrooms.get(leader, UNLIMITED_HEADROOM)  # a voter is missing, not space
+        # Too few voters respond. That is no shortage of space, so only the leader's headroom
+        # counts.
+        return headrooms.get(leader, UNLIMITED_HEADROOM)
     of_majority = quorum.agreed_value(lambda voter: headrooms.get(voter, -1))
     return min(of_majority, headrooms.get(leader, UNLIMITED_HEADROOM))
 
@@ -130,7 +132,7 @@ def _limit(
     if short and not quorum.is_reached(lambda voter: voter in volumes and voter not in short):
         return 0, short
     if volumes.get(leader, Volume()).pressure is Pressure.FULL:
-        return 0, (leader,)  # until it has handed over
+        return 0, (leader,)  # the leader's own volume is full, so writes wait for its successor
     return capacity_of(quota_bytes, quorum, volumes)
 
 
@@ -143,7 +145,8 @@ def capacity_of(
         for member, volume in volumes.items()
         if volume.capacity_bytes is not None
     }
-    # A silent voter lowers no capacity, or a restart would end history to fit a minority's volume.
+    # Assume that a voter that does not respond can hold the quota. Otherwise its restart would
+    # lower the limit to a smaller volume, and the history would be compacted to fit that.
     limit_bytes = quorum.agreed_value(lambda voter: capacities.get(voter, quota_bytes))
     if not capacities or limit_bytes >= quota_bytes:
         return quota_bytes, ()

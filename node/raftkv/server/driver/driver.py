@@ -506,9 +506,9 @@ class Driver:
         return [self._take_ticks(count, now)] if count > 0 else []
 
     def _take_ticks(self, count: int, now: float) -> Tick:
-        node = self._node
-        news = self.view.command_level, node.writes.quota.retention.early_compaction_count
-        if (news, node.health.problem is None, node.writes.quota.verdict.level) != self._logged:
+        health, quota = self._node.parts.health, self._node.parts.writes.quota
+        news = self.view.command_level, quota.retention.early_compaction_count
+        if (news, health.problem is None, quota.verdict.level) != self._logged:
             self._log_news(*news)
         # Missed ticks count only toward heartbeats, because a pause of this process is no evidence
         # that the leader failed. A tick that is less than an interval late keeps the schedule.
@@ -527,7 +527,7 @@ class Driver:
 
     def _log_news(self, level: CommandLevel, early_compactions: int) -> None:
         (old_level, old_compactions), was_healthy, old_space = self._logged
-        problem, verdict = self._node.health.problem, self._node.writes.quota.verdict
+        problem, verdict = self._node.parts.health.problem, self._node.parts.writes.quota.verdict
         self._logged = (level, early_compactions), problem is None, verdict.level
         if level != old_level:
             _LOG.info("the cluster's data is at level %d", level.number)

@@ -65,16 +65,16 @@ class NodeView:
 
     def knows_users(self) -> bool:
         """Return whether `users` is up to date, as far as local state can show."""
-        return self.users is not None and self._node.knows_users()
+        return self.users is not None and self._node.parts.knows_users()
 
     def has_write_backlog(self) -> bool:
         """Return whether writes are held back because of the load of earlier writes."""
-        return self._node.writes.waits_for in (Wait.REPLICATION, Wait.WATCHERS)
+        return self._node.parts.writes.waits_for in (Wait.REPLICATION, Wait.WATCHERS)
 
     @property
     def is_caught_up(self) -> bool:
         """Whether the store has everything that was committed before this process started."""
-        return self._node.reads.is_caught_up
+        return self._node.parts.reads.is_caught_up
 
     @property
     def revision(self) -> int:
@@ -83,7 +83,7 @@ class NodeView:
     @property
     def why_unhealthy(self) -> str:
         """Why this member makes no progress, or an empty string."""
-        problem = self._node.health.problem
+        problem = self._node.parts.health.problem
         return "" if problem is None else problem.message
 
     @property
@@ -114,8 +114,8 @@ class NodeView:
     @property
     def is_last_sweep_due(self) -> bool:
         """Whether the leader is about to free what the compacted revision itself has deleted."""
-        core = self._node.core
-        return core is not None and self._node.writes.upkeep.retention.is_last_sweep_due(core.store)
+        core, retention = self._node.core, self._node.parts.writes.upkeep.retention
+        return core is not None and retention.is_last_sweep_due(core.store)
 
     @property
     def is_swept(self) -> bool:
@@ -140,11 +140,11 @@ class NodeView:
         core = self._node.core
         if core is None or not core.store.applied_index:
             return None
-        return self._node.versions.status(core, self._loop.time())
+        return self._node.parts.versions.status(core, self._loop.time())
 
     def is_hold_settled(self, *, needs_all_members: bool) -> bool:
         """Return whether the last `HoldUpgrade` is on disk and, if needed, known to all members."""
-        core, versions = self._node.core, self._node.versions
+        core, versions = self._node.core, self._node.parts.versions
         if core is None or not versions.is_hold_saved():
             return False
         return not needs_all_members or versions.is_hold_shared(core.raft, self._loop.time())

@@ -150,7 +150,7 @@ class NodeProcess:
         self._open_files = raise_open_files()
         pacer = DiskPacer(
             lambda: 0 if node.core is None else node.core.wal.bytes_written,
-            lambda: node.space.is_tight,
+            lambda: node.parts.space.is_tight,
         )
         page_cache = PageCache(cache_bytes(memory_bytes()), pacer)
         self._disk = OsDisk(str(settings.flags.data), DescriptorWait(), pacer)
