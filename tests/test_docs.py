@@ -33,7 +33,7 @@ SHIPPED = ("charts", "manifests", "node", "operator")
 FOREIGN_FLAGS = {
     *("--path-as-is", "--data-binary", "--set", "--replicas", "--rev", "--consistency"),
     *("--lease-namespace", "--only", "--length", "--delete-emptydir-data"),
-    *("--etcd-compaction-interval", "--graceful-timeout", "--against"),
+    *("--etcd-compaction-interval", "--graceful-timeout", "--against", "--peer-urls"),
 }
 
 _LINK = re.compile(r"\]\(([^)\s]+)\)")

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.compatibility.programs import require
 from tests.support.cluster import COMMAND, NodeProcess
 from tests.support.ports import free_port
 from tests.support.waiting import until
@@ -20,6 +21,7 @@ pytestmark = [pytest.mark.process, pytest.mark.long]
 DOCS = Path(__file__).parents[3] / "docs"
 PAGE = (DOCS / "standalone.md").read_text().replace("\\\n", "")
 REPLACING, _, RESTORING = PAGE.partition("## Restore from a backup")
+RESTORING, _, MOVING = RESTORING.partition("## Change a member's address")
 FIRST, REPLACEMENT = re.findall(r"```toml\n(.*?)```", PAGE, re.DOTALL)
 
 
@@ -47,7 +49,8 @@ class Machines:
     def run(self, start, member_id="ID"):
         """Return the output of a command of the page, or None if it fails."""
         program, *words = [member_id if word == "ID" else word for word in self.line(start)]
-        command = [*COMMAND, *words] if program == "raftkv" else [program, "-sS", "--fail", *words]
+        programs = {"raftkv": COMMAND, "curl": ("curl", "-sS", "--fail"), "etcdctl": ("etcdctl",)}
+        command = [*programs[program], *words]
         done = subprocess.run(
             command,
             cwd=self.root,
@@ -147,6 +150,62 @@ async def test_a_backup_is_checked_and_three_machines_are_restored_from_it(tmp_p
             node.data.rename(node.data.with_suffix(".old"))
         machines.page = RESTORING
         assert machines.run("raftkv restore") is not None
+        nodes = machines.start_three()
+        for name in ("n2", "n3"):
+            machines.page = RESTORING.replace("n2", name)
+            await machines.add_member()
+            await machines.wait_listed(rf"^{name}\t\w+\tfollower\t")
+
+        nodes["n1"].kill()
+        machines.page = "    raftkv get greeting --endpoint https://n3.example.com:7400"
+        assert await machines.succeed("raftkv get") == "hello"
+
+
+async def test_a_member_moves_to_another_address(tmp_path):
+    require("etcdctl")
+    with ExitStack() as stack:
+        machines = Machines(tmp_path, stack)
+        nodes = await machines.set_up()
+        nodes["n2"].kill()
+
+        machines.page = MOVING.replace("new.example", "n4.example")
+        assert machines.run("raftkv certs --extend")
+        machines.copy_ca("n3")
+        (tmp_path / "n2").rename(tmp_path / "n4")
+        machines.copy_ca("n4")
+        moved = machines.start(
+            "n4", FIRST.replace('"n1"', '"n2"').replace("//n1", "//n4").replace("=n2.", "=n4.")
+        )
+        logged = await until(lambda: re.search(r"member update (\w+)", moved.log.read_text()), 90)
+        await machines.succeed("etcdctl", logged[1])
+        nodes["n3"].kill()  # a write now needs the moved member
+        machines.page = REPLACING
+        await machines.succeed("curl")
+
+
+async def test_all_members_move_to_other_addresses(tmp_path):
+    with ExitStack() as stack:
+        machines = Machines(tmp_path, stack)
+        nodes = await machines.set_up()
+        machines.export()
+        machines.page = "    raftkv get greeting"
+        await machines.succeed("raftkv get")  # n1 has the write, so its log is the latest
+        for name, node in nodes.items():
+            node.kill()
+            machines.ports[name] = (free_port(), free_port())
+        nodes = machines.start_three()
+        machines.page = RESTORING
+        machines.export()
+        log = nodes["n1"].log
+        logged = await until(lambda: re.search("`(raftkv new-cluster .*?)`", log.read_text()), 90)
+        machines.page = MOVING
+        assert machines.line("raftkv new-cluster") == shlex.split(logged[1])
+
+        for node in nodes.values():
+            node.kill()
+        assert machines.run("raftkv new-cluster") is not None
+        for name in ("n2", "n3"):
+            nodes[name].data.rename(nodes[name].data.with_suffix(".old"))
         nodes = machines.start_three()
         for name in ("n2", "n3"):
             machines.page = RESTORING.replace("n2", name)

@@ -1,15 +1,20 @@
 """A member's disk that is duplicated or moved to another address."""
 
 import asyncio
+import re
+import shlex
 import shutil
 from pathlib import Path
 
 import aiohttp
 import pytest
 
+from raftkv.client import Client
+from tests.compatibility.programs import require, run
 from tests.process.members.joining import join
 from tests.support.cluster import Cluster, NodeProcess
 from tests.support.ports import free_port
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.process
 
@@ -60,8 +65,38 @@ async def test_a_copy_of_a_member_neither_leads_nor_follows_nor_writes(
                 async with session.get(f"{node.url}/v1/kv?prefix=lost") as response:
                     assert (await response.json())["items"] == []
             assert "expected at" in copy.log.read_text()
+            if not is_first:  # an update would put the copy in the place of the running member
+                assert "member update" not in copy.log.read_text()
         finally:
             copy.kill()
+
+
+@pytest.mark.parametrize("has_admin_port", [False, True])
+@pytest.mark.long
+async def test_a_moved_member_logs_the_command_that_updates_its_address(
+    tmp_path: Path, has_admin_port: bool
+) -> None:
+    require("etcdctl")
+    cluster = Cluster(tmp_path)
+    admin = {node.name: f"127.0.0.1:{free_port()}" for node in cluster.nodes}
+    flags = {name: ("--admin-addr", admin[name]) if has_admin_port else () for name in admin}
+    for node in cluster.nodes:
+        node.arguments = [*node.arguments, *flags[node.name]]
+    async with cluster:
+        before = await cluster.wait_leader()
+        before.kill()
+        other = await cluster.wait_leader()
+        moved = cluster.new_node(before.name, (free_port(), free_port()), flags[before.name])
+        cluster.nodes[cluster.nodes.index(before)] = moved
+        moved.start()
+        logged = await until(lambda: re.search("`(etcdctl .*?)`", moved.log.read_text()), 60)
+        command = logged[1].replace("ADMIN_ADDR_OF_ANOTHER_MEMBER", admin[other.name])
+        code, output = await run(*shlex.split(command))
+        assert code == 0, output
+        await cluster.wait_ready()
+        other.kill()  # a write now needs the moved member
+        async with Client(moved.url, timeout_seconds=60, prefer_leader=False) as client:
+            await client.put("after", "1")
 
 
 @pytest.mark.long

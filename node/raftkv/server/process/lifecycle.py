@@ -57,6 +57,7 @@ from raftkv.server.process.exit_reason import ExitReason, report_exit
 from raftkv.server.process.formation import admit_reserved, form_cluster, publish_client_url
 from raftkv.server.process.heap import trim_after_large_requests
 from raftkv.server.process.logs import LogContext, Output, configure_logging
+from raftkv.server.process.moving import advice_after_move
 from raftkv.server.process.removal import RemovalCheck
 from raftkv.server.process.security import Security, SecurityError
 from raftkv.server.process.watchdog import BEAT_SECONDS, Watchdog
@@ -412,6 +413,8 @@ class NodeProcess:
         here = str(self._settings.advertise_peer)
         if listed in (None, here) or len(members) == 1:
             return
+        others = [member.client_url for member in members if member.id != member_id]
+        advice = advice_after_move(self._settings, member_id, others)
         try:
             reply = await probe(listed, member_id, self._security.peers)
         except OSError:
@@ -420,13 +423,15 @@ class NodeProcess:
             if reply.incarnation == self._driver.transport.incarnation:
                 return  # a different name for the same address
             finding = "another process is running at that address"
+            if reply.member_id == member_id:
+                advice = "That process is this member, and a copy of a member's disk cannot be used"
         _LOG.error(
             "this member is expected at %s, not at %s, and its peers accept it only from there "
-            "(%s). A copy of a member's disk cannot be used. If the member has moved, start it "
-            "at its old address, or replace it with an empty node",
+            "(%s). %s",
             listed,
             here,
             finding,
+            advice,
         )
 
     def _describe(self, sender: NodeId) -> ProbeReply | None:
