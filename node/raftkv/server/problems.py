@@ -7,7 +7,7 @@ Invariant: a write that may have reached the log never gets the outcome "not_com
 client would then repeat it.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final, Literal, NamedTuple
 
 from raftkv.kv import outcomes
@@ -202,6 +202,22 @@ def _problem_of_txn(failed: outcomes.TxnFailed) -> ApiProblem:
         revision=failed.revision,
         fields=(("branch", branch), ("op", failed.op)),
     )
+
+
+def value_too_large(name: str, key: bytes, bytes_max: int) -> Refused:
+    """Return the refusal of a value above the limit. ``name`` says where the request has it."""
+    limit = f"the limit of {bytes_max} bytes (--max-value-bytes)"
+    return Refused(TOO_LARGE, f"{name} of key {_quoted_key(key)} is larger than {limit}")
+
+
+def append_too_large(problem: ApiProblem, key: bytes) -> ApiProblem:
+    """Add the key and the flag to a `TooLarge`, which knows neither, if an append caused it."""
+    reason = f"the value of key {_quoted_key(key)} would exceed --max-value-bytes"
+    return replace(problem, detail=f"{problem.detail}, so {reason}")
+
+
+def _quoted_key(key: bytes) -> str:
+    return quoted(key.decode(errors="replace"))
 
 
 def quoted(text: str) -> str:

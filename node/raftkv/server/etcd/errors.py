@@ -45,6 +45,7 @@ DUPLICATE_KEY: Final = RpcStatus(
 )
 BAD_SORT: Final = RpcStatus(Code.INVALID_ARGUMENT, "etcdserver: invalid sort option")
 BAD_COMPARE: Final = RpcStatus(Code.INVALID_ARGUMENT, "etcdserver: invalid comparison")
+# etcd's Go client recognizes this error by its exact text, so it cannot name the key or the flag.
 TOO_LARGE: Final = RpcStatus(Code.INVALID_ARGUMENT, "etcdserver: request is too large")
 TOO_MANY_KEYS: Final = RpcStatus(
     Code.RESOURCE_EXHAUSTED, "etcdserver: request touches too many keys"

@@ -33,7 +33,7 @@ from raftkv.server.grpc.call import Call, Code, Method
 from raftkv.server.grpc.headers import RequestHeaders, parse_timeout
 from raftkv.server.loop.time_limit import TimeLimit
 from raftkv.server.loop.tracebacks import drop_traceback
-from raftkv.server.problems import OVERLOADED, UNKNOWN, Refused
+from raftkv.server.problems import OVERLOADED, TOO_LARGE, UNKNOWN, Refused
 from raftkv.server.web.calls import JSON, Request, Response
 from raftkv.server.web.origins import check_headers
 
@@ -279,6 +279,9 @@ class Gateway:
         except ValueError as error:
             return _error_response(Code.INVALID_ARGUMENT, str(error))
         except Refused as refused:
+            if refused.problem.kind is TOO_LARGE:
+                rule = "which grows if --max-value-bytes is above its default"
+                raise Refused(TOO_LARGE, f"{refused.problem.detail}, {rule}") from None
             if refused.problem.kind is not OVERLOADED:
                 raise
             return _error_response(*errors.TOO_MANY_REQUESTS, is_stream=_is_streamed(RPCS[path]))

@@ -18,7 +18,7 @@ from raftkv.kv.outcomes import Item
 from raftkv.quantities import TIME_PATTERN
 from raftkv.raft.messages import NodeId
 from raftkv.server.http.parameters import HEX_ID
-from raftkv.server.problems import BAD_BODY, TOO_LARGE, Kind, Refused, quoted
+from raftkv.server.problems import BAD_BODY, Kind, Refused, quoted
 
 # Enough for a list of several hundred members.
 JSON_BODY_BYTES_MAX: Final = 64 << 10
@@ -161,11 +161,3 @@ def key_field(name: str, text: str, encoding: Encoding, kind: Kind = BAD_BODY) -
     if not 1 <= len(key) <= KEY_BYTES_MAX:
         raise Refused(kind, f"{name} has {len(key)} bytes; it must have 1 to {KEY_BYTES_MAX}")
     return key
-
-
-def value_field(name: str, text: str, encoding: Encoding, bytes_max: int) -> bytes:
-    """Decode the field ``name`` into a value. Raises Refused (413) above ``bytes_max``."""
-    value = bytes_field(name, text, encoding)
-    if len(value) > bytes_max:
-        raise Refused(TOO_LARGE, f"{name} is larger than the limit of {bytes_max} bytes")
-    return value

@@ -307,7 +307,13 @@ async def write_key(service: Service, request: Request) -> Response:
     body = b""
     if write.has_body:
         request.timeout_seconds = write.how.timeout_seconds
-        body = await request.read_body(service.settings.value_bytes_max)
+        bytes_max = service.settings.value_bytes_max
+        try:
+            body = await request.read_body(bytes_max)
+        except Refused as refused:
+            if refused.problem.kind is p.TOO_LARGE:
+                raise p.value_too_large("the value", write.command.key, bytes_max) from None
+            raise
     elif request.method == "POST":
         await request.refuse_body()
     command = encode_command(write.complete(body))
@@ -381,6 +387,8 @@ def end_write(service: Service, write: Write, result: Outcome | Failure) -> Resp
         problem = refused.problem
         if problem.mod_revision and _has_weak_tag(write.request.headers.getall(_IF_MATCH, [])):
             problem = replace(problem, detail=f"{problem.detail}; {WEAK_TAG}")
+        elif problem.kind is p.TOO_LARGE and isinstance(write.command, Append):
+            problem = p.append_too_large(problem, write.command.key)
         raise Refused.because(problem) from None
     return written_response(write.command.key, done)
 

@@ -40,7 +40,6 @@ from raftkv.server.http.bodies import (
     item_body,
     key_field,
     text_of,
-    value_field,
 )
 from raftkv.server.http.guards import GUARDS, parse_guards
 from raftkv.server.http.ranges import check_open, parse_bounds
@@ -167,18 +166,41 @@ async def transact(service: Service, request: Request) -> Response:
     redirect(service, request, how)
     limit = service.settings.value_bytes_max
     request.timeout_seconds = how.timeout_seconds
-    # Allow at least one value of the maximum size in base64.
-    body = await request.read_body(max(BODY_BYTES_MAX, 2 * limit))
+    body = await _read_body(request, limit)
     parsed = parse_txn(body, limit, service.settings.flags.max_txn_ops)
     request.must_be_allowed(*accesses_of(parsed), *guards.accesses)
     for lease in {op.lease for op in (*parsed.success, *parsed.failure) if isinstance(op, Put)}:
         if lease:
             await service.must_be_allowed_lease(request, lease, WriteLease)
     command = guards.wrap(parsed, request, body)
-    done = await service.write(command, how.timeout_seconds, request, request.left_seconds)
+    try:
+        done = await service.write(command, how.timeout_seconds, request, request.left_seconds)
+    except Refused as refused:
+        # A read can be too large as well, but --max-value-bytes does not limit that.
+        if refused.problem.kind is p.TOO_LARGE:
+            failed = _failed_op(parsed, refused.problem)
+            if isinstance(failed, Append):
+                raise Refused.because(p.append_too_large(refused.problem, failed.key)) from None
+        raise
     outcome = done.outcome
     assert isinstance(outcome, TxnDone)
     return done_response(done, _result(parsed, outcome, is_replay=done.is_replay))
+
+
+async def _read_body(request: Request, value_bytes_max: int) -> bytes:
+    try:
+        # Allow at least one value of the maximum size in base64.
+        return await request.read_body(max(BODY_BYTES_MAX, 2 * value_bytes_max))
+    except Refused as refused:
+        if refused.problem.kind is p.TOO_LARGE:
+            rule = f"the larger of {BODY_BYTES_MAX >> 20} MiB and twice --max-value-bytes"
+            raise Refused(p.TOO_LARGE, f"{refused.problem.detail}, which is {rule}") from None
+        raise
+
+
+def _failed_op(txn: Txn, problem: p.ApiProblem) -> TxnOp:
+    fields = dict(problem.fields)
+    return (txn.success if fields["branch"] == "success" else txn.failure)[int(fields["op"])]
 
 
 _TARGETS: Final = {target.name.lower(): target for target in Target}
@@ -239,21 +261,24 @@ def _op(location: str, parsed: Op, value_bytes_max: int) -> TxnOp:
     key = key_field(f"{location}.key", parsed.key, parsed.key_encoding)
     match parsed:
         case PutOp():
-            value = value_field(
-                f"{location}.value", parsed.value, parsed.value_encoding, value_bytes_max
-            )
+            value = _value(location, key, parsed, value_bytes_max)
             return Put(key, value, None, *_lease_of(location, parsed))
         case GetOp():
             return ReadKey(key)
         case DeleteOp():
             return Delete(key)
         case AppendOp():
-            suffix = value_field(
-                f"{location}.value", parsed.value, parsed.value_encoding, value_bytes_max
-            )
-            return Append(key, suffix, value_bytes_max)
+            return Append(key, _value(location, key, parsed, value_bytes_max), value_bytes_max)
         case IncrementOp():
             return Increment(key, parsed.by)
+
+
+def _value(location: str, key: bytes, parsed: PutOp | AppendOp, bytes_max: int) -> bytes:
+    name = f"{location}.value"
+    value = bytes_field(name, parsed.value, parsed.value_encoding)
+    if len(value) > bytes_max:
+        raise p.value_too_large(name, key, bytes_max)
+    return value
 
 
 def _lease_of(location: str, parsed: PutOp) -> tuple[int, int]:
