@@ -2,6 +2,7 @@
 
 from base64 import b64encode
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from typing import Final, NamedTuple
 
 import msgspec
@@ -30,6 +31,10 @@ ProgressCallback = Callable[[int], None]
 _TXN_BYTES_MAX: Final = 3 << 20
 # JSON escapes can make text six times as long, so larger values are sent as base64.
 _BASE64_BYTES_MIN: Final = _TXN_BYTES_MAX // 8
+
+
+class ValueTooLargeError(Exception):
+    """A node has refused a value, so repeating the write cannot succeed."""
 
 
 class Exported(NamedTuple):
@@ -70,8 +75,26 @@ async def export_keys(
     return Exported(keys, leased_keys, page.revision)
 
 
+@contextmanager
+def naming_large_value(largest: Record) -> Iterator[None]:
+    """Raise `ValueTooLargeError` if a node finds a transaction from `batches` too large.
+
+    A batch fits in a request unless one of its values is above the node's limit, and then so is
+    ``largest``, the longest of all values to write. Its size is the limit that the user needs.
+    """
+    try:
+        yield
+    except RequestFailedError as error:
+        if error.code != "too_large":
+            raise
+        raise ValueTooLargeError(
+            f"the value of key {quoted(largest.key)} has {len(largest.value):,} bytes, which is"
+            " more than the node's --max-value-bytes allows"
+        ) from None
+
+
 async def check_value_limit(client: Client, largest: Record) -> None:
-    """Raise `FormatError` if the cluster would reject the value.
+    """Raise `ValueTooLargeError` if the cluster would reject the value.
 
     A node checks a transaction's operations in order, before it checks permissions. The second
     operation here is invalid, so the node logs nothing, and a read-only token is enough.
@@ -80,11 +103,12 @@ async def check_value_limit(client: Client, largest: Record) -> None:
         return
     probe = client.txn().otherwise(put_operation(largest), Op({"op": "get", "key": ""}))
     try:
-        await probe.commit()
+        with naming_large_value(largest):
+            await probe.commit()
     except OutcomeUnknownError as error:  # the outcome is known: this request never has an effect
         raise UnreachableError(f"the cluster did not respond: {error.detail}") from None
     except RequestFailedError as error:
-        if error.status == 413:
+        if error.status == 413:  # from a proxy, which has its own limit
             raise FormatError(f"key {quoted(largest.key)}: {error}") from None
         if error.code != "bad_body":
             raise

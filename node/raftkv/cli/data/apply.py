@@ -98,7 +98,7 @@ def apply_command(
         planned = plans.planned(client, records, prune=prune, is_exclusive=is_exclusive)
         async with planned as (plan, own_fence):
             await check(client, plan)
-            with written.bar(len(plan.changes)) as progress:
+            with written.bar(len(plan.changes), plan.largest) as progress:
                 await plans.apply_plan(client, plan, progress, fence or own_fence)
         return plan
 

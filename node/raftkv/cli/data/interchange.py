@@ -182,7 +182,7 @@ def import_command(
                 raise
             print_note(f"Note: the cluster's limit on values was not checked: {error}")
         if not dry_run:
-            with written.bar(records.keys) as progress:
+            with written.bar(records.keys, records.largest) as progress:
                 await transfer.import_keys(client, records, progress, fence)
 
     with (

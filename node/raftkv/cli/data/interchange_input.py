@@ -20,8 +20,8 @@ from raftkv.interchange.files import open_source
 from raftkv.interchange.inputs import Input, KeyForm, as_folder, detect_key_form
 from raftkv.interchange.patterns import Patterns
 from raftkv.interchange.plans import ConcurrentChangeError
-from raftkv.interchange.records import Format, FormatError, quoted
-from raftkv.interchange.transfer import ProgressCallback
+from raftkv.interchange.records import Format, FormatError, Record, quoted
+from raftkv.interchange.transfer import ProgressCallback, ValueTooLargeError, naming_large_value
 
 _LISTED_FILES_MAX: Final = 20
 _IN_QUOTES: Final = re.compile(rb"\".*\"|'.*'")
@@ -164,10 +164,10 @@ class WriteProgress:
         self._written = 0
 
     @contextmanager
-    def bar(self, total: int) -> Iterator[ProgressCallback]:
-        """Show a progress bar while ``total`` keys are written."""
+    def bar(self, total: int, largest: Record) -> Iterator[ProgressCallback]:
+        """Show a progress bar while ``total`` keys are written, including ``largest``."""
         self._total = total
-        with key_counter("write", total) as advance:
+        with key_counter("write", total) as advance, naming_large_value(largest):
 
             def progress(count: int) -> None:
                 self._written += count
@@ -181,6 +181,8 @@ class WriteProgress:
             yield
         except ConcurrentChangeError as error:
             raise ConditionError(f"{error}\n{self._status()}") from None
+        except ValueTooLargeError as error:
+            raise CommandError(f"{error}\n{self._status(can_repeat=False)}") from None
         except CommandError as error:
             if self._total is None:
                 raise
@@ -189,11 +191,11 @@ class WriteProgress:
             print_note(f"Interrupted: {self._status()}")
             raise SystemExit(130) from None
 
-    def _status(self) -> str:
+    def _status(self, *, can_repeat: bool = True) -> str:
         if self._total is None:
             return "Nothing was changed."
-        total = keys_text(self._total)
-        return f"{self._written:,} of {total} confirmed written; it is safe to run this again."
+        written = f"{self._written:,} of {keys_text(self._total)} confirmed written"
+        return f"{written}; it is safe to run this again." if can_repeat else f"{written}."
 
 
 def keys_text(count: int) -> str:

@@ -51,7 +51,8 @@ def undelete_folder(
             print_note(f"Note: keeping the current value of {keys_text(kept)}.")
         puts = await _puts(client, missing, ttl)
         keys, last_revision = iter(puts), 0
-        with written.bar(len(puts)) as progress:
+        records = (Record(item.key, item.value) for item in missing if item.key in puts)
+        with written.bar(len(puts), max(records, key=lambda record: len(record.value))) as progress:
             for batch in batches(puts.values()):
                 guards = [compare.mod_revision(next(keys), "=", 0) for _ in batch]
                 result = await client.txn().when(*guards).then(*batch).commit(fence=fence)
