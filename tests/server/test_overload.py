@@ -17,7 +17,7 @@ from raftkv.kv.commands import Put, RaiseLevel, encode_command
 from raftkv.server.admission import rules
 from raftkv.server.admission.fair_queue import Client
 from raftkv.server.admission.shares import Share
-from raftkv.server.api import service
+from raftkv.server.api import paging
 from raftkv.server.api.settings import ApiSettings
 from raftkv.server.etcd import gateway, keys
 from raftkv.server.etcd import rpc_pb2 as rpc
@@ -427,7 +427,7 @@ async def test_a_compressed_write_takes_a_permit_for_its_full_size():
 
 async def test_short_lists_do_not_wait_for_long_ones(monkeypatch):
     monkeypatch.setattr(rules, "SHORT_PAGES", 4)
-    monkeypatch.setattr(service, "COUNTED_KEYS", 1000)
+    monkeypatch.setattr(paging, "COUNTED_KEYS", 1000)
     async with etcd(filled()) as client:
         shares = shares_of(client)
         reads = shares.admission.reads

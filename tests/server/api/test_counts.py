@@ -54,7 +54,7 @@ def a_command(rng: random.Random, revision: int) -> Command:
 @pytest.mark.parametrize("seed", range(5))
 async def test_counts_follow_changes_and_compactions(seed: int) -> None:
     rng, driver = random.Random(seed), filled()
-    counts, store = service_of(driver).counts, driver.store
+    counts, store = service_of(driver).pager.counts, driver.store
     keys_at = {}
     for _ in range(100):
         for _ in range(rng.choice((0, 1, 3))):
@@ -70,7 +70,7 @@ async def test_counts_follow_changes_and_compactions(seed: int) -> None:
 
 async def test_a_range_is_counted_once_for_all_pages_and_nearby_revisions() -> None:
     driver = filled()
-    counts = service_of(driver).counts
+    counts = service_of(driver).pager.counts
     assert await total(counts, driver, Range(limit=10, is_packed=True)) == 1000
     driver.queries.clear()
     assert await total(counts, driver, Range(key(18) + b"\0", limit=10, is_packed=True)) == 990
@@ -82,7 +82,7 @@ async def test_a_range_is_counted_once_for_all_pages_and_nearby_revisions() -> N
 
 async def test_a_range_is_counted_again_after_large_writes() -> None:
     driver = filled()
-    counts = service_of(driver).counts
+    counts = service_of(driver).pager.counts
     await total(counts, driver, Range(end=b"a", limit=10))
     for _ in range(30):
         apply(driver, Put(b"other", bytes(1 << 20)))
@@ -94,5 +94,5 @@ async def test_a_range_is_counted_again_after_large_writes() -> None:
 async def test_a_count_ends_at_its_deadline() -> None:
     driver = filled()
     with pytest.raises(Refused) as raised:
-        await total(service_of(driver).counts, driver, Range(limit=10), seconds=0)
+        await total(service_of(driver).pager.counts, driver, Range(limit=10), seconds=0)
     assert raised.value.problem.kind is DEADLINE

@@ -8,7 +8,8 @@ import pytest
 from raftkv.kv.outcomes import ConditionFailed, Deleted, Item, Outcome, TooLarge, Written
 from raftkv.node.events import Consistency, ReadResult
 from raftkv.node.messages import Failure, FailureCode
-from raftkv.server.api.service import Reading, Service
+from raftkv.server.api.replies import Reading
+from raftkv.server.api.service import Service
 from raftkv.server.api.settings import ApiSettings
 from raftkv.server.driver.driver import HowToRead
 from raftkv.server.http.conditions import parse_tags

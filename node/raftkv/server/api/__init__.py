@@ -1,6 +1,8 @@
 """What the HTTP API and etcd's API share, so that their handlers only translate.
 
 - `service`: the operations. A node has one `Service`.
+- `paging`: reading a range page by page, with permits. Handlers use `Service.pager`.
+- `replies`: the result of a read, and the error for a failed request.
 - `serving`: whether the node can serve; `availability` follows that for a listener.
 - `hub`, `feeds`, `watches`, `change_pages`, `range_index`: watches.
 - `counts`, `search`: counting and searching large ranges.

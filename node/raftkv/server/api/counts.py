@@ -29,7 +29,7 @@ _KEYS_PER_CHANGE: Final = 16
 _ESTIMATED_KEYS_MAX: Final = 520_000
 _ESTIMATE_SECONDS: Final = 10.0
 
-#: See `Service.next_page`.
+#: See `Pager.next_page`.
 NextPage = Callable[[Range, Page, int, float], Awaitable[Page]]
 
 

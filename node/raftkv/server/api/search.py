@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 from raftkv.kv.outcomes import Item
 from raftkv.kv.ranges import Page, Range
 from raftkv.server.admission.shares import Share
-from raftkv.server.api.service import Service
+from raftkv.server.api.paging import Pager
 from raftkv.server.loop.time_limit import TimeLimit
 from raftkv.server.problems import DEADLINE, Refused
 
@@ -63,7 +63,7 @@ class Search:
         return [_Segment(re.compile("".join(each), self._flags), len(each)) for each in groups]
 
     async def find(
-        self, service: Service, first: Range, chunk: Page, limit: int, deadline: float
+        self, pager: Pager, first: Range, chunk: Page, limit: int, deadline: float
     ) -> Page:
         """Return up to ``limit`` matches in the range ``first``, whose first page is ``chunk``.
 
@@ -84,7 +84,7 @@ class Search:
             is_spent = not chunks_left or scanned_bytes >= _SCAN_BYTES_MAX
             if chunk.resume is None or len(matches) == limit or is_spent:
                 break
-            chunk = await service.next_page(first, chunk, first.limit, deadline - time.monotonic())
+            chunk = await pager.next_page(first, chunk, first.limit, deadline - time.monotonic())
         return Page(chunk.revision, tuple(matches), resume=chunk.resume)
 
     async def matches(self, data: bytes, deadline: float) -> bool:

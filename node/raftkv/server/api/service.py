@@ -11,7 +11,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from functools import cached_property
 from math import inf
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 import msgspec
 
@@ -30,7 +30,7 @@ from raftkv.kv.outcomes import (
     StaleWrite,
     Written,
 )
-from raftkv.kv.ranges import COUNTED_KEYS, Page, Range
+from raftkv.kv.ranges import Page
 from raftkv.kv.users import NO_USERS, Users
 from raftkv.node.events import (
     BackupEndRequest,
@@ -39,21 +39,20 @@ from raftkv.node.events import (
     BackupRequest,
     CancelRequest,
     Consistency,
-    Found,
     Get,
     LockRequest,
     Query,
-    Stale,
 )
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.node.problems import NodeProblem, ProblemCode, Severity
 from raftkv.node.status import ClusterStatus, State
 from raftkv.node.tuning import ACKNOWLEDGED_SECONDS
 from raftkv.node.waits import HandlerWait
-from raftkv.server.admission.shares import Share, Shares
-from raftkv.server.api.counts import Counts
+from raftkv.server.admission.shares import Shares
 from raftkv.server.api.new_cluster import NewCluster
+from raftkv.server.api.paging import Pager
 from raftkv.server.api.process_state import ProcessState
+from raftkv.server.api.replies import EMPTY_RANGE, FoundT, Reading, reading, unless_failed
 from raftkv.server.api.serving import Facts, Serving, serving_of
 from raftkv.server.api.settings import ApiSettings
 from raftkv.server.api.watches import WatchHub
@@ -95,25 +94,10 @@ _POLL_SECONDS: Final = 0.05
 # How often waiting requests are checked against the token files.
 _RECHECK_SECONDS: Final = 1.0
 _QUEUE_GRACE_MS: Final = 1000  # how long a lock waiter stays queued after its timeout
-_EXTRA_PAGE_KEYS: Final = 16
-_SAMPLE_KEYS: Final = 16
 _BACKUP_CHUNK_BYTES: Final = 256 << 10
-# An empty range, for reads that only need the store's revision.
-_EMPTY_RANGE: Final = Range(b"", b"")
 _OUTAGES: Final = (FailureCode.NO_LEADER, FailureCode.UNKNOWN, FailureCode.STOPPED)
 
-
-FoundT = TypeVar("FoundT", bound=Found)
 T = TypeVar("T")
-
-
-class Reading(msgspec.Struct, Generic[FoundT], frozen=True):
-    """The result of a read. A bounded read that needed a read index counts as linearizable."""
-
-    found: FoundT
-    consistency: Consistency
-    is_stale: bool = False
-    age_seconds: float | None = None  # set for a stale result; None if unknown
 
 
 class Done(NamedTuple):
@@ -145,8 +129,7 @@ class Service:
         self.shares = Shares(settings.admission_bytes, driver.view.has_write_backlog)
         admission = self.shares.admission
         metrics.health.lanes = {"reads": admission.reads, "writes": admission.writes}
-        self.counts = Counts(driver, self.next_page)
-        self._lists_being_counted = 0  # those of several pages, which will soon ask for a permit
+        self.pager = Pager(driver)
         self.started_at = time.monotonic()
         self._written_revision = 0  # the newest that a writer has been told
         self.is_stopping = False
@@ -331,116 +314,20 @@ class Service:
         if may_be_ahead and how.consistency is not Consistency.LINEARIZABLE:
             await self.barrier(how.timeout_seconds)
 
-    async def first_page(
-        self, query: Range, limit: int, how: HowToRead, caller: Caller, share: Share
-    ) -> Reading[Page]:
-        """Read the first of up to ``limit`` items. ``share`` gets a permit if more pages follow.
-
-        A request that has to wait holds no page, and its permit does not wait for a quorum: after
-        one linearizable read, a local read includes all that it must. If other lists are running,
-        it first finds out its size, because each size has its own queue.
-        """
-        is_one_page = query.count_only or 0 < limit <= query.scan_max
-        probe = query
-        is_crowded = share.lane.waiting_count or self._lists_being_counted
-        if is_crowded and not (is_one_page or share.has_permit):
-            # This request will probably wait too, and a sample is cheaper than a wasted page.
-            probe = msgspec.structs.replace(query, limit=_SAMPLE_KEYS)
-        first = await self.read(probe, how, Page, caller)
-        page = first.found
-        if page.resume is None or query.count_only or 0 < limit <= page.count or share.has_permit:
-            return first
-        if how.consistency is Consistency.LINEARIZABLE:
-            how = how._replace(consistency=Consistency.LOCAL)
-        keys, page_keys, is_kept = inf, 0, probe is query
-        if share.lane.is_busy:
-            page_bytes = page.size_bytes
-            fitting = query.bytes_max * max(page.count, 1) // max(page_bytes, 1)
-            page_keys = max(1, min(query.scan_max, fitting))
-            # A crowd of lists arrives here together, so each may keep its page only if it fits.
-            if not (is_kept := is_kept and share.try_cache(page_bytes)):
-                first = msgspec.structs.replace(first, found=(page := Page(0)))
-            is_large = probe is query  # after a sample, the list may still turn out to be small
-            self._lists_being_counted += is_large
-            try:
-                keys = await self._keys_in(query, limit, how, caller)
-            finally:
-                self._lists_being_counted -= is_large
-            share.release_cached(page_bytes if is_kept else 0)
-            share.expect_pages(keys / page_keys)
-        if probe is not query and keys <= page_keys:  # so it needs no permit after all
-            limit = min(limit or query.scan_max, query.scan_max)
-            again = await self.first_page(query, limit, how, caller, share)
-        elif share.try_permit() and is_kept:
-            return first
-        else:
-            first = msgspec.structs.replace(first, found=(page := Page(0)))
-            await share.wait()
-            again = await self.read(query, how, Page, caller)
-        is_linearizable = first.consistency is Consistency.LINEARIZABLE
-        return Reading(again.found, Consistency.LINEARIZABLE) if is_linearizable else again
-
-    async def _keys_in(self, query: Range, limit: int, how: HowToRead, caller: Caller) -> int:
-        """Return about how many keys a list has. Counting takes a sixteenth of reading them."""
-        keys_max = min(limit or COUNTED_KEYS, COUNTED_KEYS)
-        query = msgspec.structs.replace(
-            query, count_only=True, is_descending=False, scan_max=keys_max
-        )
-        first = (await self.read(query, how, Page, caller)).found
-        if first.resume is None:
-            return first.count
-        if 0 < limit <= 2 * COUNTED_KEYS:  # one part of a range that may be huge
-            return limit
-        total = await self.counts.estimate(query, first)
-        return min(total, limit or total)
-
     def how_to_read_acknowledged(self, seconds: float = TIMEOUT_SECONDS_DEFAULT) -> HowToRead:
         """Return the options of a local read that includes the writes acknowledged here."""
         return HowToRead(Consistency.ACKNOWLEDGED, self._written_revision, seconds)
 
     async def await_acknowledged(self) -> None:
         """Wait briefly until the store has the writes that this node has acknowledged."""
-        await self.read(_EMPTY_RANGE, self.how_to_read_acknowledged(), Page, NODE)
+        await self.read(EMPTY_RANGE, self.how_to_read_acknowledged(), Page, NODE)
 
     async def barrier(
         self, timeout_seconds: float = TIMEOUT_SECONDS_DEFAULT, caller: Caller = NODE
     ) -> int:
         """Wait until this node has applied every acknowledged write, and return its revision."""
         how = HowToRead(timeout_seconds=timeout_seconds)
-        return (await self.read(_EMPTY_RANGE, how, Page, caller)).found.revision
-
-    async def next_page(self, first: Range, page: Page, limit: int, seconds: float) -> Page:
-        """Return up to ``limit`` items that follow ``page`` of the range ``first``.
-
-        A local read is enough, because it is pinned to the page's revision.
-        """
-        if seconds <= 0:
-            raise Refused(DEADLINE, "the deadline passed while reading the range")
-        assert page.resume is not None, "the range has no further page"
-        chunk = resumed(first, page.revision, page.resume, limit)
-        local = HowToRead(Consistency.LOCAL, page.revision, seconds)
-        return (await self.read(chunk, local, Page, NODE)).found
-
-    async def pages(
-        self, first: Range, page: Page, limit: int = 0, share: Share | None = None
-    ) -> AsyncIterator[Page]:
-        """Yield ``page`` and those after it, with up to ``limit`` items in all unless that is 0."""
-        count = 0
-        while True:
-            yield page
-            count += page.count
-            if page.resume is None or 0 < limit <= count:
-                return
-            page = await self.page_after(first, page, limit and limit - count, share)
-
-    async def page_after(self, first: Range, page: Page, limit: int, share: Share | None) -> Page:
-        """Like `next_page`, with a permit of ``share``, for a reader of all further pages."""
-        if share is not None:
-            await share.take_permit()
-        # Large values end a page early, and the keys that were read beyond it are wasted.
-        page_keys = min(page.count * 9 // 8 + _EXTRA_PAGE_KEYS, first.scan_max)
-        page_keys = min(page_keys, limit or page_keys)
-        return await self.next_page(first, page, page_keys, TIMEOUT_SECONDS_DEFAULT)
+        return (await self.read(EMPTY_RANGE, how, Page, caller)).found.revision
 
     async def backup(self) -> BackupOpened:
         """Take a snapshot and open its file. It is closed with the current task at the latest."""
@@ -511,7 +398,7 @@ class Service:
         if self.must_confirm_users(caller):
             # A local read with an `Authorize` callback waits for current user data.
             how = HowToRead(Consistency.LOCAL, timeout_seconds=timeout_seconds)
-            request = self.driver.read_request(_EMPTY_RANGE, how, authorize=lambda _: None)
+            request = self.driver.read_request(EMPTY_RANGE, how, authorize=lambda _: None)
             unless_failed(await self.driver.ask(request))
 
     async def authorize_on_node(self, caller: Caller) -> None:
@@ -654,33 +541,3 @@ def acquire_command(name: bytes, owner: bytes, ttl_ms: int, wait_ms: int) -> Acq
     """
     queued_ms = wait_ms + _QUEUE_GRACE_MS if wait_ms else 0
     return AcquireLock(name, owner, ttl_ms, queued_ms, LOCK_WAITERS_MAX)
-
-
-def unless_failed(reply: T | Failure) -> T:
-    """Return ``reply``, or raise Refused if it is a failure."""
-    if isinstance(reply, Failure):
-        raise Refused.because(problem_of(reply))
-    return reply
-
-
-def reading(
-    reply: Found | Stale | Failure, requested: Consistency, kind: type[FoundT]
-) -> Reading[FoundT]:
-    """Interpret the node's reply to a read. Raise Refused if it failed."""
-    if isinstance(reply, Failure):
-        raise Refused.because(problem_of(reply))
-    if isinstance(reply, Stale):
-        assert isinstance(reply.found, kind)
-        return Reading(reply.found, requested, is_stale=True, age_seconds=reply.age_seconds)
-    assert isinstance(reply, kind)
-    return Reading(
-        reply, Consistency.LINEARIZABLE if requested is Consistency.BOUNDED else requested
-    )
-
-
-def resumed(first: Range, revision: int, position: bytes, limit: int) -> Range:
-    """Return the rest of the range ``first``, starting at ``position``."""
-    start, end = (first.start, position) if first.is_descending else (position, first.end)
-    return msgspec.structs.replace(
-        first, start=start, end=end, revision=revision, limit=limit, is_continued=True
-    )

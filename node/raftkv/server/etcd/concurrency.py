@@ -329,7 +329,7 @@ class Concurrency:
         how = HowToRead(consistency, revision, TIMEOUT_SECONDS)
         query = Range(prefix, end_of_prefix(prefix), limit=_PAGE_KEYS, with_values=with_values)
         first = (await service.read(query, how, Page, caller)).found
-        async for page in service.pages(query, first):
+        async for page in service.pager.pages(query, first):
             yield page
 
     async def _wait_until_deleted(self, item: Item) -> None:

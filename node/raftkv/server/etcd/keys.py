@@ -40,7 +40,7 @@ from raftkv.node.messages import Failure
 from raftkv.node.waits import HandlerWait
 from raftkv.server.admission.rules import SMALL_BYTES
 from raftkv.server.admission.shares import Share
-from raftkv.server.api.service import reading
+from raftkv.server.api.replies import reading
 from raftkv.server.auth.access import (
     NODE,
     Access,
@@ -236,7 +236,7 @@ class Keys:
         service, scan, limit = self._service, scan_of(query), query.limit
         share.mark_stream()
         while True:
-            page = (await service.first_page(scan, limit, how, caller, share)).found
+            page = (await service.pager.first_page(scan, limit, how, caller, share)).found
             if share.has_permit or share.try_reserve_result(page.size_bytes):
                 break
             page = Page(0)  # it must hold nothing while it waits
@@ -245,7 +245,7 @@ class Keys:
         while not is_last:
             chunk, count = encode_packed(KVS, page.packed), count + page.count
             if is_last := page.resume is None or 0 < limit <= count:
-                total = await service.counts.total(scan, page, count, share=share)
+                total = await service.pager.counts.total(scan, page, count, share=share)
                 chunk += self._range_end(query, page.revision, total, total > count)
             try:
                 caller.recheck()
@@ -258,7 +258,7 @@ class Keys:
             chunk, page = b"", Page(page.revision, count=page.count, resume=page.resume)
             await call.drain_without_permit(share)
             if not is_last:
-                page = await service.page_after(scan, page, limit and limit - count, share)
+                page = await service.pager.page_after(scan, page, limit and limit - count, share)
         call.end()
 
     # ---- writes -----------------------------------------------------------------------------

@@ -13,7 +13,7 @@ from raftkv.kv.outcomes import Applied
 from raftkv.kv.ranges import Page, Range
 from raftkv.node import events
 from raftkv.node.events import TransferRequest
-from raftkv.server.api.service import unless_failed
+from raftkv.server.api.replies import unless_failed
 from raftkv.server.auth.access import Admin, AnyRole, Caller
 from raftkv.server.driver.driver import LINEARIZABLE
 from raftkv.server.etcd import errors
@@ -213,7 +213,7 @@ class Maintenance:
         query = Range(revision=max(request.revision, 0), limit=_HASH_PAGE_KEYS)
         first = (await service.read(query, LINEARIZABLE, Page, caller)).found
         checksum = 0
-        async for page in service.pages(query, first):
+        async for page in service.pager.pages(query, first):
             for item in page.items:
                 numbers = (item.create_revision, item.mod_revision, item.version, item.lease)
                 checksum = crc32(b"%b %d %d %d %d " % (item.key, *numbers), checksum)

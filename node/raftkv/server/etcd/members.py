@@ -30,7 +30,7 @@ from raftkv.raft.configuration import (
 from raftkv.raft.errors import RefusalReason
 from raftkv.raft.messages import Member as RaftMember
 from raftkv.raft.messages import NodeId, Reservation
-from raftkv.server.api.service import unless_failed
+from raftkv.server.api.replies import unless_failed
 from raftkv.server.auth.access import ANONYMOUS, TOKEN_NEEDED, Admin, AnyRole, Caller
 from raftkv.server.etcd import errors
 from raftkv.server.etcd.errors import EtcdError, RpcStatus

@@ -23,7 +23,8 @@ from raftkv.kv.ranges import COUNTED_KEYS, GetEach, Packed, Page, Range
 from raftkv.node.events import Consistency
 from raftkv.server.admission.rules import SMALL_BYTES
 from raftkv.server.admission.shares import Share
-from raftkv.server.api.service import Service, resumed
+from raftkv.server.api.paging import resumed
+from raftkv.server.api.service import Service
 from raftkv.server.auth.access import NODE, Caller
 from raftkv.server.driver.driver import HowToRead
 from raftkv.server.etcd import errors
@@ -116,7 +117,7 @@ class _Items:
             local = HowToRead(Consistency.LOCAL, query.revision)
             await self._share.take_permit()
             first = (await service.read(query, local, Page, NODE)).found
-            async for page in service.pages(query, first, measured.count, self._share):
+            async for page in service.pager.pages(query, first, measured.count, self._share):
                 for column, more in zip(columns, page.packed, strict=True):
                     column.extend(more)
         chunk = encode_packed(self._number, Packed(*columns))
@@ -161,9 +162,9 @@ class Ranges:
             scan = replace(scan, revision=revision, sub_revision=sub_revision, is_continued=True)
         limit = items_needed(query) or 0 if is_sorted else query.limit
         while True:
-            first = (await service.first_page(scan, limit, how, caller, share)).found
+            first = (await service.pager.first_page(scan, limit, how, caller, share)).found
             if query.count_only:
-                total = await service.counts.total(scan, first, first.count, share=share)
+                total = await service.pager.counts.total(scan, first, first.count, share=share)
                 return Selection(first.revision, [], total, has_more=False)
             if is_sorted and first.resume is not None:
                 return await self._sort(query, scan, first, number, share)
@@ -175,7 +176,7 @@ class Ranges:
             else:
                 chunk, has_more = encode_packed(number, first.packed), False
             if share.try_reserve_result(len(chunk)):
-                total = await service.counts.total(scan, first, first.count, share=share)
+                total = await service.pager.counts.total(scan, first, first.count, share=share)
                 return Selection(first.revision, [chunk], total, has_more or total > first.count)
             chunk, found, first = b"", (), Page(0)  # it must hold nothing while it waits
             await share.wait()
@@ -186,12 +187,12 @@ class Ranges:
         """Read and encode all pages, and cache those for which there is memory."""
         service, fixed = self._service, replace(scan, revision=first.revision, is_continued=True)
         items, count, position = _Items(service, fixed, number, share), 0, None
-        async for page in service.pages(scan, first, limit, share):
+        async for page in service.pager.pages(scan, first, limit, share):
             items.add(position, page.count, encode_packed(number, page.packed))
             count, position = count + page.count, page.resume
             if items.size > MESSAGE_BYTES_MAX:
                 raise EtcdError(errors.RESPONSE_TOO_LARGE)
-        total = await service.counts.total(scan, page, count, share=share)
+        total = await service.pager.counts.total(scan, page, count, share=share)
         return Selection(first.revision, [items], total, total > count)
 
     async def _sort(
@@ -208,7 +209,7 @@ class Ranges:
         bytes_max = _SORTED_BUDGETS * self._service.settings.admission_bytes
         runs: list[list[Item]] = []
         runs_bytes = count = matches = 0
-        async for page in self._service.pages(scan, first, items_needed(query) or 0, share):
+        async for page in self._service.pager.pages(scan, first, items_needed(query) or 0, share):
             run = sorted(filtered(page.items, query), key=order, reverse=is_reverse)[:kept]
             runs.append(run)
             count, matches = count + len(page.items), matches + len(run)
@@ -230,7 +231,7 @@ class Ranges:
             items.add([item.key for item in batch], len(batch), encode_items(number, batch))
             if items.size > bytes_max:
                 raise EtcdError(errors.sort_too_large(bytes_max))
-        total = await self._service.counts.total(scan, page, count, share=share)
+        total = await self._service.pager.counts.total(scan, page, count, share=share)
         return Selection(first.revision, [items], total, 0 < query.limit < matches)
 
     async def _batches(

@@ -30,7 +30,8 @@ from raftkv.kv.outcomes import Deleted, Incremented, Item, Outcome, Written
 from raftkv.node.events import Consistency, Get, ReadResult
 from raftkv.node.messages import Failure
 from raftkv.server import problems as p
-from raftkv.server.api.service import Done, Reading, Service
+from raftkv.server.api.replies import Reading
+from raftkv.server.api.service import Done, Service
 from raftkv.server.api.settings import CLIENT
 from raftkv.server.auth.access import ReadKey, WriteLease, accesses_of_write
 from raftkv.server.driver.driver import LINEARIZABLE, HowToRead

@@ -9,7 +9,8 @@ from raftkv.kv.listing import LeaseInfo, LeasesFound, ListLeases
 from raftkv.kv.outcomes import LeaseGranted, LeaseRevoked
 from raftkv.node.events import Consistency
 from raftkv.server import problems as p
-from raftkv.server.api.service import LEASE_KEYS_MAX, Done, Reading, Service
+from raftkv.server.api.replies import Reading
+from raftkv.server.api.service import LEASE_KEYS_MAX, Done, Service
 from raftkv.server.api.settings import CLIENT
 from raftkv.server.auth.access import (
     NODE,

@@ -8,7 +8,8 @@ from raftkv.kv.commands import Compact
 from raftkv.kv.outcomes import Compacted
 from raftkv.node.events import SnapshotRequest
 from raftkv.server import problems as p
-from raftkv.server.api.service import Service, unless_failed
+from raftkv.server.api.replies import unless_failed
+from raftkv.server.api.service import Service
 from raftkv.server.api.settings import ADMIN
 from raftkv.server.http import parameters as take
 from raftkv.server.http.bodies import JSON_BODY_BYTES_MAX, HexId, decode_body

@@ -21,7 +21,8 @@ from raftkv.raft.configuration import (
 )
 from raftkv.raft.messages import Member, NodeId
 from raftkv.server import problems as p
-from raftkv.server.api.service import Service, unless_failed
+from raftkv.server.api.replies import unless_failed
+from raftkv.server.api.service import Service
 from raftkv.server.api.settings import ADMIN, CLIENT
 from raftkv.server.auth.access import AnyRole
 from raftkv.server.console import origin_of_member

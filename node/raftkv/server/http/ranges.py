@@ -24,8 +24,10 @@ from raftkv.node.events import Consistency
 from raftkv.server import problems as p
 from raftkv.server.admission.rules import READ_BYTES
 from raftkv.server.admission.shares import Share
+from raftkv.server.api.paging import resumed
+from raftkv.server.api.replies import Reading
 from raftkv.server.api.search import Search
-from raftkv.server.api.service import KEYS_REMOVED_MAX, Reading, Service, resumed
+from raftkv.server.api.service import KEYS_REMOVED_MAX, Service
 from raftkv.server.api.settings import CLIENT
 from raftkv.server.auth.access import ReadRange, WriteRange
 from raftkv.server.driver.driver import HowToRead
@@ -153,7 +155,7 @@ async def _read(service: Service, request: Request, parsed: RangeRead, share: Sh
         await share.continue_list(parsed.given_cursor)
     await service.confirm_revision(first.revision, how)
     limit = first.limit if parsed.search is None else LIMIT_MAX  # a search scans about that many
-    reading = await service.first_page(first, limit, how, request, share)
+    reading = await service.pager.first_page(first, limit, how, request, share)
     page = reading.found
     if parsed.as_lines:
         share.timeout_seconds = inf  # the timeout applies to each chunk
@@ -164,12 +166,12 @@ async def _read(service: Service, request: Request, parsed: RangeRead, share: Sh
         return Response(200, headers, stream=None if request.method == "HEAD" else lines)
     if parsed.search is not None:
         parsed.search.share = share
-        page = await parsed.search.find(service, first, page, parsed.match_limit, deadline)
+        page = await parsed.search.find(service.pager, first, page, parsed.match_limit, deadline)
         request.recheck()
         response = await _page_response(parsed, reading, [page], share)
     elif first.count_only:
         seconds = deadline - time.monotonic()
-        total = await service.counts.total(first, page, page.count, seconds, share)
+        total = await service.pager.counts.total(first, page, page.count, seconds, share)
         response = found_response(reading, {"revision": page.revision, "count": total})
     else:
         pages = await _fill_page(service, first, page, share, deadline)
@@ -191,7 +193,7 @@ async def _fill_page(
             break
         await share.take_permit()
         left = first.limit - count
-        page = await service.next_page(first, page, left, deadline - time.monotonic())
+        page = await service.pager.next_page(first, page, left, deadline - time.monotonic())
         pages.append(page)
         count += page.count
     return pages
@@ -222,7 +224,7 @@ async def _lines(
             return
         yield chunk
         await share.take_permit()
-        page = await service.next_page(first, page, first.limit - count, seconds)
+        page = await service.pager.next_page(first, page, first.limit - count, seconds)
         check()
 
 

@@ -8,7 +8,8 @@ from typing import Any, Final
 import msgspec
 
 from raftkv.node.events import Consistency
-from raftkv.server.api.service import Done, Reading, Service
+from raftkv.server.api.replies import Reading
+from raftkv.server.api.service import Done, Service
 from raftkv.server.http.parameters import HowToWrite
 from raftkv.server.problems import (
     UNAUTHENTICATED,

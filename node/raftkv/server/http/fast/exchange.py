@@ -31,7 +31,8 @@ from raftkv.node.events import (
     WriteRequest,
 )
 from raftkv.node.messages import Failure, RequestId
-from raftkv.server.api.service import Done, Reading, Service, reading
+from raftkv.server.api.replies import Reading, reading
+from raftkv.server.api.service import Done, Service
 from raftkv.server.auth.access import ANONYMOUS, Caller, ReadKey, WriteKey
 from raftkv.server.auth.audit import CLIENT_LEFT, AuditEvent
 from raftkv.server.driver.driver import LINEARIZABLE, Driver, HowToRead
