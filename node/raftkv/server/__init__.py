@@ -25,7 +25,8 @@ each one a `listener.ApiServer`. They offer different routes, and the metrics po
    header that it does not recognize. The probes are routes too (`http.probes`). On the way to a
    handler, `auth` identifies the caller, and a large write waits for a permit (`admission`).
 3. The handler only translates. It calls `api.service.Service`, of which a node has one for all its
-   ports and protocols. Permissions, permits for lists, watches and error codes are decided there.
+   ports and protocols. Watches and error codes are decided there, permissions in
+   `api.authorization`, and the permits for lists in `api.paging`.
 4. `Service` passes a request to `driver.driver.Driver`. Once per iteration of the event loop, the
    driver hands all new events to the node, and executes its effects: messages go to `peers`, disk
    writes to threads, and each reply back to the handler that waits for it.

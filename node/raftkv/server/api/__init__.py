@@ -2,6 +2,7 @@
 
 - `service`: the operations. A node has one `Service`.
 - `paging`: reading a range page by page, with permits. Handlers use `Service.pager`.
+- `authorization`: the permission checks that wait or repeat. Handlers use `Service.authorizer`.
 - `replies`: the result of a read, and the error for a failed request.
 - `serving`: whether the node can serve; `availability` follows that for a listener.
 - `hub`, `feeds`, `watches`, `change_pages`, `range_index`: watches.

@@ -12,21 +12,13 @@ from typing import Final
 import msgspec
 
 from raftkv.kv.ranges import COUNTED_KEYS, Page, Range
-from raftkv.node.events import (
-    Consistency,
-)
+from raftkv.node.events import Consistency
 from raftkv.server.admission.shares import Share
 from raftkv.server.api.counts import Counts
 from raftkv.server.api.replies import Reading, reading
-from raftkv.server.auth.access import (
-    NODE,
-    Caller,
-)
+from raftkv.server.auth.access import NODE, Caller
 from raftkv.server.driver.driver import TIMEOUT_SECONDS_DEFAULT, Driver, HowToRead
-from raftkv.server.problems import (
-    DEADLINE,
-    Refused,
-)
+from raftkv.server.problems import DEADLINE, Refused
 
 _EXTRA_PAGE_KEYS: Final = 16
 _SAMPLE_KEYS: Final = 16
@@ -55,8 +47,8 @@ class Pager:
         if is_whole or share.has_permit:
             return first
 
-        # After one linearizable read, a local read includes all that it must. So the reads that
-        # follow do not wait for a quorum, which they must not do with a permit.
+        # A list must not wait for a quorum while it has a permit. After one linearizable read, a
+        # local read includes all that it must, so the following reads are local.
         is_linearizable = first.consistency is Consistency.LINEARIZABLE
         if how.consistency is Consistency.LINEARIZABLE:
             how = how._replace(consistency=Consistency.LOCAL)

@@ -5,16 +5,9 @@ from typing import Final, Generic, TypeVar
 import msgspec
 
 from raftkv.kv.ranges import Range
-from raftkv.node.events import (
-    Consistency,
-    Found,
-    Stale,
-)
+from raftkv.node.events import Consistency, Found, Stale
 from raftkv.node.messages import Failure
-from raftkv.server.problems import (
-    Refused,
-    problem_of,
-)
+from raftkv.server.problems import Refused, problem_of
 
 #: A query for reads that only need the store's revision.
 EMPTY_RANGE: Final = Range(b"", b"")

@@ -2,16 +2,17 @@
 
 HTTP and etcd's API translate requests into commands and queries, and declare their accesses on a
 `Caller`. `Service` submits them to the node and interprets the results. Failures raise `Refused`.
+Lists of several pages are read by its `pager`, and checks that must wait are in its `authorizer`.
 """
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property
 from math import inf
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -31,7 +32,6 @@ from raftkv.kv.outcomes import (
     Written,
 )
 from raftkv.kv.ranges import Page
-from raftkv.kv.users import NO_USERS, Users
 from raftkv.node.events import (
     BackupEndRequest,
     BackupOpened,
@@ -49,6 +49,7 @@ from raftkv.node.status import ClusterStatus, State
 from raftkv.node.tuning import ACKNOWLEDGED_SECONDS
 from raftkv.node.waits import HandlerWait
 from raftkv.server.admission.shares import Shares
+from raftkv.server.api.authorization import Authorizer
 from raftkv.server.api.new_cluster import NewCluster
 from raftkv.server.api.paging import Pager
 from raftkv.server.api.process_state import ProcessState
@@ -56,25 +57,12 @@ from raftkv.server.api.replies import EMPTY_RANGE, FoundT, Reading, reading, unl
 from raftkv.server.api.serving import Facts, Serving, serving_of
 from raftkv.server.api.settings import ApiSettings
 from raftkv.server.api.watches import WatchHub
-from raftkv.server.auth.access import (
-    NODE,
-    Caller,
-    ReadLease,
-    ReadRange,
-    WriteLease,
-    WriteRange,
-    has_every_prefix,
-)
-from raftkv.server.driver.driver import LINEARIZABLE, TIMEOUT_SECONDS_DEFAULT, Driver, HowToRead
+from raftkv.server.auth.access import NODE, Caller
+from raftkv.server.driver.driver import TIMEOUT_SECONDS_DEFAULT, Driver, HowToRead
 from raftkv.server.metrics import Metrics
 from raftkv.server.problems import (
-    DEADLINE,
-    FORBIDDEN,
     FUTURE_REVISION,
     INTERNAL,
-    UNAUTHENTICATED,
-    UNINITIALISED,
-    ApiProblem,
     Refused,
     problem_of,
     problem_of_outcome,
@@ -88,16 +76,10 @@ KEYS_REMOVED_MAX: Final = 10_000
 LOCK_WAITERS_MAX: Final = 1000
 TXN_RESULT_BYTES_MAX: Final = 4 << 20  # total size of the items that a transaction reads
 
-# How long a node waits for up-to-date user data before it relies on its own copy.
-_CATCH_UP_SECONDS: Final = 2.0
 _POLL_SECONDS: Final = 0.05
-# How often waiting requests are checked against the token files.
-_RECHECK_SECONDS: Final = 1.0
 _QUEUE_GRACE_MS: Final = 1000  # how long a lock waiter stays queued after its timeout
 _BACKUP_CHUNK_BYTES: Final = 256 << 10
 _OUTAGES: Final = (FailureCode.NO_LEADER, FailureCode.UNKNOWN, FailureCode.STOPPED)
-
-T = TypeVar("T")
 
 
 class Done(NamedTuple):
@@ -130,11 +112,10 @@ class Service:
         admission = self.shares.admission
         metrics.health.lanes = {"reads": admission.reads, "writes": admission.writes}
         self.pager = Pager(driver)
+        self.authorizer = Authorizer(driver, self)
         self.started_at = time.monotonic()
         self._written_revision = 0  # the newest that a writer has been told
         self.is_stopping = False
-        self._rechecks: dict[Callable[[], None], asyncio.TimerHandle] = {}
-        driver.on_users.append(self._recheck_waiting)
 
     @cached_property
     def watches(self) -> WatchHub:
@@ -231,7 +212,11 @@ class Service:
         return done
 
     async def _await_compaction(self, revision: int) -> None:
-        """Let a follower apply a compaction before it responds. Reads wait only for revisions."""
+        """Wait until this node has applied the compaction up to ``revision``.
+
+        A follower responds to a write before it has applied it, and later reads wait for its
+        revision. But a compaction takes no revision, so they would not wait for it.
+        """
         if self.driver.view.compacted_revision < revision and not self.serving().ends_watches:
             with suppress(Refused):
                 await self.barrier(ACKNOWLEDGED_SECONDS)
@@ -254,7 +239,7 @@ class Service:
             deadline=driver.deadline(timeout_seconds),
             authorize=caller.authorize,
         )
-        async with self.until_revoked(caller):
+        async with self.authorizer.until_revoked(caller):
             reply = await driver.ask(request)
         if isinstance(reply, LockQueued) and driver.view.status().state is State.DRAINING:
             reply = Failure(FailureCode.STOPPED, "this node is draining: retry on another member")
@@ -309,7 +294,7 @@ class Service:
         return await self.read(query, how, kind, caller)
 
     async def confirm_revision(self, revision: int, how: HowToRead) -> None:
-        """Ask the leader before a local read would call ``revision`` a future one."""
+        """If this node is behind ``revision``, catch up, or a local read would reject it."""
         may_be_ahead = revision > how.min_revision and revision > self.revision
         if may_be_ahead and how.consistency is not Consistency.LINEARIZABLE:
             await self.barrier(how.timeout_seconds)
@@ -367,7 +352,7 @@ class Service:
         """
         if after is None:
             return await self.barrier(timeout_seconds, caller)
-        await self.confirm_users(caller, timeout_seconds)
+        await self.authorizer.confirm_users(caller, timeout_seconds)
         caller.recheck()
         if after > self.revision or self.serving().ends_watches:
             revision = await self.barrier(timeout_seconds, caller)
@@ -377,115 +362,6 @@ class Service:
         first = ChangesAfter(after, records_max=1, may_split=True)  # fails if it is compacted
         await self.read(first, HowToRead(Consistency.LOCAL), Changes, NODE)
         return after
-
-    # ---- authorization ----------------------------------------------------------------------
-
-    def must_confirm_users(self, caller: Caller) -> bool:
-        """Return whether `confirm_users` would wait."""
-        driver = self.driver
-        if caller.is_exempt:
-            return False
-        return (
-            driver.view.users is None
-            or driver.view.users.auth_enabled
-            or not driver.view.knows_users()
-        )
-
-    async def confirm_users(
-        self, caller: Caller, timeout_seconds: float = TIMEOUT_SECONDS_DEFAULT
-    ) -> None:
-        """Wait until this node's user data is current. Call this before authorizing a stream."""
-        if self.must_confirm_users(caller):
-            # A local read with an `Authorize` callback waits for current user data.
-            how = HowToRead(Consistency.LOCAL, timeout_seconds=timeout_seconds)
-            request = self.driver.read_request(EMPTY_RANGE, how, authorize=lambda _: None)
-            unless_failed(await self.driver.ask(request))
-
-    async def authorize_on_node(self, caller: Caller) -> None:
-        """Authorize an operation that affects only this node, and must work without a quorum."""
-        if not self.must_confirm_users(caller):
-            return
-        driver = self.driver
-        identity = driver.view.identity
-        if identity is not None and identity.cluster_id is None:
-            return
-        if driver.view.status().leader is not None:
-            with suppress(Refused):
-                await self.barrier(_CATCH_UP_SECONDS)
-        if not await self.until(driver.view.knows_users, HandlerWait.USERS, _CATCH_UP_SECONDS):
-            raise Refused(UNINITIALISED, "this node does not know the cluster's users yet")
-        assert driver.view.users is not None
-        if caller.authorize is not None:
-            unless_failed(caller.authorize(driver.view.users))
-
-    async def retry_if_outdated(self, attempt: Callable[[], Awaitable[T]]) -> T:
-        """Return the result of ``attempt``, retrying once if stale user data caused a denial."""
-        users = self.driver.view.users
-        try:
-            return await attempt()
-        except Refused as refused:
-            if not await self.may_retry(refused, users):
-                raise
-        return await attempt()
-
-    async def may_retry(self, refused: Refused, users: Users | None) -> bool:
-        """Try to refresh ``users`` after a denial, and return whether they were out of date.
-
-        Without this, a lagging member would reject a user who was just created or given a role.
-        """
-        if refused.problem.kind not in (UNAUTHENTICATED, FORBIDDEN):
-            return False
-        driver = self.driver
-        status = driver.view.status()
-        has_leader, is_behind = status.leader is not None, not status.caught_up
-        has_users = users is not None and users is not NO_USERS
-        if driver.view.users is users and (
-            (has_leader or is_behind) if has_users else (has_leader and is_behind)
-        ):
-            try:
-                await self.barrier(_CATCH_UP_SECONDS)
-            except Refused as failed:
-                if failed.problem.kind is DEADLINE and is_behind:
-                    raise
-        return driver.view.users is not users
-
-    @asynccontextmanager
-    async def until_revoked(self, caller: Caller) -> AsyncIterator[None]:
-        """Cancel the block and raise Refused as soon as ``caller`` loses permission."""
-        refusals: list[ApiProblem] = []
-
-        def recheck() -> None:
-            try:
-                if not refusals:
-                    caller.recheck()
-            except Refused as refused:
-                refusals.append(refused.problem)
-                scope.reschedule(0)
-
-        try:
-            async with asyncio.timeout(None) as scope:
-                self._recheck_later(recheck)
-                try:
-                    yield
-                finally:
-                    self._rechecks.pop(recheck).cancel()
-        except TimeoutError:
-            if refusals:
-                raise Refused.because(refusals[0]) from None
-            raise
-
-    def _recheck_later(self, recheck: Callable[[], None]) -> None:
-        """Repeat ``recheck``. A closure that scheduled itself would be a reference cycle."""
-
-        def run() -> None:
-            self._recheck_later(recheck)
-            recheck()
-
-        self._rechecks[recheck] = asyncio.get_running_loop().call_later(_RECHECK_SECONDS, run)
-
-    def _recheck_waiting(self, _users: Users) -> None:
-        for recheck in list(self._rechecks):
-            recheck()
 
     # ---- leases -----------------------------------------------------------------------------
 
@@ -511,26 +387,6 @@ class Service:
             query = GetLease(lease, start=page.resume)
             page = (await self.read(query, local, LeaseFound, NODE)).found
         return msgspec.structs.replace(first, found=page)
-
-    async def must_be_allowed_lease(
-        self, caller: Caller, lease: int, access: type[ReadLease | WriteLease]
-    ) -> tuple[bytes, ...]:
-        """Raise Refused unless the caller may access all keys of ``lease``, and its lock.
-
-        Return their names if they had to be looked up. A key may be attached after the lookup:
-        `RevokeLease` checks that when it is applied, and other operations do not affect such a key.
-        """
-        if caller.identify is None:
-            return ()
-        caller.must_be_allowed(access(()))
-        if has_every_prefix(caller.grants(), access):
-            # Skipping the lookup is valid only while the caller may access every key.
-            caller.must_be_allowed((ReadRange if access is ReadLease else WriteRange)(b"", None))
-            return ()
-        found = (await self.lease(lease, LINEARIZABLE, caller)).found.lease
-        keys = () if found is None else found.names
-        caller.must_be_allowed(access(keys))
-        return keys
 
 
 def acquire_command(name: bytes, owner: bytes, ttl_ms: int, wait_ms: int) -> AcquireLock:

@@ -113,7 +113,7 @@ class Concurrency:
         self._etcd.check_value(request.value)
         lease = lease_from_wire(leader.lease)
         if lease:
-            await self._etcd.service.must_be_allowed_lease(caller, lease, WriteLease)
+            await self._etcd.service.authorizer.must_be_allowed_lease(caller, lease, WriteLease)
         put = EtcdPut(leader.key, request.value, lease or None)
         outcome = await self._transact(
             EtcdBranch((_created_at(leader.key, leader.rev),), (put,)), caller
@@ -149,7 +149,7 @@ class Concurrency:
 
     async def _observe(self, call: Call, caller: Caller, prefix: bytes) -> None:
         service = self._etcd.service
-        await service.confirm_users(caller)
+        await service.authorizer.confirm_users(caller)
         caller.must_be_allowed(ReadRange(prefix, end_of_prefix(prefix)))
         async with self._etcd.while_permitted(caller):
             await self._send_leaders(call, caller, prefix)
@@ -233,7 +233,7 @@ class Concurrency:
         lease = lease_from_wire(wire_lease)
         key, _ = bounds(prefix + b"%x" % wire_lease, b"")
         caller.must_be_allowed(WriteKey(key), ReadRange(prefix, end_of_prefix(prefix)))
-        await self._etcd.service.must_be_allowed_lease(caller, lease, WriteLease)
+        await self._etcd.service.authorizer.must_be_allowed_lease(caller, lease, WriteLease)
 
         def claim(seen: Item | None) -> asyncio.Task[Branched]:
             put = EtcdPut(key, (value or b"") if seen is None else value, lease)
@@ -262,7 +262,7 @@ class Concurrency:
             caller.recheck()
             if before is None:
                 break
-            async with self._etcd.service.until_revoked(caller):
+            async with self._etcd.service.authorizer.until_revoked(caller):
                 await self._wait_until_deleted(before)
         if current.mod_revision != own.mod_revision:  # a later call could still remove the key
             put = EtcdPut(own.key, None, own.lease)

@@ -217,7 +217,7 @@ class Keys:
         if needs_full_scan(query):
             raise EtcdError(errors.STREAM_FILTER)
         send = partial(self._send_chunks, call, query, self._how(call, is_serializable))
-        call.run(self._service.retry_if_outdated(send))
+        call.run(self._service.authorizer.retry_if_outdated(send))
 
     async def _send_chunks(self, call: Call, query: EtcdRange, how: HowToRead) -> None:
         caller = await self._etcd.admit(call, is_gated=True)
@@ -347,7 +347,7 @@ class Keys:
     ) -> None:
         """Propose ``command`` after checking that the caller may attach keys to ``leases``."""
         for lease in leases:
-            await self._service.must_be_allowed_lease(caller, lease, WriteLease)
+            await self._service.authorizer.must_be_allowed_lease(caller, lease, WriteLease)
         self._etcd.start_write(call, command, respond, caller)
 
     async def compact(self, caller: Caller, request: CompactionRequest) -> CompactionResponse:

@@ -99,7 +99,7 @@ class Leases:
 
     async def revoke(self, caller: Caller, request: LeaseRevokeRequest) -> LeaseRevokeResponse:
         lease = lease_from_wire(request.ID)
-        keys = await self._service.must_be_allowed_lease(caller, lease, WriteLease)
+        keys = await self._service.authorizer.must_be_allowed_lease(caller, lease, WriteLease)
         command = RevokeLease(lease, prefix_to_revoke(caller, keys))
         outcome = await self._etcd.write(command, LeaseRevoked, caller)
         return LeaseRevokeResponse(header=self._etcd.header(outcome.revision))
@@ -142,11 +142,12 @@ class Leases:
         listed: list[tuple[int, int]] = []
         after: int | None = 0
         revision = 0
+        authorizer = self._service.authorizer
         while after is not None:
             query = ListLeases(after, _LIST_PAGE_SIZE)
             found = (await self._service.read(query, LINEARIZABLE, LeasesFound, caller)).found
             for each in () if has_every_prefix(caller.grants(), ReadLease) else found.leases:
-                await self._service.must_be_allowed_lease(caller.fork(), each.lease, ReadLease)
+                await authorizer.must_be_allowed_lease(caller.fork(), each.lease, ReadLease)
             listed += [(each.remaining_ms, lease_to_wire(each.lease)) for each in found.leases]
             after, revision = found.next_after, found.revision
         # As in etcd, the lease that expires first is listed first.
@@ -246,7 +247,8 @@ class _KeepAlives:
             if isinstance(result, LeaseGranted)
         }
         if others := set(batch.wire_leases) - responses.keys():
-            renewals = [service.retry_if_outdated(partial(self._renew, each)) for each in others]
+            retry_if_outdated = service.authorizer.retry_if_outdated
+            renewals = [retry_if_outdated(partial(self._renew, each)) for each in others]
             outcomes = await asyncio.gather(*renewals, return_exceptions=True)
             responses.update(zip(others, outcomes, strict=True))
         messages: list[bytes] = []
@@ -265,7 +267,7 @@ class _KeepAlives:
     async def _renew(self, wire_lease: int) -> bytes:
         """Renew one lease and return the encoded response. An unknown lease gets the TTL 0."""
         etcd, lease, caller = self._etcd, lease_from_wire(wire_lease), self._caller.fork()
-        await etcd.service.must_be_allowed_lease(caller, lease, WriteLease)
+        await etcd.service.authorizer.must_be_allowed_lease(caller, lease, WriteLease)
         for attempts_left in reversed(range(_ATTEMPTS)):
             try:
                 granted = await etcd.write(KeepLeaseAlive(lease), LeaseGranted, caller)

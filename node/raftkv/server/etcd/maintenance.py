@@ -163,7 +163,7 @@ class Maintenance:
     async def _send_snapshot(self, call: Call) -> None:
         service = self._etcd.service
         caller = self._etcd.caller(call)
-        await service.confirm_users(caller)
+        await service.authorizer.confirm_users(caller)
         caller.must_be_allowed(Admin())
         await self._catch_up(call)
         opened = await service.backup()

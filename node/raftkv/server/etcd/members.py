@@ -83,7 +83,8 @@ class Members:
 
     async def add(self, caller: Caller, request: MemberAddRequest) -> MemberAddResponse:
         caller.must_be_allowed(Admin())
-        await self._etcd.service.authorize_on_node(caller)  # before contacting the address
+        # The checks below contact the address, so authorize the caller first.
+        await self._etcd.service.authorizer.authorize_on_node(caller)
         address, is_voter = _address(request.peerURLs), not request.isLearner
         self._check_address_is_free(address, None)
         voters = self._driver.view.cluster().voters

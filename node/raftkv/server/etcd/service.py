@@ -170,7 +170,7 @@ class EtcdService:
                 _assert_authorized(caller)
 
         async def retry(call: Call, message: bytes, refused: Refused, users: Users | None) -> None:
-            if not await self.service.may_retry(refused, users):
+            if not await self.service.authorizer.may_retry(refused, users):
                 raise refused
             start(call, message)
 
@@ -190,7 +190,7 @@ class EtcdService:
 
         def handle(call: Call, message: bytes) -> None:
             request = call.state = kind.FromString(message)
-            call.run(self.service.retry_if_outdated(partial(attempt, call, request)))
+            call.run(self.service.authorizer.retry_if_outdated(partial(attempt, call, request)))
 
         return handle
 
@@ -249,7 +249,7 @@ class EtcdService:
         """Run a stream until ``caller`` loses permission, or must log in again to keep it."""
         was_valid = caller.identify is None or caller.identify().problem is None
         try:
-            async with self.service.until_revoked(caller):
+            async with self.service.authorizer.until_revoked(caller):
                 yield
         except Refused as refused:
             if was_valid and refused.problem.kind is UNAUTHENTICATED and not is_unary():

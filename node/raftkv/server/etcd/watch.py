@@ -426,7 +426,7 @@ class WatchService:
 
     def _must_confirm_users(self, stream: WatchStream, request: WatchRequest) -> bool:
         is_create = request.HasField("create_request")
-        return is_create and self.etcd.service.must_confirm_users(stream.caller)
+        return is_create and self.etcd.service.authorizer.must_confirm_users(stream.caller)
 
     async def _handle_waiting(self, stream: WatchStream) -> None:
         service = self.etcd.service
@@ -435,7 +435,7 @@ class WatchService:
             request, revision = stream.waiting[0]
             try:
                 if self._must_confirm_users(stream, request):
-                    await service.confirm_users(stream.caller, _READ_SECONDS_MAX)
+                    await service.authorizer.confirm_users(stream.caller, _READ_SECONDS_MAX)
                 if self._is_behind(request, revision):
                     await service.await_acknowledged()
                 if _needs_revision(request, revision):

@@ -127,7 +127,7 @@ async def read_key(service: Service, request: Request) -> Response:
     """Handle `GET` and `HEAD` for a key."""
     parsed = prepare_read(request)
     if parsed.wait_seconds is not None:
-        async with service.until_revoked(request):
+        async with service.authorizer.until_revoked(request):
             return await _wait_for_change(service, request, parsed, parsed.wait_seconds)
     query = Get(parsed.key, parsed.revision)
     found = await service.read_at_revision(query, parsed.how, ReadResult, request)
@@ -303,7 +303,7 @@ async def write_key(service: Service, request: Request) -> Response:
     """Handle `PUT`, `DELETE` and `POST` for a key."""
     write = prepare_write(service, request)
     if write.lease:
-        await service.must_be_allowed_lease(request, write.lease, WriteLease)
+        await service.authorizer.must_be_allowed_lease(request, write.lease, WriteLease)
     redirect(service, request, write.how)
     body = b""
     if write.has_body:

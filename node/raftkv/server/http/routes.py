@@ -153,7 +153,8 @@ class Api:
                 detail = "this node has reached its connection limit"
                 raise Refused(OVERLOADED, detail)  # noqa: TRY301 handled like the rest
             request.read_body = _repeatable(request.read_body)
-            response = await self.service.retry_if_outdated(lambda: self._handle(request))
+            authorizer = self.service.authorizer
+            response = await authorizer.retry_if_outdated(lambda: self._handle(request))
         except Refused as refused:
             events = await watch.refused(self.service, request, refused.problem)
             response = self.failed(refused.problem) if events is None else events
@@ -167,7 +168,7 @@ class Api:
     async def _handle(self, request: Request) -> Response:
         route = self.admit(request)
         if route.is_local:
-            await self.service.authorize_on_node(request)
+            await self.service.authorizer.authorize_on_node(request)
         return await route.handler(self.service, request)
 
     def record(self, request: Request, response: Response) -> None:

@@ -171,7 +171,7 @@ async def transact(service: Service, request: Request) -> Response:
     request.must_be_allowed(*accesses_of(parsed), *guards.accesses)
     for lease in {op.lease for op in (*parsed.success, *parsed.failure) if isinstance(op, Put)}:
         if lease:
-            await service.must_be_allowed_lease(request, lease, WriteLease)
+            await service.authorizer.must_be_allowed_lease(request, lease, WriteLease)
     command = guards.wrap(parsed, request, body)
     try:
         done = await service.write(command, how.timeout_seconds, request, request.left_seconds)
