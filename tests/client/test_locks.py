@@ -3,12 +3,14 @@
 import asyncio
 import contextvars
 import os
+import resource
 import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, ExitStack, suppress
 
 import pytest
+from yarl import URL
 
 from raftkv.client import ConditionFailedError, LeaseLostError, LockHeldError, LockLostError
 from tests.client.locking import aclient, client, queued
@@ -388,3 +390,31 @@ async def test_waiters_keep_their_places_across_requests(aclient, monkeypatch):
     await aclient.release_lock("jobs", held.token)
     await asyncio.gather(*tasks)
     assert served == [0, 1, 2, 3]
+
+
+@pytest.mark.long
+async def test_a_waiter_beyond_the_limit_is_told_that_the_queue_is_full(
+    raftkv_server, aclient, caplog
+):
+    url = URL(raftkv_server.url)
+    request = (
+        b"POST /v1/locks/jobs HTTP/1.1\r\nHost: localhost\r\nContent-Length: 26\r\n\r\n"
+        b'{"ttl":"30s","wait":"10m"}'
+    )
+    async with aclient.lock("jobs"), raftkv_server.async_client() as other:
+        with ExitStack() as waiters:
+            soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+            resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, 2048), hard))
+            waiters.callback(resource.setrlimit, resource.RLIMIT_NOFILE, (soft, hard))
+            for _ in range(1000):
+                waiters.enter_context(socket.create_connection((url.host, url.port))).send(request)
+            await queued(aclient, "jobs", 1000)
+            reason = "'jobs', and its queue is full: 1,000 clients are waiting"
+            with pytest.raises(LockHeldError, match=reason):
+                await other.acquire_lock("jobs", 30, owner="late", wait_seconds=60)
+            # A lock object keeps trying, and logs why it has no place.
+            late = asyncio.create_task(other.lock("jobs").acquire())
+            await until(lambda: reason in caplog.text, 60)
+            assert not late.done()
+            late.cancel()
+            await asyncio.wait([late])

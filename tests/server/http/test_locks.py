@@ -75,6 +75,24 @@ async def test_a_lock_that_another_holds_is_409(served: Served, outcome: Any) ->
 
 
 @pytest.mark.parametrize(
+    ("wait", "outcome", "is_full"),
+    [
+        ("1s", LockBusy(300, b"other"), True),
+        ("1s", Replayed(301, LockBusy(300, b"other")), True),
+        ("1s", LockQueued(300, 299), False),
+        (None, LockBusy(300, b"other"), False),
+    ],
+)
+async def test_only_a_waiter_that_could_not_queue_is_told_that_the_queue_is_full(
+    served, wait, outcome, is_full
+):
+    served.driver.outcomes = [outcome]
+    answer = await served.ask("POST", "/v1/locks/a", body=ask(wait=wait))
+    assert (answer.status, answer.code()) == (409, "lock_held")
+    assert ("its queue is full" in answer.json()["detail"]) == is_full
+
+
+@pytest.mark.parametrize(
     ("wait", "wait_ms"), [(None, 0), ("0s", 0), ("1ms", 1001), ("10m", 601_000)]
 )
 async def test_queue_entry_outlasts_the_wait(

@@ -182,7 +182,8 @@ class ManualLockCalls(ClientBase):
         try:
             held = decode(response, _LockBody, is_write=True).info()
         except LockHeldError as error:
-            detail = f"another owner holds the lock {name!r}"
+            # The node's message does not name the lock, and may add that its queue is full.
+            detail = error.detail.replace("the lock", f"the lock {name!r}", 1)
             raise LockHeldError(detail, status=error.status, code=error.code) from None
         self._grants.add((name, held.token), response.epoch)
         return held

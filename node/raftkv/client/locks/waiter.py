@@ -85,10 +85,12 @@ class Waiter:
                     if held := await self._wait(deadline):
                         return await self._confirm(held)
                     continue
-                except LockHeldError:
+                except LockHeldError as error:
                     self.may_be_queued = bool(self._requests)
                     if self._now() >= deadline - 0.001:
                         raise
+                    if "queue is full" in error.detail:
+                        self._warn(error)
                     needs_pause = may_wait
                 except ClientError as error:
                     self.may_be_queued |= error.outcome == "unknown"

@@ -22,6 +22,7 @@ from raftkv.kv.listing import GetLease, LeaseFound
 from raftkv.kv.outcomes import (
     Compacted,
     Item,
+    LockBusy,
     LockQueued,
     Outcome,
     PlainOutcome,
@@ -74,6 +75,7 @@ from raftkv.server.problems import (
 LEASE_KEYS_MAX: Final = 10_000
 KEYS_REMOVED_MAX: Final = 10_000
 LOCK_WAITERS_MAX: Final = 1000
+_QUEUE_IS_FULL: Final = f", and its queue is full: {LOCK_WAITERS_MAX:,} clients are waiting"
 TXN_RESULT_BYTES_MAX: Final = 4 << 20  # total size of the items that a transaction reads
 
 _POLL_SECONDS: Final = 0.05
@@ -243,10 +245,16 @@ class Service:
             reply = await driver.ask(request)
         if isinstance(reply, LockQueued) and driver.view.status().state is State.DRAINING:
             reply = Failure(FailureCode.STOPPED, "this node is draining: retry on another member")
-        return self.done(reply)
+        # A request that is willing to wait finds the lock busy only if it cannot join the queue.
+        outcome = reply.outcome if isinstance(reply, Replayed) else reply
+        is_queue_full = wait_seconds > 0 and isinstance(outcome, LockBusy)
+        return self.done(reply, _QUEUE_IS_FULL if is_queue_full else "")
 
-    def done(self, reply: Outcome | Failure) -> Done:
-        """Interpret the node's reply to a write, and count it. Raise Refused if it failed."""
+    def done(self, reply: Outcome | Failure, remark: str = "") -> Done:
+        """Interpret the node's reply to a write, and count it. Raise Refused if it failed.
+
+        ``remark`` is appended to the message for a command that has changed nothing.
+        """
         if isinstance(reply, Failure):
             self.metrics.count_failed_write(is_refusal=reply.code not in _OUTAGES)
             raise Refused.because(problem_of(reply))
@@ -269,7 +277,9 @@ class Service:
         self.record_write(revision)
         problem = problem_of_outcome(outcome)
         if problem is not None:
-            raise Refused.because(replace(problem, revision=revision, is_replay=is_replay))
+            detail = problem.detail + remark
+            problem = replace(problem, detail=detail, revision=revision, is_replay=is_replay)
+            raise Refused.because(problem)
         return Done(outcome, revision, is_replay, previous)
 
     def record_write(self, revision: int) -> None:
