@@ -78,18 +78,22 @@ class Lock(KeptAlive):
         self._requests = calls._requests_for_lock(name, ttl_seconds)  # noqa: SLF001
         self._options = LockOptions(ttl_seconds, wait_seconds, owner, label, cancel_on_loss)
         self._fail_fast = fail_fast
-        # Held from before the request until after the release. Even a block that has lost the lock
-        # keeps it, so `token` never shows a former holder the token of its successor.
+        # Tasks that share this object also share `token`, and a former holder must not see that of
+        # its successor. So a task holds this from before its request until after its release, even
+        # if it has lost the lock.
         self._mutex = asyncio.Lock()
         self._has_unanswered_cleanup = False  # a release or withdrawal is holding `_mutex`
         self._lease = ""
-        self._unused_in: int | None = os.getpid()  # the process in which `owner` is still fresh
+        # Each acquisition needs a new owner. The first can use the one below, unless it runs in a
+        # forked process. This is the ID of the process that may use it, or None once it is used.
+        self._unused_in: int | None = os.getpid()
         self.name = name
         self.owner = owner or unique_owner(label)
         self.token = 0
         self._key = self._requests.identity
         self._entered_by: CallSite | None = None  # the `with` statement that holds it
-        # A `with` statement bypasses this attribute. A caller that does not may exit anywhere.
+        # `async with` finds `__aenter__` on the class. Only explicit calls reach this attribute,
+        # and they may never call `__aexit__`.
         vars(self)["__aenter__"] = self._enter_without_block
 
     @property
@@ -308,10 +312,8 @@ class LockCalls(ManualLockCalls):
     ) -> Lock:
         """Return a lock that is held for a ``with`` block, or from `acquire` until `release`.
 
-        At most 150 of a client's waiters queue on the server, or 37 if the process may open only
-        256 files. One lock gets at most half of the places that the other locks leave, and only
-        four unless one of its waiters has a timeout. The remaining waiters wait in the client,
-        where other clients can overtake them.
+        If many tasks or threads wait for locks through one client, only some of them queue on the
+        server. The others wait in the client, where other clients can overtake them.
 
         Args:
             name: 1 to 8,192 bytes. Locks and keys have separate namespaces.
