@@ -50,7 +50,7 @@ class _LostEvent(asyncio.Event):
 
     def __init__(self) -> None:
         super().__init__()
-        self.clock: Callable[[], float] = float
+        self.clock: Callable[[], float] = lambda: 0.0
         self.expires_at = inf
         self._has_expired = False  # stays true even if a renewal succeeds afterwards
 
@@ -69,8 +69,8 @@ class _LostEvent(asyncio.Event):
 class _Renewer:
     """Renews until it is stopped, or calls ``on_end`` with the error that has ended the renewals.
 
-    It runs on timers, with a new task for each renewal. One long task would not do: when a program
-    shuts down, all of its tasks are canceled together, and the holder may take long to clean up.
+    When a program shuts down, all of its tasks are canceled together, and the holder may take long
+    to clean up. Renewals must continue meanwhile, so they run on timers, each in a new task.
     """
 
     def __init__(
@@ -87,7 +87,8 @@ class _Renewer:
         self._lost = lost
         self._on_end = on_end
         self._error: Exception | None = None  # of the last renewal
-        self._expires = lost.expires_at < inf  # otherwise the TTL's start is unknown
+        # `renew_forever` does not know when the TTL started. It has no deadline, and renews now.
+        self._expires = lost.expires_at < inf
         renewed_at = lost.expires_at - ttl_seconds if self._expires else -inf
         self._due_at = renewed_at + ttl_seconds / _RENEWALS_PER_TTL
         self._task: asyncio.Task[None] | None = None
@@ -141,7 +142,8 @@ async def renew_forever(
 ) -> NoReturn:
     """Renew a lease that this process does not rely on, until ``on_attempt`` raises.
 
-    A new leader extends all leases, so no outage is too long.
+    A new leader extends all leases, so the lease may survive an outage that is longer than its TTL.
+    This function therefore never gives up by itself.
     """
     failure: asyncio.Future[Exception] = home.loop.create_future()
 
@@ -196,7 +198,7 @@ class KeptAlive(LoopBound):
         self._raises = False
         # A thread cannot be canceled, so the block that stands in for it must not be either.
         self._is_for_thread = False
-        self._on_loss: Callable[[], object] = bool  # for the current hold only
+        self._on_loss: Callable[[], object] = lambda: None  # for the current hold only
         self._error_type = LeaseLostError
         self._loss: LeaseLostError | None = None
         self._lost = _LostEvent()
@@ -259,7 +261,9 @@ class KeptAlive(LoopBound):
             _log.warning("%s", self._loss)
             self._has_canceled = block.task.cancel()
 
-    def _make_internal(self, cleanup_seconds: float, on_close: Callable[[], object] = bool) -> None:
+    def _make_internal(
+        self, cleanup_seconds: float, on_close: Callable[[], object] = lambda: None
+    ) -> None:
         assert self._block is not None
         self._block.make_internal(cleanup_seconds, on_close)
 
@@ -273,7 +277,9 @@ class KeptAlive(LoopBound):
                 f"{self._what} was given up, because the client was closed"
             )
             lost.set()
-            if block.runs_elsewhere:  # its cleanup may continue for as long as it is protected
+            # Another task may still be cleaning up in the block. The lease or lock protects it
+            # until the TTL has passed, so cancel that task only then.
+            if block.runs_elsewhere:
                 seconds = lost.expires_at - lost.clock()
                 block.task.get_loop().call_later(seconds, self._cancel, block)
         _ = self._start_releasing()
@@ -281,6 +287,7 @@ class KeptAlive(LoopBound):
             self._end_hold()
 
     def _leave_to_ttl(self) -> None:
+        """Mark it as lost, and replace its release with a call that sends nothing."""
         self._release = partial(asyncio.sleep, 0)
         self._lost.set()
 
@@ -307,7 +314,7 @@ class KeptAlive(LoopBound):
         was_given_up = self._grant.is_given_up
         try:
             await release()
-        except ClientError as error:  # it will expire anyway
+        except ClientError as error:  # if the release has failed, the TTL ends the hold instead
             is_loss = _is_gone(error) and not was_given_up
             return self._loss_of(error) if is_loss else None
         return None
@@ -329,7 +336,7 @@ class KeptAlive(LoopBound):
             self._check_loop().holders.exit(self._block)
         self._release = self._renewer = self._block = None
         self._is_in_block = self._is_guarded = self._has_canceled = False
-        self._on_loss = bool
+        self._on_loss = lambda: None
 
     async def _wait_briefly(self, cleanup: asyncio.Task[Any]) -> None:
         """Wait for a task of `Home.start`, but do not delay a cancellation during an outage."""
@@ -361,7 +368,8 @@ class KeptAlive(LoopBound):
         loss = self._loss or (self._loss_of(None) if has_expired else None)
         if block.may_leave_work:
             self._leave_to_ttl()
-        # Release even after a loss: a new leader extends all TTLs, so others may still be waiting.
+        # A new leader extends all TTLs, so what we consider lost may still be ours on the cluster,
+        # and keep others waiting. So release it even after a loss.
         releasing = self._start_releasing()
         self._end_hold()
         if loss is not None:

@@ -74,7 +74,7 @@ class _RenewedBlock(BlockWrapper[Kept]):
     @override
     def _enter(self, thread: LoopThread, block: AbstractAsyncContextManager[Any]) -> None:
         super()._enter(thread, block)
-        # Once it is lost, there is nothing left to keep the client for.
+        # An open block keeps its client from being collected. After a loss, it no longer needs to.
         self._inner._on_loss = self._held.let_go  # noqa: SLF001
 
     @property
@@ -119,7 +119,8 @@ class SyncLock(_RenewedBlock[ManagedLock]):
         super().__init__(client, inner)
         self._copies: dict[LoopThread, ManagedLock] = {}
         self._statement: _Statement | None = None
-        # See `Lock.__init__`.
+        # `with` finds `__enter__` on the class. Only explicit calls reach this attribute, and they
+        # may never call `__exit__`.
         vars(self)["__enter__"] = self._enter_without_statement
 
     def acquire(self, blocking: bool = True, timeout: float | None = -1) -> bool:
@@ -188,7 +189,8 @@ class SyncLock(_RenewedBlock[ManagedLock]):
     def _await_statement(self, wait_seconds: float | None) -> float | None:
         """Wait for a block that the closing of the client has interrupted. Return the time left.
 
-        Its thread must not see the next token, or release the next hold.
+        Its thread may still be inside, using this object. If we acquired the lock now, that thread
+        would see our token, and would release our lock when it leaves.
         """
         statement = self._statement
         if statement is None or self._thread.is_inherited:

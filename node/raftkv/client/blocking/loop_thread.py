@@ -151,7 +151,8 @@ class LoopThread:
             return
         with suppress(Exception):  # the loop has failed to open, or is already closed
             wait_for(self._loop).call_soon_threadsafe(self._closing.set)
-        if self._thread_id == _thread_id():  # a finalizer can run in any thread
+        # A finalizer may call this in the background thread, which cannot wait for its own end.
+        if self._thread_id == _thread_id():
             return
         if waiter(self._stopped)(_CLEANUP_SECONDS) and self._thread is not None:
             self._thread.join(_CLEANUP_SECONDS)
@@ -164,7 +165,8 @@ class LoopThread:
             if loop is None or loop.cancelled() or (loop.done() and loop.exception()):
                 loop, stopped = Outcome[asyncio.AbstractEventLoop](), Outcome[None]()
                 try:
-                    # Set first, because starting a green thread lets others in, despite the lock.
+                    # Starting a green thread lets others in, despite the lock. They must find this
+                    # loop instead of starting another, so record it first.
                     self._loop, self._stopped = loop, stopped
                     self._thread = start_thread(partial(self._main, loop, stopped), "raftkv")
                 except BaseException:  # after a signal, the thread may or may not have started
@@ -236,7 +238,8 @@ class LoopTask(Generic[Result]):
         self._task.add_done_callback(self._on_done)
 
     async def _run(self) -> Result:
-        # Called inside the task, so that a TypeError from a wrong argument reaches the caller.
+        # With a wrong argument, `_start` raises TypeError before there is a coroutine. Calling it
+        # inside the task passes that error to the caller.
         return await self._start()
 
     def _on_done(self, task: asyncio.Task[Result]) -> None:
@@ -339,7 +342,8 @@ async def call_in_thread(
 ) -> None:
     """Wait for a callback of the program, which ``start`` runs outside the loop.
 
-    It raises only an `Exception`, because `SystemExit` would end the loop, and with it all locks.
+    The callback may raise `SystemExit`, which would end the loop, and with it all locks. So any
+    error that is not an `Exception` becomes a `RuntimeError`.
     """
     outcome: Future[BaseException | None] = Outcome()
 
@@ -348,7 +352,8 @@ async def call_in_thread(
             try:
                 callback()
             except BaseException as error:  # noqa: BLE001 - raised in the awaiting task
-                outcome.set_result(error)  # as an exception, StopIteration would never arrive
+                # An asyncio future refuses StopIteration as its exception, so use the result.
+                outcome.set_result(error)
             else:
                 outcome.set_result(None)
 

@@ -62,15 +62,22 @@ def lock_for_term(calls: LockCalls, name: str, ttl_seconds: float) -> Lock:
         supplied = calls.lock(name, ttl_seconds=ttl_seconds)
     is_real = issubclass(type(supplied), Lock)  # a mock can pass `isinstance`
     lock = cast("Lock", supplied) if is_real else LockCalls.lock(calls, name, ttl_seconds)
-    lock.owner = unique_owner(lock._options.label)  # candidates with one owner would lead together
+    # An override may have named an owner. Candidates that shared it would all lead together.
+    lock.owner = unique_owner(lock._options.label)
     lock._options = lock._options._replace(wait_seconds=None, owner=None, cancel_on_loss=True)
-    lock._key = object()  # its wait is never a deadlock: one process may have two candidates
+    # Two candidates in one process wait for each other. A unique key hides that from the check for
+    # deadlocks.
+    lock._key = object()
     return lock
 
 
 @contextmanager
 def lending_lease(lock: Lock) -> Iterator[str]:
-    """Yield the ID of the lock's lease, which is just as foreign to another cluster."""
+    """Yield the ID of the lock's lease, so that keys can be attached to it.
+
+    A store that restarts empty issues the same IDs again. The lease therefore gets the lock's
+    epoch, which makes any other cluster refuse it.
+    """
     grant = lock._requests.grants.add(lock._lease, lock.fence.epoch)
     try:
         yield lock._lease
@@ -81,7 +88,9 @@ def lending_lease(lock: Lock) -> Iterator[str]:
 @contextmanager
 def as_queue(lock: Lock) -> Iterator[Lock]:
     """Use a lock that only orders waiters. Leaving starts its release, and does not wait."""
-    lock._key = object()  # its wait is never a deadlock: its holder is waiting too
+    # The holder may be in this process, but it waits for a permit, and not for us. A unique key
+    # hides it from the check for deadlocks.
+    lock._key = object()
     try:
         yield lock
     finally:

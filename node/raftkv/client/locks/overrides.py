@@ -21,7 +21,8 @@ T = TypeVar("T")
 
 _log: Final = logging.getLogger("raftkv.client")
 
-# This cannot be an argument, because an override would not pass it on.
+# The base method must find the lock object's request, but an override would not pass on an extra
+# argument. So the request travels in the context.
 _current: Final[ContextVar["OwnRequest[Any] | None"]] = ContextVar("own_request", default=None)
 
 
@@ -52,8 +53,10 @@ class OwnRequest(Generic[T]):
             elif self._error is None and not isinstance(error, TypeError):
                 raise
         finally:
-            self.is_over = True  # the override's tasks have inherited the context
-            _current.set(earlier)  # `reset` would fail if the garbage collector ends the call
+            # Tasks that the override has started still see this request. They must not use it.
+            self.is_over = True
+            # The garbage collector may end this call in another context, where `reset` would fail.
+            _current.set(earlier)
         try:
             if self._error is not None:
                 raise self._error
@@ -67,7 +70,8 @@ class OwnRequest(Generic[T]):
             try:
                 self._result.append(await self._send())
             except Exception as error:
-                # The retry of a release fails if the first attempt has taken effect after all.
+                # A release with an unknown outcome may have taken effect, and its retry then fails.
+                # That is no loss of the lock, so keep the first error.
                 if not isinstance(self._error, OutcomeUnknownError):
                     self._error = error
                 raise

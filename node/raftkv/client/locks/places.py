@@ -1,18 +1,23 @@
-"""Which of a client's waiters for locks may wait on a node, and what the others do meanwhile.
+"""Decides which of a client's waiters may queue on a node, and what the others do meanwhile.
 
 A waiter keeps its place in a lock's queue only while its request is open, so each place costs a
-connection. The locks share a bounded number of those:
+connection. A client has a bounded number of those, which all of its locks share.
 
-- One lock may use half of the connections that the others leave. Four are enough unless a waiter
-  has a timeout, which could pass while other clients overtake it. The remaining waiters queue here,
-  and send nothing.
-- If no connection is left, a waiter reads its lock regularly, and takes it if it is free. A lock
-  that keeps changing hands is never free, so there are spare connections. Each time that a lock
-  passes a waiter over or gives one of them back, it may compete for more, so quiet locks cannot
-  occupy them all. A lock with a timeout starts with half. Locks share them by the first rule.
+Many waiters may want the same lock. That lock gets at most half of the connections that the others
+leave. Its remaining waiters queue in the client, and send nothing. A few places keep a lock busy,
+so it normally gets only `_PLACES_PER_NAME`. But a waiter's timeout could pass while other clients
+overtake it, so a lock with such a waiter gets the full half.
 
-An explicit owner can come to hold the lock through another caller, and must then join that caller
-at once. Such a waiter therefore reads the lock in both cases.
+Waiters for many different locks may use up the connections. A waiter that has none reads its lock
+regularly, and takes it if it is free. A lock that keeps changing hands is never free, so the client
+has spare connections for such locks. To keep quiet locks from occupying them all, a lock may at
+first compete for none of them, or for half if one of its waiters has a timeout. It may compete for
+more each time it changes hands while our waiter has no connection, and each time a waiter returns
+a spare one. The limits of the previous paragraph apply to spare connections too.
+
+If the program has named the owner, another caller may acquire the lock for that same owner. Our
+waiter then holds it too, and must return at once. So such a waiter reads the lock regularly even
+while it queues in the client.
 """
 
 from collections.abc import Awaitable, Callable
@@ -24,7 +29,7 @@ from raftkv.client.model import LockInfo
 from raftkv.client.transport.base import Transport
 from raftkv.client.transport.pool import Permits, Places
 
-# More than one, so that a lock passes on without waiting for the next request to arrive.
+# With a single place, the lock could be released before our next waiter's request has arrived.
 _PLACES_PER_NAME: Final = 4
 _READ_SECONDS_MIN: Final = 0.2
 _READS_PER_SECOND_MAX: Final = 250  # of all waiters together
@@ -43,7 +48,7 @@ class Place:
         is_owner_unique: bool,
         wait_seconds: float = inf,
     ) -> None:
-        """``read_lock`` takes the seconds that are left."""
+        """``read_lock`` returns the lock's state. It takes the seconds left to wait."""
         self._transport = transport
         self._waits = transport.lock_waits
         self._of_name = self._waits.by_name.setdefault(name, Places())
@@ -71,9 +76,10 @@ class Place:
         return self._connections.enter(self)
 
     async def take(self, seconds: float) -> bool:
-        """Return True once a request may wait, or False if one that does not wait is due.
+        """Wait for a place, and return True once this waiter has one.
 
-        That is when the lock seems to be available, or after ``seconds``.
+        If the lock seems to be available before that, or ``seconds`` have passed, return False. The
+        caller then sends a request that does not wait.
         """
         transport = self._transport
         deadline = transport.now() + seconds
@@ -99,12 +105,13 @@ class Place:
             self._update_share()
 
     def _update_share(self) -> None:
-        """Let in as many waiters for this lock as it may have, once this one takes no place."""
+        """Give up this waiter's place, recompute the lock's share, and let in those who fit."""
         of_name, connections, spare = self._of_name, self._waits.connections, self._waits.spare
         try:
             of_name.connected.discard(self)
             if self in of_name.on_spare:
-                of_name.spare_max += 2  # a lock may use half of them, so this is one more place
+                # A lock gets half of those that it competes for, so two more make one more place.
+                of_name.spare_max += 2
             of_name.on_spare.discard(self)
             left = connections.size - connections.running_count + len(of_name.connected)
             if of_name.has_timeouts:
@@ -126,14 +133,16 @@ class Place:
         deadline = self._transport.now() + seconds
         reading.add(self)
         try:
-            # An attempt without a wait takes the place of any other waiter with the same owner.
+            # A request that does not wait would remove another waiter with the same owner from the
+            # queue. A unique owner has no such waiter, so its first attempt needs no read.
             if is_first and self._is_owner_unique:
                 return True
             if not is_first:
                 await self._transport.wait_for_permit(self._waits.reads, self, deadline)
             lock = await self._read_lock(deadline - self._transport.now())
         except ClientError as error:
-            return not error.is_transient  # the attempt reports it
+            # If the error is permanent, the caller's request will fail too, and report it.
+            return not error.is_transient
         finally:
             self._waits.reads.leave(self)
             pause_seconds = max(_READ_SECONDS_MIN, len(reading) / _READS_PER_SECOND_MAX)

@@ -26,7 +26,7 @@ from raftkv.client.protocol.responses import Response
 from raftkv.client.protocol.wire import base64url, bytes_fields, decode, duration, segment, to_name
 from raftkv.quantities import parse_seconds
 
-# How long a call may outlast the wait that it belongs to. That covers a change of leader.
+# A wait may end while the cluster is electing a leader, so its last call may take this much longer.
 _LAST_SECONDS: Final = 1.25
 # A client with a longer timeout than the default expects a slower link, and gets up to this.
 _LAST_SECONDS_MAX: Final = 5.0
@@ -95,7 +95,8 @@ class ManualLockCalls(ClientBase):
         ttl_seconds = checked_seconds("ttl_seconds", ttl_seconds)
         checked_bytes("owner", checked_text("owner", owner))
         wait_seconds = checked_wait("wait_seconds", wait_seconds)
-        if own := own_request(name, owner):  # a lock object has a place already
+        # If a lock object has made this call, its waiter already has a place; see `overrides`.
+        if own := own_request(name, owner):
             return cast("LockInfo", await own.send())
         request = partial(self._request_lock, name, ttl_seconds, owner=owner)
         if not wait_seconds:
@@ -169,10 +170,11 @@ class ManualLockCalls(ClientBase):
             "POST",
             _path(name),
             body=msgspec.json.encode(fields),
-            # The owner makes this idempotent, so it needs no Idempotency-Key.
+            # A node recognizes a repeated request by its owner, so this needs no Idempotency-Key.
             wait_seconds=wait_seconds,
             has_deadline=True,
-            # A wait gains nothing from the leader's address, and is not hedged if that is dead.
+            # A waiting request is not hedged, so a dead address of the leader would stall it. It
+            # also gains nothing from saving a hop, so it goes to any node.
             to_leader=not wait_seconds,
             retry_seconds=retry_seconds,
             kind=CallKind.WAIT if wait_seconds else CallKind.CONTROL,

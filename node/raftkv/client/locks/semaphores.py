@@ -95,12 +95,14 @@ class Semaphore:
         deadline = asyncio.get_running_loop().time() + seconds
         ttl_seconds = min(self._options.ttl_seconds, _QUEUE_TTL_SECONDS_MAX)
         with as_queue(self._lock(self._queue_name, ttl_seconds)) as queue:
-            with suppress(LockLostError):  # it was this waiter's turn all the same
+            # The queue's lock may expire right after its grant. It is still this waiter's turn.
+            with suppress(LockLostError):
                 if not await queue.acquire(timeout=seconds):
                     # In a burst, the queue can be slow although there are permits for everyone.
                     return await self._take_permit(is_late=True)
             permit = await self._wait_as_first(deadline)
-            if permit is None and queue.locked():  # the process may end now, without any cleanup
+            # After a timeout, the process may exit before a release in the background is sent.
+            if permit is None and queue.locked():
                 with suppress(LockLostError):
                     await queue.release()
             return permit
@@ -132,7 +134,8 @@ class Semaphore:
         queue = held.get(self._queue_name)
         if is_late and queue is not None and len(free) <= 1 + len(queue.waiters):
             return None
-        SystemRandom().shuffle(free)  # or simultaneous attempts would all collide
+        # Simultaneous callers see the same free permits, and would collide in a fixed order.
+        SystemRandom().shuffle(free)
         for name in free:
             with suppress(LockHeldError):
                 # Through the class, as `async with` calls it; see `Lock.__init__`.

@@ -11,7 +11,7 @@ A waiting request is silent, and so is a dead node. The waiter therefore also re
 regularly, and sends a new request if it is missing from the queue. That returns the lock if it was
 granted in the meantime.
 
-`raftkv.client.locks.places` decides which waiters of a client may be in the queue at all.
+`places` decides which waiters of a client may be in the queue at all.
 """
 
 import asyncio
@@ -78,7 +78,9 @@ class Waiter:
             while True:
                 may_wait = not is_probe and await place.take(deadline - self._now())
                 try:
-                    if not may_wait:  # a single attempt gets the time of any other call
+                    if not may_wait:
+                        # A non-blocking call has only this attempt, and its deadline has passed
+                        # already. So it gets the client's usual timeout.
                         return await self._confirm(
                             await self._try(deadline if is_blocking else inf)
                         )
@@ -194,7 +196,11 @@ class Waiter:
         return held, sent_at
 
     async def _confirm(self, granted: Held) -> Held:
-        """Renew a lock whose TTL started at an unknown time during a wait, to get a known start."""
+        """Return the lock with a recent start of its TTL.
+
+        After a wait, we know only that the TTL started after the request was sent. If that was long
+        ago, the lock would soon count as lost, so renew it first.
+        """
         held, sent_at = granted
         self.may_be_queued = True
         if self._now() - sent_at > held.ttl_seconds / 4:

@@ -16,9 +16,12 @@ from raftkv.client.runtime.cancellation import cancellations_of
 from raftkv.client.runtime.threads import ClosedError
 
 # A block may be waiting for something that the program does only after it has closed the client.
+# So closing waits no longer than this for a block of the program.
 _BLOCK_SECONDS_MAX: Final = 10.0
-# A task that withdraws its cancellation may be cleaning up, or may only have had a timeout.
+# A task that was canceled before closing may withdraw that cancellation. It is then either cleaning
+# up, or working on after a timeout. It gets this long to end before closing cancels it.
 _WITHDRAWN_SECONDS: Final = 1.0
+# After closing, the program gets this long to cancel its waiters before they raise `ClosedError`.
 _CANCEL_SECONDS: Final = 0.2
 
 
@@ -32,13 +35,16 @@ class Block:
         self.may_cancel = False
         self.is_internal = False
         self.cleanup_seconds = _BLOCK_SECONDS_MAX
-        self.on_close: Callable[[], object] = bool
-        # The cancellations that certainly do not come from closing.
+        self.on_close: Callable[[], object] = lambda: None
+        # When closing cancels a task, that may spread to the tasks of other blocks. So it records
+        # here how many cancellations came before, or -1 if it cancels this block's own task.
         self.unrelated_cancellations = inf
         self._earlier_cancellations = cancellations_of(task)
         self._ended: asyncio.Future[None] | None = None
 
-    def make_internal(self, cleanup_seconds: float, on_close: Callable[[], object] = bool) -> None:
+    def make_internal(
+        self, cleanup_seconds: float, on_close: Callable[[], object] = lambda: None
+    ) -> None:
         """Mark it as part of an election or a registration, whose work ends with the block."""
         self.may_cancel = self.is_internal = True
         self.cleanup_seconds, self.on_close = cleanup_seconds, on_close
@@ -60,7 +66,8 @@ class Block:
     def ended(self) -> asyncio.Future[None]:
         if self._ended is None:
             self._ended = self.task.get_loop().create_future()
-            self.task.add_done_callback(lambda _: self.end())  # a generator may keep it open
+            # A block in a suspended generator stays open after its task has ended.
+            self.task.add_done_callback(lambda _: self.end())
         return self._ended
 
     def end(self) -> None:
@@ -98,7 +105,8 @@ class Holders:
         """End the blocks of other tasks, including those that start during closing."""
         ending = {each for each in self._elsewhere() if each.cancellations}
         try:
-            await asyncio.sleep(0)  # a campaign that was just opened starts its task
+            # A campaign that was just opened has no block until its task has started.
+            await asyncio.sleep(0)
             if isinstance(sys.exception(), GeneratorExit):
                 await self._spare_consumers()
             if ending := {
@@ -107,7 +115,8 @@ class Holders:
                 for block in ending:
                     block.on_close()
                 await asyncio.wait([each.ended() for each in ending], timeout=_WITHDRAWN_SECONDS)
-            # The program's blocks go last, because a cleanup may be waiting for one of them.
+            # The cleanup of a `lead` may be waiting for one of the program's blocks, so those are
+            # canceled last.
             await self._end(lambda block: block.is_internal)
             await self._end(lambda block: block.may_cancel)
         except asyncio.CancelledError:
@@ -141,7 +150,7 @@ class Holders:
             await asyncio.wait(deadlines, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
 
     def _working_tasks(self, is_due: Callable[[Block], bool]) -> set[asyncio.Task[Any]]:
-        """Return the tasks to cancel. A second cancellation would interrupt a cleanup."""
+        """Return the tasks to cancel. One that is canceled already is left to its cleanup."""
         canceled = {block.task for block in self._blocks if block.cancellations}
         return (
             {each.task for each in self._elsewhere() if is_due(each)} - self._interrupted - canceled
@@ -151,10 +160,11 @@ class Holders:
         return [block for block in self._blocks if block.runs_elsewhere]
 
     async def _spare_consumers(self) -> None:
-        """The client is in a generator that was dropped, and the loop is closing that.
+        """Cancel none of the program's blocks if the client closes with an abandoned generator.
 
-        The task that read the generator has moved on. Its blocks are in inner generators, so
-        canceling it would hit unrelated code. It could be any task.
+        The task that read the generator has moved on, but still owns the blocks in any inner
+        generators. Canceling it would interrupt unrelated code. We cannot tell which task that is,
+        so all are spared.
         """
         await asyncio.sleep(0)  # the loop closes the next generator too
         for block in self._blocks:
@@ -164,8 +174,8 @@ class Holders:
 class Acquisitions:
     """The waits for locks and leases. Like any other call, they raise if the client closes.
 
-    They do so only a moment after ``finished`` is set. Most programs cancel their background tasks
-    right after closing, and expect no error from them.
+    Most programs cancel their background tasks right after closing, and expect no error from them.
+    So the waits raise only a moment after ``finished`` is set.
     """
 
     def __init__(self, finished: asyncio.Event) -> None:
