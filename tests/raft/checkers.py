@@ -6,10 +6,21 @@ nodes.
 """
 
 from collections.abc import Iterable
+from typing import NamedTuple
 
 from raftkv.demo.cluster import DemoCluster, Host
 from raftkv.raft import ConfState, Entry, EntryType, NodeId, ReadState, decode_conf_state
 from raftkv.raft.configuration import Quorum
+
+
+class Record(NamedTuple):
+    """All that a `ClusterChecker`'s later verdicts depend on, as the items of its dictionaries."""
+
+    leaders: frozenset
+    entries: frozenset
+    committed: frozenset
+    applied: frozenset
+    reads: frozenset
 
 
 class ClusterChecker:
@@ -34,6 +45,15 @@ class ClusterChecker:
         self.rollbacks = 0  # how often such a truncation removed a configuration
         self._last: dict[NodeId, tuple[int, int]] = {}
         self._config_index: dict[NodeId, int] = {}
+
+    def record(self) -> Record:
+        known = (self.leaders, self.entries, self.committed, self.applied, self.reads)
+        return Record(*[frozenset(each.items()) for each in known])
+
+    def resume(self, record: Record) -> None:
+        """Continue the history that ``record`` was taken from. This voids the statistics."""
+        self.leaders, self.entries, self.committed, self.applied, self.reads = map(dict, record)
+        self.commit_max = len(self.committed)
 
     def asked(self, context: int) -> None:
         """Record a new read, whose index must cover everything committed so far."""
