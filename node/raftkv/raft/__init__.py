@@ -108,8 +108,8 @@ because all others first learn of the cluster from this node, and only one node 
 appends nothing else in term 1 and only replicates 1@1. Once a quorum has that entry, it steps down
 and campaigns for term 2 like any other node (without pre-vote and marked as a transfer, because the
 others have just heard from it). If it crashes before that, it finds 1@1, term 1, its own vote and
-commit index 0 on disk, and resumes: it cannot have sent anything else. If it never returns, any
-node that holds 1@1 can be elected in term 2, because 1@1 is the same everywhere.
+commit index 0 on disk, and resumes: it cannot have sent anything else. If it never returns, a
+majority that holds 1@1 can elect one of its own in term 2, because 1@1 is the same everywhere.
 
 OUT OF SCOPE
 

@@ -33,9 +33,10 @@ from raftkv.raft.messages import (
 class Write(msgspec.Struct, frozen=True):
     """One disk write for the host to start. No other is issued until it completes.
 
-    The host writes ``hard_state`` (if not None) and ``entries`` atomically. An entry at an index
-    that is already on disk replaces that entry and all later ones. Once everything is durable, the
-    host calls ``RawNode.persisted(number)`` and sends ``messages``.
+    The host writes ``hard_state`` (if not None) and ``entries``. A crash may leave only the first
+    entries, but never an entry without the new term and vote. An entry at an index that is already
+    on disk replaces that entry and all later ones. Once everything is durable, the host calls
+    ``RawNode.persisted(number)`` and sends ``messages``.
 
     ``snapshot`` (if not None) is written first. It invalidates the existing log, which restarts
     after ``snapshot.last`` with ``entries``. The write completes only once the state machine has
