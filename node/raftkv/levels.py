@@ -11,13 +11,14 @@ A level is stored and sent as its number. A member may report one that is not in
 it runs a later release.
 """
 
+from functools import cached_property
 from typing import Final
 
 import msgspec
 
 
-class CommandLevel(msgspec.Struct, frozen=True, order=True):
-    """One row of the table."""
+class CommandLevel(msgspec.Struct, frozen=True, order=True, dict=True):
+    """One row of the table. The predicates are cached, because every write asks some of them."""
 
     number: int
     #: The oldest release that can read the data.
@@ -26,7 +27,7 @@ class CommandLevel(msgspec.Struct, frozen=True, order=True):
     #: only make earlier releases refuse the snapshot.
     snapshot_format: int
 
-    @property
+    @cached_property
     def has_key_limits(self) -> bool:
         """Whether keys must be short, and a delete, lease or revision may have only so many.
 
@@ -34,27 +35,27 @@ class CommandLevel(msgspec.Struct, frozen=True, order=True):
         """
         return self.number < 2
 
-    @property
+    @cached_property
     def implies_etcd(self) -> bool:
         """Whether every release of this level can apply the commands of etcd's API."""
         return self.number >= 2
 
-    @property
+    @cached_property
     def has_etcd_extensions(self) -> bool:
         """Whether there are alarms, negative lease IDs and member reservations."""
         return self.number >= 2
 
-    @property
+    @cached_property
     def scopes_idempotency_keys(self) -> bool:
         """Whether each caller has its own idempotency keys (`ScopedOnce`)."""
         return self.number >= 3
 
-    @property
+    @cached_property
     def has_slots(self) -> bool:
         """Whether an idempotency key may name a slot (`raftkv.kv.slots`)."""
         return self.number >= 4
 
-    @property
+    @cached_property
     def is_latest(self) -> bool:
         """Whether the upgrade to this release is finalized."""
         return self == LATEST_LEVEL
