@@ -7,7 +7,6 @@ from raftkv.node.events import (
     Consistency,
     DiskDone,
     Effect,
-    Event,
     FrameReceived,
     Get,
     PeerUp,
@@ -18,11 +17,10 @@ from raftkv.node.events import (
     SubmitDisk,
     Tick,
 )
-from raftkv.node.messages import ForwardReplies, PeerFrame
+from raftkv.node.messages import ForwardReplies
 from raftkv.node.status import status_of
 from raftkv.raft import (
     Append,
-    AppendResp,
     Entry,
     EntryType,
     Heartbeat,
@@ -30,7 +28,7 @@ from raftkv.raft import (
     ReadIndexResp,
 )
 from tests.node.single_nodes import LEADER, Alone, Follower, watched, write
-from tests.simulation.cluster import Machine, Process
+from tests.simulation.cluster import Machine
 from tests.simulation.scenarios import Script
 
 
@@ -286,57 +284,3 @@ def test_followers_apply_a_lone_write_by_the_next_tick() -> None:
     began = script.world.now
     script.until(lambda: all(applied(script, m) == index for m in script.voters), "all to apply")
     assert script.world.now - began < 0.04
-
-
-def test_acknowledgement_that_causes_no_work_waits_for_the_next_turn() -> None:
-    script = Script(seed=3, size=3)
-    leader = script.elected(script.voters)
-    follower = next(machine for machine in script.voters if machine is not leader)
-    assert leader.process is not None
-    assert leader.member_id is not None
-    assert follower.member_id is not None
-    raft, node = script.raft(leader), leader.process.node
-    session = raft.progress[follower.member_id].session
-
-    def may_wait(*messages: AppendResp | Heartbeat) -> bool:
-        frame = PeerFrame("c0ffee", follower.member_id or 0, leader.member_id or 0, messages)
-        return node.may_wait(FrameReceived(frame))
-
-    ends = follower.member_id, leader.member_id, raft.term
-    last = raft.last_index
-    accepted = AppendResp(*ends, session, last)
-    assert may_wait(accepted)
-    assert not may_wait(AppendResp(*ends, session, 0, last))
-    assert not may_wait(accepted, accepted)
-    assert not may_wait(Heartbeat(*ends, session, last, 1))
-    assert not node.may_wait(Tick())
-    # Something is not committed: now it counts.
-    raft.propose(b"x")
-    assert not may_wait(accepted)
-
-
-def test_leaders_write_completion_waits_until_a_follower_has_acknowledged() -> None:
-    script = Script(seed=3, size=3)
-    leader = script.elected(script.voters)
-    raft, deliver = script.raft(leader), script.cluster.deliver
-    seen = set()
-
-    def watch(machine: Machine, process: Process, event: Event) -> None:
-        if machine is leader and isinstance(event, DiskDone):
-            others = [raft.progress[m.member_id].match for m in script.voters if m is not leader]
-            seen.add((max(others) == raft.last_index, process.node.may_wait(event)))
-        deliver(machine, process, event)
-
-    script.cluster.deliver = watch
-    for _ in range(50):
-        script.write(leader)
-        last = raft.last_index
-        script.until(lambda last=last: raft.applied_index > last, "the write to be applied")
-    # Whether a follower holds the entry, and whether the leader's own write then matters.
-    assert seen == {(False, True), (True, False)}
-
-
-def test_single_member_handles_its_write_completion_immediately() -> None:
-    alone = Alone()
-    alone.handle(write(1))
-    assert not alone.node.may_wait(DiskDone(alone.waiting[0].submission, []))

@@ -71,7 +71,6 @@ class FakeNode:
     starting: Sequence[Effect] = ()
     identity: FakeIdentity | None = field(default_factory=FakeIdentity)
     turns: list[list[Event]] = field(default_factory=list)
-    patient: Sequence[Event] = ()
     sleeps: int = 0
     is_closed: bool = False
     core: None = None  # as during recovery
@@ -89,9 +88,6 @@ class FakeNode:
     def handle(self, events: Sequence[Event], now: float) -> list[Effect]:
         self.turns.append(list(events))
         return [effect for event in events for effect in self.react(event)]
-
-    def may_wait(self, event: Event) -> bool:
-        return event in self.patient
 
     def idle_ticks(self) -> int:
         return self.sleeps

@@ -284,11 +284,10 @@ class Cluster:
     # ---- turns ------------------------------------------------------------------------------
 
     def deliver(self, machine: Machine, process: Process, event: Event) -> None:
-        """Queue an input for the process, and schedule a turn unless the input can wait."""
+        """Queue an input for the process, and schedule a turn."""
         if machine.process is process:
             process.inbox.append(event)
-            if len(process.inbox) > 1 or not process.node.may_wait(event):
-                self._make_turn_due(machine, process)
+            self._make_turn_due(machine, process)
 
     def request(
         self,

@@ -203,24 +203,6 @@ class Node:
             raise
         yield from self.turn.take_effects(self.core)
 
-    def may_wait(self, event: events.Event) -> bool:
-        """Return whether ``event`` causes no work, and so can be delivered with the next one.
-
-        This applies to a follower's acknowledgment and to the completion of the leader's own
-        write, if the entry is either still short of a quorum or already committed. Deferring them
-        saves a loop turn, which costs as much as a write, and delays them by one tick at most.
-        """
-        if self.core is None:
-            return False
-        if type(event) is events.DiskDone:
-            return (
-                not isinstance(event.results, DiskError)
-                and len(self.parts.disk) == 1  # only the WAL write is running
-                and not self.parts.wal_writes.waiting
-                and self.core.raft.can_defer_write_completion()
-            )
-        return type(event) is events.FrameReceived and _is_idle_ack(self.core, event.frame)
-
     def idle_ticks(self) -> int:
         """Return how many ticks the host may sleep through, or 0 if anything waits for ticks.
 
@@ -667,14 +649,3 @@ class Node:
                 # If one write has failed, others may have failed unnoticed.
                 self._engine_factory.distrust()
             self.turn.emit(Stop(reason, is_repairable))
-
-
-def _is_idle_ack(core: Core, frame: PeerFrame) -> bool:
-    """Return whether ``frame`` is a lone acknowledgment that causes no work on this leader."""
-    messages = frame.messages
-    return (
-        len(messages) == 1
-        and isinstance(message := messages[0], AppendResp)
-        and message.rejected_index is None
-        and core.raft.can_defer_ack(message.sender, message.match)
-    )

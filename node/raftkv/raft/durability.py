@@ -104,11 +104,6 @@ class DurabilityQueue:
         self._waiting = [waiting for waiting in self._waiting if waiting[0] > durable_index]
         return released
 
-    @property
-    def is_silent(self) -> bool:
-        """Whether a write is in flight and no message is waiting for it."""
-        return self._in_flight is not None and not (self._in_flight.messages or self._waiting)
-
     def can_start(self, term: Term, vote: NodeId | None, log: RaftLog) -> bool:
         """Return whether something needs writing and no write is in flight."""
         return self._in_flight is None and (log.has_unwritten or not self.has(term, vote))

@@ -72,7 +72,7 @@ from raftkv.raft.messages import (
     encode_conf_state,
     is_plausible,
 )
-from raftkv.raft.progress import Progress, ProgressState, SnapshotNeeded
+from raftkv.raft.progress import Progress, SnapshotNeeded
 from raftkv.raft.roles import (
     Candidate,
     Follower,
@@ -681,47 +681,6 @@ class RawNode(RaftState):
             snapshot.last,
             snapshot.config_index,
             snapshot.conf,
-        )
-
-    def can_defer_ack(self, peer: NodeId, match: Index) -> bool:
-        """Return whether an acknowledgment of ``match`` from ``peer`` would cause no new work.
-
-        This holds on a leader that has sent ``peer`` everything, if the entries are either already
-        committed or still short of a quorum. The host may then step the response with a later turn.
-        """
-        role, log = self.role, self.log
-        if not isinstance(role, Leader) or role.transfer is not None:
-            return False
-        progress = role.progress.get(peer)
-        return (
-            progress is not None
-            and progress.state is ProgressState.REPLICATE
-            and progress.next > log.last_index
-            and progress.commit_sent >= log.commit
-            and progress.leaves_at is None
-            and progress.is_heard(self.config.election_ticks)
-            and not self._commits_with(role, peer, match)
-        )
-
-    def can_defer_write_completion(self) -> bool:
-        """Return whether the completion of the write in flight would cause no new work.
-
-        This holds on a leader that still needs its followers in order to commit those entries.
-        """
-        role, log = self.role, self.log
-        return (
-            isinstance(role, Leader)
-            and log.handed_out == log.last_index
-            and log.applying == log.commit
-            and self.durability.is_silent
-            and not self._commits_with(role, self.id, log.last_index)
-        )
-
-    def _commits_with(self, leader: Leader, voter: NodeId, match: Index) -> bool:
-        """Return whether the commit index would advance if ``voter`` reached ``match``."""
-        log, progress = self.log, leader.progress
-        return log.commit < log.last_index and log.commit < self.quorum.agreed_value(
-            lambda each: match if each == voter else progress[each].match
         )
 
     def term_of(self, index: Index) -> Term | None:

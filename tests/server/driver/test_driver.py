@@ -157,18 +157,6 @@ async def test_continue_calls_the_node_again_without_an_event(setting: Setting) 
     assert node.turns == [[Tick()], []]
 
 
-async def test_event_without_consequences_waits_for_the_next_one(setting: Setting) -> None:
-    node = FakeNode(patient=[PollMembers()])
-    driver = setting.driver(node)
-    driver.post(PollMembers())
-    await asyncio.sleep(0)  # a turn would be due by now
-    await asyncio.sleep(0)
-    assert node.turns == []
-    driver.post(Tick())
-    await until(lambda: node.turns, what="a turn")
-    assert node.turns == [[PollMembers(), Tick()]]
-
-
 async def test_commit_timer_fires_once_after_its_last_extension(
     setting: Setting, virtual_time: VirtualLoop
 ) -> None:

@@ -382,7 +382,7 @@ class Driver:
         if self.stopped.done() or (self._is_closing and type(event) is not DiskDone):
             return
         self._events.append(event)
-        if not self.turns.is_due and (len(self._events) > 1 or not self._node.may_wait(event)):
+        if not self.turns.is_due:  # saves a call for most events
             self.turns.request()
 
     def _run_node(self) -> None:
