@@ -1,6 +1,7 @@
 """Nodes on small volumes: a minority without space, snapshots in time, and giving space back."""
 
 from dataclasses import replace
+from itertools import count
 
 import pytest
 
@@ -21,6 +22,7 @@ from raftkv.node.events import (
 from raftkv.node.messages import Failure, Pressure, SnapshotOffer
 from raftkv.node.space import budget
 from raftkv.node.status import alarms_of, cluster_of, problems_of, status_of
+from raftkv.node.tuning import REPORT_SECONDS
 from raftkv.raft import AddLearner, PromoteLearner
 from tests.node.single_nodes import Stepped
 from tests.node.volumes import MIB, VOLUME_BYTES, node, store
@@ -262,11 +264,16 @@ def test_a_learner_without_space_for_the_data_is_not_promoted(start):
 
 def test_every_member_reports_the_size_at_which_writes_are_refused(start):
     script = start(3)  # the configured quota is far larger than the volumes
-    script.fill()
+    # A member's estimate of its capacity falls as it fills. A burst can pass the final figure
+    # before the leader hears of it, so leave time for a report after each write.
+    for number in count():
+        if not script.put(number):
+            break
+        script.wait(REPORT_SECONDS)
     script.wait(2.0)
     for machine in script.voters:
         status = status_of(node(machine), script.world.now)
-        assert status.logical_bytes == pytest.approx(status.quota_bytes, rel=0.05)
+        assert status.logical_bytes == pytest.approx(status.quota_bytes, rel=0.03)  # one write
 
 
 def test_a_small_volume_does_not_lower_the_default_quota(start):
