@@ -70,7 +70,7 @@ class _Renewer:
     """Renews until it is stopped, or calls ``on_end`` with the error that has ended the renewals.
 
     When a program shuts down, all of its tasks are canceled together, and the holder may take long
-    to clean up. Renewals must continue meanwhile, so they run on timers, each in a new task.
+    to clean up. Renewals must outlast that, so they run on timers, each in a new task.
     """
 
     def __init__(
@@ -143,7 +143,7 @@ async def renew_forever(
     """Renew a lease that this process does not rely on, until ``on_attempt`` raises.
 
     A new leader extends all leases, so the lease may survive an outage that is longer than its TTL.
-    This function therefore never gives up by itself.
+    This function therefore has no deadline of its own.
     """
     failure: asyncio.Future[Exception] = home.loop.create_future()
 

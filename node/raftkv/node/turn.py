@@ -32,7 +32,7 @@ class Turn:
     def send(self, receiver: NodeId, message: PeerMessage) -> None:
         """Queue a message, and with it any commit notification that is held for the receiver."""
         # A follower's client sends its next write once it has the response to the last one. That
-        # entry will carry the commit index, so the notification goes on waiting for it.
+        # entry will carry the commit index, so the notification keeps waiting for it.
         is_reply = type(message) is ForwardReplies
         notice = None if is_reply else self.commit_notices.take(receiver)
         # Another Append carries the same commit index, which makes the notification redundant.

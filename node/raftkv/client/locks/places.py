@@ -1,4 +1,4 @@
-"""Decides which of a client's waiters may queue on a node, and what the others do meanwhile.
+"""Decides which of a client's waiters may queue on a node, and how the others wait.
 
 A waiter keeps its place in a lock's queue only while its request is open, so each place costs a
 connection. A client has a bounded number of those, which all of its locks share.
@@ -16,7 +16,7 @@ more each time it changes hands while our waiter has no connection, and each tim
 a spare one. The limits of the previous paragraph apply to spare connections too.
 
 If the program has named the owner, another caller may acquire the lock for that same owner. Our
-waiter then holds it too, and must return at once. So such a waiter reads the lock regularly even
+waiter then holds it too, and must return promptly. So such a waiter reads the lock regularly even
 while it queues in the client.
 """
 

@@ -163,7 +163,7 @@ class Holders:
         """Cancel none of the program's blocks if the client closes with an abandoned generator.
 
         The task that read the generator has moved on, but still owns the blocks in any inner
-        generators. Canceling it would interrupt unrelated code. We cannot tell which task that is,
+        generators. Canceling it would interrupt unrelated code. We do not know which task that is,
         so all are spared.
         """
         await asyncio.sleep(0)  # the loop closes the next generator too

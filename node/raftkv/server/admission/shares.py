@@ -143,7 +143,7 @@ class Share(ShareState):
     ) -> bool:
         """Like `receive` and `try_reserve`, for an HTTP body, which can be paused at any point.
 
-        Return False if the body must pause until `on_wake`. The request's timeout begins only
+        Return False if the body must pause until `on_wake`. The request's timeout starts only
         after the upload, so a slow upload may wait for ``body_seconds`` instead.
         """
         if self.receive(received_bytes) or (received_bytes < ASKING_BYTES and not self.refusal):

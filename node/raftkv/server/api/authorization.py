@@ -2,7 +2,7 @@
 
 Most requests need none of this: the node calls `Caller.authorize` with its user data when it serves
 them. But that data is replicated, and may be out of date on this node; a lease's keys have to be
-looked up; and a request that waits may lose its permission meanwhile.
+looked up; and a request may lose its permission while it waits.
 """
 
 import asyncio

@@ -87,7 +87,8 @@ class Pager:
     ) -> float:
         """Return about how many pages of ``page_keys`` a list has.
 
-        If it is already known to have several (``is_large``), new lists expect to wait meanwhile.
+        While a list that is known to have several (``is_large``) is being counted, new lists
+        expect to wait.
         """
         self._lists_being_counted += is_large
         try:

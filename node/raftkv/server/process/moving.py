@@ -1,4 +1,4 @@
-"""What to tell a member that has started at another peer address than its cluster lists."""
+"""Advice for a member that has started at another peer address than its cluster lists."""
 
 import shlex
 from collections.abc import Sequence
