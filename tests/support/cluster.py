@@ -74,6 +74,7 @@ class NodeProcess:
     def start(self) -> None:
         """Start the process without waiting for it to be ready."""
         assert not self.is_running, f"{self.name} is already running"
+        self.log.touch()  # a forked process opens it only later, and a test may read it first
         if self.is_forked and self.command is COMMAND:
             self.process = launcher().start(["node", *self.arguments], self.log)
             return
