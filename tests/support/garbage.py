@@ -15,7 +15,9 @@ _BOUNDED = {"tuple", "_Sample", "ConfState", "URL"}
 @contextmanager
 def no_cycles():
     """Run a block with the collector off. Fail if it leaves objects that only that would free."""
-    gc.collect()
+    # Freeing an earlier test's TLS connection makes its context garbage, for the next collection.
+    while gc.collect():
+        pass
     gc.disable()
     try:
         yield
