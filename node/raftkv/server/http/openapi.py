@@ -180,7 +180,7 @@ _BODY_PROBLEMS: Final = (
 _READ_PROBLEMS: Final = (problems.NO_LEADER, problems.STOPPING, problems.DEADLINE)
 _WRITE_PROBLEMS: Final = (
     problems.LOCK_LOST, problems.IDEMPOTENCY_MISMATCH, problems.IDEMPOTENCY_FULL,
-    problems.SESSION_REQUIRED, problems.STALE_WRITE,
+    problems.SESSION_REQUIRED, problems.STALE_WRITE, problems.INVALID,
     problems.NO_LEADER, problems.STOPPING, problems.UNKNOWN,
 )  # fmt: skip
 
