@@ -14,7 +14,7 @@ import pytest
 from tests.process.memory_group import memory_group
 from tests.support.certificates import Authority
 from tests.support.cluster import COMMAND, Cluster, NodeProcess
-from tests.support.waiting import until
+from tests.support.waiting import until, until_sync
 
 pytestmark = pytest.mark.process
 
@@ -138,12 +138,18 @@ async def test_idle_tls_clients_do_not_cause_an_oom_kill(tmp_path: Path) -> None
         (node,) = cluster.nodes
         node.command = group.command(*COMMAND)
 
+        def is_served() -> bool:
+            connected = socket.create_connection(("127.0.0.1", node.port), timeout=30)
+            client = held.enter_context(tls.wrap_socket(connected, server_hostname="localhost"))
+            client.sendall(b"GET /v1/kv/a HTTP/1.1\r\nHost: localhost\r\n\r\n")
+            status = client.recv(4096).split()[1]
+            assert status in (b"404", b"429")
+            return status == b"404"
+
         def come() -> None:
             for _ in range(2500):
-                connected = socket.create_connection(("127.0.0.1", node.port), timeout=30)
-                client = held.enter_context(tls.wrap_socket(connected, server_hostname="localhost"))
-                client.sendall(b"GET /v1/kv/a HTTP/1.1\r\nHost: localhost\r\n\r\n")
-                assert b"404" in client.recv(4096)
+                # A fast machine fills all places before the first connection may be evicted.
+                until_sync(is_served, 10)
 
         async with cluster:
             more_files(held)
