@@ -23,6 +23,7 @@ from benchmarks.systems import NODES, System, cpu_seconds, leader_first
 from tests.support.ports import free_port
 
 SMALL: Final = "Small requests"
+GATEWAY: Final = "Transactions and the JSON gateway"
 PYTHON: Final = "Python clients"
 APPLICATIONS: Final = "Application workloads"
 DISTANCE: Final = "Distant members"
@@ -152,6 +153,19 @@ async def _with_cpu_time(run: Comparison, suffix: str = "") -> None:
 
 
 # ---- the other scenarios in slices ----------------------------------------------------------
+
+
+async def gateway(run: Comparison) -> None:
+    run.recorder.note(
+        "One client sends the same requests to each system's leader, in a store of 1,000 keys with "
+        "values of 256 bytes. Patroni, APISIX and etcd3gw use etcd's JSON gateway. Here, its "
+        "client keeps the connection, repeats one request, and does not parse the responses.",
+        GATEWAY,
+    )
+    await run.start(run.clusters())
+    # The large transactions come last, because they leave a long history.
+    for workload in ("json-get", "json-list", "json-put", "json-compare", "json-txn", "one-txn"):
+        await run.measure(GATEWAY, workload)
 
 
 async def python(run: Comparison) -> None:
@@ -292,6 +306,7 @@ SCENARIOS: Final[dict[str, Callable[[Comparison], Awaitable[None]]]] = {
     "small": small,
     "secure": secure,
     "limited": limited,
+    "gateway": gateway,
     "python": python,
     "applications": applications,
     "zones": partial(distant, 2),

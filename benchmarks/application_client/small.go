@@ -15,7 +15,10 @@ import (
 	v3 "go.etcd.io/etcd/client/v3"
 )
 
-const smallKeys = 1000
+const (
+	smallKeys = 1000
+	txnPuts   = 125 // etcd allows 128 by default
+)
 
 func smallKey(i int) string {
 	return fmt.Sprintf("bench/%010d", i%smallKeys)
@@ -23,6 +26,18 @@ func smallKey(i int) string {
 
 func putSmall(c *v3.Client, i int) {
 	value(c.Put(ctx, smallKey(i), pod[:256]))
+}
+
+func putManySmall(c *v3.Client, i int) {
+	putMany(c, func(j int) string { return smallKey(i*txnPuts + j) })
+}
+
+func putMany(c *v3.Client, key func(j int) string) {
+	puts := make([]v3.Op, txnPuts)
+	for j := range puts {
+		puts[j] = v3.OpPut(key(j), pod[:256])
+	}
+	expect("responses", len(value(c.Txn(ctx).Then(puts...).Commit()).Responses), txnPuts)
 }
 
 func getSmall(c *v3.Client, i int) {
