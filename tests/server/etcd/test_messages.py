@@ -4,7 +4,7 @@ import pytest
 
 from raftkv.kv.commands import Comparison, EtcdBranch, EtcdCompare, EtcdPut, Target
 from raftkv.kv.engine import KEY_BYTES_MAX
-from raftkv.kv.outcomes import Branched, Written
+from raftkv.kv.outcomes import Branched, Item, Removed, Returned, Selected, Written
 from raftkv.server.etcd import errors
 from raftkv.server.etcd.errors import EtcdError
 from raftkv.server.etcd.messages import (
@@ -24,6 +24,7 @@ from raftkv.server.etcd.rpc_pb2 import (
     RangeResponse,
     RequestOp,
     TxnRequest,
+    TxnResponse,
 )
 
 
@@ -132,7 +133,33 @@ def test_a_message_is_encoded_as_a_field(size) -> None:
     assert encoded == RangeResponse(kvs=[item]).SerializeToString()
 
 
-def test_single_put_response_equals_the_general_encoding() -> None:
-    done = Written(300, 1)
-    branched = Branched(300, succeeded=True, results=(done,))
-    assert single_put_response(done) == txn_response(branched).SerializeToString()
+def test_txn_responses_equal_those_of_the_protobuf_library() -> None:
+    item, encoded = (
+        Item(b"k", b"v", 5, 6, 2, 0),
+        KeyValue(key=b"k", value=b"v", create_revision=5, mod_revision=6, version=2),
+    )
+    put, before, after = Written(300, 1), {"revision": 299}, {"revision": 300}
+    results = (
+        Selected(299, (item,), 1, is_cut=False),
+        put,
+        Returned(put, item),
+        Removed(300, 1, (item,)),
+        Branched(300, succeeded=False, results=(put, Branched(300, succeeded=True, results=()))),
+        put,
+    )
+    put_op = {"response_put": {"header": after}}
+    empty = {"response_txn": {"header": {}, "succeeded": True}}
+    responses = [
+        {"response_range": {"header": before, "kvs": [encoded], "count": 1}},
+        put_op,
+        {"response_put": {"header": after, "prev_kv": encoded}},
+        {"response_delete_range": {"header": after, "deleted": 1, "prev_kvs": [encoded]}},
+        {"response_txn": {"header": {}, "responses": [put_op, empty]}},
+        put_op,
+    ]
+    expected = TxnResponse(succeeded=True, responses=responses)
+    assert (
+        txn_response(Branched(300, succeeded=True, results=results)) == expected.SerializeToString()
+    )
+    single = TxnResponse(succeeded=True, responses=[put_op])
+    assert single_put_response(put) == single.SerializeToString()

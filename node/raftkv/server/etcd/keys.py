@@ -56,13 +56,15 @@ from raftkv.server.driver.driver import HowToRead
 from raftkv.server.etcd import errors
 from raftkv.server.etcd.errors import EtcdError, RpcStatus, status_of, status_of_reason
 from raftkv.server.etcd.messages import (
+    RESPONSE_FIELDS,
+    RESPONSES,
     branch_of,
     delete_of,
     delete_response,
+    encode_result,
     parse_range,
     put_of,
     put_response,
-    response_op,
     single_put_response,
     txn_response,
 )
@@ -104,10 +106,7 @@ _RESULT_BYTES_MAX: Final = 8 << 20
 _LAST_SWEEP_SECONDS: Final = 3.0
 _CATCH_UP_SECONDS: Final = 30.0
 
-# Field numbers: in a TxnResponse, in a DeleteRangeResponse, and in a ResponseOp.
-_RESPONSES: Final = 3
-_PREVIOUS_ITEMS: Final = 3
-_RESPONSE_FIELDS: Final = {EtcdRange: 1, EtcdPut: 2, EtcdDelete: 3, EtcdBranch: 4}
+_PREVIOUS_ITEMS: Final = 3  # the field number in a DeleteRangeResponse
 
 _WRITES: Final = frozenset({EtcdPut, EtcdDelete})
 _COUNT_ONE: Final = RangeResponse(count=1).SerializeToString()
@@ -384,10 +383,8 @@ class Keys:
     # ---- deferred results -------------------------------------------------------------------
 
     def _txn_response(self, call: Call, branch: EtcdBranch, done: Branched) -> bytes | None:
-        if done.succeeded and len(done.results) == 1 and type(done.results[0]) is Written:
-            return single_put_response(done.results[0])
         if not _is_deferred(done):
-            return txn_response(done).SerializeToString()
+            return txn_response(done)
         read = partial(self._read_branch, branch, done)
         call.run(self._respond_after_write(call, done.revision, read))
         return None
@@ -413,7 +410,7 @@ class Keys:
     async def _read_branch(self, branch: EtcdBranch, done: Branched, share: Share) -> Parts:
         """Return a TxnResponse without its header."""
         if not _is_deferred(done):
-            return [txn_response(done).SerializeToString()]
+            return [txn_response(done)]
         parts: Parts = [TxnResponse(succeeded=done.succeeded).SerializeToString()]
         ops = branch.success if done.succeeded else branch.failure
         for op, result in zip(ops, done.results, strict=True):
@@ -421,13 +418,14 @@ class Keys:
             if isinstance(result, Deferred):
                 header = ResponseHeader(revision=result.outcome.revision).SerializeToString()
                 response = await self._read_deferred(op, result, share)
-                response = nested(_RESPONSE_FIELDS[type(op)], [field(1, header), *response])
+                response = nested(RESPONSE_FIELDS[type(op)], [field(1, header), *response])
             elif isinstance(op, EtcdBranch) and isinstance(result, Branched):
                 response = await self._read_branch(op, result, share)
-                response = nested(_RESPONSE_FIELDS[EtcdBranch], [field(1, b""), *response])
+                response = nested(RESPONSE_FIELDS[EtcdBranch], [field(1, b""), *response])
             else:
-                response = [response_op(result).SerializeToString()]
-            parts += nested(_RESPONSES, response)
+                parts.append(encode_result(result))
+                continue
+            parts += nested(RESPONSES, response)
         return parts
 
     async def _read_deferred(self, op: EtcdOp, result: Deferred, share: Share) -> Parts:

@@ -43,7 +43,6 @@ from raftkv.server.etcd.rpc_pb2 import (
     RangeResponse,
     RequestOp,
     ResponseHeader,
-    ResponseOp,
     TxnRequest,
     TxnResponse,
 )
@@ -54,6 +53,10 @@ _NESTED_OPS_FACTOR: Final = 32
 
 #: The range_end that means "through the last key".
 TO_THE_END: Final = b"\0"
+
+#: Field numbers: in a TxnResponse, and in a ResponseOp.
+RESPONSES: Final = 3
+RESPONSE_FIELDS: Final = {EtcdRange: 1, EtcdPut: 2, EtcdDelete: 3, EtcdBranch: 4}
 
 _COMPARISONS: Final = {
     Compare.EQUAL: Comparison.EQUAL,
@@ -284,31 +287,41 @@ def delete_response(outcome: Removed, header: ResponseHeader | None = None) -> D
     return DeleteRangeResponse(header=header, deleted=outcome.count, prev_kvs=previous)
 
 
-def txn_response(outcome: Branched, header: ResponseHeader | None = None) -> TxnResponse:
-    """Build a TxnResponse. As in etcd, the header of a nested transaction is empty."""
-    return TxnResponse(
-        header=header,
-        succeeded=outcome.succeeded,
-        responses=[response_op(result) for result in outcome.results],
-    )
+def txn_response(outcome: Branched) -> bytes:
+    """Encode a TxnResponse without its header."""
+    # All puts of a transaction have its revision, and so the same response.
+    put = _encode_put(outcome.revision)
+    results = [put if type(each) is Written else encode_result(each) for each in outcome.results]
+    return b"".join([_SUCCEEDED if outcome.succeeded else b"", *results])
 
 
 def single_put_response(outcome: Written) -> bytes:
-    """Encode `txn_response` for a single put, a fast path for kube-apiserver's writes."""
-    put = field(1, _REVISION_FIELD + varint(outcome.revision))
-    return _SUCCEEDED + field(3, field(2, put))
+    """Encode `txn_response` for a transaction that ran as a plain `Put`."""
+    return _SUCCEEDED + _encode_put(outcome.revision)
 
 
-def response_op(result: EtcdOutcome) -> ResponseOp:
+def _encode_put(revision: int) -> bytes:
+    return _as_response(EtcdPut, field(1, _REVISION_FIELD + varint(revision)))
+
+
+def encode_result(result: EtcdOutcome) -> bytes:
+    """Encode the result of one operation, as an element of a TxnResponse's ``responses``."""
     assert not isinstance(result, Deferred), "the caller must read a deferred result"
-    revision = result.outcome.revision if isinstance(result, Returned) else result.revision
-    header = ResponseHeader(revision=revision)
     match result:
-        case Written() | Returned():
-            return ResponseOp(response_put=put_response(result, header))
+        case Written():
+            return _encode_put(result.revision)
+        case Returned():
+            header = ResponseHeader(revision=result.outcome.revision)
+            return _as_response(EtcdPut, put_response(result, header).SerializeToString())
         case Selected():
-            return ResponseOp(response_range=range_response(result, header))
+            header = ResponseHeader(revision=result.revision)
+            return _as_response(EtcdRange, range_response(result, header).SerializeToString())
         case Removed():
-            return ResponseOp(response_delete_range=delete_response(result, header))
-        case Branched():
-            return ResponseOp(response_txn=txn_response(result, ResponseHeader()))
+            header = ResponseHeader(revision=result.revision)
+            return _as_response(EtcdDelete, delete_response(result, header).SerializeToString())
+        case Branched():  # as in etcd, its header is empty
+            return _as_response(EtcdBranch, field(1, b"") + txn_response(result))
+
+
+def _as_response(op: type[EtcdOp], message: bytes) -> bytes:
+    return field(RESPONSES, field(RESPONSE_FIELDS[op], message))
