@@ -11,7 +11,7 @@ import pytest
 from raftkv.kv.commands import Put, encode_command
 from raftkv.server.api.settings import Listener
 from raftkv.server.etcd.json_requests import parse_requests
-from raftkv.server.etcd.rpc_pb2 import PutRequest, WatchRequest
+from raftkv.server.etcd.rpc_pb2 import PutRequest, TxnRequest, WatchRequest
 from tests.server.auth.support import two_tokens
 from tests.server.etcd.support import b64, post
 from tests.server.http.fake_driver import FakeDriver, store_at
@@ -332,3 +332,29 @@ async def test_large_body_is_parsed_over_many_turns(body, monkeypatch):
 async def test_syntax_errors_are_rejected_anywhere(body):
     with pytest.raises(ValueError, match=r"Expecting|range|deeply|duplicate"):
         await parse_requests(body, PutRequest, is_stream=False, txn_ops_max=1)
+
+
+TOKENS = [
+    *("{", '"success"', ":", "[", "{", '"request\\u005fput"', ":", "{", '"key"', ":", '"aw"', ","),
+    *('"lease"', ":", "5", ",", '"value"', ":", "null", "}", "}", ",", "{", "}", "]", ","),
+    *('"failure"', ":", "[", "]", ",", '"x"', ":", "[", "1", ",", "{", '"y"', ":", "2", "}", "]"),
+    "}",
+]
+
+
+@pytest.mark.parametrize("space", ["", " ", "\r\n\t "])
+async def test_white_space_is_allowed_around_every_token(space):
+    body = space.join(["", *TOKENS, ""]).encode()
+    expected = TxnRequest(success=[{"request_put": {"key": b"k", "lease": 5}}, {}])
+    parsed = await parse_requests(body, TxnRequest, is_stream=False, txn_ops_max=9)
+    assert parsed == [expected.SerializeToString()]
+
+
+async def test_a_body_that_is_cut_short_or_lacks_a_token_is_rejected():
+    cut = [TOKENS[:at] for at in range(1, len(TOKENS))]
+    incomplete = [TOKENS[:at] + TOKENS[at + 1 :] for at in range(len(TOKENS))]
+    for tokens in cut + incomplete:
+        with pytest.raises(ValueError, match=r"Expecting|must be"):
+            await parse_requests(
+                " ".join(tokens).encode(), TxnRequest, is_stream=False, txn_ops_max=9
+            )
