@@ -3,7 +3,8 @@
 - `systems` starts three members of RaftKV or etcd behind one interface;
 - `programs` runs the clients that send the load, and `slices` alternates between two of them;
 - `scenarios` measures one round of two `contenders`, and `samples` collects the figures;
-- `results` saves them, and `report` writes `docs/benchmarks.md` and the README's table from that.
+- `results` saves them, and `report` writes `docs/benchmarks.md` and the README's table from that,
+  with a `plot` of the scenario `growth`.
 
 Run them with `make bench`. These measure other things, and write no page:
 

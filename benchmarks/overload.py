@@ -29,7 +29,7 @@ from benchmarks.cpu_limit import cpu_limit
 from benchmarks.systems import Etcd, RaftKV, SystemType
 from raftkv.server.etcd import rpc_pb2 as rpc
 from tests.process.memory_group import MemoryGroup, memory_group
-from tests.support.cluster import COMMAND, NodeProcess
+from tests.support.cluster import NodeProcess
 
 _MIB: Final = 1 << 20
 _MEMORY_BYTES: Final = 256 * _MIB
@@ -167,10 +167,7 @@ async def _trial(kind: SystemType, directory: Path, millicores: int) -> AsyncIte
         for node in system.nodes:
             groups.append(group := stack.enter_context(memory_group(node.name)))
             group.limit(_MEMORY_BYTES)
-            if kind is Etcd:
-                node.arguments = group.command(*node.arguments)
-            else:
-                node.command = group.command(*COMMAND)
+            node.command = group.command(*node.command)
         await stack.enter_async_context(system)
         leader = await system.leader()
         session = aiohttp.ClientSession(leader.url, connector=aiohttp.TCPConnector(limit=0))

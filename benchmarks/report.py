@@ -6,11 +6,13 @@ from collections.abc import Iterable, Iterator, Sequence
 from math import floor, log10, sqrt
 from typing import Final
 
+from benchmarks import growth, plot
 from benchmarks.failover import CAVEAT, FIRST_WRITE
 from benchmarks.results import ROOT, Result
 from benchmarks.samples import ETCD, MARGIN, OURS, Row, standing
 
 PAGE: Final = ROOT / "docs" / "benchmarks.md"
+PLOT: Final = ROOT / "docs" / "benchmarks" / "growth.svg"
 README: Final = ROOT / "README.md"
 # From the heading to the end of the paragraph that links to the page.
 _IN_README: Final = re.compile(r"\*\*Performance\.\*\*.*?\(docs/benchmarks\.md\).*?\n\n", re.DOTALL)
@@ -32,9 +34,9 @@ _REPEATING: Final = """\
 ## Repeat it
 
 `make bench` takes 50 minutes, and writes this page from `docs/benchmarks/results.json`, which also
-has the ranges. It needs `go`, `etcd` 3.7 (or set `ETCD`), and root for the CPU limit. A row
-counts only if no request failed and no unplanned election took place. `BENCH_ARGS=--help` lists its
-options, and `benchmarks/__init__.py` the other benchmarks.
+has the ranges. It needs `go`, `etcd` 3.7 (or set `ETCD`), and root for the limits on CPU and
+memory. Unless noted, a row counts only if no request failed and no unplanned election took place.
+`BENCH_ARGS=--help` lists its options, and `benchmarks/__init__.py` the other benchmarks.
 
 To judge a change, compare it with its parent. `--against .` tests the method itself.
 
@@ -44,6 +46,8 @@ To judge a change, compare it with its parent. `--against .` tests the method it
 
 def write(result: Result) -> None:
     PAGE.write_text(page(result))
+    if drawn := plot.svg(compared(result)):
+        PLOT.write_text(drawn)
     README.write_text(with_headlines(README.read_text(), result))
 
 
@@ -78,9 +82,24 @@ def page(result: Result) -> str:
         blocks.append("These measurements failed, and are omitted:")
         blocks.append(_bullets(f"{fault.system}: {fault.what}" for fault in result.faults))
     for part in dict.fromkeys(row.metric.part for row in rows):
-        blocks += f"## {part}", _wrapped(result.notes.get(part, ""))
-        blocks.append(table([row for row in rows if row.metric.part == part]))
+        blocks += f"## {part}", *map(_wrapped, result.notes.get(part, "").split("\n\n"))
+        of_part = [row for row in rows if row.metric.part == part]
+        blocks += _growth(of_part) if part == growth.PART else [table(of_part)]
     return "\n\n".join(filter(None, (*blocks, _REPEATING))) + "\n"
+
+
+def _growth(rows: Sequence[Row]) -> Iterator[str]:
+    """Yield the plot, the table, and a sentence for each system that a limit has killed."""
+    if plot.svg(rows):
+        yield f"![{_wrapped(plot.DESCRIPTION)}]({PLOT.relative_to(PAGE.parent)})"
+    kills = [row for row in rows if row.metric.what.startswith(growth.KILLED)]
+    yield table([row for row in rows if row not in kills])
+    yield _bullets(
+        f"**{system} was {row.metric.what}**, in {'every round' if each.low else 'some rounds'}."
+        for row in kills
+        for system, each in row.systems.items()
+        if each.high
+    )
 
 
 def with_headlines(readme: str, result: Result) -> str:

@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 import aiohttp
 import psutil
 
-from benchmarks import aged, failover, volumes
+from benchmarks import aged, failover, growth, volumes
 from benchmarks.contenders import Contender
 from benchmarks.cpu_limit import cpu_limit
 from benchmarks.probe import Probe
@@ -43,6 +43,7 @@ _FEWER_ROUNDS: Final = {
     "idle": 3,
     "few-keys": 3,
     "objects": 3,
+    "growth": 3,
     "many-keys": 1,
 }
 # Below the aim of 10 %, because an interval that ends the rounds may be narrow by chance.
@@ -225,7 +226,7 @@ async def applications(run: Comparison) -> None:
     livez = Metric(APPLICATIONS, "longest response to `/livez` under load", "ms", "lower")
     for side, probe in zip(run.sides, probes, strict=True):
         deleted = await side.program.run("delete")
-        await until_idle(side)
+        await until_idle(side.nodes)
         run.recorder.add(deleted.metric(APPLICATIONS), side.name, deleted.value)
         run.recorder.add(livez, side.name, 1e3 * max(each.livez_seconds for each in probe.take()))
 
@@ -292,6 +293,13 @@ async def compacting(workload: aged.Workload, run: Comparison) -> None:
         await aged.run(cluster, run.setup.client, workload, run.recorder)
 
 
+async def growing(run: Comparison) -> None:
+    sizes = [scale * run.setup.objects for scale in growth.SCALES]
+    for cluster in run.clusters(members=1):
+        with run.recorder.guard(cluster.name, "`growth`"):
+            await growth.run(cluster, run.setup.client, sizes, run.recorder)
+
+
 async def leader_lost(run: Comparison) -> None:
     for cluster in run.clusters():
         await failover.run(cluster, run.recorder)
@@ -312,6 +320,7 @@ SCENARIOS: Final[dict[str, Callable[[Comparison], Awaitable[None]]]] = {
     "zones": partial(distant, 2),
     "regions": partial(distant, 40),
     **{name: partial(compacting, workload) for name, workload in aged.WORKLOADS.items()},
+    "growth": growing,
     "failover": leader_lost,
     "idle": idle,
     "volumes": on_volumes,

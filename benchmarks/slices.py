@@ -47,26 +47,26 @@ async def alternate(
     """Run each side's workload for at least ``blocks`` and ``seconds``."""
     slices: list[list[Reported]] = [[], []]
     used = [0.0, 0.0]
-    await asyncio.gather(*map(until_idle, sides))
+    await asyncio.gather(*(until_idle(side.nodes) for side in sides))
     ends_at = monotonic() + seconds
     while len(slices[0]) < 2 * blocks or monotonic() < ends_at:
         for number in (0, 1, 1, 0):
             side = sides[number]
             before = cpu_seconds(side.nodes[0])
             slices[number].append(await side.program.run(workloads[number], slice_seconds))
-            await until_idle(side)
+            await until_idle(side.nodes)
             used[number] += cpu_seconds(side.nodes[0]) - before
     return list(map(Outcome, map(_mean, slices), used))
 
 
-async def until_idle(side: Side) -> None:
+async def until_idle(nodes: Sequence[NodeProcess]) -> None:
     """Wait until a cluster has finished its background work, which would slow the other one."""
     for _ in range(_PAUSES_MAX):
-        before = sum(map(cpu_seconds, side.nodes))
+        before = sum(map(cpu_seconds, nodes))
         await asyncio.sleep(_PAUSE_SECONDS)
-        if sum(map(cpu_seconds, side.nodes)) - before < _BUSY_CORES * _PAUSE_SECONDS:
+        if sum(map(cpu_seconds, nodes)) - before < _BUSY_CORES * _PAUSE_SECONDS:
             return
-    raise RuntimeError(f"{side.name} stays busy without any load")
+    raise RuntimeError("a cluster stays busy without any load")
 
 
 def _mean(slices: Sequence[Reported]) -> Reported:

@@ -6,12 +6,14 @@ the members reach each other at those ports, which the caller forwards to their 
 
 import asyncio
 import os
+import re
 import shutil
 import signal
 import subprocess
 import time
 from base64 import b64encode
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final, NamedTuple, Protocol, Self
@@ -29,8 +31,10 @@ from tests.support.waiting import until
 NODES: Final = 3
 _START_SECONDS_MAX: Final = 60.0
 _CERTIFICATES: Final = "certificates"
+_NEW_MEMBER: Final = "new"
 _OF_NODES: Final = "nodes.pem"
 _CLIENT_SECONDS_MAX: Final = 2.0
+_ETCD_REVISION: Final = re.compile(r"^etcd_debugging_mvcc_current_revision (.+)$", re.MULTILINE)
 
 
 class Request(NamedTuple):
@@ -81,6 +85,14 @@ class System(Protocol):
         """Return the URL for load, which uses TLS if enabled. ``node.url`` is always plain HTTP."""
         ...
 
+    def new_member(self) -> NodeProcess:
+        """Return a node without TLS, which the caller adds to the cluster, starts and kills."""
+        ...
+
+    async def revision(self, node: NodeProcess) -> int:
+        """Return the revision that a `new_member` has applied, or 0 if it does not respond."""
+        ...
+
     async def leader(self) -> NodeProcess: ...
 
     async def stop(self) -> None:
@@ -121,10 +133,10 @@ async def _stop(nodes: Sequence[NodeProcess], number: signal.Signals) -> None:
 class _Directories:
     """A temporary directory, with a data directory per member. Those link to any ``volumes``."""
 
-    def __init__(self, directory: Path, volumes: Sequence[Path]) -> None:
+    def __init__(self, directory: Path, members: int, volumes: Sequence[Path]) -> None:
         self._all = [TemporaryDirectory(dir=each) for each in (directory, *volumes)]
         self.place = Path(self._all[0].name)
-        self.names = [f"n{number}" for number in range(1, NODES + 1)]
+        self.names = [f"n{number}" for number in range(1, members + 1)]
         for name, on_volume in zip(self.names, self._all[1:], strict=False):
             (self.place / name).symlink_to(on_volume.name)
 
@@ -146,15 +158,16 @@ class RaftKV:
         self,
         directory: Path,
         *,
+        members: int = NODES,
         is_encrypted: bool = False,
         relays: Sequence[int] = (),
         volumes: Sequence[Path] = (),
     ) -> None:
-        self._directories = _Directories(directory, volumes)
+        self._directories = _Directories(directory, members, volumes)
         place = self._directories.place
         self.trusted = _make_certificates(place) if is_encrypted else None
         extra = ("--authority", str(place / _CERTIFICATES)) if is_encrypted else ()
-        self._cluster = Cluster(place, NODES, extra)
+        self._cluster = Cluster(place, members, extra)
         if relays:
             names = self._directories.names
             peers = ",".join(f"{n}=127.0.0.1:{p}" for n, p in zip(names, relays, strict=True))
@@ -183,6 +196,19 @@ class RaftKV:
 
     def load_url(self, node: NodeProcess) -> str:
         return node.url if self.trusted is None else node.url.replace("http:", "https:")
+
+    def new_member(self) -> NodeProcess:
+        node = self._cluster.new_node(_NEW_MEMBER, (free_port(), free_port()), ())
+        node.command, node.is_forked = self.nodes[0].command, False
+        return node
+
+    async def revision(self, node: NodeProcess) -> int:
+        assert self._session is not None
+        url, body = f"{node.url}/v3/kv/range", {"key": "AA==", "serializable": True}
+        with suppress(aiohttp.ClientError, TimeoutError):
+            async with self._session.post(url, json=body, raise_for_status=True) as response:
+                return int((await response.json())["header"].get("revision", 0))
+        return 0
 
     async def leader(self) -> NodeProcess:
         return await self._cluster.wait_leader()
@@ -222,8 +248,18 @@ class _EtcdNode(NodeProcess):
         assert not self.is_running, f"{self.name} runs already"
         with self.log.open("ab") as log:
             self.process = subprocess.Popen(
-                self.arguments, stdin=subprocess.DEVNULL, stdout=log, stderr=log
+                [*self.command, *self.arguments], stdin=subprocess.DEVNULL, stdout=log, stderr=log
             )
+
+
+def _etcd_node(name: str, ports: tuple[int, int], path: Path) -> NodeProcess:
+    binary = Etcd.binary()
+    assert binary is not None, "etcd is not installed"
+    node = _EtcdNode(name, *ports, path / name, path / f"{name}.log", command=[binary])
+    node.arguments = [
+        *("--name", name, "--data-dir", str(node.data), "--advertise-client-urls", node.url)
+    ]
+    return node
 
 
 class Etcd:
@@ -239,11 +275,12 @@ class Etcd:
         self,
         directory: Path,
         *,
+        members: int = NODES,
         is_encrypted: bool = False,
         relays: Sequence[int] = (),
         volumes: Sequence[Path] = (),
     ) -> None:
-        self._directories = _Directories(directory, volumes)
+        self._directories = _Directories(directory, members, volumes)
         place = self._directories.place
         self.trusted = _make_certificates(place) if is_encrypted else None
         self._session: aiohttp.ClientSession | None = None
@@ -286,6 +323,30 @@ class Etcd:
         port = self._tls_ports.get(node.name)
         return node.url if port is None else f"https://127.0.0.1:{port}"
 
+    def new_member(self) -> NodeProcess:
+        node = _etcd_node(_NEW_MEMBER, (free_port(), free_port()), self._directories.place)
+        urls = {each.name: f"http://127.0.0.1:{each.peer_port}" for each in (*self.nodes, node)}
+        node.arguments = [
+            *node.arguments,
+            # It serves clients once it has announced itself, which it often has to repeat after
+            # 7 s. That says nothing about the store, so its URL serves metrics, which do not wait.
+            *("--listen-metrics-urls", node.url),
+            *("--listen-client-urls", f"http://127.0.0.1:{free_port()}"),
+            *("--listen-peer-urls", urls[node.name]),
+            *("--initial-advertise-peer-urls", urls[node.name]),
+            *("--initial-cluster", ",".join(f"{name}={url}" for name, url in urls.items())),
+            *("--initial-cluster-state", "existing"),
+        ]
+        return node
+
+    async def revision(self, node: NodeProcess) -> int:
+        assert self._session is not None
+        with suppress(aiohttp.ClientError, TimeoutError):
+            async with self._session.get(f"{node.url}/metrics") as response:
+                if found := _ETCD_REVISION.search(await response.text()):
+                    return int(float(found[1]))
+        return 0
+
     async def leader(self) -> NodeProcess:
         return await until(self._find_leader, _START_SECONDS_MAX, what="etcd has a leader")
 
@@ -325,8 +386,6 @@ class Etcd:
             return None
 
     def _new_nodes(self, path: Path, relays: Sequence[int]) -> list[NodeProcess]:
-        binary = Etcd.binary()
-        assert binary is not None, "etcd is not installed"
         names = self._directories.names
         ports = {name: (free_port(), free_port()) for name in names}
         tls: tuple[str, ...] = ()
@@ -344,12 +403,11 @@ class Etcd:
         members = ",".join(f"{name}={url}" for name, url in urls.items())
         nodes: list[NodeProcess] = []
         for name in names:
-            node = _EtcdNode(name, *ports[name], path / name, path / f"{name}.log")
+            node = _etcd_node(name, ports[name], path)
             peer = f"{scheme}://127.0.0.1:{node.peer_port}"
             clients = ",".join(dict.fromkeys((node.url, self.load_url(node))))
             node.arguments = [
-                *(binary, "--name", name, "--data-dir", str(node.data), *tls),
-                *("--listen-client-urls", clients, "--advertise-client-urls", node.url),
+                *(*node.arguments, *tls, "--listen-client-urls", clients),
                 *("--listen-peer-urls", peer, "--initial-advertise-peer-urls", urls[name]),
                 *("--initial-cluster", members, "--initial-cluster-state", "new"),
             ]
