@@ -25,7 +25,7 @@ from benchmarks.contenders import Contender, raftkv_at
 from benchmarks.machine import inspect_machine, steal_seconds
 from benchmarks.results import Result
 from benchmarks.samples import ETCD, OURS, Measured, Recorder, rows
-from benchmarks.scenarios import METHOD, SCENARIOS, Comparison, Setup, needs_round
+from benchmarks.scenarios import METHOD, SCENARIOS, Comparison, Setup, fitting, needs_round
 from benchmarks.systems import NODES, Etcd
 
 _SCENARIO_SECONDS_MAX: Final = 1800.0
@@ -37,7 +37,7 @@ _NAMESPACES: Final = 200  # of the objects
 @click.option("--against", default=ETCD, help="etcd, a commit, or . for the working tree.")
 @click.option("--rounds", type=click.IntRange(1), default=15, help="The most rounds to run.")
 @click.option(
-    "--minutes", default=48.0, help="Start no round that would end later; 0 for no limit."
+    "--minutes", default=49.0, help="Repeat no scenario that would end later; 0 for no limit."
 )
 @click.option("--seconds", type=float, default=2.5, help="Duration of a row's slices in one round.")
 @click.option(
@@ -109,12 +109,14 @@ def main(
         client = asyncio.run(programs.build_client(Path(scratch)))
         setup = Setup(client, Path(scratch), seconds, objects, volumes, workloads)
         first_began_at, steal_before = monotonic(), steal_seconds()
+        took_seconds: dict[str, float] = {}
         for number in range(1, rounds + 1):
             began_at, measured.round = monotonic(), number
             names = only or [name for name in names if needs_round(name, measured, against)]
+            names = fitting(names, took_seconds, ends_at - began_at)
             if not names:
                 break
-            asyncio.run(_round(names, contenders, setup, measured))
+            took_seconds |= asyncio.run(_round(names, contenders, setup, measured))
             steal_share = (steal_seconds() - steal_before) / (monotonic() - first_began_at)
             machine = replace(machine, steal_share=steal_share)
             found = measured.notes, measured.faults, rows(measured.samples, against)
@@ -123,8 +125,6 @@ def main(
                 results.save(result)
                 report.write(result)
             click.echo(f"round {number} took {monotonic() - began_at:.0f} s")
-            if monotonic() + (monotonic() - began_at) > ends_at:
-                break
     click.echo(report.table(report.compared(result)))
     if measured.faults:
         sys.exit("some measurements failed")
@@ -132,7 +132,9 @@ def main(
 
 async def _round(
     names: Sequence[str], contenders: Sequence[Contender], setup: Setup, measured: Measured
-) -> None:
+) -> dict[str, float]:
+    """Run each scenario once, and return its seconds."""
+    took_seconds = {}
     both = " and ".join(each.name for each in contenders)
     order = contenders if measured.round % 2 else contenders[::-1]
     for name in names:
@@ -140,7 +142,9 @@ async def _round(
         with recorder.guard(both, f"`{name}` in round {measured.round}"):
             async with asyncio.timeout(_SCENARIO_SECONDS_MAX), AsyncExitStack() as stack:
                 await SCENARIOS[name](Comparison(order, setup, recorder, stack))
-        click.echo(f"{name} took {monotonic() - began_at:.0f} s")
+        took_seconds[name] = monotonic() - began_at
+        click.echo(f"{name} took {took_seconds[name]:.0f} s")
+    return took_seconds
 
 
 def _contenders(commit: str, against: str, rivals: Path, directory: Path) -> list[Contender]:

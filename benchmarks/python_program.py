@@ -10,7 +10,6 @@ They also need a process each, because both register the same protobuf files.
 
 import asyncio
 import json
-import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -19,10 +18,6 @@ from time import monotonic
 
 KEYS = [b"k/%04d" % number for number in range(1000)]
 VALUE = b"x" * 256
-SCRIPTS = {
-    "raftkv": "from raftkv.client import SyncClient; SyncClient('127.0.0.1:{}').get('k/0001')",
-    "etcd": "import pyetcd; pyetcd.client('127.0.0.1', {}).get('k/0001')",
-}
 next_key = cycle(KEYS).__next__
 
 
@@ -57,7 +52,7 @@ async def in_tasks(name, tasks, call, seconds):
     report(name, "/s", calls / (monotonic() - started_at), calls)
 
 
-def serve_blocking(client, value_of, scan, script):
+def serve_blocking(client, value_of, scan):
     def get(key):
         assert value_of(client.get(key)) == VALUE
 
@@ -75,11 +70,6 @@ def serve_blocking(client, value_of, scan, script):
         list(pool.map(put, KEYS))
         report("", "", 0)
 
-    def run_script(_seconds):
-        started_at = monotonic()
-        subprocess.run([sys.executable, "-c", script], check=True)
-        report("a script that starts and gets one key", "ms", 1e3 * (monotonic() - started_at))
-
     with ThreadPoolExecutor(16) as pool:
         workloads = {
             "fill": fill,
@@ -89,7 +79,6 @@ def serve_blocking(client, value_of, scan, script):
             "puts": partial(in_threads, pool, "puts, 16 threads", 16, put),
             "one-list": partial(in_threads, pool, "lists of 1,000 keys", 1, list_all),
             "lock": partial(in_threads, pool, "lock and unlock", 1, lock),
-            "script": run_script,
         }
         for name, seconds in map(str.split, sys.stdin):
             workloads[name](float(seconds))
@@ -100,7 +89,6 @@ async def serve_async(client):
         assert (await client.get(key)).value == VALUE
 
     workloads = {
-        "one-get": ("gets, one task", 1, get),
         "gets": ("gets, 64 tasks", 64, get),
         "puts": ("puts, 64 tasks", 64, lambda key: client.put(key, VALUE)),
     }
@@ -111,18 +99,17 @@ async def serve_async(client):
 
 
 def main(system, style, port):
-    script = SCRIPTS[system].format(port)
     match system, style:
         case "raftkv", "blocking":
             from raftkv.client import SyncClient
 
             with SyncClient(f"127.0.0.1:{port}") as client:
-                serve_blocking(client, lambda item: item.value, client.range, script)
+                serve_blocking(client, lambda item: item.value, client.range)
         case "etcd", "blocking":
             import pyetcd
 
             with pyetcd.client("127.0.0.1", port) as client:
-                serve_blocking(client, lambda found: found[0], client.get_prefix, script)
+                serve_blocking(client, lambda found: found[0], client.get_prefix)
         case "raftkv", "asyncio":
             from raftkv.client import Client
 

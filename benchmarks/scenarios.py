@@ -1,7 +1,7 @@
 """What one round measures. Each scenario starts a new cluster of each contender."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 from functools import partial
@@ -36,8 +36,10 @@ _PROBE_SECONDS: Final = 0.02
 # The Go program adds its objects and leases in twice this many slices.
 _GROWING_BLOCKS: Final = 10
 _ROUNDS_MIN: Final = 5
-# These scenarios are long, or timers or distance set their pace.
+# These scenarios are long, timers or distance set their pace, or the systems are far apart.
 _FEWER_ROUNDS: Final = {
+    "secure": 3,
+    "limited": 3,
     "regions": 3,
     "failover": 3,
     "idle": 3,
@@ -178,8 +180,8 @@ async def python(run: Comparison) -> None:
     )
     clusters = [await run.stack.enter_async_context(each) for each in run.clusters()]
     for style, preparation, workloads in (
-        ("blocking", "fill", ("one-get", "one-put", "gets", "puts", "one-list", "lock", "script")),
-        ("asyncio", "puts", ("one-get", "gets", "puts")),
+        ("blocking", "fill", ("one-get", "one-put", "gets", "puts", "one-list", "lock")),
+        ("asyncio", "puts", ("gets", "puts")),
     ):
         run.sides = []
         for contender, cluster in zip(run.contenders, clusters, strict=True):
@@ -206,20 +208,8 @@ async def applications(run: Comparison) -> None:
         run.stack.callback(probe.stop)
     measure = partial(run.measure, APPLICATIONS)
     await measure("create", blocks=_GROWING_BLOCKS)
-    for name in (
-        "get-objects",
-        "update",
-        "list",
-        "namespaces",
-        "keys",
-        "count",
-        "replay",
-        "resume",
-    ):
+    for name in ("get-objects", "list", "namespaces", "keys", "count", "replay", "resume"):
         await measure(name)
-    await run.prepare("open-watches")
-    await measure("watched-puts")
-    await run.prepare("close-watches")
     await measure("grant", blocks=_GROWING_BLOCKS)
     await measure("renew")
     await measure("mutex")
@@ -334,3 +324,13 @@ def needs_round(name: str, measured: Measured, rival: str) -> bool:
     sliced = [each for each in measured.samples if each.sliced_in == name]
     intervals = [row.ratio for row in rows(sliced, rival) if row.ratio is not None]
     return any(sqrt(high / low) > 1 + _PRECISION for low, high in intervals)
+
+
+def fitting(names: Sequence[str], took_seconds: Mapping[str, float], seconds: float) -> list[str]:
+    """Return the scenarios that fit into ``seconds``, if each takes as long as it last did."""
+    chosen = []
+    for name in names:
+        if name not in took_seconds or took_seconds[name] <= seconds:
+            chosen.append(name)
+            seconds -= took_seconds.get(name, 0.0)
+    return chosen

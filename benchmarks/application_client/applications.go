@@ -20,10 +20,9 @@ const (
 )
 
 var (
-	revisions    []int64 // the last revision of each object
-	leases       []v3.LeaseID
-	sessions     []*concurrency.Session
-	closeWatches context.CancelFunc
+	revisions []int64 // the last revision of each object
+	leases    []v3.LeaseID
+	sessions  []*concurrency.Session
 )
 
 // ---- objects ----
@@ -107,22 +106,6 @@ func firstKeyAndCount() {
 
 // ---- watches ----
 
-func updateUnderWatches() result {
-	watching, cancel := context.WithCancel(ctx)
-	defer cancel()
-	updates, first := *objects/100, rand.Intn(*objects)
-	var watchers sync.WaitGroup
-	for _, c := range clients[:3] {
-		watch := c.Watch(watching, pods, v3.WithPrefix(), v3.WithPrevKV(), v3.WithCreatedNotify())
-		<-watch
-		watchers.Go(func() { receive(watch, updates) })
-	}
-	start := time.Now()
-	parallel("", 16, updates, func(c *v3.Client, i int) { writeObject(c, (first+i)%*objects) })
-	watchers.Wait()
-	return rateSince(start, "update objects under three watches", updates)
-}
-
 func replayWatch() result {
 	watching, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -140,27 +123,6 @@ func resumeWatches() result {
 		parallel("", 200, 200, func(c *v3.Client, _ int) {
 			receive(c.Watch(watching, prefix, v3.WithPrefix(), v3.WithRev(from)), 1)
 		})
-	})
-}
-
-func openWatches() result {
-	var watching context.Context
-	watching, closeWatches = context.WithCancel(ctx)
-	return parallel("", 12, *objects/4, func(c *v3.Client, i int) {
-		watch := c.Watch(watching, fmt.Sprintf("/services/%d/", i), v3.WithPrefix(), v3.WithCreatedNotify())
-		created := <-watch
-		must(created.Err())
-		go func() {
-			for response := range watch {
-				must(response.Err())
-			}
-		}()
-	})
-}
-
-func putUnderWatches() result {
-	return repeat(fmt.Sprintf("put under %d watches of other prefixes", *objects/4), 16, func(c *v3.Client, _ int) {
-		value(c.Put(ctx, fmt.Sprintf("/services/%d/a", rand.Intn(*objects/4)), "x"))
 	})
 }
 

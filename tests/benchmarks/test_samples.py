@@ -13,7 +13,7 @@ from benchmarks.samples import (
     rows,
     standing,
 )
-from benchmarks.scenarios import needs_round
+from benchmarks.scenarios import fitting, needs_round
 
 PUT = Metric("Closed loop", "PUT", "operations/s", "higher")
 
@@ -97,3 +97,9 @@ def test_further_rounds_go_to_wide_intervals_in_slices(ours, is_sliced, is_neede
         measured.round += 1
     assert needs_round("small", measured, ETCD) == is_needed
     assert not needs_round("many-keys", measured, ETCD)
+
+
+def test_the_remaining_time_goes_to_the_scenarios_that_fit():
+    took_seconds = {"small": 30, "growth": 200, "idle": 15, "python": 40}
+    assert fitting(list(took_seconds), took_seconds, 60) == ["small", "idle"]
+    assert fitting(["small"], {}, -1) == ["small"]  # the first round is always complete
