@@ -46,9 +46,10 @@ _METHOD: Final = (
     "it is idle, with any garbage. That **excludes the page cache**, on which RaftKV relies where "
     "etcd has an index in memory. Disk space includes the log and snapshots. A new member is a "
     "learner, and counts as added once it has applied the last revision. A restart follows a clean "
-    "stop, and ends with the first linearizable read, which may succeed before `/readyz` does. For "
-    "a cold cache, the member's data files are dropped from the page cache, but a virtual disk may "
-    "have a cache of its own."
+    "stop, and ends with the first linearizable read, including the election. RaftKV is ready "
+    "only once it has also read its store, if that fits in memory. etcd is ready at its first "
+    "read. For a cold cache, the member's data files are dropped from the page cache, but a "
+    "virtual disk may have a cache of its own."
     "\n\n"
     "The rows with a limit **include the page cache**. The member restarts with a cold cache, in a "
     "cgroup without swap. RaftKV sizes its buffers by that limit; etcd has no `GOMEMLIMIT`. Once "
@@ -131,6 +132,8 @@ class _Store:
             await until(self._can_read, _WAIT_SECONDS_MAX, what="the member serves a read")
             self._record(what, monotonic() - began_at, "s")
             await self.cluster.wait_ready([self.node], _WAIT_SECONDS_MAX)
+            if what == COLD_RESTART:
+                self._record("restart until ready, cold cache", monotonic() - began_at, "s")
         await until_idle([self.node])
         self._record(MEMORY_AFTER_RESTART, _own_bytes(self.node) / _MIB, "MiB")
 
