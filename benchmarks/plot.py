@@ -9,8 +9,7 @@ from benchmarks import growth
 from benchmarks.samples import ETCD, OURS, Row
 
 DESCRIPTION: Final = (
-    "Two line charts: a member's own memory, and its time from a restart to the first read, "
-    "against the number of keys, for RaftKV and etcd. The table below has the figures."
+    "Charts of memory and restart time against the number of keys. The table below has the figures."
 )
 # Each has a contrast of about 4 to 1 with both white and black, so there is no background.
 _TEXT_COLOR: Final = "#777777"

@@ -91,7 +91,7 @@ def page(result: Result) -> str:
 def _growth(rows: Sequence[Row]) -> Iterator[str]:
     """Yield the plot, the table, and a sentence for each system that a limit has killed."""
     if plot.svg(rows):
-        yield f"![{_wrapped(plot.DESCRIPTION)}]({PLOT.relative_to(PAGE.parent)})"
+        yield f"![{plot.DESCRIPTION}]({PLOT.relative_to(PAGE.parent)})"
     kills = [row for row in rows if row.metric.what.startswith(growth.KILLED)]
     yield table([row for row in rows if row not in kills])
     yield _bullets(
