@@ -1,6 +1,7 @@
 """Whatever commits can be applied: what is refused before the log when a majority is full."""
 
 import re
+from contextlib import closing
 
 import pytest
 
@@ -15,9 +16,12 @@ from raftkv.kv.commands import (
     KeepLeaseAlive,
     Once,
     Put,
+    RaiseLevel,
     RevokeLease,
     Txn,
 )
+from raftkv.kv.store import Store
+from raftkv.lmdb_store.engine import LmdbEngine
 from raftkv.node.events import Consistency, Get, ReadRequest, ReadResult, Stale
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.node.space import deletes
@@ -70,6 +74,33 @@ def test_a_delete_that_does_not_fit_is_refused_with_advice_that_works(start, thr
         script.wait(1.5)
     assert 0 < left < KEY_COUNT
     assert store(script.leader()).key_count == 1
+
+
+def fill_with_very_long_keys(script, expires_at=None):
+    """Leave 10 MiB beside a much larger store, and return the keys."""
+    script.volumes.size_bytes[script.first] = 400 * MIB
+    script.wait(1.0)
+    keys = [(b"k%05d" % number).ljust(5000) for number in range(2000)]
+    for first in range(0, len(keys), 10):
+        lease = 0
+        if expires_at is not None:
+            lease = script.apply(GrantLease(int(1000 * (expires_at - script.world.now)), 10)).lease
+        puts = [Put(key, b"", None, lease) for key in keys[first : first + 10]]
+        assert not isinstance(script.apply(Txn((), tuple(puts), (), 1000, 0)), Failure)
+    store(script.first).engine.commit()
+    script.volumes.fill(script.first, 10 * MIB)
+    script.wait(6.0)
+    return keys
+
+
+def test_the_advised_delete_of_very_long_keys_is_applied(start):
+    script = start()
+    keys = fill_with_very_long_keys(script)
+    refusal = script.apply(DeleteRange(b"k", b"l", 0xFFFF))
+    count = int(re.search(r"delete at most (\d+) keys at a time", refusal.detail)[1])
+    assert script.apply(DeleteRange(b"k", keys[count], 0xFFFF)).count == count
+    store(script.first).engine.commit()
+    assert script.volumes.measured(script.first).free_bytes > MIB
 
 
 @pytest.mark.long
@@ -172,3 +203,38 @@ def test_the_keys_of_a_delete_are_counted(monkeypatch, command, key_count):
     leader.apply(*[Put(b"a%d" % number, b"") for number in range(3)])
     leader.apply(*[Put(b"b%d" % number, b"", None, 1) for number in range(10)])
     assert deletes.cost_of(leader.store, command).key_count == key_count
+
+
+@pytest.mark.parametrize(
+    ("key_bytes", "stored_count", "deleted_count", "is_leased"),
+    [
+        (16, 20_000, 2000, False),
+        (400, 4000, 400, False),
+        (600, 4000, 100, True),
+        (600, 4000, 100, False),
+        (5000, 1000, 10, False),
+        (5000, 1000, 173, False),
+        (8000, 500, 50, True),
+    ],
+)
+def test_a_delete_grows_the_file_by_no_more_than_its_cost(
+    tmp_path, key_bytes, stored_count, deleted_count, is_leased
+):
+    keys = [(b"k%05d" % number).ljust(key_bytes) for number in range(stored_count)]
+    leased = set(keys[:: stored_count // deleted_count] if is_leased else ())
+    leader = Leader()
+    with closing(LmdbEngine(str(tmp_path / "store"))) as engine:
+        leader.store = Store(engine)
+        leader.apply(RaiseLevel(3), GrantLease(1000, 0xFFFF))
+        leader.apply(*[Put(key, b"", None, int(key in leased)) for key in keys])
+        engine.commit()
+        (tmp_path / "dense").mkdir()
+        engine.env.copy(str(tmp_path / "dense"), compact=True)  # without free pages to reuse
+    delete = RevokeLease(1) if is_leased else DeleteRange(b"k", keys[deleted_count], 0xFFFF)
+    with closing(LmdbEngine(str(tmp_path / "dense"))) as engine:
+        leader.store = Store(engine)
+        cost, size_bytes = deletes.cost_of(leader.store, delete), engine.size_bytes()
+        leader.apply(delete)
+        engine.commit()
+        assert leader.store.key_count == stored_count - deleted_count
+        assert engine.size_bytes() - size_bytes <= cost.size_bytes

@@ -1,11 +1,18 @@
 """Estimates the space that a delete takes before a compaction frees any.
 
-The history gets a record for each deleted key. Measured with LMDB, the store's file grows by about
-90 bytes for a key of 10 bytes, by 940 for one of 490, and by 25,000 for one of 8,000.
+The history gets a record for each deleted key. Measured with LMDB, those take about 90 bytes for a
+key of 10 bytes, 940 for one of 490, and 25,000 for one of 8,000.
+
+The engine also copies each page that it changes, and cannot reuse the original until two commits
+later. For short keys, that stays within what a member sets aside for its next commit. But a long
+key is stored in parts that a hash scatters, so each part changes a page of its own. For a key of
+5,000 bytes, those copies take up to twenty times as much as the records.
 """
 
+from bisect import bisect_right
 from collections.abc import Iterator
 from itertools import islice
+from math import ceil
 from typing import Final, NamedTuple
 
 from raftkv.kv import commands
@@ -19,16 +26,38 @@ SCANNED_KEYS: Final = 4000
 # Twice the usual growth, so that some headroom always remains for the compaction.
 _BYTES_PER_KEY: Final = 256
 _BYTES_PER_KEY_BYTE: Final = 6
+_PAGE_BYTES: Final = 4096
+# How `raftkv.lmdb_store.tables` splits a long key.
+_FIRST_PART_BYTES: Final = 511
+_PART_BYTES: Final = 495
+_PARTS_PER_PAGE: Final = 5  # pages are about two thirds full
 
 
 class Cost(NamedTuple):
     key_count: int = 0
-    size_bytes: int = 0
+    key_bytes: int = 0  # on average
+    parts_per_key: float = 0.0  # besides the first
+    page_count: int = 0  # of the whole store
     is_counted: bool = True  # if not, there were too many keys, and it may delete the whole store
+
+    @property
+    def size_bytes(self) -> int:
+        return self._bytes_for(self.key_count)
 
     def keys_within(self, headroom_bytes: int) -> int:
         """Return how many such keys one command may delete."""
-        return min(SCANNED_KEYS, headroom_bytes * self.key_count // max(1, self.size_bytes))
+        counts = range(1, SCANNED_KEYS + 1) if self.key_count else ()
+        return bisect_right(counts, headroom_bytes, key=self._bytes_for)
+
+    def _bytes_for(self, key_count: int) -> int:
+        size_bytes = key_count * (_BYTES_PER_KEY + _BYTES_PER_KEY_BYTE * self.key_bytes)
+        # Each part is removed from the current keys, and added to the history. Each such change
+        # copies a page on every level of the tree, until all pages of that level are copied.
+        change_count, level_pages = ceil(2 * key_count * self.parts_per_key), self.page_count
+        while level_pages:
+            size_bytes += _PAGE_BYTES * min(change_count, level_pages)
+            level_pages //= _PARTS_PER_PAGE
+        return size_bytes
 
 
 def cost_of(store: Store, command: object) -> Cost:
@@ -43,9 +72,17 @@ def cost_of(store: Store, command: object) -> Cost:
             is_counted = is_counted and count is not None
     if not sample:
         return Cost()
-    key_count = min(key_count, max(store.key_count, 1))
-    bytes_per_key = _BYTES_PER_KEY + _BYTES_PER_KEY_BYTE * sum(map(len, sample)) // len(sample)
-    return Cost(key_count, key_count * bytes_per_key, is_counted)
+    return Cost(
+        key_count=min(key_count, max(store.key_count, 1)),
+        key_bytes=sum(map(len, sample)) // len(sample),
+        parts_per_key=sum(map(_further_parts, sample)) / len(sample),
+        page_count=store.engine.used_bytes() // _PAGE_BYTES,
+        is_counted=is_counted,
+    )
+
+
+def _further_parts(key: bytes) -> int:
+    return len(range(_FIRST_PART_BYTES, len(key) + 1, _PART_BYTES))
 
 
 def _deletes(part: object) -> Iterator[object]:
