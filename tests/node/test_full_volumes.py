@@ -103,6 +103,15 @@ def test_the_advised_delete_of_very_long_keys_is_applied(start):
     assert script.volumes.measured(script.first).free_bytes > MIB
 
 
+def test_leases_that_fit_only_one_at_a_time_do_not_expire_together(start):
+    script = start()
+    keys = fill_with_very_long_keys(script, expires_at=20.0)
+    assert store(script.first).key_count == len(keys)
+    script.world.run_until(23.0)
+    assert isinstance(read(script, script.first), ReadResult)
+    assert store(script.first).key_count < len(keys)
+
+
 @pytest.mark.long
 def test_a_lease_whose_keys_do_not_fit_ends_only_when_there_is_space(start):
     script = start(3)

@@ -21,7 +21,7 @@ class Leader:
             "n1", "n1:1", "http://n1", "test", history_keep_ms=history_keep_ms, **changes
         )
         self.quota = Quota(settings)
-        self.upkeep = Upkeep(settings, self.quota.retention, self.quota.has_headroom_for)
+        self.upkeep = Upkeep(settings, self.quota.retention, self.quota.claim_for_upkeep)
         self.store = Store(MemoryEngine())
         self.now = 0.0
         self.term = 1

@@ -53,6 +53,7 @@ class Housekeeping(msgspec.Struct, frozen=True):
     commands: tuple[bytes, ...] = ()
     stamp_ms: int = 0
     due: tuple[Command, ...] = ()  # the commands that must not be repeated while in flight
+    claimed_bytes: int = 0  # of the headroom of full volumes
 
 
 NO_HOUSEKEEPING: Final = Housekeeping()
@@ -65,9 +66,9 @@ class Upkeep:
         self,
         settings: NodeSettings,
         retention: Retention,
-        has_headroom_for: Callable[[Store, object], bool] = lambda *_: True,
+        claim_headroom: Callable[[Store, int, object], int | None] = lambda *_: 0,
     ) -> None:
-        self._has_headroom_for = has_headroom_for
+        self._claim_headroom = claim_headroom
         self.retention = retention
         self._delays = Delays()
         self._clock = LogClock(self._delays)
@@ -111,11 +112,13 @@ class Upkeep:
             self._delays.note(self._now - self._paused[1], self._now)
         self.retention.applied(store, now)
 
-    def collect(self, raft: RawNode, store: Store, now: float, *, has_batch: bool) -> Housekeeping:
+    def collect(
+        self, raft: RawNode, store: Store, now: float, *, has_batch: bool, proposed_bytes: int = 0
+    ) -> Housekeeping:
         """Return the commands to propose now. They count as in flight only after `proposed`.
 
         A leader must call this on every tick. ``has_batch`` means that client commands are being
-        proposed anyway.
+        proposed anyway. ``proposed_bytes`` is the space that the unapplied entries may take.
         """
         self._now = now
         if self._clock.lead(raft.term, now):
@@ -125,9 +128,10 @@ class Upkeep:
             self.is_check_due = True
         commands: list[bytes] = []
         due: tuple[Command, ...] = ()
+        claimed_bytes = 0
         if self.is_check_due:
             self.is_check_due = False
-            due = self._due(store)
+            due, claimed_bytes = self._fitting(store, proposed_bytes, self._due(store))
             commands += map(encode_command, due)
         if self._clock.unstamped_seconds > _IDLE_STAMP_SECONDS_MAX and not store.is_time_needed:
             # A larger jump could end a session that has just been offered (`raftkv.kv.slots`).
@@ -141,7 +145,9 @@ class Upkeep:
         stamp_ms = self._clock.unstamped_ms if is_stamp_due else 0
         if stamp_ms:
             commands.insert(0, encode_command(Stamp(stamp_ms)))
-        return Housekeeping(tuple(commands), stamp_ms, due) if commands else NO_HOUSEKEEPING
+        if not commands:
+            return NO_HOUSEKEEPING
+        return Housekeeping(tuple(commands), stamp_ms, due, claimed_bytes)
 
     def proposed(self, housekeeping: Housekeeping, index: Index) -> None:
         """Record that the commands are in this leader's entry at ``index``."""
@@ -168,7 +174,7 @@ class Upkeep:
         share = min(left_seconds * _IDLE_STAMP_SHARE, _IDLE_STAMP_SECONDS_MAX)
         return max(IDLE_STAMP_SECONDS, share)
 
-    def _due(self, store: Store) -> tuple[Command, ...]:
+    def _due(self, store: Store) -> list[Command]:
         due: list[Command] = [*self.new_commands]
         self.new_commands = ()  # the next tick sets them again if they are still needed
         if (compaction := self.retention.due(store, self._now)) is not None:
@@ -186,9 +192,22 @@ class Upkeep:
             # Unless history goes as fast as it comes, the store grows while the load lasts.
             new += sweeps * min(self.written_bytes // _WRITTEN_BYTES_PER_SWEEP, _EXTRA_SWEEPS_MAX)
             self.written_bytes = 0
-        too_large = {each for each in new if not self._has_headroom_for(store, each)}
+        return new
+
+    def _fitting(
+        self, store: Store, proposed_bytes: int, due: list[Command]
+    ) -> tuple[tuple[Command, ...], int]:
+        """Return the commands that fit the headroom together, and how much of it they claim."""
+        too_large: set[Command] = set()
+        claimed_bytes = 0
+        for command in due:
+            claim = self._claim_headroom(store, proposed_bytes + claimed_bytes, command)
+            if claim is None:
+                too_large.add(command)
+            else:
+                claimed_bytes += claim
         self._postponed = self._postponed | too_large if too_large else set()
-        return tuple([each for each in new if each not in too_large])
+        return tuple([each for each in due if each not in too_large]), claimed_bytes
 
     def _measure_delay(self, store: Store) -> None:
         """Note how long the oldest stamp has waited. A renewal next to it has waited as long."""

@@ -107,7 +107,7 @@ class Writes:
         self.pending = PendingWrites()
         self.throttle = Throttle(self.pending)
         self.quota = Quota(settings)
-        self.upkeep = Upkeep(settings, self.quota.retention, self.quota.has_headroom_for)
+        self.upkeep = Upkeep(settings, self.quota.retention, self.quota.claim_for_upkeep)
         self.user_tracker = UserTracker(_GRACE_ELECTIONS * settings.election_ticks)
         #: Why the last `offer` has left writes held.
         self.held_for: Wait | None = None
@@ -339,16 +339,19 @@ class Writes:
 
     def _propose(self, raft: RawNode, store: Store, batch: list[PendingWrite]) -> bool:
         """Propose the due leader commands and ``batch``. Return False if the core drops them."""
-        housekeeping = NO_HOUSEKEEPING
+        housekeeping, proposed_bytes = NO_HOUSEKEEPING, self.pending.proposed_bytes
         if self.quota.can_log:
-            housekeeping = self.upkeep.collect(raft, store, self._now, has_batch=bool(batch))
+            housekeeping = self.upkeep.collect(
+                raft, store, self._now, has_batch=bool(batch), proposed_bytes=proposed_bytes
+            )
         else:
             self.upkeep.is_check_due = False
         if housekeeping is NO_HOUSEKEEPING and not batch:
             return True
-        batch, headroom_bytes = self._admit(store, batch) if batch else ([], 0)
+        proposed_bytes += housekeeping.claimed_bytes
+        batch, headroom_bytes = self._admit(store, batch, proposed_bytes) if batch else ([], 0)
         commands = [write.command for write in batch]
-        size_bytes = sum(map(len, commands)) + headroom_bytes
+        size_bytes = sum(map(len, commands)) + headroom_bytes + housekeeping.claimed_bytes
         commands[:0] = housekeeping.commands
         if not commands:
             return True
@@ -368,14 +371,16 @@ class Writes:
             self.user_tracker.settled_term = None
         return True
 
-    def _admit(self, store: Store, batch: list[PendingWrite]) -> tuple[list[PendingWrite], int]:
+    def _admit(
+        self, store: Store, batch: list[PendingWrite], proposed_bytes: int
+    ) -> tuple[list[PendingWrite], int]:
         """Return the writes of a batch that the quota admits, and the headroom that they claim.
 
         Park or reject the others.
         """
         # An upper bound on the batch's size: only a single command can exceed the limit.
         most_bytes = max(self._settings.batch_bytes_max, len(batch[0].command))
-        quota, proposed_bytes = self.quota, self.pending.proposed_bytes
+        quota = self.quota
         if quota.is_open(store, proposed_bytes + most_bytes):
             return batch, 0
         admitted: list[PendingWrite] = []

@@ -156,10 +156,12 @@ class Quota:
         )
         return Shortage(reason, may_wait)
 
-    def has_headroom_for(self, store: Store, command: object) -> bool:
-        """Return whether one of the leader's own commands can be applied."""
-        is_limited = self.headroom_bytes != UNLIMITED_HEADROOM
-        return not is_limited or cost_of(store, command).size_bytes <= max(0, self.headroom_bytes)
+    def claim_for_upkeep(self, store: Store, proposed_bytes: int, command: object) -> int | None:
+        """Return the headroom that a command of the leader takes, or None if it does not fit."""
+        if self.headroom_bytes == UNLIMITED_HEADROOM:
+            return 0
+        size_bytes = cost_of(store, command).size_bytes
+        return size_bytes if size_bytes <= max(0, self.headroom_bytes - proposed_bytes) else None
 
     def may_fit_later(self, store: Store, size_bytes: int) -> bool:
         """Return whether a refused write may fit soon, without any client freeing space."""
