@@ -87,11 +87,13 @@ class Volume:
     def fill(self, leave_bytes: int) -> None:
         """Fill the volume with an unrelated file, leaving ``leave_bytes`` free."""
         assert self.free_bytes > leave_bytes + _STEP_BYTES, f"only {self.free_bytes} bytes are free"
-        self.take(self.free_bytes - leave_bytes)
-        assert self.free_bytes <= leave_bytes + 4 * _STEP_BYTES
+        # A node may remove its reserve at once, so the free space does not show what was taken.
+        size_bytes = self.free_bytes - leave_bytes
+        taken_bytes = self.take(size_bytes)
+        assert min(self.free_bytes - leave_bytes, size_bytes - taken_bytes) <= 4 * _STEP_BYTES
 
-    def take(self, size_bytes: int) -> None:
-        """Enlarge the unrelated file by ``size_bytes``, or by as much as fits."""
+    def take(self, size_bytes: int) -> int:
+        """Enlarge the unrelated file by ``size_bytes`` or as much as fits, and return how much."""
         with self._filler.open("ab") as filler:
             while size_bytes > 0:
                 # The file's extent map needs blocks too.
@@ -99,6 +101,7 @@ class Volume:
                     os.posix_fallocate(filler.fileno(), filler.tell(), size_bytes)
                     break
                 size_bytes -= _STEP_BYTES
+        return max(0, size_bytes)
 
     def free(self) -> None:
         """Delete the filler file."""
