@@ -74,9 +74,17 @@ class _JsonCall(Call):
 
     def __init__(self, path: str, method: Method, request: Request) -> None:
         needs_leader = request.headers.get("Grpc-Metadata-Hasleader") == "true"
-        headers = RequestHeaders(path, method, 200, None, _credentials(request), needs_leader, None)
-        timeout_seconds = parse_timeout(request.headers.get("Grpc-Timeout", ""))
-        super().__init__(headers._replace(timeout_seconds=timeout_seconds))
+        headers = RequestHeaders(
+            path,
+            method,
+            status=200,
+            authority=None,
+            authorization=_credentials(request),
+            needs_leader=needs_leader,
+            body_bytes=None,
+            timeout_seconds=parse_timeout(request.headers.get("Grpc-Timeout", "")),
+        )
+        super().__init__(headers)
         self.rpc: Rpc = RPCS[path]
         self.method = method
         self.status: tuple[int, str] = (Code.OK, "")

@@ -86,8 +86,8 @@ class JsonEncoder:
                 await self._fill(length)
                 length, work = self._batch(field, tag, size)
                 await self._spend(work)
-                value = getattr(kind.FromString(self._take(length)), field.name)
-                text = _encode(_converter(field)(value))
+                attribute, convert = _member(field)
+                text = _encode(convert(getattr(kind.FromString(self._take(length)), attribute)))
                 if is_late:
                     late += b",", name, text
                 else:
@@ -169,12 +169,16 @@ def _bytes_per_unit(message: Descriptor | None) -> int:
 
 
 def _members(message: Message) -> dict[str, Any]:
-    return {field.name: _converter(field)(value) for field, value in message.ListFields()}
+    members = {}
+    for field, value in message.ListFields():
+        name, convert = _member(field)
+        members[name] = convert(value)
+    return members
 
 
 @cache
-def _converter(field: Any) -> Callable[[Any], object]:  # noqa: ANN401 - upb's own descriptor class
-    """Return the function that maps a value of ``field`` to what `_encode` accepts."""
+def _member(field: Any) -> tuple[str, Callable[[Any], object]]:  # noqa: ANN401 - upb's descriptor
+    """Return the name of ``field``, and a function that prepares its value for `_encode`."""
     convert: Callable[[Any], object]
     if field.message_type is not None:
         convert = _members
@@ -184,7 +188,7 @@ def _converter(field: Any) -> Callable[[Any], object]:  # noqa: ANN401 - upb's o
         convert = str
     else:
         convert = _unchanged
-    return (lambda values: list(map(convert, values))) if field.is_repeated else convert
+    return field.name, (lambda values: list(map(convert, values))) if field.is_repeated else convert
 
 
 def _enum_name(names: dict[int, str], number: int) -> str | int:
