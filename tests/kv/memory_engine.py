@@ -271,6 +271,9 @@ class MemoryEngine:
 
     used_bytes = size_bytes
 
+    def long_key_pages(self) -> int:
+        return 0
+
     def close(self) -> None:
         self._is_open = False
 

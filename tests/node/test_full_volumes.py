@@ -103,6 +103,27 @@ def test_the_advised_delete_of_very_long_keys_is_applied(start):
     assert script.volumes.measured(script.first).free_bytes > MIB
 
 
+@pytest.mark.parametrize(("key_bytes", "key_count"), [(600, 600), (5000, 100)])
+def test_a_lease_with_the_only_long_keys_of_a_large_store_expires(start, key_bytes, key_count):
+    script = start()
+    script.volumes.size_bytes[script.first] = 400 * MIB
+    script.wait(1.0)
+    for first in range(0, 20_000, 100):
+        puts = [Put(b"a%05d" % number, bytes(1000)) for number in range(first, first + 100)]
+        assert not isinstance(script.apply(Txn((), tuple(puts), (), 1000, 0)), Failure)
+    lease = script.apply(GrantLease(20_000, key_count)).lease
+    for first in range(0, key_count, 10):
+        keys = [(b"k%05d" % number).ljust(key_bytes) for number in range(first, first + 10)]
+        script.apply(Txn((), tuple(Put(key, b"", None, lease) for key in keys), (), 1000, 0))
+    store(script.first).engine.commit()
+    script.volumes.fill(script.first, 15 * MIB)
+    script.wait(6.0)
+    assert isinstance(script.apply(Put(b"b", b"")), Failure)
+    assert store(script.first).key_count == 20_000 + key_count
+    script.wait(20.0)
+    assert store(script.first).key_count == 20_000
+
+
 def test_leases_that_fit_only_one_at_a_time_do_not_expire_together(start):
     script = start()
     keys = fill_with_very_long_keys(script, expires_at=20.0)

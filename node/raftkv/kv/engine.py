@@ -176,6 +176,9 @@ class Engine(Protocol):
     def used_bytes(self) -> int:
         """Return the bytes of the pages that hold records, which is about the size of a copy."""
 
+    def long_key_pages(self) -> int:
+        """Return the pages over which the further parts of long keys are scattered."""
+
     def close(self) -> None:
         """Close the store. Committed data remains for the next process."""
 

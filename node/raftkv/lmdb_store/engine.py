@@ -313,6 +313,11 @@ class LmdbEngine:
         )
         return pages * self.page_bytes
 
+    def long_key_pages(self) -> int:
+        self._check_open()
+        pages: int = self._txn.stat(self.databases[DATABASES.index("long")])["leaf_pages"]
+        return pages
+
     def sync(self) -> None:
         """Make all writes durable. This is only needed before a clean close."""
         self.commit()

@@ -37,7 +37,8 @@ class Cost(NamedTuple):
     key_count: int = 0
     key_bytes: int = 0  # on average
     parts_per_key: float = 0.0  # besides the first
-    page_count: int = 0  # of the whole store
+    page_count: int = 0  # that hold such parts, of any key
+    leased_share: float = 0.0  # of the keys: those that are long, and end with their lease
     is_counted: bool = True  # if not, there were too many keys, and it may delete the whole store
 
     @property
@@ -51,8 +52,10 @@ class Cost(NamedTuple):
 
     def _bytes_for(self, key_count: int) -> int:
         size_bytes = key_count * (_BYTES_PER_KEY + _BYTES_PER_KEY_BYTE * self.key_bytes)
-        # Each part is removed from the current keys, and added to the history. Each such change
-        # copies a page on every level of the tree, until all pages of that level are copied.
+        # A first part is stored in key order, but the keys of a lease need not be neighbors.
+        size_bytes += _PAGE_BYTES * ceil(key_count * self.leased_share)
+        # Each further part is removed from the current keys, and added to the history. Each such
+        # change copies a page on every level of the tree, until all pages of that level are copied.
         change_count, level_pages = ceil(2 * key_count * self.parts_per_key), self.page_count
         while level_pages:
             size_bytes += _PAGE_BYTES * min(change_count, level_pages)
@@ -63,11 +66,13 @@ class Cost(NamedTuple):
 def cost_of(store: Store, command: object) -> Cost:
     """Return the most that ``command`` deletes, given the keys that exist now."""
     sample: list[bytes] = []
-    key_count, is_counted = 0, True
+    key_count, leased_count, is_counted = 0, 0, True
     with store.engine.read() as reader:
         for delete in _deletes(command):
             keys, count = _keys_of(reader, delete, max(1, SCANNED_KEYS - len(sample)))
             sample += keys
+            if isinstance(delete, commands.RevokeLease | commands.Expire):
+                leased_count += sum(len(key) >= _FIRST_PART_BYTES for key in keys)
             key_count += store.key_count if count is None else count
             is_counted = is_counted and count is not None
     if not sample:
@@ -76,7 +81,8 @@ def cost_of(store: Store, command: object) -> Cost:
         key_count=min(key_count, max(store.key_count, 1)),
         key_bytes=sum(map(len, sample)) // len(sample),
         parts_per_key=sum(map(_further_parts, sample)) / len(sample),
-        page_count=store.engine.used_bytes() // _PAGE_BYTES,
+        page_count=store.engine.long_key_pages(),
+        leased_share=leased_count / len(sample),
         is_counted=is_counted,
     )
 

@@ -77,6 +77,7 @@ class TimedEngine:
         self.start_copy: Callable[..., EngineCopy] = engine.start_copy
         self.size_bytes: Callable[[], int] = engine.size_bytes
         self.used_bytes: Callable[[], int] = engine.used_bytes
+        self.long_key_pages: Callable[[], int] = engine.long_key_pages
         self.close: Callable[[], None] = engine.close
         self.budget = engine.budget
 
