@@ -129,9 +129,9 @@ async def test_upgrade_hold_roll_back_upgrade_and_finalize_under_load(tmp_path, 
         remaining = datetime.fromisoformat(pending["finalizes_at"]) - datetime.now(UTC)
         assert timedelta(hours=23.9) < remaining <= timedelta(hours=24)
         assert "until 20" in await raftkv(second, "upgrade", "status")
-        assert f"finalized at level {LATEST_LEVEL.number}" in await raftkv(
-            second, "upgrade", "finalize"
-        )
+        said = await raftkv(second, "upgrade", "finalize")
+        assert f"finalized at level {LATEST_LEVEL.number}" in said
+        assert "can return only to a release of that level" in said
         assert not (await cluster.wait_upgrade("finalized"))["rollback_possible"]
 
         # The released version now refuses the data, says why, and changes nothing.

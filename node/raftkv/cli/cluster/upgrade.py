@@ -72,7 +72,8 @@ def describe(upgrade: JsonObject) -> str:
     rollback = f"members can return to release {upgrade['rollback_to']}"
     match upgrade["state"]:
         case "finalized":
-            return f"finalized at level {upgrade['level']}: a rollback is not possible"
+            level = upgrade["level"]
+            return f"finalized at level {level}: members can return only to a release of that level"
         case "pending":
             return f"pending: {rollback} until {upgrade['finalizes_at']}"
         case "held":
