@@ -207,7 +207,7 @@ REQUESTS: Final = (
 
 
 def memory_allowed(keys: int) -> int:
-    """Return the bytes that docs/operations.md recommends for a node with ``keys`` keys."""
+    """Return the bytes that docs/sizing.md recommends for a node with ``keys`` keys."""
     return 128 * _MIB + 450 * keys
 
 
@@ -232,7 +232,7 @@ async def run_all(
 ) -> None:
     """Run all rounds, alternating the order of the systems."""
     allowed = " and ".join(f"{memory_allowed(n) / _MIB:.0f} MiB for {n:,} keys" for n in sizes)
-    recorder.log(f"The sizing table in docs/operations.md allows {allowed}.")
+    recorder.log(f"The sizing table in docs/sizing.md allows {allowed}.")
     recorder.log(_HEADING)
     for keys in sizes:
         for number in range(rounds):

@@ -16,17 +16,14 @@ PLOT: Final = ROOT / "docs" / "benchmarks" / "growth.svg"
 README: Final = ROOT / "README.md"
 # From the heading to the end of the paragraph that links to the page.
 _IN_README: Final = re.compile(r"\*\*Performance\.\*\*.*?\(docs/benchmarks\.md\).*?\n\n", re.DOTALL)
-# Patterns for the rows of the README, which omits unclear ones unless they seem to be losses.
+# The rows of the README, which omits those that a run has not decided.
 _HEADLINES: Final = (
-    "(puts|gets|lists of 100 keys), one client",
-    "puts|gets",
-    "Python: (puts|gets), one thread",
-    "(puts|disk writes per put), 20,000 keys.*",
-    "(puts|disk writes per put), 200,000 keys.*",
-    "list all keys without values",
-    "a mutex .*",
+    "puts",
+    "puts, one client",
+    "a mutex passed among 40 sessions",
+    "disk writes per put, 20,000 keys of 3,000 bytes, 15 s of history",
+    "own memory after the writes, 1,000,000 keys",
     FIRST_WRITE.what,
-    "CPU of an idle leader",
 )
 _VERDICTS: Final = {"even": "level", "ahead": "ahead", "behind": "**behind**", "unclear": "unclear"}
 _BUSY: Final = " **The machine was busy, so the figures are unreliable.**"
@@ -104,18 +101,18 @@ def _growth(rows: Sequence[Row]) -> Iterator[str]:
 
 def with_headlines(readme: str, result: Result) -> str:
     """Return ``readme`` with its section on performance replaced."""
-    rows = [row for row in compared(result) if standing(row) != "unclear" or _seems_worse(row)]
+    rows = [row for row in compared(result) if standing(row) != "unclear"]
     before = (
         f"**Performance.** Three members share {result.machine.cores} cores with their clients, "
         f"at commit {result.commit}. A member uses one core, so etcd gains on a larger machine. "
-        "Unless noted, 64 clients use gRPC from Go. The store is new, except that those with "
-        "a history compact all the time. Above a ratio of 1, RaftKV is better; the "
-        "95 % confidence interval is in parentheses."
+        "Unless noted, 64 clients use gRPC. Memory is that of a single member, without the page "
+        "cache. Above a ratio of 1, RaftKV is better; the 95 % confidence interval is in "
+        "parentheses."
     )
     if not result.machine.is_quiet:
         before += _BUSY
     after = f"{CAVEAT} The [benchmarks](docs/benchmarks.md) first list where etcd is faster."
-    shown = [row for what in _HEADLINES for row in rows if re.fullmatch(what, row.metric.what)]
+    shown = [row for what in _HEADLINES for row in rows if row.metric.what == what]
     text = f"{_wrapped(before)}\n\n{table(shown)}\n\n{_wrapped(after)}\n\n"
     replaced, count = _IN_README.subn(lambda _: text, readme)
     assert count == 1, "the README has no section on performance"

@@ -6,6 +6,21 @@
 Every worker opens the campaign when the application starts, and closes it when that stops. With
 gunicorn's --preload, the master process does so instead. The next process takes over at once after
 a reload or a SIGTERM, and after the TTL if the leader is killed.
+
+At shutdown, closing the campaign waits 30 s for the running jobs. For longer ones, raise the pod's
+`terminationGracePeriodSeconds` (and gunicorn's --graceful-timeout), and wait for them yourself. The
+leadership is renewed while you wait:
+
+    running = threading.Lock()
+
+    def lead_long_jobs(term):
+        with running:
+            lead(term)
+
+    with client.election("leader/scheduler").campaign(lead_long_jobs):
+        yield
+    with running:  # waits until the scheduler has stopped
+        client.close()
 """
 
 import atexit

@@ -1,6 +1,6 @@
 # A three-node cluster. For all other fields and their defaults, run:
 # kubectl explain raftkvcluster.spec
-apiVersion: raftkv.io/v1alpha1
+apiVersion: raftkv.io/v1
 kind: RaftKVCluster
 metadata:
   name: demo
@@ -9,7 +9,7 @@ spec:
   image: raftkv:dev
   storage:
     size: 1Gi
-  # See docs/operations.md#size-the-memory.
+  # See docs/sizing.md#size-the-memory.
   resources:
     requests:
       cpu: 100m

@@ -1,5 +1,5 @@
 # charts/raftkv-operator with its default values, rendered by `make manifests`.
-# Digest of the chart's sources: 1c719963c8e86dff3f5eebfb4f557bbb967da1184b4a23dc7e3e63e0a0b1af31
+# Digest of the chart's sources: eb883aa709dadfe12d69b1789f2d119c54412e3e5a8635d5dece5012a03d1f1a
 ---
 apiVersion: v1
 kind: Namespace

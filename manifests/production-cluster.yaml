@@ -14,7 +14,7 @@ metadata:
   name: demo-backup
 automountServiceAccountToken: false
 ---
-apiVersion: raftkv.io/v1alpha1
+apiVersion: raftkv.io/v1
 kind: RaftKVCluster
 metadata:
   name: demo
@@ -31,7 +31,7 @@ spec:
     # storageClassName: fast
     size: 8Gi
     # The limit for keys, values and history. If you raise it, raise the size and the memory too:
-    # see docs/operations.md#size-a-cluster.
+    # see docs/sizing.md.
     quota: 512Mi
 
   podTemplate:

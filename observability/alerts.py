@@ -224,7 +224,7 @@ CLUSTER_ALERTS: Final = (
         "1m",
         f"""{_most('raftkv_problem{code="IdempotencyFull"}')} == 1""",
         f"{_CLUSTER} has reached its limit on idempotency records",
-        "Writes with a new Idempotency-Key fail with 429, which affects Python clients before 0.5.",
+        "Writes with a new Idempotency-Key fail with 429 until older records expire.",
     ),
     Alert(
         "RaftKVLearnerStuck",

@@ -42,7 +42,7 @@ CLIENTS: Final = (
     f'{{{SELECTED}, route!~"/(livez|readyz|health|version|metrics|v1/status|v1/cluster).*"}}'
 )
 #: Shown instead of a metric that nodes of 0.3 lack. Not for a rate, which may lack only scrapes.
-NEEDS_NEWER_NODES: Final = "Needs nodes of 0.4 or later"
+NEEDS_NEWER_NODES: Final = "Needs a newer image"
 #: The state of a timeline at times for which its query has no result.
 NO_DATA: Final = -1
 HEIGHT: Final = 8

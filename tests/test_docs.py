@@ -28,6 +28,7 @@ PAGES = (
 PACKAGES = (ROOT, ROOT / "node" / "raftkv", ROOT / "operator" / "raftkv_operator")
 
 SHIPPED = ("charts", "manifests", "node", "operator")
+FORMAT_REFERENCES = ("file-formats.md", "peer-protocol.md", "state-machine.md")
 
 # Flags of curl, helm, kubectl, etcdctl, the operator, and the tools that `make` runs.
 FOREIGN_FLAGS = {
@@ -48,6 +49,11 @@ _COMMAND = re.compile(
     r"(?:`|^ {4,}(?:\$ )?| -- )(?:\.venv/bin/)?(raftkv(?: [^`\n]*)?)", re.MULTILINE
 )
 _MAKE = re.compile(r"(?:`|^ {4,})make ([a-z0-9-]+)", re.MULTILINE)
+# Matches "from 0.4" and "chart 0.6.0", but not "of 0.5 s" or "of 0.10 ms".
+_EARLY_VERSION = re.compile(
+    r"(?i)\b(?:release|version|chart|image|raftkv|from|to|of|with|before|since)"
+    r"[ :]0\.[1-7]\b(?! s\b)"
+)
 _TARGET = re.compile(r"^([a-z0-9-]+):", re.MULTILINE)
 # Paths are relative to the repository root or to a package.
 _ROOTED = re.compile(
@@ -177,12 +183,27 @@ def test_every_step_of_the_tour_quotes_the_current_code() -> None:
         assert quotation in excerpts, f"docs/tour.md quotes an outdated version of {name}"
 
 
-def test_the_readme_lists_every_page() -> None:
-    """The site builds its table of contents from that list (docs/site/conf.py)."""
-    listed = re.findall(r"^\| \[([^]]+)\]\(([^)]+)\) \|", PAGES[0].read_text(), re.MULTILINE)
-    assert all(shown == linked for shown, linked in listed)
+def test_every_page_is_linked_from_the_readme_or_the_architecture() -> None:
+    links = _LINK.findall(PAGES[0].read_text() + ARCHITECTURE.read_text())
     pages = {str(page.relative_to(ROOT)) for page in PAGES[1:]}
-    assert {linked for _, linked in listed} == pages
+    assert pages - set(links) == {"docs/operations.md"}  # it only forwards released links
+
+
+@pytest.mark.parametrize(
+    "page",
+    [page for page in PAGES if page.name not in {"from-0.x.md", *FORMAT_REFERENCES}],
+    ids=lambda page: str(page.relative_to(ROOT)),
+)
+def test_only_one_page_speaks_to_users_of_earlier_versions(page: Path) -> None:
+    lines = [line for line in page.read_text().splitlines() if "needs image" not in line]
+    assert [line for line in lines if _EARLY_VERSION.search(line)] == []
+
+
+def test_examples_use_the_stable_api_version() -> None:
+    notes = ROOT / "charts" / "raftkv-operator" / "templates" / "NOTES.txt"
+    pages = [page for page in PAGES if page.name != "from-0.x.md"]
+    texts = "".join(path.read_text() for path in (*pages, notes, *ROOT.glob("manifests/*")))
+    assert set(re.findall(r"apiVersion: raftkv\.io/(\w+)", texts)) == {"v1"}
 
 
 def options_by_command() -> dict[str, set[str]]:

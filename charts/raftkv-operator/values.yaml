@@ -34,7 +34,7 @@ log:
   level: info # debug, info, warning
   format: json # json, text
 
-# Enough for 100 clusters, even if all of them are stalled (docs/kubernetes-reference.md).
+# Enough for 100 clusters, even if all of them are stalled (docs/sizing.md).
 resources:
   requests:
     cpu: 100m

@@ -1,7 +1,7 @@
 """How `make docs` builds the site: Sphinx over the Markdown that is read in the repository.
 
 The source directory is the repository's root, so that links between README, ARCHITECTURE and
-docs/ are the same here and there. The pages stand in the order in which the README links them.
+docs/ are the same here and there.
 """
 
 import re
@@ -22,7 +22,21 @@ extensions = ["myst_parser", "sphinx_copybutton", "sphinxcontrib.mermaid"]
 include_patterns = [
     "README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "SECURITY.md", "CHANGELOG.md", "docs/**.md",
 ]  # fmt: skip
-exclude_patterns = [".*", "build"]
+# docs/operations.md only forwards the links in users' manifests, which name repository paths.
+exclude_patterns = [".*", "build", "docs/operations.md"]
+
+CONTENTS = {
+    "Start": "docs/tutorial docs/comparison",
+    "Use": "docs/http-api docs/client docs/etcd-api docs/import-export docs/console",
+    "Deploy": """docs/kubernetes docs/production docs/connect docs/standalone docs/security
+        docs/sizing""",
+    "Operate": """docs/maintenance docs/backups docs/backup-encryption docs/undo docs/upgrades
+        docs/monitoring docs/alerts docs/troubleshooting""",
+    "Reference": """docs/cli docs/http-reference docs/client-reference docs/kubernetes-reference
+        docs/configuration docs/benchmarks SECURITY CHANGELOG docs/from-0.x""",
+    "Internals": """ARCHITECTURE docs/tour docs/design docs/state-machine docs/file-formats
+        docs/peer-protocol docs/testing CONTRIBUTING""",
+}
 
 myst_heading_anchors = 4
 myst_fence_as_directive = ["mermaid"]
@@ -38,14 +52,12 @@ highlight_language = "none"
 
 
 def add_contents(_app: Sphinx, name: str, source: list[str]) -> None:
-    """Make the tables of pages in the README the site's table of contents, too."""
+    """Add the table of contents to the start page. Sphinx warns about a page that it lacks."""
     if name != root_doc:
         return
-    tables = re.findall(r"^\| (.+) \| \|\n\|---\|---\|\n((?:\|.+\n)+)", source[0], re.MULTILINE)
-    for caption, table in tables:
-        pages = re.findall(r"^\| \[[^]]+\]\(([\w/-]+)\.md\)", table, re.MULTILINE)
-        lines = ["", "```{toctree}", ":hidden:", f":caption: {caption}", "", *pages, "```", ""]
-        source[0] += "\n".join(lines)
+    for caption, pages in CONTENTS.items():
+        lines = ["", "```{toctree}", ":hidden:", f":caption: {caption}", "", *pages.split(), "```"]
+        source[0] += "\n".join(lines) + "\n"
 
 
 def link_sources(app: Sphinx, tree: nodes.document) -> None:

@@ -1,4 +1,4 @@
-"""Measure the memory of a loaded member, for the sizing guide in docs/operations.md.
+"""Measure the memory of a loaded member, for the sizing guide in docs/sizing.md.
 
 Each load gets a new cluster of three members, with and without a memory limit.
 The figures are the kubelet's, which samples about every ten seconds: the working set, which

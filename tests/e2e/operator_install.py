@@ -94,12 +94,12 @@ class OperatorInstall:
         self.wait_running()
 
     def roll_back_chart(self, *, keeps_v1: bool) -> None:
-        """Roll back to the previous chart and image, with the commands in docs/upgrades.md.
-
-        Only a chart that lacks `raftkv.io/v1` needs the commands before `helm rollback`.
-        """
-        commands = blocks_of("upgrades.md")["Roll back the operator"]
-        for command in commands[-1:] if keeps_v1 else commands:
+        """Roll back to the previous chart and image, with the manual's commands."""
+        if keeps_v1:
+            commands = blocks_of("upgrades.md")["Roll back the operator"]
+        else:
+            commands = blocks_of("from-0.x.md")["To chart 0.3 to 0.6"]
+        for command in commands:
             run_command("sh", "-ec", command, environment=self._kubectl.environment, seconds=120)
         self.wait_running()
 

@@ -39,7 +39,7 @@ class Runbook:
         self,
         heading: str,
         cluster: RaftCluster,
-        page: str = "operations.md",
+        page: str,
         *,
         seconds: float = _SECONDS_MAX,
     ) -> None:
@@ -75,3 +75,11 @@ class Runbook:
             "bash", "-c", f"exec 2>&1\n{_PRELUDE}{script}",
             environment=environment, seconds=self._seconds, cwd=cwd,
         )  # fmt: skip
+
+
+def admin_token(cluster: RaftCluster, *, has_access: bool = True) -> str:
+    """Create the token that the recipes expect in `TOKEN`."""
+    runbook = Runbook("Run raftkv in a pod", cluster, "kubernetes.md")
+    if not has_access:
+        runbook.skip_next()
+    return runbook.run_next_for("TOKEN")

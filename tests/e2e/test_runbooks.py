@@ -20,7 +20,15 @@ def monitoring_setup() -> list[str]:
 
 
 @pytest.mark.parametrize(
-    "page", ["operations.md", "production.md", "connect.md", "undo.md", "backup-encryption.md"]
+    "page",
+    [
+        "maintenance.md",
+        "troubleshooting.md",
+        "production.md",
+        "connect.md",
+        "undo.md",
+        "backup-encryption.md",
+    ],
 )
 def test_a_scenario_runs_every_runbook(page: str) -> None:
     sources = "".join(path.read_text() for path in Path(__file__).parent.glob("scenarios/*.py"))

@@ -21,7 +21,7 @@ from tests.support.waiting import until
 
 MIB = 1 << 20
 VOLUME_BYTES = 400 * MIB
-# What docs/operations.md recommends for heavy writes: 128 MiB, plus three times the store's pages,
+# What docs/sizing.md recommends for heavy writes: 128 MiB, plus three times the store's pages,
 # which reach 85 MiB on this volume. With less, delays depend on the disk.
 MEMORY_BYTES = 384 * MIB
 #: How long a call may keep failing, and how long a member may take to catch up under load.

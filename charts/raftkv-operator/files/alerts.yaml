@@ -198,8 +198,7 @@ groups:
     annotations:
       summary: '{{ with $labels.app_kubernetes_io_instance }}{{ $labels.namespace }}/{{ . }}{{ else }}{{
         $labels.job }}{{ end }} has reached its limit on idempotency records'
-      description: Writes with a new Idempotency-Key fail with 429, which affects Python clients before
-        0.5.
+      description: Writes with a new Idempotency-Key fail with 429 until older records expire.
       runbook: docs/alerts.md#raftkvidempotencyfull
   - alert: RaftKVLearnerStuck
     expr: max by (job, namespace, app_kubernetes_io_instance) (raftkv_learners) > 0

@@ -207,6 +207,8 @@ class Node:
         """Return how many ticks the host may sleep through, or 0 if anything waits for ticks.
 
         The host starts its next turn with one `Tick` for those that have passed, and asks again.
+        Sleeping saves a third of an idle member's CPU time (`python -m benchmarks --only idle`).
+        New work that depends on ticks must be named here, or it waits for the next heartbeat.
         """
         core, parts, writes = self.core, self.parts, self.parts.writes
         if core is None or parts.reads.count or parts.reads.needs_barrier or len(parts.admin):

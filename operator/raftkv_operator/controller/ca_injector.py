@@ -1,5 +1,9 @@
 """Keep `ca.crt` current in the applications' ConfigMaps that ask for a cluster's CA.
 
+The application's owner creates and labels the ConfigMap, so the operator creates nothing in that
+namespace and needs no new right. Only a ConfigMap that the cluster controls is a source, so an
+annotation cannot reveal another one. A rotation waits for no copy, or any tenant could block it.
+
 These ConfigMaps have their own watch and their own work queue, with one task each. So one that
 cannot be written holds up neither another one nor a cluster's pass.
 """

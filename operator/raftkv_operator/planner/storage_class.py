@@ -8,6 +8,10 @@ Only the claims of former members are deleted, so the cluster never has fewer co
 than `spec.replicas`. A full or unschedulable member may be behind, but never a majority.
 `scaling.py` adds the members; this module decides what to take away.
 
+Treating each volume as lost would be shorter, but would leave a voter without data, which stops a
+cluster of one and uses up the spare of three. New pods ignore the extra member in their placement,
+because they would otherwise pick among equally full machines, and could end up together.
+
 A change starts when the spec's class differs from that of the StatefulSet, which the operator wrote
 itself. Claims that had another class all along, such as adopted ones, start nothing.
 """

@@ -9,13 +9,12 @@ from itertools import count
 
 from tests.e2e.kubectl import E2EError, NotYetError, wait_until
 from tests.e2e.raft_cluster import RaftCluster
-from tests.e2e.runbook import Runbook, blocks_of
+from tests.e2e.runbook import Runbook, admin_token, blocks_of
 from tests.e2e.scenario import Scenario
 from tests.e2e.scenarios.steps import CHANGE_SECONDS, lose_majority, wait_value
 from tests.e2e.suite import Suite
 
 _PAGE = "alerts.md"
-_START = "Before you start"
 _VALUE = "x" * 200_000
 
 
@@ -39,8 +38,8 @@ def alerts_answered(suite: Suite) -> None:
     )
     cluster.wait_condition("Ready", "True", seconds=CHANGE_SECONDS)
     cluster.wait_condition("BackedUp", "True", "Verified", seconds=180)
-    token = Runbook(_START, cluster, _PAGE).run_next_for("TOKEN")
-    sections = {name: blocks for name, blocks in blocks_of(_PAGE).items() if name != _START}
+    token = admin_token(cluster)
+    sections = blocks_of(_PAGE)
     for alert in sections:
         if not _diagnose(cluster, alert, token).strip():
             raise E2EError(f"the diagnosis of {alert} prints nothing")
@@ -74,9 +73,7 @@ def outages_diagnosed(suite: Suite) -> None:
     cluster = suite.cluster("paged")
     cluster.apply(storage={"size": "256Mi", "quota": "1Mi"})
     cluster.wait_settled(seconds=CHANGE_SECONDS)
-    start = Runbook(_START, cluster, _PAGE)
-    start.skip_next()
-    token, numbers = start.run_next_for("TOKEN"), count()
+    token, numbers = admin_token(cluster, has_access=False), count()
 
     def write() -> int:
         url = f"{cluster.endpoint}/v1/kv/filler/{next(numbers)}"

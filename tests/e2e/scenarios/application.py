@@ -7,7 +7,7 @@ from pathlib import Path
 from tests.e2e.kubectl import E2EError, JsonObject, NotYetError, wait_until
 from tests.e2e.pods import ledger
 from tests.e2e.raft_cluster import RaftCluster, restart_count
-from tests.e2e.runbook import Runbook
+from tests.e2e.runbook import admin_token
 from tests.e2e.scenario import Scenario
 from tests.e2e.scenarios import backup_keys
 from tests.e2e.scenarios.backups import back_up_now
@@ -151,7 +151,7 @@ def _identity(pod: JsonObject) -> tuple[str, int]:
 
 def _stored(demo: RaftCluster) -> set[int]:
     """Return the numbers of the entries that the cluster holds with the right value."""
-    token = Runbook("Get a token", demo, "undo.md").run_next_for("TOKEN")
+    token = admin_token(demo)
     member = (f"{demo.name}-0", "-n", demo.namespace)
     export = ("raftkv", "export", ledger.KEY_PREFIX, "--token-file", "/dev/stdin")
     dump = demo.kubectl("exec", "-i", *member, "--", *export, stdin=token)

@@ -72,7 +72,7 @@ def machine_drained(suite: Suite) -> None:
     suite, demo = _need_cluster(suite)
     pod, machine = _spare_machine(suite, demo)
     other = next(each for each in machines_of(demo).values() if each != machine)
-    runbook = Runbook("Drain a machine", demo)
+    runbook = Runbook("Drain a machine", demo, "maintenance.md")
     with (
         _never_replaced(demo, f"{_REPLACE_AFTER_SECONDS}s"),
         no_failed_request(suite, demo, is_term_bound=False),

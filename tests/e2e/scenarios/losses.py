@@ -39,7 +39,9 @@ def volume_emptied(suite: Suite) -> None:
     before = member_ids(demo)
     with no_failed_request(suite, demo):
         with enough_writes(suite):
-            Runbook("A member's disk is lost or damaged", demo).run_last(POD=lost)
+            Runbook("A member's disk is lost or damaged", demo, "troubleshooting.md").run_last(
+                POD=lost
+            )
             wait_replaced(demo, lost, before[lost], seconds=CHANGE_SECONDS)
         suite.client.wait_for_writes(WRITES_BETWEEN)
     require_event(demo, "MemberReplaced")
@@ -91,7 +93,7 @@ def machine_given_up(suite: Suite) -> None:
     try:
         commands.stop(machine)
         wait_machine_down(suite, machine)
-        Runbook("A machine is permanently lost", demo).run_last(POD=lost)
+        Runbook("A machine is permanently lost", demo, "troubleshooting.md").run_last(POD=lost)
         wait_replaced(demo, lost, before[lost], seconds=_MACHINE_SECONDS)
     finally:
         commands.start(machine)

@@ -5,7 +5,7 @@ from pathlib import Path
 from tests.e2e.kubectl import CommandError, E2EError, wait_until
 from tests.e2e.operator_install import NAMESPACE as OPERATOR_NAMESPACE
 from tests.e2e.raft_cluster import RaftCluster, restart_count
-from tests.e2e.runbook import Runbook
+from tests.e2e.runbook import Runbook, admin_token
 from tests.e2e.scenario import Scenario
 from tests.e2e.scenarios.backups import back_up_now
 from tests.e2e.scenarios.production_cluster import (
@@ -130,7 +130,7 @@ def undone_from_backups(suite: Suite) -> None:
 
 
 def _with_orders(demo: RaftCluster) -> _Raftkv:
-    raftkv = _Raftkv(demo, Runbook("Get a token", demo, "undo.md").run_next_for("TOKEN"))
+    raftkv = _Raftkv(demo, admin_token(demo))
     for key, value in _ORDERS.items():
         raftkv("put", key, value)
     return raftkv
@@ -159,17 +159,17 @@ def _require_orders(raftkv: _Raftkv) -> None:
     require_equal("the orders", {key: raftkv("get", key) for key in _ORDERS}, _ORDERS)
 
 
-# ---- docs/operations.md ---------------------------------------------------------------------
+# ---- docs/maintenance.md --------------------------------------------------------------------
 
 
 def maintained_with_access(suite: Suite) -> None:
     demo = need_production(suite)
-    token = Runbook("Call the admin port on Kubernetes", demo).run_next_for("TOKEN")
+    token = admin_token(demo)
     _clear_alarm(_Raftkv(demo, token))
     _purge_secret(_Raftkv(demo, token))
     wait_archived(demo)  # the compaction has not stopped the archiver
     older = list_backups(demo)
-    Runbook("Purge it from the backups", demo).run_last()
+    Runbook("Purge it from the backups", demo, "maintenance.md").run_last()
     require_equal("which backups are old", [each in older for each in list_backups(demo)], [False])
 
 
@@ -180,9 +180,7 @@ def maintained_without_access(suite: Suite) -> None:
         storage={"size": "1Gi"}, resources={"requests": {"memory": "256Mi", "cpu": "100m"}}
     )
     cluster.wait_settled()
-    runbook = Runbook("Call the admin port on Kubernetes", cluster)
-    runbook.skip_next()
-    raftkv = _Raftkv(cluster, runbook.run_next_for("TOKEN"))
+    raftkv = _Raftkv(cluster, admin_token(cluster, has_access=False))
     _clear_alarm(raftkv)
     _purge_secret(raftkv)
     cluster.discard()
@@ -191,7 +189,10 @@ def maintained_without_access(suite: Suite) -> None:
 def _clear_alarm(raftkv: _Raftkv) -> None:
     raftkv.exec("python", "-c", _RAISE_ALARM)
     raftkv.must_fail("alarm", "put", "alarmed", "1")
-    require_in("NOSPACE", Runbook("Clear an alarm", raftkv.cluster).run_last(TOKEN=raftkv.token))
+    require_in(
+        "NOSPACE",
+        Runbook("Clear an alarm", raftkv.cluster, "maintenance.md").run_last(TOKEN=raftkv.token),
+    )
     raftkv("put", "alarmed", "2")
 
 
@@ -209,7 +210,7 @@ def _purge_secret(raftkv: _Raftkv) -> None:
         return {pod for pod in member_ids(cluster) if cluster.kubectl("exec", pod, *search)}
 
     wait_value("every member has the secret", holders, set(member_ids(cluster)))
-    Runbook("Purge a secret", cluster).run_last(TOKEN=raftkv.token)
+    Runbook("Purge a secret", cluster, "maintenance.md").run_last(TOKEN=raftkv.token)
     raftkv.must_fail("compacted", *read)
     wait_value("no member has the secret", holders, set())
 

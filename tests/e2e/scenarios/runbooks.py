@@ -1,4 +1,4 @@
-"""The runbooks of docs/operations.md. Others are in `losses` and `recipes`."""
+"""The runbooks for maintenance and troubleshooting. Others are in `losses` and `recipes`."""
 
 import tempfile
 from pathlib import Path
@@ -28,7 +28,11 @@ _DIFFERS = "data differs from that of "
 def machine_drained(suite: Suite) -> None:
     """The member returns with its data, although `replaceAfter` has passed."""
     demo = suite.need_demo()
-    runbook, before, pod = Runbook("Drain a machine", demo), member_ids(demo), a_follower(demo)
+    runbook, before, pod = (
+        Runbook("Drain a machine", demo, "maintenance.md"),
+        member_ids(demo),
+        a_follower(demo),
+    )
     machine, uid = machines_of(demo)[pod], demo.pod(pod)["metadata"]["uid"]
     demo.patch_spec(nodeFailure={"replaceAfter": "20s"})
     try:
@@ -54,7 +58,7 @@ def claims_replaced(suite: Suite) -> None:
     before = member_ids(cluster)
     suite.kubectl("delete", "pvc", "-l", cluster.selector, "-n", cluster.namespace, "--wait=false")
     cluster.wait_condition("Degraded", "True", "ClaimsTerminating", seconds=20)
-    Runbook("Volume claims were deleted", cluster).run_last()
+    Runbook("Volume claims were deleted", cluster, "troubleshooting.md").run_last()
     for pod, member in before.items():
         wait_replaced(cluster, pod, member, seconds=2 * CHANGE_SECONDS)
     cluster.wait_condition("Ready", "True", seconds=20)
@@ -72,7 +76,7 @@ def replicas_differ(suite: Suite) -> None:
     cluster.apply(override={"podTemplate": _WRONG_REPLICA})
     cluster.wait_settled()
     cluster.put("kept", "1")
-    runbook = Runbook("Replicas differ", cluster)
+    runbook = Runbook("Replicas differ", cluster, "troubleshooting.md")
     before, wrong = member_ids(cluster), cluster.leader()
     others = sorted(before.keys() - {wrong})
     suite.kubectl("exec", wrong, *where, "--", "touch", str(wrong_replica.MARKER))

@@ -299,7 +299,7 @@ def _roll_chart_back(suite: Suite, cluster: RaftCluster, release: Release) -> No
 
 
 def _return_to_pruning_chart(suite: Suite, cluster: RaftCluster, source: Path, image: str) -> None:
-    """Follow the steps in docs/upgrades.md for the charts whose CRD prunes newer fields."""
+    """Follow the steps in docs/from-0.x.md for the charts whose CRD prunes newer fields."""
     pods = pod_uids(cluster)
     cluster.patch_spec(paused=True)
     spec = cluster.object()["spec"]

@@ -24,7 +24,7 @@ MIB = 1 << 20
 # it, but only after some large writes have been acknowledged.
 TIGHT_BYTES = 24 * MIB
 ROOMY_BYTES = 1024 * MIB
-#: What docs/operations.md says that a node needs.
+#: What docs/sizing.md says that a node needs.
 DOCUMENTED_BYTES = 128 * MIB
 LOG_BYTES = 80 * MIB
 BATCH = 100

@@ -7,6 +7,9 @@
 
 These names are a released format. Only the permits enforce the limit. The queue keeps the waiters
 in order, and all but one of them quiet, so losing its lock does no harm.
+
+The nodes thus need no command or record for a semaphore, and fences, loss and closing need no rules
+of their own. In return, taking a permit needs two commits and a read, one waiter at a time.
 """
 # ruff: noqa: SLF001
 

@@ -13,11 +13,13 @@ immediately, including renewals.
    up to 16 pages, up to 32, and so on. Two of each size run at a time, and 6 MiB of writes. Short
    lists, longer lists, streams, writes and slow uploads each have their own pool of memory, and
    so does each size of single pages.
-3. **Clients are served in rotation** (`fair_queue`). A request that has waited for three quarters
-   of its timeout goes behind the others; otherwise each would start too late to finish.
+3. **Clients are served in rotation** (`fair_queue`): first their hosts, then each host's
+   connections. A request that has waited for three quarters of its timeout goes behind the others;
+   otherwise each would start too late to finish.
 4. **After a list has failed midway, four turns go to the newest**, which have the most time left.
-   One that takes several HTTP requests is *favored*: each later request runs first and alone. So a
-   crowd that retries drains, even if the node is not told their deadlines.
+   One that takes several HTTP requests is *favored*: each later request runs first and alone, if
+   it follows promptly. So a crowd that retries drains, even if the node is not told their
+   deadlines. The failures of these four add no turns, so the rotation still advances.
 5. **A grant is enough to finish** (`memory_budget`), except for a result that keeps growing, such
    as a sort. One of those at a time may exceed the budget, and the others wait for it.
 6. **A request is refused only for its own reasons.** Its timeout is about to pass before it has

@@ -162,7 +162,7 @@ function showChange(cluster, members, status) {
     texts.push(`${member.name} is a learner${behind}${member.promotes ? "; it will be promoted once it has caught up" : ""}.`);
   }
   for (const member of members.filter((each) => each.diverged)) {
-    texts.push(`${member.name} has diverged from the other replicas. Manual action is required; see docs/state-machine.md.`);
+    texts.push(`${member.name} has diverged from the other replicas. Manual action is required; see docs/troubleshooting.md#replicas-differ.`);
   }
   for (const member of members.filter((each) => each.problem)) {
     texts.push(`${member.name} is ${member.isUnhealthy ? "unhealthy" : "not promoted"}: ${member.problem}`);
