@@ -105,9 +105,9 @@ def with_headlines(readme: str, result: Result) -> str:
     before = (
         f"**Performance.** Three members share {result.machine.cores} cores with their clients, "
         f"at commit {result.commit}. A member uses one core, so etcd gains on a larger machine. "
-        "Unless noted, 64 clients use gRPC. Memory is that of a single member, without the page "
-        "cache. Above a ratio of 1, RaftKV is better; the 95 % confidence interval is in "
-        "parentheses."
+        "Unless noted, the store is new, and 64 clients use gRPC. Memory is that of a single "
+        "member, without the page cache. Above a ratio of 1, RaftKV is better; the 95 % "
+        "confidence interval is in parentheses."
     )
     if not result.machine.is_quiet:
         before += _BUSY

@@ -123,6 +123,8 @@ def test_the_links_of_a_release_still_lead_to_their_subject(
     for alert in moved:
         section = re.split(rf"(?im)^#+ {alert}$", MONITORING.read_text())[1].partition("\n#")[0]
         assert f"(alerts.md#{alert})" in section
+    stub = (ROOT / "docs" / "operations.md").read_text()
+    assert all("](sizing.md" in section for section in stub.split("\n## ")[1:])
 
 
 @by_page
