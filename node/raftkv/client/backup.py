@@ -68,7 +68,10 @@ class BackupCalls(ClientBase):
 
     @asynccontextmanager
     async def backup(self) -> AsyncIterator[Backup]:
-        """Download the store at one revision, for the duration of a ``with`` block."""
+        """Download the store at one revision, for the duration of a ``with`` block.
+
+        This can take longer than ``timeout_seconds``, but fails after 900 s of silence.
+        """
         streams = Streams(
             self._transport, "application/octet-stream", silence_seconds=_READ_TIMEOUT_SECONDS
         )

@@ -107,6 +107,8 @@ def lock_group() -> None:
 
     `raftkv lock NAME -- COMMAND` is short for `raftkv lock run NAME -- COMMAND`. Use the long form
     if NAME is also the name of a subcommand.
+
+    These locks do not exclude those of `etcdctl lock`, even with the same name.
     """  # noqa: D301 click needs a literal \b
 
 
