@@ -30,7 +30,7 @@ VERSION := $(shell sed -nE 's/^version = "(.*)"/\1/p' pyproject.toml)
 # Where the image and the chart are published, such as registry.example.com/team.
 REGISTRY ?=
 REPOSITORY = $(shell echo $(if $(REGISTRY),$(REGISTRY)/)raftkv | tr A-Z a-z)
-# A version of pip to use instead of the bundled one, such as 22.3.
+# A version of pip to use instead of the bundled one, such as 22.3. An environment marker may follow it.
 PIP ?=
 # One more than there are cores, because tests of real processes mostly wait.
 WORKERS ?= $(shell $(PYTHON) -c 'import os; print(1 + (os.cpu_count() or 1))')
@@ -294,7 +294,7 @@ publish-package: $(VENV)-release/.installed ## upload a package of the GitHub re
 define create
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { echo "RaftKV needs Python 3.11 or later; set PYTHON=/path/to/python3.11" >&2; exit 1; }
 	$(PYTHON) -m venv --clear $(1)
-	$(if $(PIP),$(1)/bin/python -m pip install --quiet --no-compile --disable-pip-version-check pip==$(PIP))
+	$(if $(PIP),$(1)/bin/python -m pip install --quiet --no-compile --disable-pip-version-check "pip==$(PIP)")
 endef
 
 # A lock file lists every package, so pip has nothing to resolve. Without `--no-deps`, older

@@ -12,8 +12,9 @@ skipped=()
 durations=()
 declare -A running=() # the process ID of each background job
 
-# The oldest pip that a supported Python bundles. Newer ones can install whatever it can.
-export PIP=22.3
+# The oldest pip that a supported Python bundles. Newer ones can install whatever it can. It crashes
+# on later versions of Python, which therefore keep their own.
+export PIP="22.3; python_version == '3.11'"
 
 # step NAME COMMAND...: run a command, and record how long it takes.
 step() {
@@ -139,5 +140,4 @@ install_python() {
 
 install_image_python() {
   install_python "$(sed -nE 's/^FROM python:([0-9]+\.[0-9]+).*/\1/p' Dockerfile | head -1)"
-  python+=(PIP=) # the oldest pip does not run on this version
 }

@@ -4,6 +4,7 @@ import importlib
 import os
 import pkgutil
 import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -11,6 +12,7 @@ from pathlib import Path
 
 import pytest
 import yaml
+from packaging.requirements import Requirement
 
 from raftkv import __version__
 from tests.e2e import scenarios
@@ -103,6 +105,18 @@ def test_the_gate_keeps_root_only_for_kubernetes(tmp_path):
     assert "GOPATH" not in variables  # it is in root's home
     assert variables["PIP_CERT"] == "ca"
     assert variables["PYTEST_ARGS"] == "--exitfirst"
+
+
+@needs_linux
+@pytest.mark.parametrize("python", ["3.11", "3.12", "3.13", "3.14"])
+def test_only_the_oldest_python_gets_the_oldest_pip(tmp_path, python):
+    run_ci(tmp_path, "run")
+    command = ["make", "-n", "-C", ROOT, f"VENV={tmp_path}/venv", f"{tmp_path}/venv/.created"]
+    variables = {"PATH": os.environ["PATH"], "PIP": variables_of_make_test(tmp_path)["PIP"]}
+    recipe = subprocess.check_output(command, env=variables, text=True)
+    (install,) = re.findall(r"-m pip install .*", recipe)
+    marker = Requirement(shlex.split(install)[-1]).marker
+    assert marker.evaluate({"python_version": python}) == (python == "3.11")
 
 
 @needs_linux
