@@ -31,10 +31,11 @@ def test_both_versions_are_served_alike_and_the_released_one_is_stored() -> None
     assert stable == {**alpha, "name": "v1", "storage": False}
 
 
-def test_crd_fits_in_the_annotation_of_a_client_side_apply() -> None:
+def test_crd_leaves_room_in_the_annotation_of_a_client_side_apply() -> None:
+    """`kubectl apply` stores a copy in an annotation, and an object's annotations hold 256 KiB."""
     text = json.dumps(build_crd(), separators=(",", ":"))
     escaped = re.sub("[<>&]", r"\\u0000", text)  # as Go encodes them
-    assert len(escaped) < 255 * 1024
+    assert len(escaped) < 0.9 * 256 * 1024
 
 
 def test_uninstalling_the_chart_keeps_the_crd() -> None:
