@@ -129,7 +129,7 @@ nginx: ## add conda-forge's nginx to build/tools, unless the machine has one (ne
 	command -v nginx || { micromamba create -q -y -p $(CURDIR)/build/nginx -c conda-forge nginx && \
 	  ln -sf ../nginx/sbin/nginx build/tools/nginx; }
 
-minio: ## install conda-forge's MinIO in build/minio, for E2E_GROUP=recipes and production (needs micromamba or conda)
+minio: ## install conda-forge's MinIO in build/minio, for the scenarios of the production cluster (needs micromamba or conda)
 	test -x build/minio/bin/minio || $(or $(shell command -v micromamba),conda) create -q -y -p $(CURDIR)/build/minio \
 	  --override-channels -c conda-forge minio-server minio-client
 

@@ -27,6 +27,8 @@ from tests.e2e.scenarios.production_cluster import (
     need_production,
     prepare_namespace,
     wait_archived,
+    wait_for_archiver,
+    wait_healthy,
 )
 from tests.e2e.scenarios.steps import (
     CHANGE_SECONDS,
@@ -90,7 +92,7 @@ def machine_drained(suite: Suite) -> None:
             suite.kubectl("uncordon", other)
             runbook.run_last(NODE=machine)
         wait_changed(demo)
-    _wait_healthy(demo)
+    wait_healthy(demo)
 
 
 def machine_returns(suite: Suite) -> None:
@@ -132,13 +134,13 @@ def machine_returns(suite: Suite) -> None:
         require_only_the_machine(suite, suite.stop_load())
         suite.client.wait_back()
         demo.wait_settled(seconds=CHANGE_SECONDS)
-    _wait_healthy(demo)
+    wait_healthy(demo)
 
 
 def hibernated(suite: Suite) -> None:
     _, demo = _need_cluster(suite)
     sleep_and_wake(demo)
-    _wait_healthy(demo)
+    wait_healthy(demo)
 
 
 def archive_interrupted(suite: Suite) -> None:
@@ -154,7 +156,7 @@ def archive_interrupted(suite: Suite) -> None:
     before = demo.wait_condition("BackedUp", "True", "Verified", seconds=60)
     _delete_archiver(demo)
     write("during-restart")
-    _wait_healthy(demo)
+    wait_healthy(demo)
     after = demo.wait_condition("BackedUp", "True", "Verified", seconds=60)
     since = "lastTransitionTime"
     require_equal("the last change of BackedUp, after a restart", after[since], before[since])
@@ -206,7 +208,7 @@ def namespace_lost(suite: Suite) -> None:
         )
         require_equal("a key that was never written", demo.get(f"life/{loss + 1}/archived"), None)
         require_equal("the restored cluster", demo.status()["restore"]["sourceClusterID"], old_id)
-        _wait_healthy(demo)
+        wait_healthy(demo)
     suite.kubectl.delete("namespace", demo.namespace, seconds=180)  # its requests are large
 
 
@@ -218,18 +220,6 @@ def _need_cluster(suite: Suite) -> tuple[Suite, RaftCluster]:
     demo.patch_spec(replicas=3, paused=False)  # an earlier scenario may have failed half-way
     wait_changed(demo)
     return suite, demo
-
-
-def _wait_healthy(demo: RaftCluster) -> None:
-    """Wait until nothing is wrong, and one archiver has all writes so far."""
-    demo.wait_condition("Degraded", "False", seconds=60)
-    _wait_for_archiver(demo)
-    wait_archived(demo)
-    demo.wait_condition("BackedUp", "True", "Verified", seconds=60)
-
-
-def _wait_for_archiver(demo: RaftCluster) -> None:
-    wait_value("one archiver is ready", lambda: [*map(is_ready, demo.archivers())], [True], 120)
 
 
 def _delete_archiver(demo: RaftCluster) -> None:
@@ -267,14 +257,14 @@ def _spare_machine(suite: Suite, demo: RaftCluster) -> tuple[str, str]:
 
 
 def _move_archiver(demo: RaftCluster, machine: str) -> None:
-    _wait_for_archiver(demo)
+    wait_for_archiver(demo)
     if demo.archivers()[0]["spec"]["nodeName"] == machine:
         return
     others = {each["metadata"]["name"] for each in demo.kubectl.items("nodes")} - {machine}
     demo.kubectl("cordon", *others)
     try:
         _delete_archiver(demo)
-        _wait_for_archiver(demo)
+        wait_for_archiver(demo)
     finally:
         demo.kubectl("uncordon", *others)
 

@@ -12,10 +12,10 @@ from pathlib import Path
 from tests.e2e import minio
 from tests.e2e.client import Client
 from tests.e2e.kubectl import JsonObject, NotYetError, wait_until
-from tests.e2e.raft_cluster import RaftCluster
+from tests.e2e.raft_cluster import RaftCluster, is_ready
 from tests.e2e.runbook import ROOT, Runbook, sample_of
 from tests.e2e.scenarios.network import install_monitoring_crd
-from tests.e2e.scenarios.steps import require_equal, require_in
+from tests.e2e.scenarios.steps import require_equal, require_in, wait_value
 from tests.e2e.suite import CLUSTERS_NAMESPACE, PRODUCTION_NAMESPACE, Suite
 
 _PAGE = "production.md"
@@ -74,9 +74,9 @@ def prepare_namespace(suite: Suite, demo: RaftCluster, **mistakes: str) -> dict[
     return access
 
 
-def copy_manifest(demo: RaftCluster) -> str:
-    """Return the recipe's `demo.yaml`."""
-    with clone() as folder:
+def copy_manifest(demo: RaftCluster, source: Path = ROOT) -> str:
+    """Return the recipe's `demo.yaml`, made from the manifest in ``source``."""
+    with clone(source) as folder:
         Runbook("Create the cluster", demo, _PAGE).run_next(cwd=folder, **_variables(demo))
         return (folder / "demo.yaml").read_text()
 
@@ -103,11 +103,11 @@ def _variables(demo: RaftCluster) -> dict[str, str]:
 
 
 @contextmanager
-def clone() -> Iterator[Path]:
+def clone(source: Path = ROOT) -> Iterator[Path]:
     """Provide a stand-in for the reader's clone, in which the commands may create files."""
     with tempfile.TemporaryDirectory() as folder:
         for name in ("charts", "manifests"):
-            Path(folder, name).symlink_to(ROOT / name)
+            Path(folder, name).symlink_to(source / name)
         yield Path(folder)
 
 
@@ -139,3 +139,15 @@ def wait_archived(demo: RaftCluster) -> str:
         return str(max(ends))
 
     return wait_until("the archive is current", require_later, seconds=120, interval_seconds=5)
+
+
+def wait_healthy(demo: RaftCluster) -> None:
+    """Wait until nothing is wrong, and one archiver has all writes so far."""
+    demo.wait_condition("Degraded", "False", seconds=60)
+    wait_for_archiver(demo)
+    wait_archived(demo)
+    demo.wait_condition("BackedUp", "True", "Verified", seconds=60)
+
+
+def wait_for_archiver(demo: RaftCluster) -> None:
+    wait_value("one archiver is ready", lambda: [*map(is_ready, demo.archivers())], [True], 120)

@@ -16,7 +16,21 @@ from tests.e2e.operator_install import CRD
 from tests.e2e.operator_install import NAMESPACE as OPERATOR_NAMESPACE
 from tests.e2e.raft_cluster import RaftCluster, is_ready, restart_count
 from tests.e2e.scenario import Scenario
-from tests.e2e.scenarios.backups import STORE, start_store, stop_store
+from tests.e2e.scenarios.backups import (
+    STORE,
+    back_up_now,
+    require_restored,
+    start_store,
+    stop_store,
+)
+from tests.e2e.scenarios.production_cluster import (
+    as_administrator,
+    backups_of,
+    copy_manifest,
+    create_cluster,
+    prepare_namespace,
+    wait_healthy,
+)
 from tests.e2e.scenarios.steps import (
     WRITES_BETWEEN,
     member_ids,
@@ -28,7 +42,7 @@ from tests.e2e.scenarios.steps import (
     wait_changed,
     wait_value,
 )
-from tests.e2e.suite import CLUSTERS_NAMESPACE, Suite
+from tests.e2e.suite import CLUSTERS_NAMESPACE, PRODUCTION_NAMESPACE, Suite
 from tests.releases import (
     FIRST,
     LATEST,
@@ -116,6 +130,50 @@ def same_level(suite: Suite, release: Release) -> None:
     require_same_members(cluster, members)
     _require_keys(cluster)
     cluster.discard()
+    suite.uninstall_operator()
+
+
+def production(suite: Suite) -> None:
+    """The latest release's production manifest, with TLS, tokens and backups, goes there and back.
+
+    Afterwards, that release restores what the archivers and backups of both have written.
+    """
+    demo = RaftCluster(suite.kubectl, suite.client, PRODUCTION_NAMESPACE, "demo", suite.image)
+    prepare_namespace(suite, demo)
+    with _installed(suite, LATEST) as released:
+        if released is None:
+            return
+        source, old_image = released
+        demo = RaftCluster(suite.kubectl, suite.client, demo.namespace, demo.name, old_image)
+        create_cluster(demo, copy_manifest(demo, source))
+    inside, demo = as_administrator(suite, demo)
+    members, written = member_ids(demo), {}
+
+    def require_healthy(step: str) -> None:
+        written[step] = "kept"
+        demo.put(step, "kept")
+        wait_healthy(demo)
+
+    with no_failed_request(inside, demo, is_term_bound=False):
+        pods = pod_uids(demo)
+        suite.operator.upgrade_as_documented()
+        _require_at_work(suite, demo)
+        require_healthy("new-operator")
+        _require_same_pods(demo, pods, "the new operator")
+        _set_image(demo, suite.image)
+        back_up_now(demo)
+        require_healthy("new-members")
+        _set_image(demo, old_image)
+        require_healthy("old-members")
+        _roll_chart_back(suite, demo, LATEST)
+        require_healthy("old-operator")
+    require_same_members(demo, members)
+    copy = RaftCluster(suite.kubectl, inside.client, demo.namespace, "copy", old_image)
+    restore = {"from": backups_of(demo), "secretName": "backup-store"}
+    copy.apply(replicas=1, storage={"size": "1Gi"}, restore=restore)
+    copy.wait_settled(seconds=120)
+    require_restored(copy, demo, written)
+    suite.kubectl.delete("namespace", demo.namespace, seconds=180)  # its requests are large
     suite.uninstall_operator()
 
 
@@ -383,4 +441,5 @@ LONG_SCENARIOS = (
     Scenario("level-kept", "a rollback within one command level is reported", level_kept),
     Scenario("too-old", "an image that cannot read the data stops at one pod", too_old),
     Scenario("too-old-to-encrypt", "the previous archiver goes on", too_old_to_encrypt),
+    Scenario("upgrade-production", "the production cluster, and back, under load", production),
 )
