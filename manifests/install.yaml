@@ -1,5 +1,5 @@
 # charts/raftkv-operator with its default values, rendered by `make manifests`.
-# Digest of the chart's sources: eb883aa709dadfe12d69b1789f2d119c54412e3e5a8635d5dece5012a03d1f1a
+# Digest of the chart's sources: b54a07e01f081dd7984b8e6820cf04ac8fbeb98ad1d6efb01f9e3e634c166f13
 ---
 apiVersion: v1
 kind: Namespace
@@ -17,7 +17,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 0.7.0
+    app.kubernetes.io/version: 1.0.0
 ---
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
@@ -4062,7 +4062,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 0.7.0
+    app.kubernetes.io/version: 1.0.0
     rbac.authorization.k8s.io/aggregate-to-edit: 'true'
     rbac.authorization.k8s.io/aggregate-to-admin: 'true'
 rules:
@@ -4089,7 +4089,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 0.7.0
+    app.kubernetes.io/version: 1.0.0
     rbac.authorization.k8s.io/aggregate-to-view: 'true'
 rules:
 - apiGroups:
@@ -4110,7 +4110,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 0.7.0
+    app.kubernetes.io/version: 1.0.0
 rules:
 - apiGroups:
   - raftkv.io
@@ -4260,7 +4260,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 0.7.0
+    app.kubernetes.io/version: 1.0.0
 rules:
 - apiGroups:
   - ''
@@ -4283,7 +4283,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 0.7.0
+    app.kubernetes.io/version: 1.0.0
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
@@ -4301,7 +4301,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 0.7.0
+    app.kubernetes.io/version: 1.0.0
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
@@ -4320,7 +4320,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 0.7.0
+    app.kubernetes.io/version: 1.0.0
 rules:
 - apiGroups:
   - coordination.k8s.io
@@ -4356,7 +4356,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 0.7.0
+    app.kubernetes.io/version: 1.0.0
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
@@ -4375,7 +4375,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 0.7.0
+    app.kubernetes.io/version: 1.0.0
 spec:
   selector:
     app.kubernetes.io/name: raftkv-operator
@@ -4394,7 +4394,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 0.7.0
+    app.kubernetes.io/version: 1.0.0
 spec:
   replicas: 1
   strategy:
@@ -4409,7 +4409,7 @@ spec:
         app.kubernetes.io/instance: raftkv
         app.kubernetes.io/managed-by: kubectl
         app.kubernetes.io/name: raftkv-operator
-        app.kubernetes.io/version: 0.7.0
+        app.kubernetes.io/version: 1.0.0
     spec:
       serviceAccountName: raftkv-operator
       enableServiceLinks: false

@@ -1,3 +1,3 @@
 """The Kubernetes operator for RaftKV. Start reading at `controller/reconcile.py`."""
 
-__version__ = "0.7.0"
+__version__ = "1.0.0"
