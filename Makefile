@@ -30,6 +30,8 @@ VERSION := $(shell sed -nE 's/^version = "(.*)"/\1/p' pyproject.toml)
 # Where the image and the chart are published, such as registry.example.com/team.
 REGISTRY ?=
 REPOSITORY = $(shell echo $(if $(REGISTRY),$(REGISTRY)/)raftkv | tr A-Z a-z)
+# twine accepts this option only for PyPI. Clear it if TWINE_REPOSITORY_URL names another index.
+TWINE_ARGS ?= --skip-existing
 # A version of pip to use instead of the bundled one, such as 22.3. An environment marker may follow it.
 PIP ?=
 # One more than there are cores, because tests of real processes mostly wait.
@@ -287,7 +289,7 @@ publish-package: $(VENV)-release/.installed ## upload a package of the GitHub re
 	rm -rf build/pypi
 	gh release download v$(VERSION) --dir build/pypi \
 	  --pattern '$(subst -,_,$(PACKAGE))-$(VERSION)-*.whl' --pattern '$(subst -,_,$(PACKAGE))-$(VERSION).tar.gz'
-	$(RELEASE)/twine upload --skip-existing build/pypi/*
+	$(RELEASE)/twine upload $(TWINE_ARGS) build/pypi/*
 
 # Environments
 
