@@ -30,11 +30,11 @@ def test_cluster_makes_progress_under_load(seed, limit):
 def time_stands_still_while_paused():
     original = Upkeep.collect
 
-    def collect(self, raft, store, now, *, has_batch):
+    def collect(self, raft, store, now, **options):
         if store.is_paused:
             self._clock.lead(raft.term, now)
             self._clock.unstamped_seconds = 0.0
-        return original(self, raft, store, now, has_batch=has_batch)
+        return original(self, raft, store, now, **options)
 
     return patch.object(Upkeep, "collect", collect)
 
