@@ -20,6 +20,8 @@ TESTS = (
 )
 # Today's versions of these files apply `TIME_FACTOR` to the release's tests.
 WAITING = ("tests/conftest.py", "tests/support/timing.py", "tests/support/waiting.py")
+# The release's version of this file needs an old `openssl`.
+CERTIFICATES = "tests/support/certificates.py"
 
 
 def main(arguments):
@@ -29,7 +31,7 @@ def main(arguments):
     shutil.rmtree(directory, ignore_errors=True)
     extract(LATEST, directory)
     redirect_imports(directory)
-    for name in WAITING:
+    for name in (*WAITING, CERTIFICATES):
         shutil.copy(ROOT / name, directory / name)
     here = Path(__file__).parent
     shutil.copy(here / "differences.py", directory / "expected_differences.py")

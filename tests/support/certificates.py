@@ -77,7 +77,7 @@ class Authority:
         )
         self._openssl(
             *("x509", "-req", "-in", str(request), "-CA", str(self.cert)),
-            *("-CAkey", str(self._key), "-CAcreateserial", "-days", str(days)),
+            *("-CAkey", str(self._key), "-CAcreateserial", "-days", str(abs(days))),
             *(
                 "-extfile",
                 str(self._config),
@@ -89,6 +89,8 @@ class Authority:
             NAMES=names,
             USAGE=usage,
         )
+        if days < 0:
+            self._backdate(issued.cert, timedelta(days=-2 * days))
         return issued
 
     def client_context(self, issued: Issued | None = None) -> ssl.SSLContext:
@@ -97,6 +99,22 @@ class Authority:
         if issued is not None:
             context.load_cert_chain(issued.cert, issued.key)
         return context
+
+    def _backdate(self, path: Path, offset: timedelta) -> None:
+        """Newer versions of `openssl` reject negative days, and older ones accept no dates."""
+        original = x509.load_pem_x509_certificate(path.read_bytes())
+        builder = x509.CertificateBuilder(
+            original.issuer,
+            original.subject,
+            original.public_key(),
+            original.serial_number,
+            (original.not_valid_before_utc - offset).replace(tzinfo=None),
+            (original.not_valid_after_utc - offset).replace(tzinfo=None),
+            list(original.extensions),
+        )
+        key = serialization.load_pem_private_key(self._key.read_bytes(), None)
+        backdated = builder.sign(key, hashes.SHA256())
+        path.write_bytes(backdated.public_bytes(serialization.Encoding.PEM))
 
     def _openssl(self, *arguments: str, **variables: str) -> None:
         command = ["openssl", *arguments]
