@@ -244,7 +244,11 @@ class _Stream:
             for task in producers:
                 task.cancel()
             outcome_of_read, *_ = await asyncio.gather(*producers, return_exceptions=True)
-            self._watch.on_status = lambda _: None  # a cycle would keep this stream's changes
+            # A reference cycle would keep this stream's changes. From Python 3.14, a task that was
+            # cancelled in `asyncio.wait` is in one until its outcome is retrieved.
+            self._watch.on_status = lambda _: None
+            with suppress(asyncio.CancelledError):
+                producers[0].exception()
             if isinstance(outcome_of_read, OutOfOrderError):
                 uploader.cancel()
                 raise outcome_of_read
