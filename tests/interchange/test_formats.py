@@ -186,7 +186,7 @@ ALIAS_BOMB = "a0: &a0 [" + "x" * 1000 + "]\n" + "".join(
         ("a: *.example.com", None, "line 1"),
         ("a: " + "[" * 100_000, None, "line 1.*nested"),
         ('{"' + "k" * 9000 + '": {"a": 1}}', None, "8192 bytes"),
-        ('{"key":"a","x":' + "[" * 50_000, Format.RAFTKV, "line 1.*nested"),
+        ('{"key":"a","x":' + "[" * 2_000_000, Format.RAFTKV, "line 1.*nested"),
         ('[{"key": "env", "value": "prod"}]', None, "--format consul"),
         ('[{"key": "env", "value": "prod", "flags": 1, "owner": "ann"}]', None, "--format consul"),
         ('{"header": {"revision": 3}}', None, "--format json or --format etcd"),
@@ -305,7 +305,7 @@ def test_memory_follows_the_size_of_the_input(tmp_path, text):
             _, peak = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert held < 10 * len(text)
+    assert held - 2 * io.DEFAULT_BUFFER_SIZE < 10 * len(text)  # the file and its copy are open
     assert peak < 100 * len(text)
 
 
