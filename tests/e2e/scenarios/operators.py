@@ -116,6 +116,9 @@ def two_installs(suite: Suite) -> None:
     Runs without TLS, because with it nodes accept only one operator at a time.
     """
     suite.need_operator()
+    # The cluster `demo` has TLS. If a kubelet mounts the second operator's access file, the member
+    # rejects the first operator until that kubelet's next sync, which delays the next scenario.
+    suite.cluster("demo").delete()
     plain = {"tls": {"mode": "Disabled"}}
     demo = suite.cluster("shared")
     demo.apply(**plain)
