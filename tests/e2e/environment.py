@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
+from tests.e2e.kind_resizer import expanding_volumes
 from tests.e2e.kubectl import CommandError, E2EError, Kubectl, run_command
 
 _ROOT = Path(__file__).parents[2]
@@ -52,7 +53,8 @@ def open_cluster(image: str, *, keep: bool) -> Iterator[Kubectl]:
         try:
             _create_kind_cluster(kubectl)
             _build(os.environ.get("E2E_BUILD", _KIND_BUILD), image, kubectl)
-            yield kubectl
+            with expanding_volumes(kubectl):
+                yield kubectl
         finally:
             if keep:
                 _say(f"kept: kind export kubeconfig --name {_KIND_CLUSTER}")

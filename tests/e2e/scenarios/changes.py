@@ -4,6 +4,7 @@ import json
 from functools import cache, partial
 from itertools import pairwise
 
+from tests.e2e.kind_resizer import PROVISIONER
 from tests.e2e.kubectl import E2EError, NotYetError, wait_until
 from tests.e2e.raft_cluster import RaftCluster
 from tests.e2e.scenario import Scenario
@@ -29,7 +30,6 @@ from tests.e2e.suite import Suite
 _STEADY_WRITES = 500
 _LONG_ROUNDS = 5
 _DEFAULT_CLASS = "storageclass.kubernetes.io/is-default-class"
-_PROVISIONER = "volume.kubernetes.io/storage-provisioner"
 
 
 def scale(suite: Suite) -> None:
@@ -221,9 +221,8 @@ def grow_stuck(suite: Suite) -> None:
     cluster.apply(replicas=1)
     cluster.wait_settled()
     claim = ("pvc", "data-behind-0", "-n", cluster.namespace)
-    # A resizer finds its own claims by this annotation.
-    owner = suite.kubectl.get(*claim)["metadata"]["annotations"][_PROVISIONER]
-    suite.kubectl("annotate", *claim, "--overwrite", f"{_PROVISIONER}=nobody")
+    owner = suite.kubectl.get(*claim)["metadata"]["annotations"][PROVISIONER]
+    suite.kubectl("annotate", *claim, "--overwrite", f"{PROVISIONER}=nobody")
     cluster.patch_spec(storage={"size": "128Mi"})
     output = cluster.wait_condition("StorageResize", "False", "Growing", seconds=30)["message"]
     if "data-behind-0 has 64Mi" not in output:
@@ -241,7 +240,7 @@ def grow_stuck(suite: Suite) -> None:
     if "the pool is full" not in output:
         raise E2EError(f"the driver's sentence is missing: {output!r}")
     _set_conditions(suite, claim, [])
-    suite.kubectl("annotate", *claim, "--overwrite", f"{_PROVISIONER}={owner}")
+    suite.kubectl("annotate", *claim, "--overwrite", f"{PROVISIONER}={owner}")
     cluster.wait_condition("StorageResize", "True", seconds=60)
     cluster.wait_condition("Ready", "True", seconds=30)
     cluster.discard()
