@@ -212,7 +212,7 @@ COMMITS ?= HEAD .
 cost: $(DEV) ## count the leader's function calls per request, also on a busy machine: COMMITS="HEAD ."
 	$(BIN)/python -m benchmarks.cost $(COMMITS)
 
-bench-reconcile: $(DEV) ## measure the operator's cost for 100 idle, then stalled clusters: 50 minutes
+bench-reconcile: $(DEV) ## measure the operator's cost for 100 idle, then stalled clusters: 40 minutes
 	$(BIN)/python -m tests.e2e.bench_reconcile
 	$(BIN)/python -m tests.e2e.bench_reconcile --stalled
 
