@@ -7,7 +7,7 @@ from itertools import pairwise
 
 import pytest
 
-from raftkv.disk_pacer import DiskPacer
+from raftkv.files.disk_pacer import DiskPacer
 from raftkv.kv.commands import Compact, Put, Sweep
 from raftkv.kv.engine import Table
 from raftkv.kv.prefetch import Residency, Urgency, fetch_page

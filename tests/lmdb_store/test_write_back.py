@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.disk_pacer import DiskPacer
+from raftkv.files.disk_pacer import DiskPacer
 from raftkv.lmdb_store.write_back import WriteBack
 from tests.support.timing import time_limit
 from tests.support.waiting import until
@@ -93,7 +93,7 @@ def test_an_error_that_the_thread_sees_is_passed_on(
         ctypes.set_errno(errno.EIO)
         return -1
 
-    monkeypatch.setattr("raftkv.disk_pacer._SYNC_FILE_RANGE", fail)
+    monkeypatch.setattr("raftkv.files.disk_pacer._SYNC_FILE_RANGE", fail)
     path, failed = tmp_path / "data", threading.Event()
     path.write_bytes(b"data")
     write_back = WriteBack(path)

@@ -14,7 +14,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from typing_extensions import override
 
-from raftkv import disk_pacer
+from raftkv.files import disk_pacer
 from raftkv.raft.messages import EntryId, HardState
 from raftkv.storage.disk import (
     Allocate,

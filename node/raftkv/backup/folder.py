@@ -11,8 +11,8 @@ from shutil import copyfileobj
 from typing import BinaryIO, Final
 
 from raftkv.backup.errors import BackupError, OutageError
-from raftkv.fsync import sync_directory, sync_file
-from raftkv.ownership import keeping_owner
+from raftkv.files.fsync import sync_directory, sync_file
+from raftkv.files.ownership import keeping_owner
 
 # The second pattern matches files left by earlier releases.
 _TEMPORARY: Final = re.compile(r"\d{8}T[\d.]+Z-r.*\.(backup|json|changes)(\.part|#\d+)")

@@ -27,7 +27,7 @@ from raftkv import __version__
 from raftkv.backup import etcd_files, etcd_snapshot
 from raftkv.backup.encryption import AGE_MAGIC
 from raftkv.backup.times import now_ms
-from raftkv.fsync import sync_directory, sync_file
+from raftkv.files.fsync import sync_directory, sync_file
 from raftkv.kv import restoring
 from raftkv.kv.archive import MAGIC, Segment, read_segments
 from raftkv.kv.engine import Engine, EngineCopy, StoreError, Table

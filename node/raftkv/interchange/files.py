@@ -13,6 +13,7 @@ from itertools import starmap
 from pathlib import Path
 from typing import BinaryIO, Final
 
+from raftkv.files.ownership import keeping_owner
 from raftkv.interchange import dumps
 from raftkv.interchange.folders import FolderWriter, open_folder
 from raftkv.interchange.guessing import read_by_guess
@@ -26,7 +27,6 @@ from raftkv.interchange.records import (
     format_of_name,
 )
 from raftkv.interchange.trees import TreeWriter, read_tree
-from raftkv.ownership import keeping_owner
 
 #: Creates the writer of an export, given the revision being exported.
 WriterFactory = Callable[[int], RecordWriter]

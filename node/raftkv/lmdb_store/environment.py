@@ -23,8 +23,8 @@ from typing import BinaryIO, Final
 
 import msgspec
 
-from raftkv.disk_pacer import DiskPacer
-from raftkv.fsync import sync_directory, sync_file
+from raftkv.files.disk_pacer import DiskPacer
+from raftkv.files.fsync import sync_directory, sync_file
 from raftkv.kv.copies import read_preamble
 from raftkv.kv.engine import Engine, EngineError
 from raftkv.kv.environment import (

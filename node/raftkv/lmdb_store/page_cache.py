@@ -28,7 +28,7 @@ from typing import Final
 
 from typing_extensions import override
 
-from raftkv.disk_pacer import STEP_BYTES, DiskPacer
+from raftkv.files.disk_pacer import STEP_BYTES, DiskPacer
 from raftkv.kv.budget import OVERDRAFT, Budget
 from raftkv.kv.prefetch import FETCH_SECONDS_MAX, Fetch, Residency, Urgency
 from raftkv.lmdb_store.engine import LmdbEngine

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from raftkv.disk_pacer import (
+from raftkv.files.disk_pacer import (
     STEP_BYTES,
     WAIT_BEFORE,
     WRITE_ERRORS,

@@ -19,8 +19,8 @@ from itertools import islice
 from pathlib import Path
 from typing import Final, Protocol
 
-from raftkv.disk_pacer import DiskPacer
-from raftkv.fsync import sync_data, sync_directory
+from raftkv.files.disk_pacer import DiskPacer
+from raftkv.files.fsync import sync_data, sync_directory
 from raftkv.storage.disk import (
     NO_DESCRIPTOR,
     Allocate,

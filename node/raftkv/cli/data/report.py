@@ -14,7 +14,7 @@ from raftkv.cli.support.errors import CommandError
 from raftkv.cli.support.printing import print_json_line, print_note, print_outcome
 from raftkv.cli.support.session import Session
 from raftkv.cli.support.streams import OutputFormat
-from raftkv.ownership import keeping_owner
+from raftkv.files.ownership import keeping_owner
 
 report_option: Final = click.option(
     "--report",

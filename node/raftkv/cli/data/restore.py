@@ -37,8 +37,8 @@ from raftkv.cli.support.progress import bar
 from raftkv.cli.support.session import Session
 from raftkv.cli.support.streams import OutputFormat
 from raftkv.client import Client, ClientError
+from raftkv.files.ownership import keeping_owner
 from raftkv.node.settings import NodeSettings
-from raftkv.ownership import keeping_owner
 from raftkv.storage.errors import CorruptionError, SnapshotRefusedError, StorageError
 from raftkv.storage.identity import decode_identity
 from raftkv.storage.layout import IDENTITY

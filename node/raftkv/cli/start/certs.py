@@ -9,7 +9,7 @@ import click
 
 from raftkv.cli.support.new_names import check_new_name
 from raftkv.cli.support.printing import print_note
-from raftkv.ownership import keeping_owner
+from raftkv.files.ownership import keeping_owner
 from raftkv.server.tls.certificates import (
     CA_DAYS,
     CERTIFICATE_FILE,

@@ -26,7 +26,7 @@ from raftkv.cli.support.printing import one_line, print_table
 from raftkv.cli.support.quantity_types import duration
 from raftkv.client import AccessError, Client, ClientError
 from raftkv.client.model import JsonObject
-from raftkv.ownership import note_foreign_data
+from raftkv.files.ownership import note_foreign_data
 
 PORT_STEP: Final = 10
 POLL_SECONDS: Final = 0.2

@@ -17,7 +17,7 @@ from click.core import ParameterSource
 from typing_extensions import override
 
 from raftkv.cli.support.quantity_types import Quantity
-from raftkv.ownership import note_foreign_data
+from raftkv.files.ownership import note_foreign_data
 from raftkv.server.config.declaration import FILE, Setting, SettingsError, Syntax, Value, flag_of
 from raftkv.server.config.file import FILE_BYTES_MAX, ConfigError, parse_config, write_config
 from raftkv.server.config.flags import SETTINGS, parse_flags

@@ -21,8 +21,8 @@ from raftkv.node.messages import (
     SnapshotChunk,
     SnapshotOffer,
 )
+from raftkv.node.window import WINDOW_BYTES_MIN
 from raftkv.raft import Append, AppendResp, Heartbeat, HeartbeatResp, NodeId
-from raftkv.window import WINDOW_BYTES_MIN
 
 T = TypeVar("T")
 

@@ -1,7 +1,7 @@
 """Decides which held writes may be proposed or forwarded now, so that renewals are never late.
 
 Nothing overtakes an entry in the log, or a write on its way to the leader. So only as many bytes
-are in flight as the cluster completes in a short time (`raftkv.window`), and the others stay held.
+are in flight as the cluster completes in a short time (`raftkv.node.window`), and the others stay held.
 Renewals, small writes and large writes each have that allowance, and wait only for their own kind.
 """
 
@@ -12,8 +12,8 @@ from typing import Final
 
 from raftkv.kv.commands import is_renewal
 from raftkv.node.requests.pending import PendingWrite, PendingWrites
+from raftkv.node.window import WINDOW_BYTES_MIN, Window
 from raftkv.raft.messages import Term
-from raftkv.window import WINDOW_BYTES_MIN, Window
 
 _QUEUE_SECONDS: Final = 0.25  # far below the shortest useful TTL
 

@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from raftkv.window import WINDOW_BYTES_MIN, Window
+from raftkv.node.window import WINDOW_BYTES_MIN, Window
 
 #: The receiver sends a receipt whenever its count passes a multiple of this.
 RECEIPT_BYTES: Final = 16 << 10

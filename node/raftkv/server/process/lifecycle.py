@@ -23,7 +23,7 @@ from typing import Final
 
 from raftkv import __version__
 from raftkv.backup import restore
-from raftkv.disk_pacer import DiskPacer
+from raftkv.files.disk_pacer import DiskPacer
 from raftkv.lmdb_store.environment import Files, LmdbEngineFactory
 from raftkv.lmdb_store.page_cache import PageCache
 from raftkv.node.events import RoleChanged

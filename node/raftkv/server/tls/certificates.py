@@ -22,7 +22,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed448, ed25519, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from raftkv.fsync import sync_file
+from raftkv.files.fsync import sync_file
 
 CERTIFICATE_FILE: Final = "ca.crt"
 KEY_FILE: Final = "ca.key"

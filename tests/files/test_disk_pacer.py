@@ -7,8 +7,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftkv import disk_pacer
-from raftkv.disk_pacer import STEP_BYTES, DiskPacer
+from raftkv.files import disk_pacer
+from raftkv.files.disk_pacer import STEP_BYTES, DiskPacer
 
 
 @pytest.fixture

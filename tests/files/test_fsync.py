@@ -6,7 +6,7 @@ import os
 
 import pytest
 
-from raftkv.fsync import sync_data, sync_file
+from raftkv.files.fsync import sync_data, sync_file
 
 
 @pytest.mark.parametrize("sync", [sync_data, sync_file])
