@@ -29,8 +29,9 @@ WITH_RECEIPTS = Release("6d1f07d", "0.4.0", 3)  # adds trailing fields and recei
 WITH_LEVEL_4 = Release("1ecddc44", "0.5.0", 4)
 WITH_NODE_READS = Release("2ca425d2", "0.6.0", 4)  # no new format; its operator reads Nodes
 WITH_V1 = Release("80fd2cbc", "0.7.0", 4)  # no new format; its CRD serves raftkv.io/v1
+FIRST_STABLE = Release("81d85ce0", "1.0.0", 4)
 
-#: Oldest first. Add each new release here.
+#: The releases whose stored data must open, oldest first. Add each new release here.
 RELEASES = (
     FIRST,
     WITH_ETCD,
@@ -40,7 +41,10 @@ RELEASES = (
     WITH_LEVEL_4,
     WITH_NODE_READS,
     WITH_V1,
+    FIRST_STABLE,
 )
+#: The releases whose programs must keep working, and whose members form a cluster with ours.
+LIVE_RELEASES = RELEASES[RELEASES.index(FIRST_STABLE) :]
 LATEST = RELEASES[-1]
 #: The latest release whose upgrade has to be finalized. A later one can return at any time.
 LATEST_TO_FINALIZE = [each for each in RELEASES if each.level < LATEST_LEVEL.number][-1]
@@ -55,6 +59,7 @@ def each_of(releases):
 
 each_release = each_of(RELEASES)
 each_release_with_etcd = each_of(RELEASES[1:])
+each_live_release = each_of(LIVE_RELEASES)
 
 
 def extract(release: Release, directory: Path, *paths: str) -> Path:
