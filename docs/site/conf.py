@@ -34,8 +34,9 @@ CONTENTS = {
         docs/monitoring docs/alerts docs/troubleshooting""",
     "Reference": """docs/cli docs/http-reference docs/client-reference docs/kubernetes-reference
         docs/configuration docs/benchmarks SECURITY CHANGELOG docs/from-0.x""",
-    "Internals": """ARCHITECTURE docs/tour docs/design docs/state-machine docs/file-formats
-        docs/peer-protocol docs/testing CONTRIBUTING""",
+    "Internals": """ARCHITECTURE docs/internals/tour docs/internals/design
+        docs/internals/state-machine docs/internals/file-formats docs/internals/peer-protocol
+        docs/internals/testing CONTRIBUTING""",
 }
 
 myst_heading_anchors = 4

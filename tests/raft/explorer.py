@@ -14,7 +14,8 @@ must also commit a new entry once the faults end. That is checked for one schedu
 message arrives and the members time out in turn.
 
 Two histories are merged only if they end in the same `State`: the same members (see
-`frozen_hosts`), and the same record in the checker. docs/testing.md lists what is not covered.
+`frozen_hosts`), and the same record in the checker. docs/internals/testing.md lists what is not
+covered.
 """
 
 import gc

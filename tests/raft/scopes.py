@@ -1,4 +1,4 @@
-"""The explorer's scopes: plain Raft, and the three departures from the paper in docs/design.md.
+"""The explorer's scopes: plain Raft, and the departures from it in docs/internals/design.md.
 
 Each further step multiplies the states by 10 to 25. So a scope has few events, and starts as close
 to its subject as it can.

@@ -1,4 +1,4 @@
-"""Every short history of the core is safe and recovers. docs/testing.md states the bounds."""
+"""Every short history is safe and recovers (bounds: docs/internals/testing.md)."""
 
 from collections.abc import Callable
 
@@ -99,7 +99,7 @@ def test_every_history_is_safe_and_recovers(
     scope: Scope, depth: int, crashes: bool, subjects: tuple[Subject, ...]
 ) -> None:
     coverage = explore(scope, depth, crashes_in_writes=crashes)
-    print(f"{coverage.states} states")  # noqa: T201 - for the table in docs/testing.md
+    print(f"{coverage.states} states")  # noqa: T201 - for the table in docs/internals/testing.md
     for subject in subjects:
         assert any(map(subject, coverage.hosts)), f"no member {subject.__name__}"
     if crashes:

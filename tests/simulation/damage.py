@@ -2,7 +2,8 @@
 
 Each kind changes durable bytes, and reports what it did. The node must then either refuse to start
 and name the location, or start normally because the bytes did not matter. Damage to the last frame
-of the log is excluded, because it is indistinguishable from a torn write (docs/file-formats.md).
+of the log is excluded, because it is indistinguishable from a torn write
+(docs/internals/file-formats.md).
 """
 
 from collections.abc import Callable

@@ -1,8 +1,8 @@
 """Emulates a node of an older version: its file formats and the commands it supports.
 
-Its arrays lack the fields that were added later (docs/file-formats.md). One log can therefore hold
-records of several versions, written by successive processes or leaders. It does not support etcd's
-API or command levels, and stops at an entry with such a command.
+Its arrays lack the fields that were added later (docs/internals/file-formats.md). One log can
+therefore hold records of several versions, written by successive processes or leaders. It does not
+support etcd's API or command levels, and stops at an entry with such a command.
 """
 
 from collections.abc import Iterator

@@ -59,7 +59,7 @@ def test_an_identity_survives_writing(identity: Identity) -> None:
 
 
 def test_the_format_is_what_the_documentation_says() -> None:
-    # The example of docs/file-formats.md.
+    # The example of docs/internals/file-formats.md.
     content = (
         b"raftkv identity 1 crc32c a367729f\n"
         b'{"member_id":10499958131665514997,"cluster_id":"c1","founding":null}\n'

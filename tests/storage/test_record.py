@@ -128,7 +128,7 @@ def test_no_prefix_of_a_frame_is_valid(payload: bytes, data: st.DataObject) -> N
 
 
 def test_the_format_is_what_the_documentation_says() -> None:
-    # Spelled out from docs/file-formats.md: changing this changes the format.
+    # Spelled out from docs/internals/file-formats.md: changing this changes the format.
     payload = encode_record(
         AppendRecord(HardState(3, 7, 1), [Entry(3, 2, EntryType.NORMAL, b"hi")])
     )

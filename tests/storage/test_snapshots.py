@@ -83,7 +83,7 @@ def open_snapshots(disk: SimDisk) -> int:
 
 
 def test_the_format_is_what_the_documentation_says(disk: SimDisk) -> None:
-    # Spelled out from docs/file-formats.md: changing this changes the format.
+    # Spelled out from docs/internals/file-formats.md: changing this changes the format.
     info = run_task(disk, write_snapshot(meta_of(LAST), Blob(b"blob")))
     content = disk.read(PATH)
     assert (info.name, info.size_bytes) == (NAME, len(content))

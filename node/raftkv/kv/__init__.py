@@ -4,7 +4,7 @@ Every replica applies the same entries in the same order, and must reach the sam
 package therefore reads no clock and does no I/O, except through an `engine.Engine`: a few sorted
 maps from bytes to bytes, which `raftkv.lmdb_store` implements. Read this overview first, then
 `commands` (the input), `store` (the API) and `keys` (the simplest commands), followed by `slice`
-and `history`. docs/state-machine.md has the byte layouts.
+and `history`. docs/internals/state-machine.md has the byte layouts.
 
 THE TABLES
 

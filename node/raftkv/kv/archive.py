@@ -2,7 +2,7 @@
 
 `raftkv.backup.archiver` writes them, and `raftkv.kv.restoring` replays them on top of a backup.
 Decoders ignore trailing array elements, so fields can be appended without a new version.
-See docs/file-formats.md.
+See docs/internals/file-formats.md.
 """
 
 import hashlib

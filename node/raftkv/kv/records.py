@@ -1,4 +1,4 @@
-"""The byte layout of every record in the store's tables (see docs/state-machine.md).
+"""The byte layout of every record in the store's tables (see docs/internals/state-machine.md).
 
 All integers are big-endian, so that byte order equals numeric order. Changing a layout requires
 incrementing `FORMAT`: an environment of another format is rebuilt from the snapshot and the log.

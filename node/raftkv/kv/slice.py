@@ -525,7 +525,7 @@ Mark = tuple[int, int, int, int]
 
 
 class Effects:
-    """The effects of the entry that is being applied, for the chain hash (docs/state-machine.md).
+    """The effects of the entry that is being applied, for the chain hash.
 
     Replicas must compute the same hash, whatever their version, and however they split the work.
     Below command level 2 the effects are hashed in full, and so must be kept until the entry ends.

@@ -1,7 +1,7 @@
 """The messages that nodes exchange besides Raft's own, and the frames that carry both.
 
 `raftkv.node.cluster.outbox` batches them and `raftkv.server.peers.connection` encodes them. The
-tags are part of the protocol (docs/peer-protocol.md).
+tags are part of the protocol (docs/internals/peer-protocol.md).
 """
 
 from enum import IntEnum

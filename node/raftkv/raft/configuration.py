@@ -33,7 +33,7 @@ class AddLearner(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
     member: Member
     promote_when_caught_up: bool = False  # done by the host, see `RawNode.learners_to_promote`
-    # Whether a removed member is returning with its original disk (docs/design.md).
+    # Whether a removed member is returning with its original disk (docs/internals/design.md).
     rejoins: bool = False
     # The current addresses of a cluster's only member. Its disk may have been moved without any
     # peer noticing, and the new member accepts connections only from the configured address.

@@ -2,8 +2,8 @@
 
 This module defines only the data; the rules are in `raftkv.raft.rawnode`. Every value is an
 immutable msgspec Struct, so one definition also serves as the wire and disk encoding (one C call
-per batch, see docs/design.md). As in toydb, each message type is a class with only the fields it
-needs.
+per batch, see docs/internals/design.md). As in toydb, each message type is a class with only the
+fields it needs.
 
 Indexes start at 1, and 0 means "before the first entry". Term 0 means "no term yet", and ``None``
 means "no node". Node ids are random 64-bit numbers generated with the data directory and never

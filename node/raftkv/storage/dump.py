@@ -5,7 +5,7 @@ write may be incomplete. Unlike recovery, it continues past damage and reports e
 Only recovery decides whether a node may start.
 
 Files are read in chunks, because the command may run within a pod's memory limit. The formats are
-in docs/file-formats.md.
+in docs/internals/file-formats.md.
 """
 
 import errno

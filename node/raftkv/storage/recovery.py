@@ -9,8 +9,8 @@ A node must be able to restart within the memory limit it ran with. Segments are
 chunks, and only the newest entries are kept, as in a running node. If the state machine is further
 behind, `read_entries` streams the older ones to it in a second pass.
 
-docs/file-formats.md describes the algorithm. Recovery is idempotent, and the tests crash it at
-every disk operation.
+docs/internals/file-formats.md describes the algorithm. Recovery is idempotent, and the tests crash
+it at every disk operation.
 """
 
 from bisect import bisect_right

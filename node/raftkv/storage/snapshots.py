@@ -10,7 +10,7 @@ only then may older files be removed. The blob is the engine's own copy, opaque 
 
 All functions that do I/O are disk tasks for the bulk queue. Hashing also runs in that thread, one
 chunk per submission. A crash at any point leaves the old file, the new file, or a `*.tmp` that the
-next start removes. The format is in docs/file-formats.md.
+next start removes. The format is in docs/internals/file-formats.md.
 """
 
 import contextlib

@@ -1,6 +1,6 @@
 """The trailer of a snapshot file: a BLAKE2b-256 of header and blob, with its own CRC32C.
 
-Clients use it too, to verify a downloaded backup. The format is in docs/file-formats.md.
+Clients use it too, to verify a downloaded backup. The format is in docs/internals/file-formats.md.
 """
 
 import hashlib

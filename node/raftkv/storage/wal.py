@@ -1,9 +1,10 @@
 """The write-ahead log (WAL): its frame format and its writer.
 
 Each write is one *frame*: a fixed header and a payload, which is one msgpack *record*. The reader
-is `raftkv.storage.recovery`, and docs/file-formats.md specifies the format. A frame's CRC covers
-its header and payload. Its position is verified too: it repeats the previous frame's CRC, and
-sequence numbers have no gaps. Nothing is inferred from zero bytes, since a value may be all zeros.
+is `raftkv.storage.recovery`, and docs/internals/file-formats.md specifies the format. A frame's CRC
+covers its header and payload. Its position is verified too: it repeats the previous frame's CRC,
+and sequence numbers have no gaps. Nothing is inferred from zero bytes, since a value may be all
+zeros.
 
 Frames start at multiples of 512 bytes, so no sector holds parts of two frames, and a power loss
 that tears the write in flight cannot damage earlier frames. Drives with larger physical sectors

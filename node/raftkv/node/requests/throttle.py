@@ -1,8 +1,9 @@
 """Decides which held writes may be proposed or forwarded now, so that renewals are never late.
 
 Nothing overtakes an entry in the log, or a write on its way to the leader. So only as many bytes
-are in flight as the cluster completes in a short time (`raftkv.node.window`), and the others stay held.
-Renewals, small writes and large writes each have that allowance, and wait only for their own kind.
+are in flight as the cluster completes in a short time (`raftkv.node.window`), and the others stay
+held. Renewals, small writes and large writes each have that allowance, and wait only for their own
+kind.
 """
 
 from collections import Counter
