@@ -4,9 +4,10 @@ from io import BytesIO
 
 from msgspec.structs import replace
 
+from raftkv.backup.backup_file import read_info
 from raftkv.backup.encryption import NO_KEYS, Keys
 from raftkv.backup.repository import Manifest, Repository
-from raftkv.backup.restore import load_backup, read_info
+from raftkv.backup.restore import load_backup
 from raftkv.backup.source import open_source
 from raftkv.kv.commands import AcquireLock, GrantLease, Put, encode_command, join_batch
 from raftkv.kv.engine import Table

@@ -6,15 +6,8 @@ from random import Random
 
 import pytest
 
-from raftkv.backup.restore import (
-    NotEmptyError,
-    Restored,
-    etcd_padding,
-    load_backup,
-    read_info,
-    restore,
-    verify_file,
-)
+from raftkv.backup.backup_file import etcd_padding, read_info, verify_file
+from raftkv.backup.restore import NotEmptyError, Restored, load_backup, restore
 from raftkv.kv.engine import StoreError
 from raftkv.kv.restoring import first_revision
 from raftkv.levels import LATEST_LEVEL, SNAPSHOT_FORMATS

@@ -4,14 +4,9 @@ The input is a backup, an etcd snapshot, or the data directory of a member. The 
 IDs, so that no node of the old cluster can join it by mistake. The identity file is written last: a
 node rejects a directory that has other files but no identity, so an interrupted restore is never
 mistaken for a complete one.
-
-A node can also restore in place. `schedule` records the request, and `finish_pending` carries it
-out at the next start. It builds the new directory in a subdirectory and then moves it up, so a
-crash leaves either the old member with a pending request or the new member.
 """
 
 import fcntl
-import logging
 import os
 import shutil
 from collections.abc import Callable, Iterable, Iterator
@@ -23,19 +18,23 @@ from typing import BinaryIO, Final
 
 import msgspec
 
-from raftkv import __version__
 from raftkv.backup import etcd_files, etcd_snapshot
-from raftkv.backup.encryption import AGE_MAGIC
+from raftkv.backup.backup_file import (
+    TOO_NEW,
+    appended_segments,
+    check_format,
+    read_chunks,
+    read_info,
+)
 from raftkv.backup.times import now_ms
-from raftkv.files.fsync import sync_directory, sync_file
 from raftkv.kv import restoring
-from raftkv.kv.archive import MAGIC, Segment, read_segments
+from raftkv.kv.archive import Segment
 from raftkv.kv.engine import Engine, EngineCopy, StoreError, Table
 from raftkv.kv.environment import EngineFactory
 from raftkv.kv.ranges import Range, read_range
 from raftkv.kv.records import LEVEL_KEY
 from raftkv.kv.store import Store
-from raftkv.levels import LATEST_LEVEL, SNAPSHOT_FORMATS
+from raftkv.levels import LATEST_LEVEL
 from raftkv.lmdb_store.environment import LmdbEngineFactory
 from raftkv.node.cluster.bootstrap import initial_configuration
 from raftkv.node.replica.opening import open_store
@@ -53,7 +52,7 @@ from raftkv.storage.disk import (
     run_task,
 )
 from raftkv.storage.errors import DirectoryLockedError, SnapshotRefusedError, StorageError
-from raftkv.storage.identity import Identity, create_identity, decode_identity, write_identity
+from raftkv.storage.identity import Identity, create_identity, write_identity
 from raftkv.storage.layout import IDENTITY, LOCK, ROOT, SNAPSHOTS, WAL
 from raftkv.storage.os_disk import OsDisk
 from raftkv.storage.recovery import open_storage
@@ -61,33 +60,20 @@ from raftkv.storage.snapshots import (
     SnapshotInfo,
     SnapshotMeta,
     SnapshotReceiver,
-    decode_header,
-    describe_file,
     load,
     write_snapshot,
 )
-from raftkv.storage.trailer import HEADER_BYTES, TRAILER_BYTES, Checksum
 from raftkv.storage.upgrade_files import mark_finalized
 from raftkv.storage.wal import LogTail, Wal, create_segment
 
-_LOG: Final = logging.getLogger(__name__)
-
 # Names in the data directory.
-_REQUEST: Final = "new-cluster"  # holds the id of the cluster to create
-_BACKUP: Final = "restore.backup"  # if absent, the member's own data is restored
-_NEXT: Final = "next"  # staging area for the new data directory
-_STORE: Final = "store"
-_TRIAL: Final = "restore.trial"  # a test import of an uploaded etcd snapshot
+STORE: Final = "store"
 _COPY: Final = "source"  # a working copy of a member's files
 # Entries that do not make a directory non-empty: our lock file and those created by file systems.
 _HARMLESS: Final = frozenset({LOCK, "lost+found", ".snapshot"})
 
 # The last entry covered by the new cluster's snapshot. The log starts after it.
 _FIRST_ENTRY: Final = EntryId(1, 1)
-_CHUNK_BYTES: Final = 1 << 20
-_ETCD_BLOCK_BYTES: Final = 512
-_ETCD_DIGEST_BYTES: Final = 32
-_TOO_NEW: Final = f"which raftkv {__version__} does not know: use the cluster's release or later"
 
 #: What a restore raises, besides `ValueError` for input that is not a backup.
 RESTORE_ERRORS: Final = (StorageError, SnapshotRefusedError, StoreError, DiskError, OSError)
@@ -121,9 +107,6 @@ def no_progress(_label: str, _total: int | None) -> AbstractContextManager[Calla
     return nullcontext(lambda _: None)
 
 
-# ---- restoring into an empty directory --------------------------------------------------------
-
-
 def restore_file(
     source: BinaryIO,
     data: Path,
@@ -150,8 +133,8 @@ def restore_file(
                 advance(info.size_bytes)  # the progress is that of copying
                 loader = partial(_load_in_place, source, info, data)
             else:
-                loader = partial(load_backup, info, _chunks(source, info.size_bytes, advance))
-                segments = _appended_segments(source, info) if segments is None else segments
+                loader = partial(load_backup, info, read_chunks(source, info.size_bytes, advance))
+                segments = appended_segments(source, info) if segments is None else segments
         return _restore_into(
             data, loader, settings, cluster_id, segments or (), member_id=member_id, is_etcd=is_etcd
         )
@@ -188,7 +171,7 @@ def _restore_into(
     """Run `restore` on the file system. On failure, leave ``data`` unchanged."""
     existed = data.exists()
     with _locked(data) as disk:
-        engines = LmdbEngineFactory(str(data / _STORE))
+        engines = LmdbEngineFactory(str(data / STORE))
         try:
             return restore(
                 disk,
@@ -207,7 +190,7 @@ def _restore_into(
         except Exception:
             with suppress(StoreError):  # close the store, whatever state the failure left it in
                 engines.rebuild("the restore failed").close()
-            for name in (_COPY, _STORE, SNAPSHOTS, WAL):
+            for name in (_COPY, STORE, SNAPSHOTS, WAL):
                 shutil.rmtree(data / name, ignore_errors=True)
             if not existed:
                 shutil.rmtree(data, ignore_errors=True)
@@ -237,7 +220,7 @@ def restore(
     with engine.read() as reader:
         level = int.from_bytes(reader.get(Table.META, LEVEL_KEY) or b"")
     if level > LATEST_LEVEL.number:
-        raise StoreError(f"the data has command level {level}, {_TOO_NEW}")
+        raise StoreError(f"the data has command level {level}, {TOO_NEW}")
     origin = restoring.read_origin(engine)
     restoring.restore(
         engine,
@@ -275,7 +258,7 @@ def load_backup(
     info: SnapshotInfo, chunks: Iterable[bytes], disk: Disk, engines: EngineFactory
 ) -> tuple[Engine, str]:
     """Verify a backup and load it. Binding the first two arguments yields a `Loader`."""
-    _check_format(info.meta)
+    check_format(info.meta)
     receiver = SnapshotReceiver(info)
     run_task(disk, receiver.start())
     for chunk in chunks:
@@ -297,14 +280,14 @@ def _load_in_place(
     source: BinaryIO, info: SnapshotInfo, data: Path, disk: Disk, engines: EngineFactory
 ) -> tuple[Engine, str]:
     """Load a temporary copy through a link, which saves the time and space of a second copy."""
-    _check_format(info.meta)
+    check_format(info.meta)
     with source:
         try:
             descriptor = Path(f"/dev/fd/{source.fileno()}")
             descriptor.open("rb").close()
             (data / SNAPSHOTS / info.name).symlink_to(descriptor)
         except OSError:  # a sandbox may lack /dev/fd, and a file system may lack links
-            chunks = _chunks(source, info.size_bytes, lambda _: None)
+            chunks = read_chunks(source, info.size_bytes, lambda _: None)
             return load_backup(info, chunks, disk, engines)
         return _install(info, disk, engines)
 
@@ -316,12 +299,6 @@ def _install(info: SnapshotInfo, disk: Disk, engines: EngineFactory) -> tuple[En
     run_task(disk, load(info.name, install))
     disk.perform((Unlink(f"{SNAPSHOTS}/{info.name}"),))
     return install.finish(), info.meta.cluster_id
-
-
-def _check_format(meta: SnapshotMeta) -> None:
-    """Refuse a backup of a later release. Each command level has its own format number."""
-    if meta.record_format not in SNAPSHOT_FORMATS:
-        raise StoreError(f"the backup has format {meta.record_format}, {_TOO_NEW}")
 
 
 def _load_etcd(
@@ -386,7 +363,7 @@ def _start_log(
 def opened_store(data: Path) -> Iterator[Store]:
     """Open a data directory as a node would, and yield its store."""
     with _locked(data) as disk:
-        engines = LmdbEngineFactory(str(data / _STORE))
+        engines = LmdbEngineFactory(str(data / STORE))
         store, _ = _open_store(disk, engines)
         yield store
         engines.close_clean(store.engine)
@@ -428,160 +405,3 @@ def _locked(data: Path) -> Iterator[OsDisk]:
         yield disk
     finally:
         disk.close()
-
-
-# ---- restoring in place -----------------------------------------------------------------------
-
-
-def schedule(data: Path, cluster_id: str, backup: Path | None = None) -> None:
-    """Make the node's next start create a new cluster, from ``backup`` or from its own data."""
-    if backup is not None:
-        backup.rename(data / _BACKUP)
-        sync_directory(data)
-    temporary = data / f"{_REQUEST}.tmp"
-    with temporary.open("w") as file:
-        file.write(cluster_id)
-        file.flush()
-        sync_file(file.fileno())
-    temporary.rename(data / _REQUEST)
-    sync_directory(data)
-
-
-def finish_pending(data: Path, settings: NodeSettings) -> None:
-    """Carry out or complete a scheduled restore, before anything else uses the directory.
-
-    Raises one of `RESTORE_ERRORS`, in which case the next start tries again.
-    """
-    if not data.is_dir():
-        return
-    request, new, backup = data / _REQUEST, data / _NEXT, data / _BACKUP
-    if request.exists():
-        if new.exists():
-            shutil.rmtree(new)
-        identity = decode_identity((data / IDENTITY).read_bytes())
-        # A node that joined a cluster just after it received a backup keeps that cluster's data.
-        if not backup.exists() or identity.cluster_id is None:
-            _build_next(data, request.read_text(), settings, identity)
-        request.unlink()
-        sync_directory(data)
-    if (new / IDENTITY).exists():
-        for name in (_STORE, WAL, SNAPSHOTS, IDENTITY):
-            _move(new / name, data / name)
-    if new.exists():
-        shutil.rmtree(new)
-    backup.unlink(missing_ok=True)
-    shutil.rmtree(data / _TRIAL, ignore_errors=True)
-
-
-def _build_next(data: Path, cluster_id: str, settings: NodeSettings, identity: Identity) -> None:
-    if (data / _BACKUP).exists():
-        _LOG.info("creating cluster %s from a backup", cluster_id)
-        with (data / _BACKUP).open("rb") as source:
-            # The operator already knows the node by its member ID.
-            restored = restore_file(
-                source, data / _NEXT, settings, cluster_id, member_id=identity.member_id
-            )
-    else:
-        _LOG.info("creating cluster %s from this member's data", cluster_id)
-        restored = restore_member(data, data / _NEXT, settings, cluster_id)
-    _LOG.info("%d keys at revision %d", restored.keys, restored.revision)
-
-
-def _move(new: Path, old: Path) -> None:
-    if new.exists():  # otherwise it was moved before a crash
-        if old.is_dir():
-            shutil.rmtree(old)
-        new.rename(old)
-        sync_directory(old.parent)
-
-
-# ---- reading backup files ---------------------------------------------------------------------
-
-
-def identify(source: BinaryIO) -> tuple[str, int | None]:
-    """Return the cluster ID and revision of a backup, or a name for an etcd snapshot."""
-    if etcd_files.is_snapshot(source):
-        return etcd_files.name_of(source), None
-    meta = read_info(source).meta
-    return meta.cluster_id, meta.revision
-
-
-def payload_bytes(source: BinaryIO, *, has_segments: bool) -> int:
-    """Return the number of bytes to restore, optionally including appended segments."""
-    if etcd_files.is_snapshot(source):
-        return source.seek(0, os.SEEK_END)
-    info = read_info(source)
-    is_appended = has_segments and _has_segments(source, info)
-    return source.seek(0, os.SEEK_END) if is_appended else info.size_bytes
-
-
-def verify_file(source: BinaryIO, data: Path) -> None:
-    """Check that `restore_file` would accept ``source``, and raise `ValueError` if not.
-
-    May create temporary files in the data directory ``data``.
-    """
-    try:
-        if etcd_files.is_snapshot(source):
-            # A trial import is the only way to check that all of its contents can be stored.
-            engines = LmdbEngineFactory(str(data / _TRIAL))
-            engine = engines.rebuild("an etcd snapshot is being checked")
-            try:
-                etcd_snapshot.load(source, engine, data)
-            finally:
-                engine.close()
-                shutil.rmtree(data / _TRIAL)
-            return
-        info, checksum = read_info(source), Checksum()
-        _check_format(info.meta)
-        for chunk in _chunks(source, info.size_bytes, lambda _: None):
-            checksum.update(chunk)
-        checksum.verify()
-        segments = _appended_segments(source, info)
-        for _ in restoring.check_continuity(segments, info.meta.cluster_id, info.meta.revision):
-            pass
-    except StoreError as error:
-        raise ValueError(str(error)) from None
-
-
-def read_info(source: BinaryIO) -> SnapshotInfo:
-    """Read the header and trailer of a backup. Raise `ValueError` if they are invalid."""
-    source.seek(0)
-    header = source.read(HEADER_BYTES)
-    if header.startswith(AGE_MAGIC):
-        raise ValueError("the backup is encrypted: use `raftkv restore run --encryption-keys`")
-    meta, blob_bytes = decode_header(header)
-    source.seek(HEADER_BYTES + blob_bytes)
-    tail = source.read(TRAILER_BYTES + _ETCD_BLOCK_BYTES + _ETCD_DIGEST_BYTES)
-    padding = etcd_padding(HEADER_BYTES + blob_bytes + TRAILER_BYTES)
-    extra = tail[TRAILER_BYTES:]
-    is_from_etcdctl = extra.startswith(padding) and len(extra) == len(padding) + _ETCD_DIGEST_BYTES
-    if is_from_etcdctl or extra.startswith(MAGIC):
-        tail = tail[:TRAILER_BYTES]
-    return describe_file(meta, blob_bytes, tail[: TRAILER_BYTES + 1])
-
-
-def etcd_padding(size_bytes: int) -> bytes:
-    """Return the padding before the SHA-256 that `etcdctl snapshot save` expects after a backup."""
-    return bytes(-size_bytes % _ETCD_BLOCK_BYTES)
-
-
-def _has_segments(file: BinaryIO, info: SnapshotInfo) -> bool:
-    file.seek(info.size_bytes)
-    return file.read(len(MAGIC)) == MAGIC
-
-
-def _appended_segments(file: BinaryIO, info: SnapshotInfo) -> Iterator[Segment]:
-    if _has_segments(file, info):
-        file.seek(info.size_bytes)
-        try:
-            yield from read_segments(file)
-        except ValueError as error:
-            raise StoreError(str(error)) from None
-
-
-def _chunks(source: BinaryIO, size_bytes: int, advance: Callable[[int], None]) -> Iterator[bytes]:
-    source.seek(0)
-    while chunk := source.read(min(_CHUNK_BYTES, size_bytes)):
-        size_bytes -= len(chunk)
-        yield chunk
-        advance(len(chunk))

@@ -7,12 +7,12 @@ from pathlib import Path
 from typing import BinaryIO
 from urllib.parse import unquote
 
+from raftkv.backup.backup_file import identify
 from raftkv.backup.encryption import NO_KEYS, Keys
 from raftkv.backup.errors import BackupError, NoBackupError
 from raftkv.backup.lineage import History, find_histories, find_successor, read_ancestry, select
 from raftkv.backup.replay import Replay
 from raftkv.backup.repository import Repository, local_path
-from raftkv.backup.restore import identify
 from raftkv.kv.archive import Segment
 
 

@@ -12,18 +12,12 @@ from pathlib import Path
 from typing import BinaryIO, Final, NamedTuple
 
 from raftkv import __version__
+from raftkv.backup.backup_file import read_info
 from raftkv.backup.encryption import Keys
 from raftkv.backup.errors import BackupError
 from raftkv.backup.folder import private
 from raftkv.backup.repository import Manifest, Repository
-from raftkv.backup.restore import (
-    RESTORE_ERRORS,
-    Progress,
-    count_keys,
-    no_progress,
-    read_info,
-    restore_file,
-)
+from raftkv.backup.restore import RESTORE_ERRORS, Progress, count_keys, no_progress, restore_file
 from raftkv.backup.times import format_time, now_ms
 from raftkv.client import Client
 from raftkv.node.settings import NodeSettings

@@ -13,9 +13,9 @@ import aiohttp
 import pytest
 import pytest_asyncio
 
+from raftkv.backup.backup_file import read_info
 from raftkv.backup.encryption import Keys
 from raftkv.backup.repository import Manifest, Repository
-from raftkv.backup.restore import read_info
 from raftkv.kv.restoring import REVISION_JUMP
 from tests.process.backups.archives import restore
 from tests.process.security.credentials import (

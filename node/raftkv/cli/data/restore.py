@@ -16,13 +16,13 @@ from raftkv.backup import etcd_export, etcd_files, upload
 from raftkv.backup.encryption import Keys
 from raftkv.backup.errors import BackupError, NoBackupError
 from raftkv.backup.folder import private, publish
+from raftkv.backup.in_place import schedule
 from raftkv.backup.restore import (
     RESTORE_ERRORS,
     Restored,
     opened_store,
     restore_file,
     restore_member,
-    schedule,
 )
 from raftkv.backup.source import Source, find_latest, find_newer, open_file, open_source
 from raftkv.backup.times import format_time, parse_time

@@ -2,7 +2,7 @@
 
 `PUT /v1/cluster/restore` uploads a backup to an empty node, and `POST /v1/cluster/recover` reuses
 the data of a member that has lost its quorum. Both only record the request on disk and stop the
-process. The next start creates the cluster (`raftkv.backup.restore.finish_pending`).
+process. The next start creates the cluster (`raftkv.backup.in_place.finish_pending`).
 """
 
 import asyncio
@@ -15,7 +15,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from raftkv.backup import restore
+from raftkv.backup import backup_file, in_place
 from raftkv.backup.folder import private
 from raftkv.server.driver.driver import Driver
 from raftkv.server.loop.threads import finish_in_thread
@@ -86,7 +86,7 @@ class NewCluster:
         """
 
         def record() -> None:
-            restore.schedule(self._data, cluster_id, backup)
+            in_place.schedule(self._data, cluster_id, backup)
             self._is_scheduled = True
 
         try:
@@ -114,7 +114,7 @@ class NewCluster:
                     raise Refused(QUOTA, detail)
                 await finish_in_thread(partial(file.write, chunk))
             try:
-                await finish_in_thread(partial(restore.verify_file, file, self._data))
+                await finish_in_thread(partial(backup_file.verify_file, file, self._data))
             except ValueError as error:
                 raise Refused(BAD_BODY, f"the backup cannot be restored: {error}") from None
             await finish_in_thread(partial(os.fsync, file.fileno()))

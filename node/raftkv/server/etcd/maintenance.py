@@ -7,7 +7,7 @@ from math import inf
 from typing import Final
 from zlib import crc32
 
-from raftkv.backup.restore import etcd_padding
+from raftkv.backup.backup_file import etcd_padding
 from raftkv.kv.commands import SetAlarm
 from raftkv.kv.outcomes import Applied
 from raftkv.kv.ranges import Page, Range

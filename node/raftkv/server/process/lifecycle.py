@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Final
 
 from raftkv import __version__
-from raftkv.backup import restore
+from raftkv.backup import in_place, restore
 from raftkv.files.disk_pacer import DiskPacer
 from raftkv.lmdb_store.environment import Files, LmdbEngineFactory
 from raftkv.lmdb_store.page_cache import PageCache
@@ -105,7 +105,7 @@ def run(settings: ServerSettings) -> int:
     sys.setswitchinterval(SWITCH_INTERVAL_SECONDS)
     try:
         refuse_later_levels(path.name for path in (settings.flags.data / WAL).glob("*"))
-        restore.finish_pending(settings.flags.data, settings.node_settings(__version__))
+        in_place.finish_pending(settings.flags.data, settings.node_settings(__version__))
     except DataTooNewError as error:
         raise StartError(str(error), ExitReason.DATA_TOO_NEW) from None
     except restore.RESTORE_ERRORS as error:
