@@ -37,10 +37,10 @@ def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def run(program: str, installed: Path) -> str:
     """Run a program with only the client wheel importable, and return its output."""
-    # -S skips .pth files, and with them the editable install of raftkv.
+    # -E ignores PYTHONPATH. -S skips .pth files, and with them the editable install of raftkv.
     paths = [str(installed), *(path for path in sys.path if path.endswith("site-packages"))]
     preamble = f"import sys; sys.path[:0] = {paths}\n"
-    command = [sys.executable, "-S", "-W", "error", "-c", preamble + program]
+    command = [sys.executable, "-E", "-S", "-W", "error", "-c", preamble + program]
     return subprocess.run(command, check=True, timeout=60, capture_output=True, text=True).stdout
 
 
@@ -64,11 +64,11 @@ def test_readme_programs_run(node, installed: Path, program: str) -> None:
 def test_wheel_is_self_contained(installed: Path) -> None:
     program = """
 import importlib, pkgutil
-import raftkv.client.errors
+import raftkv.client
 import raftkv_client
 for module in pkgutil.walk_packages(raftkv_client.__path__, "raftkv_client."):
     importlib.import_module(module.name)
-assert raftkv.client.errors.ClientError is raftkv.client.ClientError
+assert raftkv_client.client.ClientError is raftkv.client.ClientError
 print(*sorted(name for name in sys.modules if name.startswith("raftkv.")))
 """
     assert {name.split(".")[1] for name in run(program, installed).split()} == {"client"}
@@ -77,9 +77,7 @@ print(*sorted(name for name in sys.modules if name.startswith("raftkv.")))
 @pytest.mark.long
 def test_type_checker_resolves_the_package(installed: Path, tmp_path: Path) -> None:
     (tmp_path / "program.py").write_text(
-        "from raftkv.client import SyncClient, SyncLock\n"
-        "from raftkv.client.locks import Lock, LockCalls\n"
-        "from raftkv.client.sync import SyncCache\n"
+        "from raftkv.client import SyncCache, SyncClient, SyncLock\n"
         "cache: SyncCache = SyncClient().cache('a')\n"
         "lock: SyncLock = SyncClient().lock('a')\n"
         "SyncClient().put('a', 'b', ttl=5)\n"
@@ -90,7 +88,7 @@ def test_type_checker_resolves_the_package(installed: Path, tmp_path: Path) -> N
     shutil.copytree(installed, site, dirs_exist_ok=True)
     command = [sys.executable, "-m", "mypy", "--python-executable=env/bin/python", "program.py"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
-    assert re.findall(r"program.py:(\d+): error.*\[(.*)\]", done.stdout) == [("6", "call-arg")]
+    assert re.findall(r"program.py:(\d+): error.*\[(.*)\]", done.stdout) == [("4", "call-arg")]
 
 
 def test_minimum_versions_are_in_the_lowest_lock() -> None:

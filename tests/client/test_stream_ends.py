@@ -15,12 +15,12 @@ LINES = "application/x-ndjson"
 END_LINE = {"X-RaftKV-End-Line": "true"}
 
 
-def first_lines(node, count, headers, rest=b""):
+def first_lines(node, count, rest=b""):
     """Store the keys, and script a well-formed response with only ``count`` of them."""
     for key in KEYS:
         node.put(key, b"v")
     lines = node.call("GET", "/v1/kv", headers={"Accept": LINES})[1].splitlines(keepends=True)
-    headers = {"Content-Type": LINES, "X-RaftKV-Revision": str(node.revision), **headers}
+    headers = {"Content-Type": LINES, "X-RaftKV-Revision": str(node.revision), **END_LINE}
     return Scripted(200, b"".join(lines[:count]) + rest, headers)
 
 
@@ -50,27 +50,20 @@ async def test_a_complete_stream_takes_one_request(node, client):
 
 @pytest.mark.parametrize(("count", "rest"), [(0, b""), (1, b""), (2, b'{"key'), (3, b"")])
 async def test_a_cut_stream_continues_at_its_revision(node, client, count, rest):
-    node.relay.faults = in_turn(first_lines(node, count, END_LINE, rest))
+    node.relay.faults = in_turn(first_lines(node, count, rest))
     node.put("k3", b"later")
     assert await keys_of(client.stream("k")) == KEYS
 
 
 async def test_a_cut_stream_raises_if_its_revision_is_compacted(node, client):
-    node.relay.faults = in_turn(first_lines(node, 1, END_LINE))
+    node.relay.faults = in_turn(first_lines(node, 1))
     compact(node)
     with pytest.raises(CompactedError):
         await keys_of(client.stream("k"))
 
 
-async def test_a_released_nodes_complete_stream_outlasts_a_compaction(node, client):
-    node.relay.faults = in_turn(first_lines(node, 3, {}))
-    compact(node)
-    node.put("k3", b"later")
-    assert await keys_of(client.stream("k")) == KEYS
-
-
 async def test_a_stream_that_is_always_cut_gives_up(node):
-    empty = first_lines(node, 0, END_LINE)
+    empty = first_lines(node, 0)
     node.relay.faults = lambda _: empty
     async with Client(node.url, timeout_seconds=0.2) as client:
         with pytest.raises(UnreachableError):

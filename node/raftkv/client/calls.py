@@ -273,6 +273,3 @@ class ClientBase:
                 if decode(from_leader, _ClusterBody).cluster_id == cluster.cluster_id:
                     return from_leader
         return response
-
-
-Caller = ClientBase  # its released name

@@ -7,7 +7,7 @@ import msgspec
 
 from raftkv.client.arguments import checked_endpoint, checked_number, checked_text
 from raftkv.client.calls import ClientBase
-from raftkv.client.errors import ClientError, RequestFailedError, UnreachableError
+from raftkv.client.errors import ClientError, UnreachableError
 from raftkv.client.model import JsonObject, Member
 from raftkv.client.protocol.requests import Repeat, Request
 from raftkv.client.protocol.responses import Response
@@ -17,8 +17,6 @@ from raftkv.client.protocol.wire import decode, segment
 if TYPE_CHECKING:
     from yarl import URL
 
-_UNKNOWN_PATH = "unknown_path"
-
 
 class _MembersBody(msgspec.Struct, frozen=True):
     members: tuple[Member, ...]
@@ -27,7 +25,7 @@ class _MembersBody(msgspec.Struct, frozen=True):
 class _Upgrade(NamedTuple):
     endpoint: "URL"
     supported_level: int  # 0 if the status is empty
-    status: JsonObject  # empty before release 0.3, and outside a cluster
+    status: JsonObject  # empty outside a cluster
 
 
 class ClusterCalls(ClientBase):
@@ -147,13 +145,7 @@ class ClusterCalls(ClientBase):
             response = await self._call_node(upgrades[0].endpoint, request)
         else:
             response = await self._transport.call(request)
-        try:
-            return decode(response, JsonObject, is_write=True)
-        except RequestFailedError as error:
-            if error.code != _UNKNOWN_PATH:
-                raise
-        detail = "no member at the given endpoints has been upgraded yet"
-        raise RequestFailedError(detail, status=404, code=_UNKNOWN_PATH)
+        return decode(response, JsonObject, is_write=True)
 
     async def _upgrades(self) -> list[_Upgrade]:
         """Return what each responding endpoint reports, starting with the newest release.

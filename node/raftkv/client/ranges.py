@@ -27,7 +27,7 @@ _LINE_BYTES_MAX: Final = 97 << 20
 _READ_TIMEOUT_SECONDS: Final = 30.0
 _NDJSON: Final = "application/x-ndjson"
 _END_LINE: Final = b'{"end":true}'
-_ACCEPT_PAGE: Final = {"Accept": f"{MESSAGE_PACK}, application/json"}
+_ACCEPT_PAGE: Final = {"Accept": MESSAGE_PACK}
 
 
 class RangeCalls(ClientBase):
@@ -180,8 +180,6 @@ class RangeCalls(ClientBase):
                         item = decode_line(line, ItemBody).item(revision)
                         start = item.key + b"\x00"
                         yield item
-                if b"x-raftkv-end-line" not in stream.response.headers:  # a node of 0.6 or earlier
-                    return
             except BrokenStreamError as error:
                 reason = str(error)
             if start == opened_at:

@@ -22,11 +22,8 @@ from typing_extensions import override
 from raftkv.client.backup import Backup
 from raftkv.client.batch import Batch, Writer
 from raftkv.client.blocking.blocks import (
-    Block,
     BlockWrapper,
     FeedWrapper,
-    Inner,
-    Inner_co,
     OpenableBlock,
     blocking,
     declare_result,
@@ -34,8 +31,6 @@ from raftkv.client.blocking.blocks import (
     direct_iterator,
 )
 from raftkv.client.blocking.coordination import (
-    Kept,
-    Lost,
     SyncLease,
     SyncLock,
     SyncRegistration,
@@ -65,12 +60,6 @@ from raftkv.client.watch import Watch
 
 if TYPE_CHECKING:
     from yarl import URL
-
-# Includes the names that were released from this module and have moved.
-__all__ = [
-    "Block", "Inner", "Inner_co", "Kept", "Lost", "SyncBackup", "SyncBatch", "SyncCache",
-    "SyncClient", "SyncLease", "SyncLiveSettings", "SyncLock", "SyncTxn", "SyncWatch", "SyncWriter",
-]  # fmt: skip
 
 Result = TypeVar("Result")
 Model = TypeVar("Model")

@@ -8,8 +8,9 @@ import pytest
 from multidict import CIMultiDict
 from typing_extensions import override
 
+from raftkv.client import Page
 from raftkv.client.protocol.responses import Response
-from raftkv.client.protocol.wire import page_of
+from raftkv.client.protocol.wire import ItemBody, page_of, to_bytes
 from raftkv.kv.commands import Compact, DeleteRange, Put, Sweep, encode_command
 from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.kv.outcomes import Item
@@ -320,14 +321,17 @@ async def test_large_page_is_encoded_over_several_turns(
 )
 async def test_message_pack_has_the_same_page_as_json(driver: FakeDriver, query: str) -> None:
     driver.apply(encode_command(Put(b"k\xff", b"\xfe")), encode_command(Put(b"a", b"", ttl_ms=9)))
-    pages = []
     async with serving(driver) as served, aiohttp.ClientSession() as session:
-        for accept in ("*/*", "application/vnd.msgpack, application/json"):
-            url = f"http://127.0.0.1:{served.port}/v1/kv?order=desc&{query}"
-            async with session.get(url, headers={"Accept": accept}) as got:
-                headers = {b"content-type": got.content_type.encode()}
-                pages.append((got.content_type, page_of(Response(200, headers, await got.read()))))
-    (usual_type, usual), (packed_type, packed) = pages
-    assert (usual_type, packed_type) == ("application/json", "application/vnd.msgpack")
-    assert usual.items
-    assert packed == usual
+        url = f"http://127.0.0.1:{served.port}/v1/kv?order=desc&{query}"
+        async with session.get(url) as got:
+            usual = await got.json()
+        async with session.get(url, headers={"Accept": "application/vnd.msgpack"}) as got:
+            headers = {b"content-type": got.content_type.encode()}
+            packed = page_of(Response(200, headers, await got.read()))
+    revision = usual["revision"]
+    items = tuple(ItemBody(**each).item(revision) for each in usual["items"])
+    prefixes = tuple(
+        to_bytes(each["prefix"], each["prefix_encoding"]) for each in usual["prefixes"]
+    )
+    assert items
+    assert packed == Page(items, prefixes, revision, usual["next_cursor"])

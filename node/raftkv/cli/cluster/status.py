@@ -69,9 +69,9 @@ def _findings(statuses: list[JsonObject], members: list[JsonObject]) -> list[str
     lines = []
     explained = set()
     for status in statuses:
-        for severity, message in _problems(status):
-            lines.append(f"{severity.title()}: {status['name']}: {message}")
-            if severity == "error":
+        for problem in cast("list[dict[str, str]]", status.get("problems", [])):
+            lines.append(f"{problem['severity'].title()}: {status['name']}: {problem['message']}")
+            if problem["severity"] == "error":
                 explained.add(status["name"])
     for member in members:
         if member["name"] not in explained and (cause := cause_of(member)):
@@ -88,14 +88,6 @@ async def _fetch_members(client: Client, statuses: list[JsonObject]) -> list[Jso
     answered = [pair for pair in zip(client.endpoints, statuses, strict=True) if "role" in pair[1]]
     endpoint, _ = max(answered, key=lambda pair: pair[1]["role"] == "leader")
     return cast("list[JsonObject]", (await client.cluster(endpoint))["members"])
-
-
-def _problems(status: JsonObject) -> list[tuple[str, str]]:
-    """Return the severity and message of each problem. Earlier releases report only warnings."""
-    if "problems" not in status:
-        return [("warning", each) for each in cast("list[str]", status.get("warnings", []))]
-    problems = cast("list[dict[str, str]]", status["problems"])
-    return [(each["severity"], each["message"]) for each in problems]
 
 
 def _compact_row(row: tuple[object, ...], status: JsonObject) -> tuple[object, ...]:

@@ -198,8 +198,8 @@ def get_command(
         raise AbsentError(f"key {key!r} not found{wildcard_hint(key)}")
     if session.form is OutputFormat.JSON:
         fields = item_fields(item) | {"revision": item.revision}
-        if details:  # the second name is kept for existing scripts
-            fields |= dict.fromkeys(("expires_in_seconds", "vanishes_in_seconds"), seconds_left)
+        if details:
+            fields["expires_in_seconds"] = seconds_left
         print_json(fields)
     elif details:
         _print_details(item, seconds_left)

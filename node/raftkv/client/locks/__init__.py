@@ -63,8 +63,3 @@ A semaphore is one lock for each permit, and one more for its queue (`semaphores
 remembers which block holds which permit. The leader of an election holds a lock too (`elections`).
 `managed` has the functions that adapt a lock to these two uses.
 """
-
-from raftkv.client.locks.lock import Lock, LockCalls
-
-# Released programs may import these two from here.
-__all__ = ["Lock", "LockCalls"]

@@ -20,7 +20,7 @@ GrantKey = str | tuple[str, int]
 
 
 class Grant:
-    """A lease or a lock. Its epoch is empty if it is unknown, as with the nodes of 0.4."""
+    """A lease or a lock. Its epoch is empty if it is unknown, as when another client got it."""
 
     __slots__ = ("epoch", "is_given_up", "key")
 

@@ -49,7 +49,7 @@ class Response(msgspec.Struct, frozen=True):
 
     @property
     def epoch(self) -> str:
-        """What identifies the cluster. The nodes of 0.4 and earlier do not send it."""
+        """What identifies the cluster. It is empty until the node has joined one."""
         return self.headers.get(b"x-raftkv-epoch", b"").decode("latin-1")
 
     @property

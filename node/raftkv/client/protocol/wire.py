@@ -130,24 +130,7 @@ class CounterBody(msgspec.Struct, frozen=True):
     value: str
 
 
-class PrefixBody(msgspec.Struct, frozen=True):
-    """A common prefix of keys that were collapsed at the delimiter."""
-
-    prefix: str
-    prefix_encoding: str = "utf-8"
-
-    def data(self) -> bytes:
-        return to_bytes(self.prefix, self.prefix_encoding)
-
-
-class PageBody(msgspec.Struct, frozen=True):
-    revision: int
-    items: tuple[ItemBody, ...]
-    prefixes: tuple[PrefixBody, ...]
-    next_cursor: str | None
-
-
-class _PackedPageBody(msgspec.Struct, frozen=True):
+class _PageBody(msgspec.Struct, frozen=True):
     revision: int
     # Key, value, create revision, mod revision, version and lease.
     items: list[tuple[bytes, bytes, int, int, int, int]]
@@ -171,14 +154,11 @@ def decode(response: Response, shape: type[Shape], *, is_write: bool = False) ->
 
 
 def page_of(response: Response) -> Page:
-    """Decode a page of a range. Earlier releases send JSON, whatever the request accepts."""
+    """Decode a page of a range, or raise the matching `ClientError`."""
     if response.content_type != MESSAGE_PACK:
-        body = decode(response, PageBody)
-        items = [each.item(body.revision) for each in body.items]
-        prefixes = tuple(each.data() for each in body.prefixes)
-        return Page(tuple(items), prefixes, body.revision, body.next_cursor)
+        raise failure(response, is_write=False)
     try:
-        packed = msgspec.msgpack.decode(response.body, type=_PackedPageBody)
+        packed = msgspec.msgpack.decode(response.body, type=_PageBody)
     except ValueError:
         raise failure(response, is_write=False) from None
     revision = packed.revision
