@@ -5,7 +5,7 @@ from io import BytesIO
 import pytest
 
 from raftkv.backup.bucket import Bucket
-from raftkv.backup.bucket_region import locate, proxy_for, settings_for
+from raftkv.backup.bucket_region import locate, settings_for
 from raftkv.backup.errors import BackupError, NoBackupError, OutageError
 from raftkv.backup.source import find_latest, open_source
 from tests.support.certificates import Authority
@@ -133,7 +133,7 @@ def test_the_ca_bundle_is_used(tmp_path, monkeypatch):
         assert Bucket(URL).list() == {}
 
 
-@pytest.mark.parametrize("variable", ["HTTP_PROXY", "all_proxy"])
+@pytest.mark.parametrize("variable", ["HTTP_PROXY", "http_proxy"])
 def test_the_proxy_is_used(s3, monkeypatch, variable):
     monkeypatch.setenv("AWS_ENDPOINT_URL", REFUSED)
     monkeypatch.setenv(variable, s3.url)
@@ -142,18 +142,18 @@ def test_the_proxy_is_used(s3, monkeypatch, variable):
 
 def test_an_excluded_proxy_is_not_used(s3, monkeypatch):
     monkeypatch.setenv("HTTP_PROXY", REFUSED)
-    monkeypatch.setenv("NO_PROXY", "localhost, 127.0.0.0/8")
+    monkeypatch.setenv("NO_PROXY", "localhost, 127.0.0.1")
     assert Bucket(URL).list() == {"file": 7}
 
 
-@pytest.mark.parametrize(
-    ("excluded", "is_used"),
-    [("", True), ("*", False), (".example", False), ("s3.example", False), ("3.example", True)],
-)
-def test_names_can_be_excluded_from_the_proxy(monkeypatch, excluded, is_used):
-    monkeypatch.setenv("HTTPS_PROXY", "proxy:3128")
-    monkeypatch.setenv("NO_PROXY", excluded)
-    assert proxy_for("https://s3.example/b") == ("http://proxy:3128" if is_used else None)
+@pytest.mark.parametrize("has_proxy", [False, True])
+def test_no_password_of_netrc_is_sent(s3, tmp_path, monkeypatch, has_proxy):
+    (tmp_path / "netrc").write_text("default login ann password secret")
+    monkeypatch.setenv("NETRC", str(tmp_path / "netrc"))
+    if has_proxy:
+        monkeypatch.setenv("HTTP_PROXY", s3.url)
+    assert Bucket(URL).list() == {"file": 7}
+    assert s3.credentials == {"AWS4-HMAC-SHA256"}
 
 
 @pytest.mark.parametrize(

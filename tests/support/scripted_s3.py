@@ -37,6 +37,7 @@ class ScriptedS3(ThreadingHTTPServer):
         self.unsigned = None  # the status and headers for unsigned requests, instead of S3's
         self.fault = lambda _method, _target: None  # returns a status and a code, or None
         self.requests = []  # the method, the target and the signature's region of each
+        self.credentials = set()  # the schemes of those that it has received
 
 
 class _Handler(BaseHTTPRequestHandler):
@@ -46,6 +47,8 @@ class _Handler(BaseHTTPRequestHandler):
         scope = self.headers.get("Authorization", "").split("/")
         signed_for = scope[2] if len(scope) > 2 else None
         server.requests.append((self.command, self.path, signed_for))
+        for header in ("Authorization", "Proxy-Authorization"):
+            server.credentials.update(self.headers.get(header, "").split()[:1])
         name = unquote(url.path).strip("/")
         region = server.regions.get(name.partition("/")[0], REGION)
         if signed_for is None:

@@ -12,9 +12,9 @@ from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import timedelta
-from ipaddress import ip_address, ip_network
 from typing import Any, Final
 from urllib.parse import parse_qs, urlsplit
+from urllib.request import getproxies, proxy_bypass
 
 import aiohttp
 import obstore
@@ -54,37 +54,16 @@ def settings_for(region: str, configured_region: str) -> dict[str, str]:
     return {"region": region, "endpoint_url_sts": f"https://sts.{configured_region}.amazonaws.com"}
 
 
-def proxy_for(url: str) -> str | None:
-    """Return the library's proxy for ``url``. Python's rules lack ALL_PROXY and IP networks."""
-    parts = urlsplit(url)
-    proxy = _variable(f"{parts.scheme}_proxy") or _variable("all_proxy")
-    exclusions = _variable("no_proxy").split(",")
-    if not proxy or any(_excludes(each.strip(), parts.hostname or "") for each in exclusions):
-        return None
-    return proxy if "://" in proxy else f"http://{proxy}"
-
-
-def _variable(name: str) -> str:
-    return os.environ.get(name.upper(), os.environ.get(name, ""))
-
-
-def _excludes(entry: str, host: str) -> bool:
-    try:
-        address = ip_address(host)
-    except ValueError:
-        return entry == "*" or f".{host}".endswith(f".{entry.lower().removeprefix('.')}")
-    with suppress(ValueError):
-        return address in ip_network(entry, strict=False)
-    return False
-
-
 async def _head(url: str, ca: bytes | None) -> str:
     context = ssl.create_default_context()
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # the library accepts older CAs too
     if ca is not None:
         context.load_verify_locations(cadata=ca.decode("ascii", errors="ignore"))
+    # aiohttp's `trust_env` has the same rules, but would also send a password from ~/.netrc.
+    parts = urlsplit(url)
+    proxy = None if proxy_bypass(parts.hostname or "") else getproxies().get(parts.scheme)
     async with (
         aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(_TIMEOUT_SECONDS)) as session,
-        session.head(url, allow_redirects=False, proxy=proxy_for(url), ssl=context) as response,
+        session.head(url, allow_redirects=False, proxy=proxy, ssl=context) as response,
     ):
         return response.headers.get("x-amz-bucket-region", "")
