@@ -74,6 +74,12 @@ def test_subcommand_that_does_not_exist_writes_nothing():
         "backup restore": "raftkv restore",
         "backup prune --keep 3": "--keep",
         "backup help": "raftkv backup --help",
+        "backup run": "Missing option '--to'",
+        "backup run --keep 3": "Missing option '--to'",
+        "backup follow": "Missing option '--to'",
+        "restore run": "Missing option '--from'",
+        "backup --keep 3 run": "raftkv backup run --to URL",
+        "backup --force follow": "raftkv backup follow --to URL",
         "certs show certs": "openssl",
         "certs extend certs n4": "raftkv certs --extend",
     }.items():
@@ -85,14 +91,20 @@ def test_subcommand_that_does_not_exist_writes_nothing():
 @pytest.mark.usefixtures("node")
 def test_doubtful_name_is_used_and_reported():
     Path("status").mkdir()
-    for line in ("backup run", "backup verfy", "backup status", "certs create n1", "certs n1.a.b"):
+    for line in ("backup save", "backup verfy", "backup status", "certs create n1", "certs n1.a.b"):
         done = raftkv(line)
         assert done.exit_code == 0
         assert f"./{line.split()[1]}" in done.stderr
-    for line in ("backup ./list", "backup nightly", "certs ./show", "certs certs n1.a.b"):
+    for line in (
+        "backup ./list",
+        "backup ./run",
+        "backup nightly",
+        "certs ./show",
+        "certs certs n1.a.b",
+    ):
         done = raftkv(line)
         assert (done.exit_code, done.stderr) == (0, "")
-    assert {"run", "verfy", "create", "n1.a.b", "list", "show"} < set(names())
+    assert {"run", "save", "verfy", "create", "n1.a.b", "list", "show"} < set(names())
 
 
 def test_h_among_arguments_is_not_a_success(node):

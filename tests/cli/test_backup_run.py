@@ -136,12 +136,6 @@ def test_other_spellings_of_the_destination(
         assert len(refused.stderr.splitlines()) == 1
 
 
-def test_a_file_may_still_be_called_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.chdir(tmp_path)
-    assert raftkv("backup", "run").exit_code == 0
-    assert names(tmp_path) == ["run"]
-
-
 class Killed(BaseException):
     """Simulates SIGKILL."""
 

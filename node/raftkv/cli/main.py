@@ -4,7 +4,6 @@ Exit codes: 0 success, 1 error, 2 usage error, 3 not found, 4 condition failed, 
 """
 
 import logging
-import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from importlib import import_module
@@ -89,7 +88,6 @@ _SECTIONS: Final = {
         "completion": "more.completion:completion_command",
     },
 }
-_SUBCOMMAND_OPTION: Final = re.compile(r"(--(to|from)(=.*)?|-h|--help)$", re.DOTALL)
 _LOCATIONS: Final = {
     name: location for names in _SECTIONS.values() for name, location in names.items()
 }
@@ -124,10 +122,7 @@ class SectionedGroup(Forgiving):
             case _:
                 pass
         match args:
-            # For compatibility, `run` and `follow` are file names without --to or --from.
-            case ["backup" | "restore", "run", *tail] | ["backup", "follow", *tail] if any(
-                map(_SUBCOMMAND_OPTION.match, tail)
-            ):
+            case ["backup" | "restore", "run", *tail] | ["backup", "follow", *tail]:
                 args = [" ".join(args[:2]), *tail]
             case _:
                 pass

@@ -25,6 +25,8 @@ _REFUSED: Final[Mapping[str, Mapping[str, str]]] = {
             ("prune", "delete", "remove", "rm"),
             "`raftkv backup DIR --keep N` takes a backup and deletes old ones",
         ),
+        "run": "options go after the subcommand, as in `raftkv backup run --to URL`",
+        "follow": "options go after the subcommand, as in `raftkv backup follow --to URL`",
         "restore": "`raftkv restore FILE` creates a cluster from a backup",
         "help": "`raftkv backup --help` shows the help",
     },
@@ -40,13 +42,9 @@ _REFUSED: Final[Mapping[str, Mapping[str, str]]] = {
 }
 # A script may rely on these as names, so they only get a warning, as misspellings do.
 _DOUBTFUL: Final[Mapping[str, Mapping[str, str]]] = {
-    "backup": {
-        "run": "`raftkv backup run` needs --to URL",
-        "follow": "`raftkv backup follow` needs --to URL",
-        **dict.fromkeys(
-            ("create", "save", "start", "now", "take"), "the usage is `raftkv backup FILE`"
-        ),
-    },
+    "backup": dict.fromkeys(
+        ("create", "save", "start", "now", "take"), "the usage is `raftkv backup FILE`"
+    ),
     "certs": dict.fromkeys(
         ("create", "generate", "init", "new"), "the usage is `raftkv certs DIR HOST...`"
     ),
