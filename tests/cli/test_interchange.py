@@ -1,6 +1,7 @@
 """`raftkv export`, `import` and `apply` against the real HTTP API and store."""
 
 import json
+import re
 
 import pytest
 
@@ -37,6 +38,33 @@ def test_trees_are_relative_to_the_prefix(node, tmp_path, name):
     assert raftkv("import", tmp_path / name, "--prefix", "copy").exit_code == 0
     assert node.values()[b"copy/db/port"] == b"007"
     assert raftkv("export", "app", "--to", f"{tmp_path}/{name}").exit_code != 0  # it exists
+
+
+@pytest.mark.parametrize("command", ["import", "apply"])
+@pytest.mark.parametrize("is_piped", [False, True])
+def test_latin_1_needs_its_encoding_named(node, tmp_path, command, is_piped):
+    data, file = b"#\n" * 50_000 + "a=Grüße".encode("latin-1"), tmp_path / "a.properties"
+    file.write_bytes(data)
+    line = (command, "-", "--format", "properties") if is_piped else (command, file)
+    refused = raftkv(*line, stdin=data)
+    assert (refused.exit_code, node.values()) == (1, {})
+    assert re.search(r"line 50001 is not UTF-8: .* --encoding", refused.stderr)
+    assert raftkv(*line, "--encoding", "latin-1", stdin=data).exit_code == 0
+    assert node.values() == {b"a": "Grüße".encode()}
+
+
+def test_an_encoding_that_does_not_apply_is_refused(node, tmp_path):
+    (file := tmp_path / "a.env").write_bytes("a=1\nb=ü".encode())
+    for path, encoding, message in (
+        (file, "latin-99", "not a known text encoding"),
+        (file, "base64", "not a known text encoding"),
+        (file, "", "not a known text encoding"),
+        (file, "ascii", "line 2 is not ASCII"),
+        (file, "utf-32", "line 1 is not UTF-32"),
+        (tmp_path, "latin-1", "--encoding requires a file"),
+    ):
+        assert message in raftkv("import", path, "--encoding", encoding).stderr
+    assert node.values() == {}
 
 
 def test_prefix_is_not_doubled(node):

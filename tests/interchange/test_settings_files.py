@@ -82,31 +82,6 @@ def test_file_is_read_by_the_rules_of_its_format(read_file, name, encoding):
     assert read_file(name, ENCODINGS[encoding](text)) == values
 
 
-@pytest.mark.parametrize(
-    "text",
-    [
-        "Grüße",
-        # In each of these, a letter and the marks after it happen to be valid UTF-8.
-        "»groß«",
-        "Fuß\xadbälle",
-        "gemäß\xa0§\xa05",
-        "«\xa0Accès refusé\xa0»",
-        "«\xa0déjà\xa0»",
-        "RÉSUMÉ\xa0: à lire",
-        "«CAFÉ®»",
-        "Ø\xa012\xa0\xd7\xa040",
-    ],
-)
-def test_properties_may_be_in_latin_1(read_file, text):
-    assert read_file("a.properties", f"a={text}".encode("latin-1")) == {"a": text}
-
-
-@pytest.mark.parametrize("text", ["für", "voilà", "«a»", "5\xa0kg", "Škoda", "λ", "мил", "中", "€"])
-def test_utf_8_with_stray_bytes_is_not_taken_for_latin_1(read_file, text):
-    with pytest.raises(FormatError, match="line 2 is not UTF-8"):
-        read_file("a.properties", f"a={text}\n".encode() + "b=»groß«, müde".encode("latin-1"))
-
-
 def test_toml_1_1_is_read(read_file):
     text = rb"""limits = {
       cpu = "1",  # a comment
@@ -176,11 +151,9 @@ def test_dump_is_detected_whatever_its_name(read_file, name):
         ("a.toml", b"07:32:00 = 1\n", "TOML.*line 1"),
         ("a.toml", b"a = " + b"[" * 5000, "nested"),
         ("a.example", b"a=1\nb: 2\n", "line 2: .*assuming the env format.*--format"),
-        ("a.example", b"a=Gr\xfc\xdfe\n", "line 1 is not UTF-8.*assuming the env format"),
+        ("a.example", b"a=Gr\xfc\xdfe\n", "line 1 is not UTF-8"),
         ("a.properties", b"a=1\\\n2\nb=C:\\users\n", r"line 3: \\users"),
         ("a.properties", b"a=1\nb=\\ud800\n", "line 2.*surrogate"),
-        ("a.properties", "a=1\nb=5 €".encode("cp1252"), "line 2 is not UTF-8"),
-        ("a.properties", "a=1\nb=Нажмите «ПУСК»".encode("cp1251"), "line 2 is not UTF-8"),
         ("a.properties", "a=ü\n".encode() + b"b=\xfc", "line 2 is not UTF-8"),
         ("a.env", b"A=1\nOPTS=-Xmx1g \\\n  -Dmode=prod\n", "line 2: .*'OPTS'.*backslash"),
         ("a.env", b"OPTS=-Xmx1g \\ \r\n  -Dmode=prod\r\n", "line 1: .*'OPTS'.*backslash"),

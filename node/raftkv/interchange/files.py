@@ -27,6 +27,7 @@ from raftkv.interchange.records import (
     format_of_name,
 )
 from raftkv.interchange.trees import TreeWriter, read_tree
+from raftkv.text_files import BYTE_ORDER_MARK
 
 #: Creates the writer of an export, given the revision being exported.
 WriterFactory = Callable[[int], RecordWriter]
@@ -47,12 +48,15 @@ def open_source(
     exclude: Patterns | None = None,
     *,
     no_ignore: bool = False,
+    encoding: str | None = None,
 ) -> Iterator[Source]:
     """Open a file, folder or stream, detecting the format unless it is given.
 
     The files of a folder that match ``exclude`` are not opened.
     """
     if isinstance(origin, Path) and origin.is_dir():
+        if encoding is not None:
+            raise FormatError("--encoding requires a file")
         included = ("",) if no_ignore else ()
         yield open_folder(origin, file_format or Format.DIR, exclude or Patterns(()), included)
         return
@@ -62,7 +66,7 @@ def open_source(
         stream = stack.enter_context(origin.open("rb")) if isinstance(origin, Path) else origin
         # A private copy can be read twice even if the origin is a pipe or is being edited.
         file = stack.enter_context(tempfile.TemporaryFile())
-        _copy_as_utf8(stream, file)
+        _copy_as_utf8(stream, file, encoding)
         file.seek(0)
         start = re.sub(r"(?m)^[ \t]*(#|//).*|\s", "", file.read(1 << 16).decode(errors="replace"))
         path = origin if isinstance(origin, Path) else Path()
@@ -116,21 +120,23 @@ def _ambiguous(command: str, candidate: Format) -> FormatError:
     )
 
 
-def _copy_as_utf8(source: BinaryIO, target: BinaryIO) -> None:
-    chunk = source.read(4)
-    encoding = json.detect_encoding(chunk)
-    if encoding.startswith("utf-8"):  # the parsers report invalid bytes with their line
-        target.write(chunk.removeprefix(codecs.BOM_UTF8))
-        shutil.copyfileobj(source, target)
-        return
+def _copy_as_utf8(source: BinaryIO, target: BinaryIO, encoding: str | None) -> None:
+    chunk, line = source.read(4), 1
+    encoding = encoding or json.detect_encoding(chunk).removesuffix("-sig")
     decoder = codecs.getincrementaldecoder(encoding)()
     try:
         while chunk:
-            target.write(decoder.decode(chunk).encode())
-            chunk = source.read(1 << 16)
+            text = decoder.decode(chunk)
+            target.write((text if target.tell() else text.removeprefix(BYTE_ORDER_MARK)).encode())
+            chunk, line = source.read(1 << 16), line + text.count("\n")
         decoder.decode(b"", final=True)
-    except UnicodeError:
-        raise FormatError(f"the input is not valid {encoding.upper()}") from None
+    except UnicodeError as error:
+        if isinstance(error, UnicodeDecodeError):
+            line += error.object.count(b"\n", 0, error.start)
+        raise FormatError(
+            f"line {line} is not {encoding.upper()}: save the file as UTF-8, or name its encoding"
+            " with --encoding"
+        ) from None
 
 
 def stream_target(write: Callable[[bytes], object], file_format: Format) -> WriterFactory:

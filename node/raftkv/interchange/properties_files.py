@@ -1,6 +1,5 @@
 """Parsing and writing of `.properties` files, by the rules of `java.util.Properties`."""
 
-import re
 from collections.abc import Callable
 from typing import Final
 
@@ -8,36 +7,9 @@ import javaproperties
 
 from raftkv.interchange.records import FormatError
 from raftkv.interchange.tree_model import Tree, describe_conflict
-from raftkv.text_files import decode_text
 
-# Control characters in Latin-1. They indicate another encoding, such as Windows-1252.
-_NOT_LATIN_1: Final = re.compile(rb"[\x00\x80-\x9f]")
-# In Latin-1, a letter and the marks after a word can be valid UTF-8 by chance, like `ß«` in
-# `»groß«`. The excluded letters are the first bytes of Latin, Greek and Cyrillic letters in UTF-8.
-_UTF8_BY_CHANCE: Final = re.compile("[^ÂÃÄÅÎÐ][\xa0«»\xad§©®°¹²³\xb4·]+")
-# Whole words without an ASCII letter, as in Windows-1251 or EUC-KR.
-_FOREIGN_WORD: Final = re.compile(rb"[\xa1-\xff]{4,}")
 # Spring starts another document at these lines, which are only comments to Java.
 _SEPARATORS: Final = ("#---", "!---")
-
-
-def decode_properties(data: bytes) -> str:
-    """Decode a file as Java's resource bundles do: as UTF-8 if it is valid, or else as Latin-1."""
-    try:
-        return decode_text(data)
-    except ValueError:
-        if _NOT_LATIN_1.search(data) or _is_partly_utf8(data):
-            raise
-    return data.decode("latin-1")
-
-
-def _is_partly_utf8(data: bytes) -> bool:
-    """Return whether the valid UTF-8 in a file is more than Latin-1 would produce by chance."""
-    valid = {each.encode() for each in set(data.decode(errors="ignore")) if not each.isascii()}
-    if not all(_UTF8_BY_CHANCE.fullmatch(each.decode("latin-1")) for each in valid):
-        return True
-    foreign_bytes = sum(map(len, _FOREIGN_WORD.findall(data)))
-    return bool(valid) and 2 * foreign_bytes > len(data) - len(data.decode("ascii", "ignore"))
 
 
 def parse_properties(text: str, note: Callable[[str], object]) -> Tree:

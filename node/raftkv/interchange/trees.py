@@ -10,11 +10,7 @@ import tomli_w
 
 from raftkv.interchange.env_files import format_env_line, parse_env
 from raftkv.interchange.json_files import parse_json
-from raftkv.interchange.properties_files import (
-    decode_properties,
-    format_properties,
-    parse_properties,
-)
+from raftkv.interchange.properties_files import format_properties, parse_properties
 from raftkv.interchange.records import Format, FormatError, Record, is_folder_marker, require_text
 from raftkv.interchange.toml_files import parse_toml
 from raftkv.interchange.tree_model import FILE_BYTES_MAX, TOO_DEEP, Document, flatten
@@ -35,7 +31,7 @@ def read_tree(
 ) -> dict[bytes, bytes]:
     """Return the keys and values of a configuration file. ``note`` receives any warning."""
     try:
-        text = _read_text(file, file_format)
+        text = _read_text(file)
         if file_format is Format.YAML:
             return flatten(parse_yaml(text))
         if file_format is Format.JSON:
@@ -53,12 +49,11 @@ def read_tree(
         raise FormatError(str(error)) from None
 
 
-def _read_text(file: BinaryIO, file_format: Format) -> str:
+def _read_text(file: BinaryIO) -> str:
     if file.seek(0, os.SEEK_END) > FILE_BYTES_MAX:
         raise FormatError(_TOO_LARGE)
     file.seek(0)
-    decode = decode_properties if file_format is Format.PROPERTIES else decode_text
-    return re.sub(r"\r\n?", "\n", decode(file.read()))
+    return re.sub(r"\r\n?", "\n", decode_text(file.read()))
 
 
 class TreeWriter:

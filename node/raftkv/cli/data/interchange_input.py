@@ -26,6 +26,16 @@ from raftkv.interchange.transfer import ProgressCallback, ValueTooLargeError, na
 _LISTED_FILES_MAX: Final = 20
 _IN_QUOTES: Final = re.compile(rb"\".*\"|'.*'")
 
+
+def _check_encoding(_context: click.Context, _option: object, name: str | None) -> str | None:
+    if name is not None:
+        try:
+            "".encode(name)  # unlike `codecs.lookup`, this refuses codecs such as base64
+        except (LookupError, ValueError):
+            raise click.BadParameter(f"{name!r} is not a known text encoding") from None
+    return name
+
+
 format_option: Final = click.option(
     "--format",
     "file_format",
@@ -52,6 +62,12 @@ input_options: Final = with_options(
             "key_form",
             type=click.Choice(get_args(KeyForm)),
             help="Whether the keys in PATH already include --prefix.  [default: detected]",
+        ),
+        click.option(
+            "--encoding",
+            metavar="NAME",
+            callback=_check_encoding,
+            help="The file's encoding, such as latin-1 or cp1252.  [default: UTF-8 or UTF-16]",
         ),
         format_option,
         click.option(
@@ -82,6 +98,7 @@ def open_input(
     *,
     prefix: str,
     file_format: Format | None,
+    encoding: str | None,
     key_form: KeyForm | None,
     exclude: tuple[str, ...],
     no_ignore: bool,
@@ -111,7 +128,9 @@ def open_input(
     origin = sys.stdin.buffer if is_stdin else path
     with (
         file_errors("standard input" if is_stdin else str(path)),
-        open_source(origin, file_format, patterns, no_ignore=no_ignore) as source,
+        open_source(
+            origin, file_format, patterns, no_ignore=no_ignore, encoding=encoding
+        ) as source,
     ):
         key_form = key_form or detect_key_form(source, bytes_of(prefix), exists)
         folder = as_folder(bytes_of(prefix))
