@@ -8,7 +8,7 @@ import sysconfig
 
 import pytest
 
-from tests.releases import ROOT, WITH_LEVEL_2, extract
+from tests.releases import LATEST, ROOT, extract
 
 pytestmark = [pytest.mark.own_target, pytest.mark.timeout(600)]
 
@@ -18,7 +18,7 @@ def modules(directory):
 
 
 def test_a_rollback_leaves_no_file_of_the_later_release(tmp_path):
-    released = extract(WITH_LEVEL_2, tmp_path / "released", "node/raftkv") / "node/raftkv"
+    released = extract(LATEST, tmp_path / "released", "node/raftkv") / "node/raftkv"
     page = (ROOT / "docs/standalone.md").read_text()
     scripts = re.findall(r"^    python3 -m venv .*\n.*pip install .*", page, re.MULTILINE)
     subprocess.run(["git", "clone", "-q", ROOT, tmp_path / "raftkv"], check=True)
@@ -26,7 +26,7 @@ def test_a_rollback_leaves_no_file_of_the_later_release(tmp_path):
     # Take setuptools from this environment, and skip the dependencies. pip inverts the last value.
     offline = {"PIP_NO_INDEX": "1", "PIP_NO_DEPS": "1", "PIP_NO_BUILD_ISOLATION": "0"}
     offline |= {"PYTHONPATH": sysconfig.get_path("purelib"), "PIP_IGNORE_INSTALLED": "1"}
-    for script, release in zip(scripts, (head, WITH_LEVEL_2.commit), strict=True):
+    for script, release in zip(scripts, (head, LATEST.commit), strict=True):
         local = script.replace("/opt/raftkv", str(tmp_path / "venv"))
         command = ["sh", "-ec", local.replace("python3 -m", f"{sys.executable} -m")]
         variables = os.environ | offline | {"RELEASE": release}

@@ -17,8 +17,6 @@ from raftkv.backup.times import format_time
 from tests.cli.support import RAFTKV, raftkv, store
 from tests.process.backups.archives import NEW_NODE, archiver
 from tests.process.chaos.copies import restored_state
-from tests.process.upgrades.released import check_out
-from tests.releases import WITH_V1
 from tests.support.keys import add_key
 from tests.support.s3 import bucket
 
@@ -344,24 +342,3 @@ def test_an_unusable_key_file_fails_before_anything_is_written(
         assert KEY[16:40] not in done.stderr
         assert os.listdir() == before  # noqa: PTH208
         assert report not in command or message in json.loads(report.read_text())["error"]
-
-
-# ---- release 0.7 ----------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize("encrypted", ["everything", "the newest backup", "the newest segment"])
-def test_release_0_7_fails_instead_of_restoring_an_older_state(
-    tmp_path, node, folder, keys, encrypted
-):
-    back_up(folder, *(keys if encrypted == "everything" else ()))
-    if encrypted == "the newest backup":
-        store(node, {b"later": b""})
-        newest = back_up(folder, *keys)["url"]
-    else:
-        segment = archive(node, folder, {b"later": b""}, *keys)
-        newest = next(folder.rglob("*.backup")) if encrypted == "everything" else segment
-    released, data = check_out(WITH_V1, tmp_path / "released"), tmp_path / "data"
-    command = [*released, "restore", folder, "--data", data, *NEW_NODE]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert (done.returncode, data.exists()) == (1, False)
-    assert str(newest) in done.stderr

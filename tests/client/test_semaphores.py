@@ -2,6 +2,8 @@
 
 import asyncio
 import gc
+import subprocess
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, ExitStack, nullcontext
@@ -32,7 +34,7 @@ from tests.client.support import (
     write_token_file,
 )
 from tests.process.upgrades.released import released_cluster
-from tests.releases import LATEST
+from tests.releases import each_live_release, extract
 from tests.support.embedded import embedded_node
 from tests.support.http_relay import in_turn, refusal
 from tests.support.timing import IS_TIMED
@@ -429,20 +431,41 @@ def test_direct_exit_in_another_thread_works_only_if_it_is_unambiguous(sync):
         assert not first.locked()
 
 
-# ---- older nodes ----------------------------------------------------------------------------
+# ---- other releases -------------------------------------------------------------------------
+
+HOLDER = """
+import sys
+sys.path.insert(0, sys.argv[1])
+from raftkv.client import SyncClient
+
+with SyncClient(sys.argv[2]) as client, client.semaphore("jobs", 2) as permit:
+    print(permit.name, flush=True)
+    sys.stdin.read()
+"""
 
 
 @pytest.mark.long
 @pytest.mark.process
-async def test_nodes_of_the_previous_release_serve_it(tmp_path):
-    async with released_cluster(LATEST, tmp_path, 1) as cluster:
+@each_live_release
+async def test_it_is_shared_with_the_client_and_nodes_of_a_release(tmp_path, release):
+    package = extract(release, tmp_path / "client", "node/raftkv") / "node"
+    async with (
+        released_cluster(release, tmp_path, 1) as cluster,
+        Client(cluster.urls, timeout_seconds=60) as client,
+    ):
         await cluster.wait_ready()
-        async with Client(cluster.urls, timeout_seconds=60) as client:
+        command = (sys.executable, "-c", HOLDER, package, cluster.urls[0])
+        holder = await asyncio.create_subprocess_exec(
+            *command, stdin=subprocess.PIPE, stdout=subprocess.PIPE
+        )
+        try:
+            theirs = (await holder.stdout.readline()).decode().strip()
             semaphore = client.semaphore("jobs", 2)
-            async with semaphore as first:
-                async with semaphore as second:
-                    listed = await client._list_locks_under("jobs/semaphore/", 1, WAIT_SECONDS)
-                    assert [lock.name for lock in listed][:2] == PERMITS[:2]
-                    waiting = asyncio.create_task(take(semaphore))
-                    await queued(client, QUEUE, 0)
-                assert await waiting == second.name != first.name
+            async with semaphore as ours:
+                assert {theirs, ours.name} == set(PERMITS[:2])
+                waiting = asyncio.create_task(take(semaphore))
+                await queued(client, QUEUE, 0)
+                holder.stdin.close()
+                assert await waiting == theirs
+        finally:
+            await holder.communicate(b"")

@@ -7,7 +7,6 @@
 
 The last kind has no manifest, because it only gets its name after its checksum is verified.
 Files with other names are ignored. The random part of an encrypted object is `ec` and eight digits.
-That is still hexadecimal, so an older release fails on the object instead of overlooking it.
 """
 
 import io
