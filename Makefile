@@ -102,6 +102,7 @@ lint-macos: $(DEV) ## run mypy as on macOS
 
 # The long tests that guard data: crashes, restores, copies, linearizability and upgrades.
 DATA_TESTS := tests/backup tests/lmdb_store tests/storage tests/kv/test_released_store.py \
+  tests/interchange/test_released_exports.py \
   tests/compatibility/test_robustness.py tests/process/api/test_exactly_once.py \
   $(addprefix tests/process/,backups chaos members storage upgrades)
 
@@ -122,8 +123,8 @@ test-lowest: $(VENV)-lowest/.installed ## test with the oldest supported version
 	  --deselect tests/tools/test_http_reference.py::test_the_page_is_current $(LOWEST)
 	$(VENV)-lowest/bin/python $(PYTEST) -m long $(LOWEST_LONG)
 
-test-previous: $(COMPILED) ## run the previous release's tests of the client and the command line
-	$(BIN)/python -m tests.previous_release -n $(WORKERS) --dist worksteal $(PYTEST_ARGS)
+test-previous: $(COMPILED) ## run the latest release's examples and samples on our server, with its client and with ours
+	$(BIN)/python $(PYTEST) -m own_target tests/test_previous_release.py
 
 # Debian's package would start a service.
 nginx: ## add conda-forge's nginx to build/tools, unless the machine has one (needs micromamba)

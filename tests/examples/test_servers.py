@@ -8,16 +8,15 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from http.client import HTTPConnection
-from pathlib import Path
 
 import pytest
 
 from tests.cli.support import raftkv
+from tests.examples.support import EXAMPLES
 from tests.support.waiting import until_sync
 
 pytestmark = [pytest.mark.long, pytest.mark.process]
 
-EXAMPLES = Path(__file__).parents[2] / "examples"
 GUNICORN = "gunicorn flask_app:create_app() --bind fd://{fd} --worker-class"
 SERVERS = {
     "sync": f"{GUNICORN} sync --preload",

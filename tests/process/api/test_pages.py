@@ -22,6 +22,7 @@ from typing import Any, Final
 import aiohttp
 import pytest
 
+from tests.examples.support import DOCS, README
 from tests.support.cluster import COMMAND
 from tests.support.ports import free_ports
 from tests.support.timing import time_limit
@@ -35,13 +36,11 @@ pytestmark = [
     ),
 ]
 
-ROOT: Final = Path(__file__).parents[3]
 #: The page, and the fewest examples that it has.
 PAGES: Final = (
     pytest.param("http-api.md", 40, id="http-api.md"),
     pytest.param("tutorial.md", 12, id="tutorial.md", marks=pytest.mark.long),
 )
-README: Final = ROOT / "README.md"
 
 #: Fields whose values differ from run to run. Whatever else changes is a change of the API.
 VOLATILE_FIELDS: Final = frozenset(
@@ -318,7 +317,7 @@ async def test_page_examples_print_the_documented_output(
     shell: Shell, name: str, examples_min: int
 ) -> None:
     await until_n1_leads(shell.port)
-    path = ROOT / "docs" / name
+    path = DOCS / name
     page = path.read_text()
     own = await wait_for_pids(shell.directory / "local.log")
     shell.processes = {pid: own[node] for node, pid in processes_in(page).items()}
@@ -404,7 +403,7 @@ AWKWARD: Final = {
 @pytest.mark.long
 async def test_migration_commands_preserve_every_byte(shell: Shell) -> None:
     await until_n1_leads(shell.port)
-    page = (ROOT / "docs" / "comparison.md").read_text()
+    page = (DOCS / "comparison.md").read_text()
     blocks = [
         textwrap.dedent(block).lstrip("\n")
         for block in re.findall(r"(?:^    .*\n|^\n)+", page, re.MULTILINE)
