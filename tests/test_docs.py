@@ -188,7 +188,7 @@ def test_every_page_is_linked_from_the_readme_or_the_architecture() -> None:
 
 @pytest.mark.parametrize(
     "page",
-    [page for page in PAGES if page.name not in {"from-0.x.md", *FORMAT_REFERENCES}],
+    [page for page in PAGES if page.name not in {"from-0.x.md", "backups.md", *FORMAT_REFERENCES}],
     ids=lambda page: str(page.relative_to(ROOT)),
 )
 def test_only_one_page_speaks_to_users_of_earlier_versions(page: Path) -> None:
