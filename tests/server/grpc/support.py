@@ -57,6 +57,22 @@ class FakeTransport:
         return data
 
 
+class SteppedTurns(Turns):
+    """Turns whose input is processed only when the test calls `step`."""
+
+    def __init__(self):
+        super().__init__(lambda: None)
+        self.pending = []
+
+    def before(self, callback):
+        self.pending.append(callback)
+
+    def step(self):
+        due, self.pending = self.pending, []
+        for callback in due:
+            callback()
+
+
 def echo(call: Call, message: bytes) -> None:
     call.respond(message)
 
@@ -84,10 +100,11 @@ class Server:
     def __init__(self, methods=METHODS, settings=SETTINGS):
         self.statuses = []
         observe = lambda call, code: self.statuses.append((call.headers.path, int(code)))  # noqa: E731
+        self.turns = SteppedTurns()
         self.server = GrpcServer(
             methods,
             settings,
-            Turns(lambda: None),
+            self.turns,
             observe,
             shares=Shares(1 << 40, lambda: False),
         )
@@ -97,8 +114,8 @@ class Server:
 
     def feed(self, data: bytes) -> bytes:
         self.connection.data_received(data)
-        while self.connection._is_input_due:
-            self.connection._process_input()
+        while self.turns.pending:
+            self.turns.step()
         return self.flush()
 
     def flush(self) -> bytes:

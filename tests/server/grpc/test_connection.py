@@ -345,7 +345,7 @@ async def test_reading_pauses_while_writing_is_blocked(client):
 async def test_equal_headers_are_parsed_once(client):
     for number in range(20):
         client.call(ECHO, message(b""), **{"grpc-timeout": f"{4999000 + number}u"})
-    headers_of = client.server.connection._header_cache
+    headers_of = client.server.connection.multiplexer._header_cache
     assert headers_of._decoder.header_table_size == 0
     assert len(headers_of._cache) == 2  # the first block also carries the table size update
 
@@ -417,11 +417,13 @@ async def test_ping_acknowledgements_are_delayed(client, monkeypatch):
     client.h2.send_headers(stream, headers(ECHO))
     client.h2.send_data(stream, message(b"hello"), end_stream=True)
     server.connection.data_received(client.h2.data_to_send())
+    server.turns.step()
     await asyncio.sleep(0)
     client._take(b"".join(writes))
     assert (client.acked, client.messages(stream)) == ([], [b"hello"])
     client.h2.ping(b"87654321")
     server.connection.data_received(client.h2.data_to_send())
+    server.turns.step()
     writes.clear()
     await until(lambda: writes)
     client._take(writes.pop())
@@ -496,11 +498,11 @@ class Counted:
 
     def per_turn(self, client):
         """Deliver all output of the client at once, and return the messages of each turn."""
-        server, counts = client.server.connection, []
-        server.data_received(client.h2.data_to_send())
-        while server._is_input_due:
+        server, counts = client.server, []
+        server.connection.data_received(client.h2.data_to_send())
+        while server.turns.pending:
             before = len(self.messages)
-            server._process_input()
+            server.turns.step()
             counts.append(len(self.messages) - before)
         client.exchange()
         return counts

@@ -10,7 +10,6 @@ from collections.abc import Mapping
 from typing import Final, Protocol
 
 from raftkv.server.grpc.frames import INITIAL_WINDOW, NUMBER, SETTING, FrameType, Setting, frame
-from raftkv.server.grpc.sender import Sender
 
 #: The connection's window when it is fully open.
 CONNECTION_WINDOW: Final = 4 << 20
@@ -24,6 +23,14 @@ class Stream(Protocol):
     def open_window(self) -> None: ...
 
 
+class Output(Protocol):
+    """The part of `Sender` that announces the windows."""
+
+    @property
+    def is_open(self) -> bool: ...
+    def write(self, raw: bytes) -> None: ...
+
+
 class ReceiveWindows:
     """The window of a connection, and the initial window of its streams."""
 
@@ -32,11 +39,11 @@ class ReceiveWindows:
         "initial_window",
     )  # fmt: skip
 
-    def __init__(self, streams: Mapping[int, Stream], sender: Sender, initial_window: int) -> None:
+    def __init__(self, streams: Mapping[int, Stream], sender: Output, initial_window: int) -> None:
         """``streams`` are the connection's open streams, by ID."""
         self._streams = streams
         self._sender = sender
-        #: What the client may still send. The connection subtracts each DATA frame.
+        #: What the client may still send. The multiplexer subtracts each DATA frame.
         self.connection_window = CONNECTION_WINDOW
         #: The window of a new stream: the widest that the client may still be using.
         self.initial_window = initial_window

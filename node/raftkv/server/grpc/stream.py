@@ -28,6 +28,7 @@ from raftkv.server.grpc.frames import (
     frame,
 )
 from raftkv.server.grpc.headers import RequestHeaders, literal, timeout_in
+from raftkv.server.grpc.multiplexer import Multiplexer
 from raftkv.server.grpc.receive_windows import ReceiveWindows
 from raftkv.server.grpc.sender import Sender
 from raftkv.server.problems import Refused
@@ -114,6 +115,7 @@ class IncomingMessages:
 class Connection(Protocol):
     """The part of `GrpcConnection` that its streams use."""
 
+    multiplexer: "Multiplexer[GrpcCall]"
     sender: Sender
     receive_windows: ReceiveWindows
     message_bytes_max: int
@@ -127,8 +129,6 @@ class Connection(Protocol):
     def certified(self) -> str | None: ...
     @property
     def scheme(self) -> str | None: ...
-    def remove(self, call: "GrpcCall") -> None: ...
-    def reset(self, stream: int, code: ErrorCode) -> None: ...
 
 
 class GrpcCall(Call):
@@ -213,7 +213,7 @@ class GrpcCall(Call):
             _TRAILERS_OK,
         )
         sender.write(b"".join(parts))
-        connection.remove(self)
+        connection.multiplexer.remove(self)
         connection.observe(self, Code.OK)
 
     @override
@@ -260,7 +260,7 @@ class GrpcCall(Call):
             self.unsent.append((FrameType.HEADERS, END, memoryview(trailers)))
         else:
             self.connection.sender.write(frame(FrameType.HEADERS, END, self.stream, trailers))
-            self.connection.remove(self)
+            self.connection.multiplexer.remove(self)
         self.connection.observe(self, code)
         self._drop_handler()
 
@@ -268,7 +268,7 @@ class GrpcCall(Call):
     def reset(self, *, is_refusal: bool = False) -> None:
         # gRPC's libraries report ENHANCE_YOUR_CALM as RESOURCE_EXHAUSTED.
         code = ErrorCode.ENHANCE_YOUR_CALM if is_refusal else ErrorCode.INTERNAL_ERROR
-        self.connection.reset(self.stream, code)
+        self.connection.multiplexer.reset(self.stream, code)
 
     @override
     def pause(self) -> None:
@@ -291,7 +291,7 @@ class GrpcCall(Call):
         self._drop_handler()
 
     def sent_last(self) -> None:
-        self.connection.remove(self)
+        self.connection.multiplexer.remove(self)
 
     # ---- requests ---------------------------------------------------------------------------
 
@@ -486,7 +486,7 @@ class GrpcCall(Call):
         if self.headers.method is not None and self.headers.method.is_stream:
             self._abort(Code.UNAVAILABLE, "grpc: too many incomplete messages on this connection")
         else:
-            self.connection.reset(self.stream, ErrorCode.REFUSED_STREAM)
+            self.connection.multiplexer.reset(self.stream, ErrorCode.REFUSED_STREAM)
 
     def grant(self, window: int) -> None:
         """Widen the receive window to ``window``."""
