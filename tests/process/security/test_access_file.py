@@ -156,33 +156,41 @@ async def test_ca_rotation_without_a_failed_request(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-async def test_nodes_without_the_flag_are_served_until_the_last_step(tmp_path: Path) -> None:
+async def test_a_node_without_the_flags_is_served_until_the_others_connect_by_tls(
+    tmp_path: Path,
+) -> None:
     access = AccessFile(tmp_path)
-    access.write(2)
+    access.write(1)
     certs = make_authority(tmp_path / "certs")
     flags = ("--authority", str(certs), "--access-file", str(access.path))
     cluster = Cluster(tmp_path, extra=flags)
-    old = cluster.nodes[1]
-    new = [node for node in cluster.nodes if node is not old]
-    good = old.arguments
-    old.arguments = good[: -len(flags)]
+    plain = cluster.nodes[1]
+    others = [node for node in cluster.nodes if node is not plain]
+    good = plain.arguments
+    plain.arguments = good[: -len(flags)]
     async with cluster:
         for node in cluster.nodes:
             assert '"revision"' in curl("-X", "PUT", "-d", "1", f"{node.url}/v1/kv/a")
-        # New nodes use TLS with each other, and plaintext only with the old one.
-        for node in new:
+        for node in others:
             assert tls_of(await cluster.status(node))["plain_links"] > 0
-        assert "tls" not in (await cluster.status(old) or {})
-        # Any of them can restart, including the old one.
+        assert "tls" not in (await cluster.status(plain) or {})
         for node in cluster.nodes:
             node.kill()
             node.start()
             await cluster.wait_ready()
             assert curl(f"{node.url}/v1/kv/a") == "1"
-        # With the flag it uses TLS, and no node falls back to plaintext for it.
-        old.kill()
-        old.arguments = good
-        old.start()
+        # At the next step, no node falls back to plain text for it.
+        access.write(2)
+        await reached(cluster, 2, others)
+        for node in cluster.nodes:
+            node.kill()
+        for node in cluster.nodes:
+            node.start()
+        hung_up = f"{plain.peer_port}: the peer disconnected during the TLS handshake"
+        await until(lambda: hung_up in others[0].log.read_text(), 20, what="the reason is logged")
+        plain.kill()
+        plain.arguments = good
+        plain.start()
         await cluster.wait_ready()
 
         async def encrypted() -> bool:
@@ -192,17 +200,17 @@ async def test_nodes_without_the_flag_are_served_until_the_last_step(tmp_path: P
         await until(encrypted, 10, what="all links are encrypted")
         access.write(3)
         await reached(cluster, 3)
-        old.kill()
-        old.arguments = good[: -len(flags)]
-        old.start()
+        plain.kill()
+        plain.arguments = good[: -len(flags)]
+        plain.start()
         refused = 'raftkv_peer_connections_refused_total{reason="tls"}'
 
         async def counted() -> bool:
-            return metric(new[0].url, refused) > 0
+            return metric(others[0].url, refused) > 0
 
         await until(counted, 20, what="plain text is refused and counted")
-        assert curl(f"{old.url}/readyz").startswith("[-]")
-        assert '"revision"' in curl("-X", "PUT", "-d", "1", f"{new[0].url}/v1/kv/a")
+        assert curl(f"{plain.url}/readyz").startswith("[-]")
+        assert '"revision"' in curl("-X", "PUT", "-d", "1", f"{others[0].url}/v1/kv/a")
 
 
 @pytest.mark.long

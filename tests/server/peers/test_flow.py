@@ -21,7 +21,7 @@ class Bottleneck:
 
         def arrive(packet):
             received.extend(packet)
-            if len(received) % RECEIPT_BYTES < len(packet) or not flow.has_receipts:
+            if len(received) % RECEIPT_BYTES < len(packet) or len(received) == 12:
                 flow.on_receipt(len(received))
             if len(received) == 12:  # the opening
                 for start in range(12, len(data), 1_000_000):

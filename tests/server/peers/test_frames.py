@@ -160,14 +160,14 @@ def test_golden_bytes() -> None:
     """Different versions share this encoding: only a trailing field needs no new protocol."""
     head, body = encode(frame(Heartbeat(1, 2, 7, 3, 4, 5, applied=6)))
     assert body.hex() == "94a26331010291980701020703040506"
-    released = bytes.fromhex("94a263310102919707010207030405")
-    assert msgspec.msgpack.decode(released, type=PeerFrame) == frame(Heartbeat(1, 2, 7, 3, 4, 5))
+    shorter = bytes.fromhex("94a263310102919707010207030405")
+    assert msgspec.msgpack.decode(shorter, type=PeerFrame) == frame(Heartbeat(1, 2, 7, 3, 4, 5))
     assert head == header(len(body), google_crc32c.value(body))
     assert PREAMBLE.hex() == "524146544b560200"
     assert b"".join(encode(Welcome())).hex() == "03000000fec2452a9f907d7d920b00"
     assert encode(HELLO)[1].hex() == "9801a263310102000000c2"
     assert encode(Probe(7))[1].hex() == "920207"
-    # As encoded by earlier releases, which ignore the fields that were appended since.
+    # Trailing fields may be missing.
     assert decode_opening(bytes.fromhex("9601a2633101020000")) == HELLO
     assert decode_opening(bytes.fromhex("9501a26331010200")) == HELLO
     assert decode_reply(bytes.fromhex("910b")) == Welcome()

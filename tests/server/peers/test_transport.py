@@ -5,7 +5,6 @@ import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
 from random import Random
 
-import msgspec
 import pytest
 
 from raftkv.node.events import IdAssigned, PeerDown, PeerUp
@@ -22,7 +21,6 @@ from raftkv.server.peers.connection import (
     Refusal,
     RejectReason,
     Welcome,
-    decode_opening,
     decode_reply,
     encode,
     probe,
@@ -385,21 +383,6 @@ async def test_a_link_is_closed_when_its_receipts_stop(start: StartHost) -> None
     await until(lambda: PeerDown(2) in left.node.links(), what="down")
 
 
-async def test_a_peer_that_sends_no_receipts_gets_everything_and_stays_up(
-    start: StartHost, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(transport.Incoming, "_send_receipt", lambda _: None)  # as before 0.4
-    left, right = await start(1), await start(2)
-    await connect(left, right)
-    for _ in range(2 * peer_connection.SILENT_SWEEPS_MAX):
-        left.transport._sweep()
-    entry = Entry(1, 1, EntryType.NORMAL, bytes(1 << 20))
-    frame = PeerFrame("c1", 1, 2, (Append(1, 2, 1, 0, 0, 0, 0, (entry,)),))
-    left.transport.send(Channel.BULK, frame)
-    await until(lambda: right.node.frames() == [frame], what="the frame")
-    assert left.node.links() == [PeerUp(2)]
-
-
 # ---- probes ---------------------------------------------------------------------------------
 
 
@@ -520,30 +503,6 @@ async def test_unconfirmed_connection_is_closed_eventually(
     copy.transport.set_peers("c1", [left.member()])
     await until(lambda: RejectReason.UNCONFIRMED in left.refused, what="cut")
     assert not left.node.frames()
-
-
-async def test_member_that_sends_no_incarnation_is_accepted(
-    start: StartHost,
-) -> None:
-    left, member = await start(1), await start(2)
-    member.transport.incarnation = 0
-    await connect(left, member)
-    await connect(member, left)
-    member.transport.send(Channel.BULK, heartbeat(1, sender=2, receiver=1))
-    await until(lambda: left.node.frames() == [heartbeat(1, sender=2, receiver=1)], what="heard")
-
-
-def test_handshake_is_compatible_with_the_previous_version() -> None:
-    class OldHello(msgspec.Struct, frozen=True, array_like=True, tag=1):
-        cluster_id: str
-        sender: int
-        receiver: int
-        channel: int
-
-    old = OldHello("c1", 1, 2, 0)
-    assert decode_opening(msgspec.msgpack.encode(old)) == Hello("c1", 1, 2, 0, incarnation=0)
-    new = msgspec.msgpack.encode(Hello("c1", 1, 2, 0, incarnation=7))
-    assert msgspec.msgpack.decode(new, type=OldHello) == old
 
 
 @pytest.mark.parametrize(

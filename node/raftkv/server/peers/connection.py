@@ -81,6 +81,8 @@ class ProtocolError(Exception):
 
 
 # ---- handshake ------------------------------------------------------------------------------
+# Members send every field. The defaults let a handshake succeed even with a release that cannot be
+# a member, so that the node can recognize it and tell its administrator what to do.
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -90,7 +92,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag=1):
     sender: NodeId
     receiver: NodeId
     channel: int  # a `Channel`
-    incarnation: int = 0  # see `address_book`; 0 from versions that do not send it
+    incarnation: int = 0  # see `address_book`
     disk_id: NodeId = 0  # the receiver's `Member.disk_id`
     wants_receipts: bool = False
 
@@ -130,7 +132,7 @@ class ProbeReply(msgspec.Struct, frozen=True, array_like=True, tag=13):
     # Whether its configuration contains the sender of the probe; None without a configuration.
     lists_sender: bool | None
     incarnation: int = 0  # as in `Hello`
-    disk_id: NodeId = 0  # `Identity.disk_id`; 0 from versions that cannot take a reserved id
+    disk_id: NodeId = 0  # `Identity.disk_id`
 
 
 Reply = Welcome | Refusal | ProbeReply
@@ -269,25 +271,7 @@ async def open_outgoing(
     if congested_flows is None:
         congested_flows = set()
     create = partial(Outgoing, opening, received, congested_flows)
-    if tls is None or not tls.encrypts:
-        return await _open(peer_url, create, None)
-    try:
-        connection = await _open(peer_url, create, tls.client)
-    except HungUpError:
-        if not tls.may_be_plain(peer_url):
-            raise
-        return await _open(peer_url, create, None)
-    tls.require_tls(peer_url)
-    return connection
-
-
-class HungUpError(ConnectionResetError):
-    """The peer closed the connection during the TLS handshake, without sending an alert."""
-
-
-async def _open(
-    peer_url: str, create: Callable[[], "Outgoing"], tls: ssl.SSLContext | None
-) -> "Outgoing":
+    context = tls.client if tls is not None and tls.encrypts else None
     address = parse_address(peer_url)
     loop = asyncio.get_running_loop()
     connection: Outgoing | None = None
@@ -295,9 +279,12 @@ async def _open(
     try:
         async with asyncio.timeout(OPENING_SECONDS_MAX):
             _, connection = await loop.create_connection(
-                create, sock=sock, ssl=tls, server_hostname=None if tls is None else address.host
+                create,
+                sock=sock,
+                ssl=context,
+                server_hostname=None if context is None else address.host,
             )
-            connection.write((PREAMBLE, *encode(connection.opening)))
+            connection.write((PREAMBLE, *encode(opening)))
             reply = await connection.reply
     except BaseException as error:
         was_connected = connection is not None
@@ -312,8 +299,8 @@ async def _open(
         was_reset = isinstance(error, ConnectionError) and not isinstance(
             error, ConnectionRefusedError
         )
-        if was_reset and not was_connected and tls is not None:
-            raise HungUpError("the peer disconnected during the TLS handshake") from None
+        if was_reset and not was_connected and context is not None:
+            raise ConnectionResetError("the peer disconnected during the TLS handshake") from None
         raise
     if isinstance(reply, Refusal):
         connection.abort()
@@ -407,7 +394,7 @@ class Outgoing(Connection):
     def sweep(self) -> None:
         """Send a keepalive, or close the connection if the receipts have stopped."""
         self._silent_sweeps += 1
-        if self._silent_sweeps > SILENT_SWEEPS_MAX and self._flow.has_receipts:
+        if self._silent_sweeps > SILENT_SWEEPS_MAX:
             self.abort()
         elif not self.queued_bytes():
             self.write((KEEPALIVE_FRAME,))

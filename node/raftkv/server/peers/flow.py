@@ -34,8 +34,6 @@ class Flow:
         which all flows of the node maintain, was empty.
         """
         self.backlog_bytes = 0
-        #: False until the first receipt. Earlier releases send none, and get all data immediately.
-        self.has_receipts = False
         self._write = write
         self._clock = clock
         self._congested_flows = congested_flows
@@ -46,13 +44,10 @@ class Flow:
 
     def send(self, parts: Sequence[Part], size: int) -> None:
         """Write ``parts``, which have ``size`` bytes, as soon as the window allows."""
-        if not self.has_receipts:
-            if not self._sent_bytes:  # the opening, whose receipt shows the round-trip time
-                self._timed_bytes = size
-                self._window.start_timing(size, self._clock(), is_alone=True)
-            self._sent_bytes += size
-            self._write(parts)
-        elif self._backlog or size > self._free_bytes():
+        if not self._sent_bytes:  # the opening, whose receipt shows the round-trip time
+            self._timed_bytes = size
+            self._window.start_timing(size, self._clock(), is_alone=True)
+        if self._backlog or size > self._free_bytes():
             self._backlog.extend(parts)
             self.backlog_bytes += size
             self._send_backlog()
@@ -60,7 +55,6 @@ class Flow:
             self._transmit(parts, size)
 
     def on_receipt(self, received_bytes: int) -> None:
-        self.has_receipts = True
         self._received_bytes = received_bytes
         if 0 < self._timed_bytes <= received_bytes:
             self._timed_bytes = 0

@@ -206,24 +206,18 @@ async def admit_reserved(node: Driver) -> None:
 
 async def publish_client_url(node: Driver, client_url: str) -> None:
     """Put the URL that this process advertises into the member list, unless it is there."""
-    ignored_in_term = None
     while True:
         cluster, own = node.view.cluster(), node.view.identity
         listed = next((each for each in cluster.members if own and each.id == own.member_id), None)
         if listed is not None and node.view.is_caught_up:
             if listed.client_url == client_url:
                 return
-            if cluster.term != ignored_in_term:
-                # The index keeps this from undoing a concurrent change of the peer address.
-                change = UpdateMember(listed.id, listed.peer_url, client_url)
-                deadline = node.deadline(_ADMIT_SECONDS)
-                request = ConfigChangeRequest(
-                    node.next_id(), change, cluster.config_index, deadline
-                )
-                if not isinstance(await node.ask(request), Failure):
-                    _LOG.info("asked the leader to list this member at %s", client_url)
-                    # A leader of an earlier release accepts the request but ignores the URL.
-                    ignored_in_term = cluster.term
+            # The index keeps this from undoing a concurrent change of the peer address.
+            change = UpdateMember(listed.id, listed.peer_url, client_url)
+            deadline = node.deadline(_ADMIT_SECONDS)
+            request = ConfigChangeRequest(node.next_id(), change, cluster.config_index, deadline)
+            if not isinstance(await node.ask(request), Failure):
+                _LOG.info("asked the leader to list this member at %s", client_url)
         await asyncio.sleep(PROBE_INTERVAL_SECONDS)
 
 
@@ -238,8 +232,6 @@ async def _admit(node: Driver, own: Identity, reserved: Unstarted) -> str | None
     has_id = (found.cluster_id, found.member_id) == (own.cluster_id, reserved.id)
     if found.cluster_id is not None and not has_id:
         return f"the node at {address} must be restarted with an empty data directory"
-    if not found.disk_id:
-        return f"the node at {address} must be upgraded, or added again now that it runs"
     member = Member(reserved.id, found.name, address, found.client_url, found.disk_id)
     change = AddLearner(member, reserved.auto_promote)
     request = ConfigChangeRequest(node.next_id(), change, None, node.deadline(_ADMIT_SECONDS))

@@ -236,23 +236,10 @@ class PeerTls:
         #: The certificates in use.
         self.chain: tuple[Validity, ...] = ()
         self.cas: tuple[Validity, ...] = ()
-        self._tls_peers: set[str] = set()
         self._on_failure = on_failure
         self._clock = clock
         self._host = host
         self._loaded: tuple[str, str] | None = None  # chain and key; CAs
-
-    def require_tls(self, peer_url: str) -> None:
-        """Record that this peer supports TLS, so that we never fall back to plain text with it."""
-        self._tls_peers.add(peer_url)
-
-    def may_be_plain(self, peer_url: str) -> bool:
-        """Return whether to retry in plain text after a peer closed a TLS connection.
-
-        This keeps a node of an older version in the cluster while the others move to TLS. It
-        gives an attacker nothing, because this node still accepts plain text itself.
-        """
-        return self.server.mode is TlsMode.OPTIONAL and peer_url not in self._tls_peers
 
     def load(self) -> None:
         """Load the files. On failure, raise OSError or ValueError and change nothing."""
