@@ -5,7 +5,7 @@ import pytest
 from raftkv.kv.engine import StoreError, Table
 from raftkv.kv.records import FORMAT, LEVEL_KEY, OLD_FORMAT
 from raftkv.kv.store import Store
-from raftkv.levels import LATEST_LEVEL, LEVELS
+from raftkv.levels import LATEST_LEVEL, LEVELS, SNAPSHOT_FORMATS
 from tests.kv.memory_engine import MemoryEngineFactory
 from tests.releases import RELEASES
 
@@ -17,10 +17,11 @@ def test_each_released_level_names_its_first_release():
         assert f"{LEVELS[number].first_release}.0" == version
 
 
-def test_each_level_has_a_snapshot_format_that_earlier_releases_refuse():
+def test_each_raised_level_has_a_new_snapshot_format_and_the_old_one_is_read():
     formats = [level.snapshot_format for level in sorted(LEVELS.values())]
-    assert formats[:2] == [OLD_FORMAT, FORMAT]
-    assert formats == sorted(set(formats))
+    assert formats[:2] == [FORMAT, FORMAT]
+    assert formats[1:] == sorted(set(formats))
+    assert OLD_FORMAT in SNAPSHOT_FORMATS
 
 
 def test_a_store_of_a_later_level_is_not_opened():

@@ -65,7 +65,7 @@ class CommandLevel(msgspec.Struct, frozen=True, order=True, dict=True):
 LEVELS: Final = {
     level.number: level
     for level in (
-        CommandLevel(0, first_release="0.1", snapshot_format=3),
+        CommandLevel(0, first_release="0.1", snapshot_format=4),
         CommandLevel(2, first_release="0.2", snapshot_format=4),
         CommandLevel(3, first_release="0.3", snapshot_format=5),
         CommandLevel(4, first_release="0.5", snapshot_format=6),
@@ -75,5 +75,6 @@ LEVELS: Final = {
 FIRST_LEVEL: Final = min(LEVELS.values())
 #: The level of this release.
 LATEST_LEVEL: Final = max(LEVELS.values())
-#: The formats of the snapshots that this release can read. The oldest headers name none.
-SNAPSHOT_FORMATS: Final = frozenset({0, *(level.snapshot_format for level in LEVELS.values())})
+#: The formats of the snapshots that this release can read. The oldest headers name none, and
+#: format 3 is no longer written.
+SNAPSHOT_FORMATS: Final = frozenset({0, 3, *(level.snapshot_format for level in LEVELS.values())})

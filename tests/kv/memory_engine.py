@@ -260,8 +260,7 @@ class MemoryEngine:
         self.check_open()
         self.tables.commit()
 
-    def start_copy(self, *, in_format_3: bool = False) -> EngineCopy:
-        """Ignore ``in_format_3``: no released version reads this engine's copies."""
+    def start_copy(self) -> EngineCopy:
         self.commit()
         return _MemoryCopy(self.tables.encode())
 

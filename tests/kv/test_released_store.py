@@ -1,4 +1,4 @@
-"""This store and the released ones apply the same logs, and install each other's copies."""
+"""This store and the released ones agree on what a log does, and on copies of the result."""
 
 import io
 import os
@@ -13,15 +13,17 @@ from hypothesis import strategies as st
 
 from raftkv.kv.commands import RaiseLevel
 from raftkv.kv.store import Store
+from raftkv.levels import LEVELS
 from raftkv.lmdb_store.environment import LmdbEngineFactory
 from tests.kv.random_logs import apply_entry, random_log
 from tests.kv.support import DETERMINISTIC, all_commands, dump, entry, open_engine, pausing_store
 from tests.process.upgrades.released import check_out
-from tests.releases import each_release_with_etcd
+from tests.releases import LIVE_RELEASES, each_live_release, each_release_with_etcd
 
 pytestmark = pytest.mark.long
 
-# For each log: apply it, take a copy in the middle, then install our copy and apply the rest again.
+# For each log: apply it, and take a copy in the middle. If it gets our copy, it checks the format
+# that a header would name, installs the copy, and applies the rest again.
 RELEASED = """
 import io, os, sys
 import msgspec
@@ -46,16 +48,24 @@ def hashes(store, batches):
 
 factory = LmdbEngineFactory(os.path.abspath("theirs"), os.getcwd())
 results = []
-for first, second, our_copy in msgspec.msgpack.decode(sys.stdin.buffer.read()):
+requests = msgspec.msgpack.decode(sys.stdin.buffer.read())
+for first, second, our_copy, header_format, level in requests:
     store = Store(factory.rebuild("the next log"))
     own = list(hashes(store, first))
     copy, file = call(store.engine, "copy"), io.BytesIO()
     copy.write_to(file)
     copy.close()
     own += hashes(store, second)
-    install = call(factory, "install")
-    install.read_from(io.BytesIO(our_copy), len(our_copy))
-    results.append((own, file.getvalue(), list(hashes(Store(install.finish()), second))))
+    again = None
+    if our_copy is not None:
+        from raftkv.levels import SNAPSHOT_FORMATS
+        assert header_format in SNAPSHOT_FORMATS
+        install = factory.start_install()
+        install.read_from(io.BytesIO(our_copy), len(our_copy))
+        store = Store(install.finish())
+        assert store.command_level.number == level
+        again = list(hashes(store, second))
+    results.append((own, file.getvalue(), again))
 sys.stdout.buffer.write(msgspec.msgpack.encode(results))
 """
 
@@ -83,23 +93,36 @@ def logs_from_strategies(count, level):
 
 @each_release_with_etcd
 def test_hashes_and_copies_agree_with_the_released_store(tmp_path, release):
+    """The copies of a release at level 0 have format 3."""
+    compare(tmp_path, release, release.level)
+
+
+@each_live_release
+def test_a_copy_at_level_0_keeps_that_level_in_the_released_store(tmp_path, release):
+    compare(tmp_path, release, 0)
+
+
+def compare(tmp_path, release, level):
     check_out(release, tmp_path / "released")
-    logs = [random_log(seed, 300, level=release.level) for seed in range(20)]
-    logs += logs_from_strategies(20, release.level)
+    is_live = release in LIVE_RELEASES
+    logs = [random_log(seed, 300, level=level) for seed in range(20)]
+    logs += logs_from_strategies(20, level)
     requests, ours = [], []
     for log in logs:
         first, second = log[: len(log) // 2], log[len(log) // 2 :]
         with open_engine("lmdb") as engine:
             store, file = Store(engine), io.BytesIO()
             expected = hashes(store, first)
-            with closing(engine.start_copy(in_format_3=not release.level)) as copy:
+            with closing(engine.start_copy()) as copy:
                 copy.write_to(file)
             in_the_middle = dump(engine)
             expected += hashes(store, second)
             ours.append((second, expected, in_the_middle, dump(engine)))
         with open_engine("lmdb") as engine:
             assert hashes(pausing_store(engine, chunk_keys=1), log) == expected
-        requests.append(([e.data for e in first], [e.data for e in second], file.getvalue()))
+        batches = [e.data for e in first], [e.data for e in second]
+        our_copy = file.getvalue() if is_live else None
+        requests.append((*batches, our_copy, LEVELS[level].snapshot_format, level))
 
     done = subprocess.run(
         [sys.executable, "-c", RELEASED],
@@ -116,7 +139,7 @@ def test_hashes_and_copies_agree_with_the_released_store(tmp_path, release):
         ours, msgspec.msgpack.decode(done.stdout), strict=True
     ):
         assert theirs == expected
-        assert from_our_copy == expected[-len(second) :]
+        assert from_our_copy == (expected[-len(second) :] if is_live else None)
         install = factory.start_install()
         install.read_from(io.BytesIO(their_copy), len(their_copy))
         engine = install.finish()

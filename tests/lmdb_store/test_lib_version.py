@@ -17,19 +17,17 @@ from raftkv.lmdb_store.engine import LmdbEngine
 
 assert lmdb.version()[0] == 1, "the default has not changed"
 engine = LmdbEngine(sys.argv[1])
-for name, in_format_3 in (("copy", False), ("copy3", True)):
-    with open(f"{sys.argv[1]}/{name}", "wb", buffering=0) as file:
-        engine.start_copy(in_format_3=in_format_3).write_to(file)
+with open(f"{sys.argv[1]}/copy", "wb", buffering=0) as file:
+    engine.start_copy().write_to(file)
 """
 
 
 def test_the_store_and_its_copies_do_not_follow_the_default_version(tmp_path):
     environment = os.environ | {"LMDB_DEFAULT_LIB_VERSION": "1"}
     subprocess.run([sys.executable, "-c", WRITE_FILES, tmp_path], env=environment, check=True)
-    for name in ("copy", "copy3"):
-        path = tmp_path / name
-        path.write_bytes(path.read_bytes()[len(encode_preamble(NAME)) :])
-    for name in ("data.mdb", "copy", "copy3"):
+    copy = tmp_path / "copy"
+    copy.write_bytes(copy.read_bytes()[len(encode_preamble(NAME)) :])
+    for name in ("data.mdb", "copy"):
         with lmdb.open(str(tmp_path / name), subdir=False, readonly=True, lock=False) as env:
             assert env.lib_version()[:2] == (0, 9)
 

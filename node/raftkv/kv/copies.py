@@ -16,9 +16,9 @@ _PREAMBLE: Final = struct.Struct(">8s8sI4x")  # magic, name of the engine, `reco
 PREAMBLE_BYTES: Final = _PREAMBLE.size
 
 
-def encode_preamble(engine_name: str, record_format: int = FORMAT) -> bytes:
+def encode_preamble(engine_name: str) -> bytes:
     """Return the preamble for an engine, whose name is up to 8 ASCII characters."""
-    return _PREAMBLE.pack(_MAGIC, engine_name.encode().ljust(8), record_format)
+    return _PREAMBLE.pack(_MAGIC, engine_name.encode().ljust(8), FORMAT)
 
 
 def read_preamble(file: BinaryIO, size: int, engine_name: str) -> tuple[int, int]:

@@ -163,11 +163,10 @@ class Engine(Protocol):
     def read(self) -> AbstractContextManager[EngineReader]:
         """Open a view of everything written. It must not outlive one slice."""
 
-    def start_copy(self, *, in_format_3: bool = False) -> EngineCopy:
+    def start_copy(self) -> EngineCopy:
         """Commit and pin the state, to be copied while writes continue.
 
-        The caller must limit the number of open copies. ``in_format_3`` makes the copy readable by
-        release 0.1, and requires a store below command level 2.
+        The caller must limit the number of open copies.
         """
 
     def size_bytes(self) -> int:

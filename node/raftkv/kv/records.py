@@ -15,7 +15,7 @@ import msgspec
 from raftkv.kv.outcomes import Item
 
 FORMAT: Final = 4
-#: The format of release 0.1 (`raftkv.lmdb_store.compat.format3`).
+#: An earlier format, which is only read (`raftkv.lmdb_store.compat.format3`).
 OLD_FORMAT: Final = 3
 
 META_KEY: Final = b"state"

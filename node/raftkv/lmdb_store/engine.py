@@ -30,8 +30,6 @@ from raftkv.kv.engine import (
     EngineReader,
     EngineWriter,
 )
-from raftkv.kv.records import FORMAT, OLD_FORMAT
-from raftkv.lmdb_store.compat.format3 import downgraded
 from raftkv.lmdb_store.pages import LIB_VERSION, verify_copy
 from raftkv.lmdb_store.tables import DATABASES, LmdbTables
 
@@ -54,12 +52,10 @@ CommitGuard = Callable[[int], AbstractContextManager[object]]
 class _LmdbCopy:
     """An `EngineCopy`: a separate read transaction, copied page by page without free pages."""
 
-    def __init__(self, engine: "LmdbEngine", *, in_format_3: bool) -> None:
+    def __init__(self, engine: "LmdbEngine") -> None:
         self._engine = engine
         self._env = engine.env
         self._txn: lmdb.Transaction | None = engine.env.begin()
-        self._tables = LmdbTables(self._txn, engine.databases)
-        self._in_format_3 = in_format_3
         self._record_count = sum(self._txn.stat(each)["entries"] for each in engine.databases)
         self._is_writing = False
 
@@ -67,12 +63,8 @@ class _LmdbCopy:
         assert self._txn is not None, "the copy is closed"
         self._is_writing = True
         try:
-            file.write(encode_preamble(NAME, OLD_FORMAT if self._in_format_3 else FORMAT))
-            if self._in_format_3:
-                with downgraded(self._tables, self._engine.path, self._engine.map_bytes) as env:
-                    _copy(env, None, file)
-            else:
-                _copy(self._env, self._txn, file)
+            file.write(encode_preamble(NAME))
+            _copy(self._env, self._txn, file)
         except lmdb.Error as error:
             # LMDB's own error codes are negative, and errno values are positive.
             code = getattr(error, "code", 0)
@@ -83,8 +75,7 @@ class _LmdbCopy:
             self._is_writing = False
 
     def verify(self, size_bytes: int) -> CopyReads:
-        if not self._in_format_3:  # the conversion has read every record
-            yield from verify_copy(size_bytes, self._engine.page_bytes, self._record_count)
+        return verify_copy(size_bytes, self._engine.page_bytes, self._record_count)
 
     def close(self) -> None:
         assert not self._is_writing, "closed during write_to"
@@ -95,7 +86,7 @@ class _LmdbCopy:
         self._engine.end_copy(self)
 
 
-def _copy(env: lmdb.Environment, txn: lmdb.Transaction | None, file: BinaryIO) -> None:
+def _copy(env: lmdb.Environment, txn: lmdb.Transaction, file: BinaryIO) -> None:
     try:
         descriptor = file.fileno()
     except io.UnsupportedOperation:
@@ -281,11 +272,11 @@ class LmdbEngine:
             message += f" (No space left on device: {free_bytes} bytes are free for {path})"
         return _converted(error, message)
 
-    def start_copy(self, *, in_format_3: bool = False) -> EngineCopy:
+    def start_copy(self) -> EngineCopy:
         self._check_open()
         self.commit()
         try:
-            copy = _LmdbCopy(self, in_format_3=in_format_3)
+            copy = _LmdbCopy(self)
         except lmdb.Error as error:
             raise EngineError(f"LMDB: {error}") from error
         self._copies.add(copy)

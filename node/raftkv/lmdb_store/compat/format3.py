@@ -1,16 +1,13 @@
-"""Conversion between the current record format and format 3, which release 0.1 uses.
+"""Reads snapshots in record format 3, which releases up to 1.0 write at command level 0.
 
 Format 3 has no checksums and no long keys. In place of REPLACED and DELETED, its dup-sorted
 database ``hist`` maps each key to the REV keys of its superseded records and its tombstones. All
-other records are the same. A store below command level 2 holds nothing that format 3 cannot.
+other records are the same.
 
-Only snapshots are converted. Both directions stream, and may run in any thread.
+The conversion streams, and may run in any thread.
 """
 
-import os
-import tempfile
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
 from itertools import chain, groupby, pairwise
 from operator import itemgetter
 from typing import Any, Final, TypeAlias
@@ -18,7 +15,7 @@ from typing import Any, Final, TypeAlias
 import lmdb
 
 from raftkv.kv import records
-from raftkv.kv.engine import Engine, EngineError, EngineReader, Pair, Table
+from raftkv.kv.engine import Engine, EngineError, Pair, Table
 from raftkv.lmdb_store.pages import LIB_VERSION
 
 _Handle: TypeAlias = Any  # of LMDB, whose type hints allow for buffers that are not used here
@@ -76,51 +73,6 @@ def _upgrade(
                 with engine.write() as writer:
                     superseded = records.current_of_record(at, record)
                     writer.put(table, records.history_key(key, next_at), superseded)
-
-
-@contextmanager
-def downgraded(reader: EngineReader, directory: str, map_bytes: int) -> Iterator[lmdb.Environment]:
-    """Build a temporary format 3 environment in ``directory``, with the content of ``reader``."""
-    descriptor, path = tempfile.mkstemp(dir=directory)
-    with ExitStack() as stack:
-        # py-lmdb refuses to open an inode twice, and unregisters one only after closing it. Until
-        # then, this descriptor keeps another thread's new file from getting the same number.
-        stack.callback(os.close, descriptor)
-        try:
-            env = lmdb.open(
-                path,
-                map_size=map_bytes,
-                subdir=False,
-                lock=False,
-                sync=False,
-                max_dbs=_DATABASE_COUNT,
-                lib_version=LIB_VERSION,
-            )
-            stack.enter_context(env)
-        finally:
-            os.unlink(path)  # noqa: PTH108 - so that a crash leaves nothing behind
-        try:
-            for table in _SAME_TABLES:
-                _fill(env, env.open_db(_name(table)), reader.scan(table, b"", None), append=True)
-            _fill(env, env.open_db(_HISTORY, dupsort=True), _history(reader), append=False)
-        except lmdb.Error as error:
-            raise EngineError(f"LMDB: {error}") from error
-        yield env
-
-
-def _history(reader: EngineReader) -> Iterator[Pair]:
-    for table in (Table.REPLACED, Table.DELETED):
-        for entry, superseded in reader.scan(table, b"", None):
-            key, at = records.split_history_key(entry)
-            yield key, records.current_rev_key(superseded)
-            if table is Table.DELETED:
-                yield key, at
-
-
-def _fill(env: lmdb.Environment, database: _Handle, pairs: Iterator[Pair], *, append: bool) -> None:
-    for batch in _batches(pairs):
-        with env.begin(write=True) as txn:
-            txn.cursor(database).putmulti(batch, append=append)
 
 
 def _batches(pairs: Iterator[Pair]) -> Iterator[list[Pair]]:

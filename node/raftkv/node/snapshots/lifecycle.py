@@ -19,9 +19,8 @@ log on disk is kept longer for it, as long as the volume has space.
 from collections.abc import Callable
 from typing import Final
 
-from raftkv.kv.engine import CopyReads, DamagedError, Engine
+from raftkv.kv.engine import CopyReads, Engine
 from raftkv.kv.environment import EngineFactory
-from raftkv.kv.records import OLD_FORMAT
 from raftkv.kv.store import Store
 from raftkv.levels import SNAPSHOT_FORMATS
 from raftkv.node.events import (
@@ -215,8 +214,6 @@ class Snapshots:
         term = raft.term_of(store.applied_index)
         assert term is not None, "the log reaches back to what is applied"
         config_index, conf = raft.log.conf_at(store.applied_index)
-        # Until all members are upgraded, any of them may need this snapshot.
-        in_format_3 = store.command_level.snapshot_format == OLD_FORMAT
         meta = SnapshotMeta(
             cluster_id=core.identity.cluster_id or "",
             last=EntryId(term, store.applied_index),
@@ -229,7 +226,7 @@ class Snapshots:
         )
         self.is_creating = self.is_copying = True
         requests = self._take_requests()
-        copy = store.engine.start_copy(in_format_3=in_format_3)
+        copy = store.engine.start_copy()
 
         def allocated() -> None:
             self.allocated_bytes = meta.state_bytes
@@ -263,7 +260,6 @@ class Snapshots:
 
         def refused(refusal: Refusal) -> None:
             copy.close()
-            _raise_if_damaged(refusal)
             self.is_creating, self.is_copying, self.allocated_bytes = False, False, 0
             self._not_before = self._clock() + RETRY_SECONDS
             self.last_refusal = str(refusal)
@@ -274,11 +270,9 @@ class Snapshots:
                 else:
                     self._respond(request.id, failure)
 
-        # The conversion to format 3 builds a temporary store.
-        keep_free_bytes = self.keep_free_bytes + (meta.state_bytes if in_format_3 else 0)
         self._disk.start(
             write_snapshot(
-                meta, copy, keep_free_bytes=keep_free_bytes, allocated=allocated, copied=copied
+                meta, copy, keep_free_bytes=self.keep_free_bytes, allocated=allocated, copied=copied
             ),
             written,
             refused=refused,
@@ -529,15 +523,6 @@ def _is_any_catching_up(raft: RawNode) -> bool:
         for peer, each in raft.progress.items()
         if peer != raft.id and each.next <= raft.commit_index
     )
-
-
-def _raise_if_damaged(refusal: Refusal) -> None:
-    """Raise the `DamagedError` behind a refusal, if any. Writing format 3 reads every record."""
-    cause = refusal.__cause__
-    while cause is not None:
-        if isinstance(cause, DamagedError):
-            raise DamagedError(str(cause)) from refusal
-        cause = cause.__cause__
 
 
 def _taken(info: SnapshotInfo) -> SnapshotTaken:
