@@ -1,20 +1,12 @@
 """Helpers for Kubernetes objects in their JSON form."""
 
-import re
 from datetime import UTC, datetime
 from decimal import Decimal
 from typing import Any, NamedTuple
 
-JsonObject = dict[str, Any]
+from kubernetes.utils import parse_quantity
 
-_QUANTITY = re.compile(r"([+-]?[0-9.]+(?:[eE][+-]?[0-9]+)?)([KMGTPE]i|[numkMGTPE])?")
-_FACTORS = {
-    "n": Decimal("1e-9"),
-    "u": Decimal("1e-6"),
-    "m": Decimal("1e-3"),
-    **{unit: Decimal(1000) ** power for power, unit in enumerate("kMGTPE", start=1)},
-    **{f"{unit}i": Decimal(1024) ** power for power, unit in enumerate("KMGTPE", start=1)},
-}
+JsonObject = dict[str, Any]
 
 
 class ResourceKind(NamedTuple):
@@ -65,11 +57,11 @@ def is_controlled_by(item: JsonObject, uid: str) -> bool:
 
 def quantity(text: str) -> Decimal | None:
     """Parse a Kubernetes quantity. Return None if it is invalid."""
-    matched = _QUANTITY.fullmatch(text)
-    if matched is None:
+    try:
+        amount: Decimal = parse_quantity(text)
+    except ValueError:
         return None
-    number, unit = matched.groups()
-    return Decimal(number) * _FACTORS.get(unit, Decimal(1))
+    return amount if amount.is_finite() else None
 
 
 def seconds_of(time: str) -> float:

@@ -101,6 +101,8 @@ def test_field_that_left_the_spec_is_noticed_by_the_applied_hash() -> None:
         ("1e3", Decimal(1000)),
         ("1E", Decimal(10**18)),
         ("x", None),
+        ("1.2.3", None),
+        ("NaN", None),
         ("", None),
     ],
 )
