@@ -61,8 +61,8 @@ topologySpreadConstraints: []
 priorityClassName: ""
 podAnnotations: {}
 # Additional environment variables: [{name: HTTPS_PROXY, value: ...}, {name: NO_PROXY, value: 10.96.0.0/12}]
-# The proxy variables work as for kubectl. A pod reaches the API server by its IP address, so NO_PROXY needs that
-# address or the Service range to exempt it. Calls to RaftKV nodes never use a proxy.
+# A pod reaches the API server by its IP address, so NO_PROXY needs that address or the Service range to exempt it.
+# Calls to RaftKV nodes never use a proxy.
 env: []
 
 serviceAccount:

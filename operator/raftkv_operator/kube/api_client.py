@@ -8,7 +8,8 @@ import asyncio
 import logging
 import os
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from typing import Final
 
 import aiohttp
@@ -17,9 +18,10 @@ from aiohttp.client_middlewares import ClientHandlerType
 from kubernetes.aio import config
 from kubernetes.aio.client import Configuration
 from kubernetes.aio.client.rest import RESTClientObject
+from kubernetes.client.rest import should_bypass_proxies
+from yarl import URL
 
 from raftkv_operator import __version__
-from raftkv_operator.kube.proxy import proxy_for
 from raftkv_operator.model.errors import KubeError, describe_error
 
 logger = logging.getLogger(__name__)
@@ -130,6 +132,23 @@ class ApiClient:
                 return False
             self._renewals += 1
             return True
+
+
+def proxy_for(server: str, environment: Mapping[str, str]) -> str | None:
+    """Return the proxy's URL, or None to connect directly. Raise KubeError if it is unusable."""
+    name = f"{URL(server).scheme.upper()}_PROXY"
+    proxy, exempt = (
+        environment.get(each) or environment.get(each.lower(), "") for each in (name, "NO_PROXY")
+    )
+    # aiohttp's own rules lack CIDR ranges, which is how clusters exempt the Service network.
+    if not proxy or should_bypass_proxies(server, exempt):
+        return None
+    with suppress(ValueError):
+        url = URL(proxy if "://" in proxy else f"http://{proxy}")
+        if url.scheme in ("http", "https") and url.host:
+            return str(url)
+    # The value is not shown, because it may contain a password.
+    raise KubeError(f"{name} must be an http:// or https:// URL, or HOST:PORT")
 
 
 async def _report_proxy_refusal(
