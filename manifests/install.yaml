@@ -1,5 +1,5 @@
 # charts/raftkv-operator with its default values, rendered by `make manifests`.
-# Digest of the chart's sources: b54a07e01f081dd7984b8e6820cf04ac8fbeb98ad1d6efb01f9e3e634c166f13
+# Digest of the chart's sources: ec8e6b671c2ec838e4534ed462ed0a8ba3893cc0f85d25f58fdbc7fc7c361a6f
 ---
 apiVersion: v1
 kind: Namespace

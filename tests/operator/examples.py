@@ -110,7 +110,7 @@ def node(
         role="leader" if leader == ordinal else "follower",
         term=7,
         leader=None if leader is None else member_id(leader),
-        version="0.1.0",
+        version="1.0.0",
     )
 
 

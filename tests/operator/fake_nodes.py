@@ -145,7 +145,7 @@ class FakeNodes:
             role="leader" if leader == volume.member_id else "follower",
             term=1 if cluster is None else cluster.term,
             leader=leader,
-            version="0.1.0",
+            version="1.0.0",
             removed=volume.is_removed,
             seconds_since_leader=self.leaderless_seconds if leader is None else 0.0,
             last_log_index=self.log_ends.get(pod, 0),

@@ -9,7 +9,7 @@ import json
 from itertools import permutations
 
 from raftkv_operator.model import names
-from raftkv_operator.model.errors import NodeError, NodeRefusedError, NodeWithoutTlsError
+from raftkv_operator.model.errors import NodeError, NodeRefusedError
 from raftkv_operator.model.objects import JsonObject
 from raftkv_operator.model.observed import NodeTls
 from raftkv_operator.model.status import CaRecord
@@ -24,7 +24,7 @@ class Process:
 
     def __init__(self, pod: JsonObject, issuer: str | None) -> None:
         self.uid = pod["metadata"]["uid"]
-        self.issuer = issuer  # fingerprint; None without a CA or with an old image
+        self.issuer = issuer  # fingerprint; None without a CA
         self.access: JsonObject = {}
         self.access_sha256: str | None = None
         self.prompted: str | None = None  # the pod annotation at the last update of the file
@@ -52,11 +52,9 @@ class FakeTls:
 
     def __init__(self, kubernetes: FakeKubernetes) -> None:
         self._kubernetes = kubernetes
-        self.old_images: set[str] = set()  # images without TLS support
         self.deaf: set[str] = set()  # pods whose access file is not updated
         self.plain_clients = 0
         self.is_lazy = False  # kubelets update the access file only when a pod changes
-        self.reports_digest = True
         self.has_users = False  # `auth enable` was run
         self._processes: dict[str, Process] = {}
         self._away: set[str] = set()
@@ -112,7 +110,7 @@ class FakeTls:
     def _issuer(self, pod: JsonObject) -> str | None:
         container = pod["spec"]["containers"][0]
         env = {item["name"]: item.get("value") for item in container["env"]}
-        if "RAFTKV_AUTHORITY" not in env or container["image"] in self.old_images:
+        if "RAFTKV_AUTHORITY" not in env:
             return None
         (volume,) = [item for item in pod["spec"]["volumes"] if item["name"] == "authority"]
         secret = self._kubernetes.get("secrets", volume["secret"]["secretName"])
@@ -126,8 +124,7 @@ class FakeTls:
         prompted = pod["metadata"].get("annotations", {}).get(names.ANNOTATION_ACCESS_HASH)
         is_due = not is_deaf and (not self.is_lazy or prompted != process.prompted)
         volumes = [item for item in pod["spec"].get("volumes", ()) if item["name"] == "access"]
-        is_old = pod["spec"]["containers"][0]["image"] in self.old_images
-        if is_old or not volumes or not (is_new or is_due):
+        if not volumes or not (is_new or is_due):
             return
         source = volumes[0]["projected"]["sources"][0] if "projected" in volumes[0] else volumes[0]
         config_map = self._kubernetes.get("configmaps", source["configMap"]["name"])
@@ -152,7 +149,7 @@ class FakeTls:
                 not is_tls for pair, is_tls in self._links.items() if process.uid in pair
             ),
             plain_clients=self.plain_clients,
-            access_sha256=process.access_sha256 if self.reports_digest else None,
+            access_sha256=process.access_sha256,
         )
 
     def accept(self, pod: str, channel: Channel | None) -> None:
@@ -164,7 +161,7 @@ class FakeTls:
             channel = None
         if process is None or process.issuer is None:
             if channel is not None:
-                raise NodeWithoutTlsError("answered without TLS")
+                raise NodeError("answered without TLS")
             return
         if channel is None:
             if process.step == 3:

@@ -45,7 +45,7 @@ def failure_of(spec: JsonObject) -> JsonObject | None:
     if container["image"] == "missing" or (container["image"] == "private" and not has_secret):
         return {"state": {"waiting": {"reason": "ImagePullBackOff"}}}
     if container["image"] == "older":
-        return _crashing(exitCode=1, message="a log line\nDataTooNew: level 4 is not supported\n")
+        return _crashing(exitCode=1, message="a log line\nDataTooNew: level 5 is not supported\n")
     if container["resources"].get("limits", {}).get("memory") == "24Mi":
         return _crashing(exitCode=137, reason="OOMKilled")
     if {"name": "RAFTKV_MAX_WATCHERS", "value": "13"} in container["env"]:

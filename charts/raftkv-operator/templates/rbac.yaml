@@ -1,5 +1,5 @@
 {{- $fullname := include "raftkv-operator.fullname" . }}
-# Leader election: this release's Lease, and the common one that older operators use.
+# Leader election: this release's Lease, and the common one that operators without a release name use.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:

@@ -22,12 +22,7 @@ from raftkv_operator.kube.rest import Kube
 from raftkv_operator.kube.watch import Caches
 from raftkv_operator.model import names, pod_status
 from raftkv_operator.model.cluster import Cluster
-from raftkv_operator.model.errors import (
-    NodeError,
-    NodeRefusedError,
-    NodeWithoutTlsError,
-    NotFoundError,
-)
+from raftkv_operator.model.errors import NodeError, NodeRefusedError, NotFoundError
 from raftkv_operator.model.objects import (
     JsonObject,
     ObjectKey,
@@ -140,7 +135,7 @@ async def observe(
                 lost_seconds=loss_clock.lost_seconds(pod, known.is_lost, now.timestamp()),
                 awaits_machine=await pod_failures.awaits_machine(pod, claim, now),
                 facts=known,
-                error=response if isinstance(response, NodeError) else None,
+                rejection=str(response) if isinstance(response, NodeRefusedError) else None,
                 now=now,
             )
         )
@@ -363,16 +358,14 @@ async def _refused(
     return await pod_failures.of_missing(stateful_set, missing, now)
 
 
-async def _read_status(nodes: Nodes, pod: JsonObject) -> NodeStatus | NodeError | None:
-    """Query a node's status. Return an error that the user must fix, or None for other failures."""
+async def _read_status(nodes: Nodes, pod: JsonObject) -> NodeStatus | NodeRefusedError | None:
+    """Query a node's status. Return a rejection of our credentials, or None for other failures."""
     ip = pod.get("status", {}).get("podIP")
     if ip is None:
         return None
     name = pod["metadata"]["name"]
     try:
         status = await nodes.status(ip)
-    except NodeWithoutTlsError as error:
-        return error
     except NodeError as error:
         logger.debug("%s at %s: %s", name, ip, error)
         return error if isinstance(error, NodeRefusedError) and error.status in (401, 403) else None
@@ -426,7 +419,7 @@ def _pod_view(
     lost_seconds: float,
     awaits_machine: bool,
     facts: MachineFacts,
-    error: NodeError | None,
+    rejection: str | None,
     now: datetime,
 ) -> PodView:
     metadata = pod["metadata"]
@@ -446,8 +439,7 @@ def _pod_view(
         machine=pod.get("spec", {}).get("nodeName"),
         restarted_at=annotations_of(pod).get(names.ANNOTATION_RESTARTED_AT),
         down_reason=down_reason,
-        is_plain=isinstance(error, NodeWithoutTlsError),
-        rejection=str(error) if isinstance(error, NodeRefusedError) else None,
+        rejection=rejection,
         access_hash=annotations_of(pod).get(names.ANNOTATION_ACCESS_HASH),
         is_stuck=is_stuck(pod, now.timestamp()),
         is_stuck_terminating=pod_status.is_stuck_terminating(pod, now.timestamp()),

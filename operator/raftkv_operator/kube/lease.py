@@ -227,8 +227,8 @@ def leases_of(
 ) -> Leases:
     """Return the Leases that an operator must hold.
 
-    Each release has its own Lease. Older operators, and those without a release name, use one
-    common Lease. Per-release operators hold that one jointly, which keeps the others inactive.
+    Each release has its own Lease. Operators without a release name use one common Lease.
+    Per-release operators hold that one jointly, which keeps the others inactive.
     """
     common = partial(Lease, kube, namespace=namespace, monotonic=monotonic)
     if release is None:

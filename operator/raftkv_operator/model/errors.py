@@ -45,10 +45,6 @@ class NodeError(OperatorError):
     """A node is unreachable or sent an invalid response."""
 
 
-class NodeWithoutTlsError(NodeError):
-    """A node responded to a TLS handshake in plain HTTP, because its image is too old."""
-
-
 class NodeRefusedError(NodeError):
     """A node responded with an error status."""
 

@@ -32,7 +32,7 @@ class NodeTls(Struct, frozen=True, kw_only=True):
     issued_by: str = ""  # fingerprint of the CA that issued its certificate
     plain_links: int = 0  # open peer connections without TLS
     plain_clients: int = 0  # seen in the last 10 minutes
-    access_sha256: str | None = None  # identifies the loaded access file; older images omit it
+    access_sha256: str | None = None  # identifies the loaded access file
 
 
 class NodeCertificate(Struct, frozen=True, kw_only=True):
@@ -89,16 +89,15 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     last_log_index: int = 0
     known_commit_index: int = 0  # may be beyond the end of its own log
     revision: int = 0
-    tls: NodeTls | None = None  # None if the node has no CA or its image predates TLS
+    tls: NodeTls | None = None  # None if the node has no CA
     certificates: tuple[NodeCertificate, ...] = ()
-    warnings: tuple[str, ...] = ()
-    problems: tuple[NodeProblem, ...] | None = None  # older images report only `warnings`
+    problems: tuple[NodeProblem, ...] = ()
     upgrade: NodeUpgrade | None = None
 
     @property
     def errors(self) -> list[NodeProblem]:
         """The node's own errors. A lost quorum is not one: only all members together explain it."""
-        errors = (item for item in self.problems or () if item.severity == "error")
+        errors = (item for item in self.problems if item.severity == "error")
         return [item for item in errors if item.code != "QuorumLost"]
 
     @property
@@ -120,8 +119,8 @@ class NodeMember(Struct, frozen=True, kw_only=True):
     lag_entries: int | None = None
     match_index: int | None = None  # 0 if the member has never responded to this leader
     last_contact_seconds: float | None = None
-    problem: str = ""  # why it is unhealthy, or is not promoted; older images omit it
-    has_space: bool = True  # writes need a majority that has; older images omit it
+    problem: str = ""  # why it is unhealthy, or is not promoted
+    has_space: bool = True  # writes need a majority that has
 
 
 class NodeCluster(Struct, frozen=True, kw_only=True):
@@ -137,7 +136,7 @@ class NodeCluster(Struct, frozen=True, kw_only=True):
     removed: tuple[str, ...] = ()  # IDs of removed members
 
     def is_healthy(self, member: NodeMember) -> bool:
-        """Return the leader's verdict. To older images, every member in contact is healthy."""
+        """Return the leader's verdict."""
         return bool(member.healthy) or (member.id == self.leader and not member.problem)
 
     def takes_writes(self, member: NodeMember) -> bool:
@@ -177,7 +176,6 @@ class PodView(Struct, frozen=True, kw_only=True):
     machine: str | None = None
     restarted_at: str | None = None  # the annotation of `kubectl rollout restart`
     down_reason: str | None  # why the pod is not running, as reported by Kubernetes
-    is_plain: bool = False  # the node responded to a TLS request in plain text
     rejection: str | None = None  # why its node rejects the operator's credentials
     access_hash: str | None = None  # see `names.ANNOTATION_ACCESS_HASH`
     is_stuck: bool = False  # the pod has been failing to start for a while
@@ -281,8 +279,6 @@ class Observed(Struct, frozen=True, kw_only=True):
             return self.refused.get(name, "no pod yet")
         if pod.is_deleting:
             return "terminating"
-        if pod.is_plain:
-            return "responds without TLS: its image is too old for spec.tls"
         if pod.rejection is not None:
             return "rejects the operator's credentials"
         if pod.node is None:

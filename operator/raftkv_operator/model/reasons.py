@@ -83,7 +83,6 @@ class Reason(StrEnum):
     REQUIRED = "Required"
     PLAIN_TEXT = "PlainText"
     CHANGING = "Changing"
-    IMAGE_TOO_OLD = "ImageTooOld"
 
     # CertificateExpiring
     EXPIRES_SOON = "ExpiresSoon"
@@ -92,7 +91,6 @@ class Reason(StrEnum):
 
     # NodeWarning; its other reasons are the nodes' problem codes
     NO_WARNINGS = "NoWarnings"
-    UNCLASSIFIED = "Unclassified"
 
     # SharedMachine
     SINGLE_POINT_OF_FAILURE = "SinglePointOfFailure"

@@ -12,21 +12,13 @@ import aiohttp
 import msgspec
 
 from raftkv_operator.model import names
-from raftkv_operator.model.errors import (
-    NodeError,
-    NodeRefusedError,
-    NodeWithoutTlsError,
-    describe_error,
-)
+from raftkv_operator.model.errors import NodeError, NodeRefusedError, describe_error
 from raftkv_operator.model.objects import JsonObject
 from raftkv_operator.model.observed import NodeCluster, NodeStatus
 
 CALL_TIMEOUT_SECONDS = 2.0
 # A change returns once it is committed. The node's own deadline is 5 s.
 CHANGE_TIMEOUT_SECONDS = 8.0
-
-# OpenSSL's error reasons for a response that is not TLS.
-_NOT_TLS_REASONS = frozenset({"WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE"})
 
 _Response = TypeVar("_Response")
 
@@ -223,8 +215,6 @@ class HttpNodes:
             ) as response:
                 content = await response.read()
         except aiohttp.ClientConnectorError as error:
-            if getattr(error.os_error, "reason", "") in _NOT_TLS_REASONS:
-                raise NodeWithoutTlsError(f"{method} {path}: responded without TLS") from error
             # aiohttp's own message contains object addresses.
             raise NodeError(f"{method} {path}: {describe_error(error.os_error)}") from error
         except (aiohttp.ClientError, TimeoutError, OSError) as error:

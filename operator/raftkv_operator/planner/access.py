@@ -13,7 +13,7 @@ from raftkv_operator.planner.actions import RefreshPod
 from raftkv_operator.planner.step import Fault
 from raftkv_operator.resources import access_config_map
 
-# Assumed for a node that does not report its file: the kubelet's sync period plus its cache.
+# Assumed for a node that does not respond: the kubelet's sync period plus its cache.
 _PROPAGATION_SECONDS = 120.0
 
 
@@ -29,8 +29,6 @@ def not_enforced(cluster: Cluster, observed: Observed) -> str | None:
 
 def _rejection(node: NodeStatus) -> str | None:
     """Return why the node cannot use its access file."""
-    if node.problems is None:
-        return next((item for item in node.warnings if item.startswith("access: ")), None)
     return next((item.message for item in node.problems if item.code == "AccessFileRejected"), None)
 
 
@@ -82,9 +80,7 @@ def _stale_pods(cluster: Cluster, observed: Observed) -> list[PodView]:
         if pod.node is None:  # the node may serve clients even if the operator cannot reach it
             return pod.is_ready and age < _PROPAGATION_SECONDS
         if pod.node.tls is None:
-            return False  # the pod gets the file when it restarts, or is reported as too old
-        if pod.node.tls.access_sha256 is None:
-            return age < _PROPAGATION_SECONDS
+            return False  # the pod gets the file when it restarts
         return pod.node.tls.access_sha256 != digest
 
     return [pod for pod in observed.pods if not pod.is_deleting and is_stale(pod)]

@@ -42,8 +42,6 @@ from raftkv_operator.resources.stateful_set import (
 
 # One exit pauses an update. This many are a crash loop, even if the pod is ready in between.
 _CRASH_LOOP_EXITS = 3
-# What this release, and the earlier ones, say when they exit on data that is too new.
-_DATA_TOO_NEW = ("DataTooNew", "-or-later.do-not-remove")
 # Why a pod is missing if Kubernetes has not objected to it: a controller or a webhook is away.
 _NO_OBJECTION = re.compile(
     r"was not created|failed calling webhook|internal error|timeout", re.IGNORECASE
@@ -247,7 +245,7 @@ def _describe_failure(pod: PodView) -> str:
     if _is_crashing(pod):
         return f"{pod.name} keeps restarting: {pod.recent_exit}"
     why = why_failed(pod)
-    if any(text in why for text in _DATA_TOO_NEW):
+    if "DataTooNew" in why:
         why += "; spec.image is too old for the data: a finalized upgrade cannot be rolled back"
     return f"{pod.name} does not start: {why}"
 

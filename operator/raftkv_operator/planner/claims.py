@@ -16,7 +16,7 @@ def is_own_request(claim: JsonObject) -> bool:
     """Return whether the operator set the claim's size, and not an administrator or a resizer."""
     if (recorded := annotations_of(claim).get(names.ANNOTATION_REQUESTED)) is not None:
         return quantity(recorded) == quantity(request_of(claim))
-    return any(  # older operators wrote no annotation
+    return any(  # claims outlive upgrades, and may lack the annotation
         item["manager"] == names.FIELD_MANAGER
         and "f:resources" in item.get("fieldsV1", {}).get("f:spec", {})
         for item in claim["metadata"].get("managedFields") or ()
@@ -40,7 +40,7 @@ def created_for(item: JsonObject) -> tuple[Decimal | None, str | None]:
     They are read from an annotation, because a webhook or the default class may alter the spec.
     """
     size, _, storage_class = annotations_of(item).get(names.ANNOTATION_STORAGE, "").partition(" ")
-    if not size:  # created by an older operator
+    if not size:  # claims and their templates outlive upgrades, and may lack it
         return quantity(request_of(item)), class_of(item)
     return quantity(size), storage_class or None
 

@@ -33,7 +33,6 @@ from raftkv_operator.model.status import CaRecord, TlsStatus
 from raftkv_operator.planner.actions import Action, CreateCa, RecordTls
 from raftkv_operator.planner.led_cluster import LedCluster
 from raftkv_operator.planner.step import Operation, Step, StepName, acting, waiting
-from raftkv_operator.resources.stateful_set import template_hash
 
 PLAIN, BOTH, CONNECT_BY_TLS, TLS_ONLY = range(4)
 
@@ -69,19 +68,6 @@ def trusted(tls: TlsStatus) -> list[CaRecord]:
 def fingerprint(ca: CaRecord) -> str:
     """Return the CA's SHA-256 fingerprint, as nodes report it."""
     return hashlib.sha256(ssl.PEM_cert_to_DER_cert(ca.certificate)).hexdigest()
-
-
-def too_old(cluster: Cluster, observed: Observed) -> list[str]:
-    """Return the pods that have a CA mounted but run an image without TLS support."""
-    if cluster.tls is None:
-        return []
-    current = template_hash(cluster)
-    return [
-        pod.name
-        for pod in observed.pods
-        if pod.is_plain
-        or (pod.template_hash == current and pod.node is not None and pod.node.tls is None)
-    ]
 
 
 def plain_clients(observed: Observed) -> int | None:
@@ -121,12 +107,6 @@ def _initialize(cluster: Cluster, observed: Observed, ca: CreateCa | None) -> tu
     tls = cluster.status.tls
     if tls is None and any(pod.node is not None and pod.node.cluster_id for pod in observed.pods):
         return ()  # an existing cluster is adopted first, then migrated
-    current = template_hash(cluster)
-    is_too_old = any(pod.is_plain and pod.template_hash == current for pod in observed.pods)
-    if is_too_old and tls is not None and cluster.spec.tls.mode is None:
-        plain = structs.replace(tls, mode=TlsMode.DISABLED)
-        why = "the image is too old for TLS, and the spec does not request it"
-        return (RecordTls(_without_ca(plain), why),)
     if cluster.tls_mode is TlsMode.DISABLED:
         is_plain = tls is None or tls.step == PLAIN
         return () if is_plain else (_record(cluster, observed, PLAIN, "spec.tls.mode is Disabled"),)
@@ -332,15 +312,13 @@ def _rotate(led: LedCluster, tls: TlsStatus, ca: CreateCa | None) -> Step | None
 def _blockers(led: LedCluster, is_ready: Callable[[NodeTls | None], bool]) -> str | None:
     """List the members that block the next step, or return None if there are none."""
     found: list[str] = []
-    old = too_old(led.cluster, led.observed)
     for member in (*led.voters, *led.learners):
         pod = led.pod_of(member)
         if pod is None or pod.node is None:
             why = led.observed.why_unresponsive(member.name) or "another volume"
             found.append(f"{member.name} ({why})")
         elif not is_ready(pod.node.tls):
-            is_old = member.name in old
-            found.append(f"{member.name} (its image is too old)" if is_old else member.name)
+            found.append(member.name)
     return ", ".join(found) or None
 
 
@@ -358,11 +336,9 @@ def _record(cluster: Cluster, observed: Observed, step: int, why: str) -> Record
     assert tls is not None
     now = time_text(observed.now_seconds)
     changed = structs.replace(tls, mode=cluster.tls_mode, step=step, since=now)
-    return RecordTls(_without_ca(changed) if step == PLAIN else changed, why)
-
-
-def _without_ca(tls: TlsStatus) -> TlsStatus:
-    return structs.replace(tls, step=PLAIN, secret=None, authorities=(), plain_clients=None)
+    if step == PLAIN:
+        changed = structs.replace(changed, secret=None, authorities=(), plain_clients=None)
+    return RecordTls(changed, why)
 
 
 def _with_ca(

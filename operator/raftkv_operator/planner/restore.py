@@ -118,8 +118,4 @@ def _desired_job(cluster: Cluster, observed: Observed) -> JsonObject | None:
 
 def _is_outdated(cluster: Cluster, observed: Observed, job: JsonObject) -> bool:
     desired = _desired_job(cluster, observed)
-    if desired is None:
-        return True
-    if backup_job.job_hash(job) is None:  # keep an older operator's Job unless it is stalled
-        return job["metadata"]["uid"] in observed.stalled
-    return backup_job.job_hash(job) != backup_job.job_hash(desired)
+    return desired is None or backup_job.job_hash(job) != backup_job.job_hash(desired)

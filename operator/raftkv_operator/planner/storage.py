@@ -191,7 +191,7 @@ def _has_old_metadata(cluster: Cluster, observed: Observed) -> bool:
     recorded = annotations_of(template).get(names.ANNOTATION_INHERITED)
     if recorded is not None:
         return recorded != inherited_record(cluster)
-    inherited = cluster.claim_metadata  # the StatefulSet is from an older operator
+    inherited = cluster.claim_metadata  # a claim template is immutable, so it may lack the record
     return bool(inherited.labels or inherited.annotations or _inherited_keys(template, "labels"))
 
 

@@ -144,8 +144,6 @@ def desired_objects(cluster: Cluster, targets: Targets) -> list[JsonObject]:
                     # The archiver stops after the nodes, so it sees the last change.
                     replicas=min(1, targets.replicas),
                     assigns_users=targets.assigns_users,
-                    live=targets.live.get(ObjectKey("Deployment", names.archive(cluster.name))),
-                    node_hash=stateful_set.template_hash(working),
                 )
             )
     # Only the StatefulSet's own metadata waits for the update, so that it can always be applied.

@@ -16,7 +16,7 @@ from raftkv_operator.model import names
 from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.objects import JsonObject, annotations_of
 from raftkv_operator.model.observed import TokenKeys
-from raftkv_operator.model.spec import Grant, GrantRole, TlsMode
+from raftkv_operator.model.spec import Grant, TlsMode
 from raftkv_operator.model.status import TlsStatus
 from raftkv_operator.resources import backup_job
 
@@ -67,11 +67,6 @@ def build(
             access["backups"] = _subject(cluster.namespace, account)
     if cluster.uses_tls and spec.access is not None:
         access["grants"] = [_grant(cluster.namespace, item) for item in spec.access]
-        if spec.backup is not None:  # older images ignore "backups"
-            account = backup_job.account(cluster, spec.backup)
-            access["grants"].append(
-                _grant(cluster.namespace, Grant(service_account=account, role=GrantRole.ADMIN))
-            )
     metadata: JsonObject = {"name": name(cluster)}
     if live is not None:
         is_same = _client_rules(_parse(live)) == _client_rules(access)

@@ -13,9 +13,9 @@ import msgspec
 from msgspec import structs
 
 from raftkv_operator.model import names
-from raftkv_operator.model.cluster import Cluster, to_json
+from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.durations import days_as_hours
-from raftkv_operator.model.objects import JsonObject, annotations_of
+from raftkv_operator.model.objects import JsonObject
 from raftkv_operator.model.spec import BackupSpec, RestoreSpec, StoreAccess
 from raftkv_operator.model.status import BootstrapRecord
 from raftkv_operator.resources import client_service, override
@@ -39,7 +39,7 @@ _KEYS_ENTRY = "keys"
 ARCHIVER_READY_SECONDS = 10
 _CLAIM_URL = "pvc://"
 _CLAIM_PATH = re.compile(rf"(?<![\w/.:-]){_CLAIM}(?![\w.-])")
-# A new grant can take this long to reach the nodes. Older images ignore the variable.
+# A new grant can take this long to reach the nodes.
 _ACCESS_WAIT = {"name": "RAFTKV_ACCESS_WAIT", "value": "3m"}
 _LOST_MACHINE_TAINTS = ("node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable")
 # As for the operator. Kubernetes' default would interrupt the archive for five minutes.
@@ -68,25 +68,9 @@ def build(cluster: Cluster, backup: BackupSpec, *, assigns_users: bool) -> JsonO
 
 
 def build_archive(
-    cluster: Cluster,
-    backup: BackupSpec,
-    *,
-    replicas: int,
-    assigns_users: bool,
-    live: JsonObject | None = None,
-    node_hash: str = "",
+    cluster: Cluster, backup: BackupSpec, *, replicas: int, assigns_users: bool
 ) -> JsonObject:
-    """Build the archiver Deployment. Two pods may overlap briefly, which is harmless.
-
-    If an older operator built the template without a patch or an access wait, those are added only
-    once ``backup`` or the nodes' template hash changes.
-    """
-    inputs = _digest([node_hash, _hashed_fields(backup)])
-    is_legacy = (
-        live is not None
-        and _ACCESS_WAIT not in live["spec"]["template"]["spec"]["containers"][0].get("env", ())
-        and annotations_of(live).get(names.ANNOTATION_TEMPLATE_HASH, inputs) == inputs
-    )
+    """Build the archiver Deployment. Two pods may overlap briefly, which is harmless."""
     container = _backup_container(cluster, backup, "follow")
     # A healthy archiver rewrites its report at least once a minute.
     probe = f'test -n "$(find {_REPORT} -size +0 -mmin -2)"'
@@ -96,36 +80,21 @@ def build_archive(
         "timeoutSeconds": 5,
     }
     labels = names.archive_labels(cluster.name)
-    pod = _backup_pod(cluster, backup, container, assigns_users=assigns_users, is_legacy=is_legacy)
+    pod = _backup_pod(cluster, backup, container, assigns_users=assigns_users)
     # A claim may be unable to follow the pod, which would then only wait on another machine.
     if not backup.to.startswith(_CLAIM_URL):
         pod["tolerations"] = _leaving_lost_machines(pod.get("tolerations", []))
-    metadata = {"labels": labels} if is_legacy else _pod_metadata(cluster, backup, labels)
-    template = {"metadata": metadata, "spec": pod}
-    patched = override.inherited(cluster, template)
-    recorded = None if live is None else annotations_of(live).get(names.ANNOTATION_TEMPLATE_HASH)
-    if patched != template and recorded != inputs:  # equal if an older operator ignored the patch
-        template, inputs = patched, _digest([inputs, "patched"])
+    metadata = _pod_metadata(cluster, backup, labels)
+    template = override.inherited(cluster, {"metadata": metadata, "spec": pod})
     spec = {"replicas": replicas, "selector": {"matchLabels": labels}, "template": template}
     if backup.encryption_secret_name is not None:
         spec["minReadySeconds"] = ARCHIVER_READY_SECONDS
     return {
         "apiVersion": "apps/v1",
         "kind": "Deployment",
-        "metadata": {
-            "name": names.archive(cluster.name),
-            "annotations": {names.ANNOTATION_TEMPLATE_HASH: inputs},
-        },
+        "metadata": {"name": names.archive(cluster.name)},
         "spec": spec,
     }
-
-
-def _hashed_fields(backup: BackupSpec) -> JsonObject:
-    """Omit an unset `encryptionSecretName`, to keep the hashes of existing archivers unchanged."""
-    fields = to_json(backup)
-    if backup.encryption_secret_name is None:
-        del fields["encryptionSecretName"]
-    return fields
 
 
 def _leaving_lost_machines(tolerations: list[JsonObject]) -> list[JsonObject]:
@@ -157,12 +126,7 @@ def _backup_container(
 
 
 def _backup_pod(
-    cluster: Cluster,
-    backup: BackupSpec,
-    container: JsonObject,
-    *,
-    assigns_users: bool,
-    is_legacy: bool = False,
+    cluster: Cluster, backup: BackupSpec, container: JsonObject, *, assigns_users: bool
 ) -> JsonObject:
     """Build a pod with scratch space for the test restore."""
     return _pod(
@@ -172,7 +136,6 @@ def _backup_pod(
         container,
         scratch_size=backup.scratch_size or cluster.volume_size,
         assigns_users=assigns_users,
-        is_legacy=is_legacy,
     )
 
 
@@ -264,7 +227,6 @@ def _pod(
     *,
     scratch_size: str | None,
     assigns_users: bool,
-    is_legacy: bool = False,
 ) -> JsonObject:
     """Build a single-container pod with access to the backup storage at ``url``."""
     user = {} if assigns_users else dict.fromkeys(_USER, names.USER_ID)
@@ -274,7 +236,7 @@ def _pod(
     container = {
         "image": cluster.spec.image,
         **container,
-        # An outdated image or a killed container writes no report.
+        # A container that rejects its flags, or is killed, writes no report.
         "terminationMessagePolicy": "FallbackToLogsOnError",
         "resources": _non_empty(structs.asdict(access.resources)),
         "securityContext": {
@@ -291,7 +253,7 @@ def _pod(
         volumes.append(_scratch(cluster, scratch_size))
     if access.encryption_secret_name is not None:
         path = f"{_KEYS_FOLDER}/{_KEYS_ENTRY}"
-        # An older image rejects the flag, but would ignore the variable and write plain text.
+        # The flag makes sure that an image encrypts or fails, since unknown variables are ignored.
         # The variable is for commands that are started with `kubectl exec`.
         container["args"] = [*container["args"], f"--encryption-keys={path}"]
         container["env"] = [*container["env"], {"name": "RAFTKV_ENCRYPTION_KEYS", "value": path}]
@@ -302,17 +264,14 @@ def _pod(
         container["envFrom"] = [{"secretRef": {"name": access.secret_name}}]
         mounts.append({"name": "secret", "mountPath": _SECRET, "readOnly": True})
         volumes.append({"name": "secret", "secret": {"secretName": access.secret_name}})
-    if not is_legacy:
-        container["env"] = [*container["env"], _ACCESS_WAIT]
-    if cluster.uses_tls or not is_legacy:
-        mounts.append({"name": "identity", "mountPath": names.IDENTITY_PATH, "readOnly": True})
-        volumes.append({"name": "identity", "projected": {"sources": _identity(cluster)}})
+    container["env"] = [*container["env"], _ACCESS_WAIT]
+    mounts.append({"name": "identity", "mountPath": names.IDENTITY_PATH, "readOnly": True})
+    volumes.append({"name": "identity", "projected": {"sources": _identity(cluster)}})
     if url.startswith(_CLAIM_URL):
         claim = _claim_of(url)
         mounts.append({"name": "backups", "mountPath": _CLAIM})
         volumes.append({"name": "backups", "persistentVolumeClaim": {"claimName": claim}})
-    if mounts:
-        container["volumeMounts"] = mounts
+    container["volumeMounts"] = mounts
     pod: JsonObject = {
         "serviceAccountName": account(cluster, access),
         "automountServiceAccountToken": False,

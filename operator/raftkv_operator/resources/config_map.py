@@ -17,7 +17,7 @@ DRAIN_SECONDS = 8
 # The upper limit of `raftkv node --snapshot-min-bytes`.
 _SNAPSHOT_BYTES_MAX = 16 << 30
 _SNAPSHOT_BYTES_DEFAULT = 64 << 20
-# The log may grow to this share of the volume. Older images would let it fill the volume.
+# The log may grow to this share of the volume.
 _VOLUME_PER_SNAPSHOT_BYTE = 8
 
 
@@ -40,7 +40,7 @@ def choices(cluster: Cluster) -> dict[str, str]:
     storage = cluster.spec.storage
     found: dict[str, str] = {}
     if storage.history_retention is not None:
-        # Every image understands seconds, and another spelling of the value restarts no pod.
+        # In seconds, so that another spelling of the value restarts no pod.
         found["RAFTKV_HISTORY_KEEP"] = f"{duration_seconds(storage.history_retention)}s"
     if storage.quota is not None:
         found["RAFTKV_QUOTA_BYTES"] = str(int(quantity(storage.quota) or 0))

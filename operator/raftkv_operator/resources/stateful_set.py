@@ -58,7 +58,6 @@ def build(
                 cluster,
                 has_user=not assigns_users or _was_formed_with_user(cluster, live),
                 cluster_domain=cluster_domain,
-                has_auth=_has_auth(cluster, live),
             ),
             "volumeClaimTemplates": claim_templates,
         },
@@ -132,22 +131,8 @@ def _was_formed_with_user(cluster: Cluster, live: JsonObject | None) -> bool:
     return "runAsUser" in live["spec"]["template"]["spec"].get("securityContext", {})
 
 
-def _has_auth(cluster: Cluster, live: JsonObject | None) -> bool:
-    """Return whether pods without a CA mount an access file.
-
-    An older operator's template gains it only when the pods restart for another reason.
-    """
-    if live is None or live_template_hash(live) != template_hash(cluster):
-        return cluster.is_plain
-    return cluster.is_plain and "volumes" in live["spec"]["template"]["spec"]
-
-
 def pod_template(
-    cluster: Cluster,
-    *,
-    has_user: bool = True,
-    cluster_domain: str = "cluster.local",
-    has_auth: bool = False,
+    cluster: Cluster, *, has_user: bool = True, cluster_domain: str = "cluster.local"
 ) -> JsonObject:
     """Build the pod template, which meets the `restricted` Pod Security Standard.
 
@@ -180,12 +165,12 @@ def pod_template(
             "fsGroupChangePolicy": "OnRootMismatch",
             "seccompProfile": {"type": "RuntimeDefault"},
         },
-        "containers": [_container(cluster, cluster_domain, has_auth=has_auth)],
+        "containers": [_container(cluster, cluster_domain)],
         **_placement(cluster, user),
     }
     if cluster.tls is not None:
         spec["volumes"] = [*_tls_volumes(cluster), _access_volume(cluster)]
-    elif has_auth:
+    elif cluster.is_plain:
         spec["volumes"] = [_access_volume(cluster)]
     if cluster.spec.image_pull_secrets:
         spec["imagePullSecrets"] = [{"name": item.name} for item in cluster.spec.image_pull_secrets]
@@ -194,10 +179,10 @@ def pod_template(
 
 
 def certificate_secret(cluster: Cluster) -> str:
-    """Return the user's certificate Secret, once all nodes are known to support mixed mode.
+    """Return the user's certificate Secret, once all members accept TLS.
 
-    An older node would accept only TLS if given a certificate. While TLS is being disabled, the
-    Secret stays mounted until the last step.
+    It is part of the template hash, so mounting it at another step would restart pods. While TLS is
+    being disabled, the Secret stays mounted until the last step.
     """
     is_known = cluster.uses_tls or cluster.tls_mode is TlsMode.DISABLED
     return cluster.spec.tls.secret_name if is_known else ""
@@ -234,7 +219,7 @@ def _access_volume(cluster: Cluster) -> JsonObject:
 
 
 def _tls_settings(cluster: Cluster, cluster_domain: str) -> tuple[dict[str, str], dict[str, str]]:
-    """Return the TLS environment variables and mounts. Older images ignore both."""
+    """Return the TLS environment variables and mounts."""
     if cluster.tls is None:
         return {}, {}
     # A node serves its own certificate for these names, and the user's for all others.
@@ -260,9 +245,9 @@ def _tls_settings(cluster: Cluster, cluster_domain: str) -> tuple[dict[str, str]
     return settings, folders
 
 
-def _container(cluster: Cluster, cluster_domain: str, *, has_auth: bool) -> JsonObject:
+def _container(cluster: Cluster, cluster_domain: str) -> JsonObject:
     tls_settings, folders = _tls_settings(cluster, cluster_domain)
-    if has_auth:
+    if cluster.is_plain:
         tls_settings, folders = {"RAFTKV_ACCESS_FILE": _ACCESS_FILE}, {"access": names.ACCESS_PATH}
     container: JsonObject = {
         "name": names.CONTAINER,
@@ -279,7 +264,7 @@ def _container(cluster: Cluster, cluster_domain: str, *, has_auth: bool) -> Json
         "startupProbe": _probe("/livez", period_seconds=1, failure_threshold=600),
         "livenessProbe": _probe("/livez", period_seconds=10, failure_threshold=3),
         "readinessProbe": _probe("/readyz", period_seconds=1, failure_threshold=3),
-        # Older images write no termination message.
+        # A node that crashes writes no termination message.
         "terminationMessagePolicy": "FallbackToLogsOnError",
         "securityContext": {
             "allowPrivilegeEscalation": False,

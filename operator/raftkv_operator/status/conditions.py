@@ -27,7 +27,7 @@ from raftkv_operator.planner.bootstrap import (
     Formation,
     Formed,
 )
-from raftkv_operator.planner.encryption import CONNECT_BY_TLS, TLS_ONLY, plain_clients, too_old
+from raftkv_operator.planner.encryption import CONNECT_BY_TLS, TLS_ONLY, plain_clients
 from raftkv_operator.planner.plan import Plan
 from raftkv_operator.planner.spreading import fatal_machine, placement_status
 from raftkv_operator.planner.step import Fault
@@ -179,10 +179,6 @@ def encrypted(cluster: Cluster, observed: Observed, plan: Plan) -> Verdict:
             f"{cluster.namespace} patch rkv {cluster.name} --type merge -p '{patch}'"
         )
         return false(kind, Reason.PLAIN_TEXT, text)
-    old = too_old(cluster, observed)
-    if old:
-        text = f"the image of {', '.join(old)} is too old for TLS: set spec.image to a newer one"
-        return false(kind, Reason.IMAGE_TOO_OLD, text)
     if tls is None or tls.step < CONNECT_BY_TLS or cluster.tls_mode is TlsMode.DISABLED:
         text = f"changing to {cluster.tls_mode.value}: see status.plan"
         return false(kind, Reason.CHANGING, text)
@@ -244,9 +240,7 @@ def node_warning(observed: Observed) -> Verdict:
     for pod in observed.pods:
         if pod.node is None:
             continue
-        if pod.node.problems is None and pod.node.warnings:
-            found.setdefault(Reason.UNCLASSIFIED, f"{pod.name}: {'; '.join(pod.node.warnings)}")
-        for item in pod.node.problems or ():
+        for item in pod.node.problems:
             # The Encrypted condition reports plain text, which the spec may ask for.
             if item.severity != "error" and item.code != "InsecureListener":
                 found.setdefault(item.code, f"{pod.name}: {item.message}")

@@ -270,7 +270,6 @@ _EVENT_REASONS: dict[str, str] = {
     Reason.PENDING: "UpgradePending",
     Reason.HELD: "UpgradeHeld",
     Reason.FINALIZED: "UpgradeFinalized",
-    Reason.UNCLASSIFIED: "NodeWarning",
 }
 _PLANNED = frozenset(
     {Reason.ROLLING_RESTART, Reason.SCALE_DOWN, Reason.SPREAD_MEMBERS, Reason.CHANGE_STORAGE_CLASS}
@@ -319,7 +318,7 @@ def _event_type(condition: Condition, before: Condition | None) -> str | None:
     if kind in _WARNINGS:
         return "Warning" if is_true else ("Normal" if was_true else None)
     if kind is ConditionType.ENCRYPTED and before is not None:
-        return "Warning" if condition.reason == Reason.IMAGE_TOO_OLD else "Normal"
+        return "Normal"
     if condition.reason in {Reason.STALLED, Reason.OVERDUE}:
         return "Warning"
     if kind in (ConditionType.PAUSED, ConditionType.ROLLBACK_POSSIBLE):

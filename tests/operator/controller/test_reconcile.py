@@ -104,6 +104,7 @@ async def test_stale_operator_cannot_overwrite_the_bootstrap_record(world: World
     await early.reconcile()
     while "record-bootstrap" not in "".join(early.failpoints.reached):
         world.kubernetes.run_stateful_sets()
+        world.tls.run(set())
         await early.see()
         await late.see()  # both observe the same state
         await early.reconcile()

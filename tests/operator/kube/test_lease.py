@@ -173,35 +173,38 @@ async def test_release_with_another_name_starts_immediately(world: World) -> Non
     assert two.is_open
 
 
-async def test_old_and_new_operators_are_never_active_together(world: World) -> None:
-    """Old operators share one Lease per namespace.
+async def test_operators_with_and_without_a_release_are_never_active_together(world: World) -> None:
+    """Those without a release name share one Lease per namespace.
 
-    When one is upgraded, another old one may acquire it, and the upgraded one then waits.
+    When one gets a name, another may acquire that Lease, and the named one then waits.
     """
     clock = Clock()
-    old, old_too = operator(world, None, "old-1", clock), operator(world, None, "old-2", clock)
-    new = operator(world, "one", "new-1", clock)
-    await renew(old, old_too, new)
-    assert (old.is_open, old_too.is_open, new.is_open) == (True, False, False)
-    await stop(old)
-    await renew(old_too, new)
-    assert (old_too.is_open, new.is_open) == (True, False)
-    await stop(old_too)
-    await renew(new)
-    assert new.is_open
-    # Roll one release back while another stays on the new version.
-    other = operator(world, "two", "new-2", clock)
+    nameless, second = (
+        operator(world, None, "n1", clock),
+        operator(world, None, "n2", clock),
+    )
+    named = operator(world, "one", "named-1", clock)
+    await renew(nameless, second, named)
+    assert (nameless.is_open, second.is_open, named.is_open) == (True, False, False)
+    await stop(nameless)
+    await renew(second, named)
+    assert (second.is_open, named.is_open) == (True, False)
+    await stop(second)
+    await renew(named)
+    assert named.is_open
+    # One loses its name again while another keeps its own.
+    other = operator(world, "two", "named-2", clock)
     await renew(other)
-    await stop(new)
+    await stop(named)
     for _ in range(20):
-        await renew(other, old)
-        assert (other.is_open, old.is_open) == (True, False)
+        await renew(other, nameless)
+        assert (other.is_open, nameless.is_open) == (True, False)
         clock.now += DURATION_SECONDS / 5
     await stop(other)
     for _ in range(20):
-        await renew(old)
+        await renew(nameless)
         clock.now += DURATION_SECONDS / 5
-    assert old.is_open
+    assert nameless.is_open
 
 
 async def test_waiting_operator_logs_the_holder_once(

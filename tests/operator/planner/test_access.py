@@ -8,7 +8,7 @@ from msgspec import structs
 
 from raftkv_operator.model.observed import NodeCertificate
 from raftkv_operator.model.spec import BackupSpec, RestoreSpec
-from raftkv_operator.resources import backup_job, stateful_set
+from raftkv_operator.resources import backup_job
 from raftkv_operator.status.report import build_status, events_between
 from tests.operator.examples import (
     NOW,
@@ -19,6 +19,7 @@ from tests.operator.examples import (
     recorded,
     running_pods,
 )
+from tests.operator.fake_kubernetes import RefusedError
 from tests.operator.scenarios import DISABLED, assert_settled, formed, message, uids
 
 GRANTS = [{"serviceAccount": "checkout", "role": "write"}]
@@ -58,20 +59,6 @@ async def test_kubelets_are_prompted_once_and_no_pod_restarts(world):
     assert world.kubernetes.requests.count("PATCH pods/demo-0") == 1
 
 
-async def test_older_image_gets_two_minutes_for_a_change(world):
-    world.tls.reports_digest = False
-    operator = await formed(world)
-    assert world.condition("Ready")[0] == "True"
-    world.apply_cluster(**CHANGES[1])
-    await world.settle(operator)
-    world.now += timedelta(seconds=119)
-    await world.settle(operator)
-    assert world.condition("Ready")[0] == "False"
-    world.now += timedelta(seconds=1)
-    await world.settle(operator)
-    assert world.condition("Ready")[0] == "True"
-
-
 @pytest.mark.parametrize(("spec", "config_map"), [({}, "demo-access"), (DISABLED, "demo-auth")])
 async def test_operator_and_backups_authenticate_once_users_are_enabled(world, spec, config_map):
     operator = await formed(world, replicas=1, backup={"to": "s3://backups"}, **spec)
@@ -86,7 +73,7 @@ async def test_operator_and_backups_authenticate_once_users_are_enabled(world, s
 
 
 async def test_member_that_rejects_the_operator_is_reported_and_kept(world):
-    world.tls.old_images.add("raftkv:dev")
+    world.kubernetes.rejections["GET jwks"] = RefusedError(403, "Forbidden", "no keys")
     operator = await formed(world, nodeFailure={"replaceAfter": "10s"}, **DISABLED)
     before = uids(world)
     world.tls.has_users = True
@@ -95,16 +82,6 @@ async def test_member_that_rejects_the_operator_is_reported_and_kept(world):
     assert world.condition("Degraded") == ("True", "NodeRefused")
     assert world.condition("Available") == ("True", "Serving")
     assert uids(world) == before
-
-
-def test_template_of_an_older_operator_is_kept_until_the_next_restart():
-    plain = cluster(status=recorded())
-    live = stateful_set.build(plain, replicas=3)
-    assert "demo-auth" in json.dumps(live)
-    live["spec"]["template"] = stateful_set.pod_template(plain, has_auth=False)
-    assert stateful_set.build(plain, replicas=3, live=live) == live
-    upgraded = cluster(status=recorded(), image="raftkv:2")
-    assert "demo-auth" in json.dumps(stateful_set.build(upgraded, replicas=3, live=live))
 
 
 @pytest.mark.parametrize(("now", "reason"), [(0, "ExpiresSoon"), (2e9, "Expired")])

@@ -179,7 +179,7 @@ async def test_max_unavailable_is_removed_whoever_has_set_it(world):
 
 
 @pytest.mark.parametrize("managers", [[FIELD_MANAGER], [FIELD_MANAGER, "restore"], ["restore"]])
-async def test_budget_of_an_older_operator_stays_whole_if_the_new_one_is_refused(world, managers):
+async def test_budget_with_max_unavailable_stays_whole_if_the_new_one_is_refused(world, managers):
     await formed(world)
     budget = world.kubernetes.get("poddisruptionbudgets", "demo")
     del budget["spec"]["minAvailable"]

@@ -369,7 +369,7 @@ async def test_kubectl_rollout_restart_of_the_stateful_set_is_a_rolling_restart(
     assert uids(world) == after
 
 
-async def test_claims_of_an_older_operator_are_protected_from_argo_pruning(world: World) -> None:
+async def test_claims_without_annotations_are_protected_from_argo_pruning(world: World) -> None:
     operator = await formed(world)
     claim = world.kubernetes.get("persistentvolumeclaims", "data-demo-1")
     assert claim is not None

@@ -54,7 +54,7 @@ async def test_new_cluster_uses_tls_from_the_start(world: World, spec: dict[str,
     assert_settled(world, 3)
 
 
-async def test_cluster_that_predates_tls_is_unchanged(world: World) -> None:
+async def test_plain_cluster_is_unchanged_without_a_mode(world: World) -> None:
     operator = await formed(world, **DISABLED)
     before = uids(world)
     world.apply_cluster(tls={})
@@ -65,48 +65,6 @@ async def test_cluster_that_predates_tls_is_unchanged(world: World) -> None:
     assert world.condition("Encrypted") == ("False", "PlainText")
     patch = """patch rkv demo --type merge -p '{"spec":{"tls":{"mode":"Optional"}}}'"""
     assert message(world, "Encrypted").endswith(patch)
-
-
-async def test_old_image_is_reported_and_an_upgrade_fixes_it(world: World) -> None:
-    world.tls.old_images = {"raftkv:1"}
-    world.apply_cluster(image="raftkv:1", **OPTIONAL)
-    operator = world.operator()
-    await world.settle(operator)
-    assert world.condition("Encrypted") == ("False", "ImageTooOld")
-    assert "demo-0, demo-1, demo-2" in message(world, "Encrypted")
-    assert "too old" in message(world, "Available")
-    world.apply_cluster(image="raftkv:2")
-    await world.settle(operator)
-    assert encrypted(world)
-    assert_settled(world, 3)
-
-
-async def test_new_cluster_on_an_old_image_forms_once_tls_is_switched_off(world: World) -> None:
-    world.tls.old_images = {"raftkv:1"}
-    world.apply_cluster(image="raftkv:1", **OPTIONAL)
-    operator = world.operator()
-    await world.settle(operator)
-    world.apply_cluster(**DISABLED)
-    await world.settle(operator)
-    assert_settled(world, 3)
-    assert world.condition("Encrypted") == ("False", "PlainText")
-
-
-async def test_new_cluster_on_an_old_image_uses_plain_text_unless_tls_is_requested(
-    world: World,
-) -> None:
-    world.tls.old_images = {"raftkv:dev"}
-    operator = await formed(world)
-    assert world.nodes.calls == []  # no restart was needed
-    assert_settled(world, 3)
-    assert encrypted(world, step=0)
-    assert world.condition("Encrypted") == ("False", "PlainText")
-    before = uids(world)
-    await world.settle(operator)
-    assert uids(world) == before
-    world.apply_cluster(image="raftkv:2", **OPTIONAL)
-    await world.settle(operator)
-    assert encrypted(world)
 
 
 async def test_forbidden_secret_is_reported_and_tls_can_be_disabled(
@@ -196,19 +154,6 @@ async def test_tls_is_enabled_again_while_pods_restart_without_their_ca(world: W
     await world.settle(operator)
     assert encrypted(world)
     assert_settled(world, 3)
-
-
-async def test_old_image_in_a_running_cluster_keeps_serving(world: World) -> None:
-    world.tls.old_images = {"raftkv:dev"}
-    operator = await formed(world, **DISABLED)
-    world.apply_cluster(**OPTIONAL)
-    await world.settle(operator)
-    assert step(world) == 1
-    assert world.condition("Available") == ("True", "Serving")
-    assert world.condition("Encrypted") == ("False", "ImageTooOld")
-    world.apply_cluster(image="raftkv:2")
-    await world.settle(operator)
-    assert encrypted(world)
 
 
 async def test_scaling_during_a_tls_change(world: World) -> None:

@@ -26,7 +26,7 @@ from tests.operator.world import Operator, new_world
 # The change, and what the Degraded condition must say about it.
 MISTAKES: dict[str, tuple[dict[str, Any], str]] = {
     "missing-image": ({"image": "missing"}, "ImagePullBackOff"),
-    "old-image": ({"image": "older"}, "DataTooNew: level 4 is not supported; spec.image is too"),
+    "old-image": ({"image": "older"}, "DataTooNew: level 5 is not supported; spec.image is too"),
     "little-memory": ({"resources": {"limits": {"memory": "24Mi"}}}, "out of memory"),
     "fatal-setting": ({"settings": {"maxWatchers": 13}}, "--max-watchers is unlucky"),
     "no-such-machine": ({"podTemplate": {"nodeSelector": {"a": "b"}}}, "Unschedulable"),

@@ -274,7 +274,7 @@ async def test_expansion_by_someone_else_is_kept(world: World, own: str) -> None
     assert asked(world) == {"10Gi"}
 
 
-async def test_request_of_an_older_operator_is_lowered(world: World) -> None:
+async def test_own_request_without_an_annotation_is_lowered(world: World) -> None:
     operator = await formed(world)
     request(world, "100Gi")
     fields = {"f:spec": {"f:resources": {"f:requests": {"f:storage": {}}}}}

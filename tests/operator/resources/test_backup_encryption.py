@@ -85,9 +85,9 @@ def test_archiver_must_stay_ready_before_it_replaces_the_previous_one():
     assert archiver["spec"]["minReadySeconds"] == 10
 
 
-def test_hashes_without_keys_are_those_of_operators_that_lack_the_field():
-    """Another value would replace a running restore, or an older operator's archiver."""
+def test_hashes_of_jobs_are_those_of_the_latest_release():
+    """With another value, upgrading the operator would replace a running restore."""
     objects = built(backup=BACKUP, restore=RESTORE)
-    templates = (objects["CronJob"]["spec"]["jobTemplate"], objects["Deployment"], objects["Job"])
+    templates = (objects["CronJob"]["spec"]["jobTemplate"], objects["Job"])
     hashes = [annotations_of(each)["raftkv.io/template-hash"] for each in templates]
-    assert hashes == ["5e3199bf4ed40647", "693d948c2ddaf6ad", "fcbd6c456be46fa4"]
+    assert hashes == ["5e3199bf4ed40647", "fcbd6c456be46fa4"]

@@ -160,20 +160,6 @@ async def test_backups_run_where_the_members_do(world: World) -> None:
         assert container["env"][0]["value"] == "https://demo.default.svc:443"
 
 
-async def test_archiver_of_an_operator_that_ignored_the_patch_is_not_restarted(
-    world: World, monkeypatch
-) -> None:
-    with monkeypatch.context() as older:
-        older.setattr(override, "inherited", lambda _cluster, template: template)
-        await formed(world, replicas=1, override=pod(hostAliases=ALIASES), **ARCHIVED)
-    before, operator = world.kubernetes.of("deployments"), world.operator()
-    await world.settle(operator)
-    assert world.kubernetes.of("deployments") == before
-    world.apply_cluster(image="raftkv:2")
-    await world.settle(operator)
-    assert "hostAliases" in str(world.kubernetes.of("deployments"))
-
-
 async def test_what_old_pods_use_stays_until_the_last_is_replaced(world: World) -> None:
     ca = generate_ca("clients", "default", cluster_domain="local", now=world.now).certificate
     exporter = sidecar(image="a", ports=[{"containerPort": 9100}])

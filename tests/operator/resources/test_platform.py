@@ -2,7 +2,6 @@
 
 import json
 import re
-from copy import deepcopy
 
 import pytest
 import yaml
@@ -88,30 +87,6 @@ def test_backup_archive_and_restore_pods_are_configurable():
         assert "RAFTKV_ACCESS_WAIT" in environment(template)
     assert '"5Gi"' in json.dumps(templates[0]["spec"]["volumes"][0])
     assert "--keep-for=30d" in templates[0]["spec"]["containers"][0]["args"]
-
-
-def test_archiver_of_an_older_operator_is_kept_until_the_spec_changes():
-    subject = cluster(status=encrypted(), podTemplate=TEAM, backup={"to": "s3://b"})
-
-    def build(live, node_hash="a"):
-        return backup_job.build_archive(
-            subject,
-            subject.spec.backup,
-            replicas=1,
-            assigns_users=False,
-            live=live,
-            node_hash=node_hash,
-        )
-
-    current = build(None)
-    old = deepcopy(current)
-    del old["metadata"]["annotations"]
-    old["spec"]["template"]["metadata"] = {"labels": old["spec"]["selector"]["matchLabels"]}
-    old["spec"]["template"]["spec"]["containers"][0]["env"].pop()
-    kept = build(old)
-    assert kept["spec"] == old["spec"]
-    assert build(kept) == kept
-    assert build(kept, node_hash="b")["spec"] == current["spec"]
 
 
 @pytest.mark.parametrize("size", [4194304, "4Mi"])

@@ -173,7 +173,7 @@ def test_platform_may_assign_user_ids_for_new_clusters() -> None:
         return set(built["spec"]["template"]["spec"]["securityContext"])
 
     assert not ours & context(cluster(), None)
-    # Created by an older operator: either all pods were admitted or none.
+    # Created with our user: either all pods were admitted or none.
     earlier = build(cluster(), replicas=3)
     assert not ours & context(cluster(), earlier)
     assert ours < context(cluster(status=recorded()), earlier)
@@ -229,12 +229,12 @@ def test_client_requirements_wait_until_every_member_supports_tls(step: int) -> 
     tls = structs.replace(status.tls, step=step)
     backup = {"to": "pvc://backups"}
     desired = cluster(**{**ENCRYPTED, "status": structs.replace(status, tls=tls), "backup": backup})
-    text = access_config_map.build(desired, tls, None)["data"]["access.json"]
-    reported = json.loads(text)
+    tokens = TokenKeys(issuer="issuer", jwks={}, operator="operator")
+    reported = json.loads(access_config_map.build(desired, tls, tokens)["data"]["access.json"])
     is_complete = step == 2
     assert (reported["tls"]["clients"] == "Required") is is_complete
     assert (reported["grants"] is not None) is is_complete
-    assert ("serviceaccount:default:demo-node" in text) is is_complete
+    assert reported["backups"] == "system:serviceaccount:default:demo-node"
     (job,) = [item for item in all_objects(desired, operator_namespace=None)
               if item["kind"] == "CronJob"]  # fmt: skip
     assert ("https://demo.default.svc:7400" in json.dumps(job)) is is_complete

@@ -581,8 +581,7 @@ kind: Deployment
 metadata:
   name: demo-archive
   annotations:
-    raftkv.io/template-hash: d9d3b3ca61868a31
-    raftkv.io/applied-hash: 86c13ab98070b189
+    raftkv.io/applied-hash: ff8eb90d48548e22
   namespace: default
   labels:
     app.kubernetes.io/name: raftkv
