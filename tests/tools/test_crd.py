@@ -14,7 +14,7 @@ from raftkv.server.config.settings import resolve
 from raftkv_operator.model.cluster import parse_cluster
 from raftkv_operator.model.spec import Spec
 from raftkv_operator.model.status import OWN_STATE, ClusterStatus
-from raftkv_operator.resources import config_map
+from raftkv_operator.resources import node_settings
 from tests.operator.examples import cluster
 from tools import manifests
 from tools.crd import build_crd, field_validations
@@ -59,7 +59,7 @@ ROOT = build_crd()["spec"]["versions"][0]["schema"]["openAPIV3Schema"]
 def test_node_accepts_every_timing_that_the_crd_allows(bound: str) -> None:
     raft = ROOT["properties"]["spec"]["properties"]["raft"]["properties"]
     timing = {name: raft[name][bound] for name in ("heartbeatIntervalMs", "electionTimeoutMs")}
-    settings = config_map.settings(cluster(raft=timing))
+    settings = node_settings.settings(cluster(raft=timing))
     flags = parse_flags(
         data=Path("data"),
         heartbeat_ms=int(settings["RAFTKV_HEARTBEAT_MS"]),

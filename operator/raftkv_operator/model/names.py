@@ -117,10 +117,6 @@ def peer_service(cluster: str) -> str:
     return f"{cluster}-peers"
 
 
-def config_map(cluster: str) -> str:
-    return f"{cluster}-config"
-
-
 def ca_secret(cluster: str, fingerprint: str) -> str:
     """Name a CA's Secret after its fingerprint, because the Secret is immutable."""
     return f"{cluster}-ca-{fingerprint[:8]}"

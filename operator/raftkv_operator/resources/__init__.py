@@ -21,7 +21,6 @@ from raftkv_operator.resources import (
     backup_job,
     ca_config_map,
     client_service,
-    config_map,
     network_policy,
     override,
     peer_service,
@@ -92,16 +91,12 @@ class Targets(Struct, frozen=True, kw_only=True):
 def desired_objects(cluster: Cluster, targets: Targets) -> list[JsonObject]:
     """Return all objects that should exist, in the order in which they are applied.
 
-    Settings and the network policy precede the StatefulSet, so that no pod starts without them. The
-    client Service and its users come last; the planner defers them until bootstrap is done.
+    The access file and the network policy precede the StatefulSet, so no pod starts without them.
+    The client Service and its users come last; the planner defers them until bootstrap is done.
     What only the pods of the working template need stays until the last of them is replaced.
     """
     spec, working = cluster.spec, targets.working or cluster
-    desired = [
-        service_account.build(cluster),
-        config_map.build(working),
-        peer_service.build(cluster),
-    ]
+    desired = [service_account.build(cluster), peer_service.build(cluster)]
     if cluster.tls is not None:
         desired.append(ca_config_map.build(cluster.name, cluster.tls))
     if cluster.tls is not None or cluster.is_plain:
@@ -182,7 +177,6 @@ def claimed_keys(cluster: Cluster) -> list[tuple[ResourceKind, str]]:
     name, spec = cluster.name, cluster.spec
     keys = [
         (SERVICE_ACCOUNT, names.service_account(name)),
-        (CONFIG_MAP, names.config_map(name)),
         (SERVICE, names.peer_service(name)),
         (SERVICE, names.client_service(name)),
         (STATEFUL_SET, names.stateful_set(name)),

@@ -19,7 +19,7 @@ from raftkv_operator.model import names
 from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.objects import JsonObject
 from raftkv_operator.model.spec import PodTemplateSpec, TlsMode
-from raftkv_operator.resources import access_config_map, config_map, override
+from raftkv_operator.resources import access_config_map, node_settings, override
 
 TERMINATION_GRACE_SECONDS = 60  # covers the 8 s drain and requests in flight
 _ACCESS_FILE = f"{names.ACCESS_PATH}/{access_config_map.FILE}"
@@ -78,7 +78,7 @@ def template_hash(cluster: Cluster) -> str:
         "podTemplate": _non_defaults(spec.pod_template),
         "restartAt": spec.restart_at,
         # Omitted when empty, to keep the hashes of existing clusters unchanged.
-        **({"limits": choices} if (choices := config_map.choices(cluster)) else {}),
+        **({"limits": choices} if (choices := node_settings.choices(cluster)) else {}),
         **(
             {}
             if cluster.tls is None
@@ -310,8 +310,8 @@ def _environment(cluster: Cluster, tls_settings: dict[str, str]) -> list[JsonObj
         "RAFTKV_ADVERTISE_PEER": advertised_peer,
         "RAFTKV_ADVERTISE_CLIENT": advertised_client,
         **tls_settings,
-        **config_map.settings(cluster),
-        **config_map.choices(cluster),
+        **node_settings.settings(cluster),
+        **node_settings.choices(cluster),
     }
     return [
         {

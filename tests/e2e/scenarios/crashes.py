@@ -135,7 +135,7 @@ def _step(demo: RaftCluster) -> object:
 # The initial replica count and the trigger for each action.
 _PROVOKED: dict[str, tuple[int, Provoke]] = {
     "apply-serviceaccount": (3, partial(_delete, "serviceaccount", "demo-node")),
-    "apply-configmap": (3, partial(_delete, "configmap", "demo-config")),
+    "apply-configmap": (3, partial(_delete, "configmap", "demo-ca")),
     "apply-service": (3, partial(_delete, "service", "demo-peers")),
     "apply-statefulset": (3, partial(_delete, "statefulset", "demo")),
     "apply-networkpolicy": (3, partial(_delete, "networkpolicy", "demo")),

@@ -98,7 +98,7 @@ def _check_objects(demo: RaftCluster) -> None:
         ("statefulset", "demo"),
         ("service", "demo"),
         ("service", "demo-peers"),
-        ("configmap", "demo-config"),
+        ("configmap", "demo-ca"),
         ("serviceaccount", "demo-node"),
         ("poddisruptionbudget", "demo"),
         ("networkpolicy", "demo"),

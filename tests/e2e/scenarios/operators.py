@@ -25,7 +25,7 @@ _REPAIR_SECONDS = 30.0
 
 # A merge patch that introduces drift, for each object.
 _EDITS: tuple[tuple[str, str, JsonObject], ...] = (
-    ("configmap", "demo-config", {"data": {"RAFTKV_HEARTBEAT_MS": "900"}}),
+    ("configmap", "demo-ca", {"data": {"ca.crt": "edited"}}),
     ("serviceaccount", "demo-node", {"automountServiceAccountToken": True}),
     ("service", "demo-peers", {"spec": {"publishNotReadyAddresses": False}}),
     ("service", "demo", {"metadata": {"labels": {"app.kubernetes.io/component": "mine"}}}),
@@ -36,7 +36,7 @@ _EDITS: tuple[tuple[str, str, JsonObject], ...] = (
 #: The cluster's objects, except pods, claims and the client Service. They are deleted under load;
 #: deleting the Service would remove the address that the clients use.
 OWNED_OBJECTS = (
-    ("configmap", "demo-config"),
+    ("configmap", "demo-ca"),
     ("serviceaccount", "demo-node"),
     ("service", "demo-peers"),
     ("networkpolicy", "demo"),

@@ -202,7 +202,7 @@ async def test_cluster_deleted_during_a_watch_outage_is_not_recreated(
     [
         ("services", "demo"),
         ("services", "demo-peers"),
-        ("configmaps", "demo-config"),
+        ("configmaps", "demo-ca"),
         ("serviceaccounts", "demo-node"),
         ("networkpolicies", "demo"),
         ("poddisruptionbudgets", "demo"),
@@ -349,10 +349,10 @@ async def test_removed_crd_blocks_nothing(world: World) -> None:
     await world.settle(operator)
     world.kubernetes.remove("podmonitors", "demo")
     world.kubernetes.absent.add("podmonitors")
-    world.kubernetes.remove("configmaps", "demo-config")
+    world.kubernetes.remove("configmaps", "demo-ca")
     await world.settle(operator)
     assert world.condition("Degraded") == ("True", "PodMonitorUnknown")
-    assert world.kubernetes.get("configmaps", "demo-config") is not None
+    assert world.kubernetes.get("configmaps", "demo-ca") is not None
 
 
 async def test_paused_cluster_is_observed_only(world: World) -> None:
@@ -471,16 +471,29 @@ async def test_exited_container_is_not_reported_as_starting(world: World) -> Non
     assert "(exited with code 137: killed)" in message(world, "Degraded")
 
 
-async def test_no_pod_starts_without_its_settings(world: World) -> None:
+async def test_config_map_that_only_running_pods_read_is_left_alone(world: World) -> None:
+    """A pod may be older than its template, and would then not survive a container restart."""
+    operator = await formed(world)
+    assert world.kubernetes.get("configmaps", "demo-config") is None
+    owned = world.kubernetes.get("configmaps", "demo-ca")
+    assert owned is not None
+    metadata = {**owned["metadata"], "name": "demo-config", "uid": "settings"}
+    world.kubernetes.put("configmaps", {**owned, "metadata": metadata})
+    await world.settle(operator)
+    assert world.kubernetes.get("configmaps", "demo-config") is not None
+    assert world.condition("Ready") == ("True", "AsSpecified")
+
+
+async def test_no_pod_starts_without_its_access_file(world: World) -> None:
     world.apply_cluster(**DISABLED)
     refused = RefusedError(422, "Invalid", "too long")
-    world.kubernetes.rejections["PATCH configmaps/demo-config"] = refused
+    world.kubernetes.rejections["PATCH configmaps/demo-auth"] = refused
     operator = world.operator()
     await operator.see()
     await operator.reconcile()
     assert world.kubernetes.get("statefulsets", "demo") is None
     assert world.kubernetes.get("networkpolicies", "demo") is not None
-    del world.kubernetes.rejections["PATCH configmaps/demo-config"]
+    del world.kubernetes.rejections["PATCH configmaps/demo-auth"]
     await world.settle(operator)
     healthy(world)
 
@@ -508,7 +521,7 @@ async def test_two_operators_do_not_enter_a_write_loop(world: World) -> None:
 
 async def test_forbidden_is_reported_not_retried(world: World) -> None:
     world.apply_cluster(**DISABLED)
-    text = "PATCH configmaps/demo-config"
+    text = "PATCH configmaps/demo-auth"
     world.kubernetes.rejections[text] = RefusedError(403, "Forbidden", "no such right")
     operator = world.operator()
     await operator.see()

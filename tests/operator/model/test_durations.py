@@ -5,7 +5,7 @@ import pytest
 from raftkv.quantities import parse_seconds
 from raftkv_operator.model.durations import duration_seconds
 from raftkv_operator.model.schedule import schedule_error
-from raftkv_operator.resources import backup_job, config_map
+from raftkv_operator.resources import backup_job, node_settings
 from raftkv_operator.resources.stateful_set import template_hash
 from tests.operator.examples import cluster
 
@@ -18,7 +18,7 @@ def cron_job(**backup: str):
 @pytest.mark.parametrize(("text", "seconds"), [("1d", 86400), ("1h30m", 5400), ("1d2h3m4s", 93784)])
 def test_every_field_accepts_days_and_several_units(text: str, seconds: int) -> None:
     desired = cluster(storage={"historyRetention": text}, nodeFailure={"replaceAfter": text})
-    assert config_map.choices(desired) == {"RAFTKV_HISTORY_KEEP": f"{seconds}s"}
+    assert node_settings.choices(desired) == {"RAFTKV_HISTORY_KEEP": f"{seconds}s"}
     assert duration_seconds(desired.spec.node_failure.replace_after) == seconds
     (container,) = cron_job(keepFor=text)["jobTemplate"]["spec"]["template"]["spec"]["containers"]
     assert parse_seconds(dict(arg.split("=") for arg in container["args"])["--keep-for"]) == seconds

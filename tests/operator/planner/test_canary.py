@@ -35,7 +35,7 @@ async def test_held_update_leaves_settings_and_backups_as_they_were(world: World
     world.apply_cluster(image="missing", raft={"electionTimeoutMs": 4321})
     await Kubelets(world).run(operator, 9)
     assert images(world) == {"raftkv:dev", "missing"}
-    kinds = ("statefulsets", "cronjobs", "deployments", "configmaps")
+    kinds = ("statefulsets", "cronjobs", "deployments")
     text = json.dumps([world.kubernetes.of(kind) for kind in kinds])
     assert "missing" not in text
     assert '"4321"' not in text

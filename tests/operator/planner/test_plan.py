@@ -231,7 +231,6 @@ def test_settings_are_created_before_pods() -> None:
     planned = make_plan(desired, observed(desired, (), objects={}))
     assert [describe(action) for action in planned.actions] == [
         "create ServiceAccount demo-node",
-        "create ConfigMap demo-config",
         "create Service demo-peers",
         "create NetworkPolicy demo",
         "create PodDisruptionBudget demo",

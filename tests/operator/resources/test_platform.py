@@ -11,7 +11,7 @@ from raftkv.server.auth.access_file import parse_access
 from raftkv.server.config.flags import parse_flags
 from raftkv.server.config.settings import resolve
 from raftkv_operator.model.spec import NodeSettings
-from raftkv_operator.resources import access_config_map, backup_job, client_service, config_map
+from raftkv_operator.resources import access_config_map, backup_job, client_service, node_settings
 from raftkv_operator.resources.stateful_set import pod_template, template_hash
 from tests.operator.examples import cluster, encrypted, record
 from tests.operator.pages import PAGE
@@ -92,7 +92,7 @@ def test_backup_archive_and_restore_pods_are_configurable():
 @pytest.mark.parametrize("size", [4194304, "4Mi"])
 def test_node_settings_become_flags_and_restart_the_pods(size):
     subject = cluster(settings={"maxValueBytes": size, "maxWatchers": 0, "logFormat": "json"})
-    assert config_map.choices(subject) == {
+    assert node_settings.choices(subject) == {
         "RAFTKV_MAX_VALUE_BYTES": "4194304",
         "RAFTKV_MAX_WATCHERS": "0",
         "RAFTKV_LOG_FORMAT": "json",

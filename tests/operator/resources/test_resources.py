@@ -22,8 +22,8 @@ from raftkv_operator.resources import (
     Targets,
     access_config_map,
     claimed_keys,
-    config_map,
     desired_objects,
+    node_settings,
 )
 from raftkv_operator.resources.stateful_set import build, pod_template, template_hash
 from tests.operator.examples import cluster, encrypted, recorded
@@ -248,18 +248,18 @@ def test_client_requirements_wait_until_every_member_supports_tls(step: int) -> 
 )
 def test_snapshot_size_is_clamped_to_the_node_limits(size: str, number: str) -> None:
     desired = cluster(raft={"snapshotMinBytes": size}, storage={"size": "1Ti"})
-    assert config_map.settings(desired)["RAFTKV_SNAPSHOT_MIN_BYTES"] == number
+    assert node_settings.settings(desired)["RAFTKV_SNAPSHOT_MIN_BYTES"] == number
 
 
 def test_snapshot_size_is_bounded_by_the_volume() -> None:
     desired = cluster(raft={"snapshotMinBytes": "4Gi"}, storage={"size": "1Gi"})
-    assert config_map.settings(desired)["RAFTKV_SNAPSHOT_MIN_BYTES"] == str(128 << 20)
+    assert node_settings.settings(desired)["RAFTKV_SNAPSHOT_MIN_BYTES"] == str(128 << 20)
 
 
 def test_quota_history_and_audit_settings_are_valid_for_nodes() -> None:
     storage = {"size": "10Gi", "quota": "1.5Gi", "historyRetention": "1h30m"}
     desired = cluster(storage=storage, audit="Writes")
-    reported = config_map.choices(desired)
+    reported = node_settings.choices(desired)
     flags = parse_flags(
         data=Path("data"),
         quota_bytes=int(reported["RAFTKV_QUOTA_BYTES"]),
@@ -269,7 +269,6 @@ def test_quota_history_and_audit_settings_are_valid_for_nodes() -> None:
     settings = resolve(flags, "demo-0").node_settings("1")
     assert (settings.quota_bytes, settings.history_keep_ms) == (1_610_612_736, 5_400_000)
     assert flags.audit == "writes"
-    assert config_map.build(desired)["data"].items() >= reported.items()
     # An equivalent spelling causes no restart.
     storage = {"size": "10Gi", "quota": "1536Mi", "historyRetention": "90m"}
     same = cluster(storage=storage, audit="Writes")

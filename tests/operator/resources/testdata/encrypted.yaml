@@ -21,31 +21,6 @@ metadata:
 automountServiceAccountToken: false
 ---
 apiVersion: v1
-kind: ConfigMap
-metadata:
-  name: demo-config
-  namespace: default
-  labels:
-    app.kubernetes.io/name: raftkv
-    app.kubernetes.io/instance: demo
-    app.kubernetes.io/component: node
-    app.kubernetes.io/managed-by: raftkv-operator
-  ownerReferences:
-  - apiVersion: raftkv.io/v1alpha1
-    kind: RaftKVCluster
-    name: demo
-    uid: 11111111-1111-1111-1111-111111111111
-    controller: true
-    blockOwnerDeletion: true
-  annotations:
-    raftkv.io/applied-hash: cec29255abd60d00
-data:
-  RAFTKV_DRAIN_SECONDS: '8'
-  RAFTKV_ELECTION_MS: '300'
-  RAFTKV_HEARTBEAT_MS: '80'
-  RAFTKV_SNAPSHOT_MIN_BYTES: '67108864'
----
-apiVersion: v1
 kind: Service
 metadata:
   name: demo-peers

@@ -1,15 +1,14 @@
-"""The nodes' settings, and the ConfigMap that lists those in effect.
+"""The nodes' settings, as environment variables.
 
 The pod template contains the values themselves, so that a container that restarts during an update
-keeps the settings that it ran with. Only pods created by earlier operators read the ConfigMap.
+keeps the settings that it ran with.
 """
 
 from msgspec import structs
 
-from raftkv_operator.model import names
 from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.durations import duration_seconds
-from raftkv_operator.model.objects import JsonObject, quantity
+from raftkv_operator.model.objects import quantity
 from raftkv_operator.model.spec import Audit
 
 # How long a draining node keeps serving, while clients are routed away from it.
@@ -51,13 +50,4 @@ def choices(cluster: Cluster) -> dict[str, str]:
         flags["max_value_bytes"] = int(quantity(str(flags["max_value_bytes"])) or 0)
     return found | {
         f"RAFTKV_{name.upper()}": str(value) for name, value in flags.items() if value is not None
-    }
-
-
-def build(cluster: Cluster) -> JsonObject:
-    return {
-        "apiVersion": "v1",
-        "kind": "ConfigMap",
-        "metadata": {"name": names.config_map(cluster.name)},
-        "data": {**settings(cluster), **choices(cluster)},
     }
