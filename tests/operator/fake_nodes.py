@@ -301,7 +301,7 @@ class FakeNodes:
         changes = {
             "hold": {"state": "held", "held": True, "finalizes_at": None},
             "resume": {"state": "pending", "held": False, "finalizes_at": "2026-11-22T10:00:00Z"},
-            "finalize": {"state": "finalized", "level": 3, "rollback_possible": False},
+            "finalize": {"state": "finalized", "level": 5, "rollback_possible": False},
         }
         self.upgrade = structs.replace(self.upgrade, **changes[request])
         self.calls.append(request)

@@ -256,10 +256,10 @@ def stall_backup(world: World) -> None:
 
 PENDING = NodeUpgrade(
     state="pending",
-    level=2,
-    supported_level=3,
+    level=4,
+    supported_level=5,
     rollback_possible=True,
-    rollback_to="0.2",
+    rollback_to="1.0",
     finalizes_at="2026-11-22T10:00:00Z",
 )
 

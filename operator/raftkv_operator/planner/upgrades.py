@@ -19,9 +19,10 @@ from raftkv_operator.planner.led_cluster import LedCluster
 
 # The nodes derive the time from a countdown, so it varies a little with each request.
 _JITTER_SECONDS = 60.0
-#: The release that introduced each command level, from the first that nodes report. They name it
-#: only until they finalize, so this repeats `raftkv.levels`, and a test compares the two.
-FIRST_RELEASES = {3: "0.3", 4: "0.5"}
+#: The oldest release to return to at each command level. Nodes name it only until they finalize,
+#: so this repeats `raftkv.levels`, and a test compares the two.
+FIRST_RELEASES = {4: "1.0"}
+_OLDEST_RELEASE = FIRST_RELEASES[min(FIRST_RELEASES)]
 
 
 def control_upgrade(led: LedCluster, *, is_settled: bool) -> ControlUpgrade | None:
@@ -47,12 +48,19 @@ def control_upgrade(led: LedCluster, *, is_settled: bool) -> ControlUpgrade | No
 
 
 def upgrade_status(cluster: Cluster, observed: Observed) -> UpgradeStatus | None:
+    """Return the state of the upgrade. It offers no rollback to an unsupported release."""
+    status = _reported_status(cluster, observed)
+    if status and status.rollback_to and _numbers(status.rollback_to) < _numbers(_OLDEST_RELEASE):
+        return structs.replace(
+            status, rollback_possible=False, rollback_to=None, rollback_until=None
+        )
+    return status
+
+
+def _reported_status(cluster: Cluster, observed: Observed) -> UpgradeStatus | None:
     known, found = cluster.status.upgrade, _reporter(cluster, observed)
     if found is None:
-        is_complete = bool(observed.pods) and all(
-            pod.is_ready and pod.node for pod in observed.pods
-        )
-        return None if is_complete else known  # earlier releases report nothing
+        return known
     _, upgrade = found
     is_wanted = bool(cluster.spec.upgrade and cluster.spec.upgrade.hold)
     is_ours = is_wanted or (upgrade.held and known is not None and known.held_by_spec)

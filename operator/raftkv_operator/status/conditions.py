@@ -291,7 +291,7 @@ def rollback_possible(cluster: Cluster, observed: Observed) -> Verdict:
     if upgrade is None:
         return false(kind, Reason.NOT_REPORTED, "no member reports an upgrade")
     if upgrade.rollback_to is None:
-        return false(kind, Reason.FINALIZED, "earlier releases cannot read the data")
+        return false(kind, Reason(upgrade.state.value), "there is no earlier release to return to")
     back = f"spec.image can be set back to release {upgrade.rollback_to} or later"
     if upgrade.state is UpgradeState.FINALIZED:
         return true(kind, Reason.FINALIZED, f"{back} at any time")

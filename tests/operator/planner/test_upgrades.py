@@ -10,7 +10,6 @@ from raftkv_operator.model.observed import NodeStatus, NodeUpgrade
 from raftkv_operator.planner.upgrades import FIRST_RELEASES
 from tests.operator.scenarios import PENDING, formed, message, uids
 from tests.operator.world import World
-from tests.releases import WITH_LEVEL_3
 
 
 def run_releases(
@@ -38,8 +37,8 @@ async def test_upgrade_is_held_released_and_finalized_without_a_restart(world: W
     for upgrade, reason in (
         ({"hold": True}, "Held"),
         (None, "Pending"),
-        ({"hold": True, "finalizeLevel": 2}, "Held"),  # left over from the previous upgrade
-        ({"hold": True, "finalizeLevel": 3}, "Finalized"),
+        ({"hold": True, "finalizeLevel": 4}, "Held"),  # left over from the previous upgrade
+        ({"hold": True, "finalizeLevel": 5}, "Finalized"),
     ):
         world.apply_cluster(upgrade=upgrade)
         await world.settle(operator)
@@ -53,14 +52,13 @@ async def test_upgrade_is_held_released_and_finalized_without_a_restart(world: W
 @pytest.mark.parametrize(
     ("level", "versions", "rollback_to"),
     [
-        (3, ("0.3.0", "0.3.0", "0.3.0"), None),
-        (3, ("0.3.0", "0.3.0", "0.4.0"), "0.3"),
-        (3, ("0.4.0", "0.3.0", "0.3.0"), "0.3"),
-        (3, ("0.4.0", "0.4.0", "0.4.0"), "0.3"),
-        (4, ("0.5.0", "0.5.0", "0.5.0"), None),
-        (4, ("0.5.0rc1", "0.5.0", ""), None),
-        (4, ("0.5.1", "0.5.1", "0.5.1"), "0.5"),
-        (4, ("0.10.0", "0.10.0", "0.10.0"), "0.5"),
+        (4, ("1.0.0", "1.0.0", "1.0.0"), None),
+        (4, ("1.0.0rc1", "1.0.0", ""), None),
+        (4, ("1.0.0", "1.0.0", "1.1.0"), "1.0"),
+        (4, ("1.1.0", "1.0.0", "1.0.0"), "1.0"),
+        (4, ("1.0.1", "1.0.1", "1.0.1"), "1.0"),
+        (5, ("2.0.0", "2.0.0", "2.0.0"), None),
+        (5, ("10.0.0", "10.0.0", "10.0.0"), "2.0"),
         (99, ("9.0.0", "9.0.0", "9.0.0"), None),  # a level that this operator does not know
     ],
 )
@@ -71,6 +69,7 @@ async def test_earlier_release_of_the_same_level_can_return_at_any_time(
     versions: Sequence[str],
     rollback_to: str | None,
 ) -> None:
+    monkeypatch.setitem(FIRST_RELEASES, 5, "2.0")
     run_releases(world, monkeypatch, level, versions)
     operator = await formed(world)
     world.apply_cluster(upgrade={"hold": True, "finalizeLevel": level})
@@ -83,9 +82,31 @@ async def test_earlier_release_of_the_same_level_can_return_at_any_time(
     assert world.nodes.calls == []
 
 
-def test_the_operator_knows_the_first_release_of_each_level_that_nodes_report() -> None:
-    reported = [level for level in LEVELS.values() if level.number >= WITH_LEVEL_3.level]
-    assert {level.number: level.first_release for level in reported} == FIRST_RELEASES
+def test_the_operator_knows_the_first_release_of_each_level() -> None:
+    later = {number: level.first_release for number, level in LEVELS.items() if number > 4}
+    assert {4: "1.0", **later} == FIRST_RELEASES
+
+
+async def test_unsupported_release_is_not_offered_but_its_data_is_finalized(world: World) -> None:
+    """A member of 1.0.0 reports this for stored data of a lower level."""
+    world.nodes.upgrade = structs.replace(PENDING, level=3, supported_level=4, rollback_to="0.3")
+    operator = await formed(world)
+    assert world.condition("RollbackPossible") == ("False", "Pending")
+    assert world.status()["upgrade"]["rollbackPossible"] is False
+    assert not {"rollbackTo", "rollbackUntil"} & set(world.status()["upgrade"])
+    world.apply_cluster(upgrade={"finalizeLevel": 4})
+    await world.settle(operator)
+    assert world.nodes.calls == ["finalize"]
+
+
+async def test_unsupported_release_in_a_stored_status_is_not_offered(world: World) -> None:
+    operator = await formed(world)
+    stored = {"state": "Finalized", "level": 4, "supportedLevel": 4, "rollbackPossible": True}
+    world.status()["upgrade"] = stored | {"rollbackTo": "0.5"}
+    world.apply_cluster(replicas=0)
+    await world.settle(operator)
+    assert world.condition("RollbackPossible") == ("False", "Finalized")
+    assert "rollbackTo" not in world.status()["upgrade"]
 
 
 async def test_hold_from_the_command_line_is_left_alone(world: World) -> None:
