@@ -88,7 +88,6 @@ _ELECTIONS: Final = _most("increase(raftkv_leader_changes_total[10m])")
 _RECENTLY: Final = "1m"
 
 _REPLICAS: Final = "raftkv_operator_cluster_replicas"
-# An operator that lacks this gauge is an older one, and is believed.
 IF_CURRENT: Final = "unless on (job, instance) raftkv_operator_view_current == 0"
 _ACTIVE: Final = f"({_OPERATOR} {IF_CURRENT})"
 # When each cluster last wanted members, and which operator's job said so.

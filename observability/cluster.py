@@ -6,7 +6,6 @@ from observability.overview import NODES, cluster_page
 from observability.panels import (
     CLIENTS,
     JOB,
-    NEEDS_NEWER_NODES,
     RATE,
     SELECTED,
     Layout,
@@ -139,7 +138,6 @@ def _log(page: Layout) -> None:
             "How long ago the oldest entry was committed that a member has not applied",
             "s",
             Query(f"raftkv_apply_lag_seconds{JOB}", "{{instance}}"),
-            no_value=NEEDS_NEWER_NODES,
         ),
         graph(
             "Peers behind the leader",

@@ -133,8 +133,7 @@ def _panel(panel: dict[str, Any], series: list[Series], span: Span, width: int, 
         return _findings(panel, current) if is_list and current else _stat(panel, current)
     is_timeline = panel["type"] == "state-timeline"
     if not series:
-        no_value = panel["fieldConfig"]["defaults"].get("noValue", "No data")
-        text = "Error: a timeline needs a series" if is_timeline else no_value
+        text = "Error: a timeline needs a series" if is_timeline else "No data"
         return f'<div class="stat" style="font-size:14px">{escape(text)}</div>'
     if is_timeline:
         return _timeline(panel, series, span, width, tall)

@@ -1,8 +1,4 @@
-"""PromQL for the question that alerts and dashboards share: are clients served, and if not, why?
-
-Nodes of 0.3 lack `raftkv_ready` and `raftkv_problem`. These only ever appear after `unless` or as
-one alternative of an `or`, so the other metrics still give an answer.
-"""
+"""PromQL for the question that alerts and dashboards share: are clients served, and if not, why?"""
 
 from dataclasses import dataclass
 from typing import Final
@@ -87,7 +83,7 @@ class Nodes:
 
     def errors(self, more: str = "", *, within: str = "") -> str:
         """Return the problems that keep a member from serving, now or ``within`` a duration."""
-        # `leaderless` covers a lost quorum, also for the nodes of earlier releases.
+        # `leaderless` covers a lost quorum.
         labels = ('severity="error"', more or 'code!="QuorumLost"')
         problem = self.metric("raftkv_problem", ", ".join(labels))
         return f"max_over_time({problem}[{within}]) == 1" if within else f"{problem} == 1"

@@ -7,7 +7,6 @@ from observability.overview import cluster_page
 from observability.panels import (
     CLIENTS,
     JOB,
-    NEEDS_NEWER_NODES,
     RATE,
     SELECTED,
     Layout,
@@ -158,13 +157,7 @@ def latency() -> Layout:
     page.heading("Large requests")
     page.row(
         *(
-            graph(
-                title,
-                description,
-                unit,
-                Query(f"sum by (lane) ({series})", "{{lane}}"),
-                no_value=None if RATE in series else "Needs nodes newer than 0.4",
-            )
+            graph(title, description, unit, Query(f"sum by (lane) ({series})", "{{lane}}"))
             for title, description, unit, series in _ADMISSION
         )
     )
@@ -238,14 +231,12 @@ def storage() -> Layout:
             "On each member's volume",
             "bytes",
             Query(f"raftkv_volume_free_bytes{JOB}", "{{instance}}"),
-            no_value=NEEDS_NEWER_NODES,
         ),
         graph(
             "Volume used",
             "By the node and by anything else on the same volume",
             "percentunit",
             Query(f"1 - raftkv_volume_free_bytes{JOB} / raftkv_volume_size_bytes", "{{instance}}"),
-            no_value=NEEDS_NEWER_NODES,
         ),
     )
     page.row(

@@ -23,10 +23,9 @@ def _condition(types: str, value: int) -> str:
 
 
 def _reasons(kind: str, clusters: str) -> str:
-    """Return ``clusters`` with the label `reason`. An operator of 0.3 does not report reasons."""
+    """Return ``clusters`` with the label `reason`."""
     reason = f'raftkv_operator_cluster_condition_reason{{{_SELECTED}, type="{kind}"}}'
-    unexplained = labeled(clusters, "reason", "Unavailable" if kind == "Available" else kind)
-    return f"(({reason} and {_SAME} {clusters}) or {_SAME} {unexplained})"
+    return f"({reason} and {_SAME} {clusters})"
 
 
 def _first(*states: tuple[int, str], by: str) -> str:

@@ -3,7 +3,7 @@
 from typing import Final
 
 from observability.health import Nodes, as_scraped, labeled
-from observability.panels import RATE, SELECTED, Layout, Query, findings, number
+from observability.panels import SELECTED, Layout, Query, findings, number
 
 NODES: Final = Nodes(SELECTED)
 # The leader contacts each peer several times a second.
@@ -77,18 +77,11 @@ def _as_reported() -> str:
 _UNAVAILABLE: Final = "raftkv_operator_cluster_ready == 0"
 
 
-def _refusals() -> str:
-    """Return the nodes of 0.3 that respond with 507. Later ones report the cause as a problem."""
-    responses = NODES.metric("raftkv_http_requests_total", 'code="507"')
-    refusals = f"sum by (job, instance, pod) (rate({responses}[{RATE}])) > 0"
-    return f"({refusals} unless on (job, instance) {NODES.metric('raftkv_ready')})"
-
-
 def _service() -> str:
     """Return the first of the states that applies."""
     states = (
         (0, f"absent({NODES.serving})"),
-        (1, f"{NODES.refusing_writes()} or {_refusals()}"),
+        (1, NODES.refusing_writes()),
         (0, _of_this_cluster(_UNAVAILABLE)),
         (2, _causes()),
     )
@@ -102,7 +95,6 @@ def _causes() -> str:
             NODES.impaired(),
             labeled(NODES.down, "code", "Down"),
             labeled(NODES.leaderless, "code", "NoLeader"),
-            labeled(_refusals(), "code", "OutOfSpace"),
         )
     )
     by_instance = f'label_join({reported}, "member", "", "instance")'

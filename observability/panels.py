@@ -41,8 +41,6 @@ JOB: Final = f"{{{SELECTED}}}"
 CLIENTS: Final = (
     f'{{{SELECTED}, route!~"/(livez|readyz|health|version|metrics|v1/status|v1/cluster).*"}}'
 )
-#: Shown instead of a metric that nodes of 0.3 lack. Not for a rate, which may lack only scrapes.
-NEEDS_NEWER_NODES: Final = "Needs a newer image"
 #: The state of a timeline at times for which its query has no result.
 NO_DATA: Final = -1
 HEIGHT: Final = 8
@@ -91,7 +89,6 @@ def graph(
     is_stacked: bool = False,
     limit: float | None = None,
     minimum: float | None = 0.0,
-    no_value: str | None = None,
 ) -> timeseries.Panel:
     """Build a time series panel. ``limit`` is the threshold of the corresponding alert."""
     panel = (
@@ -113,8 +110,6 @@ def graph(
     )
     if minimum is not None:
         panel = panel.min(minimum)
-    if no_value is not None:
-        panel = panel.no_value(no_value)
     if is_stacked:
         panel = panel.stacking(common.StackingConfig().mode(StackingMode.NORMAL))
     if limit is not None:

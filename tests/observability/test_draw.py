@@ -97,16 +97,13 @@ def test_timeline_does_not_name_its_states_in_other_color_modes(color: object) -
     assert legend(draw_panel("Roles", [4, 0], color=color)) == []
 
 
-def test_empty_timeline_shows_an_error_despite_no_value() -> None:
-    text = draw_panel("Roles", [], noValue="All is well")
-    assert "All is well" not in text
-    assert "Error" in text
+def test_empty_timeline_shows_an_error() -> None:
+    assert "Error" in draw_panel("Roles", [])
 
 
-@pytest.mark.parametrize(("no_value", "shown"), [(None, "No data"), ("Idle", "Idle")])
-def test_empty_graph_shows_a_text_instead_of_axes(no_value: str | None, shown: str) -> None:
-    text = draw_panel("Writes", [], noValue=no_value)
-    assert shown in text
+def test_empty_graph_shows_a_text_instead_of_axes() -> None:
+    text = draw_panel("Writes", [])
+    assert "No data" in text
     assert "<svg" not in text
 
 

@@ -28,7 +28,6 @@ START = 24  # the step at which a fault or a change begins
 END = STEPS - 1
 NOT_SERVED, WRITES_FAIL, IMPAIRED, SERVED = range(4)
 SHARED_JOB = "kubernetes-pods"
-NEWER_METRICS = ("raftkv_ready", "raftkv_problem", "raftkv_operator_cluster_condition_reason")
 
 
 class World:
@@ -127,10 +126,6 @@ class World:
         for kind, value in (("Available", 0), ("Ready", 0), ("Degraded", 1)):
             self.condition(kind, value, reason)
 
-    def downgrade(self):
-        """Keep only what nodes and operators of 0.3 export."""
-        self.samples = {key: v for key, v in self.samples.items() if key[0] not in NEWER_METRICS}
-
     def case(self, name, **tests):
         def text(values):
             marks = ["_" if before is None else "stale" for before in (None, *values)]
@@ -208,14 +203,6 @@ def quota_is_exhausted(world):
     world.problem(0, "QuotaExceeded", is_ready=True)
 
 
-@outage(WRITES_FAIL, ["demo-0: OutOfSpace"], "ProposalsFailing")
-def quota_is_exhausted_on_old_nodes(world):
-    world.set(0, "raftkv_http_requests_total", lambda step: step, labels=',code="507"')
-    world.set(0, "raftkv_proposals_failed_total", lambda step: step)
-    world.set(0, "raftkv_proposals_committed_total", 7)
-    world.downgrade()
-
-
 @outage(IMPAIRED, ["demo-1: Lagging"], "MemberUnhealthy Lagging demo-1")
 def follower_lags_behind_a_slow_link(world):
     world.problem(1, "Lagging")
@@ -263,7 +250,7 @@ def pod_finds_no_machine(world):
 
 
 @outage(SERVED, [], "LearnerStuck")
-def learner_is_too_old_to_be_promoted(world):
+def learner_is_never_promoted(world):
     world.start(3, START)
     world.set(3, "raftkv_is_learner", 1)
     world.set(0, "raftkv_learners", 1)
@@ -273,11 +260,10 @@ NO_QUORUM = ("InsufficientMembers", "NoLeader - demo-0", "NodeDown - demo-1", "N
 
 
 @outage(NOT_SERVED, ["demo-0: NoLeader", "demo-1: Down", "demo-2: Down"], *NO_QUORUM)
-def two_of_three_old_nodes_are_down(world):
+def two_of_three_nodes_are_down(world):
     world.stop(1)
     world.stop(2)
     world.lose_leader(0)
-    world.downgrade()
 
 
 @outage(
@@ -304,12 +290,6 @@ def canary_is_held(world):
     world.condition("Degraded", 1, "PodNotRunning")
     world.condition("Degraded", 1, "UpdateStalled", END - 4)  # does not restart the alert's wait
     world.condition("Ready", 0, "UpdateStalled")
-
-
-@outage(SERVED, [], "ClusterDegraded", operator=["ns/demo: Degraded"])
-def old_operator_reports_degraded(world):
-    world.condition("Degraded", 1, "UpdateStalled")
-    world.downgrade()
 
 
 @outage(SERVED, [], "OperatorDown", operator=["Unknown"])
@@ -407,7 +387,6 @@ def roll_with_slow_starts(world):
 
 
 def upgrade(world):
-    world.downgrade()
     roll(world)
     for member in range(3):
         world.set(member, "raftkv_upgrade_pending", 1, START + 9)

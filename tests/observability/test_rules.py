@@ -297,9 +297,8 @@ def test_cluster_without_any_target_has_no_quorum_unless_that_is_intended(
 def operator_series(instance: str, state: str, span: str) -> dict[str, str]:
     """Return an operator's own series. ``span`` is the pattern of their samples."""
     values = {"up": 1, "raftkv_operator_reconcile_total": 7}
-    if state != "0.6":
-        values["raftkv_operator_view_current"] = int(state == "active")
-        values["raftkv_operator_standby"] = int(state == "standby")
+    values["raftkv_operator_view_current"] = int(state == "active")
+    values["raftkv_operator_standby"] = int(state == "standby")
     labels = f'{{job="operator",instance="{instance}"}}'
     return {name + labels: span.format(value) for name, value in values.items()}
 
@@ -316,7 +315,6 @@ WANTED, DELETED, HIBERNATED = "3x20 stale", "3x8 stale", "3x8 0x11 stale"
         (WANTED, ["standby"], {OUTAGE}),
         (WANTED, ["active", "standby"], set()),  # it was deleted during the restart
         (WANTED, ["active", "blind"], set()),
-        (WANTED, ["0.6"], set()),
         (DELETED, ["blind"], {OPERATOR_DOWN}),
         (DELETED, [], {OPERATOR_DOWN}),
         (HIBERNATED, ["blind"], {OPERATOR_DOWN}),
