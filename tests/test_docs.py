@@ -183,7 +183,7 @@ def test_every_step_of_the_tour_quotes_the_current_code() -> None:
 def test_every_page_is_linked_from_the_readme_or_the_architecture() -> None:
     links = _LINK.findall(PAGES[0].read_text() + ARCHITECTURE.read_text())
     pages = {str(page.relative_to(ROOT)) for page in PAGES[1:]}
-    assert pages - set(links) == {"docs/operations.md"}  # it only forwards released links
+    assert pages - set(links) == set()
 
 
 @pytest.mark.parametrize(

@@ -22,8 +22,7 @@ extensions = ["myst_parser", "sphinx_copybutton", "sphinxcontrib.mermaid"]
 include_patterns = [
     "README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "SECURITY.md", "CHANGELOG.md", "docs/**.md",
 ]  # fmt: skip
-# docs/operations.md only forwards the links in users' manifests, which name repository paths.
-exclude_patterns = [".*", "build", "docs/operations.md"]
+exclude_patterns = [".*", "build"]
 
 CONTENTS = {
     "Start": "docs/tutorial docs/comparison",
