@@ -38,7 +38,6 @@ jobs:
           - kubernetes-crashes-1
           - kubernetes-crashes-2
           - kubernetes-upgrades
-          - kubernetes-older-releases
           - kubernetes-recipes
           - kubernetes-cost
     runs-on: ubuntu-latest

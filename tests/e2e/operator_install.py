@@ -53,7 +53,6 @@ class OperatorInstall:
         """Install the chart and image of an earlier version."""
         self._install(_RELEASE, NAMESPACE, *options, source=source, image=image)
         self.wait_running()
-        self._kubectl("api-resources")  # its cache may name a version that this chart lacks
 
     def upgrade_image(self, source: Path) -> None:
         """Run the image under test with the chart and permissions of an earlier version."""
@@ -87,19 +86,9 @@ class OperatorInstall:
             (files / "known-fields.yaml").write_text(yaml.safe_dump(rules[1:]))
             self._install(_RELEASE, NAMESPACE, command="upgrade", source=Path(folder))
 
-    def return_to_released(self, source: Path, image: str) -> None:
-        """Install the chart and image of an earlier version, but keep the present CRD."""
-        options = ("--reset-then-reuse-values", "--set", "crds.install=false")
-        self._install(_RELEASE, NAMESPACE, *options, command="upgrade", source=source, image=image)
-        self.wait_running()
-
-    def roll_back_chart(self, *, keeps_v1: bool) -> None:
+    def roll_back_chart(self) -> None:
         """Roll back to the previous chart and image, with the manual's commands."""
-        if keeps_v1:
-            commands = blocks_of("upgrades.md")["Roll back the operator"]
-        else:
-            commands = blocks_of("from-0.x.md")["To chart 0.3 to 0.6"]
-        for command in commands:
+        for command in blocks_of("upgrades.md")["Roll back the operator"]:
             run_command("sh", "-ec", command, environment=self._kubectl.environment, seconds=120)
         self.wait_running()
 

@@ -11,7 +11,7 @@ import pytest
 import yaml
 
 from raftkv_operator.resources import OWNED_KINDS, WATCHED_KINDS
-from tests.releases import Release, each_release, extract
+from tests.releases import Release, each_live_release, extract
 from tools import manifests
 
 NEEDS_HELM = pytest.mark.skipif(not manifests.has_helm(), reason="helm is not installed")
@@ -299,7 +299,7 @@ def test_the_notes_request_the_resources_of_the_example() -> None:
 
 
 @NEEDS_HELM
-@each_release
+@each_live_release
 def test_chart_renders_with_only_the_values_of_a_release(release: Release, tmp_path: Path) -> None:
     """`helm upgrade --reuse-values` replaces the chart's defaults with the release's values."""
     values = "charts/raftkv-operator/values.yaml"

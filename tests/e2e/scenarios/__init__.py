@@ -99,7 +99,6 @@ GROUPS: dict[str, tuple[Scenario, ...]] = {
     "crashes-1": crashes.LONG_SCENARIOS[:_HALF_OF_THE_CRASHES],
     "crashes-2": crashes.LONG_SCENARIOS[_HALF_OF_THE_CRASHES:],
     "upgrades": upgrades.LONG_SCENARIOS,
-    "older-releases": upgrades.OLDER_RELEASES,
     # The recipes come last, because their cluster stays, with large requests.
     "recipes": (
         *alerts.LONG_SCENARIOS,

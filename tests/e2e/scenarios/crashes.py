@@ -33,7 +33,7 @@ _KEPT_KINDS = ("serviceaccount", "configmap", "service", "statefulset")
 # Bootstrap has its own scenarios, and replacing a machine needs one to be powered off.
 _FOUNDING = frozenset((*FOUNDING_ACTIONS, *RESTORE_ACTIONS, *RECOVERY_ACTIONS))
 _NEEDS_A_DEAD_MACHINE = frozenset({"record-replacement", "discard-pod"})
-# These need an earlier release or other disks; `make test-operator` crashes the operator there.
+# These need an earlier command level or other disks. `make test-operator` covers them.
 _SIMULATED = frozenset({"control-upgrade", "record-class-change", "record-spreading"})
 _NEVER = frozenset(f"delete-{kind}" for kind in _KEPT_KINDS)
 

@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.backup.encryption import generate_key
+from raftkv import __version__
 from tests.e2e.environment import build_image
 from tests.e2e.kubectl import E2EError
 from tests.e2e.operator_install import CRD
 from tests.e2e.operator_install import NAMESPACE as OPERATOR_NAMESPACE
-from tests.e2e.raft_cluster import RaftCluster, is_ready, restart_count
+from tests.e2e.raft_cluster import RaftCluster, is_ready
 from tests.e2e.scenario import Scenario
 from tests.e2e.scenarios.backups import (
     STORE,
@@ -32,78 +32,28 @@ from tests.e2e.scenarios.production_cluster import (
     wait_healthy,
 )
 from tests.e2e.scenarios.steps import (
-    WRITES_BETWEEN,
     member_ids,
     no_failed_request,
     pod_uids,
     require_equal,
-    require_in,
     require_same_members,
     wait_changed,
     wait_value,
 )
 from tests.e2e.suite import CLUSTERS_NAMESPACE, PRODUCTION_NAMESPACE, Suite
-from tests.releases import (
-    FIRST,
-    LATEST,
-    LATEST_TO_FINALIZE,
-    RELEASES,
-    WITH_LEVEL_3,
-    WITH_RECEIPTS,
-    WITH_V1,
-    Release,
-    extract,
-)
+from tests.releases import LATEST, LIVE_RELEASES, Release, extract
 
 _KEYS = 50
+# The operator offers no rollback while the members report the oldest supported version.
+_ROLLBACK_TO = None if __version__ == LIVE_RELEASES[0].version else "1.0"
 
 
 def upgrade(suite: Suite, release: Release) -> None:
-    """Upgrade the operator, then the nodes, without needless restarts or failed requests."""
-    with _installed(suite, release) as released:
-        if released is None:
-            return
-        source, image = released
-        cluster = suite.cluster("upgraded")
-        cluster.apply(image=image)
-        cluster.wait_settled()
-        _put_keys(cluster)
-        members, pods = member_ids(cluster), pod_uids(cluster)
-        suite.operator.upgrade_chart()
-        _require_at_work(suite, cluster)
-        wait_changed(cluster)
-        _require_same_pods(cluster, pods, "the new operator")
-        with no_failed_request(suite, cluster, is_term_bound=False):
-            cluster.patch_spec(upgrade={"hold": True})
-            _set_image(cluster, suite.image)
-            cluster.wait_condition("RollbackPossible", "True", "Held", seconds=60)
-            if release == LATEST_TO_FINALIZE:
-                _set_image(cluster, image)
-                _set_image(cluster, suite.image)
-                cluster.wait_condition("RollbackPossible", "True", "Held", seconds=60)
-            level = cluster.status()["upgrade"]["supportedLevel"]
-            cluster.patch_spec(upgrade={"finalizeLevel": level})
-            _wait_finalized(cluster, seconds=60)
-            suite.client.wait_for_writes(WRITES_BETWEEN)
-        if release == FIRST:
-            _require_formed_without_tls(suite.cluster("released"), image)
-        if release.level < WITH_LEVEL_3.level:
-            _return_to_pruning_chart(suite, cluster, source, image)
-        else:
-            _roll_chart_back(suite, cluster, release)
-    require_same_members(cluster, members)
-    _require_keys(cluster)
-    cluster.discard()
-    suite.uninstall_operator()
-
-
-def same_level(suite: Suite, release: Release) -> None:
-    """Upgrade from a release that leaves nothing to finalize, use both API versions, and return."""
+    """Upgrade the operator and the members under load, and return, with both API versions."""
     with _installed(suite, release) as released:
         if released is None:
             return
     _, old_image = released
-    old_version = "v1" if _serves_v1(release) else "v1alpha1"
     cluster = suite.cluster("upgraded")
 
     def apply(version: str, image: str, **spec: object) -> None:
@@ -121,12 +71,12 @@ def same_level(suite: Suite, release: Release) -> None:
         wait_changed(cluster)
         _require_same_pods(cluster, pods, "the new operator")
         apply("v1", suite.image, upgrade={"hold": True})
-        cluster.wait_condition("RollbackPossible", "True", seconds=60)
+        wait_value("the rollback that is offered", partial(_rollback_to, cluster), _ROLLBACK_TO)
         as_v1 = ("raftkvclusters.v1.raftkv.io", cluster.name, "-n", cluster.namespace)
         suite.kubectl("annotate", *as_v1, "example.com/team=storage")
-        apply(old_version, old_image, upgrade={"hold": True})
-        _roll_chart_back(suite, cluster, release)
-        apply(old_version, old_image, upgrade={"hold": False})
+        apply("v1", old_image, upgrade={"hold": True})
+        _roll_chart_back(suite, cluster, old_image)
+        apply("v1", old_image, upgrade={"hold": False})
     require_same_members(cluster, members)
     _require_keys(cluster)
     cluster.discard()
@@ -165,7 +115,7 @@ def production(suite: Suite) -> None:
         require_healthy("new-members")
         _set_image(demo, old_image)
         require_healthy("old-members")
-        _roll_chart_back(suite, demo, LATEST)
+        _roll_chart_back(suite, demo, old_image)
         require_healthy("old-operator")
     require_same_members(demo, members)
     copy = RaftCluster(suite.kubectl, inside.client, demo.namespace, "copy", old_image)
@@ -208,58 +158,6 @@ def operator_only(suite: Suite) -> None:
     suite.uninstall_operator()
 
 
-def level_kept(suite: Suite) -> None:
-    """From 0.3 to 0.4 there is nothing to finalize, and RollbackPossible says that 0.3 works."""
-    images = []
-    for release in (WITH_LEVEL_3, WITH_RECEIPTS):
-        with _installed(suite, release) as released:
-            if released is None:
-                return
-        images.append(released[1])
-    suite.operator.upgrade_as_documented()
-    cluster = suite.cluster("upgraded")
-    cluster.apply(image=images[0])
-    wait_changed(cluster)
-    cluster.wait_condition("RollbackPossible", "False", "Finalized", seconds=20)
-    cluster.put("before", "1")
-    members = member_ids(cluster)
-    cluster.patch_spec(image=images[1])
-    cluster.wait_condition("RollbackPossible", "True", seconds=90)
-    if all(pod["spec"]["containers"][0]["image"] == images[1] for pod in cluster.pods()):
-        raise E2EError("the rollback was not reported while the members were being upgraded")
-    _set_image(cluster, images[1])
-    cluster.wait_condition("RollbackPossible", "True", "Finalized", seconds=20)
-    _set_image(cluster, images[0])
-    cluster.wait_condition("RollbackPossible", "False", "Finalized", seconds=20)
-    require_same_members(cluster, members)
-    if cluster.get("before") != "1":
-        raise E2EError("the data is gone")
-    cluster.discard()
-    suite.uninstall_operator()
-
-
-def too_old(suite: Suite) -> None:
-    """An image that cannot read the data stops at one pod, and the status says why."""
-    with _installed(suite, LATEST_TO_FINALIZE) as released:
-        if released is None:
-            return
-    suite.operator.upgrade_chart()
-    cluster = suite.cluster("finalized")
-    cluster.apply()
-    _wait_finalized(cluster, seconds=90)
-    wait_changed(cluster)
-    pods = pod_uids(cluster)
-    cluster.patch_spec(image=released[1])
-    said = cluster.wait_condition("Degraded", "True", "UpdateStalled", seconds=120)["message"]
-    if "too old for the data" not in said or len(pods & pod_uids(cluster)) != 2:
-        raise E2EError(f"{len(pods & pod_uids(cluster))} pods were spared: {said}")
-    cluster.put("served", "by two")
-    cluster.patch_spec(image=suite.image)
-    wait_changed(cluster)
-    cluster.discard()
-    suite.uninstall_operator()
-
-
 def later_fields(suite: Suite) -> None:
     """`helm rollback` from a chart with one more field keeps that field, and restarts no pod."""
     suite.need_operator()
@@ -274,7 +172,7 @@ def later_fields(suite: Suite) -> None:
         return cluster.object()["spec"].get("shards")
 
     wait_value("the field is set", set_field, 2)
-    suite.operator.roll_back_chart(keeps_v1=True)
+    suite.operator.roll_back_chart()
     cluster.patch_spec(restartAt="2026-11-21T10:00:00Z")
     cluster.wait_condition("Ready", "False", "UnknownFields", seconds=30)
     if cluster.object()["spec"].get("shards") != 2:
@@ -337,83 +235,19 @@ def _wait_for_image(cluster: RaftCluster, image: str) -> None:
         raise E2EError(f"not all pods have the image {image}")
 
 
-def _wait_finalized(cluster: RaftCluster, seconds: float) -> None:
-    """A finalized cluster can return to 0.5, which has the same command level, but no further."""
-    said = cluster.wait_condition("RollbackPossible", "True", "Finalized", seconds=seconds)
-    if "release 0.5 or later" not in said["message"]:
-        raise E2EError(f"the wrong release is offered for a rollback: {said['message']}")
+def _rollback_to(cluster: RaftCluster) -> str | None:
+    release: str | None = cluster.status()["upgrade"].get("rollbackTo")
+    return release
 
 
-def _serves_v1(release: Release) -> bool:
-    return RELEASES.index(release) >= RELEASES.index(WITH_V1)
-
-
-def _roll_chart_back(suite: Suite, cluster: RaftCluster, release: Release) -> None:
+def _roll_chart_back(suite: Suite, cluster: RaftCluster, image: str) -> None:
     pods = pod_uids(cluster)
-    suite.operator.roll_back_chart(keeps_v1=_serves_v1(release))
+    suite.operator.roll_back_chart()
+    running = suite.operator.wait_running()["spec"]["containers"][0]["image"]
+    require_equal("the operator's image", running, image)
     _require_at_work(suite, cluster)
     wait_changed(cluster)
     _require_same_pods(cluster, pods, "the old operator")
-
-
-def _return_to_pruning_chart(suite: Suite, cluster: RaftCluster, source: Path, image: str) -> None:
-    """Follow the steps in docs/from-0.x.md for the charts whose CRD prunes newer fields."""
-    pods = pod_uids(cluster)
-    cluster.patch_spec(paused=True)
-    spec = cluster.object()["spec"]
-    suite.operator.return_to_released(source, image)
-    wait_value("the old operator is at work", lambda: "template" in cluster.status(), False)
-    if cluster.object()["spec"] != spec:
-        raise E2EError(f"the spec changed to {cluster.object()['spec']}")
-    cluster.patch_spec(upgrade=None, paused=False)
-    _require_at_work(suite, cluster)
-    wait_changed(cluster)
-    _require_same_pods(cluster, pods, "the old operator")
-
-
-def too_old_to_encrypt(suite: Suite) -> None:
-    """The previous archiver goes on, and the status says so, until the image is upgraded."""
-    with _installed(suite, WITH_V1) as released:  # the last release without encryption
-        if released is None:
-            return
-    suite.operator.upgrade_chart()
-    cluster, (_, image) = suite.cluster("upgraded"), released
-    start_store(suite)
-    backup = {"to": "s3://backups/encrypted", "continuous": True, "secretName": STORE}
-    cluster.apply(image=image, replicas=1, backup=backup)
-    cluster.wait_condition("BackedUp", "True", "Verified", seconds=180)
-    (previous,) = (pod["metadata"]["name"] for pod in cluster.archivers())
-    secret = ("secret", "generic", "upgraded-keys", "-n", cluster.namespace)
-    suite.kubectl("create", *secret, "--from-file=keys=/dev/stdin", stdin=generate_key())
-
-    def ready() -> list[str]:
-        return [pod["metadata"]["name"] for pod in cluster.archivers() if is_ready(pod)]
-
-    def has_failed_twice() -> bool:
-        return any(restart_count(pod) >= 2 for pod in cluster.archivers())
-
-    cluster.patch_spec(backup={"encryptionSecretName": "upgraded-keys"})
-    wait_value("the new archiver keeps failing", has_failed_twice, True, 120)
-    said = cluster.wait_condition("BackedUp", "False", "Stalled", seconds=60)["message"]
-    require_in("still archived unencrypted", said)
-    require_in("spec.image is too old", said)
-    require_equal("the ready archivers", ready(), [previous])
-
-    _set_image(cluster, suite.image)
-    wait_value("the previous archiver has stopped", lambda: previous in ready(), False, 180)
-    cluster.wait_condition("BackedUp", "True", "Verified", seconds=60)
-    cluster.discard()
-    suite.kubectl.delete("secret", "upgraded-keys", "-n", cluster.namespace)
-    stop_store(suite)
-    suite.uninstall_operator()
-
-
-def _require_formed_without_tls(cluster: RaftCluster, image: str) -> None:
-    """A new cluster on an image without TLS uses plain text unless the spec requests TLS."""
-    cluster.apply(image=image, replicas=1)
-    cluster.wait_condition("Ready", "True", seconds=60)
-    cluster.wait_condition("Encrypted", "False", "PlainText", seconds=20)
-    cluster.discard()
 
 
 def _require_at_work(suite: Suite, cluster: RaftCluster) -> None:
@@ -429,17 +263,13 @@ def _require_same_pods(cluster: RaftCluster, before: set[str], who: str) -> None
 
 
 def _upgrade_from(release: Release, name: str) -> Scenario:
-    run = same_level if release.level > LATEST_TO_FINALIZE.level else upgrade
-    return Scenario(name, f"from {release.version} and back", partial(run, release=release))
+    return Scenario(name, f"from {release.version} and back", partial(upgrade, release=release))
 
 
 SCENARIOS = (_upgrade_from(LATEST, "upgrade"),)
-OLDER_RELEASES = tuple(_upgrade_from(each, f"upgrade-{each}") for each in RELEASES[:-1])
 LONG_SCENARIOS = (
     Scenario("later-fields", "helm rollback loses no field", later_fields),
     Scenario("operator-only", "a new operator restarts no member", operator_only),
-    Scenario("level-kept", "a rollback within one command level is reported", level_kept),
-    Scenario("too-old", "an image that cannot read the data stops at one pod", too_old),
-    Scenario("too-old-to-encrypt", "the previous archiver goes on", too_old_to_encrypt),
     Scenario("upgrade-production", "the production cluster, and back, under load", production),
+    *(_upgrade_from(each, f"upgrade-{each}") for each in LIVE_RELEASES[:-1]),
 )
