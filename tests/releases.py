@@ -7,8 +7,6 @@ from typing import NamedTuple
 
 import pytest
 
-from raftkv.levels import LATEST_LEVEL
-
 ROOT = Path(__file__).parents[1]
 
 
@@ -22,32 +20,24 @@ class Release(NamedTuple):
 
 
 FIRST = Release("e7c7c86", "0.1.0", 0)
-WITH_ETCD = Release("5fe8548", "0.1.0", 0)  # adds etcd's API, TLS and archives of changes
-WITH_LEVEL_2 = Release("564bc76", "0.2.0", 2)
-WITH_LEVEL_3 = Release("7ecb0a0", "0.3.0", 3)
-WITH_RECEIPTS = Release("6d1f07d", "0.4.0", 3)  # adds trailing fields and receipts between peers
-WITH_LEVEL_4 = Release("1ecddc44", "0.5.0", 4)
-WITH_NODE_READS = Release("2ca425d2", "0.6.0", 4)  # no new format; its operator reads Nodes
-WITH_V1 = Release("80fd2cbc", "0.7.0", 4)  # no new format; its CRD serves raftkv.io/v1
+WITH_EXPORTS = Release("564bc76", "0.2.0", 2)
 FIRST_STABLE = Release("81d85ce0", "1.0.0", 4)
 
 #: The releases whose stored data must open, oldest first. Add each new release here.
 RELEASES = (
     FIRST,
-    WITH_ETCD,
-    WITH_LEVEL_2,
-    WITH_LEVEL_3,
-    WITH_RECEIPTS,
-    WITH_LEVEL_4,
-    WITH_NODE_READS,
-    WITH_V1,
+    Release("5fe8548", "0.1.0", 0),  # adds etcd's API, TLS and archives of changes
+    WITH_EXPORTS,
+    Release("7ecb0a0", "0.3.0", 3),
+    Release("6d1f07d", "0.4.0", 3),
+    Release("1ecddc44", "0.5.0", 4),
+    Release("2ca425d2", "0.6.0", 4),
+    Release("80fd2cbc", "0.7.0", 4),
     FIRST_STABLE,
 )
 #: The releases whose programs must keep working, and whose members form a cluster with ours.
 LIVE_RELEASES = RELEASES[RELEASES.index(FIRST_STABLE) :]
 LATEST = RELEASES[-1]
-#: The latest release whose upgrade has to be finalized. A later one can return at any time.
-LATEST_TO_FINALIZE = [each for each in RELEASES if each.level < LATEST_LEVEL.number][-1]
 
 
 def each_of(releases):

@@ -2,19 +2,20 @@
 
 import pytest
 
+from raftkv import __version__
 from raftkv.kv.engine import StoreError, Table
 from raftkv.kv.records import FORMAT, LEVEL_KEY, OLD_FORMAT
 from raftkv.kv.store import Store
 from raftkv.levels import LATEST_LEVEL, LEVELS, SNAPSHOT_FORMATS
 from tests.kv.memory_engine import MemoryEngineFactory
-from tests.releases import RELEASES
+from tests.releases import LIVE_RELEASES, RELEASES
 
 
-def test_each_released_level_names_its_first_release():
-    first_versions = {release.level: release.version for release in reversed(RELEASES)}
-    assert first_versions.keys() | {LATEST_LEVEL.number} == LEVELS.keys()
-    for number, version in first_versions.items():
-        assert f"{LEVELS[number].first_release}.0" == version
+def test_each_level_names_the_first_live_release_that_reads_it():
+    assert {release.level for release in RELEASES} | {LATEST_LEVEL.number} == LEVELS.keys()
+    for level in LEVELS.values():
+        readers = [each.version for each in LIVE_RELEASES if each.level >= level.number]
+        assert [*readers, __version__][0] == f"{level.first_release}.0"
 
 
 def test_each_raised_level_has_a_new_snapshot_format_and_the_old_one_is_read():

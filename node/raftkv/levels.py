@@ -7,6 +7,9 @@ level asks one of the predicates below, and does not compare numbers:
     if store.command_level.has_slots:
         ...
 
+A member serves only from `FLOOR_LEVEL` on (`raftkv.node.cluster.floor`). The lower levels exist so
+that `raftkv.kv` replays old logs to the same state.
+
 A level is stored and sent as its number. A member may report one that is not in the table, because
 it runs a later release.
 """
@@ -21,7 +24,7 @@ class CommandLevel(msgspec.Struct, frozen=True, order=True, dict=True):
     """One row of the table. The predicates are cached, because every write asks some of them."""
 
     number: int
-    #: The oldest release that can read the data.
+    #: The oldest supported release that can read the data.
     first_release: str
     #: The format that a snapshot's header names. Formats 5 and 6 have the layout of format 4, and
     #: only make earlier releases refuse the snapshot.
@@ -36,45 +39,31 @@ class CommandLevel(msgspec.Struct, frozen=True, order=True, dict=True):
         return self.number < 2
 
     @cached_property
-    def implies_etcd(self) -> bool:
-        """Whether every release of this level can apply the commands of etcd's API."""
-        return self.number >= 2
-
-    @cached_property
-    def has_etcd_extensions(self) -> bool:
-        """Whether there are alarms, negative lease IDs and member reservations."""
-        return self.number >= 2
-
-    @cached_property
-    def scopes_idempotency_keys(self) -> bool:
-        """Whether each caller has its own idempotency keys (`ScopedOnce`)."""
-        return self.number >= 3
-
-    @cached_property
     def has_slots(self) -> bool:
         """Whether an idempotency key may name a slot (`raftkv.kv.slots`)."""
         return self.number >= 4
 
     @cached_property
-    def is_latest(self) -> bool:
-        """Whether the upgrade to this release is finalized."""
-        return self == LATEST_LEVEL
+    def is_below_floor(self) -> bool:
+        return self < FLOOR_LEVEL
 
 
 #: The levels by number. No release had level 1.
 LEVELS: Final = {
     level.number: level
     for level in (
-        CommandLevel(0, first_release="0.1", snapshot_format=4),
-        CommandLevel(2, first_release="0.2", snapshot_format=4),
-        CommandLevel(3, first_release="0.3", snapshot_format=5),
-        CommandLevel(4, first_release="0.5", snapshot_format=6),
+        CommandLevel(0, first_release="1.0", snapshot_format=4),
+        CommandLevel(2, first_release="1.0", snapshot_format=4),
+        CommandLevel(3, first_release="1.0", snapshot_format=5),
+        CommandLevel(4, first_release="1.0", snapshot_format=6),
     )
 }
 #: The level of every store until it is first raised, even in a new cluster.
 FIRST_LEVEL: Final = min(LEVELS.values())
+#: The lowest level at which a member serves.
+FLOOR_LEVEL: Final = LEVELS[4]
 #: The level of this release.
 LATEST_LEVEL: Final = max(LEVELS.values())
 #: The formats of the snapshots that this release can read. The oldest headers name none, and
-#: format 3 is no longer written.
+#: format 3 is only read.
 SNAPSHOT_FORMATS: Final = frozenset({0, 3, *(level.snapshot_format for level in LEVELS.values())})

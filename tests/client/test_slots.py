@@ -12,18 +12,12 @@ from raftkv.node.node import Node
 from tests.client.support import NO_SESSION, open_session, skippable_clock
 from tests.support.embedded import embedded_node
 from tests.support.http_relay import Fault, in_turn, refusal
-from tests.support.waiting import until_sync
 
 MUCH_LATER = {"Retry-After": "3600"}
 
 
 def status(node):
     return node.json("GET", "/v1/status")
-
-
-def finalized(node):
-    until_sync(lambda: status(node)["upgrade"]["state"] == "finalized")
-    return node
 
 
 def resend(node, request):
@@ -44,7 +38,7 @@ async def test_records_grow_with_the_writes_in_flight(node, client):
 
 
 def test_the_first_write_asks_for_a_session(node):
-    with SyncClient(finalized(node).url, timeout_seconds=60, prefer_leader=False) as client:
+    with SyncClient(node.url, timeout_seconds=60, prefer_leader=False) as client:
         client.put("k", "v")
         client.put("k", "w")
     keys = [each.headers["Idempotency-Key"] for each in node.relay.requests]
@@ -53,7 +47,7 @@ def test_the_first_write_asks_for_a_session(node):
 
 
 async def test_late_duplicates_are_refused(node):
-    async with Client(finalized(node).url, timeout_seconds=60, prefer_leader=False) as client:
+    async with Client(node.url, timeout_seconds=60, prefer_leader=False) as client:
         for _ in range(3):
             await client.increment("n")
     codes = [resend(node, request) for request in node.relay.requests]
@@ -94,7 +88,7 @@ async def test_another_cluster_behind_the_same_address(node, client):
     """A new write moves to a session of that cluster. A retry cannot know what became of it."""
     await client.increment("n")
     with embedded_node() as other, embedded_node() as third:
-        node.relay.targets = [finalized(other).direct_url]
+        node.relay.targets = [other.direct_url]
         node.relay.disconnect()
         await client.get("n")  # replaces the connection
         assert await client.increment("n") == 1
@@ -104,7 +98,6 @@ async def test_another_cluster_behind_the_same_address(node, client):
             node.relay.targets = [third.direct_url]
             return Fault(after=True)
 
-        finalized(third)
         node.relay.faults = fail_over
         with pytest.raises(OutcomeUnknownError, match="no longer remembers"):
             await client.increment("n")
@@ -112,7 +105,7 @@ async def test_another_cluster_behind_the_same_address(node, client):
 
 
 async def test_lost_refusal_of_the_first_write_is_not_an_unknown_outcome(node):
-    finalized(node).relay.faults = in_turn(
+    node.relay.faults = in_turn(
         Fault(after=True), None, refusal(503, "no_leader", headers=MUCH_LATER)
     )
     async with Client(node.url, timeout_seconds=60, prefer_leader=False) as client:
@@ -141,7 +134,7 @@ def limited_node(monkeypatch):
 
     monkeypatch.setattr("raftkv.server.process.lifecycle.Node", create)
     with embedded_node() as node:
-        yield finalized(node)
+        yield node
 
 
 def with_key(node, key, method, target):

@@ -133,7 +133,7 @@ def _messages() -> list[PeerFrame]:
         ReadIndexResp(1, 2, 4, 1 << 40, None),
     )
     others = (
-        ForwardWrites(7, ((1, b"\x92\x01\xa1k"), (2, b""))),
+        ForwardWrites(7, ((1, b"\x92\x01\xa1k"), (2, b"")), 1),
         ForwardReplies(7, ()),
         StateHash(1024, bytes(32), is_response=True),
         SnapshotOffer(5, 3, 1, info),

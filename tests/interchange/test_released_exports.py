@@ -9,7 +9,7 @@ import pytest
 from raftkv.client import Client
 from tests.cli.support import raftkv
 from tests.process.upgrades.released import released_cluster
-from tests.releases import RELEASES, WITH_LEVEL_2, each_of
+from tests.releases import RELEASES, WITH_EXPORTS, each_of
 
 pytestmark = [pytest.mark.long, pytest.mark.process]
 
@@ -36,7 +36,7 @@ async def export_in_each_format(release, directory):
     return formats
 
 
-@each_of(RELEASES[RELEASES.index(WITH_LEVEL_2) :])
+@each_of(RELEASES[RELEASES.index(WITH_EXPORTS) :])
 def test_an_export_imports_whole(tmp_path, raftkv_client, release):
     def imported(name, *options):
         raftkv_client.delete_range(all_keys=True)

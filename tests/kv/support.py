@@ -56,8 +56,10 @@ from raftkv.kv.commands import (
 )
 from raftkv.kv.engine import Engine, Pair, Table
 from raftkv.kv.outcomes import Outcome
+from raftkv.kv.records import LEVEL_KEY
 from raftkv.kv.store import Store
 from raftkv.kv.users import Permission, User
+from raftkv.levels import FLOOR_LEVEL
 from raftkv.lmdb_store.engine import LmdbEngine
 from raftkv.raft.messages import Entry, EntryType
 from tests.kv.memory_engine import MemoryEngine
@@ -304,3 +306,11 @@ all_commands = st.one_of(
     st.builds(EtcdCompact, numbers),
     st.builds(EtcdSweep, st.integers(-1, 4)),
 )
+
+
+def store_at_floor() -> Store:
+    """Return an empty store that takes the writes of clients, without the entry that raises it."""
+    engine = MemoryEngine()
+    with engine.write() as writer:
+        writer.put(Table.META, LEVEL_KEY, bytes((FLOOR_LEVEL.number,)))
+    return Store(engine)

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftkv.kv.commands import Command, Compact, Delete, Put, Stamp, Sweep
+from raftkv.kv.commands import Command, Compact, Delete, EtcdSweep, Put, Stamp, Sweep
 from raftkv.kv.engine import Table
 from raftkv.kv.outcomes import Applied, Compacted, NotYetReached, Written
 from raftkv.kv.ranges import Range, read_range
@@ -59,7 +59,7 @@ def test_a_sweep_is_bounded_resumes_and_frees_the_quota() -> None:
     assert store.due(0, 9) == []
     run(store, Compact(10))
     assert store.logical_bytes == before, "it is gone at once, its room bit by bit"
-    assert store.due(0, 9) == [Sweep(SWEEP_RECORDS)]
+    assert store.due(0, 9) == [EtcdSweep(SWEEP_RECORDS)]
     assert one(store, Sweep(4)) == Applied(12, 3)
     assert rev_keys(store)[0] == rev_key(4, 0)
     assert one(store, Sweep(0)) == Applied(12, 0)

@@ -8,6 +8,7 @@ from raftkv.kv.commands import (
     ClientCommand,
     Condition,
     Delete,
+    EtcdSweep,
     Fenced,
     GrantLease,
     Increment,
@@ -142,7 +143,7 @@ def test_record_is_removed_only_by_a_sweep_after_it_expires() -> None:
     run(store, requested)
     assert store.is_time_needed
     assert store.due(999, 9) == []
-    assert store.due(1000, 9) == [Sweep(SWEEP_RECORDS)]
+    assert store.due(1000, 9) == [EtcdSweep(SWEEP_RECORDS)]
     assert run(store, Stamp(999), Sweep(9), requested) == [
         Applied(1, 0),
         Applied(1, 0),

@@ -5,8 +5,9 @@ from collections.abc import Iterable
 from typing_extensions import override
 
 from raftkv.kv.budget import Budget
-from raftkv.kv.commands import Put, encode_command, join_batch
+from raftkv.kv.commands import Put, RaiseLevel, encode_command, join_batch
 from raftkv.kv.environment import EngineFactory
+from raftkv.levels import FLOOR_LEVEL
 from raftkv.node.cluster.bootstrap import initial_configuration
 from raftkv.node.events import (
     BootstrapRequest,
@@ -25,7 +26,6 @@ from raftkv.node.events import (
 from raftkv.node.messages import PeerFrame, PeerMessage
 from raftkv.node.node import Node
 from raftkv.node.settings import NodeSettings
-from raftkv.node.tuning import SLOW_TICK_SECONDS
 from raftkv.raft import Append, AppendResp, Entry, EntryType
 from raftkv.raft.messages import Member, encode_conf_state
 from raftkv.raft.rawnode import RawNode
@@ -60,7 +60,14 @@ class Alone:
         member = Member(identity.member_id, "n1", "n1:1", "http://n1")
         self.handle(BootstrapRequest(1, "c1", (member,)))
         self.settle()
+        while self.node.core.store.command_level.is_below_floor:
+            self.tick()
         self.effects.clear()
+
+    def tick(self):
+        self.now += SETTINGS.tick_seconds
+        self.handle(Tick())
+        self.settle()
 
     def handle(self, *events: Event) -> None:
         """One turn."""
@@ -157,13 +164,6 @@ class Stepped(Alone):
         super().__init__(engines=engines)
         self.store = self.node.core.store
         self.store.chunk_keys, self.store.engine.budget = 1, Budget(1, overdraft=1)
-        while self.store.applied_index < 2:
-            self.tick()
-
-    def tick(self, *, probes=False):
-        self.now += SETTINGS.tick_seconds
-        self.handle(Tick(probes_members=probes))
-        self.settle()
 
     def write(self, number, command, seconds=100.0):
         self.handle(WriteRequest(number, encode_command(command), self.now + seconds))
@@ -172,11 +172,6 @@ class Stepped(Alone):
     def finish_entry(self):
         while self.store.is_paused:
             self.handle()
-
-    def raise_level(self):
-        for _ in range(round(SLOW_TICK_SECONDS / SETTINGS.tick_seconds) + 3):
-            self.tick(probes=True)
-        assert self.store.command_level.is_latest
 
     @property
     def replies(self):
@@ -222,6 +217,13 @@ class Follower(Empty):
         put = encode_command(Put(b"k", b"v"))
         entry = Entry(1, index, EntryType.NORMAL, join_batch([put]))
         self.hear(Append(LEADER, self.id, 1, 1, 1, index - 1, commit, (entry,)))
+
+    def reach_floor(self) -> None:
+        """Apply a second entry, which raises the command level."""
+        raising = join_batch([encode_command(RaiseLevel(FLOOR_LEVEL.number))])
+        self.hear(Append(LEADER, self.id, 1, 1, 1, 1, 2, (Entry(1, 2, EntryType.NORMAL, raising),)))
+        self.settle()
+        self.handle(Tick())
 
     def acknowledged(self) -> list[int]:
         return [message.match for message in self.sent if isinstance(message, AppendResp)]

@@ -3,7 +3,8 @@
 from types import SimpleNamespace
 from typing import Any
 
-from raftkv.node.requests.admin import HandOver
+from raftkv.node.events import DrainRequest
+from raftkv.node.requests.hand_over import HandOver
 from raftkv.raft import ConfState, Role
 from raftkv.raft.progress import Inflights, Progress
 
@@ -30,10 +31,12 @@ class FakeRaft:
         self.transferee = target
 
 
+def _hand_over(unfit=()) -> HandOver:
+    return HandOver(SimpleNamespace(unfit_to_lead=lambda _now: unfit), lambda *_: None)
+
+
 def _chosen(raft: Any, *avoid: int, unfit=()) -> int | None:
-    hand_over = HandOver()
-    hand_over.drain(avoid, draining=True)
-    hand_over.run(raft, 0.0, unfit)
+    _hand_over(unfit).on_drain(SimpleNamespace(raft=raft), DrainRequest(1, True, avoid), 0.0)
     target: int | None = raft.transferee
     return target
 
@@ -49,11 +52,10 @@ def test_leadership_does_not_go_to_a_silent_voter() -> None:
 
 def test_no_voter_is_asked_twice_in_quick_succession() -> None:
     """A voter that is also draining declines, and each attempt briefly blocks writes."""
-    raft, hand_over, asked = FakeRaft(), HandOver(), list[int | None]()
-    hand_over.drain((), draining=True)
+    raft, hand_over, asked = FakeRaft(), _hand_over(), list[int | None]()
     for now in range(6):
         raft.transferee = None  # the transfer was aborted
-        hand_over.run(raft, float(now), ())  # type: ignore[arg-type]
+        hand_over.run(raft, float(now))
         asked.append(raft.transferee)
     assert asked == [2, 3, None, 2, 3, None]
 

@@ -1,5 +1,6 @@
 """Replicas compare their chain hashes at equal indexes."""
 
+from types import SimpleNamespace
 from typing import Any
 
 from raftkv.node.events import Diverged
@@ -28,10 +29,14 @@ class Replicas:
         self.reports: dict[int, list[Diverged]] = {LEADER: [], FOLLOWER: []}
         self.checks = {number: self._make(number) for number in self.stores}
 
+    def core(self, number: int) -> SimpleNamespace:
+        raft = SimpleNamespace(id=number, leader_id=LEADER)
+        return SimpleNamespace(raft=raft, store=self.stores[number])
+
     def _make(self, number: int) -> HashCheck:
         def send(peer: int, message: Any) -> None:
             self.sent.append((number, message))
-            self.checks[peer].received(self.stores[peer], number, message)
+            self.checks[peer].on_hash(self.core(peer), number, message, self.now)
 
         return HashCheck(send, self.reports[number].append)
 
@@ -39,7 +44,7 @@ class Replicas:
         for _ in range(pauses * 4):
             self.now += 0.25
             for number, check in self.checks.items():
-                check.slow_tick(self.stores[number], LEADER, number, self.now)
+                check.on_slow_tick(self.core(number), self.now)
 
 
 def test_follower_sends_its_hash_until_the_leader_responds() -> None:
@@ -81,7 +86,7 @@ def test_a_difference_is_shown() -> None:
     assert not any(member.diverged for member in cluster_of(alone.node, 0.0).members)
     check = alone.node.parts.hash_check
     store: Any = FakeStore((1024, b"a"))
-    check.received(store, own_id, StateHash(1024, b"x", is_response=True))
+    check.on_hash(SimpleNamespace(store=store), own_id, StateHash(1024, b"x", True), 0.0)
     assert status_of(alone.node, 0.0).hash_mismatches == 1
     assert cluster_of(alone.node, 0.0).members[0].diverged
     alone.handle()

@@ -25,7 +25,7 @@ def test_only_an_append_to_its_own_id_makes_a_node_join() -> None:
     node.settle()
     assert node.cluster_id is None
     assert node.sent == []
-    assert node.node.frames_dropped == 2
+    assert node.node.inbox.frames_dropped == 2
     node.hear(node.append())
     node.settle()
     assert node.cluster_id == "c1"
@@ -48,13 +48,13 @@ def test_frames_of_another_cluster_or_for_another_node_are_dropped_and_counted()
     node.hear(node.append())
     node.settle()
     node.sent.clear()
-    before = node.node.frames_dropped
+    before = node.node.inbox.frames_dropped
     vote = Vote(THIRD, node.id, 9, 9, 9)
     node.hear(node.append(), cluster_id="c2")
     node.hear(node.append(), receiver=THIRD)
     node.hear(vote)  # its sender differs from the frame's
     node.settle()
-    assert node.node.frames_dropped == before + 3
+    assert node.node.inbox.frames_dropped == before + 3
     assert node.sent == []
 
 

@@ -1,11 +1,9 @@
-"""A node whose store is paused within a large command, and writes that need command level 2."""
+"""A node whose store is paused within a large command."""
 
 import pytest
 
 from raftkv.kv.budget import Budget
 from raftkv.kv.commands import (
-    SHORT_KEY_BYTES_MAX,
-    AcquireLock,
     Comparison,
     DeleteRange,
     EtcdBranch,
@@ -20,12 +18,10 @@ from raftkv.kv.commands import (
     encode_command,
 )
 from raftkv.kv.listing import GetLease, ListLeases
-from raftkv.kv.outcomes import Deleted, LeaseGranted, LeaseRevoked, LockHeld, Written
+from raftkv.kv.outcomes import Deleted, LeaseGranted, LeaseRevoked
 from raftkv.node.events import (
-    CancelRequest,
     Consistency,
     Get,
-    LockRequest,
     ReadRequest,
     Tick,
     WriteRequest,
@@ -35,7 +31,6 @@ from tests.node.single_nodes import SETTINGS, Stepped
 
 KEY_COUNT = 200
 LEASE = 1  # the revision that grants it
-LONG_KEY = b"k" * (SHORT_KEY_BYTES_MAX + 1)
 
 
 @pytest.fixture
@@ -137,32 +132,3 @@ def test_only_a_large_write_outlives_its_deadline_while_an_entry_is_paused(fille
     assert filled.replies[4].code is FailureCode.UNKNOWN
     filled.finish_entry()
     assert filled.replies[3] == Deleted(3, KEY_COUNT)
-
-
-def test_long_keys_wait_for_the_command_level():
-    alone = Stepped()
-    alone.write(1, Put(LONG_KEY, b"v"))
-    alone.write(2, Put(LONG_KEY[:-1], b"v"))
-    alone.write(3, Put(LONG_KEY + b"canceled", b"v"))
-    acquire = encode_command(AcquireLock(LONG_KEY, b"owner", 60_000, 0, 1))
-    alone.handle(LockRequest(4, acquire, LONG_KEY, 100.0, 100.0), CancelRequest(3))
-    alone.tick()
-    assert alone.replies == {2: Written(1, 1)}
-    alone.raise_level()
-    alone.tick()
-    assert alone.replies == {2: Written(1, 1), 1: Written(2, 1), 4: LockHeld(3, 3, 60_000)}
-    assert alone.store.get(LONG_KEY).value == b"v"
-
-
-def test_long_key_is_refused_near_its_deadline_if_the_level_is_not_raised():
-    alone = Stepped()
-    while not alone.node.parts.reads.is_caught_up:
-        alone.tick()
-    alone.write(1, Put(LONG_KEY, b"v"), seconds=0.25 + 1.5 * SETTINGS.tick_seconds)
-    alone.tick()
-    assert alone.replies == {}
-    alone.tick()
-    assert alone.replies[1].code is FailureCode.INVALID
-    assert "until every member has been upgraded" in alone.replies[1].detail
-    alone.raise_level()
-    assert alone.store.revision == 0

@@ -32,7 +32,7 @@ def test_messages_share_a_frame_for_each_peer_and_channel() -> None:
 
 def test_no_frame_exceeds_the_peers_limit() -> None:
     outbox = Outbox()
-    commands = [ForwardWrites(1, ((n, bytes(FRAME_BYTES_MAX // 3)),)) for n in range(7)]
+    commands = [ForwardWrites(1, ((n, bytes(FRAME_BYTES_MAX // 3)),), 1) for n in range(7)]
     huge = _append(2 * FRAME_BYTES_MAX)
     messages: list[PeerMessage] = [*commands, huge, huge]
     for message in messages:
@@ -46,7 +46,7 @@ def test_hundred_large_responses_are_split_into_acceptable_frames() -> None:
     """An oversized frame would break the link, and make every forwarded write unknown."""
     outbox, book = Outbox(), ReplyBuffer()
     for number in range(100):
-        book.add(Origin(PEER, 9, number), bytes(1 << 20))
+        book.add(Origin(PEER, 9, number, 1), bytes(1 << 20))
     book.flush(outbox.add)
     sends = outbox.take("c1", ME)
     sizes = [sum(map(len, encode(send.frame))) for send in sends]

@@ -229,18 +229,18 @@ def test_a_proposed_write_expires_but_keeps_its_position_in_the_entry() -> None:
 def test_only_a_leader_holds_the_writes_of_peers() -> None:
     writes = PendingWrites()
     writes.hold(_write(1))
-    writes.hold(_write(1, origin=Origin(peer=5, incarnation=6, id=1)))
+    writes.hold(_write(1, origin=Origin(peer=5, incarnation=6, id=1, users_revision=1)))
     (foreign,) = writes.drop_foreign_held()
-    assert foreign.origin == Origin(5, 6, 1)
+    assert foreign.origin == Origin(5, 6, 1, 1)
     assert _held(writes) == [1]
     assert writes.held_bytes == 12
 
 
 def test_responses_are_grouped_by_sending_process() -> None:
     book = ReplyBuffer()
-    book.add(Origin(peer=5, incarnation=6, id=1), b"a")
-    book.add(Origin(peer=5, incarnation=6, id=2), None)
-    book.add(Origin(peer=5, incarnation=7, id=1), b"b")
+    book.add(Origin(peer=5, incarnation=6, id=1, users_revision=1), b"a")
+    book.add(Origin(peer=5, incarnation=6, id=2, users_revision=1), None)
+    book.add(Origin(peer=5, incarnation=7, id=1, users_revision=1), b"b")
     sent = []
     book.flush(lambda peer, replies: sent.append((peer, replies.incarnation, replies.replies)))
     assert sent == [(5, 6, ((1, b"a"), (2, None))), (5, 7, ((1, b"b"),))]
@@ -253,8 +253,8 @@ def test_one_message_carries_the_responses_that_fit_in_a_frame() -> None:
     book = ReplyBuffer()
     half = bytes(outbox.FRAME_BYTES_MAX // 2)
     for number, outcome in enumerate([half, None, half, b"x", 4, bytes(3 * len(half)), b"y", None]):
-        book.add(Origin(peer=5, incarnation=6, id=number), outcome)
-        book.add(Origin(peer=7, incarnation=8, id=number), b"small")
+        book.add(Origin(peer=5, incarnation=6, id=number, users_revision=1), outcome)
+        book.add(Origin(peer=7, incarnation=8, id=number, users_revision=1), b"small")
     sent: dict[NodeId, list[ForwardReplies]] = {5: [], 7: []}
     book.flush(lambda peer, replies: sent[peer].append(replies))
     ids = [[number for number, _ in message.replies] for message in sent[5]]
@@ -268,7 +268,7 @@ def test_one_message_carries_the_responses_that_fit_in_a_frame() -> None:
 def test_no_response_is_lost_or_moved_between_messages(outcomes: list[bytes | int | None]) -> None:
     book = ReplyBuffer()
     for number, outcome in enumerate(outcomes):
-        book.add(Origin(peer=5, incarnation=6, id=number), outcome)
+        book.add(Origin(peer=5, incarnation=6, id=number, users_revision=1), outcome)
     sent: list[ForwardReplies] = []
     with patch.object(outbox, "FRAME_BYTES_MAX", 10):
         book.flush(lambda _, replies: sent.append(replies))

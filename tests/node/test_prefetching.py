@@ -38,7 +38,6 @@ class Cold(Stepped):
     def __init__(self):
         super().__init__()
         self.store.chunk_keys, self.store.engine.budget = 512, Budget()
-        self.raise_level()
         for number, key in enumerate(KEYS * 2):
             self.write(number, c.Put(key, b"1"))
         self.handle(Tick(residency=Residency.COLD))

@@ -1,6 +1,7 @@
 """Linearizable reads share rounds, and a round starts after its reads have arrived."""
 
 import itertools
+from types import SimpleNamespace
 
 import pytest
 from typing_extensions import override
@@ -8,12 +9,11 @@ from typing_extensions import override
 from raftkv.kv.budget import Budget
 from raftkv.kv.records import Meta
 from raftkv.kv.slice import CHUNK_KEYS
-from raftkv.kv.store import Store
-from raftkv.node.events import Consistency, Get, ReadRequest, ReadResult, Stale
+from raftkv.node.events import Consistency, Get, ReadRequest, ReadResult, Stale, Tick
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.node.requests.pending import NO_LEADER
 from raftkv.node.requests.reads import Reads
-from tests.kv.memory_engine import MemoryEngine
+from tests.kv.support import store_at_floor
 
 
 class Served(Reads):
@@ -24,12 +24,16 @@ class Served(Reads):
         super().__init__(self.results.__setitem__, first_context=100, count_max=1 << 20)
 
     def served(self, applied=0, revision=0, now=0.0, steps=512):
-        store = Store(MemoryEngine())
+        store = store_at_floor()
         store._publish(Meta(applied_index=applied, revision=revision))
         store.engine.budget = Budget(steps)
         self.results.clear()
         self.has_more = self.serve(store, now)
         return list(self.results)
+
+    def tick(self, *, makes_progress=True):
+        self._is_healthy = lambda: makes_progress
+        self.on_tick(SimpleNamespace(raft=SimpleNamespace(leader_id=1)), Tick(), 0.0)
 
     def expired(self, now):
         self.results.clear()
@@ -133,7 +137,7 @@ def test_expired_and_cancelled_reads_leave_wherever_they_wait() -> None:
     context = reads.start_round(0.0)
     reads.on_read(_read(4, deadline=1.0))
     assert sorted(reads.expired(2.0)) == [1, 4]
-    reads.cancel(3)
+    reads.on_cancel(3)
     reads.confirm(context, index=1)
     assert reads.served(applied=1, revision=1) == [2]
     assert reads.count == 0
@@ -174,7 +178,7 @@ def test_thousands_of_clients_that_leave_cost_a_few_steps_each() -> None:
     reads.abandon_round()
     reads.confirm(reads.start_round(0.0), index=1)
     for number in reversed(range(1, 2 * count)):
-        reads.cancel(Watched(number))
+        reads.on_cancel(Watched(number))
         assert reads.count == number
     assert reads.served(revision=9, now=0.0) == [0]
     assert reads.count == 0
@@ -185,16 +189,16 @@ def test_cancelled_read_is_found_in_any_queue() -> None:
     for number in range(1, 9):
         reads.on_read(_read(number, min_revision=9 if number > 4 else 0))
     reads.abandon_round(reads.start_round(0.0))
-    reads.cancel(1)
+    reads.on_cancel(1)
     context = reads.start_round(0.0)
     reads.on_read(_read(9))
-    reads.cancel(2)
+    reads.on_cancel(2)
     reads.abandon_round(context)  # reads that arrived during the round join the others
-    reads.cancel(9)
+    reads.on_cancel(9)
     reads.confirm(reads.start_round(0.0), index=1)
-    reads.cancel(5)
+    reads.on_cancel(5)
     assert reads.served(applied=1, revision=1) == [3, 4]
-    reads.cancel(6)
+    reads.on_cancel(6)
     assert reads.count == 2
     assert reads.served(applied=1, revision=9) == [7, 8]
     assert _is_empty(reads)
@@ -208,7 +212,7 @@ def test_reads_left_over_from_one_turn_come_first_in_the_next() -> None:
     reads.confirm(reads.start_round(0.0), index=1)
     assert (reads.served(applied=1, steps=0), reads.has_more) == ([11], True)
     for gone in (3, 14, 99):
-        reads.cancel(gone)
+        reads.on_cancel(gone)
     assert list(reads.expired(2.0)) == [12]
     reads.on_read(_read(6))
     reads.on_read(_read(16, Consistency.LOCAL))
@@ -229,12 +233,12 @@ def test_one_turn_serves_at_most_a_chunk_of_reads() -> None:
 def test_round_is_not_started_if_all_its_clients_left() -> None:
     reads = _reads()
     reads.on_read(_read(1))
-    reads.cancel(1)
+    reads.on_cancel(1)
     assert not reads.wants_round()
     assert _is_empty(reads)
     reads.on_read(_read(2, Consistency.BOUNDED, max_stale_seconds=5.0))
     assert reads.served(revision=1, now=0.0) == []  # it waits for a round now
-    reads.cancel(2)
+    reads.on_cancel(2)
     assert not reads.wants_round()
 
 
@@ -314,7 +318,7 @@ class Reading:
 
     def __init__(self, count_max=10):
         self.results = {}
-        self.store = Store(MemoryEngine())
+        self.store = store_at_floor()
         self.reads = Reads(self.results.__setitem__, first_context=1, count_max=count_max)
 
     def code(self, number):
@@ -330,8 +334,8 @@ def test_reads_are_bounded_wherever_they_wait():
     client.reads.serve(client.store, now=0.0)
     assert list(client.results) == [3]
     assert client.code(3) is FailureCode.OVERLOADED
-    client.reads.cancel(1)
-    client.reads.cancel(1)
+    client.reads.on_cancel(1)
+    client.reads.on_cancel(1)
     client.reads.on_read(_read(4, Consistency.LOCAL))
     client.reads.serve(client.store, now=0.0)
     assert client.results[4] == Stale(ReadResult(None, 0), None)

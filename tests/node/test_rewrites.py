@@ -42,7 +42,6 @@ def test_a_backup_download_does_not_lower_the_capacity(sparse):
 def empty(tmp_path):
     engines = LmdbEngines(tmp_path)
     alone = Stepped(engines)
-    alone.raise_level()
     yield alone, engines
     engines._close()
 
@@ -208,7 +207,7 @@ def test_a_snapshot_follows_a_rewrite_unless_it_would_only_grow_the_file_again(s
     elif cause == "request":
         script.call(script.first, lambda request, _: DefragmentRequest(request))
     elif cause == "abandoned request":
-        space.on_request(DefragmentRequest(-1), script.world.now)
+        space.on_request(script.first.process.node.core, DefragmentRequest(-1), script.world.now)
         script.until(lambda: space.reclaiming.is_running, "a rewrite")
         space.on_cancel(-1)
     script.wait(20.0)
@@ -296,7 +295,7 @@ def test_a_wait_is_counted_in_full_if_the_ticks_are_late(long_keys):
     alone.tick()
     alone.now += 0.1
     alone.tick()
-    waited_seconds = alone.node.waited_seconds["apply", "large_command"]
+    waited_seconds = alone.node.parts.timings.waited_seconds["apply", "large_command"]
     assert waited_seconds == pytest.approx(0.1 + 2 * SETTINGS.tick_seconds)
 
 
@@ -309,7 +308,7 @@ def test_a_large_delete_waits_instead_of_filling_the_volume(long_keys):
         alone.tick()
     assert isinstance(alone.replies[101], Failure), "its client does not wait for ever"
     assert alone.store.engine.size_bytes() - size_bytes < MIB // 2
-    assert alone.node.waited_seconds["apply", "space"] > 0
+    assert alone.node.parts.timings.waited_seconds["apply", "space"] > 0
     alone.handle(VolumeMeasured(100 * MIB, 90 * MIB, 10 * MIB))
     for _ in range(200):
         alone.tick()

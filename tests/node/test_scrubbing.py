@@ -21,11 +21,8 @@ def take_snapshot(alone, number):
     alone.settle()
 
 
-@pytest.mark.parametrize("level", [0, 2])
-def test_snapshot_with_a_damaged_record_is_not_recorded(level, tmp_path):
+def test_snapshot_with_a_damaged_record_is_not_recorded(tmp_path):
     alone = Stepped(LmdbEngines(tmp_path))
-    if level:
-        alone.raise_level()
     alone.write(1, Put(b"k", b"first"))
     take_snapshot(alone, 2)
     intact = alone.replies[2].name

@@ -15,7 +15,6 @@ SESSION_MS = 60_000
 @pytest.mark.parametrize("is_at_leader", [True, False])
 def test_the_first_write_to_an_idle_cluster_takes_one_entry(idle_seconds, is_at_leader):
     script = Script(1, 3)
-    script.cluster.probes_members = True
     leader = script.elected(script.voters)
     member = next(each for each in script.voters if (each is leader) == is_at_leader)
     script.until(lambda: member.process.node.core.store.command_level.has_slots, "finalizing")

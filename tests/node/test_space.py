@@ -337,7 +337,7 @@ def behind(start):
 
     def offer():
         node(follower).parts.snapshots.on_message(
-            node(follower).core, script.raft(script.first).id, message
+            node(follower).core, script.raft(script.first).id, message, node(follower).turn.now
         )
         return node(follower).parts.snapshots._incoming is not None
 

@@ -89,6 +89,8 @@ def test_a_busy_leader_sends_heartbeats_with_each_late_tick() -> None:
     leader = script.elected(script.voters)
     script.world.run_until(script.world.now + 1)
     node, raft = leader.process.node, script.raft(leader)
+    followers = [each for peer, each in raft.progress.items() if peer != raft.id]
+    script.until(lambda: not any(each.silent_ticks for each in followers), "their responses")
 
     def heartbeats(tick):
         frames = (each.frame for each in node.handle([tick], node.turn.now) if type(each) is Send)

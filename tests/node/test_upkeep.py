@@ -10,15 +10,15 @@ from raftkv.kv.commands import (
     DeleteRange,
     EnableEtcd,
     EtcdCompact,
+    EtcdSweep,
     Expire,
     GrantLease,
     Put,
-    RaiseLevel,
     Stamp,
     Sweep,
     decode_command,
 )
-from raftkv.levels import LATEST_LEVEL
+from raftkv.kv.store import RevisionCompacted
 from raftkv.node.requests.upkeep import (
     ENTRIES_IN_FLIGHT_MAX,
     EXPIRIES_PER_ENTRY_MAX,
@@ -149,7 +149,9 @@ def test_history_ends_without_further_writes(seconds_between):
     leader.pass_time(59.9)
     assert leader.store.get_at(b"password", 1).value == b"leaked"
     leader.pass_time(0.3)
-    assert (leader.store.compacted_revision, leader.store.has_old_values) == (2, False)
+    assert (leader.store.compacted_revision, leader.store.is_swept) == (2, True)
+    with pytest.raises(RevisionCompacted):
+        leader.store.get_at(b"password", 1)
     index = leader.store.applied_index
     leader.pass_time(130)
     assert leader.store.applied_index == index
@@ -195,7 +197,7 @@ def test_compacted_history_is_swept_incrementally() -> None:
         leader.apply(Put(b"k", b"%d" % number))
     full_bytes = leader.store.logical_bytes
     leader.apply(Compact(500))
-    assert leader.commands() == [Sweep(200)]
+    assert leader.commands() == [EtcdSweep(200)]
     leader.pass_time(0.2)
     assert leader.store.logical_bytes < full_bytes / 100
     assert leader.commands() == []
@@ -204,7 +206,6 @@ def test_compacted_history_is_swept_incrementally() -> None:
 def after_a_delete(value_bytes, **options):
     """Return a leader without etcd clients, whose current revision, 2, is a deletion."""
     leader = Leader(segment_bytes=100_000, **options)
-    leader.apply(RaiseLevel(LATEST_LEVEL.number))
     leader.apply(Put(b"k", bytes(value_bytes)), DeleteRange(b"k", b"l", 9))
     return leader
 
@@ -314,7 +315,7 @@ def test_early_compaction_spares_the_changes_of_the_last_second():
     leader.pass_time(0.9)
     assert leader.store.compacted_revision == 0
     leader.pass_time(0.4)
-    assert leader.store.compacted_revision == 3
+    assert leader.store.compacted_revision == 4
 
 
 @pytest.mark.parametrize("is_automatic", [True, False])
@@ -342,14 +343,6 @@ def test_nearly_full_store_keeps_some_history() -> None:
         kept.append(leader.store.revision - leader.store.compacted_revision)
         assert leader.store.logical_bytes < 100_000
     assert min(kept[100:]) >= 5
-
-
-def test_a_feature_is_not_enabled_again_before_the_next_tick() -> None:
-    leader = Leader()
-    leader.upkeep.new_commands = (EnableEtcd(),)
-    leader.pass_time(TICK)
-    assert leader.store.etcd_enabled
-    assert leader.upkeep.collect(leader, leader.store, leader.now, has_batch=False).commands == ()
 
 
 def test_sweeps_keep_up_with_large_writes():

@@ -53,10 +53,11 @@ def test_what_a_majority_can_hold_decides(usage, volumes, level, limit_bytes, me
 )
 def test_the_reason_names_the_members_and_a_remedy_that_works(volume, remedy):
     measured = replace(volume, free_bytes=300 << 20, needed_bytes=400 << 20)
-    reason = verdict_of(LATER, CONF, 1, {1: WELL, 2: measured, 3: volume}).reason
+    reason = verdict_of(LATER, CONF, 1, {1: WELL, 2: measured, 3: measured}).reason
     assert reason == (
         "the volume of n2 has 300 MiB free and needs more than 400 MiB, and the volume of n3 "
-        "needs more free space, for snapshots, the log and a margin for deletes: "
+        "has 300 MiB free and needs more than 400 MiB, "
+        "for snapshots, the log and a margin for deletes: "
         f"enlarge it, or {remedy}"
     )
 

@@ -1,4 +1,4 @@
-"""Finalizing an upgrade, and enabling etcd's API, among members that keep their disks."""
+"""Finalizing an upgrade to the next release, among members that keep their disks."""
 
 import errno
 import random
@@ -7,10 +7,10 @@ from types import SimpleNamespace
 import pytest
 
 from raftkv.kv.commands import EnableEtcd, RaiseLevel
-from raftkv.levels import LATEST_LEVEL, LEVELS
+from raftkv.levels import LATEST_LEVEL
 from raftkv.node.cluster.reports import Reports
 from raftkv.node.cluster.versions import Versions
-from raftkv.node.events import HoldUpgrade, PollMembers, Tick
+from raftkv.node.events import FinalizeUpgrade, HoldUpgrade, RequestEtcd
 from raftkv.node.messages import Report, ReportRequest
 from raftkv.raft import Role
 from raftkv.storage import upgrade_files
@@ -20,10 +20,17 @@ from raftkv.storage.identity import Identity, write_identity
 from raftkv.storage.recovery import open_storage
 from tests.node.single_nodes import Alone
 from tests.simulation.disk import SimDisk
+from tests.simulation.next_release import NEXT_LEVEL, next_release
 
 PERIOD = 200.0
 TICK = 0.25
-FIRST, SECOND, PREVIOUS, CURRENT = "first", "second", "previous", "current"
+PREVIOUS, CURRENT = "previous", "current"
+
+
+@pytest.fixture(autouse=True)
+def _next_release():
+    with next_release():
+        yield
 
 
 def recover(disk):
@@ -36,6 +43,7 @@ class Member:
     def __init__(self, cluster, number, release):
         self.cluster, self.id, self.name = cluster, number, f"n{number}"
         self.disk, self.is_up, self.founding = SimDisk(), True, None
+        self.has_space = True
         self.start(release)
 
     def start(self, release=CURRENT, period=PERIOD):
@@ -45,8 +53,8 @@ class Member:
             run_task(self.disk, self._remove_progress())
         tasks = SimpleNamespace(start=lambda task, done, queue: done(run_task(self.disk, task)))
         self.reports = Reports(self._send, lambda: None, lambda: 0)
-        self.versions = Versions(period, tasks, self.reports, self._send)
-        self.versions.recovered(recovered)
+        self.versions = Versions(period, tasks, self.reports, self._send, lambda: self.has_space)
+        self.versions.on_recovered(None, recovered)
         run_task(self.disk, write_identity(Identity(recovered.identity.member_id, "cluster")))
 
     def _remove_progress(self):
@@ -71,13 +79,9 @@ class Member:
         assert isinstance(request, ReportRequest)
         if other.release == CURRENT:
             other.versions.received(self.id, request, other.core.raft, now)
-        fields = {
-            FIRST: (),
-            SECOND: (request.poll_id,),
-            PREVIOUS: (request.poll_id, 2),
-            CURRENT: (request.poll_id, LATEST_LEVEL.number, other.versions.own_report()),
-        }[other.release]
-        report = Report("follower", 1, 1, 1, 1, 1, 1, (), *fields)
+        level = NEXT_LEVEL if other.release == CURRENT else LATEST_LEVEL
+        upgrade = other.versions.own_report(other.core)
+        report = Report("follower", 1, 1, 1, 1, 1, 1, command_level=level.number, upgrade=upgrade)
         self.reports._received[receiver] = now, report
         self.versions.received(receiver, report, self.core.raft, now)
 
@@ -90,7 +94,7 @@ class Cluster:
 
     def __init__(self, release=PREVIOUS, size=3):
         self.now, self.leader, self.sent = 1000.0, 1, 0
-        self.command_level, self.etcd_enabled = LEVELS[2 if release == PREVIOUS else 0], False
+        self.command_level, self.etcd_enabled = LATEST_LEVEL, False
         self.members = [Member(self, number + 1, release) for number in range(size)]
 
     def __getitem__(self, number):
@@ -98,7 +102,7 @@ class Cluster:
 
     @property
     def is_finalized(self):
-        return self.command_level.is_latest
+        return self.command_level == NEXT_LEVEL
 
     def upgrade(self, period=PERIOD):
         for member in self.members:
@@ -113,31 +117,30 @@ class Cluster:
             each_tick()
             for member in self.members:
                 if member.is_up and member.release == CURRENT:
-                    member.versions.slow_tick(member.core, self.now)
+                    member.versions.on_slow_tick(member.core, self.now)
                     due = member.versions.due(member.core, self.now)
-                    if member.id == self.leader and RaiseLevel(LATEST_LEVEL.number) in due:
-                        self.command_level = LATEST_LEVEL
+                    if member.id == self.leader and RaiseLevel(NEXT_LEVEL.number) in due:
+                        self.command_level = NEXT_LEVEL
                     self.etcd_enabled |= member.id == self.leader and EnableEtcd() in due
         return self.is_finalized
 
     def request_finalize(self):
-        return self.run(2, lambda: self[2].versions.request_finalize(self[2].core.raft, self.now))
+        return self.run(
+            2, lambda: self[2].versions.on_finalize(self[2].core, FinalizeUpgrade(), self.now)
+        )
 
     def request_etcd(self):
-        self.run(2, lambda: self[2].versions.request_etcd(self[2].core.raft, self.now))
+        self.run(2, lambda: self[2].versions.on_request_etcd(self[2].core, RequestEtcd(), self.now))
         return self.etcd_enabled
 
 
-@pytest.mark.parametrize(
-    ("release", "oldest"), [(FIRST, "0.1"), (SECOND, "0.1"), (PREVIOUS, "0.2")]
-)
-def test_the_period_starts_when_the_last_member_is_upgraded(release, oldest):
-    cluster = Cluster(release)
+def test_the_period_starts_when_the_last_member_is_upgraded():
+    cluster = Cluster()
     cluster[1].start()
     cluster[2].start()
     assert not cluster.run(2 * PERIOD)
     status = cluster[1].status()
-    assert (status.state, status.waiting_for, status.rollback_to) == ("upgrading", ("n3",), oldest)
+    assert (status.state, status.waiting_for, status.rollback_to) == ("upgrading", ("n3",), "1.0")
     cluster[3].start()
     assert not cluster.run(PERIOD - 5)
     for member in cluster.members:
@@ -252,7 +255,6 @@ def test_a_new_cluster_does_not_wait_even_if_its_members_restart():
 
 def test_finalizing_leaves_the_marker_and_ends_the_probes():
     cluster = Cluster().upgrade(period=0)
-    cluster.etcd_enabled = True
     assert cluster.run(2)
     recovered = recover(cluster[1].disk)
     assert (recovered.is_finalized, recovered.upgrade_progress) == (True, None)
@@ -295,7 +297,7 @@ def test_a_full_disk_fails_the_save_but_not_the_node():
 
 
 def test_the_etcd_api_is_enabled_only_on_request_and_does_not_end_the_way_back():
-    cluster = Cluster(SECOND)
+    cluster = Cluster()
     cluster[1].start()
     cluster[2].start()
     cluster.run(5)
@@ -304,46 +306,21 @@ def test_the_etcd_api_is_enabled_only_on_request_and_does_not_end_the_way_back()
     assert not cluster.is_finalized
 
 
-def test_the_etcd_api_waits_for_finalizing_if_the_first_release_could_return():
-    cluster = Cluster(FIRST).upgrade()
-    cluster.leader = 3  # it was upgraded last, and has never seen the first release
-    assert not cluster.request_etcd()
-    assert cluster.request_finalize()
-    assert cluster.request_etcd()
-
-
-def test_a_hold_keeps_the_etcd_api_disabled_if_the_previous_release_is_unknown():
-    cluster = Cluster(SECOND).upgrade(period=None)
-    assert not cluster.request_etcd()
-    assert Cluster(PREVIOUS).upgrade(period=None).request_etcd()
-
-
-def test_a_member_that_is_down_counts_with_its_last_report_on_the_etcd_api():
+def test_the_etcd_api_does_not_wait_for_a_member_that_is_down():
     cluster = Cluster()
     cluster[3].is_up = False
     cluster[1].start()
     cluster[2].start()
-    assert not cluster.request_etcd(), "it has never responded"
-    cluster[3].start(FIRST)
-    cluster.run(2)
-    cluster[3].is_up = False
-    assert not cluster.request_etcd(), "it was rolled back before it went down"
-    cluster.run(2)
-    cluster[3].start()
-    cluster.run(2)
-    cluster[3].is_up = False
-    assert not cluster.etcd_enabled, "the request has expired"
     assert cluster.request_etcd()
 
 
 def test_a_single_node_enables_the_etcd_api():
     alone = Alone()
-    assert not alone.node.etcd_enabled
-    alone.handle(PollMembers(wants_etcd=True))
-    alone.handle(Tick())
-    alone.settle()
+    assert not alone.node.core.store.etcd_enabled
+    alone.handle(RequestEtcd())
+    alone.tick()
     alone.handle()
-    assert alone.node.etcd_enabled
+    assert alone.node.core.store.etcd_enabled
 
 
 @pytest.mark.parametrize("period", [PERIOD, 0.0])
@@ -351,15 +328,15 @@ def test_the_way_back_stays_open_while_writes_lack_space(period):
     cluster = Cluster()
     for member in cluster.members:
         member.start(period=period)
-        member.versions.has_space = False
+        member.has_space = False
     assert not cluster.run(2 * PERIOD)
     assert cluster[2].status().finalizes_in_seconds == period
     for member in cluster.members:
-        member.versions.has_space = True
+        member.has_space = True
     assert cluster.run(period + 5)
 
 
 def test_an_administrator_may_finalize_while_writes_lack_space():
     cluster = Cluster().upgrade()
-    cluster[1].versions.has_space = False
+    cluster[1].has_space = False
     assert cluster.request_finalize()

@@ -26,6 +26,7 @@ def test_slowed_leader_proposes_writes_ten_times_a_second():
 
 def test_slowed_follower_holds_its_writes():
     node = watched()
+    node.reach_floor()
     node.handle(PeerUp(LEADER), Tick(slows_writes=True))
     for number in (1, 2):
         node.handle(write(number))

@@ -8,7 +8,6 @@ import msgspec
 import pytest
 
 from raftkv.kv.commands import (
-    SHORT_KEY_BYTES_MAX,
     Command,
     Compact,
     Delete,
@@ -21,9 +20,9 @@ from raftkv.kv.commands import (
     join_batch,
 )
 from raftkv.kv.outcomes import Replayed, Written, encode_outcome
-from raftkv.kv.store import Store
 from raftkv.node.events import (
     Result,
+    Tick,
     WriteRequest,
 )
 from raftkv.node.messages import (
@@ -38,7 +37,7 @@ from raftkv.node.requests.writes import Writes
 from raftkv.node.settings import NodeSettings
 from raftkv.raft import ConfState, Entry, EntryType, NodeId, Role
 from raftkv.raft.messages import EntryId
-from tests.kv.memory_engine import MemoryEngine
+from tests.kv.support import store_at_floor
 
 LEADER, FOLLOWER = 7, 8
 COMMAND = encode_command(Put(b"k", b"v"))
@@ -53,21 +52,20 @@ class FakeRaft:
 
 
 class Harness:
-    """Writes of a node that knows a leader and is connected to it."""
+    """Writes of a node that knows a leader and is connected to it. It stands in for the core."""
 
     def __init__(self, **changes: Any) -> None:
         settings = NodeSettings("n1", "n1:1", "http://n1", "test", **changes)
         self.results: dict[RequestId, Result] = {}
         self.sent: list[tuple[NodeId, PeerMessage]] = []
         self.raft: Any = FakeRaft()
-        self.store = Store(MemoryEngine())
-        self.now, self.is_caught_up = 0.0, True
+        self.store = store_at_floor()
+        self.now = 0.0
         self.writes = Writes(
             settings,
             incarnation=99,
             respond=self._respond,
             send=lambda peer, message: self.sent.append((peer, message)),
-            is_caught_up=lambda: self.is_caught_up,
         )
         self.writes.pending.peer_up(LEADER)
 
@@ -91,7 +89,7 @@ class Harness:
 
     def reply(self, number: RequestId, reply: bytes | int | None, sender: NodeId = LEADER) -> None:
         """Deliver a response from a node that believes it is the leader."""
-        self.writes.on_forward_replies(sender, ForwardReplies(99, ((number, reply),)))
+        self.writes.on_forward_replies(self, sender, ForwardReplies(99, ((number, reply),)), 0.0)
 
     def code(self, number: RequestId) -> FailureCode:
         """Why a request was refused."""
@@ -109,9 +107,10 @@ def _replies(harness: Harness) -> list[bytes | int | None]:
 def test_full_leader_refuses_forwarded_writes_with_a_final_error() -> None:
     """If returned instead, they would be resent immediately and keep both nodes busy."""
     leader = Harness(pending_requests_max=1)
+    leader.raft = Taking()
     large = encode_command(Put(b"k", bytes(10_000)))
-    frame = ForwardWrites(5, ((1, large), (2, large)))
-    leader.writes.on_forward(FOLLOWER, frame, 0.0, is_leader=True)
+    frame = ForwardWrites(5, ((1, large), (2, large)), 1)
+    leader.writes.on_forward(leader, FOLLOWER, frame, 0.0)
     assert _replies(leader) == [FailureCode.OVERLOADED]
 
 
@@ -140,8 +139,9 @@ def test_large_writes_leave_capacity_for_small_ones_and_both_for_renewals(limit)
 
 def test_invalid_command_never_reaches_the_log() -> None:
     leader = Harness()
-    frame = ForwardWrites(5, ((1, b"\xc1"), (2, b""), (3, encode_command(Stamp(1000)))))
-    leader.writes.on_forward(FOLLOWER, frame, 0.0, is_leader=True)
+    leader.raft = Taking()
+    frame = ForwardWrites(5, ((1, b"\xc1"), (2, b""), (3, encode_command(Stamp(1000)))), 1)
+    leader.writes.on_forward(leader, FOLLOWER, frame, 0.0)
     assert _replies(leader) == [FailureCode.INVALID] * 3
     assert len(leader.writes) == 0
 
@@ -152,7 +152,7 @@ def test_returned_write_goes_to_the_same_leader_only_after_a_tick() -> None:
     node.reply(1, None)
     node.offer()
     assert node.forwarded() == [[1]]
-    node.writes.tick(node.now)
+    node.writes.on_tick(node, Tick(), node.now)
     node.offer()
     assert node.forwarded() == [[1], [1]]
     assert node.results == {}
@@ -223,8 +223,8 @@ def test_a_full_store_refuses_writes_here_and_for_peers_and_takes_deletes() -> N
     leader.raft = Taking()
     delete = encode_command(Delete(b"k"))
     leader.writes.on_write(WriteRequest(1, COMMAND, deadline=5.0))
-    frame = ForwardWrites(5, ((2, COMMAND), (3, delete)))
-    leader.writes.on_forward(FOLLOWER, frame, 0.0, is_leader=True)
+    frame = ForwardWrites(5, ((2, COMMAND), (3, delete)), 1)
+    leader.writes.on_forward(leader, FOLLOWER, frame, 0.0)
     leader.offer()
     assert leader.code(1) is FailureCode.QUOTA
     assert _replies(leader) == [FailureCode.QUOTA]
@@ -293,9 +293,11 @@ def test_forwarded_write_waits_for_space_on_the_follower_and_frees_the_connectio
     def exchange():
         follower.offer()
         _, message = follower.sent.pop()
-        leader.writes.on_forward(FOLLOWER, message, 0.0, is_leader=True)
+        leader.writes.on_forward(leader, FOLLOWER, message, 0.0)
         leader.offer()
-        leader.writes.replies.flush(lambda _, m: follower.writes.on_forward_replies(LEADER, m))
+        leader.writes.replies.flush(
+            lambda _, m: follower.writes.on_forward_replies(follower, LEADER, m, 0.0)
+        )
 
     follower.write(1)
     follower.write(2)
@@ -317,7 +319,7 @@ def test_write_that_waits_for_space_keeps_its_reason_if_its_retry_is_held(has_le
     node, large = Harness(), encode_command(Put(b"k", bytes(1 << 20)))
     node.write(1, large)
     refusal = ForwardReplies(99, ((1, FailureCode.QUOTA),), may_fit_later=True)
-    node.writes.on_forward_replies(LEADER, refusal)
+    node.writes.on_forward_replies(node, LEADER, refusal, 0.0)
     for number in (2, 3, 4):
         node.write(number, large)
     node.writes.retry_parked(1.0, node.store)
@@ -335,22 +337,12 @@ def test_a_followers_client_gets_the_leaders_reason():
     leader, follower = Harness(quota_bytes=0), Harness()
     leader.raft = Taking()
     follower.write(1)
-    leader.writes.on_forward(FOLLOWER, follower.sent.pop()[1], 0.0, is_leader=True)
+    leader.writes.on_forward(leader, FOLLOWER, follower.sent.pop()[1], 0.0)
     leader.offer()
-    leader.writes.replies.flush(lambda _, m: follower.writes.on_forward_replies(LEADER, m))
+    leader.writes.replies.flush(
+        lambda _, m: follower.writes.on_forward_replies(follower, LEADER, m, 0.0)
+    )
     assert follower.results[1].detail.startswith("the store has reached its quota of 0 bytes")
-
-
-@pytest.mark.parametrize(
-    ("is_caught_up", "code"), [(True, FailureCode.INVALID), (False, FailureCode.NO_LEADER)]
-)
-def test_only_a_member_that_knows_the_level_calls_a_long_key_invalid(is_caught_up, code):
-    node = Harness()
-    node.is_caught_up = is_caught_up
-    node.write(1, encode_command(Put(bytes(SHORT_KEY_BYTES_MAX + 1), b"v")))
-    assert (node.writes.waits_for, node.forwarded()) == ("upgrade", [])
-    node.writes.retry_parked(4.9, node.store)
-    assert node.code(1) is code
 
 
 def test_a_held_write_has_a_reason():

@@ -3,12 +3,11 @@
 from typing import Any
 
 from raftkv.kv.commands import Command, decode_command, encode_command, join_batch
-from raftkv.kv.store import Store
 from raftkv.node.requests.upkeep import Housekeeping, Upkeep
 from raftkv.node.settings import NodeSettings
 from raftkv.node.space.quota import Quota
 from raftkv.raft import Entry, EntryType
-from tests.kv.memory_engine import MemoryEngine
+from tests.kv.support import store_at_floor
 
 TICK = 0.02
 
@@ -22,7 +21,7 @@ class Leader:
         )
         self.quota = Quota(settings)
         self.upkeep = Upkeep(settings, self.quota.retention, self.quota.claim_for_upkeep)
-        self.store = Store(MemoryEngine())
+        self.store = store_at_floor()
         self.now = 0.0
         self.term = 1
         self.turn()

@@ -21,7 +21,6 @@ class OnVolumes(Script):
         super().__init__(
             1, size, climate or Climate(Weather()), spare=spare, lmdb_directory=directory
         )
-        self.cluster.probes_members = True
         self.volumes = Volumes(self.cluster, VOLUME_BYTES)
         self.first = self.elected(self.voters)
         self.followers = [each for each in self.voters if each is not self.first]

@@ -13,7 +13,7 @@ from contextlib import AsyncExitStack, ExitStack, closing, contextmanager
 import aiohttp
 import pytest
 
-from raftkv.kv.commands import Put, RaiseLevel, encode_command
+from raftkv.kv.commands import Put, encode_command
 from raftkv.server.admission import rules
 from raftkv.server.admission.fair_queue import Client
 from raftkv.server.admission.shares import Share
@@ -36,7 +36,6 @@ SMALL_BUDGET = ApiSettings("n1", admission_bytes=24 * MIB)
 
 def filled(key_bytes=5):
     driver = FakeDriver()
-    driver.apply(encode_command(RaiseLevel(2)))
     names = ((b"k%04d" % number).ljust(key_bytes) for number in range(KEYS))
     driver.apply(*(encode_command(Put(name, VALUE)) for name in names))
     driver.apply(encode_command(Put(b"large", LARGE)))

@@ -94,11 +94,11 @@ class Administrator:
         return AddLearner(member_of(self._random.choice(new)))
 
     def _may_join(self, machine: Machine) -> bool:
-        """Return whether the machine can be added. Older versions cannot once etcd's API is on."""
+        """Return whether the machine can be added. During an upgrade, it must be upgraded."""
         process = machine.process
         if process is None or not machine.is_started:
             return False
-        return not (process.is_older and self._cluster.is_etcd_wanted)
+        return machine.is_newer or not self._cluster.is_upgrading
 
     def _is_new(self, machine: Machine, conf: ConfState) -> bool:
         return machine.member_id not in (*conf.ids, *conf.removed)

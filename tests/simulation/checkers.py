@@ -27,8 +27,8 @@ count the rare paths in the consensus core, so that a campaign can prove that it
 
 from collections import Counter
 
+from raftkv.node.core import Core
 from raftkv.node.events import Effect, Send
-from raftkv.node.replica.opening import Core
 from raftkv.raft.messages import (
     AppendResp,
     ConfState,

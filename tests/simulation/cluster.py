@@ -7,12 +7,12 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from random import Random
 
 import msgspec
 from typing_extensions import override
 
 from raftkv.kv.slice import CHUNK_KEYS
+from raftkv.node.core import Core
 from raftkv.node.events import (
     Advanced,
     BootstrapRequest,
@@ -37,7 +37,6 @@ from raftkv.node.events import (
 )
 from raftkv.node.messages import RequestId
 from raftkv.node.node import Node
-from raftkv.node.replica.opening import Core
 from raftkv.node.settings import NodeSettings
 from raftkv.raft import Ready
 from raftkv.raft.messages import Entry, Member, NodeId
@@ -47,10 +46,12 @@ from tests.simulation.damage import Harm
 from tests.simulation.disk import Crash, SimDisk
 from tests.simulation.engines import LmdbEngines, SimulatedEngines, make_engines
 from tests.simulation.network import Network, Weather
-from tests.simulation.old_formats import older_version
+from tests.simulation.next_release import next_release
 from tests.simulation.page_cache import SimulatedPageCache
 from tests.simulation.streams import Streams
 from tests.simulation.world import World
+
+UPGRADES_FROM_SECONDS = 1.0
 
 
 @dataclass(frozen=True)
@@ -71,7 +72,7 @@ class Climate:
     quota_bytes: int = 2 << 30
     turn_seconds_max: float = 0.0003  # delay between an input and the turn that processes it
     loses_pages: bool = False  # whether stores turn cold
-    mixes_versions: bool = False  # whether a process may start with an older version
+    mixes_versions: bool = False  # whether a machine that restarts gets the next release
     has_streams: bool = False  # whether the network is `Streams`, which ignores the weather
 
 
@@ -104,7 +105,6 @@ class Process:
     is_paused: bool = False
     stopped: str | None = None
     pending_disk: dict[int, SubmitDisk] = field(default_factory=dict)
-    is_older: bool = False  # writes its files in the formats of `old_formats`
     life: int = 0  # for a disk copy: its process number in the network
     commit_timers: int = 0  # commit timers set so far; only the last one fires
 
@@ -124,7 +124,7 @@ class Machine:
         # Submissions that are queued on a hanging disk, or None if the disk is not hanging.
         self.hung: list[Callable[[], None]] | None = None
         self.harm: Harm | None = None  # damage done to its disk while it was down
-        self.ran_older = False  # its last process ran an older version
+        self.is_newer = False  # it runs `next_release`
         self.is_copy = False  # its disk is a copy of a member's, at another address
 
     @property
@@ -162,11 +162,6 @@ class Cluster:
         self.reached: Counter[str] = Counter()  # rare paths inside the nodes
         self._request_id = 0
         self._wipe_count = 0
-        self._versions = Random(world.seed + 17) if climate.mixes_versions else None
-        # Once etcd's API is used or requested, no machine is downgraded any more.
-        self.is_etcd_wanted = False
-        # Whether nodes probe each other, and raise the command level once all support it.
-        self.probes_members = False
 
     def _make_machine(self, number: int) -> Machine:
         skew = self.world.rng.uniform(-self.climate.tick_skew, self.climate.tick_skew)
@@ -206,15 +201,13 @@ class Cluster:
         if not machine.is_copy:
             node.on_committed = self.on_committed
         process = machine.process = Process(node)
-        if self._versions is not None:
-            process.is_older = self._versions.random() < 0.5 and not self.is_etcd_wanted
-            if machine.ran_older != process.is_older:
-                self.reached[f"rolled {'down' if process.is_older else 'up'}"] += 1
-            machine.ran_older = process.is_older
+        if self.is_upgrading and not machine.is_newer:
+            machine.is_newer = True
+            self.reached["upgraded"] += 1
         if self.climate.clock_skew:
             process.clock_offset_seconds = self.world.rng.uniform(0.0, 1e6)
         self.world.trace(f"{machine.name} start")
-        with _version(process):
+        with next_release() if machine.is_newer else contextlib.nullcontext():
             for effect in node.start(self.clock(machine)):
                 self._perform(machine, process, effect)
         self._tick(machine, process)
@@ -321,7 +314,7 @@ class Cluster:
         node = process.node
         was_started = node.core is not None
         effects: list[Effect] = []
-        with _version(process):
+        with next_release() if machine.is_newer else contextlib.nullcontext():
             for effect in node.handle(events, self.clock(machine)):
                 if not was_started and node.core is not None:
                     self._attach(machine, process)
@@ -361,16 +354,15 @@ class Cluster:
         inbox = process.inbox
         if not inbox or not any(isinstance(event, Tick) for event in inbox):
             # A late tick counts once.
-            tick = Tick(machine is self.machines[0], self.may_probe(process))
+            tick = Tick(machine is self.machines[0])
             tick = self.complete_tick(machine, tick)
             residency = self._page_cache.tick(machine.name, process.node)
             self.deliver(machine, process, msgspec.structs.replace(tick, residency=residency))
         self.world.after(machine.tick_seconds, partial(self._tick, machine, process))
 
-    def may_probe(self, process: Process) -> bool:
-        """Raising the level rules out downgrades, so probes start only after the last one."""
-        may_raise = self.probes_members if self._versions is None else self.is_etcd_wanted
-        return may_raise and not process.is_older
+    @property
+    def is_upgrading(self) -> bool:
+        return self.climate.mixes_versions and self.world.now >= UPGRADES_FROM_SECONDS
 
     def _perform(self, machine: Machine, process: Process, effect: Effect) -> None:  # noqa: C901
         match effect:
@@ -502,8 +494,3 @@ def member_of(machine: Machine) -> Member:
     assert machine.member_id is not None
     name = machine.name
     return Member(machine.member_id, name, f"{name}:1", f"http://{name}")
-
-
-def _version(process: Process) -> contextlib.AbstractContextManager[None]:
-    """Return the context in which the process writes files in its version's format."""
-    return older_version() if process.is_older else contextlib.nullcontext()

@@ -25,6 +25,7 @@ from raftkv.raft.configuration import AddLearner
 from tests.simulation.cluster import Climate, Machine, member_of
 from tests.simulation.load import TIMEOUT_SECONDS, Client, Load, is_ready, require, store_of
 from tests.simulation.network import Weather
+from tests.simulation.next_release import NEXT_LEVEL
 from tests.simulation.streams import SILENT, Link
 from tests.simulation.volumes import Volumes
 
@@ -76,10 +77,13 @@ class _Run(Load):
         follower = random.choice([machine for machine in self.voters if machine is not leader])
         self.victim = {"leader": leader, "follower": follower}.get(role) or self.spares[0]
         self.well = [machine for machine in self.voters if machine is not self.victim]
-        if impairment == "old version" and not self.is_joining:
-            self.victim.process.is_older = self.cluster.probes_members = True
-        else:
-            self.finalize()
+        if impairment == "old version":
+            for machine in self.well:
+                machine.is_newer = True
+        if impairment == "old version" and self.is_joining:
+            self.until(
+                lambda: all(store_of(m).command_level == NEXT_LEVEL for m in self.well), "the level"
+            )
         # For each member, when its client last completed a write and a read, and when that last
         # failed or took long.
         self.served_at: dict[Machine, float] = {}
@@ -160,7 +164,6 @@ class _Run(Load):
             case "silent machine":
                 links[victim.member_id] = SILENT
             case "old version" if self.is_joining:
-                victim.process.is_older = True
                 cluster.on_stopped = self._restart_old_version
 
     def _repair(self) -> None:
@@ -168,7 +171,8 @@ class _Run(Load):
         victim.disk_seconds_max = None
         self.volumes.free(victim)
         self.cluster.network.links.clear()
-        if victim.process.is_older:
+        if self.impairment == "old version":
+            victim.is_newer = True
             self._restart()
 
     def _restart(self) -> None:
@@ -178,12 +182,11 @@ class _Run(Load):
     def _restart_old_version(self, machine: Machine, reason: str) -> None:
         """It stops at the first entry that it cannot decode, and again after each restart."""
         process = machine.process
-        require(process.is_older, f"{machine.name}: {reason}")
+        require(not machine.is_newer, f"{machine.name}: {reason}")
 
         def restart() -> None:
             if machine.process is process:
                 self._restart()
-                machine.process.is_older = True
 
         self.world.after(2.0, restart)
 

@@ -1,8 +1,8 @@
-"""Commands that are applied in steps, and command level 2.
+"""Commands that are applied in steps.
 
 With a tiny ``chunk_keys``, any command on several keys is paused. A pause lasts only a few turns,
 so random reads and faults rarely fall inside one. This module aims them there. It also runs a
-client whose commands are rolled back, exceed the limits on keys, or have deferred results.
+client whose commands are rolled back or have deferred results.
 """
 
 from collections import Counter
@@ -34,9 +34,9 @@ from raftkv.node.events import (
     Consistency,
     Event,
     Get,
-    PollMembers,
     Query,
     ReadRequest,
+    RequestEtcd,
     Result,
     SnapshotRequest,
     Stale,
@@ -46,7 +46,6 @@ from raftkv.node.messages import Failure, RequestId
 from tests.simulation.cluster import Cluster, Machine
 from tests.simulation.oracle import Oracle
 
-PROBES_FROM_SECONDS = 3.0  # so that the log has entries of both levels
 TIMEOUT_SECONDS = 1.0
 # Transactions delete the range of the first keys, and write the others. No key changes twice.
 DELETED = (b"y/0", b"y/4")
@@ -68,14 +67,9 @@ class LargeCommands:
         self._changes: list[tuple[ChangesAfter, Changes]] = []
         self._leases: list[tuple[GetLease, LeaseFound]] = []
 
-    def start(self, *, raises_level: bool) -> None:
+    def start(self) -> None:
         self.is_done = False
         self._pause()
-        if raises_level:
-            self._world.after(PROBES_FROM_SECONDS, self._start_probes)
-
-    def _start_probes(self) -> None:
-        self._cluster.probes_members = True
 
     def check(self) -> None:
         """Compare the changes and leases that were read during pauses with the model."""
@@ -180,11 +174,11 @@ class LargeCommands:
         self._ask(lambda rid, until: WriteRequest(rid, data, until), responded)
 
     def _request_etcd(self) -> None:
-        """Only etcd's transactions have deferred results, so enable them along with level 2."""
+        """Only etcd's transactions have deferred results, so enable them."""
         machine = self._random.choice(self._cluster.machines)
         process = machine.process
-        if process and self._cluster.may_probe(process) and not process.node.etcd_enabled:
-            self._cluster.deliver(machine, process, PollMembers(wants_etcd=True))
+        if machine.is_started and not process.node.core.store.etcd_enabled:
+            self._cluster.deliver(machine, process, RequestEtcd())
 
     def _command(self) -> Command:
         random, model = self._random, self._oracle.model
@@ -195,8 +189,7 @@ class LargeCommands:
         if roll < 0.45:
             puts = tuple(Put(key, value) for key in random.sample(KEYS, 4))
             return Txn((), puts, (), random.choice((3, 10, 10)), 100)
-        # Below level 2, the model does not know the limits on an etcd transaction.
-        if roll < 0.75 and model.etcd_enabled and model.command_level >= 2:
+        if roll < 0.75 and model.etcd_enabled:
             ops = (
                 EtcdPut(KEYS[4], value),
                 EtcdRange(b"y/", b"y0"),

@@ -61,14 +61,6 @@ class Load(Script):
         self.reached: Counter[str] = Counter()
         self._running_checks = 0
 
-    def finalize(self) -> None:
-        """Let the members probe each other, and wait until they have raised the command level."""
-        self.cluster.probes_members = True
-        self.until(
-            lambda: all(store_of(m).command_level.is_latest for m in self.voters),
-            "the command level",
-        )
-
     def start(self, client: Client, *, is_check: bool = False) -> None:
         """Run a client in the background. `run_checks` waits for those with ``is_check``."""
         self._running_checks += is_check

@@ -7,7 +7,6 @@ Each mutant is the real code with one rule broken, as a hasty change might break
 import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
-from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
@@ -23,12 +22,13 @@ from raftkv.kv.outcomes import Applied, EtcdRefused, LockGrant, Replayed, StaleW
 from raftkv.kv.records import META_KEY, PAUSED_KEY, current_rev_key, decode_meta, encode_meta
 from raftkv.kv.slice import Slice, WriteBuffer
 from raftkv.kv.store import _IN_ONE_STEP, AppliedEntry, Store
+from raftkv.node.cluster.floor import Floor
 from raftkv.node.cluster.versions import Versions
+from raftkv.node.core import Core
 from raftkv.node.events import DiskDone
 from raftkv.node.messages import ConfigChanged
 from raftkv.node.node import Node
 from raftkv.node.replica.disk_tasks import DiskTasks
-from raftkv.node.replica.opening import Core
 from raftkv.node.requests import reads
 from raftkv.node.requests.admin import AdminRequests, _AdminRequest
 from raftkv.node.requests.authorization import UserTracker
@@ -401,15 +401,6 @@ def session_outlives_a_restore() -> Iterator[None]:
 
 
 @contextmanager
-def finalizing_forgets_earlier_keys() -> Iterator[None]:
-    """A write that was applied before finalizing is told to start over in a session."""
-    with patch.object(slots, "idempotency", SimpleNamespace(**vars(idempotency))) as forgetful:
-        forgetful.recall = lambda *_: None
-        forgetful.find = lambda *_: (b"", None)
-        yield
-
-
-@contextmanager
 def stale_retry_sent_as_a_new_write() -> Iterator[None]:
     """The client starts over in a new session, although an attempt may have been applied."""
     original = Call._changes_session
@@ -479,13 +470,14 @@ def copy_is_heard() -> Iterator[None]:
 
 
 @contextmanager
-def etcd_before_all_know_it() -> Iterator[None]:
-    """A leader enables commands that a member of an older version cannot apply."""
+def floor_before_any_report() -> Iterator[None]:
+    """A leader raises the level to the floor without waiting for the members' reports."""
+    original = Floor._raise_level
 
-    def can_enable_etcd(self: Versions, _core: Core, now: float) -> bool:
-        return now - self._etcd_requested_at < 1
+    def raise_level(self: Floor, raft: RawNode, _silent: set[NodeId], now: float) -> None:
+        original(self, raft, set(), now)
 
-    with patch.object(Versions, "_can_enable_etcd", can_enable_etcd):
+    with patch.object(Floor, "_raise_level", raise_level):
         yield
 
 
@@ -565,10 +557,10 @@ def snapshot_while_paused() -> Iterator[None]:
 
 @contextmanager
 def level_before_all_support_it() -> Iterator[None]:
-    """A leader raises the command level as soon as any member supports it."""
+    """A leader raises the command level as soon as any member has reported."""
 
     def can_finalize(self: Versions, _raft: RawNode, _now: float) -> bool:
-        return any(report.command_level >= 2 for _, report in self._reports._received.values())
+        return any(report.upgrade for _, report in self._reports._received.values())
 
     with patch.object(Versions, "_can_finalize", can_finalize):
         yield
@@ -591,7 +583,7 @@ MUTANTS: dict[str, Mutant] = {
         late_append_truncates,
         configuration_applied_twice,
         copy_is_heard,
-        etcd_before_all_know_it,
+        floor_before_any_report,
         last_change_of_users_wins,
         follower_authorizes_by_its_own_users,
         write_overtakes_a_change_of_users,
@@ -613,7 +605,6 @@ MUTANTS: dict[str, Mutant] = {
         clone_taken_for_a_duplicate,
         session_outlives_its_records,
         session_outlives_a_restore,
-        finalizing_forgets_earlier_keys,
         stale_retry_sent_as_a_new_write,
         fence_without_a_lock,
         lock_outlives_its_lease,

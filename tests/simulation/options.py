@@ -18,8 +18,7 @@ class Options:
     repairs_only: bool  # the administrator only replaces lost members
     users: bool  # users come and go while they read and write
     etcd: bool  # some clients use etcd's API
-    mixes_versions: bool  # machines are upgraded and downgraded until etcd's API is used
-    raises_level: bool  # members probe each other, and raise the command level
+    mixes_versions: bool  # a machine that restarts gets the next release
     copies: bool  # duplicated disks start at other addresses
     rewrites: bool  # stores are rewritten all the time
     fills_volumes: bool  # volumes differ in size, and other programs fill them for a while
@@ -47,7 +46,6 @@ def draw_options(seed: int, **chosen: object) -> Options:
         "users": api == "users" and not chosen.get("etcd"),
         "etcd": api in ("etcd", "mixed versions") and not chosen.get("users"),
         "mixes_versions": api == "mixed versions" and not chosen.get("users"),
-        "raises_level": random.random() < 0.5,
         "copies": random.random() < 0.2,
         "rewrites": random.random() < 0.5,
         "cold_store": random.random() < 0.2,

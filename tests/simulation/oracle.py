@@ -27,6 +27,7 @@ from raftkv.node.events import Get, ReadResult, Result
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.raft.messages import Entry, EntryType, Index
 from tests.kv.model import Model
+from tests.simulation.next_release import NEXT_LEVEL
 
 
 class Oracle:
@@ -56,7 +57,7 @@ class Oracle:
             self._outcomes[encode_command(command)].append(outcome)
             if isinstance(command, Sweep | EtcdSweep) and len(self.model.once) < once_count:
                 self.reached["idempotency record expired"] += 1
-            elif isinstance(command, RaiseLevel):
+            elif command == RaiseLevel(NEXT_LEVEL.number):
                 self.reached["command level raised"] += 1
 
     # ---- what clients did -------------------------------------------------------------------

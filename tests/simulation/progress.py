@@ -19,7 +19,7 @@ from raftkv.kv import commands as c
 from raftkv.kv.changes import Changes, ChangesAfter
 from raftkv.kv.listing import GetLease
 from raftkv.kv.outcomes import Deleted, LeaseGranted, Written
-from raftkv.node.events import PollMembers
+from raftkv.node.events import RequestEtcd
 from raftkv.node.messages import Failure, FailureCode
 from tests.simulation.checkers import InvariantError
 from tests.simulation.cluster import Climate, Machine
@@ -74,9 +74,8 @@ class _Run(Load):
         )
         super().__init__(random, seed, climate)
         Volumes(self.cluster, VOLUME_BYTES)
-        self.finalize()
         leader = self.elected(self.voters)
-        self.cluster.deliver(leader, leader.process, PollMembers(wants_etcd=True))
+        self.cluster.deliver(leader, leader.process, RequestEtcd())
         self.until(lambda: all(store_of(m).etcd_enabled for m in self.voters), "etcd's API")
         self.absentee = random.choice([machine for machine in self.voters if machine is not leader])
         self.steady = [machine for machine in self.voters if machine is not self.absentee]

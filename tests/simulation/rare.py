@@ -73,8 +73,6 @@ RARE: Final = frozenset(
         "leader that leaves",
         "log truncated",
         "read waited for a commit of the own term",
-        "rolled down",
-        "rolled up",
         "snapshot installed",
         "snapshot made",
         "torn tail cut",
@@ -106,6 +104,7 @@ RARE: Final = frozenset(
         "stale write refused",
         "state compared with the model",
         "transaction rolled back",
+        "upgraded",
         "write by etcd's API",
         "write replayed from its slot",
     }

@@ -17,8 +17,8 @@ import lmdb
 import msgspec
 
 from raftkv.kv.store import Store, StoreError
+from raftkv.node.core import Core
 from raftkv.node.events import Bootstrapped, Effect, Result
-from raftkv.node.replica.opening import Core
 from raftkv.raft.roles import Role
 from raftkv.storage.disk import DiskError
 from raftkv.storage.errors import StorageError
@@ -218,7 +218,7 @@ class _Run:
             self.slot_users.start()
         if self.options.users:
             self.tenants.start()
-        self.large_commands.start(raises_level=self.options.raises_level)
+        self.large_commands.start()
         if self.options.fills_volumes:
             fill_volumes(self.cluster, self.length.seconds)
         if self.options.rewrites:

@@ -7,6 +7,8 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from raftkv.backup.restore import restore
 from raftkv.kv.commands import (
     Command,
@@ -21,14 +23,13 @@ from raftkv.kv.listing import GetLease
 from raftkv.kv.outcomes import TxnFailed
 from raftkv.kv.ranges import Page, Range
 from raftkv.kv.store import Store
-from raftkv.levels import FIRST_LEVEL
+from raftkv.levels import FIRST_LEVEL, LATEST_LEVEL
 from raftkv.node.events import (
     Bootstrapped,
     ConfigChangeRequest,
     Consistency,
     Event,
     Get,
-    PollMembers,
     ReadRequest,
     ReadResult,
     Result,
@@ -48,6 +49,7 @@ from tests.kv.memory_engine import Tables
 from tests.simulation.checkers import InvariantError, Invariants
 from tests.simulation.cluster import Climate, Cluster, Machine, member_of
 from tests.simulation.network import Weather
+from tests.simulation.next_release import NEXT_LEVEL
 from tests.simulation.slot_users import SlotUsers
 from tests.simulation.world import World
 
@@ -80,8 +82,9 @@ class Script:
         self.cluster.found("c0ffee", results.append, self.voters)
         self.until(lambda: bool(results), "the response to bootstrap")
         assert isinstance(results[0], Bootstrapped)
-        # 1@1 is the configuration, 2@2 the first entry of the first elected leader.
-        self.until(lambda: all(self.raft(m).applied_index == 2 for m in self.voters), "calm")
+        # 1@1 is the configuration, 2@2 the first entry of the first elected leader, and 3@2 raises
+        # the command level.
+        self.until(lambda: all(self.raft(m).applied_index == 3 for m in self.voters), "calm")
 
     def until(self, condition: Callable[[], bool], what: str) -> None:
         """Advance time until ``condition`` holds."""
@@ -368,29 +371,25 @@ def change_that_is_lost(seed: int) -> None:
         raise InvariantError(f"seed {seed}: a lost change was confirmed: {results[0]}")
 
 
-def member_of_an_older_version(seed: int) -> None:
-    """etcd's API stays disabled until the last member of an older version is upgraded."""
-    script = Script(seed, size=3)
-    leader = script.elected(script.voters)
-    late = next(machine for machine in script.voters if machine is not leader)
-    assert leader.process is not None
-    assert late.process is not None
-
-    def wait_for_etcd(seconds: float) -> bool:
-        """Keep requesting etcd's API, as a retrying client does."""
-        assert leader.process is not None
-        deadline = script.world.now + seconds
-        while script.world.now < deadline and not leader.process.node.etcd_enabled:
-            script.cluster.deliver(leader, leader.process, PollMembers(wants_etcd=True))
-            again = script.world.now + 0.1
-            script.until(lambda: script.world.now >= again, "a moment")  # noqa: B023
-        return leader.process.node.etcd_enabled
-
-    late.process.is_older = True
-    if wait_for_etcd(2.0):
-        raise InvariantError(f"seed {seed}: {late.name} does not support the enabled commands")
-    late.process.is_older, script.cluster.probes_members = False, True
-    assert wait_for_etcd(2.0)
+def member_below_the_floor(seed: int) -> None:
+    """Members raise no level, and stop, if the slowest of them turns out not to support it."""
+    world = World(seed)
+    cluster, stopped = Cluster(world, 3, Climate(Weather())), {}
+    cluster.on_stopped = stopped.__setitem__
+    *upgraded, old = cluster.machines
+    for machine in cluster.machines:
+        cluster.start(machine)
+    world.run_until(1.0)
+    reports = old.process.node.parts.reports
+    full_report = reports._full_report
+    reports._full_report = lambda *args: replace(full_report(*args), command_level=3)
+    cluster.pause(old, 2.0)
+    cluster.found("c0ffee", lambda _: None, cluster.machines)
+    world.run_until(2.9)
+    if any(_store(machine).command_level != FIRST_LEVEL for machine in upgraded):
+        raise InvariantError(f"seed {seed}: {old.name} does not support the raised level")
+    world.run_until(5.0)
+    assert all(f"{old.name} runs a release before 1.0" in stopped[each] for each in upgraded)
 
 
 def voter_that_leaves_leads(seed: int) -> None:
@@ -426,13 +425,13 @@ def older_member_holds_the_level(seed: int) -> None:
     script = Script(seed, size=3)
     leader = script.elected(script.voters)
     late = next(machine for machine in script.voters if machine is not leader)
-    assert late.process is not None
-    late.process.is_older = script.cluster.probes_members = True
+    for machine in script.voters:
+        machine.is_newer = machine is not late
     script.world.run_until(script.world.now + 1.5)
-    if _store(leader).command_level != FIRST_LEVEL:
+    if _store(leader).command_level != LATEST_LEVEL:
         raise InvariantError(f"seed {seed}: {late.name} does not support the raised level")
-    late.process.is_older = False
-    script.until(lambda: all(_store(m).command_level.is_latest for m in script.voters), "the level")
+    late.is_newer = True
+    script.until(lambda: all(_store(m).command_level == NEXT_LEVEL for m in script.voters), "it")
 
 
 _LEASE = 1  # the revision that grants it
@@ -535,14 +534,12 @@ def lease_across_an_election(seed: int) -> None:
         raise InvariantError(f"seed {seed}: a lease of 2 s ended after one second")
 
 
-def slots_across_finalizing_and_a_restore(seed: int) -> None:
-    """Writes in slots are applied once while the level is raised, leaders die, and data returns."""
+def slots_across_failovers_and_a_restore(seed: int) -> None:
+    """Writes in slots are applied once while leaders die and data returns."""
     script = Script(seed, size=3, climate=Climate(Weather()))
     world, cluster = script.world, script.cluster
     users = SlotUsers(cluster)
     users.start()
-    world.run_until(world.now + 1.0)
-    cluster.probes_members = True
     for _ in range(3):
         world.run_until(world.now + 2.5)
         leader = script.elected(script.voters)
@@ -552,7 +549,6 @@ def slots_across_finalizing_and_a_restore(seed: int) -> None:
     world.run_until(world.now + 2.0)
     leader = script.elected(script.voters)
     script.until(lambda: not _store(leader).is_paused, "a complete entry")
-    assert _store(leader).command_level.is_latest
 
     # The data of this moment becomes a new cluster, which gets all attempts and duplicates.
     tables = Tables.decode(_store(leader).engine.tables.encode())
@@ -585,13 +581,13 @@ SCENARIOS: dict[str, Callable[[int], None]] = {
     "leader_with_only_learners": leader_with_only_learners,
     "learner_that_was_away": learner_that_was_away,
     "lease_across_an_election": lease_across_an_election,
-    "member_of_an_older_version": member_of_an_older_version,
+    "member_below_the_floor": member_below_the_floor,
     "older_member_holds_the_level": older_member_holds_the_level,
     "paused_leader": paused_leader,
     "paused_minority": paused_minority,
     "read_amid_an_entry": read_amid_an_entry,
     "rollback_after_a_pause": rollback_after_a_pause,
-    "slots_across_finalizing_and_a_restore": slots_across_finalizing_and_a_restore,
+    "slots_across_failovers_and_a_restore": slots_across_failovers_and_a_restore,
     "snapshot_amid_an_entry": snapshot_amid_an_entry,
     "two_majorities": two_majorities,
     "voter_that_leaves_leads": voter_that_leaves_leads,

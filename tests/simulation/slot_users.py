@@ -28,7 +28,6 @@ from raftkv.server.problems import problem_of, problem_of_session
 KEY = b"slots/words"
 SESSION_MS = 3000
 # Before finalizing, the keys are ordinary ones, which promise nothing after their expiry.
-ORDINARY_KEEP_MS = 3_600_000
 LATE_SECONDS_MAX = 8.0
 TIMEOUT_SECONDS = 6.0
 WRITERS_PER_PROGRAM = 2
@@ -88,10 +87,9 @@ class SlotUsers:
             respond(NotSentError("connection refused"))
             return
         core = machine.process.node.core
-        keep_ms = SESSION_MS if core.store.command_level.has_slots else ORDINARY_KEEP_MS
         fingerprint = blake2b(word, digest_size=16).digest()
         command = encode_command(
-            Once(key.encode(), fingerprint, keep_ms, Append(KEY, word, 1 << 20))
+            Once(key.encode(), fingerprint, SESSION_MS, Append(KEY, word, 1 << 20))
         )
         deadline = self.cluster.clock(machine) + seconds
         self.cluster.request(

@@ -56,7 +56,6 @@ class _Run(Load):
         size = random.choice((3, 3, 3, 5))
         super().__init__(random, seed, climate, size=size, lmdb_directory=lmdb_directory)
         self.volumes = Volumes(self.cluster, {m: random.choice(VOLUME_BYTES) for m in self.voters})
-        self.finalize()
         self.value_bytes = random.choice((2100, 4100, 30_000))
         self.filled: list[Machine] = []  # including those that have not caught up yet
         self.is_busy = False

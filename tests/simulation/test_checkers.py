@@ -19,9 +19,9 @@ from raftkv.kv.commands import (
 from raftkv.kv.outcomes import Item, Replayed, Written
 from raftkv.kv.ranges import Page, Range
 from raftkv.kv.store import Store
+from raftkv.node.core import Core
 from raftkv.node.events import Get, ReadResult
 from raftkv.node.messages import Failure, FailureCode
-from raftkv.node.replica.opening import Core
 from raftkv.raft.messages import AppendResp, Entry, EntryType, NodeId, VoteResp
 from raftkv.raft.rawnode import RawNode
 from tests.kv.memory_engine import MemoryEngine

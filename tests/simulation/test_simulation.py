@@ -49,7 +49,7 @@ FEATURES = {
     "copies": ["copy of a member that is up", "copy of a member that is down"],
     "fills_volumes": ["volume filled"],
     "rewrites": ["store rewritten"],
-    "raises_level": ["command level raised"],
+    "mixes_versions": ["upgraded", "command level raised"],
 }
 
 
@@ -71,7 +71,7 @@ def test_paused_entries_hold_every_invariant(chunk_keys: int) -> None:
 @pytest.mark.timeout(300)
 def test_slots_hold_every_invariant() -> None:
     paths = ("client cloned", "late duplicate", "stale write refused", "retry of a forgotten write")
-    chosen = {"slots": True, "raises_level": True, "mixes_versions": False, "size": 3}
+    chosen = {"slots": True, "mixes_versions": False, "size": 3}
     run_until_reached(*paths, **chosen, faults=("kill", "partition"))
 
 
@@ -127,7 +127,7 @@ FOUND_IN_A_SCENARIO = {
     "change_confirmed_when_appended": "change_that_is_lost",
     "commit_of_old_term": "figure_8",
     "joint_quorum_is_ignored": "two_majorities",
-    "etcd_before_all_know_it": "member_of_an_older_version",
+    "floor_before_any_report": "member_below_the_floor",
     "follower_read_skips_the_round": "paused_minority",
     "learner_counts_in_the_quorum": "leader_with_only_learners",
     "lease_ends_early_after_an_election": "lease_across_an_election",
@@ -142,12 +142,11 @@ FOUND_IN_A_SCENARIO = {
 FOUND_IN_A_SCENARIO |= dict.fromkeys(
     (
         "clone_taken_for_a_duplicate",
-        "finalizing_forgets_earlier_keys",
         "session_outlives_a_restore",
         "session_outlives_its_records",
         "stale_retry_sent_as_a_new_write",
     ),
-    "slots_across_finalizing_and_a_restore",
+    "slots_across_failovers_and_a_restore",
 )
 
 

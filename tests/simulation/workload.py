@@ -34,9 +34,9 @@ from raftkv.kv.users import User
 from raftkv.node.events import (
     Consistency,
     Get,
-    PollMembers,
     ReadRequest,
     ReadResult,
+    RequestEtcd,
     Result,
     WriteRequest,
 )
@@ -96,13 +96,11 @@ class Clients:
         process = machine.process
         if self._etcd is None or self._world.now < ETCD_FROM_SECONDS or process is None:
             return False
-        self._cluster.is_etcd_wanted = True
-        if process.node.etcd_enabled:
+        if process.node.core and process.node.core.store.etcd_enabled:
             if self._etcd.random() < 0.1:
                 self._change_users(machine, process)
             return self._etcd.random() < 0.5
-        if not process.is_older:
-            self._cluster.deliver(machine, process, PollMembers(wants_etcd=True))
+        self._cluster.deliver(machine, process, RequestEtcd())
         return False
 
     def _change_users(self, machine: Machine, process: Process) -> None:

@@ -240,7 +240,7 @@ class Cluster:
     async def wait_upgrade(self, state: str) -> dict[str, Any]:
         """Wait until all members report ``state``, and return the first one's report.
 
-        A new cluster can be ready a second before it is "finalized" at its command level.
+        A new cluster of 1.0.0 can be ready a second before it is "finalized" at its command level.
         """
 
         async def poll() -> dict[str, Any] | None:

@@ -18,7 +18,6 @@ import msgspec
 
 from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.kv.users import RolePermissions, User
-from raftkv.levels import LATEST_LEVEL
 
 Key = Annotated[bytes, msgspec.Meta(min_length=1, max_length=KEY_BYTES_MAX)]
 # A range bound, which may be a key followed by a zero byte.
@@ -325,7 +324,7 @@ class EtcdCompact(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=32
 
 
 class EnableEtcd(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=33):
-    """Enable the commands of etcd's API. The leader proposes this once all members support them.
+    """Enable the commands of etcd's API. The leader proposes this for that API's first client.
 
     An empty store moves to revision 1, because etcd's clients never expect revision 0.
     """
@@ -369,11 +368,8 @@ class SetAlarm(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=37):
 class RaiseLevel(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=38):
     """Raise the store's command level. Releases that support only lower levels then cannot run."""
 
-    level: Annotated[int, msgspec.Meta(ge=2, le=LATEST_LEVEL.number)]
+    level: int
 
-
-#: The longest key that release 0.1 can decode (`CommandLevel.has_key_limits`).
-SHORT_KEY_BYTES_MAX: Final = 511
 
 KeyCommand = Put | Delete | Append | Increment
 #: Commands that a `Fenced` may wrap.
@@ -510,20 +506,6 @@ def changes_users(batch: bytes) -> bool:
     )
 
 
-def has_long_key(command: object) -> bool:
-    """Return whether a decoded command has a key, name or bound that needs command level 2."""
-    if isinstance(command, tuple):
-        return any(map(has_long_key, command))
-    if not isinstance(command, msgspec.Struct):
-        return False
-    fields = ((name, getattr(command, name)) for name in command.__struct_fields__)
-    return any(
-        len(value or b"") > SHORT_KEY_BYTES_MAX if name in _KEY_FIELDS else has_long_key(value)
-        for name, value in fields
-    )
-
-
-_KEY_FIELDS: Final = frozenset({"key", "name", "start", "end"})
 _CHANGE_USERS_START: Final = encode_command(ChangeUsers(0, False))[:2]  # array header and tag
 _ONCE_TAGS: Final = (_tag(Once), _tag(ScopedOnce))
 _EFFORTS: Final = {

@@ -11,7 +11,7 @@ under the key itself, and that of any other caller under the key and the caller'
     bob sends order-17     order-17, <bob>        -> bob's record
 
 So a retry finds its record even if only one of the attempts names its caller, as happens while
-authentication is being enabled or an upgrade is being finalized.
+authentication is being enabled.
 
 The scope of a user, a ServiceAccount or a certificate is its name. A token from a file has no name
 that would survive its replacement. Its ``caller`` is the token and its ``scope`` is its grants, and

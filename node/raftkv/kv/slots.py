@@ -23,8 +23,8 @@ stays until then, and later writes of that session are stale. A restore drops th
 creates a new cluster, which refuses the sessions of the former one (`refuse_early`).
 
 A session is not stored, so it costs no commit. A client that has none sends zeros, and gets one
-with the refusal `SessionRequired`. Below command level 4, which includes all earlier releases,
-these keys are ordinary ones. No session is issued there, so a client continues to send zeros.
+with the refusal `SessionRequired`. A log below command level 4 is replayed with these keys as
+ordinary ones.
 
 Source: Raft thesis 6.3. The slots are those of NFS 4.1 (RFC 8881, section 2.10.6).
 """

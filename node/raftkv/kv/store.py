@@ -96,11 +96,12 @@ class Store:
         with engine.read() as reader:
             if reader.get(Table.META, records.PAUSED_KEY) is not None:
                 raise StoreError("the previous process stopped in the middle of an entry")
+            level = reader.get(Table.META, records.LEVEL_KEY)
             #: The level that all members support (`raftkv.kv.commands.RaiseLevel`).
-            self.command_level = _decode_level(reader.get(Table.META, records.LEVEL_KEY))
+            self.command_level = _level_of(int.from_bytes(level or b""))
             data = reader.get(Table.META, records.META_KEY)
             hashes = reader.get(Table.META, records.HASHES_KEY)
-            #: Whether etcd's API is enabled, which requires that all members support it.
+            #: Whether etcd's API has had a client (`raftkv.kv.commands.EnableEtcd`).
             self.etcd_enabled = reader.get(Table.META, records.ETCD_KEY) is not None
             users = reader.get(Table.META, records.USERS_KEY)
             #: The members with a raised NOSPACE alarm.
@@ -152,9 +153,7 @@ class Store:
         """`EtcdSweep` keeps the compacted revision, unless a `Sweep` has started to remove it."""
         reached = records.revision_of(self.swept_position)
         is_started = self.swept_revision < reached == self.compacted_revision
-        # The first client of etcd's API may come later, so it is enough that all members know it.
-        is_known = self.etcd_enabled or self.command_level.implies_etcd
-        return EtcdSweep if is_known and not is_started else Sweep
+        return Sweep if is_started else EtcdSweep
 
     @property
     def has_old_values(self) -> bool:
@@ -440,15 +439,14 @@ def _stamp(slice_: Slice, command: commands.Stamp) -> Applied:
     return Applied(slice_.revision, 0)
 
 
-def _decode_level(data: bytes | None) -> CommandLevel:
-    number = int.from_bytes(data or b"")
+def _level_of(number: int) -> CommandLevel:
     if number not in LEVELS:
         raise StoreError(f"the store has command level {number}, which needs a later release")
     return LEVELS[number]
 
 
 def _raise_level(slice_: Slice, command: commands.RaiseLevel) -> Applied:
-    slice_.command_level = max(slice_.command_level, LEVELS[command.level])
+    slice_.command_level = max(slice_.command_level, _level_of(command.level))
     slice_.set_meta(records.LEVEL_KEY, bytes((slice_.command_level.number,)))
     return Applied(slice_.revision, 0)
 

@@ -73,8 +73,10 @@ Each imports only those below it, which `make lint` checks.
 
     status      what the node reports about itself
     node        the steps of a turn
+    inbox       passes each message from a peer to its part
     parts       what the node consists of, and how that is connected
     supervisor  acts on the verdicts on space and health
+    timings     the times that the status and the metrics show
     applying    when committed entries are applied
     requests/   reads, writes and admin requests, until they have a response
     space/      the quota and the volume
@@ -82,7 +84,8 @@ Each imports only those below it, which `make lint` checks.
     turn        the time and the effects of the current turn
     cluster/    joining, reports, health and upgrades
     replica/    the log and the store: opening, disk tasks, verifying
-    events, messages, settings and other plain values
+    part        the one interface through which the node schedules its parts
+    core, events, messages, settings and other plain values
 
 WHAT THE NODE DELIBERATELY DOES NOT DO
 

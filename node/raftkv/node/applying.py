@@ -3,14 +3,19 @@
 from math import inf
 from typing import Final
 
+from typing_extensions import override
+
 from raftkv.kv.commands import count_commands
 from raftkv.kv.prefetch import Urgency, fetch_entries
 from raftkv.kv.store import Store
-from raftkv.node.events import AwaitWatches
-from raftkv.node.replica.opening import Core
+from raftkv.node.core import Core
+from raftkv.node.events import AwaitWatches, Tick
+from raftkv.node.part import Part
 from raftkv.node.replica.prefetches import Prefetches
 from raftkv.node.requests.reads import Reads
 from raftkv.node.requests.writes import Writes
+from raftkv.node.settings import NodeSettings
+from raftkv.node.tuning import REQUEST_SECONDS
 from raftkv.node.waits import Wait
 from raftkv.raft import Entry, EntryType, RawNode, Role
 
@@ -18,19 +23,19 @@ from raftkv.raft import Entry, EntryType, RawNode, Role
 _GATHERED_ENTRIES_MAX: Final = 16
 
 
-class Applying:
+class Applying(Part):
     """Applies committed entries to the state machine, one slice per turn.
 
     Slices are short because they run on the event loop. The remainder waits for the next turn.
     """
 
     def __init__(
-        self, slice_commands_max: int, reads: Reads, writes: Writes, prefetches: Prefetches
+        self, settings: NodeSettings, reads: Reads, writes: Writes, prefetches: Prefetches
     ) -> None:
         self._prefetches = prefetches
         self._is_prefetching = False
         self._prefetched_index = 0  # a cold store applies entries only up to here
-        self._slice_commands_max = slice_commands_max
+        self._settings = settings
         self._reads = reads
         self._writes = writes
         self.waiting: list[Entry] = []  # handed out by the core
@@ -48,6 +53,18 @@ class Applying:
         if not self.waiting or self.is_held:
             return False
         return not self._is_prefetching or self.waiting[0].index <= self._prefetched_index
+
+    @override
+    def on_tick(self, core: Core, tick: Tick, now: float) -> None:
+        self.is_watched = tick.is_watched
+        if core.store.is_paused and not self.is_held:
+            # A large write may be the cause, and the leader may need longer for it than this node.
+            self._writes.pending.extend_large(now + REQUEST_SECONDS)
+
+    @override
+    def on_slow_tick(self, core: Core, now: float) -> None:
+        core.store.pins.saved_bytes_max = self._settings.pinned_bytes_max
+        core.store.pins.tick(now)
 
     def await_watches(self, event: AwaitWatches) -> None:
         self._watch_wait_seconds = event.seconds
@@ -126,7 +143,7 @@ class Applying:
 
     def _next_slice(self) -> list[Entry]:
         commands, end = 0, 0
-        while end < len(self.waiting) and commands < self._slice_commands_max:
+        while end < len(self.waiting) and commands < self._settings.slice_commands_max:
             entry = self.waiting[end]
             commands += count_commands(entry.data) if entry.type is EntryType.NORMAL else 1
             end += 1

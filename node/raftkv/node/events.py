@@ -258,7 +258,9 @@ class DrainRequest(Request[Drained], frozen=True):
 class PollMembers(msgspec.Struct, frozen=True):
     """Ask the members for their reports (`raftkv.node.cluster.reports`). This gets no `Reply`."""
 
-    wants_etcd: bool = False  # also ask the leader to enable etcd's API
+
+class RequestEtcd(msgspec.Struct, frozen=True):
+    """Ask the leader to enable etcd's API. This gets no `Reply`."""
 
 
 class HoldUpgrade(msgspec.Struct, frozen=True):
@@ -283,7 +285,6 @@ class Tick(msgspec.Struct, frozen=True):
 
     #: Whether this node has watchers, which need each change without delay.
     is_watched: bool = False
-    probes_members: bool = False  # follow the members' releases (`Versions.slow_tick`)
     #: Whether changes are made faster than this node can send them to its watchers.
     slows_writes: bool = False
     residency: Residency = Residency.WARM  # how much of the store is in memory
@@ -358,6 +359,7 @@ Event = (
     | CancelRequest
     | BackupEndRequest
     | PollMembers
+    | RequestEtcd
     | HoldUpgrade
     | FinalizeUpgrade
 )

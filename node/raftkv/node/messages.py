@@ -50,6 +50,10 @@ class Failure(msgspec.Struct, frozen=True, array_like=True, tag=1):
     revision: int = 0  # for COMPACTED: the oldest revision that can be read
 
 
+STARTING: Final = Failure(FailureCode.UNINITIALISED, "the node is starting")
+NO_CLUSTER: Final = Failure(FailureCode.UNINITIALISED, "this node is not in a cluster yet")
+
+
 class ConfigChanged(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """The membership change took effect with the configuration at this index."""
 
@@ -65,6 +69,8 @@ class Transferred(msgspec.Struct, frozen=True, array_like=True, tag=3):
 
 # ---- node-to-node messages -----------------------------------------------------------------
 
+# The tags 121 and 122 are reserved.
+
 
 class ForwardWrites(msgspec.Struct, frozen=True, array_like=True, tag=101):
     """Encoded commands of a follower's clients, forwarded to the leader with their request ids.
@@ -75,7 +81,7 @@ class ForwardWrites(msgspec.Struct, frozen=True, array_like=True, tag=101):
 
     incarnation: int
     writes: tuple[tuple[RequestId, bytes], ...]
-    users_revision: int = 0  # the user table's revision at authorization
+    users_revision: int  # the user table's revision at authorization
 
 
 class ForwardAdmin(msgspec.Struct, frozen=True, array_like=True, tag=103):
@@ -91,7 +97,7 @@ class ForwardAdmin(msgspec.Struct, frozen=True, array_like=True, tag=103):
     change: bytes
     config_index: int | None
     target: NodeId | None
-    users_revision: int = 0  # as in `ForwardWrites`
+    users_revision: int  # as in `ForwardWrites`
 
 
 class ForwardReplies(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, tag=102):
@@ -104,9 +110,9 @@ class ForwardReplies(msgspec.Struct, frozen=True, array_like=True, omit_defaults
     incarnation: int
     replies: tuple[tuple[RequestId, bytes | int | None], ...]
     # Whether the writes that are rejected with QUOTA may fit soon, so that the sender should let
-    # them wait for space. Earlier versions ignore this field.
+    # them wait for space.
     may_fit_later: bool = False
-    reason: str = ""  # why they are rejected; empty in earlier versions
+    reason: str = ""  # why they are rejected
 
 
 class StateHash(msgspec.Struct, frozen=True, array_like=True, tag=105):
@@ -121,7 +127,7 @@ class ReportRequest(msgspec.Struct, frozen=True, array_like=True, tag=106):
     """A request for the receiver's `Report` (`raftkv.node.cluster.reports`)."""
 
     wants_etcd: bool = False  # if set, ask the leader to enable etcd's API instead
-    poll_id: int = 1  # echoed in the report
+    poll_id: int = 1  # always 1
     wants_finalize: bool = False  # also ask the leader to finalize the upgrade
 
 
@@ -163,7 +169,7 @@ class Volume(msgspec.Struct, frozen=True, array_like=True):
     pressure: Pressure = Pressure.NONE
     capacity_bytes: int | None = None  # the logical size that it can hold, if that is near
     chore: Chore = Chore.NONE
-    # Release 0.4 omits the remaining fields. The first two only explain a limit that is near.
+    # These two only explain a limit that is near.
     free_bytes: int = 0
     needed_bytes: int = 0  # the free space above which it could take more data
     #: Only if it is FULL: by how much deletes may grow its store. Negative if it takes no entries.
@@ -205,24 +211,13 @@ class Report(msgspec.Struct, frozen=True, array_like=True, tag=107):
     applied_index: Index
     revision: int
     matches: tuple[tuple[NodeId, Index], ...] = ()
-    # The request's `poll_id`, or 0 if the sender does not support etcd's API.
-    poll_id: int = 0
-    command_level: int = 0  # the latest that its release supports (`raftkv.levels`)
-    upgrade: UpgradeReport | None = None  # None before level 3
-    condition: Condition | None = None  # None before release 0.4
-    quota_bytes: int = 0  # as configured, or the default for its volume; 0 before release 0.4
-
-
-class SpaceReport(msgspec.Struct, frozen=True, array_like=True, tag=121):
-    """The state of a follower's volume, as release 0.3 reports it instead of a `Condition`."""
-
-    quota_bytes: int | None  # the largest quota that the volume allows, if it has been measured
-    is_short: bool  # writes that need space must wait
-    wants_turn: bool  # a snapshot or a rewrite of the store is due or running
-
-
-class SpaceTurn(msgspec.Struct, frozen=True, array_like=True, tag=122):
-    """The leader's permission for a follower of release 0.3 to start the snapshot or rewrite."""
+    poll_id: int = 1  # always 1
+    # The latest that its release supports (`raftkv.levels`). The defaults from here on let a member
+    # decode the report of a release below the floor, and so recognize it.
+    command_level: int = 0
+    upgrade: UpgradeReport | None = None
+    condition: Condition = ALL_IS_WELL
+    quota_bytes: int = 0  # as configured, or the default for its volume
 
 
 class SnapshotOffer(msgspec.Struct, frozen=True, array_like=True, tag=111):
@@ -276,8 +271,6 @@ PeerMessage = (
     | StateHash
     | ReportRequest
     | Report
-    | SpaceReport
-    | SpaceTurn
     | SnapshotMessage
 )
 

@@ -7,6 +7,7 @@ from functools import partial
 import msgspec
 
 from raftkv.node.cluster.reports import MemberReport, RoleChange, role_of
+from raftkv.node.cluster.versions import is_finalized
 from raftkv.node.messages import Level, Pressure
 from raftkv.node.node import Node
 from raftkv.node.problems import NodeProblem, ProblemCode, Severity
@@ -145,7 +146,7 @@ def status_of(node: Node, now: float) -> Status:
     if core is None:
         return _starting(node)
     raft, store, snapshots = core.raft, core.store, node.parts.snapshots
-    seen_at = node.leader_seen_at
+    seen_at = node.parts.timings.leader_seen_at
     return Status(
         name=node.settings.name,
         member_id=core.identity.member_id,
@@ -195,7 +196,7 @@ def status_of(node: Node, now: float) -> Status:
 def vitals_of(node: Node) -> Vitals:
     volume = node.parts.space.measured
     total, free = (None, None) if volume is None else (volume.total_bytes, volume.free_bytes)
-    return Vitals(node.parts.health.lag_seconds, total, free, node.waited_seconds)
+    return Vitals(node.parts.health.lag_seconds, total, free, node.parts.timings.waited_seconds)
 
 
 def alarms_of(node: Node) -> tuple[NodeId, ...]:
@@ -218,7 +219,7 @@ def problems_of(node: Node) -> Iterator[NodeProblem]:
         yield problem
     if verdict.level is Level.REFUSED:
         message = f"writes are refused: {verdict.reason}"
-        if not node.core.store.command_level.is_latest:
+        if not is_finalized(node.core):
             message += "; until then, the upgrade is not finalized automatically"
         yield NodeProblem(verdict.code, Severity.ERROR, message)
     elif problem is None and (space.is_nearly_full or space.volume.pressure >= Pressure.SHORT):
@@ -231,7 +232,7 @@ def problems_of(node: Node) -> Iterator[NodeProblem]:
     if not parts.writes.quota.has_space_for_keys(node.core.store):
         message = (
             f"{node.core.store.once_count} idempotency records have reached their limit, so writes "
-            "with a new Idempotency-Key get 429: upgrade Python clients, or send fewer keys"
+            "with a new Idempotency-Key get 429: send fewer keys"
         )
         yield NodeProblem(ProblemCode.IDEMPOTENCY_FULL, Severity.WARNING, message)
     if parts.snapshots.last_refusal:

@@ -15,12 +15,15 @@ from math import inf
 from typing import Final
 
 from msgspec.structs import replace
+from typing_extensions import override
 
 from raftkv.node.applying import Applying
 from raftkv.node.cluster.health import Health
 from raftkv.node.cluster.reports import Reports
+from raftkv.node.core import Core
+from raftkv.node.events import Tick, VolumeMeasured
 from raftkv.node.messages import ALL_IS_WELL, Condition, Level, Pressure, Volume
-from raftkv.node.replica.opening import Core
+from raftkv.node.part import Part
 from raftkv.node.settings import NodeSettings
 from raftkv.node.snapshots.lifecycle import Snapshots
 from raftkv.node.space.budget import COMMIT_BYTES
@@ -36,7 +39,7 @@ _SPACE_PER_ENTRY_BYTE: Final = 5
 _LAST_BYTES: Final = 256 << 10
 
 
-class Supervisor:
+class Supervisor(Part):
     def __init__(
         self,
         settings: NodeSettings,
@@ -62,7 +65,20 @@ class Supervisor:
         # While it is full: the entries that it has taken and not applied, and the last refused one.
         self._taken_bytes = self._refused_bytes = 0
 
-    def slow_tick(self, core: Core, now: float) -> None:
+    def on_measured(self, core: Core, volume: VolumeMeasured, now: float) -> None:
+        self._space.on_measured(core, volume)
+        if self._space.is_notable(volume.free_bytes - self._space.free_bytes):
+            self.check(core, now)
+
+    @override
+    def on_tick(self, core: Core, tick: Tick, now: float) -> None:
+        if self._space.needs_check(core):
+            self.check(core, now)
+
+    @override
+    def on_slow_tick(self, core: Core, now: float) -> None:
+        if core.identity.cluster_id is None:
+            return
         raft, lack_of_space = core.raft, ""
         if self._has_failed:
             shortage = describe_shortage({self._settings.name: self._space.volume})

@@ -1,9 +1,9 @@
 """The time of the current turn, and the effects that the node's parts produce in it."""
 
 from raftkv.node.cluster.outbox import CommitNotices, Outbox, RoundTrips
-from raftkv.node.events import Effect, Reply, Result, SubmitDisk
+from raftkv.node.core import Core
+from raftkv.node.events import Effect, PeersChanged, Reply, Result, SubmitDisk
 from raftkv.node.messages import ForwardReplies, PeerMessage, RequestId
-from raftkv.node.replica.opening import Core
 from raftkv.raft import Append, NodeId
 
 
@@ -40,6 +40,13 @@ class Turn:
             self.outbox.add(receiver, notice)
         self.round_trips.sent(message, self.now)
         self.outbox.add(receiver, message)
+
+    def announce_peers(self, core: Core) -> None:
+        """Tell the host which members to stay connected to."""
+        cluster_id = core.identity.cluster_id
+        if cluster_id is not None:
+            self.emit(PeersChanged(cluster_id, core.raft.contacts))
+            self.round_trips.keep_only({member.id for member in core.raft.contacts})
 
     def take_effects(self, core: Core | None) -> list[Effect]:
         """Remove and return the effects so far. ``core`` is None until recovery has finished."""

@@ -25,7 +25,7 @@ class Wait(StrEnum):
     LEADER = "leader"  # none is known or reachable, or leadership is being transferred
     REPLICATION = "replication"  # backpressure: earlier writes fill the links and the disks
     USERS = "users"  # a change of the users must be applied first
-    UPGRADE = "upgrade"  # its key is too long for the last release, which may still return
+    UPGRADE = "upgrade"  # the store has not reached the lowest command level that serves
     # At either gate:
     SPACE = "space"  # a compaction, a snapshot or a rewrite is freeing space
     WATCHERS = "watchers"  # they are behind, or must read history before it is removed
@@ -38,7 +38,6 @@ class HandlerWait(StrEnum):
     STARTUP = "startup"  # etcd's gateway holds its clients until the node serves them
     USERS = "users"  # a starting node does not know the cluster's users yet
     ETCD_API = "etcd_api"  # the cluster enables that API for its first etcd client
-    COMMAND_LEVEL = "command_level"  # the cluster does not accept the command yet
     MEMBERSHIP = "membership"  # this node's removal or new address is not committed yet
     SWEEP = "sweep"  # a physical compaction is removing history
     UPGRADE = "upgrade"  # the members are recording a hold, or finalizing an upgrade

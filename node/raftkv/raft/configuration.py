@@ -68,7 +68,7 @@ class UpdateMember(msgspec.Struct, frozen=True, array_like=True, tag=6):
 
     id: NodeId
     peer_url: str
-    client_url: str | None = None  # None keeps it. A leader of release 0.2 always keeps it.
+    client_url: str | None = None  # None keeps it
 
 
 class ReserveMember(msgspec.Struct, frozen=True, array_like=True, tag=7):

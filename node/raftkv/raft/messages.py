@@ -216,7 +216,7 @@ class Heartbeat(_Message, frozen=True, tag=7):
     session: Index
     commit: Index
     round: int
-    applied: Index = 0  # the leader's applied index; absent before release 0.4
+    applied: Index = 0  # the leader's applied index
 
 
 class HeartbeatResp(_Message, frozen=True, tag=8):

@@ -143,7 +143,7 @@ def open_storage(rng: Rng, *, segment_bytes: int, log_bytes_max: int) -> DiskTas
     if SNAPSHOTS not in names:
         yield (Mkdir(SNAPSHOTS), FsyncDir(ROOT))
     temporary = [name for name in wal_files if name.endswith(TEMPORARY_SUFFIX)]
-    is_finalized, progress = upgrade_files.MARKER in wal_files, None
+    is_finalized, progress = upgrade_files.is_finalized(wal_files), None
     if upgrade_files.PROGRESS in temporary and not is_finalized:
         temporary.remove(upgrade_files.PROGRESS)
         progress = yield from upgrade_files.read_progress()

@@ -5,9 +5,10 @@ Both are in the log's directory, because of what earlier releases do there when 
     wal/upgrade-to-4.tmp
         The `Progress` of an upgrade that is not finalized. Earlier releases remove every `*.tmp`,
         so a member that is rolled back and upgraded again restarts its waiting period.
-    wal/level-4.needs-raftkv-0.5-or-later.do-not-remove
+    wal/level-4.needs-raftkv-1.0-or-later.do-not-remove
         An empty file that is created when the upgrade is finalized. Earlier releases refuse to
         start if they find a file that they do not know, change nothing, and print its name.
+        Only the level in the name counts.
 """
 
 import errno
@@ -35,7 +36,7 @@ from raftkv.storage.errors import DataTooNewError
 from raftkv.storage.layout import TEMPORARY_SUFFIX, WAL
 
 PROGRESS: Final = f"upgrade-to-{LATEST_LEVEL.number}{TEMPORARY_SUFFIX}"
-MARKER: Final = (
+_MARKER: Final = (
     f"level-{LATEST_LEVEL.number}.needs-raftkv-{LATEST_LEVEL.first_release}-or-later.do-not-remove"
 )
 _ANY_MARKER: Final = re.compile(r"level-([0-9]+)\.needs-raftkv-(.+)-or-later\.do-not-remove")
@@ -52,8 +53,6 @@ class Progress(msgspec.Struct, frozen=True):
     is_new_cluster: bool = False
     # Counts holds and their ends, so it is odd during a hold. The highest count is the latest.
     hold_changes: int = 0
-    # A member was seen running the first release, which cannot apply the commands of etcd's API.
-    predates_etcd: bool = False
 
     @property
     def is_held(self) -> bool:
@@ -63,6 +62,13 @@ class Progress(msgspec.Struct, frozen=True):
 def is_marker(name: str) -> bool:
     """Return whether a file in `WAL` marks a finalized upgrade to any level."""
     return _ANY_MARKER.fullmatch(name) is not None
+
+
+def is_finalized(names: Iterable[str]) -> bool:
+    """Return whether the files in `WAL` show that the upgrade to this release is finalized."""
+    return any(
+        is_marker(name) and name.startswith(f"level-{LATEST_LEVEL.number}.") for name in names
+    )
 
 
 def refuse_later_levels(names: Iterable[str]) -> None:
@@ -89,7 +95,7 @@ def write_progress(progress: Progress) -> DiskTask[bool]:
 
 def mark_finalized() -> DiskTask[bool]:
     """Durably create the marker, and remove the progress. Return False if the disk is full."""
-    if not (yield from _write(MARKER, b"")):
+    if not (yield from _write(_MARKER, b"")):
         return False
     try:
         yield (Unlink(f"{WAL}/{PROGRESS}"),)

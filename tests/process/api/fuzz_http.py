@@ -81,7 +81,6 @@ async def _main(seconds: int, seed: int) -> int:
     with tempfile.TemporaryDirectory() as name:
         async with Cluster(Path(name)) as cluster:
             # The fuzzer adds members that never start, which would keep the cluster at level 0.
-            await cluster.wait_upgrade("finalized")
             leader = await cluster.wait_leader()
             options = ("--max-time", str(seconds), "--max-examples", "200", "--seed", str(seed))
             code, output = await fuzz(leader.url, Path(name), *options)

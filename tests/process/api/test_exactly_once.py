@@ -9,7 +9,7 @@ from itertools import cycle, islice
 import pytest
 
 from raftkv.client import Client, SyncClient
-from tests.releases import WITH_LEVEL_3, WITH_RECEIPTS, extract
+from tests.releases import each_live_release, extract
 from tests.support.cluster import Cluster
 from tests.support.waiting import until
 
@@ -38,7 +38,6 @@ async def test_increments_add_up_exactly_while_nodes_are_killed(tmp_path):
         await until(poll, 60, what="more increments")
 
     async with Cluster(tmp_path) as cluster, Client(cluster.urls, timeout_seconds=60) as client:
-        await cluster.wait_upgrade("finalized")  # until then, each write leaves a record
         with SyncClient(cluster.urls, timeout_seconds=60) as blocking:
             writers = [in_task(client) for _ in range(TASKS)]
             writers += [asyncio.to_thread(in_thread, blocking) for _ in range(THREADS)]
@@ -81,7 +80,7 @@ with SyncClient(sys.argv[1], timeout_seconds=60) as client:
 """
 
 
-@pytest.mark.parametrize("release", [WITH_LEVEL_3, WITH_RECEIPTS], ids=str)
+@each_live_release
 def test_a_released_client_and_this_one_can_retry_each_other(raftkv_server, tmp_path, release):
     """A key that the user chose is replayed only if both send the very same request."""
     released = {"PYTHONPATH": str(extract(release, tmp_path, "node/raftkv") / "node")}

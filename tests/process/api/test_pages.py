@@ -289,8 +289,6 @@ async def until_n1_leads(first_port: int) -> None:
                             return None
                 async with session.get(f"{urls[0]}/v1/status") as response:
                     status = await response.json()
-                if status["upgrade"]["state"] != "finalized":  # or `raftkv status` reports that
-                    return None
                 if status["role"] != "leader":
                     expected = {"target": status["member_id"]}
                     async with session.post(f"{urls[0]}/v1/cluster/leader", json=expected):

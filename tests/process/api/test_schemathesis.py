@@ -16,7 +16,6 @@ async def test_responses_conform_to_the_openapi_document(tmp_path: Path) -> None
     pytest.importorskip("schemathesis")
     async with Cluster(tmp_path) as cluster:
         # The fuzzer adds members that never start, which would keep the cluster at level 0.
-        await cluster.wait_upgrade("finalized")
         leader = await cluster.wait_leader()
         code, output = await fuzz(
             leader.url,

@@ -32,7 +32,6 @@ async def test_one_snapshot_is_enough_under_sustained_load(tmp_path):
     for node in cluster.nodes:
         node.command = (sys.executable, "-c", SHORT_MEMORY)
     async with cluster:
-        await cluster.wait_upgrade("finalized")
         leader = await cluster.wait_leader()
         late = next(node for node in cluster.nodes if node is not leader)
         late.kill()

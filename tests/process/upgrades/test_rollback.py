@@ -1,42 +1,31 @@
-"""Until an upgrade is finalized, every member can return to the previous release with its data."""
+"""A cluster is upgraded and rolled back under load, one member at a time."""
 
 import asyncio
-import re
 import signal
+import sys
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime, timedelta
-from functools import partial
 from itertools import count
 
-import aiohttp
 import pytest
 
 from raftkv.client import Client, RequestFailedError
-from raftkv.kv.commands import SHORT_KEY_BYTES_MAX
 from raftkv.levels import LATEST_LEVEL
-from tests.process.upgrades.released import assert_same_state, released_cluster
-from tests.releases import LATEST_TO_FINALIZE, RELEASES, each_of
+from tests.process.upgrades.released import FLAGS, assert_same_state, released_cluster
+from tests.releases import each_live_release
+from tests.simulation.next_release import NEXT_LEVEL
 from tests.support.cluster import COMMAND, Cluster
-from tests.support.waiting import until
 
 pytestmark = pytest.mark.process
 
-
-@asynccontextmanager
-async def settled_cluster(release, directory, count=3):
-    """Start a cluster of ``release``, and wait until it has raised its command level."""
-    async with released_cluster(release, directory, count) as cluster:
-        if release.level >= 3:  # earlier releases do not report it
-            await cluster.wait_upgrade("finalized")
-        elif release.level:
-            await until(partial(accepts_long_keys, cluster), 60, what="it accepts long keys")
-        yield cluster
-
-
-async def accepts_long_keys(cluster):
-    url = f"{cluster.nodes[0].url}/v1/kv/{'k' * (SHORT_KEY_BYTES_MAX + 1)}"
-    async with aiohttp.request("PUT", url) as response:
-        return response.ok
+# This release with a further command level, as the next one may have.
+_WITH_NEXT_LEVEL = f"""
+from raftkv import levels
+levels.LEVELS[{NEXT_LEVEL.number}] = levels.LATEST_LEVEL = levels.{NEXT_LEVEL!r}
+from raftkv.__main__ import main
+main()
+"""
+NEXT = (sys.executable, "-c", _WITH_NEXT_LEVEL)
 
 
 async def restart(cluster, node, command, *flags):
@@ -96,12 +85,33 @@ async def load(cluster):
 
 @pytest.mark.long
 @pytest.mark.timeout(300)
-@each_of([each for each in RELEASES if each.level < LATEST_LEVEL.number])
-async def test_upgrade_hold_roll_back_upgrade_and_finalize_under_load(tmp_path, release):
-    async with settled_cluster(release, tmp_path) as cluster, load(cluster):
+@each_live_release
+async def test_a_release_of_the_same_level_can_return_at_any_time(tmp_path, release):
+    async with released_cluster(release, tmp_path) as cluster, load(cluster):
+        await cluster.wait_upgrade("finalized")
         released = cluster.nodes[0].command
         first, second, third = cluster.nodes
-        await restart(cluster, third, COMMAND)
+        await roll(cluster, COMMAND)
+        assert "can return only to a release of that level" in await raftkv(
+            first, "upgrade", "status"
+        )
+        async with Client(cluster.urls, timeout_seconds=30) as client:
+            with pytest.raises(RequestFailedError, match="no upgrade to hold"):
+                await client.hold_upgrade()
+            for node in cluster.nodes:
+                await client.snapshot(node.url)
+        # The first member has only its snapshot and log to return with.
+        await restart(cluster, first, released, "--rebuild")
+        for node in (second, third):
+            await restart(cluster, node, released)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(300)
+async def test_upgrade_hold_roll_back_upgrade_and_finalize_under_load(tmp_path):
+    async with Cluster(tmp_path, 3, FLAGS) as cluster, load(cluster):
+        first, second, third = cluster.nodes
+        await restart(cluster, third, NEXT)
         async with Client(cluster.urls, timeout_seconds=30) as client:
             assert (await client.hold_upgrade())["waiting_for"] == ["n1", "n2"]
             with pytest.raises(RequestFailedError, match="not upgraded yet: n1, n2"):
@@ -109,74 +119,56 @@ async def test_upgrade_hold_roll_back_upgrade_and_finalize_under_load(tmp_path, 
         others = ("--endpoint", first.url, "--endpoint", second.url)
         assert "waiting for n1, n2" in await raftkv(third, "upgrade", "status", *others)
         for node in (first, second):
-            await restart(cluster, node, COMMAND)
+            await restart(cluster, node, NEXT)
         held = await cluster.wait_upgrade("held")
-        assert (held["level"], held["rollback_possible"]) == (release.level, True)
-        oldest = next(each for each in RELEASES if each.level == release.level)
-        assert oldest.version.startswith(held["rollback_to"])
+        assert (held["level"], held["rollback_possible"]) == (LATEST_LEVEL.number, True)
+        assert held["rollback_to"] == LATEST_LEVEL.first_release
         async with Client(cluster.urls, timeout_seconds=30) as client:
             for node in cluster.nodes:
                 await client.snapshot(node.url)
 
         # The first member has only its snapshot and log to return with.
-        await restart(cluster, first, released, "--rebuild")
+        await restart(cluster, first, COMMAND, "--rebuild")
         first.arguments = first.arguments[:-1]
         for node in (second, third):
-            await restart(cluster, node, released)
+            await restart(cluster, node, COMMAND)
 
-        await roll(cluster, COMMAND)
+        await roll(cluster, NEXT)
         pending = await cluster.wait_upgrade("pending")
         remaining = datetime.fromisoformat(pending["finalizes_at"]) - datetime.now(UTC)
         assert timedelta(hours=23.9) < remaining <= timedelta(hours=24)
         assert "until 20" in await raftkv(second, "upgrade", "status")
         said = await raftkv(second, "upgrade", "finalize")
-        assert f"finalized at level {LATEST_LEVEL.number}" in said
+        assert f"finalized at level {NEXT_LEVEL.number}" in said
         assert "can return only to a release of that level" in said
         assert not (await cluster.wait_upgrade("finalized"))["rollback_possible"]
 
-        # The released version now refuses the data, says why, and changes nothing.
-        await restart(cluster, first, COMMAND)
+        # This release now refuses the data, says why, and changes nothing.
+        await restart(cluster, first, NEXT)
         first.kill()
-        first.command = released
+        first.command = COMMAND
         first.start()
         assert await first.wait_exit(60) == 1
-        assert re.search("raftkv[- ]0.5[- ]or[- ]later", first.log_tail())
-        first.command = COMMAND
+        assert f"needs raftkv {NEXT_LEVEL.first_release} or later" in first.log_tail()
+        first.command = NEXT
         first.start()
         await cluster.wait_ready()
 
 
 @pytest.mark.long
-@pytest.mark.timeout(300)
-@each_of([each for each in RELEASES if each.level == LATEST_LEVEL.number])
-async def test_a_release_of_the_same_level_can_return_at_any_time(tmp_path, release):
-    async with settled_cluster(release, tmp_path) as cluster, load(cluster):
-        released = cluster.nodes[0].command
-        first, second, third = cluster.nodes
-        await roll(cluster, COMMAND)
-        await cluster.wait_upgrade("finalized")
-        async with Client(cluster.urls, timeout_seconds=30) as client:
-            for node in cluster.nodes:
-                await client.snapshot(node.url)
-        await restart(cluster, first, released, "--rebuild")
-        for node in (second, third):
-            await restart(cluster, node, released)
-
-
-@pytest.mark.long
 async def test_an_upgrade_is_finalized_after_the_period_unless_it_is_held(tmp_path):
-    async with settled_cluster(LATEST_TO_FINALIZE, tmp_path, count=1) as cluster:
+    async with Cluster(tmp_path, 1) as cluster:
         (node,) = cluster.nodes
-        await restart(cluster, node, COMMAND)
+        await restart(cluster, node, NEXT)
         assert "held by `raftkv upgrade hold`" in await raftkv(node, "upgrade", "hold")
         node.kill()
         node.arguments = [*node.arguments, "--finalize-after", "0"]
         node.start()
         await cluster.wait_ready()
         await cluster.wait_upgrade("held")
-        await restart(cluster, node, COMMAND, "--finalize-after", "never")
+        await restart(cluster, node, NEXT, "--finalize-after", "never")
         assert "held by --finalize-after never" in await raftkv(node, "upgrade", "resume")
-        await restart(cluster, node, COMMAND, "--finalize-after", "5s")
+        await restart(cluster, node, NEXT, "--finalize-after", "5s")
         await cluster.wait_upgrade("finalized")
         async with Client(cluster.urls) as client:
             with pytest.raises(RequestFailedError, match="no upgrade to hold"):
@@ -185,5 +177,8 @@ async def test_an_upgrade_is_finalized_after_the_period_unless_it_is_held(tmp_pa
 
 @pytest.mark.long
 async def test_a_new_cluster_has_no_upgrade_to_wait_for(tmp_path):
-    async with Cluster(tmp_path, 3, ("--finalize-after", "never")) as cluster:
-        assert (await cluster.wait_upgrade("finalized"))["level"] == LATEST_LEVEL.number
+    cluster = Cluster(tmp_path, 3, ("--finalize-after", "never"))
+    for node in cluster.nodes:
+        node.command = NEXT
+    async with cluster:
+        assert (await cluster.wait_upgrade("finalized"))["level"] == NEXT_LEVEL.number

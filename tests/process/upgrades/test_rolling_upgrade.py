@@ -6,11 +6,10 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from raftkv.client import Client, RequestFailedError
-from raftkv.levels import LEVELS
+from raftkv.client import Client
 from raftkv.server.etcd import rpc_pb2 as rpc
 from tests.process.upgrades.released import assert_same_state, bearer, released_cluster, view
-from tests.releases import FIRST, WITH_LEVEL_3, Release, each_release, each_release_with_etcd
+from tests.releases import Release, each_live_release
 from tests.server.etcd.client import RpcError, connected
 from tests.support.cluster import COMMAND, Cluster, NodeProcess, metric
 from tests.support.waiting import until
@@ -45,11 +44,6 @@ async def upgrade(cluster: Cluster, node: NodeProcess) -> None:
     await cluster.wait_ready()
 
 
-async def finalize(cluster: Cluster) -> None:
-    async with Client(cluster.urls, timeout_seconds=30) as client:
-        await client.finalize_upgrade()
-
-
 async def roll(cluster: Cluster, use_node, token: str = "") -> None:
     """Upgrade all nodes, and use each of them under a released leader and under a new one."""
 
@@ -75,30 +69,7 @@ async def roll(cluster: Cluster, use_node, token: str = "") -> None:
         await use_all()
 
 
-async def test_keys_leases_and_locks_of_the_first_release(tmp_path: Path) -> None:
-    async with released_cluster(FIRST, tmp_path) as cluster:
-        async with Client(cluster.urls) as client:
-            lease = await client.grant_lease(600)
-            lock = await client.acquire_lock("job", 600, owner="a")
-        count = 0
-
-        async def use(node: NodeProcess) -> None:
-            nonlocal count
-            count += 1
-            async with Client([node.url]) as client:
-                await client.put(b"%d" % count, b"v", lease=lease.id)
-                assert len((await client.get_lease(lease.id)).keys) == count
-                await client.keep_lock_alive("job", lock.token)
-                assert (await client.get_lock("job")).owner == "a"
-
-        await roll(cluster, use)
-        await finalize(cluster)
-        async with connected(cluster.nodes[0].port) as etcd:
-            assert (await etcd.get(b"1")).kvs[0].value == b"v"
-        await assert_same_state(cluster)
-
-
-@each_release_with_etcd
+@each_live_release
 async def test_users_and_both_protocols(tmp_path: Path, release: Release) -> None:
     async with released_cluster(release, tmp_path) as cluster:
         old = cluster.nodes[0]
@@ -146,10 +117,8 @@ async def test_users_and_both_protocols(tmp_path: Path, release: Release) -> Non
             assert (await etcd.get(b"app/etcd/1", token=await log_in(old, "app"))).count == 1
 
 
-@each_release
-async def test_snapshots_cross_versions_and_long_keys_wait_for_their_level(
-    tmp_path: Path, release: Release
-) -> None:
+@each_live_release
+async def test_snapshots_cross_versions(tmp_path: Path, release: Release) -> None:
     long_key, value = b"k" * 8192, bytes(1 << 20)
     async with released_cluster(release, tmp_path) as cluster:
         first, second, third = cluster.nodes
@@ -178,20 +147,11 @@ async def test_snapshots_cross_versions_and_long_keys_wait_for_their_level(
             await assert_same_state(cluster)
             assert list((tmp_path / node.name).rglob("snapshots/*"))
 
-        async def has_its_level() -> bool:
-            return (await cluster.status(first))["upgrade"]["level"] == release.level
-
-        if release.level >= WITH_LEVEL_3.level:  # these finalize a new cluster after a moment
-            await until(has_its_level, 30, what="the cluster has the level of its release")
+        await cluster.wait_upgrade("finalized")
         await catch_up_by_snapshot(first, COMMAND)
         await upgrade(cluster, second)
         await catch_up_by_snapshot(third, third.command)
         await upgrade(cluster, third)
-        if LEVELS[release.level].has_key_limits:
-            async with Client([first.url], timeout_seconds=30) as client:
-                with pytest.raises(RequestFailedError, match="the upgrade is finalized"):
-                    await client.put(long_key, b"v")
-            await finalize(cluster)
         async with Client(cluster.urls, timeout_seconds=60) as client:
             await client.put(long_key, b"v")
             assert (await client.get(long_key)).value == b"v"

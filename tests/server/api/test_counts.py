@@ -11,7 +11,6 @@ from raftkv.kv.commands import (
     Delete,
     DeleteRange,
     Put,
-    RaiseLevel,
     Txn,
     encode_command,
 )
@@ -31,7 +30,6 @@ def apply(driver: FakeDriver, *commands: Command) -> None:
 
 def filled() -> FakeDriver:
     driver = FakeDriver()
-    apply(driver, RaiseLevel(2))
     apply(driver, *(Put(key(number), b"") for number in range(0, 2000, 2)))
     return driver
 

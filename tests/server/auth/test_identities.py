@@ -8,7 +8,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftkv.kv.commands import RaiseLevel, encode_command
 from raftkv.server.api import new_cluster
 from raftkv.server.auth.access import AccessRole, Grant
 from raftkv.server.auth.access_file import AccessRules
@@ -38,14 +37,9 @@ def tokens_for(**prefixes):
     return tokens
 
 
-def finalize(driver):
-    driver.apply(encode_command(RaiseLevel(3)))
-    return driver
-
-
-async def increment(served, token, key="a/n"):
-    """Increment with a fixed Idempotency-Key, and return "applied", "replayed" or the error."""
-    headers = {"Idempotency-Key": "order-17"} | ({"Authorization": token} if token else {})
+async def increment(served, token, key="a/n", once="order-17"):
+    """Increment with an Idempotency-Key, and return "applied", "replayed" or the error."""
+    headers = {"Idempotency-Key": once} | ({"Authorization": token} if token else {})
     answer = await served.ask("POST", f"/v1/kv/{key}?op=increment", headers=headers)
     if answer.status >= 300:
         return answer.code()
@@ -63,7 +57,7 @@ def test_the_last_common_name_identifies_the_client(names):
 
 
 async def test_each_user_has_its_own_idempotency_keys():
-    async with etcd(finalize(FakeDriver(store=store_at(0)))) as client:
+    async with etcd(FakeDriver(store=store_at(0))) as client:
         served = client.served
         await add_user(client, "ann", "old", "root")
         root, ann = await enable(client), await log_in(client, "ann", "old")
@@ -78,49 +72,30 @@ async def test_each_user_has_its_own_idempotency_keys():
 
 
 async def test_a_retry_applies_once_across_a_new_file_token_or_new_grants():
-    driver = finalize(FakeDriver())
+    driver = FakeDriver()
     async with serving(driver, tokens=tokens_for(old=b"a/", new=b"a/", other=b"")) as served:
         assert await increment(served, "old") == "applied"
         assert await increment(served, "new") == "replayed"
         assert await increment(served, "other") == "applied"
         assert await increment(served, "new", "a/other") == "applied"
-    driver = finalize(FakeDriver())
+    driver = FakeDriver()
     for prefix, expected in ((b"a/", "applied"), (b"a", "replayed")):
         async with serving(driver, tokens=tokens_for(same=prefix)) as served:
             assert await increment(served, "same") == expected
 
 
-async def test_a_retry_applies_once_across_the_finalizing_of_an_upgrade():
-    driver = FakeDriver()
-    async with serving(driver, tokens=tokens_for(ann=b"a/", bob=b"b/")) as served:
-        assert await increment(served, "ann") == "applied"
-        # The previous release would apply the same command, and so refuse it too.
-        assert await increment(served, "bob", "b/n") == "idempotency_mismatch"
-        finalize(driver)
-        assert await increment(served, "ann") == "replayed"
-        assert await increment(served, "bob", "b/n") == "applied"
-        assert await increment(served, "bob", "b/n") == "replayed"
-
-
 async def test_a_retry_applies_once_through_a_node_that_does_not_name_the_caller():
-    """A node sends such a command until it learns of the finalizing, or of the tokens."""
-    driver = finalize(FakeDriver())
+    """A node sends such a command until it learns of the tokens."""
+    driver = FakeDriver()
     async with serving(driver, tokens=tokens_for(ann=b"a/")) as ahead, serving(driver) as behind:
         assert await increment(ahead, "ann") == "applied"
         assert await increment(behind, None) == "replayed"
-
-
-async def test_member_that_is_catching_up_does_not_mix_up_the_keys_of_callers():
-    driver = FakeDriver()
-    driver.change(caught_up=False)
-    async with serving(driver, tokens=tokens_for(ann=b"a/")) as served:
-        assert await increment(served, "ann") == "uninitialised"
-        finalize(driver)
-        assert await increment(served, "ann") == "applied"
+        assert await increment(behind, None, "a/m", "order-18") == "applied"
+        assert await increment(ahead, "ann", "a/m", "order-18") == "replayed"
 
 
 async def test_two_callers_with_one_idempotency_key_do_not_share_a_lock():
-    async with serving(finalize(FakeDriver()), tokens=tokens_for(ann=b"a/", bob=b"")) as served:
+    async with serving(FakeDriver(), tokens=tokens_for(ann=b"a/", bob=b"")) as served:
         statuses = []
         for token in ("ann", "bob", "ann"):
             headers = {"Authorization": token, "Idempotency-Key": "1"}
@@ -206,7 +181,7 @@ async def test_abandoned_logins_keep_their_place_until_their_hash_ends(monkeypat
 async def test_a_recovery_whose_client_disconnects_still_stops_the_node(monkeypatch, tmp_path):
     started, may_end, stops = threading.Event(), threading.Event(), []
     monkeypatch.setattr(
-        new_cluster.restore, "schedule", lambda *_: (started.set(), may_end.wait(time_limit(30)))
+        new_cluster.in_place, "schedule", lambda *_: (started.set(), may_end.wait(time_limit(30)))
     )
     driver = FakeDriver()
     driver.change(leader=None, seconds_since_leader=60.0)

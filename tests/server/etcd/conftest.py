@@ -1,6 +1,5 @@
 import pytest
 
-from raftkv.levels import LATEST_LEVEL
 from tests.server.etcd.client import etcd
 from tests.server.http.fake_driver import FakeDriver, store_at
 from tests.support.event_loops import loops_for
@@ -13,7 +12,5 @@ def pytest_asyncio_loop_factories(config, item):
 @pytest.fixture
 async def client():
     """A client of a node with an empty store."""
-    store = store_at(0)
-    store.command_level = LATEST_LEVEL
-    async with etcd(FakeDriver(store=store)) as client:
+    async with etcd(FakeDriver(store=store_at(0))) as client:
         yield client

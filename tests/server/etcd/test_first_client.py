@@ -33,7 +33,6 @@ async def test_watch_from_the_first_revision_of_a_restored_cluster(tmp_path):
 
 async def test_watch_from_the_current_revision_of_a_quiet_store():
     with embedded_node(history_retention=1.0) as node:
-        await until(lambda: node.json("GET", "/v1/status")["upgrade"]["state"] == "finalized")
         node.put("k", b"v")
         revision = node.json("DELETE", "/v1/kv/k")["revision"]
         async with watch_after_the_sweep(node) as watching:

@@ -269,21 +269,21 @@ async def test_disconnect_cancels_the_request(client):
     assert client.driver.cancelled == 2
 
 
-async def test_api_stays_disabled_while_a_member_is_older(monkeypatch):
+async def test_a_write_times_out_while_the_api_cannot_be_enabled(monkeypatch):
     monkeypatch.setattr(service, "TIMEOUT_SECONDS", 0.3)
-    driver = FakeDriver(store=store_at(0), knows_etcd=False)
+    driver = FakeDriver(store=store_at(0), can_enable_etcd=False)
     async with etcd(driver) as client:
-        with pytest.raises(RpcError, match="older version"):
+        with pytest.raises(RpcError, match="request timed out"):
             await client.put(b"k")
         assert driver.revision == 0
         monkeypatch.setattr(service, "TIMEOUT_SECONDS", 30.0)
-        driver.knows_etcd = True
+        driver.can_enable_etcd = True
         assert (await client.put(b"k")).header.revision == 2
 
 
 async def test_range_works_while_the_api_cannot_be_enabled(monkeypatch):
     monkeypatch.setattr(service, "_READ_WAIT_SECONDS", 0.01)
-    async with etcd(FakeDriver(knows_etcd=False)) as client:
+    async with etcd(FakeDriver(can_enable_etcd=False)) as client:
         client.driver.apply_put(b"k")
         assert (await client.get(b"k", serializable=True)).count == 1
         assert (await client.get(b"a", b"z")).count == 1

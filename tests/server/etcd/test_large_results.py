@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from raftkv.kv import pins
-from raftkv.kv.commands import Compact, Put, RaiseLevel, Sweep, encode_command
+from raftkv.kv.commands import Compact, Put, Sweep, encode_command
 from raftkv.kv.outcomes import Item
 from raftkv.kv.ranges import Packed
 from raftkv.kv.records import encode_current, rev_key
@@ -81,7 +81,6 @@ async def test_pages_of_large_values_do_not_read_many_more_keys_than_fit() -> No
 
 def filled(count: int) -> FakeDriver:
     driver = FakeDriver()
-    driver.apply(encode_command(RaiseLevel(2)))
     driver.apply(*(encode_command(Put(b"k%04d" % n, b"%d" % (n % 7))) for n in range(count)))
     return driver
 

@@ -5,7 +5,6 @@ import asyncio
 import pytest
 
 from raftkv.kv.commands import Expire, Stamp, encode_command
-from raftkv.levels import LEVELS
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.server.etcd import leases, service
 from raftkv.server.etcd.messages import lease_from_wire, lease_to_wire
@@ -156,15 +155,6 @@ async def test_calls_that_require_a_leader_end_without_one(client, monkeypatch):
     ):
         with pytest.raises(RpcError, match="etcdserver: no leader"):
             await call
-
-
-async def test_negative_id_needs_every_member_upgraded(client, monkeypatch):
-    await grant(client, 60, 1)
-    monkeypatch.setattr(service, "TIMEOUT_SECONDS", 0.01)
-    client.driver.store.command_level = LEVELS[0]
-    with pytest.raises(RpcError) as refused:
-        await grant(client, 60, -1)
-    assert (refused.value.code, len(client.driver.commands)) == (14, 1)
 
 
 async def test_leases_with_equal_expiry_are_listed_in_grant_order(client):

@@ -5,7 +5,6 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from raftkv.levels import LEVELS
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.raft.configuration import (
     AddLearner,
@@ -17,7 +16,7 @@ from raftkv.raft.configuration import (
 from raftkv.raft.messages import Member, Reservation
 from raftkv.server.api.settings import ApiSettings
 from raftkv.server.config.flags import Flags
-from raftkv.server.etcd import members, service
+from raftkv.server.etcd import members
 from raftkv.server.etcd import rpc_pb2 as rpc
 from raftkv.server.peers.connection import ProbeReply
 from tests.server.etcd.client import RpcError, etcd
@@ -129,14 +128,6 @@ async def test_a_node_that_has_not_started_gets_a_reserved_id(client, nodes):
     assert change == ReserveMember(Reservation(change.reservation.id, "[::1]:7401", True))
 
 
-async def test_no_id_is_reserved_while_a_member_runs_an_older_version(client, nodes, monkeypatch):
-    monkeypatch.setattr(service, "TIMEOUT_SECONDS", 0)
-    client.driver.store.command_level = LEVELS[0]
-    with pytest.raises(RpcError, match="older version"):
-        await client.call("Cluster/MemberAdd", rpc.MemberAddRequest(peerURLs=["http://n5:7401"]))
-    assert client.driver.changes == []
-
-
 async def test_the_address_of_a_removed_member_that_still_runs_can_be_added(client, nodes):
     own = client.driver.members.cluster_id
     nodes["n5:7401"] = ProbeReply("n5", 5, own, "running", "n5:7401", "", None, None)
@@ -165,7 +156,6 @@ async def test_unsafe_change_has_etcds_error(client, nodes, *, method, message, 
 @pytest.mark.parametrize("connected_seconds", [4, 6])
 async def test_strict_check_needs_a_steady_quorum(nodes, method, message, connected_seconds):
     driver = FakeDriver(members=replace(CLUSTER, voters=(NODE_ID, LEADER_ID)))
-    driver.store.command_level = LEVELS[2]
     driver.transport = SimpleNamespace(
         tls=None, connected=lambda seconds=0: {LEADER_ID} if seconds <= connected_seconds else set()
     )

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftkv.kv.commands import RaiseLevel, SetAlarm, encode_command
+from raftkv.kv.commands import SetAlarm, encode_command
 from raftkv.server.api.settings import ADMIN, CLIENT
 from raftkv.server.auth.audit import AuditClass
 from raftkv.server.etcd import rpc_pb2 as rpc
@@ -69,7 +69,6 @@ async def test_alarms_change_only_on_the_admin_port_and_are_audited(listener, st
         record=lambda _who, _address, event: events.append(event),
     )
     async with etcd(listener=listener, audit=audit) as client:
-        client.driver.apply(encode_command(RaiseLevel(2)))
         client.driver.apply(encode_command(SetAlarm(1, is_raised=True)))
         for action, member in ((b"ACTIVATE", 2), (b"DEACTIVATE", 1), (b"GET", 0)):
             body = b'{"action":"%b","memberID":%d,"alarm":"NOSPACE"}' % (action, member)

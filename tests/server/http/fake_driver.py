@@ -24,8 +24,9 @@ from raftkv.kv.commands import (
 )
 from raftkv.kv.engine import Table
 from raftkv.kv.outcomes import Item, Outcome
-from raftkv.kv.records import META_KEY, Meta, encode_meta
+from raftkv.kv.records import LEVEL_KEY, META_KEY, Meta, encode_meta
 from raftkv.kv.store import Store
+from raftkv.levels import FLOOR_LEVEL
 from raftkv.node.cluster.versions import UpgradeState, UpgradeStatus
 from raftkv.node.events import (
     AwaitWatches,
@@ -46,10 +47,10 @@ from raftkv.node.events import (
     Found,
     HoldUpgrade,
     LockRequest,
-    PollMembers,
     Query,
     ReadRequest,
     Request,
+    RequestEtcd,
     Result,
     SnapshotRequest,
     SnapshotTaken,
@@ -124,11 +125,12 @@ def store_at(revision: int) -> Store:
     engine = MemoryEngine()
     with engine.write() as writer:
         writer.put(Table.META, META_KEY, encode_meta(Meta(revision=revision)))
+        writer.put(Table.META, LEVEL_KEY, bytes((FLOOR_LEVEL.number,)))
     engine.set_budget(Budget(1024))
     return Store(engine)
 
 
-PENDING_UPGRADE = UpgradeStatus(UpgradeState.PENDING, 2, 3, True, "0.2", False, 60.0)
+PENDING_UPGRADE = UpgradeStatus(UpgradeState.PENDING, 4, 5, True, "1.0", False, 60.0)
 
 
 @dataclass
@@ -162,7 +164,7 @@ class FakeDriver:
     awaited: list[AwaitWatches] = field(default_factory=list)
     backups_ended: int = 0
     piece_failure: Failure | None = None
-    knows_etcd: bool = True  # and so do all members
+    can_enable_etcd: bool = True  # that takes a commit
     upgrade_status: UpgradeStatus = PENDING_UPGRADE
     is_swept: bool = True
     is_last_sweep_due: bool = False
@@ -323,10 +325,6 @@ class FakeDriver:
     def alarms(self):
         return self.store.alarms
 
-    @property
-    def command_level(self):
-        return self.store.command_level
-
     def all_alarms(self):
         is_full = 0 < self.state.quota_bytes <= self.state.logical_bytes
         return self.store.alarms or (self.state.member_id,) * is_full
@@ -356,8 +354,8 @@ class FakeDriver:
         if isinstance(event, HoldUpgrade):
             self.upgrade_status = msgspec.structs.replace(self.upgrade_status, held=event.is_held)
         elif isinstance(event, FinalizeUpgrade):
-            self.upgrade_status = UpgradeStatus(UpgradeState.FINALIZED, 3, 3, False)
-        if isinstance(event, PollMembers) and event.wants_etcd and self.knows_etcd:
+            self.upgrade_status = UpgradeStatus(UpgradeState.FINALIZED, 5, 5, False)
+        if isinstance(event, RequestEtcd) and self.can_enable_etcd:
             self.apply(encode_command(EnableEtcd()))
         if isinstance(event, AwaitWatches):
             self.awaited.append(event)

@@ -44,7 +44,7 @@ FRAMES = [
         Append(1, 2, 7, 3, 6, 41, 40, (Entry(7, 42, EntryType.NORMAL, b"x" * 70_000),)),
         Heartbeat(1, 2, 7, 3, 4, 6),
     ),
-    frame(ForwardWrites(9, ((1, b"a"), (2, b""))), ForwardReplies(9, ((1, None), (2, b"b")))),
+    frame(ForwardWrites(9, ((1, b"a"), (2, b"")), 1), ForwardReplies(9, ((1, None), (2, b"b")))),
 ]
 
 

@@ -1,1 +1,1 @@
-"""Code that only the logs and members of earlier releases need. A first reader can skip it."""
+"""Code that only replays old logs. A first reader can skip it."""

@@ -1,8 +1,8 @@
 """etcd's transactions below command level 2. A first reader can skip this module.
 
 Release 0.1 refuses a transaction that exceeds the limits in its command, where later releases defer
-the large results. Until an upgrade from 0.1 is finalized, and whenever its log is replayed, exactly
-the same transactions must be refused, or replicas would diverge.
+the large results. Whenever its log is replayed, exactly the same transactions must be refused, or
+replicas would diverge.
 """
 
 import heapq

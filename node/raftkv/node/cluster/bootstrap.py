@@ -4,10 +4,12 @@ from collections.abc import Callable
 
 import msgspec
 
+from raftkv.node.core import Core
 from raftkv.node.events import Bootstrapped, BootstrapRequest, IdAssigned, Result
-from raftkv.node.messages import Failure, FailureCode, RequestId
+from raftkv.node.messages import STARTING, Failure, FailureCode, RequestId
 from raftkv.node.replica.disk_tasks import DiskTasks
-from raftkv.node.replica.opening import Core
+from raftkv.node.settings import NodeSettings
+from raftkv.raft import EntryId, HardState, RawNode, Rng
 from raftkv.raft.messages import ConfState, Member
 from raftkv.storage.disk import DiskQueue, DiskTask
 from raftkv.storage.identity import Identity, adopt_cluster
@@ -61,22 +63,26 @@ class Joining:
     in a crash might bootstrap or join a second cluster.
     """
 
-    def __init__(self, disk: DiskTasks, respond: Callable[[RequestId, Result], None]) -> None:
+    def __init__(
+        self,
+        settings: NodeSettings,
+        disk: DiskTasks,
+        rng: Rng,
+        respond: Callable[[RequestId, Result], None],
+        announce_peers: Callable[[Core], None],
+    ) -> None:
+        self._announce_peers = announce_peers
+        self._settings = settings
+        self._rng = rng
         self._disk = disk
         self._respond = respond
         # True while the identity file is being rewritten. Until then the node is in no cluster.
         self.is_in_progress = False
         self.bootstraps: list[BootstrapRequest] = []  # waiting for the first entry's fsync
 
-    def bootstrap(
-        self,
-        core: "Core | None",
-        request: BootstrapRequest,
-        on_bootstrapped: Callable[[Core], None],
-    ) -> None:
-        """Handle a bootstrap request, and call ``on_bootstrapped`` once the core has started."""
-        if core is None or self.is_in_progress:
-            self._respond(request.id, Failure(FailureCode.UNINITIALISED, "the node is starting"))
+    def on_bootstrap(self, core: Core, request: BootstrapRequest, _now: float) -> None:
+        if self.is_in_progress:
+            self._respond(request.id, STARTING)
             return
         response = check_bootstrap(core.identity, request.cluster_id, request.members)
         if response is not None:
@@ -87,7 +93,7 @@ class Joining:
 
         def start_core(core: Core) -> None:
             core.raft.bootstrap(conf)
-            on_bootstrapped(core)
+            self._announce_peers(core)
 
         self._join(core, adopt_cluster(core.identity, request.cluster_id, conf), start_core)
 
@@ -98,13 +104,26 @@ class Joining:
                 self._respond(request.id, Bootstrapped(request.cluster_id, repeated=False))
             self.bootstraps.clear()
 
-    def take_id(self, core: Core, assigned: IdAssigned, on_joined: Callable[[Core], None]) -> None:
+    def on_id_assigned(self, core: Core, assigned: IdAssigned, _now: float) -> None:
         """Join a cluster under the id that it reserved, if this node is still in none."""
         own = core.identity
         if self.is_in_progress or own.cluster_id is not None or assigned.disk_id != own.disk_id:
             return
         renamed = msgspec.structs.replace(own, member_id=assigned.member_id, first_id=own.disk_id)
-        self._join(core, adopt_cluster(renamed, assigned.cluster_id, None), on_joined)
+        self._join(core, adopt_cluster(renamed, assigned.cluster_id, None), self._restart_empty)
+
+    def _restart_empty(self, core: Core) -> None:
+        """Replace the consensus core, which has no state yet, after the node's id has changed."""
+        assert (core.raft.term, core.raft.last_index) == (0, 0), "only an empty node changes its id"
+        core.raft = RawNode(
+            self._settings.raft_config(core.identity.member_id),
+            hard_state=HardState(),
+            base=EntryId(0, 0),
+            base_conf=ConfState(),
+            entries=(),
+            applied=0,
+            rng=self._rng,
+        )
 
     def adopt(self, core: Core, cluster_id: str, on_joined: Callable[[Core], None]) -> None:
         """Join the cluster that sent a frame addressed to this node's random id."""

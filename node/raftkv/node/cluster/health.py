@@ -20,9 +20,9 @@ from math import inf
 from typing import Final
 
 from raftkv.node.cluster.reports import Reports
+from raftkv.node.core import Core
 from raftkv.node.messages import Pressure
 from raftkv.node.problems import NodeProblem, ProblemCode, Severity
-from raftkv.node.replica.opening import Core
 from raftkv.node.tuning import (
     HAND_OVER_SECONDS,
     RETRY_SECONDS,
@@ -156,9 +156,8 @@ class Health:
         raft, store = core.raft, core.store
         report = self._reports.latest(learner, now, inf)
         if report is None:
-            return "it has not reported: it is not running, or its release is too old", False
-        lacks_etcd = store.etcd_enabled and not report.poll_id
-        if report.command_level < store.command_level.number or lacks_etcd:
+            return "it has not reported: check that it is running", False
+        if report.command_level < store.command_level.number:
             return "it runs a release that cannot read this cluster's data: upgrade it", True
         condition = self._reports.condition(learner, now)
         if condition.problem:

@@ -19,18 +19,15 @@ import msgspec
 
 from raftkv.kv.store import Store
 from raftkv.levels import LATEST_LEVEL
+from raftkv.node.core import Core
+from raftkv.node.events import PollMembers
 from raftkv.node.messages import (
     ALL_IS_WELL,
-    Chore,
     Condition,
     PeerMessage,
-    Pressure,
     Report,
     ReportRequest,
-    SpaceReport,
-    SpaceTurn,
     UpgradeReport,
-    Volume,
 )
 from raftkv.node.tuning import REPORT_SECONDS, SLOW_TICK_SECONDS, STALE_SECONDS
 from raftkv.raft import NodeId, RawNode, Role
@@ -108,7 +105,7 @@ class Reports:
     def received(
         self,
         sender: NodeId,
-        message: ReportRequest | Report | SpaceReport,
+        message: ReportRequest | Report,
         raft: RawNode,
         store: Store,
         now: float,
@@ -116,21 +113,12 @@ class Reports:
         """Respond to a request, or store a report if it comes from a member."""
         if isinstance(message, ReportRequest):
             if not message.wants_etcd:
-                self._send(sender, self._full_report(raft, store, message.poll_id))
-        elif sender not in raft.conf_state.ids:
-            return
-        elif isinstance(message, SpaceReport):
-            pressure = Pressure.SHORT if message.is_short else Pressure.NONE
-            volume = Volume(pressure, message.quota_bytes, Chore(2 * message.wants_turn))
-            self._conditions[sender] = now, Condition(volume)
-            if message.wants_turn:
-                self._send(sender, SpaceTurn())
-        else:
+                self._send(sender, self._full_report(raft, store))
+        elif sender in raft.conf_state.ids:
             self._received[sender] = now, message
             self._received[raft.id] = now, own_report(raft, store)
             self._outstanding.pop(sender, None)
-            if message.condition is not None:
-                self._conditions[sender] = now, message.condition
+            self._conditions[sender] = now, message.condition
 
     def ask(self, member: NodeId, now: float, pause_seconds: float = 0.0) -> None:
         """Request a report, unless that was done within the last ``pause_seconds``."""
@@ -145,18 +133,20 @@ class Reports:
         if is_due or (condition != before and _gist(condition) != _gist(before)):
             self._announced_at = now
             for member in raft.contacts:
-                self._send(member.id, self._full_report(raft, store, ReportRequest().poll_id))
+                self._send(member.id, self._full_report(raft, store))
 
-    def _full_report(self, raft: RawNode, store: Store, poll_id: int) -> Report:
+    def _full_report(self, raft: RawNode, store: Store) -> Report:
         return msgspec.structs.replace(
             own_report(raft, store),
-            poll_id=poll_id,
             upgrade=self._upgrade(),
             condition=self._own_condition,
             quota_bytes=self._quota_bytes(),
         )
 
     # ---- the view of `/v1/cluster` ----------------------------------------------------------
+
+    def on_poll(self, core: Core, _event: PollMembers, now: float) -> None:
+        self.poll(core.raft, now)
 
     def poll(self, raft: RawNode, now: float) -> None:
         """Request a report from every member, at most once per slow tick."""

@@ -19,8 +19,10 @@ shorten the period, and a hold that only one member knows of is enough.
 A new release may need more space than the last one. So the period does not count, and does not end,
 while writes wait or are refused for lack of space.
 
-etcd's API is older than the levels, and has its own switch. The first client of that API makes the
-leader propose `EnableEtcd`, if all members support it.
+All this concerns the levels above the floor (`raftkv.node.cluster.floor`).
+
+etcd's API has its own switch, because it changes the revision of an empty store. The first client
+of that API makes the leader propose `EnableEtcd`.
 """
 
 from collections.abc import Callable
@@ -30,14 +32,16 @@ from typing import Final
 
 import msgspec
 from msgspec.structs import replace
+from typing_extensions import override
 
 from raftkv.kv.commands import EnableEtcd, RaiseLevel
 from raftkv.levels import LATEST_LEVEL
 from raftkv.node.cluster.reports import Reports
-from raftkv.node.events import HoldUpgrade
+from raftkv.node.core import Core
+from raftkv.node.events import FinalizeUpgrade, HoldUpgrade, RequestEtcd
 from raftkv.node.messages import PeerMessage, Report, ReportRequest, UpgradeReport
+from raftkv.node.part import Part
 from raftkv.node.replica.disk_tasks import DiskTasks
-from raftkv.node.replica.opening import Core
 from raftkv.node.tuning import (
     REPORT_SECONDS,
     REQUEST_SECONDS,
@@ -77,7 +81,7 @@ class UpgradeStatus(msgspec.Struct, frozen=True):
     waiting_for: tuple[str, ...] = ()  # the members that are silent or run an earlier release
 
 
-class Versions:
+class Versions(Part):
     """Follows the members' releases, and decides when the leader enables new commands."""
 
     def __init__(
@@ -86,10 +90,13 @@ class Versions:
         disk: DiskTasks,
         reports: Reports,
         send: Callable[[NodeId, PeerMessage], None],
+        has_space: Callable[[], bool],
     ) -> None:
-        """``period_seconds`` is the waiting period, or None to finalize only on request."""
-        #: Whether the verdict on space accepts all writes.
-        self.has_space = True
+        """``period_seconds`` is the waiting period, or None to finalize only on request.
+
+        ``has_space`` returns whether the verdict on space accepts all writes.
+        """
+        self._has_space = has_space
         self._period_seconds = period_seconds
         self._disk = disk
         self._send = send
@@ -102,40 +109,41 @@ class Versions:
         self._reports = reports
         self._finalize_requested_at = -inf
         self._etcd_requested_at = -inf
-        self._etcd_first_requested_at = -inf
 
-    def recovered(self, recovered: Recovered) -> None:
-        """Continue from the files in the data directory."""
+    @override
+    def on_recovered(self, core: Core, recovered: Recovered) -> None:
         self._saved, self._is_marked = recovered.upgrade_progress, recovered.is_finalized
         is_empty = recovered.identity.cluster_id is None
         self._progress = self._saved or Progress(waited_seconds=None if is_empty else 0.0)
 
-    def slow_tick(self, core: Core, now: float) -> None:
+    @override
+    def on_slow_tick(self, core: Core, now: float) -> None:
         """Count the waiting period, save it, and probe the members that are due."""
         # A long gap between two ticks means that the process was suspended, and does not count.
         elapsed = 0.0 if self._ticked_at is None else now - self._ticked_at
         self._ticked_at = now
-        if not core.store.command_level.is_latest:
+        if not is_finalized(core):
             waited = self._progress.waited_seconds
-            counts = core.raft.leader_id and self.has_space and elapsed <= REQUEST_SECONDS
+            counts = core.raft.leader_id and self._has_space() and elapsed <= REQUEST_SECONDS
             if waited is None and core.identity.founding is not None:
                 self._progress = replace(self._progress, waited_seconds=0.0, is_new_cluster=True)
             elif waited is not None and counts:
                 self._progress = replace(self._progress, waited_seconds=waited + elapsed)
+            self._probe(core.raft, now)
         if not (self._is_writing or self._is_marked) and now >= self._write_not_before:
             self._write_files(core, now)
-        if not (core.store.command_level.is_latest and core.store.etcd_enabled):
-            self._probe(core.raft, now, REPORT_SECONDS)
 
     # ---- the other members ------------------------------------------------------------------
 
-    def _probe(self, raft: RawNode, now: float, pause_seconds: float) -> None:
+    def _probe(self, raft: RawNode, now: float) -> None:
         for member in _others(raft):
             is_known = self._reports.latest(member.id, now, inf) is not None
-            self._reports.ask(member.id, now, pause_seconds if is_known else SLOW_TICK_SECONDS / 2)
+            self._reports.ask(member.id, now, REPORT_SECONDS if is_known else SLOW_TICK_SECONDS / 2)
 
-    def own_report(self) -> UpgradeReport:
-        return UpgradeReport(self._progress, self._remaining_seconds())
+    def own_report(self, core: Core) -> UpgradeReport:
+        # A leader of 1.0.0 raises the level of a new cluster only if no member wants to wait.
+        is_below_floor = core.store.command_level.is_below_floor
+        return UpgradeReport(self._progress, 0.0 if is_below_floor else self._remaining_seconds())
 
     def received(
         self, sender: NodeId, message: ReportRequest | Report, raft: RawNode, now: float
@@ -147,22 +155,20 @@ class Versions:
             self._merge(message)
         elif raft.role.kind is Role.LEADER:
             if message.wants_etcd:
-                self.request_etcd(raft, now)
+                self._etcd_requested_at = now
             if message.wants_finalize:
-                self.request_finalize(raft, now)
+                self._finalize_requested_at = now
 
     def _merge(self, report: Report) -> None:
         own = self._progress
         if report.command_level < LATEST_LEVEL.number:
-            predates_etcd = own.predates_etcd or not _supports_etcd(report)
-            self._progress = Progress(0.0, False, own.hold_changes, predates_etcd)
+            self._progress = Progress(0.0, False, own.hold_changes)
         elif report.command_level == LATEST_LEVEL.number and report.upgrade is not None:
             other = report.upgrade.progress
             # A new member takes over the count, or replacing members could postpone it forever.
             self._progress = replace(
                 other if own.waited_seconds is None else own,
                 hold_changes=max(own.hold_changes, other.hold_changes),
-                predates_etcd=own.predates_etcd or other.predates_etcd,
             )
 
     def _upgraded(self, member: NodeId, now: float, age_max: float) -> UpgradeReport | None:
@@ -188,32 +194,28 @@ class Versions:
         count = self._progress.hold_changes
         return all(each is not None and each.progress.hold_changes == count for each in reports)
 
-    def request_finalize(self, raft: RawNode, now: float) -> None:
+    def on_finalize(self, core: Core, _event: FinalizeUpgrade, now: float) -> None:
         """Ask the leader to finalize, despite the period and holds. The caller repeats this."""
-        if raft.role.kind is Role.LEADER:
-            self._finalize_requested_at = now
-        elif raft.leader_id is not None:
-            self._send(raft.leader_id, ReportRequest(wants_finalize=True))
+        self._ask_leader(core.raft, ReportRequest(wants_finalize=True), now)
 
-    def request_etcd(self, raft: RawNode, now: float) -> None:
+    def on_request_etcd(self, core: Core, _event: RequestEtcd, now: float) -> None:
         """Ask the leader to enable etcd's API. The caller repeats this."""
+        self._ask_leader(core.raft, ReportRequest(wants_etcd=True), now)
+
+    def _ask_leader(self, raft: RawNode, request: ReportRequest, now: float) -> None:
         if raft.role.kind is Role.LEADER:
-            is_first = now - self._etcd_requested_at > REPORT_SECONDS
-            if is_first:
-                self._etcd_first_requested_at = now
-            self._etcd_requested_at = now
-            self._probe(raft, now, 0.0 if is_first else SLOW_TICK_SECONDS)
+            self.received(raft.id, request, raft, now)
         elif raft.leader_id is not None:
-            self._send(raft.leader_id, ReportRequest(wants_etcd=True))
+            self._send(raft.leader_id, request)
 
     # ---- decisions --------------------------------------------------------------------------
 
     def due(self, core: Core, now: float) -> tuple[RaiseLevel | EnableEtcd, ...]:
         """Return the commands that this node should propose if it is the leader."""
         due: tuple[RaiseLevel | EnableEtcd, ...] = ()
-        if not core.store.command_level.is_latest and self._can_finalize(core.raft, now):
+        if not is_finalized(core) and self._can_finalize(core.raft, now):
             due += (RaiseLevel(LATEST_LEVEL.number),)
-        if not core.store.etcd_enabled and self._can_enable_etcd(core, now):
+        if not core.store.etcd_enabled and now - self._etcd_requested_at <= REPORT_SECONDS:
             due += (EnableEtcd(),)
         return due
 
@@ -227,21 +229,7 @@ class Versions:
         if now - self._finalize_requested_at <= REPORT_SECONDS:
             return True
         is_due = self._seconds_until_finalized(upgraded) == 0
-        return is_due and (self.has_space or self._progress.is_new_cluster)
-
-    def _can_enable_etcd(self, core: Core, now: float) -> bool:
-        if now - self._etcd_requested_at > REPORT_SECONDS:
-            return False
-        # The first release and the second have the same level, and only the second knows the API.
-        may_be_first = not core.store.command_level.implies_etcd
-        if may_be_first and (self._progress.predates_etcd or self._remaining_seconds() is None):
-            return False
-        # Members get half a second to confirm their support. One may be down when the first client
-        # arrives, so after that its last report counts.
-        waited_seconds = now - self._etcd_first_requested_at
-        age_max = inf if waited_seconds >= REPORT_SECONDS / 2 else waited_seconds
-        reports = (self._reports.latest(member.id, now, age_max) for member in _others(core.raft))
-        return all(each is not None and _supports_etcd(each) for each in reports)
+        return is_due and (self._has_space() or self._progress.is_new_cluster)
 
     def _remaining_seconds(self) -> float | None:
         """Return how much longer this member wants to wait, or None if it holds the upgrade."""
@@ -258,7 +246,7 @@ class Versions:
 
     def status(self, core: Core, now: float) -> UpgradeStatus:
         level = core.store.command_level
-        if level.is_latest:
+        if is_finalized(core):
             return UpgradeStatus(UpgradeState.FINALIZED, level.number, LATEST_LEVEL.number, False)
         reports = {
             member.name: self._upgraded(member.id, now, STALE_SECONDS)
@@ -285,21 +273,21 @@ class Versions:
     # ---- files ------------------------------------------------------------------------------
 
     def _write_files(self, core: Core, now: float) -> None:
-        progress, is_finalized = self._progress, core.store.command_level.is_latest
-        if not (is_finalized or self._is_save_due()):
+        progress, is_final = self._progress, is_finalized(core)
+        if not (is_final or self._is_save_due()):
             return
 
         def written(has_space: bool) -> None:
             self._is_writing = False
             if not has_space:
                 self._write_not_before = now + REQUEST_SECONDS
-            elif is_finalized:
+            elif is_final:
                 self._is_marked = True
             else:
                 self._saved = progress
 
         self._is_writing = True
-        task = mark_finalized() if is_finalized else write_progress(progress)
+        task = mark_finalized() if is_final else write_progress(progress)
         self._disk.start(task, written, queue=DiskQueue.WAL)
 
     def _is_save_due(self) -> bool:
@@ -312,9 +300,10 @@ class Versions:
         return not 0 <= progress.waited_seconds - saved.waited_seconds < step
 
 
+def is_finalized(core: Core) -> bool:
+    """Return whether the store has the command level of this release."""
+    return core.store.command_level >= LATEST_LEVEL
+
+
 def _others(raft: RawNode) -> list[Member]:
     return [member for member in raft.conf_state.members if member.id != raft.id]
-
-
-def _supports_etcd(report: Report) -> bool:
-    return report.poll_id != 0

@@ -9,8 +9,11 @@ from collections.abc import Callable
 from typing import Any, TypeVar
 
 import msgspec
+from typing_extensions import override
 
+from raftkv.node.core import Core
 from raftkv.node.events import DiskDone, SubmitDisk
+from raftkv.node.part import Part
 from raftkv.storage.disk import DiskError, DiskQueue, DiskResult, DiskTask, Run
 from raftkv.storage.errors import SnapshotRefusedError, StorageError
 
@@ -27,7 +30,7 @@ class _Running(msgspec.Struct):
     refused: Callable[[Refusal], None] | None
 
 
-class DiskTasks:
+class DiskTasks(Part):
     """The running tasks, keyed by the submission that each is waiting for."""
 
     def __init__(self, submit: Callable[[SubmitDisk], None]) -> None:
@@ -37,6 +40,10 @@ class DiskTasks:
 
     def __len__(self) -> int:
         return len(self._running)
+
+    @override
+    def is_idle(self, core: Core) -> bool:
+        return not self._running
 
     def start(
         self,

@@ -5,16 +5,19 @@ from collections.abc import Callable
 from math import inf
 from typing import Final
 
-from raftkv.kv.store import Store
+from typing_extensions import override
+
+from raftkv.node.core import Core
 from raftkv.node.events import Diverged
 from raftkv.node.messages import PeerMessage, StateHash
+from raftkv.node.part import Part
 from raftkv.node.tuning import REPORT_SECONDS
 from raftkv.raft.messages import Index, NodeId
 
 _MISMATCHES_MAX: Final = 64
 
 
-class HashCheck:
+class HashCheck(Part):
     """Detects diverged replicas by comparing their chain hashes at equal indexes.
 
     A follower sends its latest hash to the leader about once a second until the leader responds
@@ -36,18 +39,20 @@ class HashCheck:
         self.mismatches: deque[tuple[NodeId, Index]] = deque(maxlen=_MISMATCHES_MAX)
         self.mismatch_count = 0
 
-    def slow_tick(self, store: Store, leader: NodeId | None, own_id: NodeId, now: float) -> None:
+    @override
+    def on_slow_tick(self, core: Core, now: float) -> None:
         """On a follower, periodically send the latest hash to the leader."""
-        if leader is None or leader == own_id or not store.hashes:
+        leader, hashes = core.raft.leader_id, core.store.hashes
+        if leader is None or leader == core.raft.id or not hashes:
             return
-        index, chain_hash = store.hashes[-1]
+        index, chain_hash = hashes[-1]
         if self._compared != (leader, index) and now - self._sent_at >= REPORT_SECONDS:
             self._sent_at = now
             self._send(leader, StateHash(index, chain_hash, is_response=False))
 
-    def received(self, store: Store, sender: NodeId, message: StateHash) -> None:
+    def on_hash(self, core: Core, sender: NodeId, message: StateHash, _now: float) -> None:
         """Compare a peer's hash with ours, unless we have none for that index."""
-        own = dict(store.hashes).get(message.index)
+        own = dict(core.store.hashes).get(message.index)
         if own is None:
             return
         if own != message.chain_hash and (sender, message.index) not in self.mismatches:

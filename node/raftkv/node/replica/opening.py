@@ -1,4 +1,4 @@
-"""Opens the state machine at startup, and brings it in line with the log.
+"""Opens the state machine at startup, brings it in line with the log, and starts consensus.
 
 The snapshot and the log are the source of truth. The engine left by the previous process only saves
 replaying them, and is reused if its applied index lies within the log. An engine that is corrupt,
@@ -6,28 +6,37 @@ or that holds part of a paused entry, is rebuilt. If corruption is detected only
 exits and forces a rebuild at the next start (`EngineFactory.distrust`).
 """
 
-from dataclasses import dataclass
-
 from raftkv.kv.environment import EngineFactory
 from raftkv.kv.store import Store
-from raftkv.raft import RawNode
+from raftkv.node.core import Core
+from raftkv.node.settings import NodeSettings
+from raftkv.raft import RawNode, Rng
 from raftkv.raft.messages import Entry, Index
 from raftkv.storage.disk import DiskError, DiskTask
 from raftkv.storage.errors import StorageError
-from raftkv.storage.identity import Identity
 from raftkv.storage.recovery import Recovered, read_entries
 from raftkv.storage.snapshots import load
-from raftkv.storage.wal import Wal
 
 
-@dataclass(slots=True)
-class Core:
-    """The parts of a node that exist only once recovery has finished."""
-
-    identity: Identity
-    wal: Wal
-    raft: RawNode
-    store: Store
+def start_core(recovered: Recovered, store: Store, settings: NodeSettings, rng: Rng) -> Core:
+    """Start the consensus core, once the log and the state machine are consistent."""
+    raft = RawNode(
+        settings.raft_config(recovered.identity.member_id),
+        hard_state=recovered.hard_state,
+        base=recovered.base,
+        base_conf=recovered.base_conf,
+        base_config_index=recovered.base_config_index,
+        entries=recovered.entries,
+        applied=store.applied_index,
+        rng=rng,
+    )
+    founding = recovered.identity.founding
+    if founding is not None and raft.last_index == 0:
+        # The node crashed after writing its identity but before the first entry. Resume the
+        # bootstrap with the same members.
+        raft.bootstrap(founding)
+    store.chunk_keys = settings.chunk_keys
+    return Core(recovered.identity, recovered.wal, raft, store)
 
 
 def open_store(recovered: Recovered, engines: EngineFactory, last: Index) -> DiskTask[Store]:

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import Final
 
 from google_crc32c import value as crc32c
+from typing_extensions import override
 
 from raftkv.kv.changes import ChangesAfter, LastChange
 from raftkv.kv.prefetch import (
@@ -22,12 +23,14 @@ from raftkv.kv.prefetch import (
 )
 from raftkv.kv.ranges import GetEach, Range
 from raftkv.kv.records import AFTER_ALL, rev_key_last
-from raftkv.node.events import Get, Prefetch, Prefetched, Query, ReadTxn
+from raftkv.node.core import Core
+from raftkv.node.events import Get, Prefetch, Prefetched, Query, ReadTxn, Tick
+from raftkv.node.part import Part
 
 _HOT_KEYS: Final = 4096  # in each of two generations
 
 
-class Prefetches:
+class Prefetches(Part):
     """The prefetches in progress."""
 
     def __init__(self, emit: Callable[[Prefetch], None]) -> None:
@@ -42,10 +45,11 @@ class Prefetches:
         self._hot: set[int] = set()
         self._hot_before: set[int] = set()
 
-    def tick(self, residency: Residency, now: float) -> None:
-        self.residency, self.is_cold = residency, residency is Residency.COLD
+    @override
+    def on_tick(self, core: Core, tick: Tick, now: float) -> None:
+        self.residency, self.is_cold = tick.residency, tick.residency is Residency.COLD
         self._now = now
-        if residency is Residency.WARM and self._hot:
+        if self.residency is Residency.WARM and self._hot:
             self._hot, self._hot_before = set(), set()
         while self._running:
             number, (started_at, _) = next(iter(self._running.items()))

@@ -5,12 +5,17 @@ from copy import copy
 from functools import partial
 from typing import Final
 
+from typing_extensions import override
+
 from raftkv.kv.budget import Budget
 from raftkv.kv.engine import EngineReader
 from raftkv.kv.prefetch import Fetch, Residency, Urgency
 from raftkv.kv.scrub import Scrub
 from raftkv.kv.slice import CHUNK_KEYS, FIRST_CHUNK_KEYS
 from raftkv.kv.store import Store
+from raftkv.node.core import Core
+from raftkv.node.events import Tick
+from raftkv.node.part import Part
 from raftkv.node.replica.prefetches import Prefetches
 
 # A step verifies one chunk: 2,500 records a second, or 160 if each may need a disk read.
@@ -19,7 +24,7 @@ _PAUSE_SECONDS: Final = 30.0  # between two passes
 _SNAPSHOT_SECONDS: Final = 3600.0
 
 
-class Scrubber:
+class Scrubber(Part):
     """Paces the scrub by counting ticks. A damaged record raises `DamagedError`."""
 
     def __init__(
@@ -34,18 +39,19 @@ class Scrubber:
         self._step_in_seconds = 0.0
         self._snapshot_in_seconds = _PAUSE_SECONDS
 
-    def tick(self, store: Store, count: int = 1) -> None:
-        self._step_in_seconds -= count * self._tick_seconds
+    @override
+    def on_tick(self, core: Core, tick: Tick, now: float) -> None:
+        self._step_in_seconds -= tick.count * self._tick_seconds
         if self._step_in_seconds <= 0 and not self._is_prefetching:
             if self._is_prefetched:
-                self._step(store, FIRST_CHUNK_KEYS)
+                self._step(core.store, FIRST_CHUNK_KEYS)
             elif self._prefetches.residency is Residency.WARM:
-                self._step(store, CHUNK_KEYS)
+                self._step(core.store, CHUNK_KEYS)
             else:
                 self._is_prefetching = True
                 fetch = partial(_step_ahead, copy(self._scrub))
                 self._prefetches.start(fetch, Urgency.SCRUB, self._on_prefetched)
-        self._snapshot_in_seconds -= count * self._tick_seconds
+        self._snapshot_in_seconds -= tick.count * self._tick_seconds
         if self._snapshot_in_seconds <= 0:
             self._snapshot_in_seconds = _SNAPSHOT_SECONDS
             self._verify_snapshot()

@@ -12,9 +12,11 @@ from collections.abc import Callable
 from typing import Final
 
 import msgspec
+from typing_extensions import override
 
 from raftkv.kv.users import Users
-from raftkv.node.events import ConfigChangeRequest, Result, TransferRequest
+from raftkv.node.core import Core
+from raftkv.node.events import ConfigChangeRequest, Result, Tick, TransferRequest
 from raftkv.node.messages import (
     AdminReply,
     ConfigChanged,
@@ -25,10 +27,10 @@ from raftkv.node.messages import (
     RequestId,
     Transferred,
 )
+from raftkv.node.part import Part
 from raftkv.node.requests.authorization import refusal_of
 from raftkv.node.requests.pending import ForwardingQueue, Origin, Pending
 from raftkv.node.settings import NodeSettings
-from raftkv.node.tuning import HAND_OVER_SECONDS
 from raftkv.raft import NodeId, RawNode, Role
 from raftkv.raft.configuration import (
     AddLearner,
@@ -71,7 +73,7 @@ class _AdminRequest(Pending, eq=False):
     index: Index = 0  # of a started change's entry
 
 
-class AdminRequests:
+class AdminRequests(Part):
     """Forwards admin requests to the leader, which tracks them until they complete."""
 
     def __init__(
@@ -116,20 +118,29 @@ class AdminRequests:
         else:
             self.pending.hold(admin)
 
-    def on_peer_down(self, peer: NodeId) -> None:
+    @override
+    def on_cancel(self, request_id: RequestId) -> None:
+        self.pending.cancel(request_id)
+
+    @override
+    def on_peer_up(self, core: Core, peer: NodeId) -> None:
+        self.pending.peer_up(peer)
+
+    @override
+    def on_peer_down(self, core: Core, peer: NodeId) -> None:
         """Fail the requests forwarded to this peer, whose outcome is now unknown."""
         for admin in self.pending.lose_peer(peer):
             self._settle(admin, _LINK_BROKE)
 
-    def on_forward(self, sender: NodeId, message: ForwardAdmin, raft: RawNode, now: float) -> None:
+    def on_forward(self, core: Core, sender: NodeId, message: ForwardAdmin, now: float) -> None:
         """Start a forwarded request now, or return it to its sender."""
         origin = Origin(sender, message.incarnation, message.id, message.users_revision)
         admin = _AdminRequest(message.id, message.change, now, origin)
         admin.config_index, admin.target = message.config_index, message.target
-        if raft.role.kind is not Role.LEADER or not self._start(admin, raft):
+        if core.raft.role.kind is not Role.LEADER or not self._start(admin, core.raft):
             self._send(sender, AdminReply(message.incarnation, message.id, admin.refusal, True))
 
-    def on_reply(self, sender: NodeId, message: AdminReply) -> None:
+    def on_reply(self, _core: Core, sender: NodeId, message: AdminReply, _now: float) -> None:
         """Handle the leader's response to a forwarded request."""
         if message.incarnation != self._incarnation:
             return
@@ -142,15 +153,25 @@ class AdminRequests:
             admin.refusal = message.result if isinstance(message.result, Failure) else None
             self.pending.hold(admin)
 
-    def promote_learners(self, raft: RawNode) -> None:
+    @override
+    def is_idle(self, core: Core) -> bool:
+        return not len(self)
+
+    @override
+    def on_tick(self, core: Core, tick: Tick, now: float) -> None:
+        self.pending.tick()
+        if core.raft.role.kind is Role.LEADER:
+            self._promote_learners(core.raft)
+
+    def _promote_learners(self, raft: RawNode) -> None:
         """Promote a learner that was added with that wish, once it can do a voter's job."""
         for learner in raft.learners_to_promote():
             if not self._obstacle_to_voting(learner)[0]:
                 raft.propose_config(PromoteLearner(learner))
                 return
 
+    @override
     def expire(self, now: float, no_leader: Failure) -> None:
-        """Fail the requests whose deadline has passed."""
         for admin in self.pending.expire_held(now):
             self._settle(admin, admin.refusal or no_leader)
         for admin in self.pending.expire_forwarded(now):
@@ -354,43 +375,3 @@ def _has_committed_in_term(raft: RawNode) -> bool:
 
 def _refusal(reason: str, detail: str) -> Failure:
     return Failure(FailureCode.REFUSED, detail, str(reason))
-
-
-class HandOver:
-    """Decides when and to whom a draining or failing leader transfers leadership.
-
-    The core performs the transfer itself (thesis 3.10). A draining node declines leadership, or
-    nodes that all drain together, as in a deleted cluster, would keep passing it around. A target
-    that did not take over is therefore unfit or unreachable, and is not asked again for a while.
-    """
-
-    def __init__(self) -> None:
-        self.is_draining = False
-        self._avoid: tuple[NodeId, ...] = ()
-        self._not_before = float("-inf")
-        self._asked_at: dict[NodeId, float] = {}
-
-    def drain(self, avoid: tuple[NodeId, ...], *, draining: bool) -> None:
-        """Start or cancel the drain. ``avoid`` lists the members that will restart next."""
-        self.is_draining = draining
-        self._avoid = avoid
-
-    def run(self, raft: RawNode, now: float, unfit: tuple[NodeId, ...]) -> None:
-        """Start a transfer to the best voter, if this node is the leader and one is due.
-
-        No voter is asked twice in quick succession, because each failed transfer blocks writes for
-        an election timeout.
-        """
-        if (
-            raft.role.kind is not Role.LEADER
-            or raft.transferee is not None
-            or now < self._not_before
-        ):
-            return
-        asked = {peer for peer, at in self._asked_at.items() if now - at < HAND_OVER_SECONDS}
-        avoid = (*self._avoid, *asked, *unfit)
-        target = best_successor(raft, avoid, may_be_silent=True)
-        if target is not None and target not in asked:
-            self._not_before = now + HAND_OVER_SECONDS / 3
-            self._asked_at[target] = now
-            raft.transfer_leader(target)

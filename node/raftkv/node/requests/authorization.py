@@ -23,9 +23,6 @@ from raftkv.node.messages import Failure
 from raftkv.raft import EntryType, RawNode, Role
 from raftkv.raft.messages import EntryId, Term
 
-#: The user table revision of requests from older versions, which send none. These are accepted.
-UNKNOWN_REVISION: Final = 0
-
 # Bounds the part of the log that one call inspects, because it runs on the event loop.
 _SCAN_BYTES_MAX: Final = 1 << 20
 

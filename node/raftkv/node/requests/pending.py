@@ -23,7 +23,6 @@ from raftkv.kv.users import Users
 from raftkv.node.cluster.outbox import split
 from raftkv.node.events import Authorize, Result
 from raftkv.node.messages import Failure, FailureCode, ForwardReplies, RequestId
-from raftkv.node.requests.authorization import UNKNOWN_REVISION
 from raftkv.raft.messages import EntryId, Index, NodeId, Term
 
 _Reply = tuple[RequestId, bytes | int | None]
@@ -31,7 +30,6 @@ _Reply = tuple[RequestId, bytes | int | None]
 FULL: Final = Failure(FailureCode.OVERLOADED, "too many requests are in flight on this node")
 # Why a request was not sent before its deadline.
 NO_LEADER: Final = Failure(FailureCode.NO_LEADER, "no leader could be reached before the deadline")
-NO_CLUSTER: Final = Failure(FailureCode.UNINITIALISED, "this node is not in a cluster yet")
 
 
 class Origin(msgspec.Struct, frozen=True):
@@ -40,11 +38,11 @@ class Origin(msgspec.Struct, frozen=True):
     peer: NodeId
     incarnation: int
     id: RequestId
-    users_revision: int = UNKNOWN_REVISION  # the user table's revision when the peer authorized it
+    users_revision: int  # the user table's revision when the peer authorized it
 
     def is_outdated(self, users: Users) -> bool:
         """Return whether the peer authorized the request against a different user table."""
-        return self.users_revision not in (UNKNOWN_REVISION, users.revision)
+        return self.users_revision != users.revision
 
 
 class Pending(msgspec.Struct, eq=False):

@@ -24,6 +24,7 @@ from typing import Final
 
 import msgspec
 from msgspec.structs import replace
+from typing_extensions import override
 
 from raftkv.kv import listing
 from raftkv.kv.changes import ChangesAfter, LastChange, last_change, read_changes
@@ -31,6 +32,7 @@ from raftkv.kv.ranges import GetEach, Range, read_each, read_range
 from raftkv.kv.slice import CHUNK_KEYS
 from raftkv.kv.store import SLICE_BYTES_MAX, RevisionCompacted, Store
 from raftkv.kv.users import NO_USERS
+from raftkv.node.core import Core
 from raftkv.node.events import (
     Consistency,
     Found,
@@ -41,15 +43,17 @@ from raftkv.node.events import (
     ReadTxn,
     Result,
     Stale,
+    Tick,
     TxnFound,
     VersionedQuery,
 )
 from raftkv.node.messages import Failure, FailureCode, RequestId
+from raftkv.node.part import Part
 from raftkv.node.replica.prefetches import Prefetches
 from raftkv.node.requests.authorization import refusal_of
 from raftkv.node.requests.pending import FULL
 from raftkv.node.tuning import ACKNOWLEDGED_SECONDS
-from raftkv.raft import RawNode, ReadDropped
+from raftkv.raft import NodeId, RawNode, ReadDropped
 from raftkv.raft.messages import Index
 
 _LATE: Final = Failure(FailureCode.DEADLINE, "the deadline passed before the read could be served")
@@ -65,7 +69,7 @@ class _Round(msgspec.Struct):
     index: Index = 0  # known once the round is confirmed
 
 
-class Reads:
+class Reads(Part):
     """All pending reads of one node."""
 
     def __init__(
@@ -75,8 +79,10 @@ class Reads:
         first_context: int,
         count_max: int,
         knows_users: Callable[[], bool] = lambda: True,
+        is_healthy: Callable[[], bool] = lambda: True,
         prefetches: Prefetches | None = None,
     ) -> None:
+        self._is_healthy = is_healthy
         self._prefetches = prefetches or Prefetches(lambda _: None)
         self._knows_users = knows_users
         self._respond = respond
@@ -98,9 +104,10 @@ class Reads:
         self._fresh_as_of: float | None = None
         self.needs_barrier = True
         self.barrier_index: Index | None = None
-        # Whether the store has reached the index of this process's first read round.
+        # Whether the store has reached the index of this process's first read round, and the floor.
         self.is_caught_up = False
         self._has_delayed_entry = False  # since the last tick
+        self._knows_leader = False
         self._makes_progress = True
         # Until when each ACKNOWLEDGED read waits for its revision, once it has had to wait.
         self._patient_until: dict[RequestId, float] = {}
@@ -141,7 +148,8 @@ class Reads:
     def serve(self, store: Store, now: float) -> bool:
         """Serve as many ready reads as fit in one turn. Return whether any remain."""
         if not self.is_caught_up and self.barrier_index is not None:
-            self.is_caught_up = store.applied_index >= self.barrier_index
+            has_reached = store.applied_index >= self.barrier_index
+            self.is_caught_up = has_reached and not store.command_level.is_below_floor
         self._release_rounds(store.applied_index)
         is_paused = store.is_paused
         if is_paused and self._has_delayed_entry:
@@ -194,18 +202,22 @@ class Reads:
         until = self._patient_until.setdefault(request.id, now + seconds)
         return self._makes_progress and now < until
 
-    def cancel(self, request_id: RequestId) -> None:
+    @override
+    def on_cancel(self, request_id: RequestId) -> None:
         self._pending.discard(request_id)
         self._prefetching.pop(request_id, None)
         self.count = len(self._pending)
-        if not self.count:  # `expire` is not called in this case
+        if not self.count:  # `expire` does nothing in this case
             self.waiting, self._at_store = [], []
 
-    def expire(self, now: float, no_leader: Failure | None) -> None:
-        """Fail the reads whose deadline has passed, with ``no_leader`` if there is no leader."""
-        self._expire(self.waiting, now, no_leader or _LATE)
+    @override
+    def expire(self, now: float, no_leader: Failure) -> None:
+        if not self.count:
+            return
+        unconfirmed = _LATE if self._knows_leader else no_leader
+        self._expire(self.waiting, now, unconfirmed)
         if self._round is not None:
-            self._expire(self._round.requests, now, no_leader or _LATE)
+            self._expire(self._round.requests, now, unconfirmed)
         for request in [each for each in self._prefetching.values() if each.deadline <= now]:
             self._settle(self._prefetching.pop(request.id), _LATE)
         for queue in (self._at_store, *(each.requests for each in self._confirmed)):
@@ -254,10 +266,21 @@ class Reads:
             self.abandon_round()
             self._is_deferred = True
 
-    def tick(self, *, makes_progress: bool = True) -> None:
+    @override
+    def on_peer_up(self, core: Core, peer: NodeId) -> None:
+        if peer == core.raft.leader_id:
+            self.abandon_round()  # its request may be lost, so start another one now
+
+    @override
+    def is_idle(self, core: Core) -> bool:
+        return not (self.count or self.needs_barrier)
+
+    @override
+    def on_tick(self, core: Core, tick: Tick, now: float) -> None:
         """Allow a dropped round to be retried. The core itself repeats a request that was lost."""
         self._is_deferred = self._has_delayed_entry = False
-        self._makes_progress = makes_progress
+        self._knows_leader = core.raft.leader_id is not None
+        self._makes_progress = self._knows_leader and self._is_healthy()
         if self._patient_until:
             waiting = self._patient_until.items()
             self._patient_until = {each: until for each, until in waiting if each in self._pending}

@@ -67,7 +67,10 @@ class Upkeep:
         settings: NodeSettings,
         retention: Retention,
         claim_headroom: Callable[[Store, int, object], int | None] = lambda *_: 0,
+        new_commands: Callable[[], tuple[RaiseLevel | EnableEtcd, ...]] = tuple,
     ) -> None:
+        """``new_commands`` returns what `raftkv.node.cluster.versions` wants proposed now."""
+        self._new_commands = new_commands
         self._claim_headroom = claim_headroom
         self.retention = retention
         self._delays = Delays()
@@ -88,8 +91,6 @@ class Upkeep:
         self.is_check_due = False
         #: A command has been applied, and the next sweep or expiry should not wait for a tick.
         self.wants_turn = False
-        #: The commands that enable new features, if `raftkv.node.cluster.versions` allows them now.
-        self.new_commands: tuple[RaiseLevel | EnableEtcd, ...] = ()
 
     def tick(self, now: float) -> None:
         """Schedule a check for due commands."""
@@ -175,8 +176,7 @@ class Upkeep:
         return max(IDLE_STAMP_SECONDS, share)
 
     def _due(self, store: Store) -> list[Command]:
-        due: list[Command] = [*self.new_commands]
-        self.new_commands = ()  # the next tick sets them again if they are still needed
+        due: list[Command] = [*self._new_commands()]
         if (compaction := self.retention.due(store, self._now)) is not None:
             due.append(compaction)
         self._measure_delay(store)

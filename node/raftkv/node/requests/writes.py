@@ -6,29 +6,30 @@ A write's state determines what its client may be promised after a failure
 The leader batches all held writes into one entry, up to the batch limits. Other nodes forward them.
 
 `Writes._gate` says why all of them must wait, if so. A single write that cannot be accepted yet,
-because it needs space or a finalized upgrade, is parked on the node that has its client, and
-offered again from time to time. It occupies neither the leader nor the connection to it, so no
-other write waits behind it.
+because it needs space, is parked on the node that has its client, and offered again from time to
+time. It occupies neither the leader nor the connection to it, so no other write waits behind it.
 """
 
 from collections.abc import Callable
 from math import inf
 
+from typing_extensions import override
+
 from raftkv.kv import slots
 from raftkv.kv.commands import (
-    SHORT_KEY_BYTES_MAX,
+    EnableEtcd,
     LeaderCommand,
     Once,
+    RaiseLevel,
     decode_command,
-    has_long_key,
     is_change_of_users,
     join_batch,
 )
 from raftkv.kv.outcomes import Replayed, SessionRequired, StaleWrite, decode_outcome, encode_outcome
 from raftkv.kv.store import AppliedEntry, Store
 from raftkv.kv.users import NO_USERS
-from raftkv.levels import FIRST_LEVEL
-from raftkv.node.events import LockRequest, Result, WriteRequest
+from raftkv.node.core import Core
+from raftkv.node.events import LockRequest, Result, Tick, WriteRequest
 from raftkv.node.messages import (
     Failure,
     FailureCode,
@@ -37,6 +38,7 @@ from raftkv.node.messages import (
     PeerMessage,
     RequestId,
 )
+from raftkv.node.part import Part
 from raftkv.node.requests.authorization import UserTracker, refusal_of
 from raftkv.node.requests.lock_waits import LockWaits
 from raftkv.node.requests.pending import (
@@ -51,11 +53,12 @@ from raftkv.node.requests.throttle import Kind, Throttle, kind_of
 from raftkv.node.requests.upkeep import NO_HOUSEKEEPING, Upkeep
 from raftkv.node.settings import NodeSettings
 from raftkv.node.space.quota import Quota, Shortage, bare_release
-from raftkv.node.space.verdict import UNLIMITED_HEADROOM, UNSPECIFIED
+from raftkv.node.space.verdict import UNLIMITED_HEADROOM
 from raftkv.node.tuning import REQUEST_SECONDS, RETRY_SECONDS, SLOW_TICK_SECONDS
 from raftkv.node.waits import Wait
 from raftkv.raft import NodeId, ProposalDropped, RawNode, Role
 from raftkv.raft.messages import Index
+from raftkv.storage.recovery import Recovered
 
 # A restarted node that hears from no leader for this many election timeouts assumes there is none.
 _GRACE_ELECTIONS = 5
@@ -66,9 +69,10 @@ _PAUSE_SECONDS = SLOW_TICK_SECONDS / 2
 # Large writes cannot use up the capacity for small ones, and neither can for renewals.
 _SHARE_OF_LIMITS = {Kind.LARGE: 1.0, Kind.SMALL: 1.25, Kind.RENEWAL: 2.0}
 
+_ENDED_BY_APPLYING = (Wait.USERS, Wait.UPGRADE)
+
 _REFUSALS = {
     FailureCode.OVERLOADED: "too many requests are in flight on the leader",
-    FailureCode.QUOTA: UNSPECIFIED,
     FailureCode.IDEMPOTENCY_FULL: (
         "the limit on idempotency records is reached: retry when some have expired"
     ),
@@ -78,13 +82,9 @@ _LINK_BROKE = Failure(
 )
 _SKIPPED = Failure(FailureCode.UNKNOWN, "a snapshot replaced the log entry that held the write")
 _LATE = Failure(FailureCode.UNKNOWN, "the deadline passed while the write was being replicated")
-_LONG_KEY = Failure(
-    FailureCode.INVALID,
-    f"keys are limited to {SHORT_KEY_BYTES_MAX} bytes until every member has been upgraded, "
-    "and the upgrade is finalized",
-)
-_CATCHING_UP = Failure(
-    FailureCode.NO_LEADER, "this node does not know yet whether the cluster accepts long keys"
+_BELOW_FLOOR = Failure(
+    FailureCode.NO_LEADER,
+    "this member is catching up, or its leader is waiting for a member of the new cluster",
 )
 _BACKLOG = Failure(
     FailureCode.OVERLOADED, "earlier writes used all that the cluster could replicate in time"
@@ -92,7 +92,7 @@ _BACKLOG = Failure(
 _GARBLED = Failure(FailureCode.UNKNOWN, "this node cannot decode the leader's response")
 
 
-class Writes:
+class Writes(Part):
     """All pending writes and lock requests of one node."""
 
     def __init__(
@@ -102,12 +102,15 @@ class Writes:
         incarnation: int,
         respond: Callable[[RequestId, Result], None],
         send: Callable[[NodeId, PeerMessage], None],
-        is_caught_up: Callable[[], bool],
+        is_draining: Callable[[], bool] = bool,
+        new_commands: Callable[[], tuple[RaiseLevel | EnableEtcd, ...]] = tuple,
     ) -> None:
         self.pending = PendingWrites()
         self.throttle = Throttle(self.pending)
         self.quota = Quota(settings)
-        self.upkeep = Upkeep(settings, self.quota.retention, self.quota.claim_for_upkeep)
+        self.upkeep = Upkeep(
+            settings, self.quota.retention, self.quota.claim_for_upkeep, new_commands
+        )
         self.user_tracker = UserTracker(_GRACE_ELECTIONS * settings.election_ticks)
         #: Why the last `offer` has left writes held.
         self.held_for: Wait | None = None
@@ -121,9 +124,9 @@ class Writes:
         self._incarnation = incarnation
         self._respond = respond
         self._send = send
-        self._is_caught_up = is_caught_up
-        # When parked writes were last offered again, and the store's size and level at that time.
-        self._retried = -inf, 0, FIRST_LEVEL
+        self._is_draining = is_draining
+        # When parked writes were last offered again, and the store's size at that time.
+        self._retried = -inf, 0
         self._last_own_id = 0
         self._now = 0.0  # the time of the current turn
 
@@ -136,10 +139,7 @@ class Writes:
         pending = self.pending
         if pending.held_count and self.held_for:
             return self.held_for
-        if not pending.parked:
-            return None
-        is_long = pending.parked[0].refusal in (_LONG_KEY, _CATCHING_UP)
-        return Wait.UPGRADE if is_long else Wait.SPACE
+        return Wait.SPACE if pending.parked else None
 
     # ---- events -----------------------------------------------------------------------------
 
@@ -169,19 +169,28 @@ class Writes:
             )
         )
 
-    def on_cancel(self, request: RequestId) -> None:
-        is_dropped = self.pending.cancel(request)
-        self.locks.cancel(request, is_dropped=is_dropped)
+    @override
+    def on_recovered(self, core: Core, recovered: Recovered) -> None:
+        self.user_tracker.is_joining = recovered.last_index == 0
 
-    def on_peer_down(self, peer: NodeId) -> None:
+    @override
+    def on_cancel(self, request_id: RequestId) -> None:
+        is_dropped = self.pending.cancel(request_id)
+        self.locks.cancel(request_id, is_dropped=is_dropped)
+
+    @override
+    def on_peer_up(self, core: Core, peer: NodeId) -> None:
+        self.pending.peer_up(peer)
+
+    @override
+    def on_peer_down(self, core: Core, peer: NodeId) -> None:
         """Fail the writes forwarded to this peer, whose outcome is now unknown."""
         for write in self._finished(self.pending.lose_peer(peer)):
             self._settle(write, _LINK_BROKE)
 
-    def on_forward(
-        self, sender: NodeId, message: ForwardWrites, now: float, *, is_leader: bool
-    ) -> None:
+    def on_forward(self, core: Core, sender: NodeId, message: ForwardWrites, now: float) -> None:
         """Accept the writes that a follower has forwarded, or return them if not the leader."""
+        is_leader = core.raft.role.kind is Role.LEADER
         for request_id, command in message.writes:
             origin = Origin(sender, message.incarnation, request_id, message.users_revision)
             if not is_leader:
@@ -195,7 +204,9 @@ class Writes:
                 deadline = now + RETRY_SECONDS  # then it is returned to its sender
                 self.pending.hold(PendingWrite(request_id, command, deadline, origin))
 
-    def on_forward_replies(self, sender: NodeId, message: ForwardReplies) -> None:
+    def on_forward_replies(
+        self, _core: Core, sender: NodeId, message: ForwardReplies, _now: float
+    ) -> None:
         """Handle the leader's responses to forwarded writes."""
         if message.incarnation != self._incarnation:
             return
@@ -207,25 +218,31 @@ class Writes:
             if reply is None:
                 self._hold_again(write)
             elif reply == FailureCode.QUOTA:
-                refusal = Failure(FailureCode.QUOTA, message.reason or UNSPECIFIED)
+                refusal = Failure(FailureCode.QUOTA, message.reason)
                 self._refuse(write, refusal, may_wait=message.may_fit_later)
             else:
                 self._settle(write, _decode_reply(reply))
 
-    def tick(self, now: float, *, is_draining: bool = False) -> None:
+    @override
+    def is_idle(self, core: Core) -> bool:
+        return not (self.pending.has_any or self.locks)
+
+    @override
+    def on_tick(self, core: Core, tick: Tick, now: float) -> None:
         """Allow returned writes to be retried, and time out lock waiters.
 
         A draining node ends all lock waits, because they would outlive it and leave orphaned places
         in the queue.
         """
         self.pending.tick()
-        self._now = now
-        self.locks.expire(inf if is_draining else now)
+        self._now, self.is_slowed = now, tick.slows_writes
+        self.locks.expire(inf if self._is_draining() else now)
         self.upkeep.tick(now)
         self.user_tracker.tick()
+        self.retry_parked(now, core.store)
 
     def retry_parked(self, now: float, store: Store) -> None:
-        """Offer a batch of the parked writes again. Call this on every tick."""
+        """Offer a batch of the parked writes again."""
         pending, settings = self.pending, self._settings
         if not pending.parked:
             return
@@ -233,21 +250,16 @@ class Writes:
         for write in pending.expire_parked(now + 2.5 * _PAUSE_SECONDS):
             assert write.refusal is not None
             self._settle(write, write.refusal)
-        at, size_bytes, level = self._retried
-        may_pass = store.logical_bytes < size_bytes or store.command_level != level
-        if may_pass or now - at >= _PAUSE_SECONDS:
-            self._retried = now, store.logical_bytes, store.command_level
+        at, size_bytes = self._retried
+        if store.logical_bytes < size_bytes or now - at >= _PAUSE_SECONDS:
+            self._retried = now, store.logical_bytes
             for write in pending.unpark(settings.batch_commands_max, settings.batch_bytes_max):
                 self._hold_again(write)
 
-    def expire(self, now: float, no_leader: Failure, *, is_paused: bool = False) -> None:
-        """Fail the writes whose deadline has passed, with ``no_leader`` if they were never sent.
-
-        While the store ``is_paused``, a large write that may be the cause is given more time,
-        because the leader may need longer for it than this node.
-        """
-        if is_paused:
-            self.pending.extend_large(now + REQUEST_SECONDS)
+    @override
+    def expire(self, now: float, no_leader: Failure) -> None:
+        if not self.pending.has_any:
+            return
         for write in self.pending.expire_held(now):
             if write.origin is not None:
                 self.replies.add(write.origin, None)
@@ -255,7 +267,7 @@ class Writes:
                 # Retries of parked writes hold each other up, which must not hide why they wait.
                 self._settle(write, write.refusal or _BACKLOG)
             else:
-                self._settle(write, no_leader)
+                self._settle(write, _BELOW_FLOOR if self.held_for is Wait.UPGRADE else no_leader)
         for write in self.pending.expire_sent(now):
             self._finished([write])
             self._settle(write, _LATE)
@@ -290,8 +302,17 @@ class Writes:
         if self.is_slowed and now - self._released_at >= _PAUSE_SECONDS:
             self._released_at = now
 
+    def take_wish_for_turn(self, core: Core) -> bool:
+        """Return whether applying entries has unblocked a proposal that should not await a tick."""
+        wants_turn, self.upkeep.wants_turn = self.upkeep.wants_turn, False
+        if self.held_for in _ENDED_BY_APPLYING and self._gate(core.raft, core.store) is None:
+            self.held_for, wants_turn = None, True
+        return wants_turn
+
     def _gate(self, raft: RawNode, store: Store) -> Wait | None:
         """Return why no held write may be passed on now. They are known not to be committed."""
+        if store.command_level.is_below_floor:
+            return Wait.LEADER if raft.leader_id is None else Wait.UPGRADE
         if self.is_slowed and self._now - self._released_at < _PAUSE_SECONDS:
             return Wait.WATCHERS
         if raft.role.kind is Role.LEADER:
@@ -340,7 +361,7 @@ class Writes:
     def _propose(self, raft: RawNode, store: Store, batch: list[PendingWrite]) -> bool:
         """Propose the due leader commands and ``batch``. Return False if the core drops them."""
         housekeeping, proposed_bytes = NO_HOUSEKEEPING, self.pending.proposed_bytes
-        if self.quota.can_log:
+        if self.quota.can_log and not store.command_level.is_below_floor:
             housekeeping = self.upkeep.collect(
                 raft, store, self._now, has_batch=bool(batch), proposed_bytes=proposed_bytes
             )
@@ -440,21 +461,14 @@ class Writes:
         self.pending.hold(PendingWrite(self._last_own_id, command, deadline, then=then))
 
     def _take_authorized(self, store: Store) -> list[PendingWrite]:
-        """Take the next batch, and return the writes in it that the users and the level allow."""
+        """Take the next batch, and return the writes in it that the users allow."""
         settings, users = self._settings, store.users
         batch = self.throttle.take_batch(settings.batch_commands_max, settings.batch_bytes_max)
-        takes_long_keys = not store.command_level.has_key_limits
-        if users is NO_USERS and takes_long_keys:
+        if users is NO_USERS:
             return batch
         allowed = []
         for write in batch:
-            if not takes_long_keys and write.origin is None and _has_long_key(write.command):
-                # A new cluster raises its level within moments, and a new member catches up.
-                failure = _LONG_KEY if self._is_caught_up() else _CATCHING_UP
-                self._refuse(write, failure, may_wait=True)
-            elif users is NO_USERS:
-                allowed.append(write)
-            elif write.origin is not None and write.origin.is_outdated(users):
+            if write.origin is not None and write.origin.is_outdated(users):
                 self._hold_again(write)
             elif (refusal := refusal_of(write.authorize, users)) is not None:
                 self._settle(write, refusal)
@@ -534,11 +548,6 @@ def _refusal_of_session(store: Store, data: bytes) -> SessionRequired | StaleWri
         return None
     with store.engine.read() as reader:
         return slots.refuse_early(reader, once, store.revision, store.log_time_ms)
-
-
-def _has_long_key(data: bytes) -> bool:
-    """Return whether a command has a key that a member of release 0.1 cannot decode."""
-    return len(data) > SHORT_KEY_BYTES_MAX and has_long_key(decode_command(data))
 
 
 def _is_command(data: bytes) -> bool:

@@ -14,9 +14,9 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
+from raftkv.node.core import Core
 from raftkv.node.messages import PeerMessage, Report, ReportRequest
 from raftkv.node.replica.disk_tasks import DiskTasks, Refusal
-from raftkv.node.replica.opening import Core
 from raftkv.raft import AppendResp, Entry, EntryId, NodeId, RawNode, Role, SnapshotNeeded
 from raftkv.raft.messages import ENTRY_MEMORY_BYTES, Index, Term
 from raftkv.raft.progress import ProgressState

@@ -19,10 +19,13 @@ log on disk is kept longer for it, as long as the volume has space.
 from collections.abc import Callable
 from typing import Final
 
+from typing_extensions import override
+
 from raftkv.kv.engine import CopyReads, Engine
 from raftkv.kv.environment import EngineFactory
 from raftkv.kv.store import Store
 from raftkv.levels import SNAPSHOT_FORMATS
+from raftkv.node.core import Core
 from raftkv.node.events import (
     BackupChunk,
     BackupEndRequest,
@@ -32,6 +35,7 @@ from raftkv.node.events import (
     Result,
     SnapshotRequest,
     SnapshotTaken,
+    Tick,
 )
 from raftkv.node.messages import (
     Failure,
@@ -42,8 +46,8 @@ from raftkv.node.messages import (
     SnapshotMessage,
     SnapshotOffer,
 )
+from raftkv.node.part import Part
 from raftkv.node.replica.disk_tasks import DiskTasks, Refusal, WalWrites
-from raftkv.node.replica.opening import Core
 from raftkv.node.settings import NodeSettings
 from raftkv.node.snapshots.catch_up import SILENT_TIMEOUTS, CatchUp, is_waiting
 from raftkv.node.snapshots.transfer import WINDOW_BYTES, IncomingSnapshot, OutgoingSnapshot
@@ -51,6 +55,7 @@ from raftkv.node.tuning import REPORT_SECONDS, REQUEST_SECONDS, RETRY_SECONDS
 from raftkv.raft import EntryId, InstallSnapshot, NodeId, RawNode, Rng, Role, SnapshotNeeded, Write
 from raftkv.storage.disk import Handle
 from raftkv.storage.errors import CorruptionError
+from raftkv.storage.recovery import Recovered
 from raftkv.storage.snapshots import (
     SnapshotInfo,
     SnapshotMeta,
@@ -68,7 +73,7 @@ from raftkv.storage.snapshots import (
 CATCH_UP_FACTOR: Final = 4
 
 
-class Snapshots:
+class Snapshots(Part):
     """Manages this node's snapshots, and their transfers in both directions."""
 
     __slots__ = (
@@ -137,9 +142,13 @@ class Snapshots:
 
     # ---- triggers ------------------------------------------------------------------------------
 
-    def tick(self, core: Core) -> None:
+    @override
+    def on_recovered(self, core: Core, recovered: Recovered) -> None:
+        self.newest = recovered.snapshot
+
+    @override
+    def on_tick(self, core: Core, tick: Tick, now: float) -> None:
         """Trim the log in memory, retry what is waiting, and end needless transfers."""
-        now = self._clock()
         factor = CATCH_UP_FACTOR if _is_any_catching_up(core.raft) else 1
         core.raft.trim(self._settings.log_bytes_max * factor)
         if core.raft.role.kind is not Role.LEADER:
@@ -159,7 +168,7 @@ class Snapshots:
                 core.raft.snapshot_failed(peer)
         self.backups.close_idle()
 
-    def on_request(self, core: Core, request: SnapshotRequest | BackupRequest) -> None:
+    def on_request(self, core: Core, request: SnapshotRequest | BackupRequest, _now: float) -> None:
         """Create a snapshot now, regardless of the log's size."""
         if not core.store.applied_index:
             detail = "the node has no state to snapshot: it is not in a cluster yet"
@@ -171,18 +180,19 @@ class Snapshots:
         self._not_before = float("-inf")
         self.create(core)
 
+    @override
     def on_cancel(self, request_id: RequestId) -> None:
         """Forget a request. A snapshot that has been started for it is still completed."""
         self._requests = [each for each in self._requests if each.id != request_id]
         self.backups.cancel(request_id)
 
-    def on_message(self, core: Core, sender: NodeId, message: SnapshotMessage) -> None:
+    def on_message(self, core: Core, sender: NodeId, message: SnapshotMessage, now: float) -> None:
         if isinstance(message, SnapshotOffer):
             self.on_offer(core, sender, message)
         elif isinstance(message, SnapshotAck):
             self.on_ack(core, sender, message)
         elif self._incoming is not None:
-            self.transfer_expires_at = self._clock() + REQUEST_SECONDS
+            self.transfer_expires_at = now + REQUEST_SECONDS
             self._incoming.take(message)
 
     # ---- creating ------------------------------------------------------------------------------
@@ -368,6 +378,7 @@ class Snapshots:
             if transfer.offer.term == core.raft.term:
                 self.catch_up.snapshot_delivered(core.raft, sender, last)
 
+    @override
     def on_peer_down(self, core: Core, peer: NodeId) -> None:
         """End the transfer to ``peer``. It resumes with a new offer once the link is back."""
         self.catch_up.abort(core.raft, peer)

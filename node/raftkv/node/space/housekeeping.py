@@ -16,10 +16,21 @@ from math import inf
 from typing import Final
 
 from msgspec.structs import replace
+from typing_extensions import override
 
+from raftkv.node.core import Core
 from raftkv.node.events import Defragmented, DefragmentRequest, Result, VolumeMeasured
-from raftkv.node.messages import Chore, Condition, Failure, FailureCode, Pressure, RequestId, Volume
-from raftkv.node.replica.opening import Core
+from raftkv.node.messages import (
+    NO_CLUSTER,
+    Chore,
+    Condition,
+    Failure,
+    FailureCode,
+    Pressure,
+    RequestId,
+    Volume,
+)
+from raftkv.node.part import Part
 from raftkv.node.settings import NodeSettings
 from raftkv.node.snapshots.lifecycle import Snapshots
 from raftkv.node.space import budget
@@ -39,7 +50,7 @@ _MEASUREMENTS_KEPT: Final = 25
 _PAUSE_FACTOR: Final = 9
 
 
-class Space:
+class Space(Part):
     def __init__(
         self,
         settings: NodeSettings,
@@ -88,16 +99,24 @@ class Space:
         if self._settings.quota_follows_volume:
             self.quota_bytes = budget.default_quota_bytes(measured.total_bytes)
 
-    def on_request(self, request: DefragmentRequest, now: float) -> None:
+    def on_request(self, core: Core, request: DefragmentRequest, now: float) -> None:
+        if core.identity.cluster_id is None:
+            self._respond(request.id, NO_CLUSTER)
+            return
         if not self._requests:
             self._requested_at = now
         self._requests.append(request.id)
 
-    def on_cancel(self, request: RequestId) -> None:
+    @override
+    def on_cancel(self, request_id: RequestId) -> None:
         """Discard an abandoned request. A rewrite that has started continues."""
         for requests in (self._requests, self._served):
-            if request in requests:
-                requests.remove(request)
+            if request_id in requests:
+                requests.remove(request_id)
+
+    @override
+    def is_idle(self, core: Core) -> bool:
+        return core.store.rewrite is None
 
     def needs_check(self, core: Core) -> bool:
         """Return whether `check` cannot wait for the slow tick."""
@@ -235,6 +254,8 @@ class Space:
         is_snapshot_due = snapshots.may_create and (
             log_share > 1 or ((is_outdated or self._is_snapshot_pending) and store.is_swept)
         )
+        if store.command_level.is_below_floor and not self.is_tight:
+            is_snapshot_due = False  # the release that this member may return to could not read it
         is_rewrite_due = self._is_rewrite_due(core)
         if not (is_snapshot_due or is_rewrite_due):
             self._due_at = inf

@@ -48,8 +48,6 @@ class Usage(NamedTuple):
 UNLIMITED_HEADROOM: Final = 1 << 62
 DELETE_KEYS: Final = ", or delete keys"
 _ALARM: Final = "the NOSPACE alarm is raised: clear it with `raftkv alarm disarm`"
-#: For a refusal by a leader that gives no reason, as in earlier releases.
-UNSPECIFIED: Final = "the quota or a volume is full, or an alarm is raised"
 
 
 def volume_of(spare_bytes: float, margin_bytes: int, capacity_bytes: int, usage: Usage) -> Volume:
@@ -100,8 +98,6 @@ def describe_shortage(volumes: Mapping[str, Volume]) -> str:
     figures = [
         f"the volume of {name} has {format_bytes(volume.free_bytes)} free "
         f"and needs more than {format_bytes(volume.needed_bytes)}"
-        if volume.needed_bytes
-        else f"the volume of {name} needs more free space"  # old releases report no figures
         for name, volume in sorted(volumes.items())
     ]
     return (

@@ -507,7 +507,8 @@ class Driver:
 
     def _take_ticks(self, count: int, now: float) -> Tick:
         health, quota = self._node.parts.health, self._node.parts.writes.quota
-        news = self.view.command_level, quota.retention.early_compaction_count
+        level = FIRST_LEVEL if self._node.core is None else self._node.core.store.command_level
+        news = level, quota.retention.early_compaction_count
         if (news, health.problem is None, quota.verdict.level) != self._logged:
             self._log_news(*news)
         # Missed ticks count only toward heartbeats, because a pause of this process is no evidence
@@ -518,7 +519,6 @@ class Driver:
         residency = Residency.WARM if self._page_cache is None else self._page_cache.residency()
         return Tick(
             self.is_watched(),
-            probes_members=True,
             slows_writes=self.slows_writes(),
             residency=residency,
             count=count,

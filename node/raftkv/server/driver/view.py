@@ -4,7 +4,6 @@ import asyncio
 
 from raftkv.kv.restoring import read_origin
 from raftkv.kv.users import Users
-from raftkv.levels import FIRST_LEVEL, CommandLevel
 from raftkv.lmdb_store.page_cache import PageCache
 from raftkv.node.cluster.versions import UpgradeStatus
 from raftkv.node.node import Node
@@ -89,8 +88,9 @@ class NodeView:
     @property
     def leaderless_seconds(self) -> float:
         """How long this process has been in a cluster without knowing a leader."""
-        seen_at = self._node.leader_seen_at
-        since = self._node.in_cluster_since if seen_at is None else seen_at
+        timings = self._node.parts.timings
+        seen_at = timings.leader_seen_at
+        since = timings.in_cluster_since if seen_at is None else seen_at
         return 0.0 if since is None else self._loop.time() - since
 
     @property
@@ -136,9 +136,9 @@ class NodeView:
         return alarms_of(self._node)
 
     def upgrade(self) -> UpgradeStatus | None:
-        """Return the state of the upgrade, or None until the node has its cluster's state."""
+        """Return the state of the upgrade, or None until the store has reached the floor."""
         core = self._node.core
-        if core is None or not core.store.applied_index:
+        if core is None or core.store.command_level.is_below_floor:
             return None
         return self._node.parts.versions.status(core, self._loop.time())
 
@@ -148,8 +148,3 @@ class NodeView:
         if core is None or not versions.is_hold_saved():
             return False
         return not needs_all_members or versions.is_hold_shared(core.raft, self._loop.time())
-
-    @property
-    def command_level(self) -> CommandLevel:
-        """The command level that this node knows all members to support."""
-        return FIRST_LEVEL if self._node.core is None else self._node.core.store.command_level

@@ -115,11 +115,6 @@ WOULD_LOSE_QUORUM: Final = RpcStatus(
 BAD_TRANSFEREE: Final = RpcStatus(Code.FAILED_PRECONDITION, "etcdserver: bad leader transferee")
 TIMED_OUT: Final = RpcStatus(Code.UNAVAILABLE, "etcdserver: request timed out")
 STOPPED: Final = RpcStatus(Code.UNAVAILABLE, "etcdserver: server stopped")
-NOT_YET: Final = RpcStatus(
-    Code.UNAVAILABLE,
-    "etcdserver: not supported by all members yet: one is down or runs an older version, "
-    "or the upgrade is not finalized",
-)
 INVALID_TOKEN: Final = RpcStatus(Code.UNAUTHENTICATED, "etcdserver: invalid auth token")
 AUTH_NOT_ENABLED: Final = RpcStatus(
     Code.FAILED_PRECONDITION, "etcdserver: authentication is not enabled"

@@ -98,10 +98,8 @@ from raftkv.server.problems import COMPACTED, Refused
 # read afterward, on this node only.
 _GATHERED_KEYS_MAX: Final = 1000
 _GATHERED_BYTES_MAX: Final = 2 << 20
-# Until all members are upgraded, it cannot do that, and is refused beyond these limits instead.
+#: The limit on keys in a command, which only logs below the floor enforce (`has_key_limits`).
 KEYS_MAX: Final = 0xFFFF
-_SCANS_MAX: Final = 10_000
-_RESULT_BYTES_MAX: Final = 8 << 20
 
 _LAST_SWEEP_SECONDS: Final = 3.0
 _CATCH_UP_SECONDS: Final = 30.0
@@ -284,18 +282,15 @@ class Keys:
             self._start_write(call, caller, branch, put, single_put_response)
         elif not _WRITES.isdisjoint(map(type, _each_op(branch))):
             respond = partial(self._txn_response, call, branch)
-            self._start_write(call, caller, branch, self._txn_of(branch, _SCANS_MAX), respond)
+            self._start_write(call, caller, branch, self._txn_of(branch), respond)
         else:
             caller.must_be_allowed(*_accesses(branch))
             how = self._how(call, _is_serializable(request))
             call.run(self._read_only_txn(call, branch, how, caller))
 
-    def _txn_of(self, branch: EtcdBranch, scans_max: int, *, is_local: bool = False) -> EtcdTxn:
-        value_bytes = self._service.settings.etcd_request_bytes_max
-        if is_local or not self._etcd.driver.view.command_level.has_key_limits:
-            bytes_max = max(_GATHERED_BYTES_MAX, value_bytes)
-            return EtcdTxn(branch, KEYS_MAX, _GATHERED_KEYS_MAX, bytes_max)
-        return EtcdTxn(branch, KEYS_MAX, scans_max, max(_RESULT_BYTES_MAX, value_bytes))
+    def _txn_of(self, branch: EtcdBranch) -> EtcdTxn:
+        bytes_max = max(_GATHERED_BYTES_MAX, self._service.settings.etcd_request_bytes_max)
+        return EtcdTxn(branch, KEYS_MAX, _GATHERED_KEYS_MAX, bytes_max)
 
     def _start_operation(
         self, call: Call, caller: Caller, branch: EtcdBranch, encode: Callable[[Any], Message]
@@ -310,7 +305,7 @@ class Keys:
             call.run(self._respond_after_write(call, done.revision, read))
             return None
 
-        self._start_write(call, caller, branch, self._txn_of(branch, KEYS_MAX), respond)
+        self._start_write(call, caller, branch, self._txn_of(branch), respond)
 
     def _start_write(
         self, call: Call, caller: Caller, branch: EtcdBranch, command: Command, respond: Respond
@@ -331,12 +326,12 @@ class Keys:
         self, call: Call, branch: EtcdBranch, how: HowToRead, caller: Caller
     ) -> None:
         """Serve a read-only transaction, without a log entry unless it compares many keys."""
-        query = ReadTxn(self._txn_of(branch, _SCANS_MAX, is_local=True))
+        query = ReadTxn(self._txn_of(branch))
         done = (await self._service.read(query, how, TxnFound, caller)).found.outcome
         if isinstance(done, EtcdRefused):
             if done.reason is not EtcdReason.TOO_MANY_KEYS:
                 raise EtcdError(status_of_reason(done.reason))
-            done = await self._etcd.write(self._txn_of(branch, _SCANS_MAX), Branched, caller)
+            done = await self._etcd.write(self._txn_of(branch), Branched, caller)
         header = self._etcd.header_field(done.revision)
         with self._share_of(call) as share:
             await send_parts(call, [header, *await self._read_branch(branch, done, share)], share)

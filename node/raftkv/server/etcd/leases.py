@@ -91,8 +91,6 @@ class Leases:
         stored = lease_from_wire(lease)
         if stored < NEGATIVE_LEASE_MIN:
             raise EtcdError(errors.LEASE_ID_RESERVED)
-        if stored < ETCD_LEASE:
-            await self._etcd.wait_for_new_commands()
         command = (EtcdGrantNegative if stored < ETCD_LEASE else EtcdGrant)(stored, seconds * 1000)
         outcome = await self._etcd.write(command, LeaseGranted, caller)
         return LeaseGrantResponse(header=self._etcd.header(outcome.revision), ID=lease, TTL=seconds)

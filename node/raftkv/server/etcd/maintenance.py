@@ -112,7 +112,6 @@ class Maintenance:
         if request.action == AlarmRequest.ACTIVATE:
             if len(self._driver.view.alarms) >= _ALARMS_MAX:
                 raise EtcdError(errors.TOO_MANY_ALARMS)
-            await etcd.wait_for_new_commands()
             await etcd.write(SetAlarm(member, is_raised=True), Applied, caller)
             return True
         if (

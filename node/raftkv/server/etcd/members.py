@@ -96,7 +96,6 @@ class Members:
             member = RaftMember(new_id, node.name, node.peer_url, node.client_url)
             change = AddLearner(member, promote_when_caught_up=is_voter)
         else:
-            await self._etcd.wait_for_new_commands()  # an older leader would drop the reservation
             new_id = random_nonzero(SystemRandom())
             change = ReserveMember(Reservation(new_id, address, promote_when_caught_up=is_voter))
         members = await self._change(change, caller)

@@ -18,7 +18,7 @@ from google.protobuf.message import Message
 from raftkv.kv.commands import Command, encode_command
 from raftkv.kv.outcomes import EtcdRefused, Outcome, PlainOutcome
 from raftkv.kv.users import Users
-from raftkv.node.events import PollMembers, Result
+from raftkv.node.events import RequestEtcd, Result
 from raftkv.node.messages import Failure
 from raftkv.node.waits import HandlerWait
 from raftkv.server.api.service import Service
@@ -259,9 +259,8 @@ class EtcdService:
     async def wait_until_enabled(self, *, waits_for_leader: bool = False) -> None:
         """Wait until the cluster has enabled etcd's API, and ask the leader to enable it.
 
-        This happens once in a cluster's life, for its first etcd client. Older nodes cannot apply
-        the API's commands, so the leader polls all members (`raftkv.node.cluster.versions`) before
-        it proposes `EnableEtcd`. A starting node also waits here until it has opened its store.
+        This happens once in a cluster's life, for its first etcd client. A starting node also waits
+        here until it has opened its store.
 
         ``waits_for_leader`` suppresses the "no leader" error, on which etcd's Go client closes its
         watches permanently.
@@ -270,7 +269,7 @@ class EtcdService:
 
         def is_enabled() -> bool:
             if not view.etcd_enabled:
-                self.driver.post(PollMembers(wants_etcd=True))
+                self.driver.post(RequestEtcd())
             return view.etcd_enabled
 
         def needs_leader() -> bool:
@@ -281,16 +280,7 @@ class EtcdService:
                 await until(lambda: is_enabled() or not needs_leader(), reason)
             elif not await until(lambda: is_enabled() or needs_leader(), reason, TIMEOUT_SECONDS):
                 has_leader = view.status().leader is not None
-                raise EtcdError(errors.NOT_YET if has_leader else errors.NO_LEADER)
-
-    async def wait_for_new_commands(self) -> None:
-        """Wait for `CommandLevel.has_etcd_extensions`, which takes a new cluster only moments."""
-
-        def has_level() -> bool:
-            return self.driver.view.command_level.has_etcd_extensions
-
-        if not await self.service.until(has_level, HandlerWait.COMMAND_LEVEL, TIMEOUT_SECONDS):
-            raise EtcdError(errors.NOT_YET)
+                raise EtcdError(errors.TIMED_OUT if has_leader else errors.NO_LEADER)
 
     def check_value(self, value: bytes | None) -> None:
         """Reject a value that exceeds the limit."""

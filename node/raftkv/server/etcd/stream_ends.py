@@ -34,7 +34,6 @@ STREAM_ENDS: Final = (
     StreamEnd(*LOG_IN_AGAIN, _RETRIED, "the token was revoked or has expired; auth was enabled"),
     StreamEnd(*OVERLOADED, _RETRIED, "the node or the leader is overloaded"),
     StreamEnd(*errors.TIMED_OUT, _RETRIED, "a renewal or a read did not finish in time"),
-    StreamEnd(*errors.NOT_YET, _RETRIED, "a member does not support etcd's API yet"),
     StreamEnd(*errors.NO_LEADER, _FINAL, "there is no leader; for a watch, only with `hasleader`"),
     StreamEnd(Code.UNAVAILABLE, None, _RETRIED, "the client reads or sends too slowly"),
     StreamEnd(Code.INTERNAL, None, _RETRIED, "a reset, an undecodable request, or a bug"),

@@ -18,7 +18,6 @@ from multidict import istr
 
 from raftkv.kv.commands import Fenceable, Fenced, LockCommand, Once, ScopedOnce
 from raftkv.kv.engine import KEY_BYTES_MAX
-from raftkv.levels import CommandLevel
 from raftkv.server.auth.access import Caller, ReadKey
 from raftkv.server.problems import BAD_HEADER, Refused
 from raftkv.server.web.calls import Headers, Request
@@ -61,18 +60,14 @@ class Guards(NamedTuple):
         if self.idempotency_key is None:
             return inner
         digest = fingerprint(request, body)
-        return once(inner, self.idempotency_key, digest, request, request.command_level)
+        return once(inner, self.idempotency_key, digest, request)
 
 
 def once(
-    command: Fenceable | LockCommand | Fenced,
-    key: bytes,
-    digest: bytes,
-    caller: Caller,
-    command_level: CommandLevel,
+    command: Fenceable | LockCommand | Fenced, key: bytes, digest: bytes, caller: Caller
 ) -> Once:
     """Wrap ``command`` in an idempotency key. ``digest`` is the request's fingerprint."""
-    if scope := scope_of(caller, command_level):
+    if scope := scope_of(caller):
         return ScopedOnce(key, digest, IDEMPOTENCY_KEEP_MS, command, _hash(str(caller.who)), scope)
     return Once(key, digest, IDEMPOTENCY_KEEP_MS, command)
 
@@ -101,12 +96,12 @@ def refuse_guards(headers: Headers) -> None:
             raise Refused(BAD_HEADER, f"this call does not accept {name}")
 
 
-def scope_of(caller: Caller, command_level: CommandLevel) -> bytes:
+def scope_of(caller: Caller) -> bytes:
     """Return the scope of the caller's idempotency keys (see `raftkv.kv.idempotency`).
 
-    It is empty for an anonymous caller, and for all callers until the upgrade is finalized.
+    It is empty for an anonymous caller.
     """
-    if caller.identify is None or caller.who is None or not command_level.scopes_idempotency_keys:
+    if caller.identify is None or caller.who is None:
         return b""
     principal = caller.identify()
     if principal.is_static_token:

@@ -123,7 +123,7 @@ def _random_owner(request: Request, guards: Guards, body: bytes) -> bytes:
     Another caller gets another owner, or both would hold the lock.
     """
     if guards.idempotency_key is not None:
-        key = guards.idempotency_key + scope_of(request, request.command_level)
+        key = guards.idempotency_key + scope_of(request)
         return fingerprint(request, key + b"\0" + body).hex().encode("ascii")
     return secrets.token_hex(16).encode("ascii")
 

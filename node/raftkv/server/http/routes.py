@@ -11,7 +11,6 @@ from typing import Final
 
 from multidict import istr
 
-from raftkv.levels import CommandLevel
 from raftkv.server.api.service import Service
 from raftkv.server.api.settings import ADMIN, ANY, CLIENT, Listener
 from raftkv.server.auth.access import Admin
@@ -94,7 +93,6 @@ _READS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
 _AUTHORIZATION: Final = istr("Authorization")
 _CLUSTER: Final = istr("X-RaftKV-Cluster")
 _EPOCH: Final = istr(EPOCH)
-_IDEMPOTENCY_KEY: Final = istr("Idempotency-Key")
 
 
 class Api:
@@ -215,8 +213,6 @@ class Api:
             request.grants()
             if route.listener is ADMIN:
                 request.must_be_allowed(Admin())
-            if is_write and request.who is not None:
-                request.command_level = self._command_level(request)
         else:
             request.is_public = not self.callers.is_open
         if not route.is_bootstrap:
@@ -224,19 +220,6 @@ class Api:
             if (epochs := request.headers.get(_EPOCH)) is not None:
                 self._check_epochs(epochs)
         return route
-
-    def _command_level(self, request: Request) -> CommandLevel:
-        """Return the command level, which decides whether idempotency keys are kept per caller."""
-        driver = self.service.driver
-        level = driver.view.command_level
-        if (
-            not level.scopes_idempotency_keys
-            and not driver.view.is_caught_up
-            and request.headers.get(_IDEMPOTENCY_KEY)
-        ):
-            # With too low a level, a retry could find the record of another caller.
-            raise Refused(UNINITIALISED, "this node is catching up with its cluster")
-        return level
 
     def _check_cluster(self, request: Request, route: Route) -> None:
         """Raise Refused if X-RaftKV-Cluster names a different cluster."""

@@ -188,7 +188,7 @@ class NodeProcess:
         self._metrics.show_frames_dropped(
             {
                 "not_sent": lambda: driver.transport.frames_dropped,
-                "not_ours": lambda: node.frames_dropped,
+                "not_ours": lambda: node.inbox.frames_dropped,
             }
         )
         self._security = Security(settings, self._metrics, driver.transport.handshake_failed)

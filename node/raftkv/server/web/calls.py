@@ -8,7 +8,6 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from multidict import MultiMapping
 
-from raftkv.levels import FIRST_LEVEL, CommandLevel
 from raftkv.node.tuning import REQUEST_SECONDS
 from raftkv.server.admission.fair_queue import Client
 from raftkv.server.admission.shares import Share
@@ -57,8 +56,6 @@ class Request(Caller):
     is_audited: bool = False
     #: The listener requires credentials, but this route does not. It must reveal nothing.
     is_public: bool = False
-    #: The cluster's command level. It is set only for a write with credentials.
-    command_level: CommandLevel = FIRST_LEVEL
     #: The time that its client allows, which limits how long a large body waits for a permit.
     timeout_seconds: float = REQUEST_SECONDS
     #: What is left of that time when a large body has got a permit.

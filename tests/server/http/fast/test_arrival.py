@@ -17,7 +17,6 @@ import uvloop
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from raftkv.levels import LATEST_LEVEL
 from raftkv.server.etcd import rpc_pb2 as rpc
 from raftkv.server.grpc.frames import PREFACE
 from raftkv.server.loop.turns import Turns
@@ -67,7 +66,6 @@ class Listener:
         """Send the reads of each turn, and return the responses and the node's commands."""
         driver = self.driver
         driver.store = store_at(100)
-        driver.store.command_level = LATEST_LEVEL
         driver.store.etcd_enabled = True
         driver.commands.clear()
         raw = Raw(*await asyncio.open_connection("127.0.0.1", self._port, ssl=self._client_tls))

@@ -4,7 +4,6 @@ import asyncio
 from collections.abc import Iterator
 from contextlib import AsyncExitStack
 from itertools import pairwise
-from unittest.mock import patch
 
 import pytest
 from hypothesis import given, settings
@@ -24,7 +23,6 @@ from raftkv.kv.outcomes import (
     TooLarge,
     Written,
 )
-from raftkv.levels import LATEST_LEVEL
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.server.api.settings import ApiSettings
 from raftkv.server.auth.tokens import Tokens
@@ -292,8 +290,7 @@ def test_key_in_the_last_line(both: Both, path: str, headers: list[str]) -> None
     both.pair.reset()
     last_lines = "".join(f"\r\n{line}" for line in headers).encode() + b"\r\n\r\n"
     plain = request("PUT", path, [], b"v", has_token=True)
-    with patch.object(type(both.pair.fast.driver), "command_level", LATEST_LEVEL):
-        both.compare(([plain.replace(b"\r\n\r\n", last_lines)], 1))
+    both.compare(([plain.replace(b"\r\n\r\n", last_lines)], 1))
 
 
 def test_items_of_every_kind(both: Both) -> None:

@@ -167,9 +167,7 @@ class PlainPut(Exchange):
         command: Put | Once = put
         if self.idempotency_key is not None:
             digest = fingerprint_of(b"PUT", self.target, body)
-            command = once(
-                put, self.idempotency_key, digest, self.caller, driver.view.command_level
-            )
+            command = once(put, self.idempotency_key, digest, self.caller)
         request = driver.write_request(
             encode_command(command), self.timeout_seconds, self.caller.authorize, self.left_seconds
         )
@@ -245,12 +243,7 @@ class Exchanges:
         if method == b"GET":
             is_plain = block.is_plain_read
         else:
-            # While callers share their idempotency keys, `Api.admit` must check such a request.
-            is_keyed = (
-                block.only_key is not None
-                and self._driver.view.command_level.scopes_idempotency_keys
-            )
-            is_plain = method == b"PUT" and (block.is_plain_write or is_keyed)
+            is_plain = method == b"PUT" and (block.is_plain_write or block.only_key is not None)
         how = _only_timeout(query) if is_plain and path.startswith(_KEYS) else None
         if how is None:
             return self._any(completed, method.decode(), target.decode(), block, certified)

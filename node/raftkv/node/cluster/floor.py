@@ -1,0 +1,93 @@
+"""Brings a cluster to the lowest command level at which this release serves: the *floor*.
+
+Every log starts below the floor, and an old data directory may have stayed there. Such a member is
+not ready and passes on no write. Its leader proposes `RaiseLevel` before anything else, which takes
+a new cluster one round of reports and one commit.
+
+A release that does not support the floor cannot apply that entry. If someone upgrades such a
+cluster one member at a time, the first upgraded member must not strand the others. So it exits
+before it has written anything that its former release cannot read:
+
+    a member below the floor hears from                    and then
+    a release that does not support the floor              exits
+    a leader that postpones the floor, for a rollback      exits
+    all members, or a majority while the rest stay silent  raises the level, if it leads
+"""
+
+from contextlib import suppress
+from math import inf
+from typing import Final
+
+from typing_extensions import override
+
+from raftkv.kv.commands import RaiseLevel, encode_command, join_batch
+from raftkv.levels import FLOOR_LEVEL
+from raftkv.node.cluster.reports import Reports
+from raftkv.node.core import Core
+from raftkv.node.events import Tick
+from raftkv.node.messages import Report
+from raftkv.node.part import Part
+from raftkv.node.tuning import STALE_SECONDS
+from raftkv.raft import NodeId, ProposalDropped, RawNode, Role
+
+# Often enough to have the answer before an election. `Versions` keeps the reports fresh.
+_ASK_SECONDS: Final = 0.03
+_STEP: Final = (
+    "Start this member with the release that it came from. Then upgrade the cluster to 1.0.0 and "
+    "run `raftkv upgrade finalize`, or else stop all members before you start this release on any"
+)
+
+
+class SkippedUpgradeError(Exception):
+    """This member has been upgraded too early. Its data directory can still go back."""
+
+
+class Floor(Part):
+    def __init__(self, reports: Reports) -> None:
+        self._reports = reports
+        self._leading = 0, inf  # the last term in which this member led, and since when
+        self._proposed_term = 0
+
+    @override
+    def on_tick(self, core: Core, tick: Tick, now: float) -> None:
+        if not core.store.command_level.is_below_floor:
+            return
+        raft, silent = core.raft, set[NodeId]()
+        for member in raft.conf_state.members:
+            if member.id == raft.id:
+                continue
+            report = self._reports.latest(member.id, now, STALE_SECONDS)
+            if report is None:
+                silent.add(member.id)
+                self._reports.ask(member.id, now, _ASK_SECONDS)
+            elif report.command_level < FLOOR_LEVEL.number:
+                cause = f"the member {member.name} runs a release before 1.0"
+                raise SkippedUpgradeError(f"{cause}. {_STEP}")
+            elif member.id == raft.leader_id and _postpones(report, core.store.applied_index):
+                cause = f"the leader {member.name} has not finalized the last upgrade"
+                raise SkippedUpgradeError(f"{cause}. {_STEP}")
+        if raft.role.kind is Role.LEADER and self._proposed_term != raft.term:
+            self._raise_level(raft, silent, now)
+
+    def _raise_level(self, raft: RawNode, silent: set[NodeId], now: float) -> None:
+        if self._leading[0] != raft.term:
+            self._leading = raft.term, now
+        # A minority that is down must not keep the others from serving.
+        has_waited = now - self._leading[1] >= STALE_SECONDS
+        if silent and not (has_waited and raft.quorum.is_reached(lambda each: each not in silent)):
+            return
+        with suppress(ProposalDropped):  # the next tick tries again
+            raft.propose(join_batch([encode_command(RaiseLevel(FLOOR_LEVEL.number))]))
+            self._proposed_term = raft.term
+
+
+def _postpones(leader: Report, applied_index: int) -> bool:
+    """Return whether a leader waits before it raises the level, as 1.0.0 does after an upgrade.
+
+    Its report does not name its level. But it is below the floor if this member still is, after
+    applying its whole log. In a new cluster it does not wait, once it has learned that it is new.
+    """
+    upgrade = leader.upgrade
+    if upgrade is None or upgrade.progress.waited_seconds is None:
+        return False
+    return upgrade.remaining_seconds != 0 and applied_index >= leader.last_index
