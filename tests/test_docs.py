@@ -28,7 +28,7 @@ PAGES = (
 PACKAGES = (ROOT, ROOT / "node" / "raftkv", ROOT / "operator" / "raftkv_operator")
 
 SHIPPED = ("charts", "manifests", "node", "operator")
-FORMAT_REFERENCES = ("file-formats.md", "peer-protocol.md", "state-machine.md")
+STORED_DATA = ("backups.md", "file-formats.md", "state-machine.md")
 
 # Flags of curl, helm, kubectl, etcdctl, the operator, and the tools that `make` runs.
 FOREIGN_FLAGS = {
@@ -188,18 +188,18 @@ def test_every_page_is_linked_from_the_readme_or_the_architecture() -> None:
 
 @pytest.mark.parametrize(
     "page",
-    [page for page in PAGES if page.name not in {"from-0.x.md", "backups.md", *FORMAT_REFERENCES}],
+    [page for page in PAGES if page.name not in STORED_DATA],
     ids=lambda page: str(page.relative_to(ROOT)),
 )
-def test_only_one_page_speaks_to_users_of_earlier_versions(page: Path) -> None:
-    lines = [line for line in page.read_text().splitlines() if "needs image" not in line]
-    assert [line for line in lines if _EARLY_VERSION.search(line)] == []
+def test_only_the_pages_on_stored_data_name_an_early_release(
+    page: Path,
+) -> None:
+    assert [line for line in page.read_text().splitlines() if _EARLY_VERSION.search(line)] == []
 
 
 def test_examples_use_the_stable_api_version() -> None:
     notes = ROOT / "charts" / "raftkv-operator" / "templates" / "NOTES.txt"
-    pages = [page for page in PAGES if page.name != "from-0.x.md"]
-    texts = "".join(path.read_text() for path in (*pages, notes, *ROOT.glob("manifests/*")))
+    texts = "".join(path.read_text() for path in (*PAGES, notes, *ROOT.glob("manifests/*")))
     assert set(re.findall(r"apiVersion: raftkv\.io/(\w+)", texts)) == {"v1"}
 
 

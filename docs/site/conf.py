@@ -32,7 +32,7 @@ CONTENTS = {
     "Operate": """docs/maintenance docs/backups docs/backup-encryption docs/undo docs/upgrades
         docs/monitoring docs/alerts docs/troubleshooting""",
     "Reference": """docs/cli docs/http-reference docs/client-reference docs/kubernetes-reference
-        docs/configuration docs/benchmarks SECURITY CHANGELOG docs/from-0.x""",
+        docs/configuration docs/benchmarks SECURITY CHANGELOG""",
     "Internals": """ARCHITECTURE docs/internals/tour docs/internals/design
         docs/internals/state-machine docs/internals/file-formats docs/internals/peer-protocol
         docs/internals/testing CONTRIBUTING""",
