@@ -2,26 +2,16 @@
 
 usage: python cost_node.py SHARED_FILE NUMBER ARGUMENTS...
 
-The shared file holds doubles: the time (0 while the clock runs freely), and each node's count. This
-script works with every commit from 0.2.0 on.
+The shared file holds doubles: the time (0 while the clock runs freely), and each node's count.
 """
 
 import mmap
 import runpy
 import sys
 import time
-from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
 from types import FrameType
-from typing import Any
-
-
-def _module(name: str, name_until_0_4: str) -> Any:
-    try:
-        return import_module(f"raftkv.server.{name}")
-    except ImportError:
-        return import_module(f"raftkv.server.{name_until_0_4}")
 
 
 def main() -> None:
@@ -39,11 +29,11 @@ def main() -> None:
     time.monotonic = time.perf_counter = clock
     sys.modules["uvloop"] = None  # type: ignore[assignment]  # its timers ignore this clock
     # Import the server before the counter starts, which would slow the imports down.
-    _module("process.lifecycle", "process")
+    import_module("raftkv.server.process.lifecycle")
     # With a stopped clock, the event loop would appear to hang.
-    _module("process.watchdog", "watchdog").Watchdog._run = lambda _: None  # noqa: SLF001
-    with suppress(ImportError):  # this thread waits in real time, so its turns would be noise
-        _module("driver.volume", "volume")._MEASURE_SECONDS = 3600  # noqa: SLF001
+    import_module("raftkv.server.process.watchdog").Watchdog._run = lambda _: None  # noqa: SLF001
+    # This thread waits in real time, so its turns would be noise.
+    import_module("raftkv.server.driver.volume")._MEASURE_SECONDS = 3600  # noqa: SLF001
     sys.setprofile(count)
     runpy.run_module("raftkv", run_name="__main__")
 

@@ -29,7 +29,7 @@ def test_all_fields_are_parsed() -> None:
         grants=[
             {"subject": checkout, "role": "write", "prefix": "ä%2F/"},
             {"subject": checkout, "role": "read"},
-            {"sha256": HASH.upper(), "role": "admin", "since": "0.3"},
+            {"sha256": HASH.upper(), "role": "admin", "since": "May"},
         ],
         something="of a later version",
     )

@@ -94,7 +94,7 @@ STATUS = Status(
     caught_up=True,
     seconds_since_leader=0.0,
     is_transferring=False,
-    version="0.1.0",
+    version="1.0.0",
 )
 
 CLUSTER = ClusterStatus(

@@ -102,7 +102,7 @@ class Writes(Part):
         incarnation: int,
         respond: Callable[[RequestId, Result], None],
         send: Callable[[NodeId, PeerMessage], None],
-        is_draining: Callable[[], bool] = bool,
+        is_draining: Callable[[], bool] = lambda: False,
         new_commands: Callable[[], tuple[RaiseLevel | EnableEtcd, ...]] = tuple,
     ) -> None:
         self.pending = PendingWrites()
