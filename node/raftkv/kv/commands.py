@@ -7,7 +7,7 @@ state, or replicas would diverge, so every limit that apply enforces is part of 
 An entry's data is a *batch*: the commands that the leader collected in one turn, in order. Each has
 its own outcome and revision; batching only amortizes the cost of an entry.
 
-The limits named ``keys_max`` apply only below command level 2 (see `RaiseLevel`).
+The limits named ``keys_max`` apply only in old logs, below command level 2 (see `RaiseLevel`).
 """
 
 from collections.abc import Callable, Sequence
@@ -19,6 +19,8 @@ import msgspec
 from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.kv.users import RolePermissions, User
 
+KEYS_MAX: Final = 0xFFFF
+KeysMax = Annotated[int, msgspec.Meta(ge=0, le=KEYS_MAX)]
 Key = Annotated[bytes, msgspec.Meta(min_length=1, max_length=KEY_BYTES_MAX)]
 # A range bound, which may be a key followed by a zero byte.
 Bound = Annotated[bytes, msgspec.Meta(max_length=KEY_BYTES_MAX + 1)]
@@ -81,15 +83,11 @@ class ReturnPrevious(msgspec.Struct, frozen=True, array_like=True, gc=False, tag
 
 
 class DeleteRange(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=5):
-    """Atomically remove the keys in [``start``, ``end``), where None is unbounded.
-
-    The deletions share one revision. The outcome is `TooManyKeys` if there are more than
-    ``keys_max``.
-    """
+    """Remove the keys in [``start``, ``end``) at one revision. None is unbounded."""
 
     start: Bound
     end: Bound | None
-    keys_max: Annotated[int, msgspec.Meta(ge=0, le=0xFFFF)]
+    keys_max: KeysMax = KEYS_MAX
 
 
 class Target(IntEnum):
@@ -131,25 +129,22 @@ class Txn(msgspec.Struct, frozen=True, array_like=True, tag=11):
     """Atomically run ``success`` if all ``compares`` hold, and ``failure`` otherwise.
 
     All changes share one revision, and each operation sees the earlier ones. If one fails, nothing
-    changes and the outcome is `TxnFailed`. At most ``keys_max`` keys may be changed
-    (`TooManyKeys`), and `ReadKey` may return at most ``result_bytes_max`` in total (`TooLarge`).
+    changes and the outcome is `TxnFailed`. `ReadKey` may return at most ``result_bytes_max`` in
+    total (`TooLarge`).
     """
 
     compares: tuple[Compare, ...]
     success: tuple[TxnOp, ...]
     failure: tuple[TxnOp, ...]
-    keys_max: Annotated[int, msgspec.Meta(ge=0, le=0xFFFF)]
+    keys_max: KeysMax
     result_bytes_max: int
 
 
 class GrantLease(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=12):
-    """Create a lease that expires ``ttl_ms`` of log time after its grant or last keepalive.
-
-    At most ``keys_max`` keys may be attached to it.
-    """
+    """Create a lease that expires ``ttl_ms`` of log time after its grant or last keepalive."""
 
     ttl_ms: Annotated[int, msgspec.Meta(ge=1)]
-    keys_max: Annotated[int, msgspec.Meta(ge=0, le=0xFFFF)]
+    keys_max: KeysMax = KEYS_MAX
 
 
 class KeepLeaseAlive(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=13):
@@ -296,13 +291,11 @@ class EtcdTxn(msgspec.Struct, frozen=True, array_like=True, tag=30):
 
     All compares, including nested ones, see the store as it was before the transaction. Each
     operation sees the earlier ones. If one fails, nothing changes and the outcome is `EtcdRefused`.
-    The limits are on changed keys (``keys_max``), keys scanned in ranges (``scans_max``) and
-    returned bytes (``result_bytes_max``). From command level 2 on, results beyond the last two
-    limits are `Deferred` instead of refused.
+    Results are `Deferred` beyond ``scans_max`` keys scanned in ranges, or ``result_bytes_max``.
     """
 
     branch: EtcdBranch
-    keys_max: Annotated[int, msgspec.Meta(ge=0, le=0xFFFF)]
+    keys_max: KeysMax
     scans_max: Annotated[int, msgspec.Meta(ge=0)]
     result_bytes_max: int
 

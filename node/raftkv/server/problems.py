@@ -110,6 +110,7 @@ _BY_OUTCOME: Final[dict[type[PlainOutcome], tuple[Kind, str]]] = {
     outcomes.CounterOverflow: (COUNTER_OVERFLOW, "the sum with {0.value} would overflow 64 bits"),
     outcomes.NotYetReached: (FUTURE_REVISION, "the store is at revision {0.revision}"),
     outcomes.NotACounter: (NOT_A_COUNTER, "the value is not an integer"),
+    # Only the replay of an old idempotency record has this outcome.
     outcomes.TooManyKeys: (TOO_MANY_KEYS, "the command would change too many keys"),
     outcomes.LeaseNotFound: (LEASE_NOT_FOUND, "the lease does not exist"),
     outcomes.LeaseFull: (LEASE_FULL, "the lease has the maximum number of keys"),

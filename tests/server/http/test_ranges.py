@@ -11,7 +11,7 @@ from typing_extensions import override
 from raftkv.client import Page
 from raftkv.client.protocol.responses import Response
 from raftkv.client.protocol.wire import ItemBody, page_of, to_bytes
-from raftkv.kv.commands import Compact, DeleteRange, Put, Sweep, encode_command
+from raftkv.kv.commands import KEYS_MAX, Compact, DeleteRange, Put, Sweep, encode_command
 from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.kv.outcomes import Item
 from raftkv.kv.ranges import Range
@@ -261,15 +261,11 @@ async def test_a_range_is_removed_at_one_revision(driver: FakeDriver) -> None:
 
 
 @pytest.mark.long
-async def test_deleting_more_than_10000_keys_fails_without_effect(served: Served) -> None:
-    puts = [encode_command(Put(b"%05d" % number, b"")) for number in range(10_001)]
-    served.driver.apply(*puts)
-    refused = await served.ask("DELETE", "/v1/kv?all=true")
-    assert (refused.status, refused.code()) == (409, "too_many_keys")
-    assert len(served.driver.items) == 10_001
-    done = await served.ask("DELETE", "/v1/kv?start=00000&end=10000")
-    assert done.json()["deleted"] == 10_000
-    assert list(served.driver.items) == [b"10000"]
+async def test_a_delete_has_no_limit_on_keys(served: Served) -> None:
+    count = KEYS_MAX + 1
+    served.driver.apply(*(encode_command(Put(b"%05d" % number, b"")) for number in range(count)))
+    done = await served.ask("DELETE", "/v1/kv?all=true")
+    assert (done.json()["deleted"], served.driver.items) == (count, {})
 
 
 async def test_head_request_has_the_headers_of_the_stream(served: Served) -> None:

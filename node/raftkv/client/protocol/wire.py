@@ -234,6 +234,6 @@ def _rejection(response: Response, problem: Problem) -> RequestFailedError:
         404: NotFoundError,
     }
     kind = kinds.get(response.status, RequestFailedError)
-    if response.status == 409 and problem.code in ("lock_held", "held"):
+    if response.status == 409 and problem.code == "lock_held":
         kind = LockHeldError
     return kind(problem.detail, status=response.status, code=problem.code, outcome=problem.outcome)

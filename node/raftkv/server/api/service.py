@@ -70,10 +70,7 @@ from raftkv.server.problems import (
     problem_of_session,
 )
 
-# These limits are stored in the commands, so that every replica applies the same ones. The two
-# limits on keys apply only below command level 2, where a large command cannot pause.
-LEASE_KEYS_MAX: Final = 10_000
-KEYS_REMOVED_MAX: Final = 10_000
+# These limits are stored in the commands, so that every replica applies the same ones.
 LOCK_WAITERS_MAX: Final = 1000
 _QUEUE_IS_FULL: Final = f", and its queue is full: {LOCK_WAITERS_MAX:,} clients are waiting"
 TXN_RESULT_BYTES_MAX: Final = 4 << 20  # total size of the items that a transaction reads

@@ -20,6 +20,7 @@ from typing import Any, Final, TypeVar
 
 from raftkv.kv.changes import ChangesAfter, KeyChange
 from raftkv.kv.commands import (
+    KEYS_MAX,
     Comparison,
     EtcdBranch,
     EtcdCompare,
@@ -37,7 +38,6 @@ from raftkv.server.auth.access import NODE, Caller, ReadKey, ReadRange, WriteKey
 from raftkv.server.driver.driver import HowToRead
 from raftkv.server.etcd import errors
 from raftkv.server.etcd.errors import EtcdError, RpcStatus
-from raftkv.server.etcd.keys import KEYS_MAX
 from raftkv.server.etcd.leases import Leases
 from raftkv.server.etcd.messages import bounds, key_value, lease_from_wire, lease_to_wire
 from raftkv.server.etcd.rpc_pb2 import (

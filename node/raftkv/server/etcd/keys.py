@@ -12,6 +12,7 @@ from google.protobuf.message import Message
 from msgspec.structs import replace
 
 from raftkv.kv.commands import (
+    KEYS_MAX,
     Command,
     EtcdBranch,
     EtcdCompact,
@@ -98,8 +99,6 @@ from raftkv.server.problems import COMPACTED, Refused
 # read afterward, on this node only.
 _GATHERED_KEYS_MAX: Final = 1000
 _GATHERED_BYTES_MAX: Final = 2 << 20
-#: The limit on keys in a command, which only logs below the floor enforce (`has_key_limits`).
-KEYS_MAX: Final = 0xFFFF
 
 _LAST_SWEEP_SECONDS: Final = 3.0
 _CATCH_UP_SECONDS: Final = 30.0

@@ -10,7 +10,7 @@ from raftkv.kv.outcomes import LeaseGranted, LeaseRevoked
 from raftkv.node.events import Consistency
 from raftkv.server import problems as p
 from raftkv.server.api.replies import Reading
-from raftkv.server.api.service import LEASE_KEYS_MAX, Done, Service
+from raftkv.server.api.service import Done, Service
 from raftkv.server.api.settings import CLIENT
 from raftkv.server.auth.access import (
     NODE,
@@ -108,7 +108,7 @@ async def grant_lease(service: Service, request: Request) -> Response:
     redirect(service, request, how)
     body = await request.read_body(JSON_BODY_BYTES_MAX)
     ttl_ms = take.duration_ms("ttl", decode_body(body, GrantBody).ttl, kind=p.BAD_BODY)
-    command = guards.wrap(GrantLease(ttl_ms, LEASE_KEYS_MAX), request, body)
+    command = guards.wrap(GrantLease(ttl_ms), request, body)
     return _granted(await service.write(command, how.timeout_seconds, request), status=201)
 
 

@@ -27,7 +27,7 @@ from raftkv.server.admission.shares import Share
 from raftkv.server.api.paging import resumed
 from raftkv.server.api.replies import Reading
 from raftkv.server.api.search import Search
-from raftkv.server.api.service import KEYS_REMOVED_MAX, Service
+from raftkv.server.api.service import Service
 from raftkv.server.api.settings import CLIENT
 from raftkv.server.auth.access import ReadRange, WriteRange
 from raftkv.server.driver.driver import HowToRead
@@ -381,7 +381,7 @@ def parse_delete(query: str, headers: Headers) -> tuple[DeleteRange, take.HowToW
         name: take.query_text(name, value) for name, value in given.items() if name not in _BYTES
     }
     check_open(given, is_all=take.flag("all", text.get("all")))
-    return DeleteRange(start, end, KEYS_REMOVED_MAX), take.how_to_write(text)
+    return DeleteRange(start, end), take.how_to_write(text)
 
 
 # ---- shared with transactions ---------------------------------------------------------------
@@ -437,7 +437,6 @@ ROUTES: Final = (
         {200: {JSON: DeletedBody}},
         query=_DELETE_PARAMETERS,
         headers=GUARDS,
-        problems=(p.TOO_MANY_KEYS,),
         is_write=True,
     ),
 )

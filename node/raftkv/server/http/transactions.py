@@ -6,6 +6,7 @@ from typing import Annotated, Final, Literal
 import msgspec
 
 from raftkv.kv.commands import (
+    KEYS_MAX,
     Append,
     Compare,
     Comparison,
@@ -21,7 +22,6 @@ from raftkv.kv.commands import (
 from raftkv.kv.outcomes import Deleted, Got, Incremented, OpOutcome, TxnDone, Written
 from raftkv.server import problems as p
 from raftkv.server.api.service import (
-    KEYS_REMOVED_MAX,
     TXN_RESULT_BYTES_MAX,
     Service,
 )
@@ -228,7 +228,7 @@ def parse_txn(body: bytes, value_bytes_max: int, ops_max: int) -> Txn:
         tuple(_compare(f"compare[{i}]", each) for i, each in enumerate(parsed.compare)),
         tuple(_op(f"success[{i}]", each, value_bytes_max) for i, each in enumerate(parsed.success)),
         tuple(_op(f"failure[{i}]", each, value_bytes_max) for i, each in enumerate(parsed.failure)),
-        KEYS_REMOVED_MAX,
+        KEYS_MAX,
         TXN_RESULT_BYTES_MAX,
     )
 
@@ -303,7 +303,7 @@ def _delete_range(location: str, parsed: DeleteRangeOp) -> DeleteRange:
         start, end = parse_bounds(given, BAD_BODY)
     except Refused as refused:
         raise Refused(refused.problem.kind, f"{location}: {refused.problem.detail}") from None
-    return DeleteRange(start, end, KEYS_REMOVED_MAX)
+    return DeleteRange(start, end)
 
 
 _NAMES: Final[dict[type[TxnOp], str]] = {
@@ -365,7 +365,6 @@ ROUTES: Final = (
         problems=(
             p.NOT_A_COUNTER,
             p.COUNTER_OVERFLOW,
-            p.TOO_MANY_KEYS,
             p.TOO_LARGE,
             p.LEASE_NOT_FOUND,
             p.LEASE_FULL,
