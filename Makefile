@@ -106,7 +106,7 @@ DATA_TESTS := tests/backup tests/lmdb_store tests/storage tests/kv/test_released
   tests/compatibility/test_robustness.py tests/process/api/test_exactly_once.py \
   $(addprefix tests/process/,backups chaos members storage upgrades)
 
-test-data: $(COMPILED) ## run the part of test-long that guards data, against the latest release only
+test-data: $(COMPILED) ## run the part of test-long that guards data, against the first and the latest release
 	$(BIN)/python $(PYTEST) --durations=20 -m "long and not older_release" $(DATA_TESTS)
 
 # These tests use the dependencies. The store and the planner hardly do, so a sample is enough.

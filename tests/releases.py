@@ -41,9 +41,9 @@ LATEST = RELEASES[-1]
 
 
 def each_of(releases):
-    """Repeat a test for ``releases``. The gate runs only the last, so that it does not grow."""
-    marks = (pytest.mark.long, pytest.mark.older_release)
-    cases = [*(pytest.param(each, marks=marks) for each in releases[:-1]), *releases[-1:]]
+    """Repeat a test for ``releases``. The gate runs only the first and the last."""
+    marks, ends = (pytest.mark.long, pytest.mark.older_release), (releases[0], releases[-1])
+    cases = [pytest.param(each, marks=() if each in ends else marks) for each in releases]
     return pytest.mark.parametrize("release", cases, ids=str)
 
 

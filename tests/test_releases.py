@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.releases import LATEST, RELEASES, Release, each_release, extract
+from tests.releases import RELEASES, Release, each_release, extract
 
 
 @pytest.mark.parametrize(("ci", "outcome"), [("true", pytest.fail), ("", pytest.skip)])
@@ -13,9 +13,9 @@ def test_a_missing_release_fails_only_in_ci(tmp_path, monkeypatch, ci, outcome):
     assert raised.type is outcome.Exception
 
 
-def test_only_the_latest_release_is_left_for_the_gate():
-    *older, latest = each_release.args[1]
-    assert latest is LATEST
-    assert [case.values[0] for case in older] == list(RELEASES[:-1])
-    for case in older:
-        assert {mark.name for mark in case.marks} == {"long", "older_release"}
+def test_only_the_first_and_the_latest_release_are_left_for_the_gate():
+    cases = each_release.args[1]
+    assert [case.values[0] for case in cases] == list(RELEASES)
+    first, *between, latest = [{mark.name for mark in case.marks} for case in cases]
+    assert first == latest == set()
+    assert all(marks == {"long", "older_release"} for marks in between)

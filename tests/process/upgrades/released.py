@@ -28,6 +28,13 @@ def released_cluster(release: Release, directory: Path, count: int = 3) -> Clust
     return cluster
 
 
+async def ask(session: aiohttp.ClientSession, node: NodeProcess, method: str, target: str, **more):
+    """Return the status and the body, which is decoded if it is JSON."""
+    async with session.request(method, node.url + target, **more) as response:
+        is_json = response.content_type.endswith("json")
+        return response.status, await (response.json() if is_json else response.text())
+
+
 def bearer(token: str) -> dict[str, str]:
     return {"Authorization": f"Bearer {token}"} if token else {}
 

@@ -7,8 +7,13 @@ import pytest
 
 from raftkv.client import Client
 from raftkv.levels import FLOOR_LEVEL
-from tests.process.upgrades.old_data import ask
-from tests.process.upgrades.released import FLAGS, assert_same_state, check_out, released_cluster
+from tests.process.upgrades.released import (
+    FLAGS,
+    ask,
+    assert_same_state,
+    check_out,
+    released_cluster,
+)
 from tests.releases import FIRST_STABLE, RELEASES, each_of
 from tests.support.cluster import COMMAND, Cluster
 from tests.support.waiting import until

@@ -6,8 +6,7 @@ from base64 import b64encode
 import aiohttp
 import pytest
 
-from tests.process.upgrades.old_data import ask
-from tests.process.upgrades.released import assert_same_state, bearer, released_cluster
+from tests.process.upgrades.released import ask, assert_same_state, bearer, released_cluster
 from tests.releases import FIRST, each_release
 from tests.support.cluster import COMMAND
 
@@ -50,6 +49,7 @@ class User:
         """Store one of each kind of record under the prefix ``part``."""
         await self.do("PUT", f"/v1/kv/{part}/gone", data=b"for a while")
         await self.do("DELETE", f"/v1/kv/{part}/gone")
+        await self.do("POST", "/v1/kv/appended?op=append", data=part.encode())
         written = await self.do("PUT", "/v1/kv/history", data=part.encode())
         self.revisions.append(written["revision"])
         lease = await self.do("POST", "/v1/leases", json={"ttl": "1h"})
@@ -75,8 +75,11 @@ class User:
 
     async def read_all(self):
         await self.log_in("root")
+        # Only the first of these requests takes effect. The others replay its response.
+        once = {"Idempotency-Key": "kept"}
+        counted = await self.do("POST", "/v1/kv/counter?op=increment&by=5", headers=once)
         page = await self.do("GET", "/v1/kv?limit=100")
-        found = {"revision": page["revision"]}
+        found = {"revision": page["revision"], "counted": counted["value"]}
         for item in page["items"]:
             found[item["key"]] = [item.get(name) for name in ITEM]
             if item["key"].endswith("/leased"):
