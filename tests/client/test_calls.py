@@ -168,7 +168,8 @@ async def test_uncommitted_write_is_retried_on_another_endpoint() -> None:
     refusing = FakeDriver(failure=Failure(FailureCode.NO_LEADER, "no leader"))
     async with serving(refusing) as first, serving() as second, client_of(first, second) as client:
         assert await client.put(b"k", b"v") == Written(101, 1)
-        assert (len(refusing.commands), len(second.driver.commands)) == (1, 1)
+        # The second node gets it once without a session, and once in the session that it offers.
+        assert (len(refusing.commands), len(second.driver.commands)) == (1, 2)
 
 
 async def test_unknown_outcome_is_not_retried_without_idempotency_key() -> None:

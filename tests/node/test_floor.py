@@ -7,19 +7,19 @@ from raftkv.kv.outcomes import Written
 from raftkv.levels import FIRST_LEVEL, FLOOR_LEVEL
 from raftkv.node.events import PeerUp, Stop, Tick, WriteRequest
 from raftkv.node.messages import FailureCode, ForwardWrites, Report, UpgradeReport
-from raftkv.node.tuning import REQUEST_SECONDS
-from raftkv.raft import Append
+from raftkv.raft import Append, Role
 from raftkv.storage.upgrade_files import Progress
 from tests.node.single_nodes import LEADER, Follower
 from tests.simulation.cluster import Climate, Cluster
 from tests.simulation.network import Weather
+from tests.simulation.scenarios import found_below_the_floor
 from tests.simulation.world import World
 
 LONG_PUT = encode_command(Put(bytes(8192), b"v"))
 DAY = 86400.0
 
 
-def new_cluster(*, down=0, **climate):
+def started(*, down=0, **climate):
     world = World(1)
     cluster = Cluster(world, 3, Climate(Weather(), **climate))
     for machine in cluster.machines:
@@ -27,14 +27,14 @@ def new_cluster(*, down=0, **climate):
     world.run_until(1.0)
     for machine in cluster.machines[3 - down :]:
         cluster.pause(machine, 100.0)
-    cluster.found("c0ffee", lambda _: None, cluster.machines)
     return world, cluster
 
 
-@pytest.mark.parametrize(("down", "seconds"), [(0, 0.3), (1, REQUEST_SECONDS)])
-def test_the_first_write_of_a_new_cluster_has_todays_limits(down, seconds):
-    world, cluster = new_cluster(down=down)
-    results = []
+@pytest.mark.parametrize("down", [0, 1])
+def test_the_first_write_of_a_new_cluster_has_todays_limits(down):
+    world, cluster = started(down=down)
+    cluster.found("c0ffee", lambda _: None, cluster.machines)
+    results, seconds = [], 0.3
     for machine in cluster.machines[:2]:
         deadline = cluster.clock(machine) + seconds
         cluster.request(
@@ -45,13 +45,28 @@ def test_the_first_write_of_a_new_cluster_has_todays_limits(down, seconds):
 
 
 def test_below_the_floor_a_member_is_not_ready_and_takes_no_snapshot():
-    world, cluster = new_cluster(down=1, snapshot_bytes_min=1)
+    world, cluster = started(down=1, snapshot_bytes_min=1)
+    found_below_the_floor(cluster)
     parts = [machine.process.node.parts for machine in cluster.machines[:2]]
     for seconds, is_at_floor in ((2.0, False), (3.0, True)):
         world.run_until(world.now + seconds)
         for each in parts:
             assert each.core.store.command_level == (FLOOR_LEVEL if is_at_floor else FIRST_LEVEL)
             assert each.reads.is_caught_up == bool(each.snapshots.made_count) == is_at_floor
+
+
+def test_a_leader_stops_instead_of_ending_the_hold_of_a_follower():
+    world, cluster = started()
+    stopped = {}
+    cluster.on_stopped = stopped.__setitem__
+    leader, holder, _ = cluster.machines
+    holder.process.node.parts.reports._upgrade = lambda: UpgradeReport(Progress(), None)
+    found_below_the_floor(cluster)
+    assert leader.process.node.core.raft.role.kind is Role.LEADER
+    store = holder.process.node.core.store
+    world.run_until(world.now + 0.2)
+    assert stopped[leader].startswith(f"the member {holder.name} has not finalized")
+    assert store.command_level == FIRST_LEVEL
 
 
 class Member(Follower):
@@ -98,8 +113,8 @@ def test_a_follower_holds_its_writes_and_says_why():
     [
         ({"level": 0}, "the member n77 runs a release before 1.0"),
         ({"level": 3}, "the member n77 runs a release before 1.0"),
-        ({"upgrade": UpgradeReport(Progress(), DAY)}, "the leader n77 has not finalized"),
-        ({"upgrade": UpgradeReport(Progress(), None)}, "the leader n77 has not finalized"),
+        ({"upgrade": UpgradeReport(Progress(), DAY)}, "the member n77 has not finalized"),
+        ({"upgrade": UpgradeReport(Progress(), None)}, "the member n77 has not finalized"),
     ],
 )
 def test_a_member_that_was_upgraded_too_early_stops_and_names_the_step(report, cause):

@@ -6,6 +6,7 @@ Each is a short script on the same simulated cluster, checked by the same invari
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
+from unittest.mock import patch
 
 from msgspec.structs import replace
 
@@ -18,12 +19,14 @@ from raftkv.kv.commands import (
     Put,
     Txn,
     encode_command,
+    join_batch,
 )
 from raftkv.kv.listing import GetLease
 from raftkv.kv.outcomes import TxnFailed
 from raftkv.kv.ranges import Page, Range
 from raftkv.kv.store import Store
 from raftkv.levels import FIRST_LEVEL, LATEST_LEVEL
+from raftkv.node.cluster.floor import Floor
 from raftkv.node.events import (
     Bootstrapped,
     ConfigChangeRequest,
@@ -371,6 +374,18 @@ def change_that_is_lost(seed: int) -> None:
         raise InvariantError(f"seed {seed}: a lost change was confirmed: {results[0]}")
 
 
+def found_below_the_floor(cluster: Cluster) -> None:
+    """Take half a second to start a cluster and store a key, as a release below the floor does."""
+    world = cluster.world
+    with patch.object(Floor, "on_tick"):
+        cluster.found("c0ffee", lambda _: None, cluster.machines)
+        world.run_until(world.now + 0.4)
+        rafts = (machine.process.node.core.raft for machine in cluster.machines)
+        (leader,) = (raft for raft in rafts if raft.role.kind is Role.LEADER)
+        leader.propose(join_batch([encode_command(Put(b"old", b"v"))]))
+        world.run_until(world.now + 0.1)
+
+
 def member_below_the_floor(seed: int) -> None:
     """Members raise no level, and stop, if the slowest of them turns out not to support it."""
     world = World(seed)
@@ -384,7 +399,7 @@ def member_below_the_floor(seed: int) -> None:
     full_report = reports._full_report
     reports._full_report = lambda *args: replace(full_report(*args), command_level=3)
     cluster.pause(old, 2.0)
-    cluster.found("c0ffee", lambda _: None, cluster.machines)
+    found_below_the_floor(cluster)
     world.run_until(2.9)
     if any(_store(machine).command_level != FIRST_LEVEL for machine in upgraded):
         raise InvariantError(f"seed {seed}: {old.name} does not support the raised level")

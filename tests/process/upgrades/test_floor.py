@@ -81,6 +81,21 @@ async def test_the_step_through_the_first_stable_release(tmp_path):
         assert (await cluster.wait_upgrade("pending"))["level"] == release.level
         await assert_refused_and_returns(cluster, cluster.nodes[0], "has not finalized")
         assert (await cluster.wait_upgrade("pending"))["level"] == release.level
+
+        # After an outage, it is the first to campaign, and wins.
+        eager, *others = cluster.nodes
+        await assert_same_state(cluster)
+        for node in cluster.nodes:
+            node.kill()
+        eager.arguments += ["--election-ms", "300"]
+        for node in others:
+            node.start()
+        await start_with(eager, COMMAND)
+        assert await eager.wait_exit(60) == 1
+        await start_with(eager, stable)
+        await cluster.wait_ready()
+        assert (await cluster.wait_upgrade("pending"))["level"] == release.level
+
         assert (await call(cluster.nodes[0], "POST", "/v1/upgrade/finalize"))[0] == 200
         for node in cluster.nodes:
             await start_with(node, COMMAND)

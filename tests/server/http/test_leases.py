@@ -28,7 +28,7 @@ async def test_grant(served: Served) -> None:
     answer = await served.ask("POST", "/v1/leases?timeout=2s", body=b'{"ttl":"30s"}')
     assert (answer.status, answer.headers["X-RaftKV-Revision"]) == (201, "255")
     assert answer.json() == {"id": ID, "ttl": "30s", "revision": 255}
-    assert served.driver.commands == [GrantLease(30_000, 10_000)]
+    assert served.driver.commands == [GrantLease(30_000)]
     assert served.driver.timeouts == [2.0]
 
 

@@ -231,7 +231,7 @@ async def test_incomplete_stream_aborts_the_connection(driver: FakeDriver) -> No
 )
 def test_delete_bounds(query: str, start: bytes, end: bytes | None) -> None:
     command, _ = parse_delete(query, CIMultiDict())
-    assert command == DeleteRange(start, end, 10_000)
+    assert command == DeleteRange(start, end)
 
 
 @pytest.mark.parametrize(
@@ -263,7 +263,9 @@ async def test_a_range_is_removed_at_one_revision(driver: FakeDriver) -> None:
 @pytest.mark.long
 async def test_a_delete_has_no_limit_on_keys(served: Served) -> None:
     count = KEYS_MAX + 1
-    served.driver.apply(*(encode_command(Put(b"%05d" % number, b"")) for number in range(count)))
+    puts = [encode_command(Put(b"%05d" % number, b"")) for number in range(count)]
+    served.driver.apply(*puts[:1])
+    served.driver.apply(*puts[1:])
     done = await served.ask("DELETE", "/v1/kv?all=true")
     assert (done.json()["deleted"], served.driver.items) == (count, {})
 

@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 
 from raftkv.kv.commands import (
+    KEYS_MAX,
     Append,
     Compare,
     Comparison,
@@ -70,15 +71,15 @@ def test_every_operation() -> None:
         Put(b"a", b"\xff", None, 255),
         ReadKey(b"\x00"),
         Delete("é".encode()),
-        DeleteRange(b"p", b"q", 10_000),
-        DeleteRange(b"a", b"\xff", 10_000),
-        DeleteRange(b"", None, 10_000),
+        DeleteRange(b"p", b"q"),
+        DeleteRange(b"a", b"\xff"),
+        DeleteRange(b"", None),
         Append(b"a", b"v", LIMIT),
         Increment(b"n", 1),
         Increment(b"n", -(2**63)),
     )
-    assert parse(success=ops) == Txn((), expected, (), 10_000, 4 << 20)
-    assert parse(failure=ops) == Txn((), (), expected, 10_000, 4 << 20)
+    assert parse(success=ops) == Txn((), expected, (), KEYS_MAX, 4 << 20)
+    assert parse(failure=ops) == Txn((), (), expected, KEYS_MAX, 4 << 20)
 
 
 def test_every_compare() -> None:

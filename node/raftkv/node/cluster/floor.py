@@ -10,7 +10,7 @@ before it has written anything that its former release cannot read:
 
     a member below the floor hears from                    and then
     a release that does not support the floor              exits
-    a leader that postpones the floor, for a rollback      exits
+    a member that postpones the floor, for a rollback      exits
     all members, or a majority while the rest stay silent  raises the level, if it leads
 """
 
@@ -25,10 +25,10 @@ from raftkv.levels import FLOOR_LEVEL
 from raftkv.node.cluster.reports import Reports
 from raftkv.node.core import Core
 from raftkv.node.events import Tick
-from raftkv.node.messages import Report
+from raftkv.node.messages import Report, UpgradeReport
 from raftkv.node.part import Part
 from raftkv.node.tuning import STALE_SECONDS
-from raftkv.raft import NodeId, ProposalDropped, RawNode, Role
+from raftkv.raft import NodeId, ProposalDropped, Role
 
 # Often enough to have the answer before an election. `Versions` keeps the reports fresh.
 _ASK_SECONDS: Final = 0.03
@@ -52,28 +52,35 @@ class Floor(Part):
     def on_tick(self, core: Core, tick: Tick, now: float) -> None:
         if not core.store.command_level.is_below_floor:
             return
-        raft, silent = core.raft, set[NodeId]()
+        raft, store, silent = core.raft, core.store, set[NodeId]()
+        # Only the leader's whole log shows that the cluster is below the floor too.
+        leader = raft if raft.role.kind is Role.LEADER else self._report(raft.leader_id, now)
+        is_known = leader is not None and store.applied_index >= leader.last_index
         for member in raft.conf_state.members:
             if member.id == raft.id:
                 continue
-            report = self._reports.latest(member.id, now, STALE_SECONDS)
-            if report is None:
+            if (report := self._report(member.id, now)) is None:
                 silent.add(member.id)
                 self._reports.ask(member.id, now, _ASK_SECONDS)
             elif report.command_level < FLOOR_LEVEL.number:
                 cause = f"the member {member.name} runs a release before 1.0"
                 raise SkippedUpgradeError(f"{cause}. {_STEP}")
-            elif member.id == raft.leader_id and _postpones(report, core.store.applied_index):
-                cause = f"the leader {member.name} has not finalized the last upgrade"
+            elif is_known and _postpones(report.upgrade):
+                cause = f"the member {member.name} has not finalized the last upgrade"
                 raise SkippedUpgradeError(f"{cause}. {_STEP}")
-        if raft.role.kind is Role.LEADER and self._proposed_term != raft.term:
-            self._raise_level(raft, silent, now)
+        if leader is raft and is_known and self._proposed_term != raft.term:
+            self._raise_level(core, silent, now)
 
-    def _raise_level(self, raft: RawNode, silent: set[NodeId], now: float) -> None:
+    def _report(self, member: NodeId | None, now: float) -> Report | None:
+        return None if member is None else self._reports.latest(member, now, STALE_SECONDS)
+
+    def _raise_level(self, core: Core, silent: set[NodeId], now: float) -> None:
+        raft = core.raft
         if self._leading[0] != raft.term:
             self._leading = raft.term, now
-        # A minority that is down must not keep the others from serving.
-        has_waited = now - self._leading[1] >= STALE_SECONDS
+        # A minority that is down must not keep the others from serving, and a store that was never
+        # written has nothing to return to.
+        has_waited = now - self._leading[1] >= STALE_SECONDS or core.store.revision == 0
         if silent and not (has_waited and raft.quorum.is_reached(lambda each: each not in silent)):
             return
         with suppress(ProposalDropped):  # the next tick tries again
@@ -81,13 +88,11 @@ class Floor(Part):
             self._proposed_term = raft.term
 
 
-def _postpones(leader: Report, applied_index: int) -> bool:
-    """Return whether a leader waits before it raises the level, as 1.0.0 does after an upgrade.
+def _postpones(upgrade: UpgradeReport | None) -> bool:
+    """Return whether a member wants to wait before the level is raised, as after an upgrade.
 
-    Its report does not name its level. But it is below the floor if this member still is, after
-    applying its whole log. In a new cluster it does not wait, once it has learned that it is new.
+    In a new cluster it does not, once it has learned that the cluster is new.
     """
-    upgrade = leader.upgrade
     if upgrade is None or upgrade.progress.waited_seconds is None:
         return False
-    return upgrade.remaining_seconds != 0 and applied_index >= leader.last_index
+    return upgrade.remaining_seconds != 0

@@ -84,7 +84,7 @@ _SKIPPED = Failure(FailureCode.UNKNOWN, "a snapshot replaced the log entry that 
 _LATE = Failure(FailureCode.UNKNOWN, "the deadline passed while the write was being replicated")
 _BELOW_FLOOR = Failure(
     FailureCode.NO_LEADER,
-    "this member is catching up, or its leader is waiting for a member of the new cluster",
+    "this member is catching up, or its leader is waiting for a member that is down",
 )
 _BACKLOG = Failure(
     FailureCode.OVERLOADED, "earlier writes used all that the cluster could replicate in time"

@@ -437,6 +437,7 @@ ROUTES: Final = (
         {200: {JSON: DeletedBody}},
         query=_DELETE_PARAMETERS,
         headers=GUARDS,
+        problems=(p.TOO_MANY_KEYS,),
         is_write=True,
     ),
 )

@@ -21,10 +21,7 @@ from raftkv.kv.commands import (
 )
 from raftkv.kv.outcomes import Deleted, Got, Incremented, OpOutcome, TxnDone, Written
 from raftkv.server import problems as p
-from raftkv.server.api.service import (
-    TXN_RESULT_BYTES_MAX,
-    Service,
-)
+from raftkv.server.api.service import TXN_RESULT_BYTES_MAX, Service
 from raftkv.server.api.settings import CLIENT
 from raftkv.server.auth.access import AnyRole, WriteLease, accesses_of
 from raftkv.server.http import parameters as take
@@ -365,6 +362,7 @@ ROUTES: Final = (
         problems=(
             p.NOT_A_COUNTER,
             p.COUNTER_OVERFLOW,
+            p.TOO_MANY_KEYS,
             p.TOO_LARGE,
             p.LEASE_NOT_FOUND,
             p.LEASE_FULL,
