@@ -474,8 +474,8 @@ def floor_before_any_report() -> Iterator[None]:
     """A leader raises the level to the floor without waiting for the members' reports."""
     original = Floor._raise_level
 
-    def raise_level(self: Floor, core, _silent: set[NodeId], now: float) -> None:
-        original(self, core, set(), now)
+    def raise_level(self: Floor, core, _silent: set[NodeId], seconds: float) -> None:
+        original(self, core, set(), seconds)
 
     with patch.object(Floor, "_raise_level", raise_level):
         yield

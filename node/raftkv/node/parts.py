@@ -86,7 +86,7 @@ class Parts:
         self.joining = Joining(settings, self.disk, rng, turn.reply, turn.announce_peers)
         self.hash_check = HashCheck(turn.send, turn.emit)
         self.reports = Reports(turn.send, self._upgrade_report, self._quota_bytes)
-        self.floor = Floor(self.reports)
+        self.floor = Floor(self.reports, turn.send)
         self.versions = Versions(
             settings.finalize_after_seconds, self.disk, self.reports, turn.send, self._has_space
         )

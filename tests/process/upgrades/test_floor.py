@@ -1,5 +1,6 @@
 """Real releases meet this one in a cluster whose data is below the floor."""
 
+import shutil
 import signal
 
 import aiohttp
@@ -21,6 +22,7 @@ from tests.support.waiting import until
 pytestmark = [pytest.mark.long, pytest.mark.process]
 
 BELOW_FLOOR = [each for each in RELEASES if each.level < FLOOR_LEVEL.number]
+MEMBER = ("id", "name", "peer_url", "client_url")
 STEP = "upgrade the cluster to 1.0.0 and run `raftkv upgrade finalize`"
 
 
@@ -133,3 +135,28 @@ async def test_a_new_cluster_forms_with_members_of_the_first_stable_release(tmp_
             async with Client([node.url]) as client:
                 await client.put(node.name * 4096, "v")
         await assert_same_state(cluster)
+
+
+async def test_a_follower_serves_although_a_leader_of_1_0_0_awaits_a_member(tmp_path):
+    async with released_cluster(FIRST_STABLE, tmp_path) as cluster:
+        # Form it again, this time with a member that never starts.
+        leader, follower, _ = cluster.nodes
+        members = (await call(leader, "GET", "/v1/cluster"))[1]["members"]
+        members = {m["name"]: {name: m[name] for name in MEMBER} for m in members}
+        for node in cluster.nodes:
+            node.kill()
+        for node in (leader, follower):
+            shutil.rmtree(node.data)
+            at = node.arguments.index("--peers")
+            del node.arguments[at : at + 2]
+            node.start()
+            members[node.name]["id"] = (await cluster.wait_recovered(node))["member_id"]
+        body = {"cluster_id": "c1", "members": list(members.values())}
+        assert (await call(leader, "POST", "/v1/cluster/bootstrap", json=body))[0] == 200
+        await put(follower, "before")
+
+        await start_with(follower, COMMAND)
+        await cluster.wait_ready([leader, follower])
+        for node in (leader, follower):
+            await put(node, "k" * 8192)
+            assert await call(node, "GET", "/v1/kv/before") == (200, "v")

@@ -12,8 +12,10 @@ before it has written anything that its former release cannot read:
     a release that does not support the floor              exits
     a member that postpones the floor, for a rollback      exits
     all members, or a majority while the rest stay silent  raises the level, if it leads
+    a leader that does not raise it, for want of a member  asks to lead
 """
 
+from collections.abc import Callable
 from contextlib import suppress
 from math import inf
 from typing import Final
@@ -25,13 +27,15 @@ from raftkv.levels import FLOOR_LEVEL
 from raftkv.node.cluster.reports import Reports
 from raftkv.node.core import Core
 from raftkv.node.events import Tick
-from raftkv.node.messages import Report, UpgradeReport
+from raftkv.node.messages import ForwardAdmin, PeerMessage, Report, UpgradeReport
 from raftkv.node.part import Part
 from raftkv.node.tuning import STALE_SECONDS
 from raftkv.raft import NodeId, ProposalDropped, Role
 
 # Often enough to have the answer before an election. `Versions` keeps the reports fresh.
 _ASK_SECONDS: Final = 0.03
+# A leader of 1.0.0 waits for every member. One of this release has raised the level by then.
+_LEAD_AFTER_SECONDS: Final = 2 * STALE_SECONDS
 _STEP: Final = (
     "Start this member with the release that it came from. Then upgrade the cluster to 1.0.0 and "
     "run `raftkv upgrade finalize`, or else stop all members before you start this release on any"
@@ -43,9 +47,10 @@ class SkippedUpgradeError(Exception):
 
 
 class Floor(Part):
-    def __init__(self, reports: Reports) -> None:
+    def __init__(self, reports: Reports, send: Callable[[NodeId, PeerMessage], None]) -> None:
         self._reports = reports
-        self._leading = 0, inf  # the last term in which this member led, and since when
+        self._send = send
+        self._waiting = 0, inf  # a term, and since when its log is known to be below the floor
         self._proposed_term = 0
 
     @override
@@ -68,19 +73,27 @@ class Floor(Part):
             elif is_known and _postpones(report.upgrade):
                 cause = f"the member {member.name} has not finalized the last upgrade"
                 raise SkippedUpgradeError(f"{cause}. {_STEP}")
-        if leader is raft and is_known and self._proposed_term != raft.term:
-            self._raise_level(core, silent, now)
+        if not is_known or raft.leader_id is None:
+            return
+        if self._waiting[0] != raft.term:
+            self._waiting = raft.term, now
+        waited_seconds = now - self._waiting[1]
+        if leader is raft:
+            self._raise_level(core, silent, waited_seconds)
+        elif waited_seconds >= _LEAD_AFTER_SECONDS:
+            self._waiting = raft.term, now
+            self._send(raft.leader_id, ForwardAdmin(0, 0, b"", None, raft.id, store.users.revision))
 
     def _report(self, member: NodeId | None, now: float) -> Report | None:
         return None if member is None else self._reports.latest(member, now, STALE_SECONDS)
 
-    def _raise_level(self, core: Core, silent: set[NodeId], now: float) -> None:
+    def _raise_level(self, core: Core, silent: set[NodeId], waited_seconds: float) -> None:
         raft = core.raft
-        if self._leading[0] != raft.term:
-            self._leading = raft.term, now
+        if self._proposed_term == raft.term:
+            return
         # A minority that is down must not keep the others from serving, and a store that was never
         # written has nothing to return to.
-        has_waited = now - self._leading[1] >= STALE_SECONDS or core.store.revision == 0
+        has_waited = waited_seconds >= STALE_SECONDS or core.store.revision == 0
         if silent and not (has_waited and raft.quorum.is_reached(lambda each: each not in silent)):
             return
         with suppress(ProposalDropped):  # the next tick tries again
