@@ -54,6 +54,8 @@ class LocalNode:
         self.exited_at: float | None = None  # time.monotonic(); None while running
         # None if it does not respond. If it requires credentials, this has only "is_ready".
         self.status: JsonObject | None = None
+        # As of its last response. A killed node may stop responding a poll before its exit shows.
+        self.was_leading = False
 
     @property
     def url(self) -> str:
@@ -322,6 +324,8 @@ async def _poll(client: Client, members: Sequence[LocalNode]) -> None:
                 member.status = None
         if _is_hidden(member.status):
             member.status = await asyncio.to_thread(member.probe)
+        if member.status is not None:
+            member.was_leading = _is_leading(member.status)
 
     await asyncio.gather(*(fetch_status(number, member) for number, member in enumerate(members)))
 
@@ -387,7 +391,8 @@ def _report_changes(
     if member.has_exited and not had_exited:
         member.exited_at = time.monotonic()
         member.status = None  # any status is from just before the exit
-        role = " (leader)" if _is_leading(before) else ""
+        role = " (leader)" if member.was_leading else ""
+        member.was_leading = False
         _report(f"{member.name}{role} exited ({member.exit_reason()})")
         if restart_seconds is not None and member.was_killed:
             _report(f"  restarting in {restart_seconds:g} s")
