@@ -1,6 +1,7 @@
 """Backups and archives that released versions wrote still restore. Runs their code from git."""
 
 import asyncio
+from operator import itemgetter
 from pathlib import Path
 
 import pytest
@@ -9,10 +10,10 @@ from raftkv.backup.repository import Repository
 from raftkv.backup.times import format_time
 from raftkv.client import Client
 from tests.process.backups.archives import PATIENT, archiver, restore, wait_archived
-from tests.process.chaos.copies import restored_state, state_at
-from tests.process.upgrades.released import check_out
+from tests.process.chaos.copies import restored_state
+from tests.process.upgrades.released import ask, check_out, start_with
 from tests.releases import Release, each_release, each_release_with_etcd
-from tests.support.cluster import Cluster
+from tests.support.cluster import COMMAND, Cluster
 
 pytestmark = [pytest.mark.long, pytest.mark.process]
 
@@ -20,6 +21,13 @@ pytestmark = [pytest.mark.long, pytest.mark.process]
 async def run(*command: object) -> None:
     process = await asyncio.create_subprocess_exec(*map(str, command))
     assert await process.wait() == 0
+
+
+async def state_of(cluster: Cluster) -> dict:
+    """Read all keys as JSON, because early releases lack the format that our client requests."""
+    items = (await ask(cluster.nodes[0], "GET", "/v1/kv"))[1]["items"]
+    numbers = itemgetter("create_revision", "mod_revision", "version")
+    return {item["key"].encode(): (item["value"].encode(), *numbers(item)) for item in items}
 
 
 @each_release
@@ -30,7 +38,7 @@ async def test_a_backup_and_a_data_directory(tmp_path: Path, release: Release) -
     async with cluster, Client(cluster.urls) as client:
         await client.put(b"k", b"v", lease=(await client.grant_lease(600)).id)
         await run(*released, "backup", tmp_path / "backup", "--endpoint", node.url)
-        expected = await state_at(client)
+        expected = await state_of(cluster)
     for source in (tmp_path / "backup", node.data):
         data = tmp_path / f"from-{source.name}"
         assert restore(source, data).exit_code == 0
@@ -41,16 +49,20 @@ async def test_a_backup_and_a_data_directory(tmp_path: Path, release: Release) -
 async def test_an_archive_that_this_version_continues(tmp_path: Path, release: Release) -> None:
     released, folder = check_out(release, tmp_path / "source"), tmp_path / "backups"
     cluster, states = Cluster(tmp_path, 1), {}
-    cluster.nodes[0].command = released
+    (node,) = cluster.nodes
+    node.command = released
     async with cluster, Client(cluster.urls) as client:
         for command in (released, PATIENT):
+            if command is not released:
+                await start_with(node, COMMAND)
+                await cluster.wait_ready()
             with archiver(cluster.urls[0], folder, raftkv=command):
                 for key in (b"a", b"b"):
                     last = await client.put(key, b"%d" % len(states), ttl_seconds=600)
                 if command is released:  # it may miss an early SIGTERM, or the last changes
                     await wait_archived(folder, last.revision)
             listed = Repository(str(folder)).scan().segments
-            states[max(each.until_ms for each in listed)] = await state_at(client)
+            states[max(each.until_ms for each in listed)] = await state_of(cluster)
     for at_ms, expected in states.items():
         done = restore(folder, tmp_path / str(at_ms), "--before", format_time(at_ms))
         assert done.exit_code == 0, done.stderr

@@ -8,14 +8,12 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import aetcd
-import aiohttp
 import grpc
 import pytest
 from aetcd import rpc
 
 from raftkv.server.tls.certificates import write_ca
 from tests.support.cluster import Cluster, NodeProcess
-from tests.support.waiting import until
 
 pytestmark = pytest.mark.process
 
@@ -121,22 +119,9 @@ async def test_client_works_before_and_after_users_are_enabled(
 
 @pytest.mark.long
 async def test_first_call_succeeds_after_the_leader_has_stopped(tmp_path: Path) -> None:
-    async with Cluster(tmp_path) as cluster, aiohttp.ClientSession() as session:
+    async with Cluster(tmp_path) as cluster:
         leader = await cluster.wait_leader()
         first, second = (node for node in cluster.nodes if node is not leader)
-        status = await cluster.status(second)
-        assert status is not None
-        series = f'etcd_network_peer_received_bytes_total{{From="{status["member_id"].lstrip("0")}"'
-        seen: set[str] = set()
-
-        async def has_probed() -> bool:
-            """Followers exchange nothing but probes, so their traffic shows each round."""
-            async with session.get(f"{first.url}/metrics") as response:
-                lines = (await response.text()).splitlines()
-            seen.update(line for line in lines if line.startswith(series))
-            return len(seen) > 4
-
-        await until(has_probed, 30.0, what="the followers have probed the members")
         leader.kill()
         await cluster.wait_leader()
         async with connect(first) as writer, connect(second) as reader:

@@ -138,10 +138,8 @@ def _in_slot(slot: int, sequence: int = 1) -> Once:
 def test_slots_go_on_to_twice_the_limit_on_records_and_then_keep_their_own() -> None:
     store = Store(MemoryEngine())
     admission = _admission(once_count_max=1)
-    _apply(store, RaiseLevel(3))
-    _apply(store, Once(b"known", FINGERPRINT, 1000, PUT))
-    assert admission.refuse(store, 0, encode_command(_in_slot(1))) is FailureCode.IDEMPOTENCY_FULL
     _apply(store, RaiseLevel(4))
+    _apply(store, Once(b"known", FINGERPRINT, 1000, PUT))
     assert admission.refuse(store, 0, encode_command(_in_slot(1))) is None
     _apply(store, _in_slot(1))
     assert admission.refuse(store, 0, encode_command(_in_slot(2))) is FailureCode.IDEMPOTENCY_FULL

@@ -122,7 +122,7 @@ async def test_real_process_killed_again_and_again_forms_one_cluster(
 ) -> None:
     """Bootstrap and scale up. Each process resumes where the previous one was killed."""
     async with new_real(tmp_path, pods=4) as real:
-        real.world.apply_cluster()
+        real.world.apply_cluster(tls={"mode": "Disabled"})  # the fake nodes serve plain HTTP
         for point in ("after:apply-statefulset", "after:record-bootstrap", "after:bootstrap"):
             async with real.operator("--crash-at", point) as process:
                 assert await real.until_dead(process) == -signal.SIGKILL, point

@@ -226,7 +226,7 @@ def tokens_repeat_after_a_snapshot() -> Iterator[None]:
 def forwarded_write_sent_again() -> Iterator[None]:
     """Writes that were forwarded on a broken connection are resent to the next leader."""
 
-    def on_peer_down(self: Writes, peer: NodeId) -> None:
+    def on_peer_down(self: Writes, _core, peer: NodeId) -> None:
         for write in self.pending.lose_peer(peer):
             self._hold_again(write)
 

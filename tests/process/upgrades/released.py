@@ -1,6 +1,7 @@
 """Runs the code of released versions, which is taken from the git history."""
 
 import asyncio
+import signal
 from pathlib import Path
 
 import aiohttp
@@ -28,11 +29,19 @@ def released_cluster(release: Release, directory: Path, count: int = 3) -> Clust
     return cluster
 
 
-async def ask(session: aiohttp.ClientSession, node: NodeProcess, method: str, target: str, **more):
+async def ask(node: NodeProcess, method: str, target: str, **more):
     """Return the status and the body, which is decoded if it is JSON."""
-    async with session.request(method, node.url + target, **more) as response:
+    async with aiohttp.request(method, node.url + target, **more) as response:
         is_json = response.content_type.endswith("json")
         return response.status, await (response.json() if is_json else response.text())
+
+
+async def start_with(node, command, *flags):
+    if node.is_running:
+        node.send_signal(signal.SIGINT)
+        assert await node.wait_exit(60) == 0
+    node.command, node.arguments = command, [*node.arguments, *flags]
+    node.start()
 
 
 def bearer(token: str) -> dict[str, str]:
@@ -40,8 +49,7 @@ def bearer(token: str) -> dict[str, str]:
 
 
 async def view(node: NodeProcess, token: str) -> dict:
-    async with aiohttp.request("GET", f"{node.url}/v1/cluster", headers=bearer(token)) as response:
-        return await response.json()
+    return (await ask(node, "GET", "/v1/cluster", headers=bearer(token)))[1]
 
 
 async def assert_same_state(cluster: Cluster, token: str = "") -> None:

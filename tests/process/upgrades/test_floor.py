@@ -1,9 +1,7 @@
 """Real releases meet this one in a cluster whose data is below the floor."""
 
 import shutil
-import signal
 
-import aiohttp
 import pytest
 
 from raftkv.client import Client
@@ -14,6 +12,7 @@ from tests.process.upgrades.released import (
     assert_same_state,
     check_out,
     released_cluster,
+    start_with,
 )
 from tests.releases import FIRST_STABLE, RELEASES, each_of
 from tests.support.cluster import COMMAND, Cluster
@@ -26,24 +25,11 @@ MEMBER = ("id", "name", "peer_url", "client_url")
 STEP = "upgrade the cluster to 1.0.0 and run `raftkv upgrade finalize`"
 
 
-async def call(node, method, target, **more):
-    async with aiohttp.ClientSession() as session:
-        return await ask(session, node, method, target, **more)
-
-
 async def put(node, key):
     async def is_written():
-        return (await call(node, "PUT", f"/v1/kv/{key}", data=b"v"))[0] in (200, 201)
+        return (await ask(node, "PUT", f"/v1/kv/{key}", data=b"v"))[0] in (200, 201)
 
     await until(is_written, 30, what=f"{node.name} takes a write")
-
-
-async def start_with(node, command):
-    if node.is_running:
-        node.send_signal(signal.SIGINT)
-        assert await node.wait_exit(60) == 0
-    node.command = command
-    node.start()
 
 
 async def assert_refused_and_returns(cluster, node, cause):
@@ -58,7 +44,7 @@ async def assert_refused_and_returns(cluster, node, cause):
     await start_with(node, released)
     await cluster.wait_ready()
     for key in ("before", "meanwhile"):
-        assert await call(node, "GET", f"/v1/kv/{key}") == (200, "v")
+        assert await ask(node, "GET", f"/v1/kv/{key}") == (200, "v")
     await assert_same_state(cluster)
 
 
@@ -67,7 +53,7 @@ async def test_a_member_that_meets_an_earlier_release_exits_and_can_return(tmp_p
     async with released_cluster(release, tmp_path) as cluster:
         leader = await cluster.wait_leader()
         await put(leader, "in-the-snapshot")
-        assert (await call(leader, "POST", "/v1/maintenance/snapshot"))[0] == 200
+        assert (await ask(leader, "POST", "/v1/maintenance/snapshot"))[0] == 200
         await assert_refused_and_returns(cluster, leader, "runs a release before 1.0")
 
 
@@ -89,20 +75,19 @@ async def test_the_step_through_the_first_stable_release(tmp_path):
         await assert_same_state(cluster)
         for node in cluster.nodes:
             node.kill()
-        eager.arguments += ["--election-ms", "300"]
         for node in others:
             node.start()
-        await start_with(eager, COMMAND)
+        await start_with(eager, COMMAND, "--election-ms", "300")
         assert await eager.wait_exit(60) == 1
         await start_with(eager, stable)
         await cluster.wait_ready()
         assert (await cluster.wait_upgrade("pending"))["level"] == release.level
 
-        assert (await call(cluster.nodes[0], "POST", "/v1/upgrade/finalize"))[0] == 200
+        assert (await ask(cluster.nodes[0], "POST", "/v1/upgrade/finalize"))[0] == 200
         for node in cluster.nodes:
             await start_with(node, COMMAND)
             await cluster.wait_ready()
-        assert await call(node, "GET", "/v1/kv/meanwhile") == (200, "v")
+        assert await ask(node, "GET", "/v1/kv/meanwhile") == (200, "v")
 
 
 async def test_a_member_that_stays_down_does_not_stop_the_upgrade_of_the_others(tmp_path):
@@ -117,7 +102,7 @@ async def test_a_member_that_stays_down_does_not_stop_the_upgrade_of_the_others(
         await put(majority[0], "k" * 8192)
         await start_with(late, COMMAND)
         await cluster.wait_ready()
-        assert await call(late, "GET", "/v1/kv/before") == (200, "v")
+        assert await ask(late, "GET", "/v1/kv/before") == (200, "v")
         await assert_same_state(cluster)
 
 
@@ -141,7 +126,7 @@ async def test_a_follower_serves_although_a_leader_of_1_0_0_awaits_a_member(tmp_
     async with released_cluster(FIRST_STABLE, tmp_path) as cluster:
         # Form it again, this time with a member that never starts.
         leader, follower, _ = cluster.nodes
-        members = (await call(leader, "GET", "/v1/cluster"))[1]["members"]
+        members = (await ask(leader, "GET", "/v1/cluster"))[1]["members"]
         members = {m["name"]: {name: m[name] for name in MEMBER} for m in members}
         for node in cluster.nodes:
             node.kill()
@@ -152,11 +137,11 @@ async def test_a_follower_serves_although_a_leader_of_1_0_0_awaits_a_member(tmp_
             node.start()
             members[node.name]["id"] = (await cluster.wait_recovered(node))["member_id"]
         body = {"cluster_id": "c1", "members": list(members.values())}
-        assert (await call(leader, "POST", "/v1/cluster/bootstrap", json=body))[0] == 200
+        assert (await ask(leader, "POST", "/v1/cluster/bootstrap", json=body))[0] == 200
         await put(follower, "before")
 
         await start_with(follower, COMMAND)
         await cluster.wait_ready([leader, follower])
         for node in (leader, follower):
             await put(node, "k" * 8192)
-            assert await call(node, "GET", "/v1/kv/before") == (200, "v")
+            assert await ask(node, "GET", "/v1/kv/before") == (200, "v")

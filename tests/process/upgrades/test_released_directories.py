@@ -3,7 +3,6 @@
 import signal
 from base64 import b64encode
 
-import aiohttp
 import pytest
 
 from tests.process.upgrades.released import ask, assert_same_state, bearer, released_cluster
@@ -28,8 +27,7 @@ class User:
 
     async def ask(self, method, target, headers=None, **more):
         headers = {**bearer(self.token), **(headers or {})}
-        async with aiohttp.ClientSession() as session:
-            return await ask(session, self.node, method, target, headers=headers, **more)
+        return await ask(self.node, method, target, headers=headers, **more)
 
     async def do(self, method, target, **more):
         status, response = await self.ask(method, target, **more)

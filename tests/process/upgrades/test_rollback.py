@@ -1,7 +1,6 @@
 """A cluster is upgraded and rolled back under load, one member at a time."""
 
 import asyncio
-import signal
 import sys
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime, timedelta
@@ -11,7 +10,7 @@ import pytest
 
 from raftkv.client import Client, RequestFailedError
 from raftkv.levels import LATEST_LEVEL
-from tests.process.upgrades.released import FLAGS, assert_same_state, released_cluster
+from tests.process.upgrades.released import FLAGS, assert_same_state, released_cluster, start_with
 from tests.releases import each_live_release
 from tests.simulation.next_release import NEXT_LEVEL
 from tests.support.cluster import COMMAND, Cluster
@@ -29,10 +28,7 @@ NEXT = (sys.executable, "-c", _WITH_NEXT_LEVEL)
 
 
 async def restart(cluster, node, command, *flags):
-    node.send_signal(signal.SIGINT)
-    assert await node.wait_exit(60) == 0
-    node.command, node.arguments = command, [*node.arguments, *flags]
-    node.start()
+    await start_with(node, command, *flags)
     await cluster.wait_ready()
 
 
