@@ -6,6 +6,7 @@ from itertools import count
 import pytest
 
 from raftkv.kv.commands import (
+    Compact,
     Delete,
     DeleteRange,
     Put,
@@ -63,6 +64,8 @@ def test_the_log_stays_within_the_volume_whatever_its_setting_is(start):
     script = start()
     for number in range(400):  # more than the volume holds
         assert script.put(number % 10, 16, 99_000)
+        if number % 10 == 9:  # or the history would compete for the space
+            script.apply(Compact(store(script.first).revision))
     assert node(script.first).parts.snapshots.made_count > 5
 
 
