@@ -32,7 +32,7 @@ class Part:
         """
 
     def on_cancel(self, request_id: RequestId) -> None:
-        """Forget a request that its client has abandoned, if this part has it."""
+        """Discard a request that its client has abandoned, if this part has it."""
 
     def on_peer_up(self, core: Core, peer: NodeId) -> None:
         """Note that messages to ``peer`` can be delivered again."""

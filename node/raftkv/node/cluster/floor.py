@@ -11,8 +11,8 @@ before it has written anything that its former release cannot read:
     a member below the floor hears from                    and then
     a release that does not support the floor              exits
     a member that postpones the floor, for a rollback      exits
-    all members, or a majority while the rest stay silent  raises the level, if it leads
-    a leader that does not raise it, for want of a member  asks to lead
+    all members, or a majority while others stay silent    raises the level, if it leads
+    a leader that waits for a member that is down          asks to lead
 """
 
 from collections.abc import Callable
@@ -32,7 +32,7 @@ from raftkv.node.part import Part
 from raftkv.node.tuning import STALE_SECONDS
 from raftkv.raft import NodeId, ProposalDropped, Role
 
-# Often enough to have the answer before an election. `Versions` keeps the reports fresh.
+# Often enough to have the reports before an election. `Versions` keeps them fresh.
 _ASK_SECONDS: Final = 0.03
 # A leader of 1.0.0 waits for every member. One of this release has raised the level by then.
 _LEAD_AFTER_SECONDS: Final = 2 * STALE_SECONDS
