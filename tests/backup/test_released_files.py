@@ -78,6 +78,7 @@ async def test_a_folder_that_also_holds_the_backups_of_a_restored_cluster(
     (node,) = cluster.nodes
     node.command = released
     async with cluster, Client(cluster.urls) as client:
+        await client.put(b"earlier", b"")  # 0.1 cannot back up a log that has only its first entry
         await run(*released, "backup", "run", "--to", folder, "--endpoint", node.url)
         node.kill()
         node.data.rename(tmp_path / "lost")
@@ -90,4 +91,4 @@ async def test_a_folder_that_also_holds_the_backups_of_a_restored_cluster(
         await client.put(b"later", b"")
         await run(*released, "backup", "run", "--to", folder, "--endpoint", node.url)
     assert restore(folder, tmp_path / "new").exit_code == 0
-    assert list(restored_state(tmp_path / "new")) == [b"later"]
+    assert list(restored_state(tmp_path / "new")) == [b"earlier", b"later"]
