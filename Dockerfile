@@ -1,5 +1,5 @@
 # One image for both commands: `raftkv` (the node and its tools) and `raftkv-operator`.
-FROM python:3.13-slim AS build
+FROM python:3.15-slim AS build
 
 ENV PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_CACHE_DIR=1
 RUN python -m venv /opt/raftkv
@@ -26,7 +26,7 @@ RUN rm -r /opt/raftkv/lib/python*/site-packages/kubernetes/client/api \
     && /opt/raftkv/bin/python -c 'import raftkv_operator.controller.runtime'
 
 
-FROM python:3.13-slim
+FROM python:3.15-slim
 
 # The root filesystem is read-only in Kubernetes, and the base image has no bytecode. Without this,
 # every start would compile the standard library again.

@@ -1,7 +1,8 @@
 # Each target installs what it needs into .venv, from hash-pinned lock files. See `make help`.
 
-# The image's version, or else the newest that actually runs: a version manager's shim may not.
-PYTHON ?= $(or $(shell for python in python3.13 python3.14 python3.12 python3.11; do \
+# The version in .python-version is the newest that the fuzzer supports. Everything else also runs on
+# the image's. Each is tried, because a version manager's shim may not run.
+PYTHON ?= $(or $(shell for python in python$$(cat .python-version) python3.15; do \
   $$python --version >/dev/null 2>&1 && echo $$python && break; done), python3)
 VENV := .venv
 BIN := $(VENV)/bin
@@ -32,8 +33,6 @@ REGISTRY ?=
 REPOSITORY = $(shell echo $(if $(REGISTRY),$(REGISTRY)/)raftkv | tr A-Z a-z)
 # twine accepts this option only for PyPI. Clear it if TWINE_REPOSITORY_URL names another index.
 TWINE_ARGS ?= --skip-existing
-# A version of pip to use instead of the bundled one, such as 22.3. An environment marker may follow it.
-PIP ?=
 # One more than there are cores, because tests of real processes mostly wait.
 WORKERS ?= $(shell $(PYTHON) -c 'import os; print(1 + (os.cpu_count() or 1))')
 
@@ -240,7 +239,7 @@ dashboards: $(DEV) ## generate the chart's dashboards and alerts from observabil
 proto: $(DEV) ## generate the protobuf classes of etcd's API
 	$(BIN)/python -m grpc_tools.protoc -I node --python_out=node --pyi_out=node $(PROTO)
 
-RESOLVE = uv pip compile -q --universal --generate-hashes --no-header --python-version 3.11 --no-emit-index-url
+RESOLVE = uv pip compile -q --universal --generate-hashes --no-header --python-version 3.14 --no-emit-index-url
 lock: ## resolve requirements/*.in into lock files (needs uv)
 	cd requirements && for name in runtime dev build docs fuzz release rivals; do \
 	  $(RESOLVE) $$name.in -o $$name.lock; done
@@ -295,13 +294,11 @@ publish-package: $(VENV)-release/.installed ## upload a package of the GitHub re
 # Environments
 
 define create
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { echo "RaftKV needs Python 3.11 or later; set PYTHON=/path/to/python3.11" >&2; exit 1; }
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 14))' || { echo "RaftKV needs Python 3.14 or later; set PYTHON=/path/to/python3.15" >&2; exit 1; }
 	$(PYTHON) -m venv --clear $(1)
-	$(if $(PIP),$(1)/bin/python -m pip install --quiet --no-compile --disable-pip-version-check "pip==$(PIP)")
 endef
 
-# A lock file lists every package, so pip has nothing to resolve. Without `--no-deps`, older
-# versions of pip take the newest release of a package with extras instead of the pinned one.
+# A lock file lists every package, so pip has nothing to resolve.
 install = $(1)/bin/python -m pip install --quiet --no-compile --disable-pip-version-check --require-hashes --no-deps $(addprefix -r ,$(2))
 install_project = $(1)/bin/python -m pip install --quiet --disable-pip-version-check --no-deps --no-build-isolation -e .
 

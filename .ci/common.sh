@@ -12,10 +12,6 @@ skipped=()
 durations=()
 declare -A running=() # the process ID of each background job
 
-# The oldest pip that a supported Python bundles. Newer ones can install whatever it can. It crashes
-# on later versions of Python, which therefore keep their own.
-export PIP="22.3; python_version == '3.11'"
-
 # step NAME COMMAND...: run a command, and record how long it takes.
 step() {
   local started_at=$SECONDS

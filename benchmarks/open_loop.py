@@ -19,10 +19,9 @@ from itertools import accumulate
 from pathlib import Path
 from random import Random
 from time import monotonic
-from typing import Final, cast
+from typing import Final, cast, override
 
 import msgspec
-from typing_extensions import override
 
 from benchmarks.dialects import DIALECTS, response_length, value_of
 from benchmarks.judge import Operation
@@ -129,7 +128,7 @@ class MicrosecondSelector(selectors.EpollSelector):
 class _Connection(asyncio.Protocol):
     """A keep-alive connection with at most one request in flight."""
 
-    def __init__(self, generator: "Generator") -> None:
+    def __init__(self, generator: Generator) -> None:
         self._generator = generator
         self._received = bytearray()
         self._transport: asyncio.Transport | None = None

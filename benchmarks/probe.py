@@ -98,7 +98,7 @@ class _Target:
 
     def _raise(self, seen: Peaks) -> None:
         with self._lock:
-            self._peaks = Peaks(*map(max, self._peaks, seen))
+            self._peaks = Peaks(*map(max, self._peaks, seen, strict=True))
 
 
 def _read_response(responses: BinaryIO) -> None:

@@ -43,5 +43,5 @@ def current_commit(root: Path = ROOT) -> str:
     try:
         is_changed = git("status", "--porcelain", "--", "node", "benchmarks")
         return git("rev-parse", "--short", "HEAD") + (" with local changes" if is_changed else "")
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return "an unknown commit"

@@ -56,7 +56,7 @@ async def alternate(
             slices[number].append(await side.program.run(workloads[number], slice_seconds))
             await until_idle(side.nodes)
             used[number] += cpu_seconds(side.nodes[0]) - before
-    return list(map(Outcome, map(_mean, slices), used))
+    return list(map(Outcome, map(_mean, slices), used, strict=True))
 
 
 async def until_idle(nodes: Sequence[NodeProcess]) -> None:

@@ -16,11 +16,10 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Final, NamedTuple, Protocol, Self
+from typing import Final, NamedTuple, Protocol, Self, override
 
 import aiohttp
 import msgspec
-from typing_extensions import override
 
 from benchmarks.samples import ETCD, JSON, OURS
 from raftkv.server.tls.certificates import CERTIFICATE_FILE, read_ca, write_ca
@@ -382,7 +381,7 @@ class Etcd:
                 if response.status != 200:
                     return None
                 return msgspec.json.decode(await response.read(), type=_EtcdCount)
-        except (aiohttp.ClientError, OSError, TimeoutError, msgspec.DecodeError):
+        except aiohttp.ClientError, OSError, TimeoutError, msgspec.DecodeError:
             return None
 
     def _new_nodes(self, path: Path, relays: Sequence[int]) -> list[NodeProcess]:
@@ -428,7 +427,7 @@ class Etcd:
                 f"{node.url}/v3/maintenance/status", data=b"{}"
             ) as response:
                 return msgspec.json.decode(await response.read(), type=_EtcdStatus)
-        except (aiohttp.ClientError, OSError, TimeoutError, msgspec.DecodeError):
+        except aiohttp.ClientError, OSError, TimeoutError, msgspec.DecodeError:
             return None
 
 

@@ -17,11 +17,10 @@ import sys
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Iterable
 from time import monotonic
-from typing import Final, cast
+from typing import Final, cast, override
 
 import msgspec
 import uvloop
-from typing_extensions import override
 
 KEYS: Final = 100
 # Histogram buckets of 0.1 ms; the last one holds the overflow.

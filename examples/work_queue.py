@@ -41,7 +41,7 @@ def work_one(client: SyncClient, queue: str, do: Callable[[str], None]) -> bool:
                 do(item.text)
                 client.delete(item.key, fence=lock.fence)
                 return True
-        except (LockHeldError, LockLostError, ConditionFailedError):
+        except LockHeldError, LockLostError, ConditionFailedError:
             continue  # another worker has it
     return False
 

@@ -268,7 +268,7 @@ class Layout:
             .sort(model.VariableSort.ALPHABETICAL_ASC)
         )
 
-    def link(self, other: "Layout", *, has_same_variables: bool) -> None:
+    def link(self, other: Layout, *, has_same_variables: bool) -> None:
         """Add a link that keeps the data source, the cluster and the time range."""
         query = "" if has_same_variables else "?${datasource:queryparam}&${link:raw}"
         self._dashboard = self._dashboard.link(
@@ -289,7 +289,7 @@ class Layout:
 
     def row(
         self,
-        *panels: "timeseries.Panel | stat.Panel | statetimeline.Panel",
+        *panels: timeseries.Panel | stat.Panel | statetimeline.Panel,
         height: int = HEIGHT,
         widths: Sequence[int] = (),
     ) -> None:

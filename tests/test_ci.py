@@ -4,7 +4,6 @@ import importlib
 import os
 import pkgutil
 import re
-import shlex
 import shutil
 import subprocess
 import sys
@@ -12,7 +11,6 @@ from pathlib import Path
 
 import pytest
 import yaml
-from packaging.requirements import Requirement
 
 from raftkv import __version__
 from tests.e2e import scenarios
@@ -58,7 +56,7 @@ def run_with_stubs(directory, command, names, fail="", user_id=0):
 
 def run_ci(directory, script, *arguments, fail="", user_id=0):
     shutil.copytree(ROOT / ".ci", directory / "clone/.ci")
-    for name in ("Dockerfile", "pyproject.toml"):
+    for name in ("Dockerfile", "pyproject.toml", ".python-version"):
         shutil.copy(ROOT / name, directory / "clone")
     names = ("make", "go", "git", "python3", "micromamba", "apt-get", "shared/lab/lab")
     names += ("kind", "id", "getent", "setpriv", "chown", "setsid")
@@ -105,18 +103,6 @@ def test_the_gate_keeps_root_only_for_kubernetes(tmp_path):
     assert "GOPATH" not in variables  # it is in root's home
     assert variables["PIP_CERT"] == "ca"
     assert variables["PYTEST_ARGS"] == "--exitfirst"
-
-
-@needs_linux
-@pytest.mark.parametrize("python", ["3.11", "3.12", "3.13", "3.14"])
-def test_only_the_oldest_python_gets_the_oldest_pip(tmp_path, python):
-    run_ci(tmp_path, "run")
-    command = ["make", "-n", "-C", ROOT, f"VENV={tmp_path}/venv", f"{tmp_path}/venv/.created"]
-    variables = {"PATH": os.environ["PATH"], "PIP": variables_of_make_test(tmp_path)["PIP"]}
-    recipe = subprocess.check_output(command, env=variables, text=True)
-    (install,) = re.findall(r"-m pip install .*", recipe)
-    marker = Requirement(shlex.split(install)[-1]).marker
-    assert marker.evaluate({"python_version": python}) == (python == "3.11")
 
 
 @needs_linux

@@ -273,7 +273,7 @@ def _function(function: Callable[..., object]) -> Member:
 
 def _blocking_result(annotation: type, async_result: str) -> str:
     if get_args(annotation):
-        return re.sub(r"AsyncGenerator\[(.*), None]", r"Iterator[\1]", async_result)
+        return re.sub(r"AsyncGenerator\[(.*)]", r"Iterator[\1]", async_result)
     return annotation.__name__
 
 

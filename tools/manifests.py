@@ -10,6 +10,7 @@ import shutil
 import subprocess
 import sys
 from pathlib import Path
+from typing import Any
 
 import yaml
 
@@ -73,7 +74,7 @@ def render_chart(*options: str, release: str = "raftkv") -> str:
 
 def install_yaml() -> str:
     """Return the plain manifest: the namespace, then the rendered chart, as one file to apply."""
-    namespace = {
+    namespace: dict[str, Any] = {
         "apiVersion": "v1",
         "kind": "Namespace",
         "metadata": {

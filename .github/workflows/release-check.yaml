@@ -49,5 +49,5 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@a309ff8b426b58ec0e2a45f0f869d46889d02405 # v6.2.0
         with:
-          python-version: "3.13"
+          python-version-file: .python-version
       - run: sudo --preserve-env env "PATH=$PATH" .ci/release ${{ matrix.part }}

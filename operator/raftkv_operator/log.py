@@ -3,8 +3,7 @@
 import json
 import logging
 from datetime import UTC, datetime
-
-from typing_extensions import override
+from typing import override
 
 
 class _JsonFormatter(logging.Formatter):

@@ -3,10 +3,9 @@
 import asyncio
 from collections import Counter
 from random import Random
-from typing import cast
+from typing import cast, override
 
 import pytest
-from typing_extensions import override
 
 from benchmarks.judge import Operation
 from benchmarks.open_loop import Generator, LoadPlan, Result, schedule, zipf_keys

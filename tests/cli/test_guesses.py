@@ -101,23 +101,22 @@ def test_ineffective_environment_variable_is_not_reported(
     assert "Note" not in raftkv("put users/ann 1").stderr
 
 
-def test_reading_from_a_terminal_prompts(node, capfd: pytest.CaptureFixture[str]) -> None:
-    command = ["bash", "-c", f"{sys.executable} -m raftkv txn; {sys.executable} -m raftkv put b -"]
-    typed = iter([b"then put a 1\n", b"\x04", b"2\n", b"\x04"])
-    seen = b""
-
-    def read(terminal: int) -> bytes:
-        nonlocal seen
-        data = os.read(terminal, 1024)
-        seen += data
-        if b"Ctrl-D" in data:
-            for _ in range(2):
-                os.write(terminal, next(typed))
-        return data
-
-    assert pty.spawn(command, read, lambda _: b"") == 0
-    assert b"`then put KEY VALUE`" in seen
-    assert b"Enter the value" in seen
+def test_reading_from_a_terminal_prompts(node) -> None:
+    for arguments, prompt, typed in [
+        (["txn"], b"`then put KEY VALUE`", b"then put a 1\n"),
+        (["put", "b", "-"], b"Enter the value", b"2\n"),
+    ]:
+        ours, theirs = pty.openpty()
+        command = [sys.executable, "-m", "raftkv", *arguments]
+        with subprocess.Popen(command, stdin=theirs, stdout=theirs, stderr=theirs) as process:
+            os.close(theirs)
+            seen = b""
+            while b"Ctrl-D" not in seen:
+                seen += os.read(ours, 1024)
+            os.write(ours, typed + b"\x04")
+        os.close(ours)
+        assert process.returncode == 0
+        assert prompt in seen
     assert {key: node.get(key) for key in keys_of(node)} == {"a": b"1", "b": b"2\n"}
 
 

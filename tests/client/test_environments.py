@@ -105,18 +105,12 @@ with client.watch(key="n", from_revision=revision) as watch:
 assert client.lock("held at exit", 600).acquire()
 """
 
-# Python 3.12.1 starts no thread once the main thread has ended. This does the same to any version.
+# The program ends while its settings are open.
 EXIT = f"""{SETTINGS}
-import atexit
-
-def refuse(thread):
-    raise RuntimeError("can't create new thread at interpreter shutdown")
-
 changed = threading.Event()
 client.settings("app/", Config, on_change=lambda old, new: changed.set()).open()
 client.put("app/level", "1")
 assert changed.wait(60)
-atexit.register(setattr, threading.Thread, "start", refuse)
 """
 
 

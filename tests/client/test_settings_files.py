@@ -15,14 +15,14 @@ import yaml
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from pydantic import AliasChoices, BaseModel, Field, SecretStr
-from typing_extensions import TypeAliasType, TypedDict
+from typing_extensions import TypeAliasType, TypedDict  # noqa: UP035 they differ from typing's
 
 from raftkv.client.binding.model import parse_settings
 from raftkv.interchange.records import Format
 from raftkv.interchange.trees import read_tree
 
 T = TypeVar("T")
-Many = TypeAliasType("Many", list[T], type_params=(T,))
+Many = TypeAliasType("Many", list[T], type_params=(T,))  # noqa: UP040
 
 
 def read(model, text, file_format=Format.YAML):

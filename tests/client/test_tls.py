@@ -19,7 +19,7 @@ from raftkv.cli.main import main
 from raftkv.cli.support.session import Session
 from raftkv.client import Client, OutcomeUnknownError, SyncClient, UnreachableError, ssl_context
 from tests.client.support import served_routes, skippable_clock, tls_flags
-from tests.support.certificates import Authority, Issued, be_strict
+from tests.support.certificates import Authority, Issued
 from tests.support.embedded import EmbeddedNode, embedded_node
 
 
@@ -145,7 +145,6 @@ def test_given_context_is_used_after_its_class_was_replaced(ours: Authority, for
 async def test_ca_without_key_identifiers_is_trusted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    be_strict(monkeypatch)
     old = Authority(tmp_path, is_old=True)
     options = {"fail_fast": True, "timeout_seconds": 60}
     with embedded_node(**tls_flags(old)) as node:

@@ -6,12 +6,11 @@ import subprocess
 import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from tests.e2e.api_proxy import ApiProxy, path_of
 from tests.support.timing import time_limit
 
-T = TypeVar("T")
 JsonObject = dict[str, Any]
 
 
@@ -60,7 +59,7 @@ def restricted_pod(name: str, image: str, **container: Any) -> JsonObject:
     }
 
 
-def wait_until(
+def wait_until[T](
     what: str, probe: Callable[[], T], *, seconds: float, interval_seconds: float = 0.5
 ) -> T:
     """Poll ``probe`` until it stops raising `NotYetError`, and return its result.

@@ -23,7 +23,7 @@ _IMAGE = f"{_NAME}:dev"
 _PORT = 9000
 CONTAINER = "minio"
 _DOCKERFILE = f"""
-FROM python:3.13-slim
+FROM python:3.15-slim
 COPY minio mc /usr/local/bin/
 ENV HOME=/tmp MINIO_BROWSER=off MINIO_UPDATE=off MC_UPDATE=off \\
     MINIO_ROOT_USER=root MINIO_ROOT_PASSWORD=rootroot \\

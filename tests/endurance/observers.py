@@ -42,7 +42,7 @@ class Usage:
     memory_bytes: int = 0  # without the page cache, which the kernel can reclaim
     descriptors: int = 0
 
-    def peak(self, other: "Usage") -> "Usage":
+    def peak(self, other: Usage) -> Usage:
         return Usage(
             max(self.disk_bytes, other.disk_bytes),
             max(self.memory_bytes, other.memory_bytes),
@@ -216,7 +216,7 @@ class Observers:
                 ):
                     await asyncio.sleep(_POLL_SECONDS)
                 self.counts["replaced clients"] += _REPLACED_CLIENTS
-            except (OSError, EOFError):  # it has no leader, or its volume is full
+            except OSError, EOFError:  # it has no leader, or its volume is full
                 self.counts["refused clients"] += _REPLACED_CLIENTS
                 await asyncio.sleep(_POLL_SECONDS)
 

@@ -2,9 +2,7 @@
 
 import asyncio
 from collections.abc import Callable
-from typing import Any
-
-from typing_extensions import override
+from typing import Any, override
 
 Target = Callable[[bytes], None]
 

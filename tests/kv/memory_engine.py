@@ -36,7 +36,7 @@ _UNCOMMITTED_CHANGES: Final = 100  # a write that exceeds this commits when it e
 _NUMBERS = range(max(Table) + 1)  # of the tables, with any gaps between them
 
 
-def _set(table: "SortedDict[bytes, bytes]", key: bytes, value: bytes | None) -> None:
+def _set(table: SortedDict[bytes, bytes], key: bytes, value: bytes | None) -> None:
     if value is None:
         table.pop(key, None)
     else:
@@ -51,7 +51,7 @@ class Tables:
         self._replaced: list[Callable[[], None]] = []  # undo log since the last commit
 
     def change(
-        self, table: "SortedDict[bytes, bytes]", changes: Mapping[bytes, bytes | None]
+        self, table: SortedDict[bytes, bytes], changes: Mapping[bytes, bytes | None]
     ) -> None:
         """Apply ``changes`` to one table. A value of None deletes the key."""
         for key, value in changes.items():
@@ -76,7 +76,7 @@ class Tables:
         return msgspec.msgpack.encode(named)
 
     @staticmethod
-    def decode(data: bytes) -> "Tables":
+    def decode(data: bytes) -> Tables:
         """Deserialize a copy. Raise `EngineError` if it is malformed."""
         try:
             named = _COPY_DECODER.decode(data)
@@ -123,7 +123,7 @@ def _scan(
 class _View:
     """The tables with an overlay of changes, which is empty for a reader."""
 
-    def __init__(self, engine: "MemoryEngine") -> None:
+    def __init__(self, engine: MemoryEngine) -> None:
         self._engine = engine
         self._tables = engine.tables.tables
         # The changed keys of each table. None marks a deletion.
@@ -301,7 +301,7 @@ class MemoryEngineFactory:
         self._tables = Tables()
         return self.open()
 
-    def start_install(self) -> "MemoryEngineInstall":
+    def start_install(self) -> MemoryEngineInstall:
         return MemoryEngineInstall(self)
 
     def install(self, tables: Tables) -> MemoryEngine:

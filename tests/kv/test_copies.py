@@ -4,13 +4,12 @@ import errno
 import io
 import os
 import threading
-from collections.abc import Iterator
+from collections.abc import Buffer, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import BinaryIO, Final
+from typing import BinaryIO, Final, override
 
 import pytest
-from typing_extensions import Buffer, override
 
 from raftkv.kv.commands import Delete, Put
 from raftkv.kv.copies import PREAMBLE_BYTES, encode_preamble

@@ -4,7 +4,7 @@ import io
 import os
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any
+from typing import Any, override
 
 import pytest
 from hypothesis import settings
@@ -16,7 +16,6 @@ from hypothesis.stateful import (
     rule,
     run_state_machine_as_test,
 )
-from typing_extensions import override
 
 from raftkv.kv.engine import Engine, EngineError, EngineReader, EngineWriter, Table
 from raftkv.kv.environment import EngineFactory

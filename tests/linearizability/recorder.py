@@ -76,7 +76,7 @@ async def attempt(
             body = await response.read()
     except aiohttp.ClientConnectorError:
         return msgspec.structs.replace(asked, certainty=Certainty.NOT_COMMITTED)
-    except (aiohttp.ClientError, TimeoutError, OSError):
+    except aiohttp.ClientError, TimeoutError, OSError:
         return msgspec.structs.replace(asked, certainty=Certainty.UNKNOWN)
     return_ns = monotonic_ns()
     if response.status in (408, 429, 503, 504):

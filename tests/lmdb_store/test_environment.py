@@ -11,12 +11,11 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import BinaryIO, Final
+from typing import BinaryIO, Final, override
 from unittest.mock import patch
 
 import msgspec
 import pytest
-from typing_extensions import override
 
 from raftkv.kv.commands import Put
 from raftkv.kv.engine import Engine, EngineError

@@ -93,7 +93,7 @@ class Member:
                 connection.request("GET", path)
                 response = connection.getresponse()
                 return response.status, response.read()
-            except (OSError, HTTPException):
+            except OSError, HTTPException:
                 return 0, b""
 
     def get_json(self, path):

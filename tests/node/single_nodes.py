@@ -1,8 +1,7 @@
 """Nodes that a test drives event by event, without the simulation."""
 
 from collections.abc import Iterable
-
-from typing_extensions import override
+from typing import override
 
 from raftkv.kv.budget import Budget
 from raftkv.kv.commands import Put, RaiseLevel, encode_command, join_batch

@@ -1,7 +1,8 @@
 """At startup the state machine matches the snapshot and log, whatever the engine holds."""
 
+from typing import override
+
 import pytest
-from typing_extensions import override
 
 from raftkv.kv.commands import Put
 from raftkv.kv.engine import EngineError

@@ -1,11 +1,11 @@
 """The states of a pending write, and its outcome on failure in each."""
 
 import itertools
+from typing import override
 from unittest.mock import patch
 
 from hypothesis import given
 from hypothesis import strategies as st
-from typing_extensions import override
 
 from raftkv.kv.commands import DeleteRange, Put, encode_command
 from raftkv.node.cluster import outbox

@@ -2,9 +2,9 @@
 
 import itertools
 from types import SimpleNamespace
+from typing import override
 
 import pytest
-from typing_extensions import override
 
 from raftkv.kv.budget import Budget
 from raftkv.kv.records import Meta

@@ -6,10 +6,9 @@ import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, override
 
 import aiohttp
-from typing_extensions import override
 
 from tests.observability.prometheus import Job
 from tests.support.cluster import Cluster, NodeProcess
@@ -75,7 +74,7 @@ class Load:
     answered: int = 0
     _tasks: list[asyncio.Task[None]] = field(default_factory=list)
 
-    async def __aenter__(self) -> "Load":
+    async def __aenter__(self) -> Load:
         headers = {} if self.token is None else {"Authorization": f"Bearer {self.token}"}
         self.session = aiohttp.ClientSession(
             headers=headers, timeout=aiohttp.ClientTimeout(total=10.0)
@@ -95,7 +94,7 @@ class Load:
             async with self.session.request(method, url + path, **options) as response:
                 self.answered += 1
                 return await response.json(content_type=None) if response.status < 300 else None
-        except (aiohttp.ClientError, OSError, TimeoutError, ValueError):
+        except aiohttp.ClientError, OSError, TimeoutError, ValueError:
             return None
 
     async def _requests(self) -> None:
@@ -128,7 +127,7 @@ class Load:
                 ) as response:
                     async for _ in response.content:
                         pass
-            except (aiohttp.ClientError, OSError, TimeoutError):
+            except aiohttp.ClientError, OSError, TimeoutError:
                 pass
             await asyncio.sleep(0.5)
 

@@ -39,7 +39,7 @@ class Faults:
         while not self._never.wait(_POLL_SECONDS):
             try:
                 self._faults = json.loads(self._path.read_text())
-            except (OSError, ValueError):
+            except OSError, ValueError:
                 self._faults = {}
 
     def delay(self) -> None:

@@ -27,7 +27,7 @@ def follow(world: World, path: Path) -> None:
     """Apply the faults that the file lists, and let the rest of the world move on."""
     try:
         faults = json.loads(path.read_text())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         faults = {}
     world.kubernetes.rejections.clear()
     if service := faults.get("refuses"):

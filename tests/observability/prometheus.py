@@ -114,7 +114,7 @@ class Prometheus:
         try:
             async with self._session.get(f"{self.url}/-/ready") as response:
                 return response.status == 200 or None
-        except (aiohttp.ClientError, OSError):
+        except aiohttp.ClientError, OSError:
             return None
 
     async def _ask(self, path: str, **parameters: str) -> Any:

@@ -114,7 +114,7 @@ class FakeNodes:
 
     # ---- Nodes ------------------------------------------------------------------------------
 
-    def through(self, channel: Channel | None) -> "FakeNodes":
+    def through(self, channel: Channel | None) -> FakeNodes:
         """Storing the channel is safe because passes never overlap."""
         self._channel = channel
         return self

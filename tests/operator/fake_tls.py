@@ -40,7 +40,7 @@ class Process:
         records = (CaRecord(secret="", certificate=part + end, at="") for part in parts)
         return tuple(map(fingerprint, records))
 
-    def can_connect_to(self, other: "Process") -> bool:
+    def can_connect_to(self, other: Process) -> bool:
         """Return whether a connection to ``other`` succeeds."""
         if self.step < 2:
             return other.step < 3

@@ -138,7 +138,7 @@ def test_invalid_option_is_a_usage_error(options: list[str], sentence: str) -> N
     assert "Traceback" not in result.output
 
 
-def run_operator(**environment: str) -> "subprocess.CompletedProcess[str]":
+def run_operator(**environment: str) -> subprocess.CompletedProcess[str]:
     keep = {"PATH": os.environ["PATH"], "HOME": "/nonexistent"}
     return subprocess.run(
         [sys.executable, "-m", "raftkv_operator"],

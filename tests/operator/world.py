@@ -7,12 +7,11 @@ import ssl
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime, timedelta
-from typing import Any
+from typing import Any, override
 from unittest.mock import patch
 
 from aiohttp.test_utils import TestServer
 from kubernetes.aio.client import Configuration
-from typing_extensions import override
 
 from raftkv_operator.controller.execute import Executor
 from raftkv_operator.controller.failpoints import Failpoints
@@ -88,7 +87,7 @@ class DirectLister(Kube):
 class Operator:
     """One operator process, with its own caches."""
 
-    def __init__(self, world: "World", name: str, own_namespace: str) -> None:
+    def __init__(self, world: World, name: str, own_namespace: str) -> None:
         kube, nodes = world.kube, world.nodes
         self.clock = 0.0  # monotonic, in seconds
         self.failpoints = CrashingFailpoints()

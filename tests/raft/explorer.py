@@ -73,7 +73,7 @@ class Coverage:
 class ViolationError(AssertionError):
     """A broken property, with a history of as few steps as possible that breaks it."""
 
-    def __init__(self, reason: str, moment: "Moment") -> None:
+    def __init__(self, reason: str, moment: Moment) -> None:
         self.reason = reason
         faulty = takewhile(lambda item: item != FAULTS_END, _items(moment.trail))
         self.steps = [item.text for item in faulty if isinstance(item, Event)]
@@ -91,7 +91,7 @@ class State(NamedTuple):
 class Trail(msgspec.Struct, frozen=True, gc=False):
     """A history as a linked list, so that histories share their beginnings."""
 
-    earlier: "Trail | None"
+    earlier: Trail | None
     last: Event | Call | str
 
 
@@ -115,7 +115,7 @@ class Moment(msgspec.Struct, frozen=True, gc=False):
     def leaders(self) -> list[NodeId]:
         return [i for i in IDS if self.member(i).host.raft.role.kind is Role.LEADER]
 
-    def noting(self, item: Event | Call | str) -> "Moment":
+    def noting(self, item: Event | Call | str) -> Moment:
         return replace(self, trail=Trail(self.trail, item))
 
 

@@ -55,7 +55,7 @@ class ExploredHost(Host):
         """
         try:
             sent = list(call.function(self, *call.arguments) or ())
-        except (Impossible, RaftError):
+        except Impossible, RaftError:
             return None
         while self.raft.has_ready():
             sent += self.take_ready()
@@ -68,25 +68,25 @@ class FrozenHost:
 
     __slots__ = ("_known", "_results", "_value", "host")
 
-    def __init__(self, host: ExploredHost, value: "_Frozen", known: dict) -> None:
+    def __init__(self, host: ExploredHost, value: _Frozen, known: dict) -> None:
         self.host = host  # only for reading
         self._value = value
         self._known: dict[_Frozen, FrozenHost] = known
         self._results: dict[Call, tuple[FrozenHost, tuple[Message, ...]] | None] = {}
 
     @classmethod
-    def empty(cls, node_id: NodeId) -> "FrozenHost":
+    def empty(cls, node_id: NodeId) -> FrozenHost:
         """Return an empty node. It shares no results with earlier ones, which may be mutants."""
         host = ExploredHost(node_id)
         return cls(host, _freeze(host), {})
 
-    def after(self, call: Call) -> tuple["FrozenHost", tuple[Message, ...]] | None:
+    def after(self, call: Call) -> tuple[FrozenHost, tuple[Message, ...]] | None:
         """Return the next state and the messages sent, or None if the call is impossible."""
         if call not in self._results:
             self._results[call] = self._run(call)
         return self._results[call]
 
-    def _run(self, call: Call) -> tuple["FrozenHost", tuple[Message, ...]] | None:
+    def _run(self, call: Call) -> tuple[FrozenHost, tuple[Message, ...]] | None:
         host = _thaw(self._value)
         sent = host.perform(call)
         if sent is None:

@@ -7,9 +7,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
+from typing import override
 
 import msgspec
-from typing_extensions import override
 
 from raftkv.kv.slice import CHUNK_KEYS
 from raftkv.node.core import Core

@@ -133,12 +133,12 @@ def _copy_sector(source: bytearray, target: bytearray, sector: int) -> None:
 class Directory:
     """A directory: its visible names, its durable names, and the operations in between."""
 
-    names: dict[str, "File | Directory"] = field(default_factory=dict)
-    durable: dict[str, "File | Directory"] = field(default_factory=dict)
+    names: dict[str, File | Directory] = field(default_factory=dict)
+    durable: dict[str, File | Directory] = field(default_factory=dict)
     # Each step changes the names atomically.
-    pending: list["_Link | _Unlink | _Rename"] = field(default_factory=list)
+    pending: list[_Link | _Unlink | _Rename] = field(default_factory=list)
 
-    def do(self, step: "_Link | _Unlink | _Rename") -> None:
+    def do(self, step: _Link | _Unlink | _Rename) -> None:
         """Apply a step, which is visible immediately and durable later."""
         step.apply(self.names)
         self.pending.append(step)
@@ -245,14 +245,14 @@ class SimDisk:
         self.kill()
         self._root.lose_power(rng)
 
-    def clone(self) -> "SimDisk":
+    def clone(self) -> SimDisk:
         """Return an independent copy without the planned faults."""
         other = SimDisk(self.capacity_bytes)
         other.op_count = self.op_count
         other._root, other._handles = copy.deepcopy((self._root, self._handles))
         return other
 
-    def onlooker(self) -> "SimDisk":
+    def onlooker(self) -> SimDisk:
         """Return a view of the same files that has no planned faults and counts no operations."""
         other = SimDisk(self.capacity_bytes)
         other._root = self._root

@@ -7,10 +7,9 @@ decision whether to reuse an environment.
 import errno
 import os
 from pathlib import Path
-from typing import Protocol
+from typing import Protocol, override
 
 import msgspec
-from typing_extensions import override
 
 from raftkv.kv.engine import EngineError, Table
 from raftkv.kv.environment import EngineFactory

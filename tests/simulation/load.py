@@ -19,7 +19,7 @@ from tests.simulation.scenarios import Script
 TIMEOUT_SECONDS = 5.0
 
 # A client yields the seconds to sleep, or the arguments of `Load.send`, and then gets the result.
-Client = Generator[float | tuple, object, None]
+Client = Generator[float | tuple, object]
 
 
 def require(condition: bool, message: str) -> None:

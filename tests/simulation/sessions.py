@@ -61,7 +61,7 @@ TRY_SECONDS = 0.8
 PAUSE_SECONDS_MAX = 2.0  # an occasional pause between two errands
 
 # A client's script. It yields commands and receives each outcome, or None if it must stop.
-Errand = Generator[ClientCommand, PlainOutcome | None, None]
+Errand = Generator[ClientCommand, PlainOutcome | None]
 
 
 class Sessions:

@@ -77,11 +77,11 @@ class Watchers:
         for watcher in self._watchers:
             watcher.stay_connected()
 
-    def server_of(self, machine: Machine) -> "_Server | None":
+    def server_of(self, machine: Machine) -> _Server | None:
         server = self._servers.get(machine)
         return server if server is not None and server.is_running else None
 
-    def any_server(self) -> "_Server | None":
+    def any_server(self) -> _Server | None:
         machine = self.random.choice(self.cluster.machines)
         if machine.is_started and self.server_of(machine) is None:
             self._servers[machine] = _Server(self, machine)

@@ -48,7 +48,7 @@ class LogState:
     def last_index(self) -> Index:
         return self.base.index + len(self.entries)
 
-    def append(self, hard_state: HardState | None, entries: list[Entry]) -> "LogState":
+    def append(self, hard_state: HardState | None, entries: list[Entry]) -> LogState:
         """The state after this write."""
         kept = entries[0].index - 1 - self.base.index if entries else len(self.entries)
         return replace(
@@ -57,7 +57,7 @@ class LogState:
             entries=(*self.entries[:kept], *entries),
         )
 
-    def stand_on(self, meta: SnapshotMeta, *, installs: bool) -> "LogState":
+    def stand_on(self, meta: SnapshotMeta, *, installs: bool) -> LogState:
         """Return the state after recording a snapshot."""
         kept = () if installs else self.entries[meta.last.index - self.base.index :]
         hard_state = self.hard_state

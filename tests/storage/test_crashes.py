@@ -8,7 +8,6 @@ import errno
 from collections.abc import Callable
 from itertools import product
 from random import Random
-from typing import TypeVar
 
 import pytest
 from hypothesis import HealthCheck, example, given, settings
@@ -46,8 +45,6 @@ from tests.storage.support import (
     sent_snapshot,
     state_of,
 )
-
-T = TypeVar("T")
 
 WORKLOADS = [write_log, take_snapshots, install_snapshots]
 
@@ -355,7 +352,7 @@ class Model:
         self.state = self.asked
         self.run(remove_older_than(info.name), rng)
 
-    def run(self, task: DiskTask[T], rng: Random) -> T:
+    def run[T](self, task: DiskTask[T], rng: Random) -> T:
         """Run ``task``, interleaving submissions from the other queue."""
         results: list[DiskResult] | None = None
         while True:

@@ -7,9 +7,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from ipaddress import ip_address
 from pathlib import Path
-from typing import Any
 
-import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
@@ -138,11 +136,11 @@ class DatedCertificate:
         from_day: float = -1,
         to_day: float = 365,
         *,
-        issuer: "DatedCertificate | None" = None,
+        issuer: DatedCertificate | None = None,
         is_ca: bool = False,
         host: str = "localhost",
         permitted: list[x509.GeneralName] | None = None,
-    ) -> "DatedCertificate":
+    ) -> DatedCertificate:
         """Days count from now. Without ``issuer`` the certificate is self-signed."""
         key, now = ec.generate_private_key(ec.SECP256R1()), datetime.now(UTC)
         subject = x509.Name.from_rfc4514_string(f"CN={name}")
@@ -186,15 +184,3 @@ class DatedCertificate:
         """Write the certificate and its key to one file."""
         path.write_text(self.pem + self.key_pem)
         return path
-
-
-def be_strict(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Enable Python 3.13's strict verification, which rejects `is_old` CAs."""
-    create = ssl.create_default_context
-
-    def create_strictly(*args: Any, **options: Any) -> ssl.SSLContext:
-        context = create(*args, **options)
-        context.verify_flags |= ssl.VERIFY_X509_STRICT
-        return context
-
-    monkeypatch.setattr(ssl, "create_default_context", create_strictly)

@@ -36,7 +36,7 @@ class ClusterError(AssertionError):
     """The cluster is not in the expected state."""
 
 
-async def metric(node: "NodeProcess", name: str) -> float:
+async def metric(node: NodeProcess, name: str) -> float:
     async with aiohttp.ClientSession() as session, session.get(f"{node.url}/metrics") as response:
         text = await response.text()
     return sum(float(line.split()[1]) for line in text.splitlines() if line.startswith(f"{name} "))
@@ -193,7 +193,7 @@ class Cluster:
             async with self._session.get(f"{node.url}/v1/status") as response:
                 answer: dict[str, Any] = await response.json()
                 return answer
-        except (aiohttp.ClientError, OSError, TimeoutError):
+        except aiohttp.ClientError, OSError, TimeoutError:
             return None
 
     async def leader(self) -> NodeProcess | None:
@@ -255,7 +255,7 @@ class Cluster:
         try:
             async with self._session.get(f"{node.url}/readyz") as response:
                 return response.status == 200
-        except (aiohttp.ClientError, OSError, TimeoutError):
+        except aiohttp.ClientError, OSError, TimeoutError:
             return False
 
     def check_alive(self, nodes: Sequence[NodeProcess]) -> None:

@@ -6,11 +6,10 @@ import threading
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, contextmanager
-from typing import Final, TypeVar
+from typing import Final, override
 
 import pytest
 import uvloop
-from typing_extensions import override
 
 LoopFactory = Callable[[], asyncio.AbstractEventLoop]
 
@@ -61,14 +60,14 @@ def loops_for(item: pytest.Item, usual: str) -> Mapping[str, LoopFactory]:
     return {usual: _LOOPS[usual]}
 
 
-Server = TypeVar("Server")
-
 # Enough iterations of the event loop to accept a connection, and to see that its client has left.
 ACCEPT_ITERATIONS = 10
 
 
 @contextmanager
-def in_a_thread(serve: Callable[[], AbstractAsyncContextManager[Server]]) -> Iterator[Server]:
+def in_a_thread[Server](
+    serve: Callable[[], AbstractAsyncContextManager[Server]],
+) -> Iterator[Server]:
     """Run a server in another thread, because each command runs its own event loop."""
     ready: Future[tuple[asyncio.AbstractEventLoop, asyncio.Event, Server]] = Future()
 

@@ -13,9 +13,7 @@ from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
 from types import TracebackType
-from typing import Self
-
-from typing_extensions import override
+from typing import Self, override
 
 from raftkv.server.peers.connection import FrameReader, Hello, ProtocolError, decode_opening
 from tests.support.cluster import Cluster, NodeProcess

@@ -17,7 +17,7 @@ from contextlib import suppress
 from functools import partial
 from math import inf
 from pathlib import Path
-from typing import Final, TypeVar, cast
+from typing import Final, cast
 
 from raftkv.backup.errors import BackupError, OutageError
 from raftkv.backup.lineage import find_histories
@@ -37,8 +37,6 @@ from raftkv.client import (
     Watch,
 )
 from raftkv.kv.archive import Segment
-
-Result = TypeVar("Result")
 
 # Chosen so that a change reaches the archive within ten seconds, including the upload.
 _FLUSH_SECONDS: Final = 8.0
@@ -101,7 +99,7 @@ class Archiver:
             self._last_error = str(error)
             self._log(f"Note: archiving is interrupted, retrying: {error}")
 
-    async def _despite_outages(self, work: Callable[[], Awaitable[Result]]) -> Result:
+    async def _despite_outages[Result](self, work: Callable[[], Awaitable[Result]]) -> Result:
         """Repeat ``work`` until the repository is available. A refusal still ends the archiver."""
         has_failed = False
         while True:
@@ -135,7 +133,9 @@ class Archiver:
                 return
         await self._while_probing(client, partial(self._back_up, client))
 
-    async def _while_probing(self, client: Client, work: Callable[[], Awaitable[Result]]) -> Result:
+    async def _while_probing[Result](
+        self, client: Client, work: Callable[[], Awaitable[Result]]
+    ) -> Result:
         async def probe() -> None:
             while True:
                 await asyncio.sleep(_PROBE_INTERVAL_SECONDS)
@@ -244,7 +244,7 @@ class _Stream:
             for task in producers:
                 task.cancel()
             outcome_of_read, *_ = await asyncio.gather(*producers, return_exceptions=True)
-            # A reference cycle would keep this stream's changes. From Python 3.14, a task that was
+            # A reference cycle would keep this stream's changes. A task that was
             # cancelled in `asyncio.wait` is in one until its outcome is retrieved.
             self._watch.on_status = lambda _: None
             with suppress(asyncio.CancelledError):

@@ -8,15 +8,14 @@ import io
 import math
 import os
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Buffer, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
-from typing import BinaryIO, Final
+from typing import BinaryIO, Final, override
 
 from obstore.exceptions import BaseError, PermissionDeniedError
 from obstore.store import ObjectStore
-from typing_extensions import Buffer, override
 
 from raftkv.backup.bucket_connection import Connection
 from raftkv.backup.bucket_errors import reason

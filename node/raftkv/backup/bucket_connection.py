@@ -9,7 +9,7 @@ from collections.abc import Callable
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from obstore.store import ObjectStore, S3Store, from_url
 
@@ -23,7 +23,6 @@ from raftkv.backup.bucket_errors import (
 from raftkv.backup.bucket_region import ask_region, locate, settings_for
 from raftkv.backup.errors import BackupError, OutageError
 
-Result = TypeVar("Result")
 _Connect = Callable[..., ObjectStore]
 
 _LOG: Final = logging.getLogger(__name__)
@@ -92,7 +91,7 @@ class Connection:
             if is_retried_by_library(error) and not suggests_wrong_region(error):
                 self._note(self._url, error)
 
-    def call(
+    def call[Result](
         self,
         request: Callable[[ObjectStore], Result],
         *,
@@ -128,7 +127,7 @@ class Connection:
             time.sleep(backoff.total_seconds())  # noqa: TID251 - never on an event loop
             backoff = min(2 * backoff, _BACKOFF_MAX)
 
-    def _send(self, request: Callable[[ObjectStore], Result], connect: _Connect) -> Result:
+    def _send[Result](self, request: Callable[[ObjectStore], Result], connect: _Connect) -> Result:
         try:
             return self._send_to_region(request, connect)
         except LIBRARY_ERRORS as error:
@@ -138,7 +137,7 @@ class Connection:
         self._configure(checksum_algorithm="SHA256")
         return request(connect())
 
-    def _send_to_region(
+    def _send_to_region[Result](
         self, request: Callable[[ObjectStore], Result], connect: _Connect
     ) -> Result:
         """Send a request. If S3 refuses its region, repeat it once in the region that S3 names."""
@@ -201,6 +200,6 @@ class Connection:
             retry["max_retries"] = 0
         elif self._is_patient:
             retry |= _PATIENT_RETRIES
-        config = self._config | trial
+        config: dict[str, Any] = {**self._config, **trial}
         store = from_url(self._url, client_options=options, retry_config=retry, **config)
         return stores.setdefault((is_upload, retries), store)

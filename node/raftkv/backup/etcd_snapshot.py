@@ -50,7 +50,7 @@ def _load(database: bbolt.Database, engine: Engine) -> None:
         importer.copy_keys()
         meta = importer.copy_leases()
         users = _read_users(database)
-    except (TypeError, IndexError):
+    except TypeError, IndexError:
         raise ValueError("the etcd snapshot holds a malformed record") from None
     with engine.write() as writer:
         writer.put(Table.META, records.META_KEY, records.encode_meta(meta))

@@ -17,7 +17,7 @@ def parse_time(text: str) -> int:
     try:
         at = datetime.fromisoformat(text.strip())
         local = at.astimezone()
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         raise ValueError(f"{text!r} is not a time such as 2026-12-18T03:17:00Z") from None
     if at.tzinfo is None:
         raise ValueError(

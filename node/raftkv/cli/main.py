@@ -7,10 +7,9 @@ import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
 from importlib import import_module
-from typing import Final
+from typing import Final, override
 
 import click
-from typing_extensions import override
 
 from raftkv import __version__
 from raftkv.cli.support.escaping import escape

@@ -6,13 +6,11 @@ import ssl as ssl_module
 import sys
 from collections.abc import Callable, Iterable
 from datetime import timedelta
-from typing import Final, TypeVar, cast
+from typing import Final, cast
 
 from raftkv.client.model import Fence, IfMatch
 from raftkv.client.protocol.origin import Origin, parse_endpoint
 from raftkv.client.tls import TlsFiles
-
-Part = TypeVar("Part")
 
 _ENCODING_HINTS: Final = (
     ((bool, int, float), "store a number as text: str(...)"),
@@ -104,7 +102,7 @@ def checked_fence(value: object) -> Fence:
     raise TypeError(f"fence must be a lock's .fence or Fence(name, token), not {_type_name(value)}")
 
 
-def checked_parts(
+def checked_parts[Part](
     method: str, parts: tuple[object, ...], kind: type[Part], maker: str
 ) -> tuple[Part, ...]:
     """Validate the compares or operations passed to a transaction method."""

@@ -43,7 +43,7 @@ class Backup(LoopBound):
         self.revision = self._stream.response.revision
 
     @bound_to_loop
-    async def __aiter__(self) -> AsyncGenerator[bytes, None]:
+    async def __aiter__(self) -> AsyncGenerator[bytes]:
         """Yield the file in chunks and verify its trailing checksum.
 
         Raises:

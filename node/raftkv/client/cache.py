@@ -49,7 +49,7 @@ class Cache(LoopBound):
 
     def __init__(
         self,
-        calls: "CacheCalls",
+        calls: CacheCalls,
         prefix: bytes,
         find_home: Callable[[], Home],
         *,
@@ -198,7 +198,7 @@ class Cache(LoopBound):
         """Return whether the cache can serve fallback data after the initial load failed."""
         return self._is_resumed
 
-    def _copy_for(self, calls: "CacheCalls") -> Self:
+    def _copy_for(self, calls: CacheCalls) -> Self:
         """Return an unopened copy with the same contents, for the client of a forked process."""
         clone = copy.copy(self)
         LoopBound.__init__(clone, calls._check_loop)  # noqa: SLF001

@@ -246,7 +246,7 @@ class ClientBase:
                 if decode(response, _StatusBody) == _StatusBody(cluster.cluster_id, cluster.leader):
                     endpoints.leader = endpoints.at(url)
                     endpoints.leader.not_before = 0.0
-        except (ClientError, NotSentError, InterruptedRequestError, ValueError, Warning):
+        except ClientError, NotSentError, InterruptedRequestError, ValueError, Warning:
             pass  # the warning is that of `isolation.Guard`, which is an exception under `-W error`
         finally:
             self._next_search_at = started_at + _DISCOVERY_INTERVAL_SECONDS

@@ -12,9 +12,7 @@ import sys
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import AbstractContextManager, asynccontextmanager, suppress
 from functools import partial
-from typing import Final, TypeVar
-
-from typing_extensions import override
+from typing import Final, override
 
 from raftkv.client.arguments import (
     accepts_arguments,
@@ -35,10 +33,7 @@ from raftkv.client.registrations import (
     is_temporary,
     keep_key,
 )
-from raftkv.client.runtime.cancellation import cancellations_of
 from raftkv.client.runtime.termination import exit_on_sigterm
-
-Result = TypeVar("Result")
 
 # How long `lead` gets to return, unless the TTL is longer. It is Kubernetes' default grace period.
 _GRACE_SECONDS: Final = 30.0
@@ -80,7 +75,7 @@ class Candidate:
     """One process's part in an election."""
 
     def __init__(
-        self, calls: "ElectionCalls", name: str, value: Data | None, ttl_seconds: float
+        self, calls: ElectionCalls, name: str, value: Data | None, ttl_seconds: float
     ) -> None:
         self._calls = calls
         self._find_home = calls._check_loop  # noqa: SLF001
@@ -136,22 +131,22 @@ class Candidate:
         except LeaseLostError:
             note_expiry(lock)
 
-    async def serve_term(self, lead: Callable[[Term], Awaitable[Result]]) -> Result:
+    async def serve_term[Result](self, lead: Callable[[Term], Awaitable[Result]]) -> Result:
         async with self.elected() as term:
             return await lead(term)
 
-    async def run(self, lead: Callable[[Term], Awaitable[Result]]) -> Result:
+    async def run[Result](self, lead: Callable[[Term], Awaitable[Result]]) -> Result:
         """Serve terms in the caller's task, so that its cancel scopes and shields apply."""
         task = asyncio.current_task()
         assert task is not None
-        cancellations = cancellations_of(task)
+        cancellations = task.cancelling()
         while True:
             try:
                 return await self.serve_term(lead)
             except (ClientError, ExceptionGroup) as error:
                 if isinstance(error, ExceptionGroup) and not is_temporary(error):
                     raise
-                if cancellations_of(task) > cancellations:
+                if task.cancelling() > cancellations:
                     raise asyncio.CancelledError from error
                 self.raise_unless_temporary(error)
             await asyncio.sleep(RESTART_SECONDS)
@@ -194,7 +189,7 @@ class Campaign(Background):
 
     def __init__(
         self,
-        calls: "ElectionCalls",
+        calls: ElectionCalls,
         name: str,
         candidate: Candidate,
         lead: Callable[[Term], Awaitable[object]],
@@ -219,7 +214,7 @@ class Campaign(Background):
                 serving = asyncio.create_task(self._candidate.serve_term(self._lead))
                 try:
                     await _EndOf(serving)
-                    if serving.cancelled() and cancellations_of(serving):
+                    if serving.cancelled() and serving.cancelling():
                         return  # the program has canceled `lead`, rather than one of its helpers
                     if isinstance(serving.exception(), SystemExit | KeyboardInterrupt):
                         return  # it has stopped the loop, and must not do so again
@@ -265,13 +260,13 @@ class Observer(Feed[Leader]):
     outages, after which it may skip leaders whose terms have already ended.
     """
 
-    def __init__(self, calls: "ElectionCalls", name: str) -> None:
+    def __init__(self, calls: ElectionCalls, name: str) -> None:
         super().__init__("the observer", calls._check_loop)  # noqa: SLF001
         self._calls = calls
         self._name = name
 
     @override
-    async def _follow(self) -> AsyncGenerator[tuple[Leader, ...], None]:
+    async def _follow(self) -> AsyncGenerator[tuple[Leader, ...]]:
         last = _leader_of(await self._calls.get(self._name))
         yield () if last is None else (last,)
         while True:
@@ -296,11 +291,11 @@ class Observer(Feed[Leader]):
 class Election:
     """An election, from `Client.election`: take part in it, or find out who leads."""
 
-    def __init__(self, calls: "ElectionCalls", name: str) -> None:
+    def __init__(self, calls: ElectionCalls, name: str) -> None:
         self._calls = calls
         self.name = name
 
-    async def run(
+    async def run[Result](
         self,
         lead: Callable[[Term], Awaitable[Result]],
         *,

@@ -5,15 +5,13 @@ from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import suppress
 from types import TracebackType
-from typing import Generic, Self, TypeVar
+from typing import Self
 
 from raftkv.client.arguments import checked_wait
 from raftkv.client.runtime.home import Home, LoopBound, bound_to_loop
 
-Value = TypeVar("Value")
 
-
-class Feed(LoopBound, Generic[Value]):
+class Feed[Value](LoopBound):
     """Base class of streams that are opened with ``async with`` and then iterated.
 
     Reading has two steps: `_fill` the buffer with a group of values, and `_take` from it. Only
@@ -28,13 +26,13 @@ class Feed(LoopBound, Generic[Value]):
         """``what`` describes the stream in error messages."""
         super().__init__(find_home)
         self._what = what
-        self._groups: AsyncGenerator[tuple[Value, ...], None] | None = None
+        self._groups: AsyncGenerator[tuple[Value, ...]] | None = None
         self._fetching: asyncio.Task[tuple[Value, ...]] | None = None
         self._closing: asyncio.Task[None] | None = None
         self._buffered: deque[Value] = deque()  # one group, or the rest of it
         self._is_partly_read = False
 
-    def _follow(self) -> AsyncGenerator[tuple[Value, ...], None]:
+    def _follow(self) -> AsyncGenerator[tuple[Value, ...]]:
         """Yield groups of values. The first one, which may be empty, confirms the start."""
         raise NotImplementedError
 
@@ -85,7 +83,7 @@ class Feed(LoopBound, Generic[Value]):
         return self._values()
 
     @bound_to_loop
-    async def _values(self) -> AsyncGenerator[Value, None]:
+    async def _values(self) -> AsyncGenerator[Value]:
         while await self._fill():
             yield self._take()[0]
 
@@ -144,13 +142,11 @@ class Feed(LoopBound, Generic[Value]):
             self._closing = self._check_loop().start(_close(groups, fetching))
 
 
-async def _next(groups: AsyncIterator[tuple[Value, ...]]) -> tuple[Value, ...]:
+async def _next[Value](groups: AsyncIterator[tuple[Value, ...]]) -> tuple[Value, ...]:
     return await anext(groups)
 
 
-async def _close(
-    groups: AsyncGenerator[object, None], fetching: asyncio.Task[object] | None
-) -> None:
+async def _close(groups: AsyncGenerator[object], fetching: asyncio.Task[object] | None) -> None:
     if fetching is not None:
         await asyncio.gather(fetching, return_exceptions=True)
     await groups.aclose()

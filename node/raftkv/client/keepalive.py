@@ -6,9 +6,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from math import inf
 from types import TracebackType
-from typing import Any, Final, NamedTuple, NoReturn, Self
-
-from typing_extensions import override
+from typing import Any, Final, NamedTuple, NoReturn, Self, override
 
 from raftkv.client.errors import ClientError, LeaseLostError, RequestFailedError
 from raftkv.client.model import LeaseInfo, LockInfo

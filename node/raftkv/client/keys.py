@@ -259,7 +259,7 @@ def _item(key: bytes, response: Response) -> Item | None:
         raise failure(response, is_write=False)
     try:
         return item_of(key, response)
-    except (KeyError, ValueError):  # a 200 from something other than RaftKV
+    except KeyError, ValueError:  # a 200 from something other than RaftKV
         raise failure(response, is_write=False) from None
 
 

@@ -4,10 +4,9 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import NoReturn
+from typing import NoReturn, override
 
 import msgspec
-from typing_extensions import override
 
 from raftkv.client.arguments import checked_seconds, checked_text
 from raftkv.client.calls import ClientBase
@@ -53,7 +52,7 @@ class Lease(KeptAlive):
 
     def __init__(
         self,
-        calls: "LeaseCalls",
+        calls: LeaseCalls,
         ttl_seconds: float,
         find_home: Callable[[], Home] = Home,
         *,

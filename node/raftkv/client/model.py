@@ -4,10 +4,9 @@ The revision is a store-wide change counter. An item's ``mod_revision`` is its E
 """
 
 import warnings
-from typing import Any, Literal
+from typing import Any, Literal, override
 
 import msgspec
-from typing_extensions import override
 
 #: A key or value argument. Text is stored as UTF-8; results are always bytes.
 Data = bytes | str

@@ -95,7 +95,7 @@ class RangeCalls(ClientBase):
         is_descending: bool = False,
         keys_only: bool = False,
         consistency: Consistency = "linearizable",
-    ) -> AsyncGenerator[Item, None]:
+    ) -> AsyncGenerator[Item]:
         """Iterate over a range (see `list`) page by page. All pages show the same revision.
 
         ``consistency`` is "linearizable" or "local".
@@ -143,7 +143,7 @@ class RangeCalls(ClientBase):
         end: Data = b"",
         revision: int = 0,
         keys_only: bool = False,
-    ) -> AsyncGenerator[Item, None]:
+    ) -> AsyncGenerator[Item]:
         """Iterate over a range at one revision, using a single streaming NDJSON response.
 
         This is the fastest way to read many keys. If the connection breaks, it resumes after the

@@ -5,9 +5,7 @@ import logging
 from collections.abc import Callable
 from math import inf
 from types import TracebackType
-from typing import Final, Self
-
-from typing_extensions import override
+from typing import Final, Self, override
 
 from raftkv.client.arguments import checked_bytes, checked_seconds
 from raftkv.client.errors import ClientError, LeaseLostError, NotFoundError
@@ -27,7 +25,7 @@ _log: Final = logging.getLogger("raftkv.client")
 class Background(LoopBound):
     """Base class of blocks that run `_run` in a task of their own, and never cancel the caller."""
 
-    def __init__(self, what: str, calls: "RegistrationCalls") -> None:
+    def __init__(self, what: str, calls: RegistrationCalls) -> None:
         """``what`` describes the block in messages."""
         super().__init__(calls._check_loop)  # noqa: SLF001
         self._what = what
@@ -73,7 +71,7 @@ class Registration(Background):
     """
 
     def __init__(
-        self, calls: "RegistrationCalls", key: bytes, value: bytes, ttl_seconds: float
+        self, calls: RegistrationCalls, key: bytes, value: bytes, ttl_seconds: float
     ) -> None:
         super().__init__(f"the registration of {key.decode(errors='replace')!r}", calls)
         self._calls = calls

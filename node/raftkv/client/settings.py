@@ -2,21 +2,17 @@
 
 import logging
 from collections.abc import Callable
-from typing import Final, Generic, TypeVar
-
-from typing_extensions import override
+from typing import Final, override
 
 from raftkv.client.arguments import checked_bytes
 from raftkv.client.cache import Cache, CacheCalls, check_callback
 from raftkv.client.errors import ClientError, InvalidSettingsError
 from raftkv.client.model import Data
 
-Model = TypeVar("Model")
-
 _log: Final = logging.getLogger("raftkv.client")
 
 
-class LiveSettings(Cache, Generic[Model]):
+class LiveSettings[Model](Cache):
     """A cache that parses its keys: ``async with client.settings("app/", Config) as settings``.
 
     `value` is replaced as a whole after each revision, so it never shows half of a transaction.
@@ -90,7 +86,7 @@ class LiveSettings(Cache, Generic[Model]):
 class SettingsCalls(CacheCalls):
     """Live settings."""
 
-    def settings(
+    def settings[Model](
         self,
         prefix: Data,
         model: type[Model],

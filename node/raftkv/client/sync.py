@@ -15,9 +15,7 @@ from contextlib import AbstractAsyncContextManager
 from contextvars import copy_context
 from functools import partial, wraps
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Self, TypeVar
-
-from typing_extensions import override
+from typing import TYPE_CHECKING, Any, Concatenate, Final, Self, override
 
 from raftkv.client.backup import Backup
 from raftkv.client.batch import Batch, Writer
@@ -61,47 +59,42 @@ from raftkv.client.watch import Watch
 if TYPE_CHECKING:
     from yarl import URL
 
-Result = TypeVar("Result")
-Model = TypeVar("Model")
-Cached = TypeVar("Cached", bound=Cache)
-Made = TypeVar("Made")
-Arguments = ParamSpec("Arguments")
 
 # Lets a forked process call exec, or close its inherited files, before any connection is opened.
 _RESUME_DELAY_SECONDS: Final = 0.5
 
 
-def _factory(
+def _factory[**Arguments, Made, Result](
     method: Callable[Concatenate[Client, Arguments], Made],
-    wrapper: Callable[["SyncClient", Made], Result],
+    wrapper: Callable[[SyncClient, Made], Result],
     *,
     is_direct: bool = False,
-) -> Callable[Concatenate["SyncClient", Arguments], Result]:
+) -> Callable[Concatenate[SyncClient, Arguments], Result]:
     """Wrap a factory method so that it returns its result inside ``wrapper``."""
 
     @wraps(method)
-    def make(self: "SyncClient", /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Result:
+    def make(self: SyncClient, /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Result:
         return wrapper(self, method(self._direct if is_direct else self._inner, *args, **kwargs))
 
     declare_result(make, wrapper)
     return make
 
 
-def _signature_of(
+def _signature_of[**Arguments](
     _original: Callable[Arguments, object],
-) -> Callable[[Callable[..., None]], Callable[Concatenate["SyncClient", Arguments], None]]:
+) -> Callable[[Callable[..., None]], Callable[Concatenate[SyncClient, Arguments], None]]:
     """Give a constructor the signature of another for type checkers, as `wraps` does for `help`."""
     return lambda constructor: constructor
 
 
-def _one_at_a_time(
+def _one_at_a_time[**Arguments, Result](
     method: Callable[Concatenate[Batch, Arguments], Coroutine[Any, Any, Result]],
-) -> Callable[Concatenate["SyncBatch", Arguments], Result]:
+) -> Callable[Concatenate[SyncBatch, Arguments], Result]:
     """Like `direct`, for the methods of a batch that threads may share."""
     run = direct(method)
 
     @wraps(method)
-    def call(self: "SyncBatch", /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Result:
+    def call(self: SyncBatch, /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Result:
         with self._lock:
             return run(self, *args, **kwargs)
 
@@ -111,7 +104,7 @@ def _one_at_a_time(
 class SyncBatch:
     """A blocking `Batch`: ``with client.batch() as batch: batch.put(key, value)``."""
 
-    def __init__(self, client: "SyncClient", inner: Batch) -> None:
+    def __init__(self, client: SyncClient, inner: Batch) -> None:
         self._client = client  # prevents the client from being garbage-collected
         self._direct = inner
         self._lock = threading.RLock()
@@ -162,12 +155,12 @@ class SyncWatch(FeedWrapper[Watch, Event]):
         return self._inner.revision
 
 
-class _CachingBlock(OpenableBlock[Cached]):
+class _CachingBlock[Cached: Cache](OpenableBlock[Cached]):
     """A cache that reopens itself on first use in a forked process."""
 
-    _client: "SyncClient"  # type: ignore[mutable-override]  # only the constructor assigns it
+    _client: SyncClient  # type: ignore[mutable-override]  # only the constructor assigns it
 
-    def __init__(self, client: "SyncClient", inner: Cached) -> None:
+    def __init__(self, client: SyncClient, inner: Cached) -> None:
         super().__init__(client, inner)
         self._works_unattended = inner._callback is not None  # noqa: SLF001
         # By PID, the reopening in progress. Unlike a lock, this suits threads and greenlets.
@@ -259,7 +252,7 @@ class SyncCache(_CachingBlock[Cache]):
     """A blocking `Cache`: ``with client.cache("config/") as cache``. It also works after a fork."""
 
 
-class SyncLiveSettings(_CachingBlock[LiveSettings[Model]]):
+class SyncLiveSettings[Model](_CachingBlock[LiveSettings[Model]]):
     """Blocking `LiveSettings`: ``with client.settings("app/", Config) as settings``."""
 
     @property
@@ -276,7 +269,7 @@ class SyncLiveSettings(_CachingBlock[LiveSettings[Model]]):
 class SyncBackup:
     """A blocking `Backup`: ``with client.backup() as backup``, then iterate to the end."""
 
-    def __init__(self, client: "SyncClient", block: AbstractAsyncContextManager[Backup]) -> None:
+    def __init__(self, client: SyncClient, block: AbstractAsyncContextManager[Backup]) -> None:
         self._client = client  # prevents the client from being garbage-collected
         self._block = block
 
@@ -302,7 +295,7 @@ class SyncBackup:
 class SyncTxn(TxnParts):
     """A transaction builder. Nothing is sent until `commit`."""
 
-    def __init__(self, client: "SyncClient") -> None:
+    def __init__(self, client: SyncClient) -> None:
         super().__init__()
         self._client = client
 
@@ -385,7 +378,7 @@ class SyncClient:
         inner = self._inner.cache(prefix, max_stale_seconds=max_stale_seconds, on_change=on_change)
         return SyncCache(self, inner)
 
-    def settings(
+    def settings[Model](
         self,
         prefix: Data,
         model: type[Model],
@@ -503,11 +496,7 @@ def _in_thread(on_change: Callable[..., object] | None) -> Callable[..., object]
 
 
 async def _call_in_thread(callback: Callable[..., object], *args: object) -> None:
-    try:
-        await call_in_thread(start_callback, partial(copy_context().run, callback, *args))
-    except RuntimeError as error:
-        if "at interpreter shutdown" not in str(error):  # Python 3.12 starts no threads then
-            raise
+    await call_in_thread(start_callback, partial(copy_context().run, callback, *args))
 
 
 def _resume_callbacks() -> None:
@@ -525,7 +514,7 @@ def _resume_callbacks() -> None:
         start_thread(resume, "raftkv-resume")
 
 
-_clients_with_callbacks: Final["weakref.WeakSet[SyncClient]"] = weakref.WeakSet()
+_clients_with_callbacks: Final[weakref.WeakSet[SyncClient]] = weakref.WeakSet()
 if sys.platform != "win32":
     os.register_at_fork(after_in_child=_resume_callbacks)
 

@@ -28,7 +28,7 @@ def ssl_context(
         raise ValueError(f"cannot load CA certificates from {cacert}: {error}") from None
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     # Like curl, accept a CA without key identifiers, as created by a plain `openssl req -x509`.
-    # Python 3.13 rejects those by default.
+    # Python rejects those by default.
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # ``cacert`` may be an intermediate CA
     if cert is not None:

@@ -240,7 +240,7 @@ class TxnParts:
 class Txn(TxnParts):
     """A transaction builder. Nothing is sent until `commit`."""
 
-    def __init__(self, caller: "TxnCalls") -> None:
+    def __init__(self, caller: TxnCalls) -> None:
         super().__init__()
         self._caller = caller
 

@@ -5,10 +5,9 @@ another endpoint after the last complete revision, using Last-Event-ID, and drop
 """
 
 from collections.abc import AsyncGenerator, Callable
-from typing import Final, Literal
+from typing import Final, Literal, override
 
 import msgspec
-from typing_extensions import override
 
 from raftkv.client.arguments import checked_bytes, checked_number
 from raftkv.client.calls import ClientBase
@@ -74,7 +73,7 @@ class Watch(Feed[Event]):
         self.on_status: Callable[[int | ClientError], None] = lambda _: None
 
     @bound_to_loop
-    async def groups(self) -> AsyncGenerator[tuple[Event, ...], None]:
+    async def groups(self) -> AsyncGenerator[tuple[Event, ...]]:
         """Yield the events of each revision as one tuple.
 
         Raises:
@@ -90,7 +89,7 @@ class Watch(Feed[Event]):
         self.revision = max(self.revision, revision)
 
     @override
-    async def _follow(self) -> AsyncGenerator[tuple[Event, ...], None]:
+    async def _follow(self) -> AsyncGenerator[tuple[Event, ...]]:
         """Yield groups indefinitely, starting with an empty one for the first progress event.
 
         It continues only after a group has been read. So whenever it reconnects or reports its

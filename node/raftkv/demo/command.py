@@ -8,7 +8,7 @@ import difflib
 import inspect
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final, TypeVar
+from typing import Final
 
 from raftkv.demo.cluster import DemoCluster, Host
 from raftkv.demo.describe import describe_id
@@ -68,10 +68,10 @@ class Command:
 #: Keyed by name, in declaration order.
 COMMANDS: Final[dict[str, Command]] = {}
 
-Method = TypeVar("Method", bound=Callable[..., None])
 
-
-def command(group: str, usage: str, *, takes_text: bool = False) -> Callable[[Method], Method]:
+def command[Method: Callable[..., None]](
+    group: str, usage: str, *, takes_text: bool = False
+) -> Callable[[Method], Method]:
     """Return a decorator that registers a method as a command."""
 
     def declare(method: Method) -> Method:

@@ -13,12 +13,10 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Buffer, Callable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
-from typing import BinaryIO, Final
-
-from typing_extensions import Buffer, override
+from typing import BinaryIO, Final, override
 
 #: The size of a step: one operation of a cloud volume, and two milliseconds of its throughput.
 STEP_BYTES: Final = 256 << 10

@@ -155,7 +155,7 @@ class FolderWriter:
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
             descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-        except (FileExistsError, NotADirectoryError):
+        except FileExistsError, NotADirectoryError:
             raise FormatError(
                 f"the path of key {quoted(record.key)} collides with the file of another key;"
                 " choose another format"

@@ -3,7 +3,7 @@
 import json
 import re
 from collections.abc import Iterable
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import json5
 
@@ -22,20 +22,18 @@ _STRING_OR_TRAILING_COMMA: Final = re.compile(
     rf"({_STRING}|[\[{{]\s*+,)|,(?=\s*+[\]}}])", re.DOTALL
 )
 # Matches up to the first backslash that escapes no quote or line break and is not valid in JSON.
-# The group is atomic, or Python before 3.11.5 would consume the `\u` of `C:\users`.
-_UNTIL_BAD_ESCAPE: Final = re.compile(r"""(?>[^\\]++|\\["'\\/bfnrt\n]|\\u[0-9a-fA-F]{4})*+""")
+_UNTIL_BAD_ESCAPE: Final = re.compile(r"""(?:[^\\]++|\\["'\\/bfnrt\n]|\\u[0-9a-fA-F]{4})*+""")
 
 
 def parse_json(text: str, *, is_json5: bool) -> Tree:
     """Parse a document. JSON5's own escapes need ``is_json5``, because they drop backslashes."""
     if not text.strip():
         raise FormatError("the input is empty")
-    tree: Tree
     try:
         tree = json.loads(text, **_HOOKS)
     except json.JSONDecodeError:
         tree = _parse_relaxed(_STRING_OR_COMMENT.sub(_blank_comment, text), is_json5=is_json5)
-    return tree
+    return cast("Tree", tree)
 
 
 def _parse_relaxed(text: str, *, is_json5: bool) -> Any:  # noqa: ANN401 - as json.loads

@@ -100,7 +100,7 @@ class Source:
     read: Callable[[], Iterable[Record]]  # starts over on each call
     skipped_files: tuple[SkippedFile, ...] = ()
     #: Opens a folder again, including the ignored files and subfolders with the given paths.
-    including: "Callable[[tuple[str, ...]], Source] | None" = None
+    including: Callable[[tuple[str, ...]], Source] | None = None
     doubts: tuple[Doubt, ...] = ()  # only if the format was guessed
     notes: tuple[str, ...] = ()  # about input that is valid, but may not be read as intended
 

@@ -9,12 +9,11 @@ from raftkv.interchange.records import FormatError
 from raftkv.interchange.tree_model import Tree
 
 # Outside of comments and strings, a valid file has colons only in times.
-# Before Python 3.11.5, `(?:...)*+` can keep a part of a failed repetition, and `(?>...)*+` cannot.
 _COMMENT_STRING_OR_TIME: Final = re.compile(
     r"""
       \#[^\n]*+
-    | "{3} (?>[^"\\]++ | \\. | "(?!""))*+ "{3,5}
-    | '{3} (?>[^']++ | '(?!''))*+ '{3,5}
+    | "{3} (?:[^"\\]++ | \\. | "(?!""))*+ "{3,5}
+    | '{3} (?:[^']++ | '(?!''))*+ '{3,5}
     | " (?:[^"\\]++ | \\.)*+ "
     | ' [^']*+ '
     | (?P<time> (?:\d{4}-\d\d-\d\d[Tt ])? \d\d:[\d:.Zz+-]++ )

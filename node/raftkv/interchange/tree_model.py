@@ -12,12 +12,12 @@ import json
 import re
 from bisect import bisect_right
 from collections.abc import Sequence
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from raftkv.interchange.records import KEY_BYTES_MAX, FormatError, quoted
 
 #: A `str` was written in quotes, and `bytes` were not. This only matters inside a list.
-Tree: TypeAlias = "str | bytes | list[Tree] | dict[str, Tree]"
+type Tree = str | bytes | list[Tree] | dict[str, Tree]
 
 #: The limit of a file, which is held in memory.
 FILE_BYTES_MAX: Final = 64 << 20

@@ -136,7 +136,7 @@ class _Builder:
         if event.tag == f"{_TAG}binary":
             try:
                 return Binary(base64.b64decode("".join(text.split()), validate=True))
-            except (binascii.Error, ValueError):
+            except binascii.Error, ValueError:
                 raise _error(event, "the !!binary value is not valid base64") from None
         return text if event.style or event.tag in ("!", f"{_TAG}str") else text.encode()
 

@@ -279,8 +279,8 @@ class EtcdBranch(msgspec.Struct, frozen=True, array_like=True, tag=43):
     """Run ``success`` if all ``compares`` hold, else ``failure``. The result is `Branched`."""
 
     compares: tuple[EtcdCompare, ...] = ()
-    success: "tuple[EtcdOp, ...]" = ()
-    failure: "tuple[EtcdOp, ...]" = ()
+    success: tuple[EtcdOp, ...] = ()
+    failure: tuple[EtcdOp, ...] = ()
 
 
 EtcdOp = EtcdRange | EtcdPut | EtcdDelete | EtcdBranch

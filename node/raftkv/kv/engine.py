@@ -25,7 +25,7 @@ APPENDED_KEY_BYTES_MAX: Final = 510
 
 Pair = tuple[bytes, bytes]
 #: Yields an offset and a size, and is resumed with those bytes of a copy (fewer at its end).
-CopyReads = Generator[tuple[int, int], bytes, None]
+CopyReads = Generator[tuple[int, int], bytes]
 
 
 class Table(IntEnum):

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from itertools import islice
 from math import inf
 from operator import attrgetter
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -65,8 +65,6 @@ from raftkv.kv.records import (
 from raftkv.kv.slice import FIRST_CHUNK_KEYS, TIME_MS_MAX, Slice, Steps
 from raftkv.kv.txn import is_met
 from raftkv.kv.users import Users, encode_users
-
-T = TypeVar("T")
 
 _LEASE_KEYS_MAX: Final = 0xFFFF  # below command level 2
 
@@ -308,7 +306,7 @@ class Transaction:
 
     # ---- gathering results within the limits ------------------------------------------------
 
-    def _unless_too_large(self, gathering: Steps[T]) -> Steps[T | None]:
+    def _unless_too_large[T](self, gathering: Steps[T]) -> Steps[T | None]:
         """Return what is gathered, or None if it is too large, and so must be deferred."""
         try:
             return (yield from gathering)

@@ -267,7 +267,7 @@ class Branched(msgspec.Struct, frozen=True, array_like=True, tag=30):
 
     revision: int
     succeeded: bool
-    results: "tuple[EtcdOutcome, ...]"
+    results: tuple[EtcdOutcome, ...]
 
 
 class Deferred(msgspec.Struct, frozen=True, array_like=True, tag=34):

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from enum import Enum, auto
 from functools import partial
 from itertools import islice
-from typing import Final, TypeAlias, TypeVar
+from typing import Final
 
 from raftkv.kv import commands, slots
 from raftkv.kv.changes import ChangesAfter
@@ -29,10 +29,8 @@ from raftkv.kv.records import (
 from raftkv.levels import LATEST_LEVEL
 from raftkv.raft.messages import Entry, EntryType
 
-T = TypeVar("T")
-
 #: Reads some records, and yields the fetches that depend on them. Those run in parallel.
-Fetch: TypeAlias = Callable[[EngineReader], Iterable["Fetch"]]
+type Fetch = Callable[[EngineReader], Iterable[Fetch]]
 
 #: Work continues without its prefetch after this long, so a hung disk is still noticed.
 FETCH_SECONDS_MAX: Final = 3.0
@@ -210,7 +208,7 @@ def _touch_swept(swept: bytes, count: int, reader: EngineReader) -> Iterable[Fet
 # ---- records --------------------------------------------------------------------------------
 
 
-def _each(
+def _each[T](
     reader: EngineReader,
     read: Callable[[EngineReader, T], int],
     subjects: Sequence[T],

@@ -15,7 +15,7 @@ from collections.abc import Generator, Iterator
 from hashlib import blake2b
 from itertools import chain
 from operator import attrgetter
-from typing import Final, TypeVar, cast
+from typing import Final, cast
 
 import msgspec
 from google_crc32c import extend as crc32c
@@ -48,9 +48,8 @@ from raftkv.kv.users import NO_USERS, Users
 from raftkv.levels import FIRST_LEVEL, CommandLevel
 from raftkv.raft.messages import Entry
 
-T = TypeVar("T")
 #: A computation that can be suspended at each yield. Between yields, it does bounded work.
-Steps = Generator[None, None, T]
+type Steps[T] = Generator[None, None, T]
 
 _SECOND_LEASE_SHIFT: Final = 46
 TIME_MS_MAX: Final = 2**63 - 1
@@ -220,7 +219,7 @@ class Slice:
         tombstones = dict(zip(positions, map(encode_tombstone, keys), strict=True))
         changes[Table.REV].update(tombstones)
         changes[Table.DELETED].update(
-            zip(map(history_key, keys, positions), cur_records, strict=True)
+            zip(map(history_key, keys, positions, strict=True), cur_records, strict=True)
         )
         changes[Table.CUR].update(dict.fromkeys(keys))
         self._current.clear()

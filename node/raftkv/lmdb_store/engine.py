@@ -52,7 +52,7 @@ CommitGuard = Callable[[int], AbstractContextManager[object]]
 class _LmdbCopy:
     """An `EngineCopy`: a separate read transaction, copied page by page without free pages."""
 
-    def __init__(self, engine: "LmdbEngine") -> None:
+    def __init__(self, engine: LmdbEngine) -> None:
         self._engine = engine
         self._env = engine.env
         self._txn: lmdb.Transaction | None = engine.env.begin()

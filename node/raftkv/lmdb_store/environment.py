@@ -219,7 +219,7 @@ class LmdbEngineFactory:
     def rebuild(self, reason: str) -> LmdbEngine:
         return self._rebuild(reason)
 
-    def start_install(self) -> "LmdbEngineInstall":
+    def start_install(self) -> LmdbEngineInstall:
         assert self._install is None, "an install is already in progress"
         self._install = LmdbEngineInstall(self)
         return self._install

@@ -24,9 +24,7 @@ from math import inf
 from pathlib import Path
 from queue import PriorityQueue
 from time import monotonic, thread_time
-from typing import Final
-
-from typing_extensions import override
+from typing import Final, override
 
 from raftkv.files.disk_pacer import STEP_BYTES, DiskPacer
 from raftkv.kv.budget import OVERDRAFT, Budget

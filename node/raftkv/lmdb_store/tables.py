@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator, Sequence
 from hashlib import blake2b
 from itertools import chain, islice
 from operator import itemgetter
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import lmdb
 from google_crc32c import value as crc32c
@@ -32,7 +32,7 @@ _NAMES: Final = {table.value: table.name.lower() for table in Table} | {_LONG: "
 #: The names of LMDB's databases, indexed by number.
 DATABASES: Final = tuple(_NAMES[number] for number in range(len(Table) + 1))
 
-_Cursor: TypeAlias = Any
+type _Cursor = Any
 
 _LINK_BYTES: Final = 511
 _DIGEST_BYTES: Final = 16

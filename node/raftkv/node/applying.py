@@ -1,9 +1,7 @@
 """When committed entries are applied, and how many of them in one turn."""
 
 from math import inf
-from typing import Final
-
-from typing_extensions import override
+from typing import Final, override
 
 from raftkv.kv.commands import count_commands
 from raftkv.kv.prefetch import Urgency, fetch_entries

@@ -8,7 +8,7 @@ the effects. The simulation does the same in virtual time.
 from collections.abc import Callable
 from enum import IntEnum
 from math import inf
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -136,10 +136,8 @@ Query = VersionedQuery | ReadTxn | listing.Query
 #: A callback that returns why a request is denied, or None if it is allowed. It must not raise.
 Authorize = Callable[[Users], Failure | None]
 
-Result_co = TypeVar("Result_co", covariant=True)
 
-
-class Request(msgspec.Struct, Generic[Result_co], frozen=True):
+class Request[Result](msgspec.Struct, frozen=True):
     """A request whose `Reply` carries either the type parameter or a `Failure`."""
 
     id: RequestId  # unique within this process

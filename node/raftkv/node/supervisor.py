@@ -12,10 +12,9 @@ heartbeats, and replication resumes by itself once the member responds to an App
 """
 
 from math import inf
-from typing import Final
+from typing import Final, override
 
 from msgspec.structs import replace
-from typing_extensions import override
 
 from raftkv.node.applying import Applying
 from raftkv.node.cluster.health import Health

@@ -1,8 +1,7 @@
 """Since when a node has known its cluster and a leader, and how long its writes have waited."""
 
 from collections import defaultdict
-
-from typing_extensions import override
+from typing import override
 
 from raftkv.node.applying import Applying
 from raftkv.node.core import Core

@@ -36,7 +36,7 @@ class EntryType(IntEnum):
     NOOP = 2  # empty: a new leader's first entry (paper 8)
 
 
-#: Memory used by an entry in addition to its data, measured on CPython 3.11 to 3.13.
+#: Memory used by an entry in addition to its data, as measured on CPython.
 ENTRY_MEMORY_BYTES = 128
 
 

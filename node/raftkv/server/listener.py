@@ -9,9 +9,7 @@ The handlers of etcd's API take several megabytes, so they are imported when fir
 """
 
 import asyncio
-from typing import TYPE_CHECKING
-
-from typing_extensions import override
+from typing import TYPE_CHECKING, override
 
 from raftkv.server.api.availability import AvailabilityMonitor
 from raftkv.server.api.service import Service
@@ -82,7 +80,7 @@ class ApiServer(HttpServer):
         except Refused as refused:
             return self.api.conceal_revision(request, self.api.failed(refused.problem))
 
-    def _grpc_server(self) -> "GrpcServer":
+    def _grpc_server(self) -> GrpcServer:
         if self._grpc is None:
             from raftkv.server.etcd.methods import create_grpc_server  # noqa: PLC0415
 
@@ -97,7 +95,7 @@ class ApiServer(HttpServer):
             )
         return self._grpc
 
-    def _json_gateway(self) -> "Gateway":
+    def _json_gateway(self) -> Gateway:
         if self._gateway is None:
             from raftkv.server.etcd.gateway import Gateway  # noqa: PLC0415
 

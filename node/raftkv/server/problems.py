@@ -146,7 +146,7 @@ class Refused(Exception):  # noqa: N818 a response, not a server fault
         self.problem = ApiProblem(kind, detail)
 
     @classmethod
-    def because(cls, problem: ApiProblem) -> "Refused":
+    def because(cls, problem: ApiProblem) -> Refused:
         """Wrap an existing ``problem``, keeping all its fields."""
         refused = cls(problem.kind, problem.detail)
         refused.problem = problem

@@ -13,7 +13,7 @@ skipped and `DiskError` is thrown into the task.
 import errno
 from collections.abc import Callable, Generator, Sequence
 from enum import IntEnum
-from typing import BinaryIO, Final, Protocol, TypeVar
+from typing import BinaryIO, Final, Protocol
 
 import msgspec
 
@@ -195,8 +195,7 @@ DiskOp = (
 DiskOps = tuple[DiskOp, ...]
 DiskResult = int | bytes | list[tuple[str, int]] | None
 
-T = TypeVar("T")
-DiskTask = Generator[DiskOps, list[DiskResult], T]
+type DiskTask[T] = Generator[DiskOps, list[DiskResult], T]
 
 
 class DiskError(Exception):
@@ -217,7 +216,7 @@ class Disk(Protocol):
         ...
 
 
-def run_task(disk: Disk, task: DiskTask[T]) -> T:
+def run_task[T](disk: Disk, task: DiskTask[T]) -> T:
     """Run a task to completion on ``disk``, blocking, and return its result."""
     try:
         ops = next(task)

@@ -124,7 +124,7 @@ if sys.platform == "linux":
             operation.set_callback(self._on_complete)
             try:
                 accepted = self._context.submit(operation)
-            except (SystemError, ValueError, OverflowError):
+            except SystemError, ValueError, OverflowError:
                 accepted = 0
             if accepted != 1:
                 return False

@@ -164,7 +164,7 @@ def write_snapshot(
     *,
     keep_free_bytes: int = 0,
     allocated: Callable[[], None] = lambda: None,
-    copied: Callable[[int], Generator[tuple[int, int], bytes, None]] | None = None,
+    copied: Callable[[int], Generator[tuple[int, int], bytes]] | None = None,
 ) -> DiskTask[SnapshotInfo]:
     """Durably create the snapshot file for ``meta``, replacing any file of the same entry.
 
@@ -208,7 +208,7 @@ def write_snapshot(
 
 
 def _read_blob(
-    handle: Handle, blob_bytes: int, reads: Generator[tuple[int, int], bytes, None]
+    handle: Handle, blob_bytes: int, reads: Generator[tuple[int, int], bytes]
 ) -> DiskTask[None]:
     with contextlib.suppress(StopIteration):
         offset, size = next(reads)

@@ -13,13 +13,11 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self
 
 from raftkv.client import Client, NotFoundError, SyncClient
 from raftkv.client.runtime.clock import monotonic
 from raftkv.testing.launcher import ForkedNode, launcher
-
-Found = TypeVar("Found")
 
 # Generous, because CI machines can be very slow.
 _WAIT_SECONDS: Final = 60.0
@@ -35,7 +33,7 @@ class NodeStartError(RuntimeError):
 class LocalNode:
     """One member of a `LocalCluster`. It keeps its address and data when it is restarted."""
 
-    def __init__(self, cluster: "LocalCluster", name: str, port: int, flags: Sequence[str]) -> None:
+    def __init__(self, cluster: LocalCluster, name: str, port: int, flags: Sequence[str]) -> None:
         self.name = name
         self.url = f"http://127.0.0.1:{port}"
         self._cluster = cluster
@@ -78,7 +76,7 @@ class LocalNode:
                 link.request("GET", path)
                 response = link.getresponse()
                 return response.status, response.read()
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return 0, b""
 
     def _is_leader(self) -> bool:
@@ -222,7 +220,7 @@ def _reserve_port(reservations: ExitStack) -> int:
     return int(reserved.getsockname()[1])
 
 
-def _wait(nodes: Sequence[LocalNode], goal: str, poll: Callable[[], Found | None]) -> Found:
+def _wait[Found](nodes: Sequence[LocalNode], goal: str, poll: Callable[[], Found | None]) -> Found:
     """Poll until there is a result; raise if one of ``nodes`` exits or time runs out."""
     deadline = monotonic() + _WAIT_SECONDS
     while (found := poll()) is None:

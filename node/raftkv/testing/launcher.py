@@ -20,7 +20,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
-_launchers: Final[dict[int, "Launcher"]] = {}  # by PID, because a forked process needs its own
+_launchers: Final[dict[int, Launcher]] = {}  # by PID, because a forked process needs its own
 _creating: Final = threading.Lock()
 
 

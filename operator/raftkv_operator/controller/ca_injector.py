@@ -170,7 +170,7 @@ class CaInjector:
         change = {"metadata": version, "data": {_KEY: bundle}}
         try:
             await self._kube.merge(CONFIG_MAP, *key, change, uid=metadata["uid"])
-        except (ConflictError, NotFoundError):
+        except ConflictError, NotFoundError:
             return  # the watch will report what has changed
         except KubeError as error:
             text = f"could not write {_KEY}: {error}"

@@ -8,7 +8,6 @@ import asyncio
 import logging
 import random
 from collections.abc import Awaitable, Callable
-from typing import Generic, TypeVar
 
 from raftkv_operator.model.errors import OperatorError
 
@@ -18,13 +17,12 @@ COALESCE_SECONDS = 0.1
 _BACKOFF_MIN_SECONDS = 1.0
 _BACKOFF_MAX_SECONDS = 30.0
 
-Key = TypeVar("Key", bound=tuple[str, str])  # namespace and name
 # Runs one pass and returns the delay until the next, or None for the periodic resync.
-Process = Callable[[Key], Awaitable[float | None]]
+type Process[Key] = Callable[[Key], Awaitable[float | None]]
 
 
-class WorkQueue(Generic[Key]):
-    """Runs one task per key. Requires a running event loop."""
+class WorkQueue[Key: tuple[str, str]]:
+    """Runs one task per key, which is a namespace and a name. Requires a running event loop."""
 
     def __init__(
         self,

@@ -32,7 +32,7 @@ _LINE_MAX_BYTES = 1 << 21
 _RENEWAL_SECONDS = 10.0
 
 
-async def load_api_client() -> "ApiClient":
+async def load_api_client() -> ApiClient:
     """Load the in-cluster configuration or KUBECONFIG. Raise KubeError if neither works."""
     configuration = Configuration()
     try:
@@ -63,7 +63,7 @@ class ApiClient:
     ) -> None:
         """``renew`` reloads the credentials into ``configuration``, running any login plugin."""
         # CAs without key identifiers are common (older EKS and GKE, plain `openssl req`). Python
-        # 3.13 rejects them by default, but kubectl and curl accept them.
+        # rejects them by default, but kubectl and curl accept them.
         configuration.disable_strict_ssl_verification = True
         self.server: Final[str] = configuration.host
         self._configuration = configuration

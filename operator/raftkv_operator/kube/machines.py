@@ -191,7 +191,7 @@ class Machines:
                 new_taints = machines.untolerated(machine, new) - machines.untolerated(machine, old)
                 if machines.is_selected(machine, new) and not new_taints:
                     return Fact(Finding.YES)
-            except (LookupError, TypeError, AttributeError, ValueError):
+            except LookupError, TypeError, AttributeError, ValueError:
                 break  # the API server rejects fields of the wrong shape, with a better message
             name = machine["metadata"]["name"]
             fact = Fact(Finding.NO, f"its volume is on {name}, which spec.podTemplate excludes")

@@ -59,7 +59,7 @@ class Kube:
         #: Called with the verb of each request: get, watch, create, update, patch or delete.
         self.on_request: Callable[[str], None] = lambda _verb: None
 
-    async def __aenter__(self) -> "Kube":
+    async def __aenter__(self) -> Kube:
         return self
 
     async def __aexit__(self, *_exc_info: object) -> None:

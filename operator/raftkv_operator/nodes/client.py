@@ -6,7 +6,7 @@ member ID in the response.
 
 import ssl
 from collections.abc import Sequence
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import aiohttp
 import msgspec
@@ -19,8 +19,6 @@ from raftkv_operator.model.observed import NodeCluster, NodeStatus
 CALL_TIMEOUT_SECONDS = 2.0
 # A change returns once it is committed. The node's own deadline is 5 s.
 CHANGE_TIMEOUT_SECONDS = 8.0
-
-_Response = TypeVar("_Response")
 
 
 class BootstrapTarget(msgspec.Struct, frozen=True):
@@ -43,7 +41,7 @@ class Channel(msgspec.Struct, frozen=True):
 class Nodes(Protocol):
     """The node API that the operator uses. Every call raises NodeError on failure."""
 
-    def through(self, channel: Channel | None) -> "Nodes":
+    def through(self, channel: Channel | None) -> Nodes:
         """Return a client that uses ``channel``, or plain HTTP if it is None."""
 
     async def status(self, ip: str) -> NodeStatus:
@@ -114,7 +112,7 @@ class HttpNodes:
         self._port = port
         self._channel = channel
 
-    def through(self, channel: Channel | None) -> "HttpNodes":
+    def through(self, channel: Channel | None) -> HttpNodes:
         return HttpNodes(self._session, port=self._port, channel=channel)
 
     async def status(self, ip: str) -> NodeStatus:
@@ -242,7 +240,7 @@ def _refusal(what: str, status: int, content: bytes) -> NodeRefusedError:
     )
 
 
-def _decode(content: bytes, kind: type[_Response]) -> _Response:
+def _decode[Response](content: bytes, kind: type[Response]) -> Response:
     try:
         return msgspec.json.decode(content, type=kind)
     except ValueError as error:

@@ -116,7 +116,7 @@ def account_of(authorization: str | None) -> ServiceAccount | None:
     """Return the ServiceAccount in an Authorization header, or None for other credentials."""
     try:
         subject = str(claims_of((authorization or "").split()[-1]).get("sub", ""))
-    except (ValueError, IndexError, AttributeError):
+    except ValueError, IndexError, AttributeError:
         return None  # a client certificate or an opaque token
     if not subject.startswith(_ACCOUNT):
         return None

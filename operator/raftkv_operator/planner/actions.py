@@ -4,10 +4,9 @@ Each action has a ``point``: its name in logs and as a crash point. Tests kill t
 ``before:`` and ``after:`` each one.
 """
 
-from typing import ClassVar, assert_never, get_args
+from typing import ClassVar, assert_never, get_args, override
 
 from msgspec import Struct
-from typing_extensions import override
 
 from raftkv_operator.model.cluster import to_json
 from raftkv_operator.model.objects import JsonObject
@@ -110,7 +109,7 @@ class CleanUp(Struct, frozen=True, kw_only=True):
     why: str
 
     @classmethod
-    def of(cls, item: JsonObject, why: str) -> "CleanUp":
+    def of(cls, item: JsonObject, why: str) -> CleanUp:
         metadata = item["metadata"]
         return cls(kind=item["kind"], name=metadata["name"], uid=metadata["uid"], why=why)
 
@@ -295,7 +294,7 @@ class DeleteClaim(Struct, frozen=True, kw_only=True):
     why: str
 
     @classmethod
-    def of(cls, claim: JsonObject, why: str) -> "DeleteClaim":
+    def of(cls, claim: JsonObject, why: str) -> DeleteClaim:
         return cls(name=claim["metadata"]["name"], uid=claim["metadata"]["uid"], why=why)
 
 
@@ -331,7 +330,7 @@ class OrphanStatefulSet(Struct, frozen=True, kw_only=True):
     uid: str
     # Kubernetes must first accept one of these in a dry run: the next StatefulSet, or its fallback.
     successors: tuple[JsonObject, ...] = ()
-    otherwise: tuple["Action", ...] = ()  # performed instead if it does not
+    otherwise: tuple[Action, ...] = ()  # performed instead if it does not
 
 
 class PostEvent(Struct, frozen=True):

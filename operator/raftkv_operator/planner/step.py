@@ -104,7 +104,7 @@ class Step(Struct, frozen=True, kw_only=True):
         kinds = (Reason.REPLACE_MEMBER, Reason.RECOVER_QUORUM)
         return self.operation is not None and self.operation.type in kinds
 
-    def part_of(self, kind: Reason) -> "Step":
+    def part_of(self, kind: Reason) -> Step:
         """Return this step for an operation that borrows it from another."""
         assert self.operation is not None
         return structs.replace(self, operation=structs.replace(self.operation, type=kind))

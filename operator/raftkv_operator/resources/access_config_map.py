@@ -110,7 +110,7 @@ def tokens_in(config_map: JsonObject | None) -> TokenKeys | None:
     access = _parse(config_map or {})
     try:
         return msgspec.convert({**access["tokens"], "operator": access["operator"]}, TokenKeys)
-    except (msgspec.ValidationError, KeyError, TypeError):
+    except msgspec.ValidationError, KeyError, TypeError:
         return None
 
 

@@ -124,7 +124,7 @@ def _local_image(suite: Suite) -> str | None:
         return None
     with tempfile.TemporaryDirectory() as name:
         shutil.copy(program, name)
-        dockerfile = "FROM python:3.13-slim\nCOPY kube-apiserver /usr/local/bin/\n"
+        dockerfile = "FROM python:3.15-slim\nCOPY kube-apiserver /usr/local/bin/\n"
         Path(name, "Dockerfile").write_text(dockerfile)
         return build_image("raftkv-e2e-apiserver:dev", suite.kubectl, Path(name))
 

@@ -106,7 +106,7 @@ class QuorumWatch:
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, daemon=True)
 
-    def __enter__(self) -> "QuorumWatch":
+    def __enter__(self) -> QuorumWatch:
         self._thread.start()
         return self
 
@@ -120,7 +120,7 @@ class QuorumWatch:
         while not self._stopping.wait(_LOOK_SECONDS) and self._failure is None:
             try:
                 self._look()
-            except (E2EError, NotYetError):
+            except E2EError, NotYetError:
                 continue  # no node responded; the load detects a lasting outage
 
     def _look(self) -> None:

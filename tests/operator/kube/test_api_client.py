@@ -14,7 +14,7 @@ from raftkv_operator.kube.rest import Kube
 from raftkv_operator.model.errors import ForbiddenError, KubeError
 from raftkv_operator.resources import CONFIG_MAP
 from tests.operator.kubeconfig import Kubeconfig
-from tests.support.certificates import LOOPBACK, Authority, be_strict
+from tests.support.certificates import LOOPBACK, Authority
 
 
 class ApiServer:
@@ -48,7 +48,6 @@ class ApiServer:
 async def test_ca_without_key_identifiers_is_trusted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    be_strict(monkeypatch)
     ca = Authority(tmp_path, is_old=True)
     async with ApiServer("a").serve(ca) as url:
         kubeconfig = Kubeconfig(tmp_path, url, ca)

@@ -85,7 +85,6 @@ async def says_who(request: web.Request) -> web.Response:
 
 def channel(result: CreateCa, token: str | None = "secret") -> Channel:
     context = ssl.create_default_context(cadata=result.certificate)
-    context.verify_flags |= ssl.VERIFY_X509_STRICT  # the default of Python 3.13
     return Channel(context, SERVICE, token)
 
 

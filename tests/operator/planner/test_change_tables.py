@@ -58,12 +58,12 @@ class State:
         }
         self.pods_made = voters
 
-    def outdated(self, *ordinals: int) -> "State":
+    def outdated(self, *ordinals: int) -> State:
         for ordinal in ordinals:
             self.change(ordinal, template_hash="old")
         return self
 
-    def change(self, ordinal: int, **fields: Any) -> "State":
+    def change(self, ordinal: int, **fields: Any) -> State:
         self.pods[ordinal] = structs.replace(self.pods[ordinal], **fields)
         return self
 
@@ -74,21 +74,21 @@ class State:
         seconds: float = 10.0,
         is_ready: bool = False,
         is_routed: bool = False,
-    ) -> "State":
+    ) -> State:
         status = self.pods[ordinal].node
         assert status is not None
         drained = structs.replace(status, state="draining")
         fields = {"is_ready": is_ready, "is_routed": is_routed, "routing_seconds": seconds}
         return self.change(ordinal, node=drained, **fields)
 
-    def silent(self, *ordinals: int) -> "State":
+    def silent(self, *ordinals: int) -> State:
         """Make members unreachable for both the leader and the operator."""
         for ordinal in ordinals:
             self.change(ordinal, node=None, is_ready=False, is_routed=False)
             self.set_member(ordinal, healthy=False)
         return self
 
-    def was_removed(self, ordinal: int) -> "State":
+    def was_removed(self, ordinal: int) -> State:
         self.view = structs.replace(self.view, removed=(member_id(ordinal),))
         return self
 
@@ -101,7 +101,7 @@ class State:
             ),
         )
 
-    def learner(self, ordinal: int, *, lag: int = 0, life: int = 0) -> "State":
+    def learner(self, ordinal: int, *, lag: int = 0, life: int = 0) -> State:
         """Add a learner and its pod."""
         learner = NodeMember(
             id=member_id(ordinal, life=life),
@@ -114,7 +114,7 @@ class State:
         self.view = structs.replace(self.view, members=(*self.view.members, learner))
         return self.start(ordinal, cluster_id=CLUSTER_ID, life=life)
 
-    def start(self, ordinal: int, *, cluster_id: str | None = None, life: int = 0) -> "State":
+    def start(self, ordinal: int, *, cluster_id: str | None = None, life: int = 0) -> State:
         """Return a pod whose volume is of generation ``life``."""
         status = node(ordinal, cluster_id=cluster_id, life=life, leader=None)
         if cluster_id is not None:

@@ -293,7 +293,7 @@ async def until_n1_leads(first_port: int) -> None:
                     expected = {"target": status["member_id"]}
                     async with session.post(f"{urls[0]}/v1/cluster/leader", json=expected):
                         return None
-            except (aiohttp.ClientError, OSError, TimeoutError):
+            except aiohttp.ClientError, OSError, TimeoutError:
                 return None
             return True
 

@@ -21,7 +21,7 @@ for module, names in {
 }.items():
     for name in names.split():
         vars(module).pop(name, None)
-os.process_cpu_count = os.cpu_count  # on Linux, Python 3.13 defines it with sched_getaffinity
+os.process_cpu_count = os.cpu_count  # on Linux, Python defines it with sched_getaffinity
 sys.platform, sys.modules["caio"] = "darwin", None
 ctypes.CDLL.sync_file_range = None
 

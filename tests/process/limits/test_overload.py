@@ -64,7 +64,7 @@ class Flood:
                     line = await reader.readline()
                 finally:
                     writer.close()
-        except (OSError, TimeoutError):
+        except OSError, TimeoutError:
             self.responses[0] += 1
             return
         status = int(line.split()[1]) if line else 0

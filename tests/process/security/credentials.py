@@ -61,4 +61,4 @@ class AccessFile:
 def token(subject: str, audience: str = AUDIENCE, seconds: float = 600) -> str:
     now = time.time()
     claims = {"iss": ISSUER, "aud": [audience], "sub": subject, "iat": now, "exp": now + seconds}
-    return jwt.encode(claims, KEY, "RS256", headers={"kid": "one"})
+    return jwt.encode(claims, jwt.Key.load(KEY, "RS256"), headers={"kid": "one"})

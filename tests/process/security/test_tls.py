@@ -370,7 +370,7 @@ async def wait_ready(node: NodeProcess, caller: Caller) -> None:
     async def poll() -> bool | None:
         try:
             return await caller("GET", f"{node.url}/readyz") == 200 or None
-        except (aiohttp.ClientError, OSError):
+        except aiohttp.ClientError, OSError:
             return None
 
     await until(poll, 20, what=f"{node.name} ready")

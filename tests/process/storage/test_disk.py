@@ -53,7 +53,7 @@ async def put(node: NodeProcess, key: str, value: bytes) -> tuple[int, str]:
             if response.status < 300:
                 return response.status, ""
             return response.status, (await response.json(content_type=None))["code"]
-    except (aiohttp.ClientError, OSError, TimeoutError):
+    except aiohttp.ClientError, OSError, TimeoutError:
         return 0, ""
 
 

@@ -5,11 +5,10 @@ import json
 import random
 import re
 from contextlib import AsyncExitStack
-from typing import NamedTuple
+from typing import NamedTuple, override
 
 import pytest
 from multidict import CIMultiDict
-from typing_extensions import override
 
 from raftkv.kv.changes import ChangesAfter, read_changes
 from raftkv.kv.commands import (

@@ -44,7 +44,8 @@ def token(
         "iat": NOW - 60, "nbf": NOW - 60, "exp": NOW + 3540, **claims,
     }  # fmt: skip
     given = {name: value for name, value in fields.items() if value is not None}
-    return jwt.encode(given, key, algorithm, headers={} if kid is None else {"kid": kid})
+    headers = {} if kid is None else {"kid": kid}
+    return jwt.encode(given, jwt.Key.load(key, algorithm), headers=headers)
 
 
 RULES = TokenRules(ISSUER, AUDIENCE, jwks(first=RSA, second=EC))

@@ -25,7 +25,8 @@ def public_pem(key):
 
 
 def sign(key=KEY, algorithm="ES256", **claims):
-    return jwt.encode({"username": "ann", "revision": 5, "exp": NOW + 1} | claims, key, algorithm)
+    claims = {"username": "ann", "revision": 5, "exp": NOW + 1} | claims
+    return jwt.encode(claims, key and jwt.Key.load(key, algorithm), algorithm)
 
 
 @pytest.fixture

@@ -19,7 +19,7 @@ class RpcError(Exception):
 
 
 class Stream:
-    def __init__(self, client: "Client", number: int, kind) -> None:
+    def __init__(self, client: Client, number: int, kind) -> None:
         self.client, self.number, self.kind = client, number, kind
         self.data, self.unsent = bytearray(), b""
         self.is_ending = False

@@ -183,7 +183,7 @@ async def test_malformed_headers_are_4xx_or_closed(
         raw.send(head)
         try:
             answer = await raw.answer()
-        except (asyncio.IncompleteReadError, ConnectionResetError):
+        except asyncio.IncompleteReadError, ConnectionResetError:
             pass  # closed without a response
         else:
             assert 400 <= answer.status < 500
@@ -259,7 +259,7 @@ async def test_malformed_chunks_are_4xx_or_closed(
             raw.send(head + chunks)
         try:
             answer = await raw.answer()
-        except (asyncio.IncompleteReadError, ConnectionResetError):
+        except asyncio.IncompleteReadError, ConnectionResetError:
             pass
         else:
             assert 400 <= answer.status < 500

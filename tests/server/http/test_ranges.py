@@ -2,11 +2,11 @@
 
 import asyncio
 import json
+from typing import override
 
 import aiohttp
 import pytest
 from multidict import CIMultiDict
-from typing_extensions import override
 
 from raftkv.client import Page
 from raftkv.client.protocol.responses import Response

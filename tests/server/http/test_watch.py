@@ -437,7 +437,7 @@ async def until_cut(events: Events) -> list[Event]:
     try:
         while True:
             read.append(await events.next())
-    except (ConnectionError, asyncio.IncompleteReadError, ValueError):
+    except ConnectionError, asyncio.IncompleteReadError, ValueError:
         return read
 
 

@@ -202,7 +202,7 @@ class Network:
         return self.replies[peer_url]
 
 
-def run(node: FormingNode, own: PeerList | None = None) -> "asyncio.Task[None]":
+def run(node: FormingNode, own: PeerList | None = None) -> asyncio.Task[None]:
     return asyncio.ensure_future(
         form_cluster(
             node, lambda _: reply(N1), own or peers(), random.Random(7), interval_seconds=0.001

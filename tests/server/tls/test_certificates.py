@@ -28,7 +28,7 @@ def ca_for(directory: Path, *hosts: str) -> Ca:
 
 
 def openssl_verify(directory: Path, leaf: Leaf, at: float) -> str:
-    """Return the output of `openssl verify`, with the strictness of Python 3.13."""
+    """Return the output of `openssl verify`, which is as strict as Python."""
     file = directory / "leaf.pem"
     file.write_bytes(leaf.pem)
     command = ["openssl", "verify", "-x509_strict", "-attime", str(int(at))]

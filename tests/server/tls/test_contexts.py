@@ -8,10 +8,9 @@ import subprocess
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, override
 
 import pytest
-from typing_extensions import override
 
 from raftkv.server.metrics import Metrics
 from raftkv.server.process.reload import Reloader, WatchedFiles

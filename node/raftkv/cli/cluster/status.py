@@ -53,7 +53,7 @@ def status_command(session: Session) -> None:
         case OutputFormat.RAW:
             print_rows(rows)
         case OutputFormat.TABLE if len(statuses) > 1:
-            print_table(header, list(map(_compact_row, rows, statuses)), gap=" ")
+            print_table(header, list(map(_compact_row, rows, statuses, strict=True)), gap=" ")
         case OutputFormat.TABLE if "error" not in statuses[0]:
             print_fields(header, rows[0])
         case OutputFormat.TABLE:

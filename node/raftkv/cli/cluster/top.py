@@ -65,11 +65,10 @@ class Poller:
         raise error
 
     async def _fetch(self, endpoint: URL) -> Sample:
-        cluster: Json
-        status: Json
-        cluster, status = await asyncio.gather(
+        answers: tuple[Json, Json] = await asyncio.gather(
             self._client.cluster(endpoint), self._client.status(endpoint)
         )
+        cluster, status = answers
         if endpoint in self._client.endpoints:
             self._cluster_id = cluster.get("cluster_id")
         elif cluster.get("cluster_id") != self._cluster_id:

@@ -4,7 +4,7 @@ import asyncio
 import time
 from contextlib import suppress
 from datetime import UTC, datetime
-from typing import ClassVar, Final
+from typing import ClassVar, Final, override
 
 from rich.text import Text
 from textual.app import App, ComposeResult
@@ -12,7 +12,6 @@ from textual.binding import BindingType
 from textual.coordinate import Coordinate
 from textual.css.query import NoMatches
 from textual.widgets import DataTable, Footer, RichLog, Static
-from typing_extensions import override
 
 from raftkv.cli.cluster.view import (
     HEADER,
@@ -87,7 +86,7 @@ class Top(App[None]):
         self.run_worker(self._poll_until_exit(), exclusive=True)
 
     @property
-    def _table(self) -> "DataTable[Text]":
+    def _table(self) -> DataTable[Text]:
         return self.query_one("#members", DataTable)
 
     async def _poll_until_exit(self) -> None:

@@ -2,10 +2,9 @@
 
 import signal
 from contextlib import suppress
-from typing import Final
+from typing import Final, override
 
 import click
-from typing_extensions import override
 
 from raftkv.cli.coordination.jobs import JobResult, run_job
 from raftkv.cli.support.errors import AbsentError, CommandError

@@ -8,7 +8,7 @@ import time
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from pathlib import Path
-from typing import BinaryIO, Final, TypeVar
+from typing import BinaryIO, Final
 
 import click
 
@@ -34,7 +34,6 @@ from raftkv.client import AccessError, Client
 from raftkv.interchange.records import format_of_name
 from raftkv.quantities import to_milliseconds
 
-Result = TypeVar("Result")
 _Save = Callable[[BinaryIO], Downloaded]
 
 # `Path` collapses the two slashes of a URL.
@@ -74,7 +73,7 @@ access_wait_option: Final = click.option(
 )
 
 
-def run_with_access(
+def run_with_access[Result](
     session: Session,
     wait_seconds: float,
     call: Callable[[Client], Awaitable[Result]],

@@ -31,7 +31,7 @@ def _check_encoding(_context: click.Context, _option: object, name: str | None) 
     if name is not None:
         try:
             "".encode(name)  # unlike `codecs.lookup`, this refuses codecs such as base64
-        except (LookupError, ValueError):
+        except LookupError, ValueError:
             raise click.BadParameter(f"{name!r} is not a known text encoding") from None
     return name
 

@@ -139,7 +139,7 @@ def undelete_command(
     print_outcome(session.form, fields, message, pipe=written.revision)
 
 
-async def _versions(client: Client, key: bytes) -> AsyncGenerator[_Version, None]:
+async def _versions(client: Client, key: bytes) -> AsyncGenerator[_Version]:
     """Yield versions, newest first. Raise `CompactedError` if earlier ones are lost."""
     version = await _latest(client, key)
     while version is not None:

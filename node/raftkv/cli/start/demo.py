@@ -280,7 +280,7 @@ def _run_interactive() -> None:
 def _wait_for_enter() -> None:
     try:
         reply = input(_CONTINUE_PROMPT)
-    except (EOFError, KeyboardInterrupt):
+    except EOFError, KeyboardInterrupt:
         reply = "q"
         click.echo()
     if reply.strip().lower() in {"q", "quit", "exit"}:

@@ -114,7 +114,7 @@ class LocalNode:
             with closing(link):
                 link.request("GET", "/readyz")
                 return {"is_ready": link.getresponse().status == 200}
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return None
 
     def last_log_line(self) -> str:
@@ -213,7 +213,7 @@ def _check_layout(directory: Path, nodes: int, port: int) -> None:
     try:
         stored = json.loads(file.read_text())
         flags = f"--nodes {stored['nodes']:d} --port {stored['port']:d}"
-    except (ValueError, TypeError, KeyError):
+    except ValueError, TypeError, KeyError:
         raise click.ClickException(
             f"{file} is damaged or was not written by `raftkv local`"
         ) from None

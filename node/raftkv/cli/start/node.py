@@ -10,11 +10,10 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, override
 
 import click
 from click.core import ParameterSource
-from typing_extensions import override
 
 from raftkv.cli.support.quantity_types import Quantity
 from raftkv.files.ownership import note_foreign_data

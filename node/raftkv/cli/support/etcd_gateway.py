@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, Self, TypeVar
+from typing import TYPE_CHECKING, Final, Self
 
 import msgspec
 
@@ -17,7 +17,6 @@ from raftkv.client.protocol.wire import decode
 if TYPE_CHECKING:
     from yarl import URL
 
-Shape = TypeVar("Shape")
 
 _SLOW_CALL_SECONDS: Final = 3600.0
 _UNKNOWN_OUTCOME: Final = "the node may still complete the request"
@@ -41,10 +40,10 @@ class Gateway:
 
     session: Session
     client: Client
-    endpoint: "URL"
+    endpoint: URL
 
     @classmethod
-    async def find(cls, session: Session, client: Client, endpoints: Sequence["URL"]) -> Self:
+    async def find(cls, session: Session, client: Client, endpoints: Sequence[URL]) -> Self:
         """Choose the first node that reports its status.
 
         This finds a silent node or a wrong token within the usual timeout, before a slow call.
@@ -63,7 +62,7 @@ class Gateway:
 
         return await session.retrying(try_each)
 
-    async def call(
+    async def call[Shape](
         self, path: str, fields: JsonObject, shape: type[Shape], *, is_slow: bool = False
     ) -> Shape:
         """Send one request. If it ``is_slow``, the default of --timeout does not apply."""
@@ -80,7 +79,7 @@ class Gateway:
             raise ClientError(detail, outcome="unknown") from None
         try:
             message = msgspec.json.decode(response.body, type=_Error).message
-        except (msgspec.DecodeError, UnicodeDecodeError):
+        except msgspec.DecodeError, UnicodeDecodeError:
             return decode(response, shape)
         message = message.removeprefix("etcdserver: ")
         raise RequestFailedError(_EXPLANATIONS.get(message, message), status=response.status)

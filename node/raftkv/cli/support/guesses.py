@@ -5,10 +5,9 @@ import shlex
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from difflib import get_close_matches
-from typing import Final
+from typing import Final, override
 
 import click
-from typing_extensions import override
 
 _NEGATIVE: Final = re.compile(r"-[0-9]*\.?[0-9]+")
 

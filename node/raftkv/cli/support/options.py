@@ -5,11 +5,10 @@ from collections.abc import Callable
 from functools import wraps
 from pathlib import Path
 from ssl import SSLContext
-from typing import Final, cast
+from typing import Final, cast, override
 
 import click
 from click.core import ParameterSource
-from typing_extensions import override
 
 from raftkv.cli.support.quantity_types import duration
 from raftkv.cli.support.session import Session

@@ -74,7 +74,7 @@ class Table:
             lines.insert(0, self._header)
             self._header = None
         for line in lines:
-            self._widths = list(map(max, self._widths, map(cell_len, line)))
+            self._widths = list(map(max, self._widths, map(cell_len, line), strict=False))
         if lines:
             click.echo("\n".join(map(self._line, lines)))
 

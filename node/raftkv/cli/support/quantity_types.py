@@ -1,9 +1,9 @@
 """Click parameter types for durations, sizes and timestamps."""
 
 from collections.abc import Callable
+from typing import override
 
 import click
-from typing_extensions import override
 
 from raftkv.quantities import parse_bytes, parse_seconds
 

@@ -6,7 +6,7 @@ import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 import click
 
@@ -36,8 +36,6 @@ _PORTS: Final = (
     "A node serves keys on its --addr, and maintenance on its --admin-addr. In a member's pod,"
     " select the latter with --endpoint localhost:7403."
 )
-
-Result = TypeVar("Result")
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +67,7 @@ class Session:
         client._transport.context.fails_fast_until_reached = not fail_fast  # noqa: SLF001
         return client
 
-    async def retrying(self, call: Callable[[], Awaitable[Result]]) -> Result:
+    async def retrying[Result](self, call: Callable[[], Awaitable[Result]]) -> Result:
         """Repeat a call to a single node for `connect_seconds`. The client tries those once."""
         deadline = time.monotonic() + self.connect_seconds
         while True:
@@ -81,12 +79,12 @@ class Session:
             await asyncio.sleep(min(remaining, _RETRY_SECONDS))
 
     async def ask_each(
-        self, client: Client, ask: Callable[["URL"], Awaitable[JsonObject]]
+        self, client: Client, ask: Callable[[URL], Awaitable[JsonObject]]
     ) -> list[JsonObject]:
         """Return the `endpoint` of each node with its response or its `error`, once any is up."""
         outcomes: list[JsonObject | ClientError] = []
 
-        async def ask_node(endpoint: "URL") -> JsonObject | ClientError:
+        async def ask_node(endpoint: URL) -> JsonObject | ClientError:
             try:
                 return await ask(endpoint)
             except ClientError as error:
@@ -107,7 +105,7 @@ class Session:
             for endpoint, each in zip(client.endpoints, outcomes, strict=True)
         ]
 
-    def run(
+    def run[Result](
         self,
         call: Callable[[Client], Awaitable[Result]],
         *,

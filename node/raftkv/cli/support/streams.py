@@ -9,13 +9,12 @@ import io
 import os
 import select
 import sys
-from collections.abc import Callable
+from collections.abc import Buffer, Callable
 from contextlib import suppress
 from enum import StrEnum
-from typing import IO, Any, BinaryIO, Final, TextIO, cast
+from typing import IO, Any, BinaryIO, Final, TextIO, cast, override
 
 import click
-from typing_extensions import Buffer, override
 
 _NO_READER: Final = (errno.EPIPE, errno.EBADF)
 

@@ -8,7 +8,7 @@ import json
 from collections.abc import Mapping
 from contextlib import suppress
 from types import NoneType
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from raftkv.client.binding.scalars import read_scalar
 from raftkv.client.binding.types import (
@@ -28,7 +28,6 @@ from raftkv.client.binding.types import (
 from raftkv.client.binding.validation import describe, validate
 from raftkv.text_files import decode_text
 
-Model = TypeVar("Model")
 # Maps a path, relative to a folder, to its value.
 _Keys = Mapping[str, bytes]
 
@@ -46,7 +45,7 @@ def check_model(model: object) -> None:
     fields_of(model)
 
 
-def parse_settings(model: type[Model], stored: _Keys) -> tuple[Model, frozenset[str]]:
+def parse_settings[Model](model: type[Model], stored: _Keys) -> tuple[Model, frozenset[str]]:
     """Return the parsed settings, and the keys that match no field.
 
     Raises:
@@ -61,7 +60,9 @@ def parse_settings(model: type[Model], stored: _Keys) -> tuple[Model, frozenset[
         raise ValueError(describe(error)) from None
 
 
-def _parse(model: type[Model], stored: _Keys, reader: "_Reader") -> tuple[Model, frozenset[str]]:
+def _parse[Model](
+    model: type[Model], stored: _Keys, reader: _Reader
+) -> tuple[Model, frozenset[str]]:
     data = reader.folder(options_of(model), stored, "", None)
     return validate(model, data), frozenset(reader.unknown)
 

@@ -5,11 +5,9 @@ from bisect import bisect_left
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import PurePath
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
-
-Model = TypeVar("Model")
 
 # msgspec leaves out the keys of dicts: "Expected `int`, got `str` - at `$.pools[...].size`". If the
 # key itself is invalid, the message ends in "at `key` in `$.pools`".
@@ -20,7 +18,7 @@ _STEP: Final = re.compile(r"\[(?:\d+|\.\.\.)\]|\.[^.\[]+")
 _ENTRY: Final = "[...]"
 
 
-def validate(model: type[Model], data: object) -> Model:
+def validate[Model](model: type[Model], data: object) -> Model:
     validator = getattr(model, "__pydantic_validator__", None)
     if validator is not None:
         validated: Model = validator.validate_python(data)
@@ -39,7 +37,7 @@ def describe(error: BaseException) -> str:
     return "; ".join(f"{'/'.join(map(str, each['loc']))}: {each['msg']}" for each in problems)
 
 
-def _convert(model: type[Model], data: object) -> Model:
+def _convert[Model](model: type[Model], data: object) -> Model:
     return msgspec.convert(data, model, strict=False, dec_hook=_to_path)
 
 

@@ -12,11 +12,8 @@ from types import GenericAlias, TracebackType
 from typing import (
     Any,
     Concatenate,
-    Generic,
-    ParamSpec,
     Protocol,
     Self,
-    TypeVar,
     get_args,
 )
 
@@ -27,20 +24,12 @@ from raftkv.client.runtime.clock import monotonic
 from raftkv.client.runtime.threads import ClosedError, native_lock
 from raftkv.client.transport.blocking import run_here
 
-Result = TypeVar("Result")
-Value = TypeVar("Value")
-Inner = TypeVar("Inner")
-Inner_co = TypeVar("Inner_co", covariant=True)
-Block = TypeVar("Block", bound=AbstractAsyncContextManager[Any])
-Fed = TypeVar("Fed", bound=Feed[Any])
-Arguments = ParamSpec("Arguments")
 
-
-class _Direct(Protocol[Inner_co]):
+class _Direct[Inner](Protocol):
     """A wrapper around ``_direct``, whose requests go through a `BlockingTransport`."""
 
     @property
-    def _direct(self) -> Inner_co: ...
+    def _direct(self) -> Inner: ...
 
 
 def declare_result(wrapper: Callable[..., object], result: object) -> None:
@@ -49,7 +38,7 @@ def declare_result(wrapper: Callable[..., object], result: object) -> None:
     wrapper.__annotations__ = wrapper.__annotations__ | {"return": result}
 
 
-def direct(
+def direct[Inner, **Arguments, Result](
     method: Callable[Concatenate[Inner, Arguments], Coroutine[Any, Any, Result]],
 ) -> Callable[Concatenate[_Direct[Inner], Arguments], Result]:
     """Wrap a coroutine method as a method that runs on its caller's thread."""
@@ -61,7 +50,7 @@ def direct(
     return call
 
 
-def direct_iterator(
+def direct_iterator[Inner, **Arguments, Result](
     method: Callable[Concatenate[Inner, Arguments], AsyncIterator[Result]],
 ) -> Callable[Concatenate[_Direct[Inner], Arguments], Iterator[Result]]:
     """Wrap an async generator method as a generator that runs on its caller's thread."""
@@ -71,7 +60,7 @@ def direct_iterator(
     def iterate(
         self: _Direct[Inner], /, *args: Arguments.args, **kwargs: Arguments.kwargs
     ) -> Iterator[Result]:
-        values: AsyncGenerator[Result, None] = unbound(self._direct, *args, **kwargs)
+        values: AsyncGenerator[Result] = unbound(self._direct, *args, **kwargs)
         try:
             while True:
                 yield run_here(values.asend(None))
@@ -80,16 +69,16 @@ def direct_iterator(
         finally:
             run_here(values.aclose())
 
-    yielded, _ = get_args(iterate.__annotations__["return"])
+    (yielded,) = get_args(iterate.__annotations__["return"])
     declare_result(iterate, GenericAlias(Iterator, yielded))
     return iterate
 
 
-class _Wrapper(Protocol[Inner_co]):
+class _Wrapper[Inner](Protocol):
     """A blocking wrapper around ``_inner``, which lives in the event loop of ``_thread``."""
 
     @property
-    def _inner(self) -> Inner_co: ...
+    def _inner(self) -> Inner: ...
 
     @property
     def _thread(self) -> LoopThread: ...
@@ -99,7 +88,7 @@ class _Wrapper(Protocol[Inner_co]):
 ThreadOwner = _Wrapper[Client]
 
 
-def blocking(
+def blocking[Inner, **Arguments, Result](
     method: Callable[Concatenate[Inner, Arguments], Coroutine[Any, Any, Result]],
 ) -> Callable[Concatenate[_Wrapper[Inner], Arguments], Result]:
     """Wrap a coroutine method as a blocking method."""
@@ -111,7 +100,7 @@ def blocking(
     return call
 
 
-class BlockWrapper(Generic[Block]):
+class BlockWrapper[Block: AbstractAsyncContextManager[Any]]:
     """A blocking wrapper around an async context manager."""
 
     # Whether the open block has an effect even if the program no longer refers to it. It then
@@ -152,7 +141,7 @@ class BlockWrapper(Generic[Block]):
         self._held.leave(has_failed=error_type is not None)
 
 
-class OpenableBlock(BlockWrapper[Block]):
+class OpenableBlock[Block: AbstractAsyncContextManager[Any]](BlockWrapper[Block]):
     """A block that can also stay open for the whole program."""
 
     def open(self) -> Self:
@@ -165,7 +154,7 @@ class OpenableBlock(BlockWrapper[Block]):
             self.__exit__(None, None, None)
 
 
-class FeedWrapper(BlockWrapper[Fed], Generic[Fed, Value]):
+class FeedWrapper[Fed: Feed[Any], Value](BlockWrapper[Fed]):
     """A blocking `Feed`."""
 
     def __init__(self, client: ThreadOwner, inner: Fed) -> None:

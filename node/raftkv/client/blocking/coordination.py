@@ -6,9 +6,7 @@ from contextlib import AbstractAsyncContextManager, suppress
 from math import inf
 from threading import current_thread, main_thread
 from types import TracebackType
-from typing import Any, NamedTuple, Self, TypeVar
-
-from typing_extensions import override
+from typing import Any, NamedTuple, Self, override
 
 from raftkv.client.blocking.blocks import BlockWrapper, OpenableBlock, ThreadOwner
 from raftkv.client.blocking.loop_thread import HeldBlock, LoopThread
@@ -22,8 +20,6 @@ from raftkv.client.model import Fence, always_true
 from raftkv.client.registrations import Registration
 from raftkv.client.runtime.clock import monotonic
 from raftkv.client.runtime.threads import ClosedError, Outcome, wait_until
-
-Kept = TypeVar("Kept", bound=KeptAlive)
 
 
 class Lost:
@@ -62,7 +58,7 @@ class Lost:
         return self._inner.is_set()
 
 
-class _RenewedBlock(BlockWrapper[Kept]):
+class _RenewedBlock[Kept: KeptAlive](BlockWrapper[Kept]):
     """A lease or lock that is renewed for the duration of the block.
 
     A thread cannot be canceled, so after a loss the block keeps running and raises when it exits.

@@ -9,9 +9,7 @@ from contextlib import ExitStack, asynccontextmanager, suppress
 from contextvars import copy_context
 from functools import partial
 from types import TracebackType
-from typing import Any, Final, Self, TypeVar
-
-from typing_extensions import override
+from typing import Any, Final, Self, override
 
 from raftkv.client.blocking.blocks import FeedWrapper, OpenableBlock, ThreadOwner
 from raftkv.client.blocking.loop_thread import HeldBlock, LoopThread, call_in_thread
@@ -29,8 +27,6 @@ from raftkv.client.model import Data, Leader
 from raftkv.client.registrations import RESTART_SECONDS
 from raftkv.client.runtime.termination import exit_on_sigterm
 from raftkv.client.runtime.threads import ClosedError, Outcome, remember_hub, start_callback
-
-Result = TypeVar("Result")
 
 _log: Final = logging.getLogger("raftkv.client")
 
@@ -112,7 +108,7 @@ class SyncElection:
         self._client = client
         self.name = inner.name
 
-    def run(
+    def run[Result](
         self,
         lead: Callable[[SyncTerm], Result],
         *,
@@ -176,7 +172,7 @@ def _check_blocking(lead: Callable[..., object]) -> None:
         raise TypeError("lead cannot be a coroutine function with a SyncClient")
 
 
-def _serve_term(
+def _serve_term[Result](
     thread: LoopThread, candidate: Candidate, lead: Callable[[SyncTerm], Result]
 ) -> Result:
     returned: Future[None] = Outcome()

@@ -11,9 +11,7 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
-from typing import Any, Final, Generic, ParamSpec, TypeVar
-
-from typing_extensions import override
+from typing import Any, Final, override
 
 from raftkv.client.client import Client
 from raftkv.client.errors import LeaseLostError
@@ -29,10 +27,6 @@ from raftkv.client.runtime.threads import (
     wait_for,
     waiter,
 )
-
-Result = TypeVar("Result")
-Entered = TypeVar("Entered")
-Arguments = ParamSpec("Arguments")
 
 # Time allowed for cleanup after an interrupted call or at exit.
 _CLEANUP_SECONDS: Final = 2.0
@@ -92,7 +86,7 @@ class LoopThread:
         """Raise RuntimeError if the thread belongs to a parent process."""
         self._home.check()
 
-    def run(
+    def run[**Arguments, Result](
         self,
         function: Callable[Arguments, Coroutine[Any, Any, Result]],
         *args: Arguments.args,
@@ -103,7 +97,7 @@ class LoopThread:
         self.wait(task, task.outcome)
         return task.outcome.result()
 
-    def submit(self, start: Callable[[], Coroutine[Any, Any, Result]]) -> "LoopTask[Result]":
+    def submit[Result](self, start: Callable[[], Coroutine[Any, Any, Result]]) -> LoopTask[Result]:
         """Start a coroutine in the loop without waiting for it."""
         self.check_caller()
         task = LoopTask(start, self._opened(), self._tasks)
@@ -122,7 +116,7 @@ class LoopThread:
         if self._is_closed:
             raise ClosedError
 
-    def wait(self, task: "LoopTask[Any]", outcome: Future[Any]) -> None:
+    def wait(self, task: LoopTask[Any], outcome: Future[Any]) -> None:
         """Wait for ``outcome``, which ``task`` produces. Cancel the task if interrupted."""
         try:
             wait = waiter(outcome)
@@ -200,7 +194,7 @@ class LoopThread:
             await asyncio.gather(*self._tasks, return_exceptions=True)
 
 
-class LoopTask(Generic[Result]):
+class LoopTask[Result]:
     """A task in the loop, with a future that other threads can wait on."""
 
     def __init__(
@@ -251,7 +245,7 @@ class LoopTask(Generic[Result]):
             self.outcome.set_exception(error)
 
 
-class HeldBlock(Generic[Entered]):
+class HeldBlock[Entered]:
     """An ``async with`` block in the loop that another thread enters and exits.
 
     One task runs both entry and exit, so cleanup is correct wherever the task is canceled. That
@@ -308,7 +302,7 @@ class HeldBlock(Generic[Entered]):
             self._task.call_soon(self._exited.set)
             self._thread.wait(self._task, self._task.outcome)
             self._task.outcome.result()
-        except (LeaseLostError, ClosedError):
+        except LeaseLostError, ClosedError:
             if not has_failed:
                 raise
 

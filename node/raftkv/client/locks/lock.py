@@ -10,9 +10,7 @@ import socket
 from collections.abc import Callable, Hashable
 from functools import partial
 from math import inf
-from typing import Any, Final, NamedTuple, Self, TypeVar
-
-from typing_extensions import override
+from typing import Any, Final, NamedTuple, Self, override
 
 from raftkv.client.arguments import (
     ArgumentError,
@@ -35,13 +33,11 @@ from raftkv.client.model import Fence
 from raftkv.client.runtime.clock import lease_time
 from raftkv.client.runtime.home import Home
 
-AnyLock = TypeVar("AnyLock", bound="Lock")
-
 # An owner has up to 255 bytes, which must also hold the host, the process and a random part.
 _LABEL_BYTES_MAX: Final = 128
 
 # The locks that this process holds, by `LockRequests.identity`.
-_held: Final[dict[Hashable, "Lock"]] = {}
+_held: Final[dict[Hashable, Lock]] = {}
 
 
 class LockOptions(NamedTuple):
@@ -63,7 +59,7 @@ class Lock(KeptAlive):
 
     def __init__(
         self,
-        calls: "LockCalls",
+        calls: LockCalls,
         name: str,
         ttl_seconds: float,
         find_home: Callable[[], Home] = Home,
@@ -227,7 +223,7 @@ class Lock(KeptAlive):
             raise ArgumentError("cannot specify a timeout for a non-blocking call")
         return None if timeout == inf else checked_seconds("timeout", timeout, may_be_zero=True)
 
-    def _blocker(self) -> "Lock | None":
+    def _blocker(self) -> Lock | None:
         """Return the lock object of this process that an acquisition would wait for, if any."""
         if self._is_held:
             return self
@@ -331,7 +327,9 @@ class LockCalls(ManualLockCalls):
         options = LockOptions(ttl_seconds, wait_seconds, owner, label, cancel_on_loss)
         return self._create_lock(self._lock_class, name, checked_lock_options(options))
 
-    def _create_lock(self, kind: type[AnyLock], name: str, options: LockOptions) -> AnyLock:
+    def _create_lock[AnyLock: Lock](
+        self, kind: type[AnyLock], name: str, options: LockOptions
+    ) -> AnyLock:
         fail_fast = self._transport.context.fail_fast
         return kind(
             self, name, find_home=self._check_loop, fail_fast=fail_fast, **options._asdict()

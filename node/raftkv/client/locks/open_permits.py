@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from functools import wraps
 from types import FrameType, MethodType
-from typing import Concatenate, Final, Generic, NamedTuple, ParamSpec, Protocol, TypeVar
+from typing import Concatenate, Final, NamedTuple, Protocol
 
 from raftkv.client.locks.deadlocks import CallSite
 
@@ -40,12 +40,6 @@ class _Block(NamedTuple):
     loop: object  # the running one, if the semaphore blocks it while it waits
 
 
-Permit = TypeVar("Permit", bound=_Permit)
-Owner = TypeVar("Owner")
-Result = TypeVar("Result")
-Arguments = ParamSpec("Arguments")
-
-
 class _TicketDescriptor(NamedTuple):
     method: Callable[..., object]
 
@@ -59,14 +53,14 @@ class _TicketDescriptor(NamedTuple):
         return call if instance is None else MethodType(call, instance)
 
 
-def with_ticket(
+def with_ticket[Owner, **Arguments, Result](
     method: Callable[Concatenate[Owner, object, Arguments], Result],
 ) -> Callable[Concatenate[Owner, Arguments], Result]:
     """Decorate an `__exit__` so that it gets the ticket as its first argument."""
     return _TicketDescriptor(method)  # type: ignore[return-value]
 
 
-class OpenPermits(Generic[Permit]):
+class OpenPermits[Permit: _Permit]:
     """The permits of this process. Any thread can use it."""
 
     def __init__(self, *, is_blocking: bool) -> None:

@@ -13,20 +13,18 @@ The lock object then raises, because that lock would be neither renewed nor rele
 import logging
 from collections.abc import Awaitable, Callable, Coroutine
 from contextvars import ContextVar
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from raftkv.client.errors import OutcomeUnknownError
-
-T = TypeVar("T")
 
 _log: Final = logging.getLogger("raftkv.client")
 
 # The base method must find the lock object's request, but an override would not pass on an extra
 # argument. So the request travels in the context.
-_current: Final[ContextVar["OwnRequest[Any] | None"]] = ContextVar("own_request", default=None)
+_current: Final[ContextVar[OwnRequest[Any] | None]] = ContextVar("own_request", default=None)
 
 
-class OwnRequest(Generic[T]):
+class OwnRequest[T]:
     """A request of a lock object.
 
     ``matches`` recognizes it by the base method's arguments: the name, and either the owner of

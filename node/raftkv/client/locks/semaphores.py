@@ -78,7 +78,7 @@ class Semaphore:
     ) -> None:
         await _open.pop(self, ticket, find_call_site()).__aexit__(error_type, error, traceback)
 
-    def _copy_for_thread(self, calls: LockCalls) -> "Semaphore":
+    def _copy_for_thread(self, calls: LockCalls) -> Semaphore:
         copy = Semaphore(calls, self.name, self.limit, self._options)
         copy._is_for_thread = True
         return copy

@@ -61,7 +61,7 @@ class Grants:
         """Discard ``grant`` if the block releases it, or finds that it is gone."""
         try:
             yield
-        except (NotFoundError, ConditionFailedError):
+        except NotFoundError, ConditionFailedError:
             self.discard(grant)
             raise
         self.discard(grant)

@@ -1,10 +1,8 @@
 """The address of a node. It is not a `yarl.URL`, whose import takes a tenth of a script's time."""
 
 import re
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, override
 from urllib.parse import urlsplit
-
-from typing_extensions import override
 
 _DEFAULT_PORTS: Final = {"http": 80, "https": 443}
 _HOST: Final = re.compile(r"[\w.:%~-]+")

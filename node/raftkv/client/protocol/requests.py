@@ -66,13 +66,13 @@ class Request(msgspec.Struct, frozen=True):
     def takes_fast_path(self) -> bool:
         return self.path.startswith(_KEY_PATHS) and _SLOW_PARAMETERS.isdisjoint(self.query)
 
-    def in_epochs(self, epochs: Iterable[str]) -> "Request":
+    def in_epochs(self, epochs: Iterable[str]) -> Request:
         """Return a copy that other clusters refuse. Unknown, empty epochs are ignored."""
         known = ",".join(sorted({epoch for epoch in epochs if epoch}))
         headers = self.headers | {"X-RaftKV-Epoch": known} if known else self.headers
         return msgspec.structs.replace(self, headers=headers)
 
-    def waiting(self, seconds: float) -> "Request":
+    def waiting(self, seconds: float) -> Request:
         """Return a copy that asks for another wait: in its JSON body, or else in its query."""
         query, body, wait = self.query, self.body, {"wait": duration(seconds)}
         if body is None:

@@ -35,7 +35,7 @@ class Response(msgspec.Struct, frozen=True):
         """Parse the error body; return None if it did not come from a RaftKV node."""
         try:
             return msgspec.json.decode(self.body, type=Problem)
-        except (msgspec.DecodeError, UnicodeDecodeError):
+        except msgspec.DecodeError, UnicodeDecodeError:
             return None
 
     def number(self, name: bytes) -> int:

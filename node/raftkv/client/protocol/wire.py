@@ -2,7 +2,7 @@
 
 import base64
 import re
-from typing import Final, Literal, TypeVar
+from typing import Final, Literal
 from urllib.parse import quote, quote_from_bytes
 
 import msgspec
@@ -21,8 +21,6 @@ from raftkv.client.errors import (
 from raftkv.client.model import NO_LEASE, Fence, Item, Page
 from raftkv.client.protocol.responses import Problem, Response
 from raftkv.quantities import to_milliseconds
-
-Shape = TypeVar("Shape")
 
 MESSAGE_PACK: Final = "application/vnd.msgpack"
 
@@ -143,12 +141,12 @@ class CountBody(msgspec.Struct, frozen=True):
     revision: int
 
 
-def decode(response: Response, shape: type[Shape], *, is_write: bool = False) -> Shape:
+def decode[Shape](response: Response, shape: type[Shape], *, is_write: bool = False) -> Shape:
     """Decode the body of a successful response, or raise the matching `ClientError`."""
     if response.status in (200, 201, 202):
         try:
             return msgspec.json.decode(response.body, type=shape)
-        except (msgspec.DecodeError, UnicodeDecodeError):
+        except msgspec.DecodeError, UnicodeDecodeError:
             pass  # a success status from something other than RaftKV
     raise failure(response, is_write=is_write)
 
@@ -171,7 +169,7 @@ def page_of(response: Response) -> Page:
     return Page(tuple(items), packed.prefixes, revision, packed.next_cursor)
 
 
-def decode_line(line: bytes, shape: type[Shape]) -> Shape:
+def decode_line[Shape](line: bytes, shape: type[Shape]) -> Shape:
     """Decode one line of a streaming response, or raise `RequestFailedError`."""
     try:
         return msgspec.json.decode(line, type=shape)

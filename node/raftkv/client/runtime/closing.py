@@ -12,7 +12,6 @@ from collections.abc import Awaitable, Callable
 from math import inf
 from typing import Any, Final
 
-from raftkv.client.runtime.cancellation import cancellations_of
 from raftkv.client.runtime.threads import ClosedError
 
 # A block may be waiting for something that the program does only after it has closed the client.
@@ -39,7 +38,7 @@ class Block:
         # When closing cancels a task, that may spread to the tasks of other blocks. So it records
         # here how many cancellations came before, or -1 if it cancels this block's own task.
         self.unrelated_cancellations = inf
-        self._earlier_cancellations = cancellations_of(task)
+        self._earlier_cancellations = task.cancelling()
         self._ended: asyncio.Future[None] | None = None
 
     def make_internal(
@@ -52,7 +51,7 @@ class Block:
     @property
     def cancellations(self) -> int:
         """How often its task has been canceled since it began."""
-        return max(0, cancellations_of(self.task) - self._earlier_cancellations)
+        return max(0, self.task.cancelling() - self._earlier_cancellations)
 
     @property
     def may_leave_work(self) -> bool:

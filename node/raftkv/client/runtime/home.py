@@ -5,15 +5,9 @@ import os
 from collections.abc import AsyncGenerator, Callable, Coroutine
 from functools import wraps
 from types import TracebackType
-from typing import Any, Concatenate, Final, ParamSpec, Protocol, TypeVar
-
-from typing_extensions import override
+from typing import Any, Concatenate, Final, Protocol, override
 
 from raftkv.client.runtime.closing import Acquisitions, Holders
-
-Yielded = TypeVar("Yielded")
-Result = TypeVar("Result")
-Arguments = ParamSpec("Arguments")
 
 _WRONG_LOOP: Final = (
     "this client was opened in another event loop;"
@@ -64,7 +58,7 @@ class Home:
         self.check()
         return True
 
-    def start(self, work: Coroutine[Any, Any, Result]) -> asyncio.Task[Result]:
+    def start[Result](self, work: Coroutine[Any, Any, Result]) -> asyncio.Task[Result]:
         """Run ``work`` in a task that survives the cancellation of its caller."""
         task = self.loop.create_task(work)
         self._track(task)
@@ -141,13 +135,13 @@ class LoopBound:
         return self._home is None or self._home.is_left()
 
 
-class HomeGenerator(LoopBound, AsyncGenerator[Yielded, None]):
+class HomeGenerator[Yielded](LoopBound, AsyncGenerator[Yielded]):
     """An async generator that raises if it is resumed in another event loop.
 
     An ordinary generator is closed with its loop, and would then silently appear to be exhausted.
     """
 
-    def __init__(self, inner: AsyncGenerator[Yielded, None], find_home: Callable[[], Home]) -> None:
+    def __init__(self, inner: AsyncGenerator[Yielded], find_home: Callable[[], Home]) -> None:
         super().__init__(find_home)
         self._inner = inner
 
@@ -171,11 +165,12 @@ class HasHome(Protocol):
     def _check_loop(self) -> Home: ...
 
 
-Owner = TypeVar("Owner", bound=HasHome)
-Generating = Callable[Concatenate[Owner, Arguments], AsyncGenerator[Yielded, None]]
+type Generating[Owner, **Arguments, Yielded] = Callable[
+    Concatenate[Owner, Arguments], AsyncGenerator[Yielded]
+]
 
 
-def bound_to_loop(
+def bound_to_loop[Owner: HasHome, **Arguments, Yielded](
     method: Generating[Owner, Arguments, Yielded],
 ) -> Generating[Owner, Arguments, Yielded]:
     """Decorate an async generator method so that it returns a `HomeGenerator`."""
@@ -183,7 +178,7 @@ def bound_to_loop(
     @wraps(method)
     def start(
         owner: Owner, /, *args: Arguments.args, **kwargs: Arguments.kwargs
-    ) -> AsyncGenerator[Yielded, None]:
+    ) -> AsyncGenerator[Yielded]:
         return HomeGenerator(method(owner, *args, **kwargs), owner._check_loop)  # noqa: SLF001
 
     return start

@@ -79,13 +79,12 @@ def _handle(number: int, _frame: object) -> None:
         return
     # Not through `threading`, whose locks the interrupted code may hold.
     start_thread = unpatched("_thread", "start_new_thread")
-    with suppress(RuntimeError):  # Python 3.12 starts no thread once the main thread has ended
-        start_thread(_watch_exit, ())
-        for block in blocks:
-            if block.close is not None:
-                start_thread(block.close, ())
-        if not threading.main_thread().is_alive():
-            return  # the interpreter is already waiting for the other threads
+    start_thread(_watch_exit, ())
+    for block in blocks:
+        if block.close is not None:
+            start_thread(block.close, ())
+    if not threading.main_thread().is_alive():
+        return  # the interpreter is already waiting for the other threads
     blocks[0].exit_with(128 + number)
 
 

@@ -17,11 +17,9 @@ from concurrent.futures import Future
 from contextlib import AbstractContextManager
 from importlib import import_module
 from math import inf
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from raftkv.client.runtime.clock import monotonic
-
-Result = TypeVar("Result")
 
 #: On Windows, Ctrl-C does not interrupt a blocked thread, so wait in short intervals.
 POLL_SECONDS: Final = 0.2
@@ -88,7 +86,7 @@ def start_callback(function: Callable[[], object], *, daemon: bool = False) -> N
         start_thread(function, "raftkv-callback", daemon=daemon)
 
 
-class Outcome(Future[Result]):
+class Outcome[Result](Future[Result]):
     """A future that one native thread completes, and another thread or a greenlet waits for."""
 
     def __init__(self) -> None:
@@ -125,7 +123,7 @@ def wait_until(outcome: Future[Any], deadline: float) -> bool:
     return False
 
 
-def wait_for(outcome: Future[Result]) -> Result:
+def wait_for[Result](outcome: Future[Result]) -> Result:
     wait_until(outcome, inf)
     return outcome.result()
 

@@ -5,14 +5,13 @@ import ssl
 from collections.abc import Callable, Collection, Coroutine
 from functools import partial
 from math import inf
-from typing import Any, Final, cast
+from typing import Any, Final, cast, override
 
 from aiohappyeyeballs import start_connection
-from typing_extensions import override
 
 from raftkv.client.protocol.endpoints import Endpoint
 from raftkv.client.runtime.home import Home
-from raftkv.client.transport.base import Result, Transport
+from raftkv.client.transport.base import Transport
 from raftkv.client.transport.connection import Connection
 from raftkv.client.transport.context import Context
 from raftkv.client.transport.pool import Permits, Pool
@@ -81,7 +80,7 @@ class AsyncTransport(Transport):
         return task
 
     @override
-    async def run_blocking(self, function: Callable[[], Result]) -> Result:
+    async def run_blocking[Result](self, function: Callable[[], Result]) -> Result:
         return await asyncio.to_thread(function)
 
     @override

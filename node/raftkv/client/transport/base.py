@@ -10,7 +10,7 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Collection, Coroutine
 from contextlib import asynccontextmanager
 from math import inf
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from raftkv.client.errors import UnreachableError
 from raftkv.client.protocol.endpoints import Endpoint
@@ -37,8 +37,6 @@ from raftkv.client.transport.pool import (
     Pool,
     open_files_max,
 )
-
-Result = TypeVar("Result")
 
 _TLS_PROBE_SECONDS: Final = 1.0
 # When a call makes its connection patient. Most are over by then, and save those system calls.
@@ -309,7 +307,7 @@ class Transport(ABC):
         """Run ``work`` in the background, at most until the transport is closed."""
 
     @abstractmethod
-    async def run_blocking(self, function: Callable[[], Result]) -> Result:
+    async def run_blocking[Result](self, function: Callable[[], Result]) -> Result:
         """Call a function that may block, such as a read from a file."""
 
     @abstractmethod

@@ -15,9 +15,7 @@ from contextlib import suppress
 from functools import partial
 from importlib import import_module
 from math import inf
-from typing import Any, Final, cast
-
-from typing_extensions import override
+from typing import Any, Final, cast, override
 
 from raftkv.client.protocol.endpoints import Endpoint
 from raftkv.client.runtime.clock import monotonic
@@ -30,7 +28,7 @@ from raftkv.client.runtime.threads import (
     is_gevent_patched,
     wait_until,
 )
-from raftkv.client.transport.base import Result, Transport
+from raftkv.client.transport.base import Transport
 from raftkv.client.transport.connection import Connection
 from raftkv.client.transport.context import Context
 from raftkv.client.transport.pool import Permits
@@ -47,7 +45,7 @@ _FRESH_SECONDS: Final = 0.005
 _IN_PROGRESS: Final = (0, errno.EINPROGRESS, errno.EWOULDBLOCK)
 
 
-def run_here(call: Coroutine[Any, Any, Result]) -> Result:
+def run_here[Result](call: Coroutine[Any, Any, Result]) -> Result:
     """Return the result of a coroutine that waits only through a `BlockingTransport`."""
     try:
         call.send(None)
@@ -85,13 +83,11 @@ class BlockingTransport(Transport):
             with suppress(ClosedError):
                 run_here(work)
 
-        try:  # under gevent, this is a greenlet
-            threading.Thread(target=run, name="raftkv-discovery", daemon=True).start()
-        except RuntimeError:  # Python 3.12 starts no thread at exit
-            work.close()
+        # Under gevent, this is a greenlet.
+        threading.Thread(target=run, name="raftkv-discovery", daemon=True).start()
 
     @override
-    async def run_blocking(self, function: Callable[[], Result]) -> Result:
+    async def run_blocking[Result](self, function: Callable[[], Result]) -> Result:
         return function()
 
     @override
@@ -254,7 +250,7 @@ class _BlockingConnection(Connection):
         unsent = b"".join((unsent, data)) if unsent and data else data or unsent
         try:
             sent = 0 if self._socket is None else self._socket.send(unsent)
-        except (BlockingIOError, ConnectionError):  # the next read finds a response or the error
+        except BlockingIOError, ConnectionError:  # the next read finds a response or the error
             sent = 0
         except OSError as error:
             self._on_socket_error(error)

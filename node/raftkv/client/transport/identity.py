@@ -59,7 +59,7 @@ class Identity:
             if ca_pem not in (None, self._ca_pem) and self._context is not None:
                 self._context.load_verify_locations(cadata=ca_pem)
             self._ca_pem = ca_pem or self._ca_pem
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return
 
 
@@ -101,5 +101,5 @@ def _read_ca(path: Path) -> str | None:
 def _text(path: Path) -> str | None:
     try:
         return path.read_text("utf-8-sig")  # with or without a byte-order mark
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None

@@ -58,11 +58,7 @@ class Resolver:
                 socket.inet_pton(family, host)
                 self._finish(origin, lookup, [(family, socket.SOCK_STREAM, 0, "", (host, port))])
                 return lookup
-        resolve = partial(self._resolve, origin, lookup)
-        try:
-            start_thread(resolve, "raftkv-resolver")
-        except RuntimeError:  # Python 3.12 starts no thread at exit, when locks are released
-            resolve()
+        start_thread(partial(self._resolve, origin, lookup), "raftkv-resolver")
         return lookup
 
     def in_turn(self, addresses: Sequence[Address]) -> list[Address]:

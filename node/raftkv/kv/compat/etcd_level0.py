@@ -7,9 +7,7 @@ replicas would diverge.
 
 import heapq
 from itertools import groupby, islice
-from typing import TypeVar
-
-from typing_extensions import override
+from typing import override
 
 from raftkv.kv.commands import SINGLE_KEY, EtcdCompare, EtcdDelete, EtcdRange, EtcdTxn
 from raftkv.kv.engine import Table
@@ -18,8 +16,6 @@ from raftkv.kv.history import deleted_keys, item_before
 from raftkv.kv.outcomes import Deferred, EtcdReason, Item, Removed, Written
 from raftkv.kv.records import Current, rev_key
 from raftkv.kv.slice import Slice, Steps
-
-T = TypeVar("T")
 
 
 class LimitedTransaction(Transaction):
@@ -49,7 +45,7 @@ class LimitedTransaction(Transaction):
         return (yield from super()._delete(op))
 
     @override
-    def _unless_too_large(self, gathering: Steps[T]) -> Steps[T]:
+    def _unless_too_large[T](self, gathering: Steps[T]) -> Steps[T]:
         return gathering
 
     @override

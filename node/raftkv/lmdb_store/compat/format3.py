@@ -10,7 +10,7 @@ The conversion streams, and may run in any thread.
 from collections.abc import Iterator
 from itertools import chain, groupby, pairwise
 from operator import itemgetter
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import lmdb
 
@@ -18,7 +18,7 @@ from raftkv.kv import records
 from raftkv.kv.engine import Engine, EngineError, Pair, Table
 from raftkv.lmdb_store.pages import LIB_VERSION
 
-_Handle: TypeAlias = Any  # of LMDB, whose type hints allow for buffers that are not used here
+type _Handle = Any  # of LMDB, whose type hints allow for buffers that are not used here
 
 _SAME_TABLES: Final = (
     Table.META, Table.CUR, Table.REV, Table.LEASE, Table.ATTACHED, Table.DEADLINE, Table.LOCK,

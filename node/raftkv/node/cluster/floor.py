@@ -18,9 +18,7 @@ before it has written anything that its former release cannot read:
 from collections.abc import Callable
 from contextlib import suppress
 from math import inf
-from typing import Final
-
-from typing_extensions import override
+from typing import Final, override
 
 from raftkv.kv.commands import RaiseLevel, encode_command, join_batch
 from raftkv.levels import FLOOR_LEVEL

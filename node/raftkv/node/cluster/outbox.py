@@ -6,7 +6,7 @@ everything else in flight on it.
 
 from collections import defaultdict, deque
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from raftkv.node.events import Effect, Send, SetCommitTimer
 from raftkv.node.messages import (
@@ -23,8 +23,6 @@ from raftkv.node.messages import (
 )
 from raftkv.node.window import WINDOW_BYTES_MIN
 from raftkv.raft import Append, AppendResp, Heartbeat, HeartbeatResp, NodeId
-
-T = TypeVar("T")
 
 # All other messages use the control channel.
 _CHANNELS: Final[dict[type, Channel]] = {
@@ -67,7 +65,7 @@ class Outbox:
         return sends
 
 
-def split(items: list[T], size_of: Callable[[T], int]) -> list[tuple[T, ...]]:
+def split[T](items: list[T], size_of: Callable[[T], int]) -> list[tuple[T, ...]]:
     """Divide ``items`` into runs that each fit in a frame, or are a single item."""
     if len(items) == 1:
         return [tuple(items)]

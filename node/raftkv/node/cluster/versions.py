@@ -28,11 +28,10 @@ of that API makes the leader propose `EnableEtcd`.
 from collections.abc import Callable
 from enum import StrEnum
 from math import inf
-from typing import Final
+from typing import Final, override
 
 import msgspec
 from msgspec.structs import replace
-from typing_extensions import override
 
 from raftkv.kv.commands import EnableEtcd, RaiseLevel
 from raftkv.levels import LATEST_LEVEL

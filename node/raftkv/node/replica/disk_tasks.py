@@ -6,18 +6,15 @@ of `complete`, unless the task was started with a handler for refusals.
 
 from collections import deque
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any, override
 
 import msgspec
-from typing_extensions import override
 
 from raftkv.node.core import Core
 from raftkv.node.events import DiskDone, SubmitDisk
 from raftkv.node.part import Part
 from raftkv.storage.disk import DiskError, DiskQueue, DiskResult, DiskTask, Run
 from raftkv.storage.errors import SnapshotRefusedError, StorageError
-
-T = TypeVar("T")
 
 # Errors that the node may survive. A `DiskError` is always fatal.
 Refusal = SnapshotRefusedError | StorageError
@@ -45,7 +42,7 @@ class DiskTasks(Part):
     def is_idle(self, core: Core) -> bool:
         return not self._running
 
-    def start(
+    def start[T](
         self,
         task: DiskTask[T],
         done: Callable[[T], None] = lambda _: None,
@@ -114,7 +111,7 @@ class WalWrites:
         # When the running task started, or None if the log is idle.
         self.started_at: float | None = None
 
-    def run(self, make_task: Callable[[], DiskTask[T]], done: Callable[[T], None]) -> None:
+    def run[T](self, make_task: Callable[[], DiskTask[T]], done: Callable[[T], None]) -> None:
         """Run a task once the log is idle. ``done`` may queue another.
 
         The task is created only then, because it may depend on where the log ends.

@@ -3,9 +3,7 @@
 from collections import deque
 from collections.abc import Callable
 from math import inf
-from typing import Final
-
-from typing_extensions import override
+from typing import Final, override
 
 from raftkv.node.core import Core
 from raftkv.node.events import Diverged

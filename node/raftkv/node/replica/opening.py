@@ -53,7 +53,7 @@ def open_store(recovered: Recovered, engines: EngineFactory, last: Index) -> Dis
             yield from _catch_up(store, recovered, last)
             return store
         reason = "it contradicts the log"
-    except (DiskError, StorageError):
+    except DiskError, StorageError:
         raise  # the log failed, not the engine
     except Exception as error:  # noqa: BLE001 - a damaged engine may raise anything
         # This includes the `StoreError` for an entry that was paused when the process ended.

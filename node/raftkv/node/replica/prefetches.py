@@ -5,10 +5,9 @@ first, so that the event loop does not wait for the disk, and many pages are rea
 """
 
 from collections.abc import Callable
-from typing import Final
+from typing import Final, override
 
 from google_crc32c import value as crc32c
-from typing_extensions import override
 
 from raftkv.kv.changes import ChangesAfter, LastChange
 from raftkv.kv.prefetch import (

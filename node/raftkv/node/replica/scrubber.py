@@ -3,9 +3,7 @@
 from collections.abc import Callable, Iterable
 from copy import copy
 from functools import partial
-from typing import Final
-
-from typing_extensions import override
+from typing import Final, override
 
 from raftkv.kv.budget import Budget
 from raftkv.kv.engine import EngineReader

@@ -9,10 +9,9 @@ changes are allowed, and runs one at a time (`raftkv.raft.membership`).
 """
 
 from collections.abc import Callable
-from typing import Final
+from typing import Final, override
 
 import msgspec
-from typing_extensions import override
 
 from raftkv.kv.users import Users
 from raftkv.node.core import Core

@@ -1,8 +1,7 @@
 """Giving up leadership, because this node is draining or failing."""
 
 from collections.abc import Callable
-
-from typing_extensions import override
+from typing import override
 
 from raftkv.node.cluster.health import Health
 from raftkv.node.core import Core

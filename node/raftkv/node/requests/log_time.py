@@ -24,7 +24,7 @@ class LogClock:
     TTL but never shorter.
     """
 
-    def __init__(self, delays: "Delays") -> None:
+    def __init__(self, delays: Delays) -> None:
         self._delays = delays
         self._term: Term | None = None  # the last term that this node led
         self._seen_at = 0.0

@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from itertools import chain
 from math import inf
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -73,10 +73,7 @@ class PendingWrite(Pending, eq=False):
         return min(self.deadline, self.client_deadline)
 
 
-P = TypeVar("P", bound=Pending)
-
-
-class ForwardingQueue(Generic[P]):
+class ForwardingQueue[P: Pending]:
     """The held and forwarded requests of one kind."""
 
     def __init__(self) -> None:

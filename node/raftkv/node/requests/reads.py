@@ -20,11 +20,10 @@ A read at the store that turns out to need a round becomes linearizable, and wai
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Final
+from typing import Final, override
 
 import msgspec
 from msgspec.structs import replace
-from typing_extensions import override
 
 from raftkv.kv import listing
 from raftkv.kv.changes import ChangesAfter, LastChange, last_change, read_changes

@@ -12,8 +12,7 @@ time. It occupies neither the leader nor the connection to it, so no other write
 
 from collections.abc import Callable
 from math import inf
-
-from typing_extensions import override
+from typing import override
 
 from raftkv.kv import slots
 from raftkv.kv.commands import (

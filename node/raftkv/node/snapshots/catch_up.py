@@ -157,7 +157,7 @@ class CatchUp:
         if stream is not None and not stream.is_reading:
             self._release(stream)
 
-    def _release(self, stream: "LogStream") -> None:
+    def _release(self, stream: LogStream) -> None:
         self._disk.start(stream.reader.close())
 
     def _is_current(self, raft: RawNode, peer: NodeId) -> bool:

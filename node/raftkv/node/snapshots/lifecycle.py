@@ -17,9 +17,7 @@ log on disk is kept longer for it, as long as the volume has space.
 """
 
 from collections.abc import Callable
-from typing import Final
-
-from typing_extensions import override
+from typing import Final, override
 
 from raftkv.kv.engine import CopyReads, Engine
 from raftkv.kv.environment import EngineFactory

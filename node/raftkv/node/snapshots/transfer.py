@@ -19,7 +19,7 @@ paper 7, thesis 5.1.
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -34,8 +34,6 @@ from raftkv.storage.snapshots import (
     open_snapshot,
     read_chunk,
 )
-
-T = TypeVar("T")
 
 CHUNK_BYTES: Final = 256 << 10
 WINDOW_BYTES: Final = 8 * CHUNK_BYTES
@@ -145,7 +143,7 @@ class IncomingSnapshot:
         self,
         disk: DiskTasks,
         acknowledge: Callable[[NodeId, SnapshotAck], None],
-        complete: Callable[["IncomingSnapshot", SnapshotInfo], None],
+        complete: Callable[[IncomingSnapshot, SnapshotInfo], None],
         ended: Callable[[], None],
         *,
         leader: NodeId,
@@ -210,7 +208,7 @@ class IncomingSnapshot:
                 written = partial(self._written, chunk.transfer)
                 self._run(receiver.write(chunk.offset, chunk.data), written)
 
-    def _run(self, task: DiskTask[T], done: Callable[[T], None]) -> None:
+    def _run[T](self, task: DiskTask[T], done: Callable[[T], None]) -> None:
         self._is_busy = True
 
         def ended(result: T) -> None:

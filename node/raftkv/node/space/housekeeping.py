@@ -13,10 +13,9 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from functools import partial
 from math import inf
-from typing import Final
+from typing import Final, override
 
 from msgspec.structs import replace
-from typing_extensions import override
 
 from raftkv.node.core import Core
 from raftkv.node.events import Defragmented, DefragmentRequest, Result, VolumeMeasured

@@ -2,7 +2,7 @@
 
 from collections import OrderedDict
 from collections.abc import Iterator
-from typing import Generic, NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 
 class Client(NamedTuple):
@@ -15,10 +15,7 @@ class HasClient(Protocol):
     def client(self) -> Client: ...
 
 
-T = TypeVar("T", bound=HasClient)
-
-
-class FairQueue(Generic[T]):
+class FairQueue[T: HasClient]:
     """Rotates among hosts, and for each host among its connections.
 
     With three requests on the connection a1, one on a2 of the same host, and two on b1:
@@ -84,5 +81,5 @@ class FairQueue(Generic[T]):
             del self._hosts[host]
 
 
-def _count(connections: OrderedDict[object, OrderedDict[T, None]]) -> int:
+def _count[T: HasClient](connections: OrderedDict[object, OrderedDict[T, None]]) -> int:
     return sum(map(len, connections.values()))

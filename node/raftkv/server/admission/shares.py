@@ -13,9 +13,7 @@ from collections import deque
 from collections.abc import Callable
 from math import inf
 from time import monotonic
-from typing import Final, Self
-
-from typing_extensions import override
+from typing import Final, Self, override
 
 from raftkv.server.admission.fair_queue import Client
 from raftkv.server.admission.memory_budget import MemoryBudget
@@ -40,10 +38,10 @@ class Shares:
         self._is_ticking = False
         self._due: deque[Callable[[], None]] = deque()
 
-    def for_read(self, client: Client, timeout_seconds: float | None) -> "Share":
+    def for_read(self, client: Client, timeout_seconds: float | None) -> Share:
         return Share(self, self.admission.reads, client, timeout_seconds)
 
-    def for_write(self, client: Client, timeout_seconds: float | None) -> "Share":
+    def for_write(self, client: Client, timeout_seconds: float | None) -> Share:
         return Share(self, self.admission.writes, client, timeout_seconds)
 
     def start_ticks(self) -> None:

@@ -30,7 +30,7 @@ class ShareState(ABC):
 
     # ---- set by `Admission` ----
     refusal: Refusal | None = None
-    queue: "Queue | None" = None  # never set while it has a permit
+    queue: Queue | None = None  # never set while it has a permit
     first_progress_at = inf  # when its upload began
     wants_permit = False
     wanted_bytes = 0  # while it waits for memory
@@ -48,7 +48,7 @@ class ShareState(ABC):
     is_over = False  # from then on, it holds nothing and waits for nothing
     held_bytes = granted_bytes = 0  # as last added to its pool
 
-    def __init__(self, lane: "Lane", client: Client, timeout_seconds: float) -> None:
+    def __init__(self, lane: Lane, client: Client, timeout_seconds: float) -> None:
         self.lane, self.permits, self.pool = lane, lane.permits[0], lane.pools[0]
         self.client = client
         self.timeout_seconds = timeout_seconds

@@ -8,7 +8,7 @@ looked up; and a request may lose its permission while it waits.
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 from raftkv.kv.listing import LeaseFound
 from raftkv.kv.users import NO_USERS, Users
@@ -37,8 +37,6 @@ from raftkv.server.problems import (
 _CATCH_UP_SECONDS: Final = 2.0
 # How often waiting requests are checked against the token files.
 _RECHECK_SECONDS: Final = 1.0
-
-T = TypeVar("T")
 
 
 class Queries(Protocol):
@@ -99,7 +97,7 @@ class Authorizer:
         if caller.authorize is not None:
             unless_failed(caller.authorize(driver.view.users))
 
-    async def retry_if_outdated(self, attempt: Callable[[], Awaitable[T]]) -> T:
+    async def retry_if_outdated[T](self, attempt: Callable[[], Awaitable[T]]) -> T:
         """Return the result of ``attempt``, retrying once if stale user data caused a denial."""
         users = self._driver.view.users
         try:

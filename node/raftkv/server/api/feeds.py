@@ -81,7 +81,7 @@ class Watch(ABC):
     after: int  # the events up to this revision are not needed, or were sent; see also `revision`
     progress_seconds: float | None = None
     progress_at: float = 0.0  # the hub's time from which `progress_seconds` is counted
-    feed: "Feed | None" = None
+    feed: Feed | None = None
     is_busy: bool = False  # set from when its events have held up a feed until it has caught up
     checked: int = -1  # the hub's count of permission changes at the last `check`
 

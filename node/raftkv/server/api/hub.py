@@ -77,7 +77,7 @@ TRANSITIONS: Final = {
 }
 
 #: Yields a query and receives its result, or yields the seconds to pause, or None until `_wake`.
-_Work = Generator[ChangesAfter | float | None, Any, None]
+_Work = Generator[ChangesAfter | float | None, Any]
 
 _revision: Final = attrgetter("revision")
 
@@ -239,7 +239,7 @@ class Hub:
 
     def _each(self, action: Callable[..., object], *columns: Iterable[Any]) -> _Work:
         """Call ``action`` as `map` does, and pause whenever the slice is used up."""
-        for _ in map(action, *columns):
+        for _ in map(action, *columns, strict=False):
             if self.clock() >= self._slice_ends_at:
                 yield 0.0
 

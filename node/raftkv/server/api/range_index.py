@@ -6,16 +6,14 @@ There are about as many layers as ranges are nested: usually fewer than five.
 """
 
 from bisect import bisect_left, bisect_right
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from raftkv.kv.engine import KEY_BYTES_MAX
-
-T = TypeVar("T")
 
 _AFTER_ALL_KEYS: Final = b"\xff" * (KEY_BYTES_MAX + 1)
 
 
-class RangeIndex(Generic[T]):
+class RangeIndex[T]:
     """Distinct values, each with a half-open range. An end of None is unbounded."""
 
     def __init__(self) -> None:

@@ -1,6 +1,6 @@
 """Turns the node's reply to a request into a result, or raises `Refused`."""
 
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -12,11 +12,8 @@ from raftkv.server.problems import Refused, problem_of
 #: A query for reads that only need the store's revision.
 EMPTY_RANGE: Final = Range(b"", b"")
 
-FoundT = TypeVar("FoundT", bound=Found)
-T = TypeVar("T")
 
-
-class Reading(msgspec.Struct, Generic[FoundT], frozen=True):
+class Reading[FoundT: Found](msgspec.Struct, frozen=True):
     """The result of a read. A bounded read that needed a read index counts as linearizable."""
 
     found: FoundT
@@ -25,14 +22,14 @@ class Reading(msgspec.Struct, Generic[FoundT], frozen=True):
     age_seconds: float | None = None  # set for a stale result; None if unknown
 
 
-def unless_failed(reply: T | Failure) -> T:
+def unless_failed[T](reply: T | Failure) -> T:
     """Return ``reply``, or raise Refused if it is a failure."""
     if isinstance(reply, Failure):
         raise Refused.because(problem_of(reply))
     return reply
 
 
-def reading(
+def reading[FoundT: Found](
     reply: Found | Stale | Failure, requested: Consistency, kind: type[FoundT]
 ) -> Reading[FoundT]:
     """Interpret the node's reply to a read. Raise Refused if it failed."""

@@ -40,6 +40,7 @@ from raftkv.node.events import (
     BackupRequest,
     CancelRequest,
     Consistency,
+    Found,
     Get,
     LockRequest,
     Query,
@@ -54,7 +55,7 @@ from raftkv.server.api.authorization import Authorizer
 from raftkv.server.api.new_cluster import NewCluster
 from raftkv.server.api.paging import Pager
 from raftkv.server.api.process_state import ProcessState
-from raftkv.server.api.replies import EMPTY_RANGE, FoundT, Reading, reading, unless_failed
+from raftkv.server.api.replies import EMPTY_RANGE, Reading, reading, unless_failed
 from raftkv.server.api.serving import Facts, Serving, serving_of
 from raftkv.server.api.settings import ApiSettings
 from raftkv.server.api.watches import WatchHub
@@ -287,14 +288,14 @@ class Service:
 
     # ---- queries ----------------------------------------------------------------------------
 
-    async def read(
+    async def read[FoundT: Found](
         self, query: Query, how: HowToRead, kind: type[FoundT], caller: Caller
     ) -> Reading[FoundT]:
         """Run ``query``, whose result has the type ``kind``."""
         reply = await self.driver.ask(self.driver.read_request(query, how, caller.authorize))
         return reading(reply, how.consistency, kind)
 
-    async def read_at_revision(
+    async def read_at_revision[FoundT: Found](
         self, query: Get, how: HowToRead, kind: type[FoundT], caller: Caller
     ) -> Reading[FoundT]:
         await self.confirm_revision(query.revision, how)

@@ -9,9 +9,7 @@ from contextlib import contextmanager
 from functools import partial
 from math import inf
 from time import perf_counter
-from typing import Any, Final
-
-from typing_extensions import override
+from typing import Any, Final, override
 
 from raftkv.kv.changes import ChangesAfter
 from raftkv.kv.records import revision_of
@@ -97,7 +95,7 @@ class WatchHub(Hub):
             watch.on_unavailable()
 
     @contextmanager
-    def poll(self, start: bytes, end: bytes | None, after: int) -> Iterator["Change"]:
+    def poll(self, start: bytes, end: bytes | None, after: int) -> Iterator[Change]:
         """Yield a future for the first change in [``start``, ``end``) after a revision."""
         poll = _Poll(Subscription(start, end), after)
         poll.change = self._loop.create_future()
@@ -176,7 +174,7 @@ class StreamedWatch(Watch):
     """A watch whose client may read slowly."""
 
     __slots__ = ("backlog",)
-    backlog: "Backlog"
+    backlog: Backlog
 
     @override
     def on_held(self, pending: Span | int) -> None:

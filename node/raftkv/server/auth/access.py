@@ -175,7 +175,7 @@ class Caller:
     #: The users that `accesses` were checked against. The node repeats that only if they changed.
     checked_users: Users | None = None
 
-    def fork(self) -> "Caller":
+    def fork(self) -> Caller:
         """Return a caller with the same credentials, for one operation of a stream."""
         return Caller(
             identify=self.identify, who=self.who, user=self.user, is_exempt=self.is_exempt

@@ -124,7 +124,7 @@ def _check_spelling(fields: Mapping[str, object], shape: type[msgspec.Struct]) -
             raise ValueError(f"unknown field {name!r}; did you mean {close[0]!r}?")
 
 
-def _grant(each: "_Grant") -> Grant:
+def _grant(each: _Grant) -> Grant:
     if (each.subject is None) == (each.sha256 is None):
         raise ValueError("give either a subject or the sha256 of a token")
     role, prefix = _ROLES[each.role], (each.prefix or "").encode()

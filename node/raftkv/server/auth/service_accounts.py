@@ -41,7 +41,7 @@ class ServiceAccounts:
         """Verify ``token``. Raise Refused with 401, or with 503 if its signing key is unknown."""
         try:
             decoded = jwt.decode_complete(token, options={"verify_signature": False})
-        except (PyJWTError, ValueError, RecursionError):
+        except PyJWTError, ValueError, RecursionError:
             raise _refused("the token is not valid") from None
         # Unverified claims are good enough to reject a token, and give a more useful error.
         valid_until = self._check_claims(decoded["payload"], now)
@@ -56,11 +56,11 @@ class ServiceAccounts:
             jwt.PyJWS().decode_complete(
                 token, key, algorithms=_ALGORITHMS, options={"enforce_minimum_key_length": True}
             )
-        except (PyJWTError, ValueError, TypeError):
+        except PyJWTError, ValueError, TypeError:
             raise _refused("the token's signature is not valid") from None
         return Holder(decoded["payload"]["sub"], valid_until, key_id)
 
-    def still_accepts(self, holder: Holder, before: "ServiceAccounts") -> bool:
+    def still_accepts(self, holder: Holder, before: ServiceAccounts) -> bool:
         """Return whether a token that ``before`` verified is also valid under these rules."""
         own, other = self.rules, before.rules
         key = _jwk(own.jwks, holder.key_id)
@@ -111,7 +111,7 @@ def _signing_keys(jwks: Mapping[str, Any]) -> dict[str, jwt.PyJWK]:
             continue
         try:
             key = jwt.PyJWK(each)
-        except (PyJWTError, ValueError, TypeError):
+        except PyJWTError, ValueError, TypeError:
             continue
         if key.algorithm_name in _ALGORITHMS and isinstance(each.get("kid"), str):
             keys[each["kid"]] = key

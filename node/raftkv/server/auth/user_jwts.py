@@ -45,19 +45,21 @@ class UserJwts:
             if b"-----BEGIN CERTIFICATE-----" in data:
                 public = x509.load_pem_x509_certificate(data).public_key()
                 data = public.public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)
-            key = jwt.get_algorithm_by_name(self._method).prepare_key(data)
+            key = jwt.Key.load(data, self._method)
         except (jwt.PyJWTError, TypeError, ValueError) as error:
             raise ValueError(f"{self.path} is not a key for {self._method}: {error}") from None
-        self._key = key.public_key() if hasattr(key, "public_key") else key
+        if hasattr(key.prepared, "public_key"):
+            key = jwt.Key.load(key.prepared.public_key(), self._method)
+        self._key = key
         self._verified.clear()
 
     def claims_of(self, token: str) -> Claims | None:
         """Return the claims, or None unless this key signed the token. Times are not checked."""
         if token not in self._verified:
             try:
-                payload = jwt.PyJWS().decode(token, self._key, algorithms=[self._method])
+                payload = jwt.PyJWS().decode(token, self._key)
                 claims = msgspec.json.decode(payload, type=Claims)
-            except (jwt.PyJWTError, ValueError):
+            except jwt.PyJWTError, ValueError:
                 return None
             if len(self._verified) >= _CACHED_MAX:
                 self._verified.clear()

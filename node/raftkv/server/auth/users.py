@@ -14,7 +14,7 @@ A token that expires also holds its issue time, signed with the user's salt, whi
 import hashlib
 import hmac
 import secrets
-from base64 import urlsafe_b64decode, urlsafe_b64encode
+from base64 import b64decode, urlsafe_b64encode
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
@@ -146,4 +146,5 @@ def _encode(data: bytes) -> str:
 
 
 def _decode(text: str) -> bytes:
-    return urlsafe_b64decode(text + "=" * (-len(text) % 4))
+    # `urlsafe_b64decode` would print a warning for a client's token that has a `+` or `/`.
+    return b64decode(text.replace("-", "+").replace("_", "/") + "=" * (-len(text) % 4))

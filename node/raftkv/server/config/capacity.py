@@ -61,7 +61,7 @@ def raise_open_files() -> int:
     if soft != hard:
         try:
             resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-        except (OSError, ValueError):  # macOS reports "unlimited" but rejects it
+        except OSError, ValueError:  # macOS reports "unlimited" but rejects it
             if soft < _MACOS_OPEN_MAX:
                 with suppress(OSError, ValueError):
                     resource.setrlimit(resource.RLIMIT_NOFILE, (_MACOS_OPEN_MAX, hard))

@@ -19,7 +19,7 @@ from functools import partial
 from itertools import count
 from math import inf
 from random import Random
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from raftkv.kv.prefetch import Residency
 from raftkv.kv.users import Users
@@ -72,7 +72,6 @@ from raftkv.storage.os_disk import OsDisk
 
 _LOG: Final = logging.getLogger(__name__)
 
-ResultT = TypeVar("ResultT")
 
 #: A callback that receives the result of a request, exactly once.
 Done = Callable[[Result], object]
@@ -306,7 +305,7 @@ class Driver:
             self.next_id(), query, consistency, min_revision, deadline, max_stale_seconds, authorize
         )
 
-    async def ask(self, request: Request[ResultT]) -> ResultT | Failure:
+    async def ask[ResultT](self, request: Request[ResultT]) -> ResultT | Failure:
         """Submit ``request`` and await its result. Canceling this cancels the request."""
         future: asyncio.Future[Any] = self._loop.create_future()
         self.submit(request, partial(_resolve, future))

@@ -16,7 +16,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Coroutine, Sequence
 from itertools import groupby
 from operator import attrgetter
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from raftkv.kv.changes import ChangesAfter, KeyChange
 from raftkv.kv.commands import (
@@ -75,7 +75,6 @@ _SESSION_SECONDS: Final = 60
 # How often an observer looks for changes while the hub takes no watches.
 _RETRY_SECONDS: Final = 0.1
 
-T = TypeVar("T")
 
 _creation: Final = attrgetter("create_revision")
 
@@ -251,7 +250,7 @@ class Concurrency:
         except asyncio.CancelledError:
             _ = self._in_background(self._leave(prefix, joining))
             raise
-        except (Refused, EtcdError):
+        except Refused, EtcdError:
             await asyncio.shield(self._in_background(self._leave(prefix, joining)))
             raise
         return own
@@ -270,7 +269,7 @@ class Concurrency:
             if not (await self._transact(keep, caller)).succeeded:
                 raise EtcdError(EXPIRED)
 
-    def _in_background(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def _in_background[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Run ``work`` in a task that outlives the call."""
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)

@@ -12,10 +12,9 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from math import inf
-from typing import Final
+from typing import Final, override
 
 from aiohttp import WSMsgType, web
-from typing_extensions import override
 
 from raftkv.server.admission.fair_queue import Client
 from raftkv.server.admission.rules import SMALL_BYTES

@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Sequence
 from functools import partial
 from itertools import islice
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from raftkv.kv.commands import (
     ETCD_LEASE,
@@ -66,8 +66,6 @@ _BATCHES_MAX: Final = 2
 _QUEUED_MAX: Final = 4096
 _ATTEMPTS: Final = 3
 _RETRY_SECONDS: Final = 0.1
-
-_Sortable = TypeVar("_Sortable", bytes, tuple[int, int])
 
 
 class Leases:
@@ -155,9 +153,11 @@ class Leases:
         return response
 
 
-async def _in_order(values: Sequence[_Sortable]) -> AsyncIterator[list[_Sortable]]:
+async def _in_order[Sortable: (bytes, tuple[int, int])](
+    values: Sequence[Sortable],
+) -> AsyncIterator[list[Sortable]]:
     """Sort ``values``, and yield them in batches, with a bounded amount of work per turn."""
-    runs: list[list[_Sortable]] = []
+    runs: list[list[Sortable]] = []
     for start in range(0, len(values), _LIST_PAGE_SIZE):
         runs.append(sorted(values[start : start + _LIST_PAGE_SIZE]))
         await asyncio.sleep(0)

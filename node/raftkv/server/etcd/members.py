@@ -108,7 +108,7 @@ class Members:
         try:
             async with asyncio.timeout(_PROBE_SECONDS):
                 node = await probe(address, own.member_id if own else 0, self._driver.transport.tls)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
         if node.cluster_id is None:
             return node

@@ -11,7 +11,7 @@ from contextlib import asynccontextmanager
 from contextvars import ContextVar
 from functools import lru_cache, partial
 from math import inf
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from google.protobuf.message import Message
 
@@ -34,14 +34,11 @@ from raftkv.server.etcd.wire import field, varint
 from raftkv.server.grpc.call import PATIENCE_SECONDS, Call, Code
 from raftkv.server.problems import UNAUTHENTICATED, Refused
 
-Request = TypeVar("Request", bound=Message)
-Expected = TypeVar("Expected", bound=PlainOutcome)
-
 #: Encodes an outcome as a response, without the header, or returns None if a task will respond.
 Respond = Callable[[Any], bytes | None]
 Handler = Callable[[Call, bytes], None]
 #: A handler that runs in a task and returns the response.
-AsyncHandler = Callable[[Caller, Request], Awaitable[Message]]
+type AsyncHandler[Request: Message] = Callable[[Caller, Request], Awaitable[Message]]
 
 TIMEOUT_SECONDS: Final = LINEARIZABLE.timeout_seconds
 # The node's deadline is this much later than the client's, so that the latter ends the call.
@@ -176,7 +173,7 @@ class EtcdService:
 
         return handle
 
-    def async_method(
+    def async_method[Request: Message](
         self, kind: type[Request], handler: AsyncHandler[Request], *, is_gated: bool
     ) -> Handler:
         """Wrap a handler that runs in a task. If ``is_gated``, wait for the API to be enabled."""
@@ -325,7 +322,7 @@ class EtcdService:
         except Exception as error:  # noqa: BLE001 - reported to the client
             call.failed(error)
 
-    async def write(
+    async def write[Expected: PlainOutcome](
         self, command: Command, kind: type[Expected], caller: Caller, *, outlives_call: bool = False
     ) -> Expected:
         """Propose ``command`` and return its outcome, which is of type ``kind`` on success.

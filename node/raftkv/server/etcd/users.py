@@ -9,7 +9,7 @@ import base64
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from google.protobuf.message import Message
 from msgspec.structs import replace
@@ -33,10 +33,8 @@ from raftkv.server.etcd.service import TIMEOUT_SECONDS, EtcdService
 from raftkv.server.grpc.call import Call, Code
 from raftkv.server.loop.threads import finish_in_thread
 
-T = TypeVar("T")
-Request = TypeVar("Request", bound=Message)
 #: Computes the command for a request from the current users; None if nothing has to change.
-ComputeChange = Callable[[Users, Request], ChangeUsers | None]
+type ComputeChange[Request: Message] = Callable[[Users, Request], ChangeUsers | None]
 
 # All users are stored in one record, which every node keeps in memory.
 _BYTES_MAX: Final = 4 << 20
@@ -95,7 +93,7 @@ class Accounts:
         except ValueError as error:
             raise _invalid(f"hashedPassword must be a bcrypt hash in base64: {error}") from None
 
-    async def _hash(self, work: Callable[[], T]) -> T:
+    async def _hash[T](self, work: Callable[[], T]) -> T:
         # Logins wait at the semaphore, where an abandoned one frees its memory immediately.
         async with self._hashing:
             return await finish_in_thread(work, _HASHERS)
@@ -205,7 +203,7 @@ class Accounts:
     async def change(self, caller: Caller, request: Message) -> Message:
         return await self._change(_CHANGES[type(request)], caller, request)
 
-    async def _change(
+    async def _change[Request: Message](
         self, change: ComputeChange[Request], caller: Caller, request: Request
     ) -> Message:
         caller.must_be_allowed(Admin())

@@ -10,9 +10,7 @@ from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import lru_cache
-from typing import Final
-
-from typing_extensions import override
+from typing import Final, override
 
 from raftkv.kv.changes import KeyChange
 from raftkv.server.api.feeds import EncodedEvent, Encoder, Subscription
@@ -100,7 +98,7 @@ class _Watch(StreamedWatch):
 
     def __init__(
         self,
-        stream: "WatchStream",
+        stream: WatchStream,
         request: WatchCreateRequest,
         subscription: Subscription,
         revision: int,

@@ -53,15 +53,15 @@ class Method(NamedTuple):
     """A method's handler and its properties."""
 
     #: Called with each request message; responds now or later. An exception ends the call.
-    handle: Callable[["Call", bytes], None]
+    handle: Callable[[Call, bytes], None]
     #: The call is long-lived, and the client may send any number of messages.
     is_stream: bool = False
     #: Maps an exception of the handler or its tasks to a code and text, or to None for a bug.
     status_of: Callable[[BaseException], tuple[int, str] | None] = _is_bug
     #: Called as soon as a call opens with etcd's "hasleader" metadata. It may end the call.
-    require_leader: Callable[["Call"], None] | None = None
+    require_leader: Callable[[Call], None] | None = None
     #: Writes an audit line, if needed, for a call that has ended with this code.
-    audit: Callable[["Call", int], None] = lambda _call, _code: None
+    audit: Callable[[Call, int], None] = lambda _call, _code: None
 
 
 class Call(ABC):

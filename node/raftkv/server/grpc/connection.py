@@ -10,9 +10,7 @@ from collections.abc import Callable, Mapping
 from functools import cached_property, partial
 from math import inf
 from time import perf_counter
-from typing import Final, cast
-
-from typing_extensions import override
+from typing import Final, cast, override
 
 from raftkv.server.admission.shares import Shares
 from raftkv.server.api.settings import ApiSettings
@@ -56,7 +54,7 @@ class GrpcConnection(asyncio.Protocol):
         settings: ApiSettings,
         turns: Turns,
         observe: Callable[[GrpcCall, int], None],
-        connections: "set[GrpcConnection]",
+        connections: set[GrpcConnection],
         *,
         shares: Shares,
         plain_clients: PlainClients | None = None,

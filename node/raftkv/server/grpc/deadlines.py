@@ -17,7 +17,7 @@ _SCAN_SECONDS: Final = 0.025
 class NewCalls:
     """The calls of one connection whose timeouts have not been read yet."""
 
-    def __init__(self, calls: dict[int, GrpcCall], deadlines: "Deadlines") -> None:
+    def __init__(self, calls: dict[int, GrpcCall], deadlines: Deadlines) -> None:
         """``calls`` are the connection's open calls by stream ID, in ascending order."""
         self._calls = calls
         self._deadlines = deadlines

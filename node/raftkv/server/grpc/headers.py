@@ -8,7 +8,7 @@ table anyway; their blocks are decoded every time.
 import re
 from collections.abc import Mapping
 from functools import lru_cache
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import hpack
 from hpack.huffman_constants import REQUEST_CODES, REQUEST_CODES_LENGTH
@@ -29,8 +29,6 @@ _TIMEOUT_VALUE: Final = re.compile(r"([0-9]{1,8})([HMSmun])")
 _UNIT_SECONDS: Final = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
 _API_VERSION: Final = re.compile(r"3\.[0-9]{1,2}")
 
-Method = TypeVar("Method")
-
 
 class CompressionError(Exception):
     """An undecodable header block. It is a connection error, since the HPACK state is lost."""
@@ -40,7 +38,7 @@ class MalformedError(Exception):
     """Headers that HTTP/2 forbids in a request. It is a stream error."""
 
 
-class RequestHeaders(NamedTuple, Generic[Method]):
+class RequestHeaders[Method](NamedTuple):
     """The parsed headers of a call."""
 
     path: str
@@ -57,7 +55,7 @@ class RequestHeaders(NamedTuple, Generic[Method]):
     has_timeout: bool = False
 
 
-class HeaderCache(Generic[Method]):
+class HeaderCache[Method]:
     """Parses and caches the header blocks of one connection, which must be passed in order."""
 
     def __init__(self, methods: Mapping[str, Method]) -> None:

@@ -10,7 +10,7 @@ This module does no I/O. `GrpcConnection` feeds it, and enforces the timeouts.
 from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any, Final, Generic, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from raftkv.server.grpc.frames import (
     ACK,
@@ -55,11 +55,7 @@ class Stream(Protocol):
     def close(self) -> None: ...
 
 
-CallT = TypeVar("CallT", bound=Stream)
-CallT_contra = TypeVar("CallT_contra", contravariant=True)
-
-
-class Output(Protocol[CallT_contra]):
+class Output[CallT](Protocol):
     """The part of `Sender` that the multiplexer uses."""
 
     def write(self, raw: bytes) -> None: ...
@@ -67,13 +63,13 @@ class Output(Protocol[CallT_contra]):
     def set_frame_bytes_max(self, size: int) -> None: ...
     def set_initial_window(self, window: int) -> None: ...
     def widen_connection_window(self, increment: int) -> None: ...
-    def widen_stream_window(self, stream: CallT_contra, increment: int) -> None: ...
+    def widen_stream_window(self, stream: CallT, increment: int) -> None: ...
     def send_waiting(self) -> None: ...
-    def discard(self, stream: CallT_contra) -> None: ...
+    def discard(self, stream: CallT) -> None: ...
 
 
 @dataclass(frozen=True, slots=True)
-class Hooks(Generic[CallT]):
+class Hooks[CallT: Stream]:
     """What a multiplexer needs from its connection."""
 
     #: Takes the ID of a new stream, its headers, and those as they were sent.
@@ -84,7 +80,7 @@ class Hooks(Generic[CallT]):
     on_idle: Callable[[], None]
 
 
-class Multiplexer(Generic[CallT]):
+class Multiplexer[CallT: Stream]:
     """Handles all bytes after `PREFACE`, and opens and closes the streams."""
 
     __slots__ = (
@@ -422,7 +418,7 @@ class Multiplexer(Generic[CallT]):
         if stream not in self._abandoned:
             raise Http2Error(ErrorCode.STREAM_CLOSED, "DATA on a closed stream", stream)
 
-    _HANDLERS: Final[Mapping[int, Callable[["Multiplexer[Any]", int, int, bytes], None]]] = {
+    _HANDLERS: Final[Mapping[int, Callable[[Multiplexer[Any], int, int, bytes], None]]] = {
         FrameType.DATA: _on_data,
         FrameType.HEADERS: _on_headers,
         FrameType.PRIORITY: _on_priority,

@@ -7,10 +7,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from math import inf
 from time import perf_counter
-from typing import Final, Protocol
+from typing import Final, Protocol, override
 from urllib.parse import quote
-
-from typing_extensions import override
 
 from raftkv.server.admission.fair_queue import Client
 from raftkv.server.admission.rules import SMALL_BYTES
@@ -79,24 +77,24 @@ class IncomingMessages:
         self._reserved: dict[GrpcCall, int] = {}
         self.large: dict[GrpcCall, int] = {}  # the calls that have a share, and their sizes
 
-    def expect(self, call: "GrpcCall", size: int) -> None:
+    def expect(self, call: GrpcCall, size: int) -> None:
         """Record that ``call`` has begun a message of ``size`` bytes."""
         self.size_bytes += size - self.calls.get(call, 0)
         self.calls[call] = size
 
-    def add_large(self, call: "GrpcCall", size: int) -> None:
+    def add_large(self, call: GrpcCall, size: int) -> None:
         self.large[call] = size
         self.size_bytes += size
 
-    def remove_large(self, call: "GrpcCall") -> None:
+    def remove_large(self, call: GrpcCall) -> None:
         self.size_bytes -= self.large.pop(call)
 
-    def reserve(self, call: "GrpcCall", size: int) -> None:
+    def reserve(self, call: GrpcCall, size: int) -> None:
         """Call ``call.grant(size)`` as soon as there is space."""
         self.blocked[call] = size
         self._unblock()
 
-    def release(self, call: "GrpcCall") -> None:
+    def release(self, call: GrpcCall) -> None:
         """Free everything that ``call`` holds or waits for."""
         self.size_bytes -= self.calls.pop(call, 0)
         if self._reserved.pop(call, 0) or self.blocked.pop(call, 0):
@@ -115,13 +113,13 @@ class IncomingMessages:
 class Connection(Protocol):
     """The part of `GrpcConnection` that its streams use."""
 
-    multiplexer: "Multiplexer[GrpcCall]"
+    multiplexer: Multiplexer[GrpcCall]
     sender: Sender
     receive_windows: ReceiveWindows
     message_bytes_max: int
-    incoming: "IncomingMessages"
+    incoming: IncomingMessages
     shares: Shares
-    observe: "Callable[[GrpcCall, int], None]"
+    observe: Callable[[GrpcCall, int], None]
 
     @property
     def address(self) -> str | None: ...

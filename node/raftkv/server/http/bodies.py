@@ -9,7 +9,7 @@ import base64
 import codecs
 import json
 from collections.abc import AsyncIterator, Callable, Sequence
-from typing import Annotated, Final, Literal, TypeVar
+from typing import Annotated, Final, Literal
 
 import msgspec
 
@@ -47,9 +47,6 @@ Duration = (
 #: How JSON and headers represent "no lease".
 NO_LEASE: Final = "0"
 
-Body = TypeVar("Body", bound=msgspec.Struct)
-T = TypeVar("T")
-
 
 class ItemBody(msgspec.Struct):
     """A key with its value and metadata."""
@@ -86,7 +83,7 @@ def text_of(data: bytes) -> tuple[str, Encoding]:
         return base64.b64encode(data).decode("ascii"), "base64"
 
 
-async def elements(values: Sequence[T], body_of: Callable[[T], object]) -> AsyncIterator[bytes]:
+async def elements[T](values: Sequence[T], body_of: Callable[[T], object]) -> AsyncIterator[bytes]:
     """Yield the JSON of an array's elements, some per turn. Commas must join the results."""
     for start in range(0, len(values), _ELEMENTS_PER_TURN):
         if start:
@@ -114,7 +111,7 @@ def duration_text(milliseconds: int) -> str:
 # ---- decoding -------------------------------------------------------------------------------
 
 
-def decode_body(body: bytes, shape: type[Body]) -> Body:
+def decode_body[Body: msgspec.Struct](body: bytes, shape: type[Body]) -> Body:
     """Decode ``body`` as ``shape``. Raises Refused with the error and its location."""
     # RFC 8259 allows ignoring a UTF-8 byte order mark, which some editors write.
     body = body.removeprefix(codecs.BOM_UTF8)

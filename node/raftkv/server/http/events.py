@@ -13,10 +13,9 @@ one of the original.
 import hashlib
 from collections.abc import Sequence
 from functools import cache
-from typing import Final
+from typing import Final, override
 
 import msgspec
-from typing_extensions import override
 
 from raftkv.kv.changes import KeyChange
 from raftkv.server.api.feeds import EncodedEvent, Encoder
@@ -47,7 +46,7 @@ def epoch_of(cluster_id: str) -> str:
 
 
 @cache
-def encoder_of(cluster_id: str) -> "EventEncoder":
+def encoder_of(cluster_id: str) -> EventEncoder:
     """Return the encoder that all streams of a cluster share."""
     return EventEncoder(epoch_of(cluster_id))
 

@@ -11,7 +11,7 @@ Both are evaluated when the command is applied, so concurrent retries get a sing
 import re
 from collections.abc import Sequence
 from hashlib import blake2b
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 from urllib.parse import unquote_to_bytes
 
 from multidict import istr
@@ -37,8 +37,6 @@ _VISIBLE: Final = re.compile(r"[\x21-\x7e]{1,128}")
 _NAME: Final = re.compile(r"(?:[\x21-\x24\x26-\x7e]|%[0-9A-Fa-f]{2})++")
 _TOKEN: Final = re.compile(r"[1-9][0-9]{0,18}", re.ASCII)
 
-Write = TypeVar("Write", bound=Fenceable | LockCommand)
-
 
 class Guards(NamedTuple):
     """The parsed guard headers of a write."""
@@ -51,7 +49,9 @@ class Guards(NamedTuple):
         """The read access that a fence requires, because it reveals whether the lock is held."""
         return () if self.fence is None else (ReadKey(self.fence[0]),)
 
-    def wrap(self, command: Write, request: Request, body: bytes) -> Write | Fenced | Once:
+    def wrap[Write: Fenceable | LockCommand](
+        self, command: Write, request: Request, body: bytes
+    ) -> Write | Fenced | Once:
         """Wrap ``command`` in the requested guards."""
         inner: Write | Fenced = command
         if self.fence is not None:

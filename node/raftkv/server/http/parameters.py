@@ -7,7 +7,6 @@ parameters are rejected with an error that names them.
 """
 
 import base64
-import binascii
 import re
 from collections.abc import Collection, Mapping
 from typing import Final, NamedTuple
@@ -71,15 +70,21 @@ def key_of_path(text: str) -> bytes:
 
 def key_of_base64url(text: str) -> bytes:
     """Decode the key of `/v1/k/{base64url}`. Padding is optional."""
-    encoded = _unquote(text, BAD_KEY).rstrip(b"=")
-    padded = encoded + b"=" * (-len(encoded) % 4)
     try:
-        key = base64.b64decode(padded, altchars=b"-_", validate=True)
-    except binascii.Error:
-        key = b""
-    if base64.urlsafe_b64encode(key) != padded:  # reject non-canonical encodings
-        raise Refused(BAD_KEY, f"{quoted(text)} is not base64url")
+        key = decode_base64url(_unquote(text, BAD_KEY))
+    except ValueError:
+        raise Refused(BAD_KEY, f"{quoted(text)} is not base64url") from None
     return _checked(key)
+
+
+def decode_base64url(encoded: bytes) -> bytes:
+    """Decode with or without padding. Raise ValueError unless the encoding is the canonical one."""
+    encoded = encoded.rstrip(b"=")
+    padded = encoded + b"=" * (-len(encoded) % 4)
+    data = base64.b64decode(padded.replace(b"-", b"+").replace(b"_", b"/"))
+    if base64.urlsafe_b64encode(data) != padded:
+        raise ValueError("not base64url")
+    return data
 
 
 def _checked(key: bytes) -> bytes:

@@ -65,8 +65,8 @@ class Page(msgspec.Struct):
     """A page of a range. With ``count_only`` it has only the revision and the count."""
 
     revision: int
-    items: list["ListedItem"] | msgspec.UnsetType = msgspec.UNSET
-    prefixes: list["Prefix"] | msgspec.UnsetType = msgspec.UNSET
+    items: list[ListedItem] | msgspec.UnsetType = msgspec.UNSET
+    prefixes: list[Prefix] | msgspec.UnsetType = msgspec.UNSET
     next_cursor: str | msgspec.UnsetType | None = msgspec.UNSET
     count: int | msgspec.UnsetType = msgspec.UNSET
 
@@ -315,8 +315,7 @@ def _limit(text: str | None, default: int) -> int:
 
 def _cursor(text: str) -> _Cursor:
     try:
-        padded = text.encode("ascii") + b"=" * (-len(text) % 4)
-        return _CURSOR_DECODER.decode(base64.b64decode(padded, altchars=b"-_", validate=True))
+        return _CURSOR_DECODER.decode(take.decode_base64url(text.encode("ascii")))
     except ValueError:  # from ASCII, base64, MessagePack or UTF-8
         raise Refused(BAD_PARAMETER, f"cursor {quoted(text)} is not valid") from None
 

@@ -9,10 +9,9 @@ import secrets
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, override
 
 from multidict import istr
-from typing_extensions import override
 
 from raftkv.kv.changes import LastChange, LastChanged
 from raftkv.kv.engine import KEY_BYTES_MAX

@@ -4,9 +4,7 @@ import io
 import threading
 from collections import deque
 from collections.abc import Callable
-from typing import IO, Final
-
-from typing_extensions import override
+from typing import IO, Final, override
 
 LINES_WAITING_MAX: Final = 10_000
 CHARACTERS_WAITING_MAX: Final = 8 << 20  # lines with long keys reach this limit first
@@ -56,7 +54,7 @@ class LineQueue(io.TextIOBase):
             try:
                 self._file.write(line)
                 self._file.flush()
-            except (OSError, ValueError):  # the stream is closed
+            except OSError, ValueError:  # the stream is closed
                 self.count_lost()
             with self._changed:
                 self._character_count -= len(self._lines.popleft())

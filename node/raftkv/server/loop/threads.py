@@ -4,12 +4,9 @@ import asyncio
 from collections.abc import Callable
 from concurrent.futures import Executor
 from contextlib import suppress
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-async def finish_in_thread(work: Callable[[], T], executor: Executor | None = None) -> T:
+async def finish_in_thread[T](work: Callable[[], T], executor: Executor | None = None) -> T:
     """Like `asyncio.to_thread`, but a cancellation takes effect only when ``work`` has ended.
 
     A thread cannot be interrupted. If its caller left immediately, it would release the semaphore

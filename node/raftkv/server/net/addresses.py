@@ -1,8 +1,7 @@
 """Parsing and formatting of "HOST:PORT" addresses."""
 
 from dataclasses import dataclass
-
-from typing_extensions import override
+from typing import override
 
 _LOOPBACK_NAMES = frozenset({"localhost", "ip6-localhost"})
 

@@ -79,7 +79,7 @@ class ListeningSockets:
         for _ in range(ACCEPT_BATCH):
             try:
                 self._next, _ = listening.accept()
-            except (BlockingIOError, InterruptedError, ConnectionAbortedError):
+            except BlockingIOError, InterruptedError, ConnectionAbortedError:
                 return
             except OSError as error:  # most likely out of file descriptors
                 self._log_failure(error)

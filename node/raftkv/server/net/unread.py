@@ -49,7 +49,7 @@ class UnreadLimit:
                 if (is_stalled := _may_be_stalled(sock)) != self._is_limited[sock]:
                     self._is_limited[sock] = is_stalled
                     limit_unacknowledged(sock, self._seconds if is_stalled else 0)
-            except (OSError, ValueError):  # it is closed; uvloop raises the latter
+            except OSError, ValueError:  # it is closed; uvloop raises the latter
                 del self._is_limited[sock]
         if sockets:
             self._loop.call_soon(self._check, sockets)

@@ -23,11 +23,10 @@ import struct
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from enum import StrEnum
 from functools import partial
-from typing import Any, Final, cast
+from typing import Any, Final, cast, override
 
 import google_crc32c
 import msgspec
-from typing_extensions import override
 
 from raftkv.node.messages import PeerFrame
 from raftkv.raft.messages import NodeId
@@ -261,7 +260,7 @@ async def open_outgoing(
     received: Callable[[PeerFrame, int], None] | None = None,
     tls: PeerTls | None = None,
     congested_flows: set[Flow] | None = None,
-) -> "Outgoing":
+) -> Outgoing:
     """Connect and send ``opening``. Raises OSError, ProtocolError or ValueError.
 
     ``received`` gets each frame that comes back, and its size. With ``tls``, the peer's

@@ -26,7 +26,7 @@ class Flow:
         self,
         write: Callable[[Sequence[Part]], None],
         clock: Callable[[], float],
-        congested_flows: "set[Flow]",
+        congested_flows: set[Flow],
     ) -> None:
         """``congested_flows`` are this node's connections that may have filled a network queue.
 

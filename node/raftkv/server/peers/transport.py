@@ -16,9 +16,7 @@ import contextlib
 import logging
 from collections.abc import Callable, Iterable
 from random import Random
-from typing import Final
-
-from typing_extensions import override
+from typing import Final, override
 
 from raftkv.node.events import FrameReceived, IdAssigned, PeerDown, PeerUp
 from raftkv.node.messages import Channel, PeerFrame
@@ -121,7 +119,7 @@ class PeerTransport:
         self._sweep_timer = self._loop.call_later(SWEEP_SECONDS, self._sweep)
         return Address(address.host, self._listening.port)
 
-    def _admit(self, opening: int) -> "Incoming | None":
+    def _admit(self, opening: int) -> Incoming | None:
         return Incoming(self) if opening < UNIDENTIFIED_MAX else None
 
     def set_peers(self, cluster_id: str, members: Iterable[Member]) -> None:
@@ -194,7 +192,7 @@ class PeerTransport:
         if peer.is_up:
             self._post(PeerDown(peer_id))
 
-    def link_changed(self, peer: "_Peer") -> None:
+    def link_changed(self, peer: _Peer) -> None:
         """Update the state of ``peer`` after one of its links connected or broke."""
         if self._peers.get(peer.member.id) is not peer:
             return
@@ -209,7 +207,7 @@ class PeerTransport:
         _LOG.info("peer %s is %s", peer.member.name, "connected" if is_up else "disconnected")
         self._post(PeerUp(peer.member.id) if is_up else PeerDown(peer.member.id))
 
-    def reached_peer(self, peer: "_Peer", incarnation: int) -> None:
+    def reached_peer(self, peer: _Peer, incarnation: int) -> None:
         """Record the process at the address of ``peer``, and close connections from its copies."""
         self._address_book.reached(peer.member.id, incarnation)
         for connection in list(self._incoming):
@@ -220,7 +218,7 @@ class PeerTransport:
                 else:
                     connection.reject(RejectReason.COPY, _copy_detail(peer.member))
 
-    def _activate(self, connection: "Incoming", hello: Hello) -> None:
+    def _activate(self, connection: Incoming, hello: Hello) -> None:
         """Make ``connection`` the current inbound connection for its peer and channel."""
         self._latest[hello.sender, hello.channel] = connection
         connection.confirm()
@@ -277,7 +275,7 @@ class PeerTransport:
             return RejectReason.COPY, _copy_detail(peer.member)
         return None
 
-    def opened(self, connection: "Incoming") -> tuple[RejectReason, str] | None:
+    def opened(self, connection: Incoming) -> tuple[RejectReason, str] | None:
         """Register a new connection. Return why it must be rejected, or None."""
         unidentified = sum(1 for other in self._incoming if other.hello is None)
         self._incoming.add(connection)
@@ -285,7 +283,7 @@ class PeerTransport:
             return RejectReason.TOO_MANY, "too many unidentified connections"
         return None
 
-    def accepted(self, connection: "Incoming", hello: Hello) -> None:
+    def accepted(self, connection: Incoming, hello: Hello) -> None:
         """Activate an accepted connection, or pause it until its sender is confirmed."""
         peer = self._peers.get(hello.sender)
         if (
@@ -307,7 +305,7 @@ class PeerTransport:
         reply = self._reply_to_probe(sender)
         return reply or Refusal(RejectReason.STARTING.value, "the node is starting")
 
-    def closed(self, connection: "Incoming") -> None:
+    def closed(self, connection: Incoming) -> None:
         self._incoming.discard(connection)
         hello = connection.hello
         if hello is None or self._latest.get((hello.sender, hello.channel)) is not connection:
@@ -345,7 +343,7 @@ class PeerTransport:
 class Incoming(Connection):
     """The accepting end: verifies the sender, then forwards its frames."""
 
-    def __init__(self, owner: "PeerTransport") -> None:
+    def __init__(self, owner: PeerTransport) -> None:
         super().__init__(FrameReader(expects_preamble=True))
         self._owner = owner
         self._received_bytes = 0

@@ -13,9 +13,7 @@ import sys
 from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
 from time import monotonic
-from typing import Final
-
-from typing_extensions import override
+from typing import Final, override
 
 from raftkv.server.loop.line_queue import LineQueue
 

@@ -43,7 +43,7 @@ class RemovalCheck:
         assert own is not None, "a node that has members has recovered"
         try:
             reply = await probe(address, own.member_id, self._driver.transport.tls)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return
         if reply.cluster_id == own.cluster_id and reply.lists_sender is False:
             self._is_unlisted = True

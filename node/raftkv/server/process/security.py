@@ -272,7 +272,7 @@ class Security:
         self._more_client_cas = cas
         try:
             self._load_access()
-        except (OSError, ValueError):
+        except OSError, ValueError:
             self._more_client_cas = previous
             raise
 
@@ -310,7 +310,7 @@ class Security:
                 "Envoy) reject; to serve those over TLS, rotate it to a new one"
             )
 
-    def _issue(self, ca: "Ca") -> None:
+    def _issue(self, ca: Ca) -> None:
         """Issue the node's certificate and present it to new connections. Raises ValueError."""
         assert self.clients is not None
         settings = self._settings

@@ -14,7 +14,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
@@ -46,7 +46,6 @@ _SigningKey = (
     | ed25519.Ed25519PrivateKey
     | ed448.Ed448PrivateKey
 )
-_Extension = TypeVar("_Extension", bound=x509.ExtensionType)
 
 
 class CaError(ValueError):
@@ -253,7 +252,7 @@ def read_ca(directory: Path) -> Ca:
     certificates = parse_certificates(_read(certificate_file), str(certificate_file))
     try:
         key = serialization.load_pem_private_key(_read(key_file), None)
-    except (ValueError, TypeError, UnsupportedAlgorithm):
+    except ValueError, TypeError, UnsupportedAlgorithm:
         key = None
     if not isinstance(key, _SigningKey):
         raise CaError(f"{key_file} is not an unencrypted private key in PEM format")
@@ -348,7 +347,9 @@ def _key_usage(*, is_ca: bool) -> x509.KeyUsage:
     )
 
 
-def _extension(certificate: x509.Certificate, kind: type[_Extension]) -> _Extension | None:
+def _extension[Extension: x509.ExtensionType](
+    certificate: x509.Certificate, kind: type[Extension]
+) -> Extension | None:
     try:
         return certificate.extensions.get_extension_for_class(kind).value
     except x509.ExtensionNotFound:

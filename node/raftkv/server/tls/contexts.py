@@ -24,9 +24,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from enum import Enum
 from pathlib import Path
-from typing import Any, Final
-
-from typing_extensions import override
+from typing import Any, Final, override
 
 from raftkv.server.tls.validity import Validity, check_bundle, check_chain, validities
 
@@ -60,7 +58,7 @@ class _Handshake(ssl.SSLObject):
     def do_handshake(self) -> None:
         try:
             super().do_handshake()
-        except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
+        except ssl.SSLWantReadError, ssl.SSLWantWriteError:
             raise
         except ssl.SSLError as error:
             context = self.context

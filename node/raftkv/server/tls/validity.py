@@ -58,7 +58,7 @@ def validities(pem: str) -> tuple[Validity, ...]:
                     for extension in certificate.extensions
                 )
                 subject = certificate.subject.rfc4514_string()
-        except (ValueError, x509.InvalidVersion, x509.DuplicateExtension):
+        except ValueError, x509.InvalidVersion, x509.DuplicateExtension:
             continue  # OpenSSL is more lenient than this parser, and it decides what loads
         start, end = certificate.not_valid_before_utc, certificate.not_valid_after_utc
         found.append(Validity(subject, start.timestamp(), end.timestamp(), is_ca))

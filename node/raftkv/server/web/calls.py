@@ -46,7 +46,7 @@ class Request(Caller):
     # Streams a body of any size. The body timeout applies to each chunk.
     read_chunks: Callable[[], AsyncIterator[bytes]] | None = None
     # Set by routing.
-    route: "Route | None" = None
+    route: Route | None = None
     name: str = ""  # the raw value of the route's path parameter
     query: str = ""  # the raw query string
     #: The common name in the client's certificate, if it presented one.

@@ -12,11 +12,10 @@ from functools import partial
 from heapq import nsmallest
 from math import inf
 from time import perf_counter
-from typing import Final, Protocol, cast
+from typing import Final, Protocol, cast, override
 
 from aiohttp import web
 from aiohttp.web_protocol import RequestHandler
-from typing_extensions import override
 
 from raftkv.server.api.settings import ApiSettings
 from raftkv.server.loop.tracebacks import drop_traceback

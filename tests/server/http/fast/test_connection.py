@@ -3,9 +3,9 @@
 import asyncio
 from dataclasses import replace
 from functools import partial
+from typing import override
 
 import pytest
-from typing_extensions import override
 
 from raftkv.kv.commands import Put
 from raftkv.node.events import ReadRequest

@@ -10,9 +10,7 @@ from collections import deque
 from collections.abc import Callable
 from math import inf
 from time import perf_counter
-from typing import Final, cast
-
-from typing_extensions import override
+from typing import Final, cast, override
 
 from raftkv.node.events import ReadResult, Result, Stale
 from raftkv.server.admission.fair_queue import Client
@@ -77,7 +75,7 @@ class FastConnection(asyncio.Protocol):
         "_transport",
     )  # fmt: skip
 
-    def __init__(self, server: "FastServer") -> None:
+    def __init__(self, server: FastServer) -> None:
         self._server = server
         self._transport: asyncio.Transport | None = None  # None unless we own the connection
         self._queue: deque[Exchange] = deque()  # started, but not yet responded to

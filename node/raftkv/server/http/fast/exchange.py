@@ -14,9 +14,7 @@ from functools import lru_cache, partial
 from http import HTTPStatus
 from math import inf
 from time import perf_counter
-from typing import Final, NoReturn
-
-from typing_extensions import override
+from typing import Final, NoReturn, override
 
 from raftkv.kv.commands import Once, Put, encode_command
 from raftkv.kv.engine import KEY_BYTES_MAX
@@ -81,7 +79,7 @@ class Exchange:
     timeout_seconds: float  # only of a write
 
     def __init__(
-        self, completed: "Completed", label: Label, key: bytes, body_bytes: int, started_at: float
+        self, completed: Completed, label: Label, key: bytes, body_bytes: int, started_at: float
     ) -> None:
         self.completed = completed
         self.label = label
