@@ -121,6 +121,8 @@ class _Server:
         self._step_seconds = watchers.random.choice(STEP_SECONDS)
         self._busy_until = 0.0
         self._compacted = self.store.compacted_revision
+        self._snapshots = self.process.node.parts.snapshots
+        self._installed_count = self._snapshots.installed_count
         host = Host(
             clock=self._clock,
             call_later=self.later,
@@ -192,12 +194,11 @@ class _Server:
                     watch.safe_until = self.now + SWEEP_WAIT_SECONDS if is_awaited else -inf
                 self.hub.on_compaction(effect.revision)
         store = self.store
-        if store.compacted_revision != self._compacted and not any(
-            type(effect) is HistoryCompacted for effect in effects
-        ):  # a snapshot was installed
+        if self._snapshots.installed_count > self._installed_count:  # with the leader's sweeps
             for watch in self.hub.states:
                 watch.safe_until = -inf
         self._compacted = store.compacted_revision
+        self._installed_count = self._snapshots.installed_count
         for watch in self.hub.states:
             assert watch.revision >= store.swept_revision or self.now >= watch.safe_until, (
                 "watch sweep: the node did not wait for a watch that was ready for its changes"
