@@ -353,3 +353,17 @@ def test_sweeps_keep_up_with_large_writes():
         leader.apply(*sweeps, *[Put(b"k", bytes(1 << 20))] * 6)
         leader.apply(Compact(leader.store.revision))
     assert leader.store.logical_bytes < 14 << 20
+
+
+def test_no_entry_sweeps_what_it_has_just_compacted():
+    """A node can wait for its watches only between entries."""
+    leader = Leader(history_keep_ms=1000)
+    leader.apply(EnableEtcd())
+    for _ in range(10):
+        leader.apply(Put(b"k", b"v"))
+    leader.apply(Compact(5))
+    leader.upkeep.written_bytes = 6 << 20
+    commands = leader.commands(2.0)
+    assert {Compact, EtcdSweep} <= set(map(type, commands))
+    leader.apply(*commands)
+    assert (leader.store.compacted_revision, leader.store.swept_revision) == (11, 4)

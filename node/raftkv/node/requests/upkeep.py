@@ -16,6 +16,7 @@ import msgspec
 
 from raftkv.kv.commands import (
     Command,
+    Compact,
     EnableEtcd,
     EtcdSweep,
     RaiseLevel,
@@ -192,7 +193,8 @@ class Upkeep:
             # Unless history goes as fast as it comes, the store grows while the load lasts.
             new += sweeps * min(self.written_bytes // _WRITTEN_BYTES_PER_SWEEP, _EXTRA_SWEEPS_MAX)
             self.written_bytes = 0
-        return new
+        # No sweep may follow a compaction in its entry: a node waits for watches between entries.
+        return sorted(new, key=lambda each: isinstance(each, Compact))
 
     def _fitting(
         self, store: Store, proposed_bytes: int, due: list[Command]
