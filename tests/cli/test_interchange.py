@@ -53,6 +53,13 @@ def test_latin_1_needs_its_encoding_named(node, tmp_path, command, is_piped):
     assert node.values() == {b"a": "Grüße".encode()}
 
 
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be"])
+def test_a_byte_order_mark_overrides_the_named_encoding(node, tmp_path, encoding):
+    (file := tmp_path / "a.properties").write_bytes("\ufeffa=Grüße".encode(encoding))
+    assert raftkv("import", file, "--encoding", "latin-1").exit_code == 0
+    assert node.values() == {b"a": "Grüße".encode()}
+
+
 def test_an_encoding_that_does_not_apply_is_refused(node, tmp_path):
     (file := tmp_path / "a.env").write_bytes("a=1\nb=ü".encode())
     for path, encoding, message in (

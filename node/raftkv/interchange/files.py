@@ -122,7 +122,8 @@ def _ambiguous(command: str, candidate: Format) -> FormatError:
 
 def _copy_as_utf8(source: BinaryIO, target: BinaryIO, encoding: str | None) -> None:
     chunk, line = source.read(4), 1
-    encoding = encoding or json.detect_encoding(chunk).removesuffix("-sig")
+    if not encoding or chunk.startswith((codecs.BOM_UTF8, codecs.BOM_LE, codecs.BOM_BE)):
+        encoding = json.detect_encoding(chunk).removesuffix("-sig")
     decoder = codecs.getincrementaldecoder(encoding)()
     try:
         while chunk:
