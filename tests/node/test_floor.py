@@ -122,7 +122,7 @@ def test_a_member_that_was_upgraded_too_early_stops_and_names_the_step(report, c
     member.hear_report(**report)
     (reason,) = member.stops
     assert reason.startswith(cause)
-    assert "upgrade the cluster to 1.0.0 and run `raftkv upgrade finalize`" in reason
+    assert "run `raftkv upgrade finalize` with all members on 1.0.0" in reason
 
     at_floor = Member()
     at_floor.reach_floor()

@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.long, pytest.mark.process]
 
 BELOW_FLOOR = [each for each in RELEASES if each.level < FLOOR_LEVEL.number]
 MEMBER = ("id", "name", "peer_url", "client_url")
-STEP = "upgrade the cluster to 1.0.0 and run `raftkv upgrade finalize`"
+STEP = "run `raftkv upgrade finalize` with all members on 1.0.0"
 
 
 async def put(node, key):

@@ -35,8 +35,8 @@ _ASK_SECONDS: Final = 0.03
 # A leader of 1.0.0 waits for every member. One of this release has raised the level by then.
 _LEAD_AFTER_SECONDS: Final = 2 * STALE_SECONDS
 _STEP: Final = (
-    "Start this member with the release that it came from. Then upgrade the cluster to 1.0.0 and "
-    "run `raftkv upgrade finalize`, or else stop all members before you start this release on any"
+    "Start this member with the release that it came from. Then run `raftkv upgrade finalize` "
+    "with all members on 1.0.0, or else stop all members before you start this release."
 )
 
 
