@@ -116,10 +116,8 @@ LOWEST := $(LOWEST_LONG) tests/backup tests/examples tests/tools \
   tests/kv/test_commands.py tests/kv/test_copies.py tests/kv/test_engines.py \
   tests/storage/test_os_disk.py tests/storage/test_record.py tests/storage/test_snapshots.py
 
-# The reference page is left out because older versions of msgspec generate different text.
 test-lowest: $(VENV)-lowest/.installed ## test with the oldest supported version of each dependency
-	$(VENV)-lowest/bin/python $(PYTEST) -m "$(DEFAULT_TESTS)" \
-	  --deselect tests/tools/test_http_reference.py::test_the_page_is_current $(LOWEST)
+	$(VENV)-lowest/bin/python $(PYTEST) -m "$(DEFAULT_TESTS)" $(LOWEST)
 	$(VENV)-lowest/bin/python $(PYTEST) -m long $(LOWEST_LONG)
 
 test-previous: $(COMPILED) ## run the latest release's examples and samples on our server, with its client and with ours
