@@ -118,7 +118,7 @@ func firstEvent(responses clientv3.WatchChan) error {
 	return fmt.Errorf("the channel was closed")
 }
 
-func observeSuccessor(leaders <-chan clientv3.GetResponse) error {
+func observeSuccessor(leaders <-chan *clientv3.GetResponse) error {
 	for leader := range leaders {
 		if string(leader.Kvs[0].Value) == "second" {
 			return nil
