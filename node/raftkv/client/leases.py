@@ -75,7 +75,8 @@ class Lease(KeptAlive):
         self._is_granting = True
         try:
             # Only the response tells which lease to revoke, so the request must not be canceled.
-            granted = await asyncio.shield(granting)
+            await asyncio.wait([granting])
+            granted = granting.result()
         except asyncio.CancelledError:
             await self._wait_briefly(home.start(self._undo(granting)))
             raise

@@ -208,7 +208,8 @@ async def _lead_in_thread(
     start = partial(start_callback, daemon=True)
     running = asyncio.create_task(call_in_thread(start, function))
     try:
-        await asyncio.shield(running)
+        await asyncio.wait([running])
+        running.result()
     except asyncio.CancelledError:
         # Also after a loss, so that the next term does not start while this thread still runs.
         await _end_term(term, running)

@@ -243,7 +243,10 @@ class Concurrency:
 
         joining = claim(await self._read_locally(key))
         try:
-            while not (joined := await asyncio.shield(joining)).succeeded:
+            while True:
+                await asyncio.wait([joining])  # a cancellation leaves it to `_leave`
+                if (joined := joining.result()).succeeded:
+                    break
                 joining = claim(next(iter(_found(joined)), None))
             (own,) = _found(joined)
             await self._wait_for_turn(caller, prefix, own)

@@ -14,7 +14,8 @@ async def finish_in_thread[T](work: Callable[[], T], executor: Executor | None =
     """
     future = asyncio.get_running_loop().run_in_executor(executor, work)
     try:
-        return await asyncio.shield(future)
+        await asyncio.wait([future])  # Python 3.14's `shield` would log the exception
+        return future.result()
     except asyncio.CancelledError:
         while not future.done():
             with suppress(asyncio.CancelledError):
