@@ -2,6 +2,7 @@
 
 import os
 import threading
+import weakref
 from contextlib import closing
 from itertools import pairwise
 
@@ -18,6 +19,7 @@ from raftkv.lmdb_store.engine import LmdbEngine
 from raftkv.lmdb_store.page_cache import PageCache
 from tests.kv.support import entry, run
 from tests.support.timing import time_limit
+from tests.support.waiting import until_sync
 
 KEYS = [b"k%03d" % number for number in range(200)]
 FEW = 20  # faults that the interpreter's own pages may cause
@@ -126,6 +128,16 @@ def test_a_prefetch_ends_even_if_the_store_was_closed(evicted, tmp_path):
     evicted.engine.close()
     prefetch(cache, calls.append)
     assert not calls
+
+
+def test_an_idle_thread_keeps_no_finished_fetch_alive(evicted, tmp_path):
+    def fetch(_reader):
+        return ()
+
+    reference = weakref.ref(fetch)
+    attached(evicted, tmp_path, 1000).prefetch(fetch, Urgency.APPLY, lambda: None)
+    del fetch
+    until_sync(lambda: reference() is None, 5)
 
 
 @pytest.mark.parametrize("key_bytes", [4, 5000])

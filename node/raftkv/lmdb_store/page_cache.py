@@ -232,24 +232,27 @@ class PageCache:
 
     def _run(self) -> None:
         while True:
-            rank, _, job, fetch = self._queue.get()
-            faults_before = _page_faults()
-            children = self._fetch(fetch) if monotonic() < job.ends_at else []
-            faults = _page_faults() - faults_before
-            with self._lock:
-                if job.urgency is Urgency.SCRUB:
-                    self._excused_faults += faults
-                else:
-                    self._faults += faults
-                job.unfinished += len(children) - 1
-                is_done = job.unfinished == 0
-            if faults:
-                self._faulted_at = monotonic()
-            for position, child in enumerate(children):
-                delay = position * _SIBLING_DELAY_SECONDS
-                self._queue.put((rank + delay, self._next_number(), job, child))
-            if is_done:
-                job.done()
+            self._run_next()  # in its own frame, so that an idle thread keeps no job alive
+
+    def _run_next(self) -> None:
+        rank, _, job, fetch = self._queue.get()
+        faults_before = _page_faults()
+        children = self._fetch(fetch) if monotonic() < job.ends_at else []
+        faults = _page_faults() - faults_before
+        with self._lock:
+            if job.urgency is Urgency.SCRUB:
+                self._excused_faults += faults
+            else:
+                self._faults += faults
+            job.unfinished += len(children) - 1
+            is_done = job.unfinished == 0
+        if faults:
+            self._faulted_at = monotonic()
+        for position, child in enumerate(children):
+            delay = position * _SIBLING_DELAY_SECONDS
+            self._queue.put((rank + delay, self._next_number(), job, child))
+        if is_done:
+            job.done()
 
     def _fetch(self, fetch: Fetch) -> list[Fetch]:
         # The store may have been closed, or have changed since the prediction. If it is damaged,
