@@ -5,6 +5,7 @@ import hashlib
 import json
 import subprocess
 import tarfile
+import urllib.error
 import urllib.request
 import venv
 from pathlib import Path
@@ -81,6 +82,9 @@ def test_both_wheels_write_to_a_local_cluster(programs: Path, tmp_path: Path) ->
         try:
             with urllib.request.urlopen(url + path, timeout=5) as response:
                 return response.read()
+        except urllib.error.HTTPError as error:
+            error.close()
+            return None
         except OSError:
             return None
 
