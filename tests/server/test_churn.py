@@ -15,6 +15,7 @@ from select import select
 
 import pytest
 
+from raftkv.kv.prefetch import Urgency
 from raftkv.node.messages import Channel
 from raftkv.node.snapshots.lifecycle import BACKUPS_MAX
 from raftkv.server.api.settings import ApiSettings
@@ -55,6 +56,8 @@ def cluster(request, tmp_path, monkeypatch):
     def start(size=1, **limits):
         monkeypatch.setattr(ApiSettings, "of", lambda each: replace(settings_of(each), **limits))
         node, *others = stack.enter_context(embedded_cluster(size, **flags))
+        # A page fault would otherwise start the prefetch threads during a measurement.
+        node._process._driver._page_cache.prefetch(lambda _: (), Urgency.SCRUB, lambda: None)
         visitors = Visitors(node, tls)
         node.json("POST", "/v3/lease/grant", {"ID": 7, "TTL": 600})
         if tls:

@@ -38,10 +38,8 @@ def assert_nothing_is_left(action, repetitions=6):
         action()  # fails sooner than the count below
     with no_cycles():
         action()  # the collector has stopped tracking some objects, which this tracks again
-        # Each pool may still start its threads, but a leak shows every time.
-        for _ in range(3):
-            if not (growth := _growth(action, repetitions)):
-                break
+        # A pool may still start a thread, but a leak shows both times.
+        growth = _growth(action, repetitions) and _growth(action, repetitions)
         assert not growth, f"after {repetitions} repetitions, these are new: {growth}"
 
 
