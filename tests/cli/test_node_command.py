@@ -73,7 +73,9 @@ def test_a_signal_is_handled_before_anything_is_imported() -> None:
 
 
 def test_flags_reach_the_node(ran: Ran) -> None:
-    result = invoke("--data", "d", "--id", "n1", "--addr", "10.0.0.1:80", "--rebuild")
+    result = invoke(
+        "--data", "d", "--id", "n1", "--addr", "10.0.0.1:80", "--rebuild", "--allow-plain-peers"
+    )
     assert result.exit_code == 0, result.output
     assert ran.settings is not None
     assert ran.settings.name == "n1"

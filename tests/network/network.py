@@ -46,6 +46,14 @@ def _run(*commands):
         subprocess.run(command.split(), check=True)
 
 
+@contextmanager
+def alone(address):
+    """Move this thread to a new namespace, which has only its loopback device, with ``address``."""
+    with _entering():
+        _run("ip link set lo up", f"ip address add {address}/32 dev lo")
+        yield
+
+
 class Member:
     def __init__(self, stack, number, directory):
         self.name = f"n{number}"
@@ -69,6 +77,7 @@ class Member:
         with _entering(self._namespace), self.log.open("wb") as log:
             _run("ip link set lo up")
             command = [*COMMAND, "node", *(f"{name}={value}" for name, value in flags.items())]
+            command += ["--allow-anonymous", "--allow-plain-peers"]
             self.process = stack.enter_context(subprocess.Popen(command, stdout=log, stderr=log))
         stack.callback(self.process.kill)
 

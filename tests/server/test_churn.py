@@ -76,7 +76,7 @@ def cluster(request, tmp_path, monkeypatch):
 
 def at_rest(visitors):
     """Wait until the node has noticed that its clients have left."""
-    servers = visitors.node._process._listeners._servers
+    servers = visitors.node._process._listeners.servers
     until_sync(lambda: not any(server.connection_count for server in servers))
 
 

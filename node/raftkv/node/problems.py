@@ -36,6 +36,7 @@ class ProblemCode(StrEnum):
     CERTIFICATE_EXPIRING = "CertificateExpiring"
     CERTIFICATE_INVALID = "CertificateInvalid"
     TOKENS_EXPOSED = "TokensExposed"
+    CREDENTIALS_MISSING = "CredentialsMissing"
     INSECURE_LISTENER = "InsecureListener"
 
 

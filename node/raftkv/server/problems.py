@@ -39,6 +39,7 @@ INVALID: Final = Kind("invalid", 400, "Invalid request")
 FUTURE_REVISION: Final = Kind("future_revision", 400, "Revision is in the future")
 UNAUTHENTICATED: Final = Kind("unauthenticated", 401, "No valid token")
 FORBIDDEN: Final = Kind("forbidden", 403, "Not allowed")
+LOCAL_ONLY: Final = Kind("local_only", 403, "Node serves only its own machine")
 FOREIGN_ORIGIN: Final = Kind("foreign_origin", 403, "Request from a foreign web page")
 FOREIGN_HOST: Final = Kind("foreign_host", 403, "Host header does not name this machine")
 KEY_NOT_FOUND: Final = Kind("key_not_found", 404, "Key not found")
@@ -80,6 +81,9 @@ NO_LEADER: Final = Kind("no_leader", 503, "No leader", True, retry_after_seconds
 UNINITIALISED: Final = Kind("uninitialised", 503, "Not in a cluster", True, retry_after_seconds=1)
 TOKEN_UNCHECKED: Final = Kind(
     "token_unchecked", 503, "Token cannot be checked yet", True, retry_after_seconds=5
+)
+CREDENTIALS_MISSING: Final = Kind(
+    "credentials_missing", 503, "Node cannot check credentials", True, retry_after_seconds=1
 )
 STOPPING: Final = Kind("stopping", 503, "Node is stopping", True, retry_after_seconds=1)
 DEADLINE: Final = Kind("deadline", 504, "Deadline exceeded", True)

@@ -133,7 +133,7 @@ async def begin(service: Service, query: str, sink: Sink) -> asyncio.Future[None
     async def no_body(_: int) -> bytes:
         return b""
 
-    request = Request("GET", f"/v1/watch?{query}", CIMultiDict(), no_body)
+    request = Request("GET", f"/v1/watch?{query}", CIMultiDict(), no_body, is_local=True)
     api = Api(Listener.CLIENT, service, must_be_local=False)
     while True:
         response = await api.respond(request)

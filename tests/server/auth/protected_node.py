@@ -1,10 +1,12 @@
 """A listener with users and every kind of token, and a store with known contents."""
 
+import base64
 import hashlib
 from contextlib import asynccontextmanager
 from functools import cache
 
 import bcrypt
+from google.protobuf import json_format
 
 from raftkv.kv.commands import (
     AcquireLock,
@@ -23,7 +25,7 @@ from raftkv.server.auth.users import check_password, issue_token, with_bcrypt_ha
 from raftkv.server.etcd.messages import lease_from_wire
 from tests.server.auth import service_accounts as accounts
 from tests.server.etcd.client import connected
-from tests.server.http.fake_driver import FakeDriver, store_at
+from tests.server.http.fake_driver import LEADER_ID, FakeDriver, store_at
 from tests.server.http.harness import serving
 
 KEY = b"app/key"
@@ -78,6 +80,29 @@ def node_tokens() -> Tokens:
     trusted = {"operator": "operator", "backups": "backup account"}
     tokens.set_rules(AccessRules(Step.PLAIN, tokens=accounts.RULES, by_digest=digests, **trusted))
     return tokens
+
+
+def request_of(rpc):
+    """Return a request that touches `KEY` or the lease, by the names of its fields."""
+    key = base64.b64encode(KEY).decode()
+    fields = {
+        "key": key,
+        "name": key if rpc.name in ("Lock", "Campaign", "Leader", "Observe") else "somebody",
+        "ID": 0 if rpc.name == "LeaseGrant" else ETCD_LEASE,
+        "lease": ETCD_LEASE,
+        "keys": True,
+        "targetID": LEADER_ID,
+        "leader": {"key": key},
+        "create_request": {"key": key},
+        "compare": [{"key": key}],
+        "success": [{"request_put": {"key": key}}],
+        "hashedPassword": base64.b64encode(HASH).decode(),
+    }
+    if rpc.name == "MemberUpdate":
+        fields["peerURLs"] = ["http://n3:7401"]
+    if rpc.name == "Authenticate":
+        fields = {"name": "reader", "password": "password"}
+    return json_format.ParseDict(fields, rpc.request_type(), ignore_unknown_fields=True)
 
 
 @asynccontextmanager

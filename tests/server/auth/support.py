@@ -11,7 +11,7 @@ from raftkv.server.auth.tokens import Tokens
 def authenticate(tokens, lines, *, is_admin_port=False):
     """Return a function that gives the current grants of a request. Raise Refused as a listener."""
     caller = Caller()
-    Callers(tokens, is_admin_port=is_admin_port).attach(caller, lines, None)
+    Callers(tokens, is_admin_port=is_admin_port).attach(caller, lines, None, is_local=True)
     caller.grants()
     return caller.grants
 

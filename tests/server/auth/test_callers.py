@@ -71,10 +71,10 @@ def test_permission_on_all_keys_covers_the_empty_prefix():
 def test_access_file_grants_rights_to_a_certificate():
     tokens, grants = Tokens(None), (Grant(AccessRole.READ, b"a/"),)
     callers, admin = Callers(tokens), Callers(tokens, is_admin_port=True)
-    assert callers.is_open
+    assert callers.anonymous == "local"
     rules = AccessRules(needs_token=True, by_subject={"cn:app": grants}, client_authorities="PEM")
     tokens.set_rules(rules)
-    assert not callers.is_open
+    assert callers.anonymous == "nobody"
     for users in (Users(), USERS):
         assert callers.identify((), "app", 0, users) == Principal("cn:app", grants)
         assert not admin.identify((), "app", 0, users).grants

@@ -4,7 +4,6 @@ The calls are generated from the route and method tables. A call that `NEEDS` do
 refused to all but administrators, so a new one cannot be left out.
 """
 
-import base64
 import json
 import re
 from collections.abc import Callable
@@ -23,17 +22,15 @@ from raftkv.server.grpc.call import Code
 from raftkv.server.http.routes import ROUTES
 from tests.server.auth.protected_node import (
     ENABLE,
-    ETCD_LEASE,
-    HASH,
-    KEY,
     USER,
     node,
+    request_of,
     reset,
     token_of,
     with_roles,
 )
 from tests.server.etcd.client import RpcError
-from tests.server.http.fake_driver import LEADER_ID, FakeDriver
+from tests.server.http.fake_driver import FakeDriver
 from tests.server.http.harness import serving
 
 LOCK_LEASE = 104  # holds the lock of that name, and no key
@@ -51,6 +48,7 @@ NEEDS = {
     "DELETE /v1/k/{base64url},DELETE /v1/leases/{id},POST /v1/leases/{id}/keepalive,"
     "POST /v1/locks/{name},DELETE /v1/locks/{name},POST /v1/locks/{name}/keepalive,"
     "Put,DeleteRange,LeaseRevoke,LeaseKeepAlive,Unlock",
+    "backup": "GET /v1/backup",
     "both": "POST /v1/kv/{key},POST /v1/k/{base64url},POST /v1/txn,"
     "Txn,Lock,Campaign,Proclaim,Resign",
 }
@@ -58,7 +56,7 @@ NEED_OF = {name: need for need, names in NEEDS.items() for name in names.split("
 
 NOBODY = {"nothing"}
 GUEST = {"nothing", "any", "leases"}
-READ_WRITE = set(NEEDS)
+READ_WRITE = set(NEEDS) - {"backup"}
 EVERYTHING = {*NEEDS, "admin"}
 RIGHTS = {
     "anonymous": NOBODY,
@@ -71,7 +69,7 @@ RIGHTS = {
     "root": EVERYTHING,
     "file token": {"nothing", "any", "read"},
     "account without grant": NOBODY,
-    "backup account": EVERYTHING,
+    "backup account": {"nothing", "any", "read", "backup"},
     "operator": NOBODY,  # on the client port
 }
 # These only describe the node, so they are authorized by its own copy of the users.
@@ -106,29 +104,6 @@ async def call_route(route, served, _client, token) -> bool:
     body = None if example is None else json.dumps(example).encode()
     target += f"?{given}" if given else ""
     return (await served.ask(route.method, target, body=body, headers=headers)).status in (401, 403)
-
-
-def request_of(rpc):
-    """Return a request that touches `KEY` or the lease, by the names of its fields."""
-    key = base64.b64encode(KEY).decode()
-    fields = {
-        "key": key,
-        "name": key if rpc.name in ("Lock", "Campaign", "Leader", "Observe") else "somebody",
-        "ID": 0 if rpc.name == "LeaseGrant" else ETCD_LEASE,
-        "lease": ETCD_LEASE,
-        "keys": True,
-        "targetID": LEADER_ID,
-        "leader": {"key": key},
-        "create_request": {"key": key},
-        "compare": [{"key": key}],
-        "success": [{"request_put": {"key": key}}],
-        "hashedPassword": base64.b64encode(HASH).decode(),
-    }
-    if rpc.name == "MemberUpdate":
-        fields["peerURLs"] = ["http://n3:7401"]
-    if rpc.name == "Authenticate":
-        fields = {"name": "reader", "password": "password"}
-    return json_format.ParseDict(fields, rpc.request_type(), ignore_unknown_fields=True)
 
 
 REFUSAL = re.compile("permission denied|invalid auth token|user name is empty|served only on")

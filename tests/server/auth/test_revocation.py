@@ -171,7 +171,7 @@ def test_key_attached_during_a_revocation_is_protected(permissions):
     reset(driver, ENABLE, ChangeUsers(2, True, {}, {"writer": permissions}))
     callers, caller = Callers(), Caller()
     callers.set_users(driver.users)
-    callers.attach(caller, [WRITER], None)
+    callers.attach(caller, [WRITER], None, is_local=True)
     revocation = RevokeLease(102, prefix_to_revoke(caller, ()))
     driver.apply(encode_command(Put(b"foreign", b"", None, 102)), encode_command(revocation))
     assert b"foreign" in driver.items
@@ -194,7 +194,7 @@ def test_node_checks_a_request_again_if_the_users_changed_or_it_was_denied():
     callers.set_users(before := driver.users)
     allowed, denied = Caller(), Caller()
     for caller in allowed, denied:
-        callers.attach(caller, [WRITER], None)
+        callers.attach(caller, [WRITER], None, is_local=True)
     allowed.must_be_allowed(WriteKey(b"app/key"))
     with pytest.raises(Refused):
         denied.must_be_allowed(WriteKey(b"foreign"))

@@ -230,7 +230,9 @@ def test_restorer_is_an_administrator_while_it_is_listed(tokens: Tokens) -> None
         grants()
 
 
-def test_admin_port_needs_no_token_during_the_tls_migration(tokens: Tokens) -> None:
+def test_local_caller_needs_no_token_on_the_admin_port_before_the_last_tls_step(
+    tokens: Tokens,
+) -> None:
     for step in (Step.PLAIN, Step.ACCEPTS_TLS, Step.CONNECTS_BY_TLS):
         tokens.set_rules(rules(step=step, needs_token=False))
         grants = authenticate_admin(tokens, [])

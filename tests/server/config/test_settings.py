@@ -17,7 +17,7 @@ NAMED = "n1=10.0.0.1:7401,n2=10.0.0.2:7401,n3=10.0.0.3:7401"
 
 
 def settings(**flags: Any) -> ServerSettings:
-    return resolve(parse_flags(data=Path("d"), **flags), "host-a")
+    return resolve(parse_flags(data=Path("d"), **{"allow_plain_peers": True} | flags), "host-a")
 
 
 def refusal(**flags: Any) -> str:
@@ -75,6 +75,15 @@ def test_other_times_keep_their_proportions(heartbeat_ms: int, election_ms: int)
     assert node.tick_seconds * node.heartbeat_ticks * 1000 == pytest.approx(heartbeat_ms)
     assert node.tick_seconds * node.election_ticks * 1000 == pytest.approx(election_ms)
     assert node.election_jitter_ticks >= node.election_ticks / 2
+
+
+def test_a_peer_port_beyond_loopback_needs_tls_or_a_flag() -> None:
+    strict = {"addr": "0.0.0.0:7400", "allow_plain_peers": False}
+    assert "--allow-plain-peers" in refusal(**strict)
+    assert "--ca-dir" in refusal(**strict, allow_anonymous=True, access_file=Path("a"))
+    own_files = {f"peer_tls_{name}": Path(name) for name in ("cert", "key", "ca")}
+    for way in ({"ca_dir": Path("ca")}, own_files, {"peer_addr": "127.0.0.1:7401"}):
+        assert settings(**strict, **way).peer_addr.port == 7401
 
 
 def test_the_peer_port_follows_the_client_port() -> None:

@@ -9,6 +9,7 @@ from raftkv.node.events import Consistency
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.node.status import State
 from raftkv.server.api.settings import Listener
+from tests.server.auth.support import two_tokens
 from tests.server.http.fake_driver import LEADER_ID, NODE_ID, FakeDriver
 from tests.server.http.harness import Served, serving
 from tests.support.waiting import until
@@ -216,7 +217,7 @@ async def test_readiness(served: Served, changes: dict[str, object], failing: st
     served.driver.change(**changes)
     answer = await served.ask("GET", "/readyz")
     verbose = (await served.ask("GET", "/readyz?verbose")).body.decode().splitlines()
-    assert len(verbose) == 7
+    assert len(verbose) == 8
     if failing is None:
         assert (answer.status, answer.body) == (200, b"ok\n")
         assert all(line.startswith("[+] ") for line in verbose)
@@ -273,8 +274,17 @@ async def test_on_loopback_host_must_be_local() -> None:
         answer = await served.ask("GET", "/v1/kv/a", headers=foreign)
         assert (answer.status, answer.code()) == (403, "foreign_host")
         assert (await served.ask("GET", "/livez", headers=foreign)).status == 403
+
+
+async def test_beyond_loopback_host_matters_only_if_being_local_admits_the_caller() -> None:
+    foreign = {"Host": "evil.example"}
     async with serving(host="0.0.0.0") as served:
-        assert (await served.ask("GET", "/v1/kv/a", headers=foreign)).status == 404
+        assert (await served.ask("GET", "/v1/kv/a")).status == 404
+        assert (await served.ask("GET", "/v1/kv/a", headers=foreign)).code() == "local_only"
+        assert (await served.ask("GET", "/livez", headers=foreign)).status == 200
+    async with serving(host="0.0.0.0", tokens=two_tokens()) as served:
+        headers = foreign | {"Authorization": "Bearer all"}
+        assert (await served.ask("GET", "/v1/kv/a", headers=headers)).status == 404
 
 
 async def test_a_write_with_a_foreign_origin_is_403(served: Served) -> None:

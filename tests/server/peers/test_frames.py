@@ -165,9 +165,10 @@ def test_golden_bytes() -> None:
     assert head == header(len(body), google_crc32c.value(body))
     assert PREAMBLE.hex() == "524146544b560200"
     assert b"".join(encode(Welcome())).hex() == "03000000fec2452a9f907d7d920b00"
-    assert encode(HELLO)[1].hex() == "9801a263310102000000c2"
+    assert encode(HELLO)[1].hex() == "9901a263310102000000c2c2"
     assert encode(Probe(7))[1].hex() == "920207"
     # Trailing fields may be missing.
+    assert decode_opening(bytes.fromhex("9801a263310102000000c2")) == HELLO
     assert decode_opening(bytes.fromhex("9601a2633101020000")) == HELLO
     assert decode_opening(bytes.fromhex("9501a26331010200")) == HELLO
     assert decode_reply(bytes.fromhex("910b")) == Welcome()

@@ -25,8 +25,10 @@ from raftkv.server.auth.access import (
 )
 from raftkv.server.driver.driver import LINEARIZABLE, TIMEOUT_SECONDS_DEFAULT, Driver, HowToRead
 from raftkv.server.problems import (
+    CREDENTIALS_MISSING,
     DEADLINE,
     FORBIDDEN,
+    LOCAL_ONLY,
     UNAUTHENTICATED,
     UNINITIALISED,
     ApiProblem,
@@ -37,6 +39,8 @@ from raftkv.server.problems import (
 _CATCH_UP_SECONDS: Final = 2.0
 # How often waiting requests are checked against the token files.
 _RECHECK_SECONDS: Final = 1.0
+# The refusals that outdated user data can cause.
+_DENIALS: Final = (UNAUTHENTICATED, FORBIDDEN, LOCAL_ONLY, CREDENTIALS_MISSING)
 
 
 class Queries(Protocol):
@@ -112,7 +116,7 @@ class Authorizer:
 
         Without this, a lagging member would reject a user who was just created or given a role.
         """
-        if refused.problem.kind not in (UNAUTHENTICATED, FORBIDDEN):
+        if refused.problem.kind not in _DENIALS:
             return False
         driver = self._driver
         status = driver.view.status()

@@ -6,6 +6,7 @@ from typing import NamedTuple
 import msgspec
 
 from raftkv.node.problems import NodeProblem
+from raftkv.server.auth.closed import Anonymous
 
 
 class TlsStatus(msgspec.Struct, frozen=True):
@@ -37,3 +38,7 @@ class ProcessState(NamedTuple):
     certificates: Callable[[], tuple[CertificateStatus, ...]] = tuple
     #: Whether the node's peers say that it is not a member (`process.removal`).
     is_unlisted: Callable[[], bool] = lambda: False
+    #: Whom the client port serves without credentials.
+    anonymous: Callable[[], Anonymous] = lambda: Anonymous.LOCAL
+    #: Why it serves no client at all, or an empty string (`auth.closed.lacks_credentials`).
+    missing_credentials: Callable[[], str] = str

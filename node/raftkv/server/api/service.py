@@ -145,6 +145,7 @@ class Service:
             is_warming=view.is_warming,
             is_unlisted=self.process.is_unlisted(),
             is_stopping=self.is_stopping,
+            missing_credentials=self.process.missing_credentials(),
         )
         return serving_of(facts)
 

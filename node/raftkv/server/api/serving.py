@@ -15,12 +15,14 @@ all read its result. They must react differently, and only in the way that this 
     electing          200      true     false          continue  served
     failing follower  503      false    false          end       sent away
     failing leader    503      false    false          end       served
+    no credentials    503      false    false          end       sent away
     draining          503      true     true           continue  served
     warming           503      true     true           continue  held
 
 A node is *catching up* until its store has all that was committed before it started, and *starting*
 while it also does not know its users. It is *warming* until it has read its store into memory, and
-*draining* from SIGTERM on. `/readyz` prints the names of the checks that fail (`CHECKS`).
+*draining* from SIGTERM on. It has *no credentials* if it lacks those that a peer requires.
+`/readyz` prints the names of the checks that fail (`CHECKS`).
 
 If a node has several obstacles, the strictest entry of each column applies. These are the reasons
 for the differences:
@@ -59,8 +61,10 @@ _KNEW_A_LEADER: Final = "knew a leader within 10 s"
 _PROGRESS: Final = "makes progress"
 _NOT_DRAINING: Final = "not draining"
 _WARM: Final = "store is warm"
+_CREDENTIALS: Final = "has credentials if its peers do"
 CHECKS: Final = (
     _INITIALISED, _A_MEMBER, _CAUGHT_UP, _KNEW_A_LEADER, _PROGRESS, _NOT_DRAINING, _WARM,
+    _CREDENTIALS,
 )  # fmt: skip
 #: What etcd's `?exclude=linearizable_read` leaves out.
 QUORUM_CHECKS: Final = (_CAUGHT_UP, _KNEW_A_LEADER, _PROGRESS)
@@ -83,6 +87,7 @@ class Facts(NamedTuple):
     is_warming: bool = False
     is_unlisted: bool = False  # its peers say that it has been removed
     is_stopping: bool = False  # its listeners are closed
+    missing_credentials: str = ""  # why it serves no client
 
 
 class Obstacle(NamedTuple):
@@ -175,6 +180,12 @@ def _of_process(facts: Facts) -> Iterator[Obstacle]:
         yield Obstacle("stopping", _NOT_DRAINING, ends_watches=True, etcd_clients=refused)
     if facts.status.state is State.DRAINING:
         yield Obstacle("draining", _NOT_DRAINING)
+    if message := facts.missing_credentials:
+        yield _unavailable("no credentials", _CREDENTIALS)._replace(
+            is_healthy=False,
+            etcd_clients=EtcdClients.SENT_AWAY,
+            problem=NodeProblem(ProblemCode.CREDENTIALS_MISSING, Severity.ERROR, message),
+        )
     if facts.is_warming:
         yield Obstacle("warming", _WARM, etcd_clients=EtcdClients.HELD)
 

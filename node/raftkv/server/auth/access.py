@@ -44,6 +44,7 @@ class Grant:
     prefix: bytes = b""
     within: tuple[bytes, bytes | None] | None = None
     write_only: bool = False
+    may_back_up: bool = False  # an administrator always may
 
     def covers(self, role: AccessRole, start: bytes, end: bytes | None) -> bool:
         """Return whether the grant allows ``role`` on all of [start, end), even if it is empty."""
@@ -109,8 +110,12 @@ class AnyRole(NamedTuple):
     """Read status and metrics. Every authenticated caller is allowed to do so."""
 
 
+class BackUp(NamedTuple):
+    """Download a backup."""
+
+
 class Admin(NamedTuple):
-    """Administer or back up the cluster."""
+    """Administer the cluster."""
 
 
 Access = (
@@ -122,6 +127,7 @@ Access = (
     | ReadLease
     | WriteLease
     | AnyRole
+    | BackUp
     | Admin
 )
 
@@ -233,7 +239,9 @@ class Caller:
         self.who = principal.name or self.who
         if (problem := _problem_of(principal, self.accesses)) is None:
             return None
-        code = FailureCode.FORBIDDEN if problem.kind is FORBIDDEN else FailureCode.UNAUTHENTICATED
+        if problem.kind.retryable:
+            return Failure(FailureCode.UNINITIALISED, problem.detail)
+        code = FailureCode.FORBIDDEN if problem.kind.status == 403 else FailureCode.UNAUTHENTICATED
         return Failure(code, problem.detail)
 
 
@@ -270,6 +278,8 @@ def allows(grants: Sequence[Grant], access: Access) -> bool:
             return _has(grants, AccessRole.WRITE)
         case AnyRole():
             return _has(grants, AccessRole.READ)
+        case BackUp():
+            return any(grant.may_back_up or grant.role is AccessRole.ADMIN for grant in grants)
         case Admin():
             return _has(grants, AccessRole.ADMIN)
 

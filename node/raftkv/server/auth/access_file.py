@@ -6,7 +6,9 @@
      "operator": "system:serviceaccount:raftkv-system:raftkv-operator",
      "restorer": "system:serviceaccount:shop:demo-node",
      "backups": "system:serviceaccount:shop:demo-node",
+     "allow_anonymous": false,
      "grants": [{"subject": "system:serviceaccount:shop:checkout", "role": "write", "prefix": "a/"},
+                {"subject": "system:serviceaccount:shop:*", "role": "read"},
                 {"subject": "cn:COMMON-NAME", "role": "read"},
                 {"sha256": "9f86...", "role": "read"}]}
 
@@ -68,13 +70,14 @@ class AccessRules:
     #: Administrators on the admin port. The restorer is set only during a restore.
     operator: str | None = None
     restorer: str | None = None
-    #: The subject that takes backups. It is an administrator on every listener.
+    #: The subject that takes backups. It may also read all keys.
     backups: str | None = None
     #: Whether clients need a token even if users are not enabled.
     needs_token: bool = False
     by_subject: Mapping[str, tuple[Grant, ...]] = field(default_factory=dict)
     by_digest: Mapping[bytes, tuple[Grant, ...]] = field(default_factory=dict)  # by SHA-256
     client_authorities: str | None = None  # PEM: CAs of optional client certificates
+    allows_anonymous: bool = False  # has no effect if there are grants
 
 
 def parse_access(data: bytes) -> AccessRules:
@@ -113,6 +116,7 @@ def parse_access(data: bytes) -> AccessRules:
         by_subject,
         by_digest,
         client_authorities=file.client_authorities or None,
+        allows_anonymous=file.allow_anonymous,
     )
 
 
@@ -168,3 +172,4 @@ class _File(msgspec.Struct):
     restorer: str | None = None
     backups: str | None = None
     grants: Sequence[_Grant] | None = None
+    allow_anonymous: bool = False

@@ -21,8 +21,10 @@ from raftkv.server.auth.access import (
     Principal,
     unauthenticated,
 )
+from raftkv.server.auth.closed import NOT_LOCAL, USERS_UNKNOWN, Anonymous, lacks_credentials
 from raftkv.server.auth.tokens import Tokens, name_of_token
 from raftkv.server.auth.users import grants_of, issue_token, verify_token
+from raftkv.server.problems import ApiProblem
 
 TOKEN_BYTES_MAX: Final = 4096
 _CACHED_MAX: Final = 10_000
@@ -31,6 +33,8 @@ _CACHED_MAX: Final = 10_000
 _TOKEN: Final = re.compile(r"(?:bearer )?([A-Za-z0-9._~+/-]+=*)", re.IGNORECASE | re.ASCII)
 
 _ANYONE: Final = Principal(None, EVERYTHING)
+# Unlike `TOKEN_NEEDED`, this does not let a caller list the members.
+_OPERATOR_NEEDED: Final = f"on the admin port, {TOKEN_NEEDED}"
 
 
 class Callers:
@@ -41,12 +45,21 @@ class Callers:
         tokens: Tokens | None = None,
         *,
         is_admin_port: bool = False,
+        allows_anonymous: bool = False,
+        needs_certificate: bool = False,
+        knows_users: Callable[[], bool] = lambda: True,
         token_ttl_seconds: float | None = None,
         clock: Callable[[], float] = time.time,
     ) -> None:
-        """Set ``is_admin_port`` for the `--admin-addr` listener. ``clock`` returns Unix time."""
+        """Set ``is_admin_port`` for the `--admin-addr` listener. ``clock`` returns Unix time.
+
+        With ``needs_certificate``, TLS admits only clients that have a certificate.
+        """
         self._tokens = tokens
         self._is_admin_port = is_admin_port
+        self._allows_anonymous = allows_anonymous
+        self._needs_certificate = needs_certificate
+        self._knows_users = knows_users
         self._token_ttl_seconds = token_ttl_seconds
         self._clock = clock
         #: The users in this node's store. They may be out of date: see
@@ -56,8 +69,9 @@ class Callers:
         self._cached_for = NO_USERS
         self._by_line: dict[str, tuple[Principal, float]] = {}
         self._by_name: dict[str, Principal] = {}
-        #: Whether the listener currently requires no credentials.
-        self.is_open = False
+        self._peer_with_credentials: str | None = None
+        #: Whether a request needs no token now. The index is whether its caller is local.
+        self.is_open = (False, False)
         self._refresh()
         if tokens is not None:
             tokens.on_change.append(self._refresh)
@@ -67,18 +81,61 @@ class Callers:
         self.users = users
         self._refresh()
 
-    def _refresh(self) -> None:
-        self.is_open = not (self.users.auth_enabled or self._needs_token())
+    def set_stricter_peer(self, name: str | None) -> None:
+        """Name a member that requires credentials, or None if there is none."""
+        self._peer_with_credentials = name
+        self._refresh()
 
-    def _needs_token(self) -> bool:
-        tokens = self._tokens
-        if tokens is None:
+    @property
+    def anonymous(self) -> Anonymous:
+        """Whom the listener serves without credentials."""
+        to_anyone, to_local = self.is_open
+        if self._needs_certificate or not to_local:
+            return Anonymous.NOBODY
+        return Anonymous.ANYONE if to_anyone else Anonymous.LOCAL
+
+    def refusal(self, *, is_local: bool) -> ApiProblem | None:
+        """Return why a caller is refused although no credentials are configured, if it is."""
+        if self.is_open[is_local] or self._needs_token(self.users):
+            return None
+        return self._why_closed()
+
+    def _refresh(self) -> None:
+        users = self.users
+        self.is_open = self._is_open(users, is_local=False), self._is_open(users, is_local=True)
+
+    def _is_open(self, users: Users, *, is_local: bool) -> bool:
+        """The table in `raftkv.server.auth.closed` shows this decision."""
+        if self._needs_token(users):
             return False
+        if self._needs_certificate or self._allows_anonymous:
+            return True
+        if self._tokens is not None and self._tokens.rules.allows_anonymous:
+            return True
+        return is_local and self._stricter_peer() is None
+
+    def _stricter_peer(self) -> str | None:
+        # The operator gives all members the same file. One that gets it last must not stop.
+        has_operator = self._tokens is not None and self._tokens.rules.operator is not None
+        return None if has_operator else self._peer_with_credentials
+
+    def _needs_token(self, users: Users) -> bool:
+        tokens = self._tokens
+        if users.auth_enabled or tokens is None:
+            return users.auth_enabled
         return tokens.admin_auth_enabled if self._is_admin_port else tokens.auth_enabled
 
-    def attach(self, caller: Caller, lines: Sequence[str], common_name: str | None) -> None:
+    def _why_closed(self) -> ApiProblem:
+        if (peer := self._stricter_peer()) is not None:
+            return lacks_credentials(peer)
+        return NOT_LOCAL if self._knows_users() else USERS_UNKNOWN
+
+    def attach(
+        self, caller: Caller, lines: Sequence[str], common_name: str | None, *, is_local: bool
+    ) -> None:
         """Give ``caller`` its credentials: Authorization ``lines`` and a certificate's name."""
-        caller.identify = partial(self.identify, lines, common_name, self._clock())
+        now = self._clock()
+        caller.identify = partial(self.identify, lines, common_name, now, is_local=is_local)
         principal = caller.identify()
         caller.who, caller.user = principal.name, principal.user
         is_accepted = principal.problem is None
@@ -92,6 +149,8 @@ class Callers:
         common_name: str | None,
         arrived_at: float,
         users: Users | None = None,
+        *,
+        is_local: bool = False,
     ) -> Principal:
         """Return the sender's name and grants. ``users`` defaults to the node's current users.
 
@@ -102,12 +161,25 @@ class Callers:
             user, expires_at = self._by_line[lines[0]]
             if arrived_at <= expires_at:
                 return user
-        if not (users.auth_enabled or self._needs_token()):
+        if self._is_open(users, is_local=is_local):
             return _ANYONE
+        principal = self._of_credentials(users, lines, common_name, arrived_at)
+        if principal.problem is None or self._needs_token(users):
+            return principal
+        if principal.problem.kind.retryable:  # it may be the operator's token, with a new key
+            return principal
+        return Principal(principal.name, problem=self._why_closed())
+
+    def _of_credentials(
+        self, users: Users, lines: Sequence[str], common_name: str | None, arrived_at: float
+    ) -> Principal:
         if not lines:
             if common_name is not None and (principal := self._of_certificate(users, common_name)):
                 return principal
-            return unauthenticated(USER_NEEDED if users.auth_enabled else TOKEN_NEEDED)
+            if users.auth_enabled:
+                return unauthenticated(USER_NEEDED)
+            has_tokens = self._tokens is not None and self._tokens.auth_enabled
+            return unauthenticated(TOKEN_NEEDED if has_tokens else _OPERATOR_NEEDED)
         match = _TOKEN.fullmatch(lines[0])
         if len(lines) > 1 or match is None or len(match[1]) > TOKEN_BYTES_MAX:
             return unauthenticated("Authorization must be given once, with one bearer token")

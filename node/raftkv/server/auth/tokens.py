@@ -36,6 +36,8 @@ _PREFIX: Final = re.compile(rb"(?:[!-$&-~]|%[0-9A-Fa-f]{2})+")
 _ROLES: Final = {b"read": AccessRole.READ, b"write": AccessRole.WRITE, b"admin": AccessRole.ADMIN}
 
 Grants = tuple[Grant, ...]
+# The archiver watches all keys, and looks up their leases.
+_FOR_BACKUPS: Final = Grant(AccessRole.READ, may_back_up=True)
 
 
 class TokenFileError(ValueError):
@@ -95,7 +97,7 @@ class Tokens:
         self.user_jwts: UserJwts | None = None
         self._clock = clock
         self._file_grants: dict[bytes, Grants] = {}
-        self._rules = AccessRules()
+        self.rules = AccessRules()
         #: Called after the rules have changed.
         self.on_change: list[Callable[[], None]] = []
         self._accounts: ServiceAccounts | None = None
@@ -126,7 +128,7 @@ class Tokens:
             for digest, holder in self._holders.items()
             if accounts and before and accounts.still_accepts(holder, before)
         }
-        self._rules, self._accounts = rules, accounts
+        self.rules, self._accounts = rules, accounts
         self._merge()
         for notify in self.on_change:
             notify()
@@ -140,28 +142,31 @@ class Tokens:
             self._grants.pop(digest, None)
 
     def _merge(self) -> None:
-        rules = self._rules
+        rules = self.rules
         self._grants = {
-            digest: rules.by_subject.get(holder.subject, ())
-            for digest, holder in self._holders.items()
+            digest: self._grants_of(holder.subject) for digest, holder in self._holders.items()
         }
         for listed in (rules.by_digest, self._file_grants):
             for digest, grants in listed.items():
                 self._grants[digest] = (*self._grants.get(digest, ()), *grants)
 
+    def _grants_of(self, subject: str) -> Grants:
+        """Return the grants of a ServiceAccount, such as ``system:serviceaccount:shop:web``."""
+        rules = self.rules
+        namespace = subject.rpartition(":")[0]
+        listed = *rules.by_subject.get(subject, ()), *rules.by_subject.get(f"{namespace}:*", ())
+        return (*listed, _FOR_BACKUPS) if subject == rules.backups else listed
+
     @property
     def auth_enabled(self) -> bool:
         """Whether requests to the client port need a token."""
-        return self.path is not None or self._rules.needs_token
+        return self.path is not None or self.rules.needs_token
 
     @property
     def admin_auth_enabled(self) -> bool:
         """Whether requests to the admin port need a token."""
-        rules = self._rules
-        if self.path is None and rules.operator is not None and rules.step >= Step.CONNECTS_BY_TLS:
-            # The operator sends its token only over TLS, and at step 2 it may still use plain text.
-            return rules.step is Step.TLS
-        return self.auth_enabled
+        rules = self.rules
+        return self.auth_enabled or (rules.operator is not None and rules.step is Step.TLS)
 
     def identify(self, token: str, *, is_admin_port: bool) -> Principal:
         """Return the name and grants of a token.
@@ -174,13 +179,12 @@ class Tokens:
                 self._verify(token, digest)
             except Refused as refused:
                 return Principal(name_of_token(token), problem=refused.problem)
-        grants, holder, rules = self._grants[digest], self._holders.get(digest), self._rules
+        grants, holder, rules = self._grants[digest], self._holders.get(digest), self.rules
         if holder is None:
             return Principal(f"token {digest[:4].hex()}", grants, is_static_token=True)
         subject = holder.subject
         name = subject.removeprefix("system:serviceaccount:").replace(":", "/")
-        is_operator = is_admin_port and subject in (rules.operator, rules.restorer)
-        if is_operator or subject == rules.backups:
+        if is_admin_port and subject in (rules.operator, rules.restorer):
             return Principal(name, EVERYTHING)
         if not grants:
             detail = f"{subject} has no grant in this cluster"
@@ -190,9 +194,9 @@ class Tokens:
     def identify_certificate(self, common_name: str) -> Principal | None:
         """Return the grants of the subject ``cn:NAME``, or None if it needs a token."""
         subject = f"cn:{common_name}"
-        if grants := self._rules.by_subject.get(subject):
+        if grants := self.rules.by_subject.get(subject):
             return Principal(subject, grants)
-        if self._rules.client_authorities is None:
+        if self.rules.client_authorities is None:
             return None
         detail = f"{quoted(subject)} has no grant in this cluster"
         return Principal(subject, problem=ApiProblem(FORBIDDEN, detail))
@@ -207,7 +211,7 @@ class Tokens:
             del self._holders[oldest]
             self._grants.pop(oldest, None)
         self._holders[digest] = holder
-        self._grants[digest] = self._rules.by_subject.get(holder.subject, ())
+        self._grants[digest] = self._grants_of(holder.subject)
 
 
 def name_of_token(token: str) -> str:

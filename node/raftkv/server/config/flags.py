@@ -189,6 +189,18 @@ class Flags:
         "TLS mode, trusted CAs and grants, in the operator's JSON format.",
         is_for_security=True,
     )
+    allow_anonymous: bool = setting(
+        SWITCH,
+        "While no credentials are configured, give everyone who can connect full access, not only"
+        " callers on this machine.",
+        default=False,
+    )
+    allow_plain_peers: bool = setting(
+        SWITCH,
+        "Listen for peers beyond loopback without TLS. Everyone who can reach that port can read"
+        " and change all data.",
+        default=False,
+    )
     audit: str = setting(
         one_of("changes", "writes"),
         "What to audit besides denied requests: cluster changes, or writes as well.",

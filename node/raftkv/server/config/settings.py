@@ -153,6 +153,14 @@ def _resolve(flags: Flags, hostname: str) -> ServerSettings:
         raise SettingsError(
             "--ca-dir (--authority) issues the peer certificate; omit --peer-tls-cert"
         )
+    is_encrypted = flags.ca_dir is not None or peer_tls is not None
+    if not (is_encrypted or peer_addr.is_loopback or flags.allow_plain_peers):
+        raise SettingsError(
+            f"the peer port {peer_addr} has no TLS, so everyone who can reach it could read and "
+            "change all data. Set --ca-dir (see `raftkv certs`), or for a single node "
+            f"--peer-addr 127.0.0.1:{peer_addr.port}. If you trust the network, set "
+            "--allow-plain-peers"
+        )
     if flags.ca_dir is None and flags.tls_names is not None:
         raise SettingsError("--tls-names requires --ca-dir (--authority)")
     scheme = "http" if tls is None else "https"

@@ -11,6 +11,7 @@ from raftkv.quantities import format_bytes
 from raftkv.raft.errors import RefusalReason
 from raftkv.server import problems
 from raftkv.server.auth.access import OLD_USERS_REVISION, USER_NEEDED
+from raftkv.server.auth.closed import NOT_LOCAL
 from raftkv.server.grpc.call import Code
 from raftkv.server.problems import ApiProblem, Kind, Refused
 
@@ -220,6 +221,8 @@ def status_of_problem(problem: ApiProblem) -> RpcStatus:
     text = f"etcdserver: {problem.detail}"
     if problem.detail == USER_NEEDED:
         return NO_CREDENTIALS
+    if problem.detail == NOT_LOCAL.detail:
+        return RpcStatus(Code.PERMISSION_DENIED, text)
     if problem.detail == OLD_USERS_REVISION:
         return OLD_TOKEN
     if problem.kind is problems.CHANGE_REFUSED:

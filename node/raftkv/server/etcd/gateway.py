@@ -109,6 +109,11 @@ class _JsonCall(Call):
 
     @property
     @override
+    def is_local(self) -> bool:
+        return self._request.is_local
+
+    @property
+    @override
     def scheme(self) -> str | None:
         return self._request.scheme
 

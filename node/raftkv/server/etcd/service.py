@@ -106,7 +106,8 @@ class EtcdService:
     def caller(self, call: Call) -> Caller:
         """Return the caller. Invalid credentials are rejected by its first access check."""
         caller = call.caller = Caller(scheme=call.scheme)
-        self.callers.attach(caller, call.headers.authorization, call.certified)
+        lines = call.headers.authorization
+        self.callers.attach(caller, lines, call.certified, is_local=call.is_local)
         return caller
 
     def audit(self, kind: AuditClass, call: Call, code: int) -> None:
@@ -134,7 +135,7 @@ class EtcdService:
         """Wrap a handler that starts a request and responds from the driver's callback."""
 
         def start(call: Call, message: bytes) -> None:
-            if self.callers.is_open and not self._audits_writes:
+            if self.callers.is_open[call.is_local] and not self._audits_writes:
                 # Skip all checks. If users were enabled in the meantime, the node refuses the
                 # call, and only then are its credentials examined.
                 call.on_failure = partial(restart, message)

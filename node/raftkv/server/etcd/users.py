@@ -32,6 +32,7 @@ from raftkv.server.etcd.messages import TO_THE_END
 from raftkv.server.etcd.service import TIMEOUT_SECONDS, EtcdService
 from raftkv.server.grpc.call import Call, Code
 from raftkv.server.loop.threads import finish_in_thread
+from raftkv.server.problems import Refused
 
 #: Computes the command for a request from the current users; None if nothing has to change.
 type ComputeChange[Request: Message] = Callable[[Users, Request], ChangeUsers | None]
@@ -60,8 +61,10 @@ class Accounts:
 
     async def _authenticate(self, call: Call, request: rpc.AuthenticateRequest) -> None:
         callers, users = self._etcd.callers, await self._users(NODE)
-        if callers.is_open:
+        if callers.is_open[call.is_local]:
             raise EtcdError(errors.AUTH_NOT_ENABLED)
+        if (refusal := callers.refusal(is_local=call.is_local)) is not None:
+            raise Refused.because(refusal)
         user = users.users.get(request.name) if users.auth_enabled else None
         if user is not None:  # an unknown name may be a mistyped password, so it is not logged
             call.caller = Caller(who=f"user {request.name}")
@@ -73,7 +76,7 @@ class Accounts:
             token = callers.issue_token(users, request.name, proof)
         else:
             token, caller = request.password, Caller()
-            callers.attach(caller, (token,), None)
+            callers.attach(caller, (token,), None, is_local=call.is_local)
             # Accept only file tokens: a user's token is not a password.
             if not caller.is_exempt:
                 has_no_password = user is not None and not user.proof_digest

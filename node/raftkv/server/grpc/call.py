@@ -116,6 +116,11 @@ class Call(ABC):
 
     @property
     @abstractmethod
+    def is_local(self) -> bool:
+        """Whether the client is on this machine: see `raftkv.server.auth.closed`."""
+
+    @property
+    @abstractmethod
     def scheme(self) -> str | None:
         """The URL scheme that the client should use for other members, or None for any."""
 

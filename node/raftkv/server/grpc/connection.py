@@ -24,7 +24,7 @@ from raftkv.server.grpc.stream import GrpcCall, IncomingMessages
 from raftkv.server.loop.turns import Turns
 from raftkv.server.metrics.etcd import Traffic
 from raftkv.server.net.plain_clients import PlainClient, PlainClients
-from raftkv.server.net.sockets import common_name, is_plain
+from raftkv.server.net.sockets import common_name, is_loopback, is_plain
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -133,6 +133,11 @@ class GrpcConnection(asyncio.Protocol):
     @cached_property
     def certified(self) -> str | None:
         return common_name(self._transport)
+
+    @cached_property
+    def is_local(self) -> bool:
+        """The authority is not checked, because a web page cannot speak gRPC."""
+        return is_loopback(self._transport)
 
     @cached_property
     def scheme(self) -> str | None:

@@ -126,6 +126,8 @@ class Connection(Protocol):
     @property
     def certified(self) -> str | None: ...
     @property
+    def is_local(self) -> bool: ...
+    @property
     def scheme(self) -> str | None: ...
 
 
@@ -174,6 +176,11 @@ class GrpcCall(Call):
     @override
     def certified(self) -> str | None:
         return self.connection.certified
+
+    @property
+    @override
+    def is_local(self) -> bool:
+        return self.connection.is_local
 
     @property
     @override

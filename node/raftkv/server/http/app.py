@@ -20,7 +20,7 @@ from raftkv.server.api.settings import ApiSettings
 from raftkv.server.auth.audit import CLIENT_LEFT
 from raftkv.server.http.responses import problem_response
 from raftkv.server.http.routes import Api
-from raftkv.server.net.sockets import common_name, reset_on_close
+from raftkv.server.net.sockets import common_name, is_loopback, reset_on_close
 from raftkv.server.problems import (
     HEAD_TOO_LARGE,
     INTERNAL,
@@ -38,6 +38,7 @@ from raftkv.server.web.connection import (
     Connection,
     LimitedServer,
 )
+from raftkv.server.web.origins import has_local_host
 from raftkv.server.web.request_bodies import BodyReader, read_chunks
 
 _LOG: Final = logging.getLogger(__name__)
@@ -67,6 +68,7 @@ class HttpServer(LimitedServer):
         chunks = partial(read_chunks, raw, self.settings)
         request = body.request = Request(raw.method, raw.raw_path, raw.headers, body.read, chunks)
         request.certified, request.address = common_name(raw.transport), raw.remote
+        request.is_local = is_loopback(raw.transport) and has_local_host(raw.headers)
         if raw.secure or self.settings.serves_both_schemes:
             request.scheme = raw.scheme
             plain = self.api.plain_clients
@@ -153,7 +155,7 @@ class HttpServer(LimitedServer):
             _LOG.error("internal error while handling a request", exc_info=error)
             problem = ApiProblem(INTERNAL, "internal error; see the server's log")
         else:
-            problem = _parse_problem(error, needs_token=not self.api.callers.is_open)
+            problem = _parse_problem(error, needs_token=not any(self.api.callers.is_open))
         response = problem_response(problem, None)
         self.metrics.observe_request("(none)", "other", response.status, 0.0)
         headers = self.api.common | response.headers

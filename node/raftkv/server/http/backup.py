@@ -7,7 +7,7 @@ import msgspec
 from raftkv.server import problems as p
 from raftkv.server.api.service import Service
 from raftkv.server.api.settings import ADMIN, CLIENT
-from raftkv.server.auth.access import Admin
+from raftkv.server.auth.access import BackUp
 from raftkv.server.http import parameters as take
 from raftkv.server.http.bodies import JSON_BODY_BYTES_MAX, decode_body
 from raftkv.server.http.guards import refuse_guards
@@ -22,7 +22,7 @@ async def backup(service: Service, request: Request) -> Response:
 
     Content-Length and the trailing checksum let the client detect a truncated file.
     """
-    request.must_be_allowed(Admin())
+    request.must_be_allowed(BackUp())
     take.parse_query(request.query, ())
     await service.barrier(caller=request)
     if request.method == "HEAD":

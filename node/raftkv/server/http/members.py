@@ -63,6 +63,7 @@ def _status_body(service: Service, status: Status) -> dict[str, object]:
     problems = (*of_node, *of_process)
     body["problems"] = sorted(problems, key=lambda each: each.severity is not Severity.ERROR)
     body["upgrade"] = upgrade_status(service)
+    body["anonymous"] = service.process.anonymous()
     body["insecure_listeners"] = service.settings.insecure_listeners
     body["certificates"] = service.process.certificates()
     tls = service.process.tls_status()

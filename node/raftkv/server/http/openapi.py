@@ -17,6 +17,7 @@ from raftkv.node.status import ClusterStatus, MemberStatus, Status
 from raftkv.quantities import TIME_PATTERN
 from raftkv.server import problems
 from raftkv.server.api.process_state import CertificateStatus, TlsStatus
+from raftkv.server.auth.closed import Anonymous
 from raftkv.server.console import PAGE, page_files
 from raftkv.server.http.members import MEMBER_GROUPS
 from raftkv.server.http.parameters import HEX_ID
@@ -171,7 +172,7 @@ _ALL_PROBLEMS: Final = (
     problems.FORBIDDEN, problems.FOREIGN_HOST, problems.UNKNOWN_PATH, problems.METHOD_NOT_ALLOWED,
     problems.TARGET_TOO_LONG, problems.WRONG_CLUSTER, problems.HEAD_TOO_LARGE,
     problems.OVERLOADED, problems.INTERNAL, problems.TOKEN_UNCHECKED, problems.UNINITIALISED,
-    problems.EPOCH_CHANGED,
+    problems.LOCAL_ONLY, problems.CREDENTIALS_MISSING, problems.EPOCH_CHANGED,
 )  # fmt: skip
 _BODY_PROBLEMS: Final = (
     problems.BAD_BODY, problems.FOREIGN_ORIGIN, problems.BODY_TIMEOUT, problems.TOO_LARGE,
@@ -417,6 +418,7 @@ def _describe_ids(schemas: Json) -> None:
         "warnings": {"type": "array", "items": _TEXT},
         "upgrade": {"anyOf": [{"$ref": _REF.format(name="UpgradeStatus")}, {"type": "null"}]},
         "problems": {"type": "array", "items": {"$ref": _REF.format(name="NodeProblem")}},
+        "anonymous": {"type": "string", "enum": [each.value for each in Anonymous]},
         "insecure_listeners": {"type": "array", "items": _TEXT},
         "certificates": {"type": "array", "items": {"$ref": _REF.format(name="CertificateStatus")}},
         "tls": {"$ref": _REF.format(name="TlsStatus")},

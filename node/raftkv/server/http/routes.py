@@ -113,11 +113,14 @@ class Api:
         self.must_be_local = must_be_local
         self.listener = listener
         self.plain_clients = plain_clients  # counts those that use http although https is served
-        driver = service.driver
+        driver, flags = service.driver, service.settings.flags
         self.callers: Final = Callers(
             tokens,
             is_admin_port=CLIENT not in listener,
-            token_ttl_seconds=service.settings.flags.auth_token_ttl,
+            allows_anonymous=flags.allow_anonymous or listener is Listener.METRICS,
+            needs_certificate=flags.tls_ca is not None,
+            knows_users=driver.view.knows_users,
+            token_ttl_seconds=flags.auth_token_ttl,
         )
         if listener is not Listener.METRICS:
             # Run first, so that the other callbacks authorize against the new users.
@@ -193,7 +196,7 @@ class Api:
     def conceal_revision(self, request: Request, response: Response) -> Response:
         """Remove the revision from an error response, unless the caller may read the status."""
         has_grants = request.identify is not None and bool(request.identify().grants)
-        if not (self.callers.is_open or has_grants):
+        if not (self.callers.is_open[request.is_local] or has_grants):
             response.headers.pop(REVISION, None)
         return response
 
@@ -209,12 +212,12 @@ class Api:
         check_headers(request.headers, is_write=is_write, must_be_local=self.must_be_local)
         if route.needs_token:
             lines = request.headers.getall(_AUTHORIZATION, [])
-            self.callers.attach(request, lines, request.certified)
+            self.callers.attach(request, lines, request.certified, is_local=request.is_local)
             request.grants()
             if route.listener is ADMIN:
                 request.must_be_allowed(Admin())
         else:
-            request.is_public = not self.callers.is_open
+            request.is_public = not self.callers.is_open[request.is_local]
         if not route.is_bootstrap:
             self._check_cluster(request, route)
             if (epochs := request.headers.get(_EPOCH)) is not None:

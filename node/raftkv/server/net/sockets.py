@@ -1,9 +1,11 @@
 """Socket options and properties of connections, shared by HTTP, gRPC and the peer protocol."""
 
 import asyncio
+import ipaddress
 import socket
 import struct
 from contextlib import suppress
+from functools import lru_cache
 from typing import Final
 
 # NAT gateways and load balancers forget a connection after as little as 30 s without a packet. A
@@ -20,6 +22,22 @@ _KEEPALIVE_OPTIONS: Final = {
 def is_plain(transport: asyncio.BaseTransport | None) -> bool:
     """Return whether ``transport`` is open and unencrypted."""
     return transport is not None and transport.get_extra_info("sslcontext") is None
+
+
+def is_loopback(transport: asyncio.BaseTransport | None) -> bool:
+    """Return whether both ends of a connection are loopback addresses.
+
+    One end is not enough: a mesh's sidecar connects from 127.0.0.6 to the pod's address.
+    """
+    if transport is None:
+        return False
+    ends = map(transport.get_extra_info, ("peername", "sockname"))
+    return all(end and _is_loopback_address(end[0]) for end in ends)
+
+
+@lru_cache(maxsize=1024)
+def _is_loopback_address(text: str) -> bool:
+    return ipaddress.ip_address(text).is_loopback
 
 
 def common_name(transport: asyncio.BaseTransport | None) -> str | None:

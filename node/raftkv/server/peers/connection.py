@@ -94,6 +94,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag=1):
     incarnation: int = 0  # see `address_book`
     disk_id: NodeId = 0  # the receiver's `Member.disk_id`
     wants_receipts: bool = False
+    needs_credentials: bool = False  # of its clients; see `raftkv.server.auth.closed`
 
 
 class Probe(msgspec.Struct, frozen=True, array_like=True, tag=2):

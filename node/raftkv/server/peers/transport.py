@@ -82,6 +82,11 @@ class PeerTransport:
         """``identity`` returns this node's identity, or None during recovery."""
         #: Set before first use. None means plain text.
         self.tls: PeerTls | None = None
+        #: Set before first use. Whether this node tells its peers that clients need credentials.
+        self.needs_credentials = False
+        #: Called with the name of a connected member that says so, or None, when that changes.
+        self.on_stricter_peer: Callable[[str | None], None] = lambda _: None
+        self._stricter_peer: str | None = None
         self._identity = identity
         self._post = post
         self._rng = rng
@@ -134,6 +139,16 @@ class PeerTransport:
         for member in desired.values():
             if member.id not in self._peers:
                 self._peers[member.id] = _Peer(self, cluster_id, own.member_id, member)
+        self._find_stricter_peer()
+
+    def _find_stricter_peer(self) -> None:
+        """A member says this when it connects, so it is known before any of its data arrives."""
+        hellos = (each.hello for each in self._incoming if each.hello is not None)
+        senders = {hello.sender for hello in hellos if hello.needs_credentials} & self._peers.keys()
+        name = min((self._peers[sender].member.name for sender in senders), default=None)
+        if name != self._stricter_peer:
+            self._stricter_peer = name
+            self.on_stricter_peer(name)
 
     def send(self, channel: Channel, frame: PeerFrame) -> None:
         """Send ``frame`` to its receiver, or drop it if that is not possible now."""
@@ -285,6 +300,7 @@ class PeerTransport:
 
     def accepted(self, connection: Incoming, hello: Hello) -> None:
         """Activate an accepted connection, or pause it until its sender is confirmed."""
+        self._find_stricter_peer()
         peer = self._peers.get(hello.sender)
         if (
             peer is None
@@ -307,6 +323,7 @@ class PeerTransport:
 
     def closed(self, connection: Incoming) -> None:
         self._incoming.discard(connection)
+        self._find_stricter_peer()
         hello = connection.hello
         if hello is None or self._latest.get((hello.sender, hello.channel)) is not connection:
             return
@@ -452,9 +469,17 @@ class _Peer:
         self.changed_at = 0.0  # when ``is_up`` last changed
         self.last_failure = ""  # the last connection error since the peer was up
         self._cluster_id = cluster_id
-        incarnation, disk_id = transport.incarnation, member.disk_id
         hellos = (
-            Hello(cluster_id, own_id, member.id, channel, incarnation, disk_id, wants_receipts=True)
+            Hello(
+                cluster_id,
+                own_id,
+                member.id,
+                channel,
+                transport.incarnation,
+                member.disk_id,
+                wants_receipts=True,
+                needs_credentials=transport.needs_credentials,
+            )
             for channel in Channel
         )
         self.links = {hello.channel: _Link(transport, self, hello) for hello in hellos}

@@ -34,6 +34,7 @@ from raftkv.server.api.process_state import ProcessState, TlsStatus
 from raftkv.server.api.service import Service
 from raftkv.server.api.settings import ApiSettings, Listener
 from raftkv.server.auth.audit import Audit
+from raftkv.server.auth.closed import Anonymous
 from raftkv.server.config.capacity import (
     DescriptorWait,
     cache_bytes,
@@ -213,6 +214,8 @@ class NodeProcess:
             tls_status=self._tls_status,
             certificates=self._security.certificates,
             is_unlisted=self._removal_check.is_unlisted,
+            anonymous=self._anonymous,
+            missing_credentials=self._missing_credentials,
         )
         new_cluster = NewCluster(settings.flags.data, driver, end)
         self._service = Service(driver, ApiSettings.of(settings), self._metrics, new_cluster, state)
@@ -291,7 +294,10 @@ class NodeProcess:
             self._security.load()
         except SecurityError as error:
             raise StartError(str(error)) from None
-        self._driver.transport.tls = self._security.peers
+        transport = self._driver.transport
+        transport.tls = self._security.peers
+        transport.needs_credentials = self._security.clients_need_credentials
+        transport.on_stricter_peer = self._on_stricter_peer
         self._security.on_rules = self._apply_rules
         self._security.watch()
 
@@ -341,6 +347,19 @@ class NodeProcess:
         """Close plain-text client connections if the access file now requires TLS."""
         if self._server is not None and self._security.clients_need_tls:
             self._server.end_plain_connections()
+
+    def _on_stricter_peer(self, name: str | None) -> None:
+        for server in self._listeners.servers:
+            server.api.callers.set_stricter_peer(name)
+        if message := self._missing_credentials():
+            _LOG.error(message)
+
+    def _missing_credentials(self) -> str:
+        refusal = self._server and self._server.api.callers.refusal(is_local=True)
+        return refusal.detail if refusal else ""
+
+    def _anonymous(self) -> Anonymous:
+        return Anonymous.NOBODY if self._server is None else self._server.api.callers.anonymous
 
     def _tls_status(self) -> TlsStatus | None:
         plain = self._plain_clients
@@ -511,28 +530,28 @@ class _Listeners:
     """The sockets and servers of all API listeners. Implements `drain.Listeners`."""
 
     def __init__(self) -> None:
-        self._servers: list[ApiServer] = []
+        self.servers: list[ApiServer] = []
         self._sockets: list[ListeningSockets] = []
 
     async def add(self, server: ApiServer, address: Address, tls: LiveContext | None) -> None:
         """Serve connections to ``address``. Raises OSError."""
         self._sockets.append(await listen(address, server.admit, tls))
-        self._servers.append(server)
+        self.servers.append(server)
 
     def in_flight(self) -> int:
-        return sum(server.in_flight for server in self._servers)
+        return sum(server.in_flight for server in self.servers)
 
     def close(self) -> None:
         for sockets in self._sockets:
             sockets.close()
-        for server in self._servers:
+        for server in self.servers:
             server.end_watches()
 
     async def end_connections(self) -> None:
         """Close idle connections now, and the others after their response or a timeout."""
-        for server in self._servers:
+        for server in self.servers:
             server.close_idle_connections()
-        await asyncio.gather(*(server.shutdown(CLOSE_SECONDS_MAX) for server in self._servers))
+        await asyncio.gather(*(server.shutdown(CLOSE_SECONDS_MAX) for server in self.servers))
 
 
 @contextmanager

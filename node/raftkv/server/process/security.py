@@ -171,6 +171,12 @@ class Security:
         yield from self._expiry_problems()
 
     @property
+    def clients_need_credentials(self) -> bool:
+        """Whether this node's files require them. Users do not count: all members have those."""
+        has_tokens = self.tokens is not None and self.tokens.auth_enabled
+        return has_tokens or self._settings.flags.tls_ca is not None
+
+    @property
     def clients_need_tls(self) -> bool:
         """Whether plain-text clients are rejected with an HTTP error."""
         return self._ca is not None and self._rules.clients is TlsMode.REQUIRED

@@ -52,6 +52,7 @@ class Request(Caller):
     #: The common name in the client's certificate, if it presented one.
     certified: str | None = None
     address: str | None = None  # the client's address
+    is_local: bool = False  # see `raftkv.server.auth.closed`
     #: Set by etcd's JSON gateway, whose calls write their own audit lines.
     is_audited: bool = False
     #: The listener requires credentials, but this route does not. It must reveal nothing.

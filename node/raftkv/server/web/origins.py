@@ -29,9 +29,8 @@ def check_headers(headers: Headers, *, is_write: bool, must_be_local: bool) -> N
     because a web page can resolve its own name to 127.0.0.1 (DNS rebinding).
     """
     host = headers.get(_HOST)
-    # Only HTTP/1.0 may omit Host, and browsers do not use it.
-    if must_be_local and host is not None and not is_local_host(host):
-        detail = f"this listener is on loopback, and {quoted(host)} is not a local name"
+    if must_be_local and not has_local_host(headers):
+        detail = f"this listener is on loopback, and {quoted(host or '')} is not a local name"
         raise Refused(FOREIGN_HOST, detail)
     if not is_write:
         return
@@ -43,6 +42,13 @@ def check_headers(headers: Headers, *, is_write: bool, must_be_local: bool) -> N
         raise Refused(
             CONTENT_ENCODING, "encoded bodies are not supported; values are stored as sent"
         )
+
+
+def has_local_host(headers: Headers) -> bool:
+    """Return whether a request is addressed to this machine by a name that no web page has."""
+    host = headers.get(_HOST)
+    # Only HTTP/1.0 may omit Host, and browsers do not use it.
+    return host is None or is_local_host(host)
 
 
 @lru_cache(maxsize=256)

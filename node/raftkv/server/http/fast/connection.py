@@ -16,7 +16,7 @@ from raftkv.node.events import ReadResult, Result, Stale
 from raftkv.server.admission.fair_queue import Client
 from raftkv.server.admission.rules import SMALL_BYTES
 from raftkv.server.admission.shares import ASKING_BYTES, Share
-from raftkv.server.http.fast.exchange import Exchange, Exchanges, log_bug
+from raftkv.server.http.fast.exchange import ClientFacts, Exchange, Exchanges, log_bug
 from raftkv.server.http.fast.headers import (
     END,
     HEAD_BYTES_MAX,
@@ -27,7 +27,7 @@ from raftkv.server.http.fast.headers import (
 )
 from raftkv.server.http.routes import Api
 from raftkv.server.net.plain_clients import PlainClient
-from raftkv.server.net.sockets import common_name, is_plain
+from raftkv.server.net.sockets import common_name, is_loopback, is_plain
 from raftkv.server.problems import ApiProblem
 from raftkv.server.web.connection import (
     READ_BUFFER_BYTES,
@@ -53,7 +53,7 @@ class FastConnection(asyncio.Protocol):
         "_awaiting",
         "_body",
         "_buffer",
-        "_certified",
+        "_client",
         "_deadline",
         "_header_chunks",
         "_idle_since",
@@ -86,7 +86,7 @@ class FastConnection(asyncio.Protocol):
         self._missing = 0  # bytes of the body still expected, or to discard after the end
         self._share: Share | None = None  # of a large write, until it has its result
         self._peer: object = None  # the client's socket address
-        self._certified: str | None = None  # the common name of the client's certificate
+        self._client = ClientFacts()
         self._header_chunks = 0
         # Headers with credentials are remembered only by the connection that sent them.
         self._last_block = b""
@@ -147,7 +147,8 @@ class FastConnection(asyncio.Protocol):
         server = self._server
         server.add(self)
         self._transport = transport
-        self._certified, self._peer = common_name(transport), transport.get_extra_info("peername")
+        self._client = ClientFacts(common_name(transport), is_loopback(transport))
+        self._peer = transport.get_extra_info("peername")
         if server.plain_clients is not None:
             self._plain = server.plain_clients.find(transport)
         server.unread_limit.add(transport)
@@ -234,7 +235,7 @@ class FastConnection(asyncio.Protocol):
             verdict, body_at = self._last_verdict, headers_end + 4
             exchange = None
             if verdict is not None and body_at - position <= HEAD_BYTES_MAX:
-                exchange = server.exchanges.create(self.completed, line, verdict, self._certified)
+                exchange = server.exchanges.create(self.completed, line, verdict, self._client)
             if exchange is None:
                 self._hand_over(data[position:])
                 return

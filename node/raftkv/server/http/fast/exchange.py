@@ -14,7 +14,7 @@ from functools import lru_cache, partial
 from http import HTTPStatus
 from math import inf
 from time import perf_counter
-from typing import Final, NoReturn, override
+from typing import Final, NamedTuple, NoReturn, override
 
 from raftkv.kv.commands import Once, Put, encode_command
 from raftkv.kv.engine import KEY_BYTES_MAX
@@ -213,6 +213,13 @@ def _write_result(result: Result) -> Outcome | Failure:
     return result
 
 
+class ClientFacts(NamedTuple):
+    """What a connection says about its client."""
+
+    certified: str | None = None  # the common name in its certificate
+    is_loopback: bool = False
+
+
 class Exchanges:
     """Creates the exchanges of one listener, and renders their results."""
 
@@ -230,7 +237,7 @@ class Exchanges:
         self._wire = Wire(api)
 
     def create(
-        self, completed: Completed, line: re.Match[bytes], block: Block, certified: str | None
+        self, completed: Completed, line: re.Match[bytes], block: Block, client: ClientFacts
     ) -> Exchange | None:
         """Return an authorized exchange for these headers, to be submitted once it has its body.
 
@@ -244,7 +251,7 @@ class Exchanges:
             is_plain = method == b"PUT" and (block.is_plain_write or block.only_key is not None)
         how = _only_timeout(query) if is_plain and path.startswith(_KEYS) else None
         if how is None:
-            return self._any(completed, method.decode(), target.decode(), block, certified)
+            return self._any(completed, method.decode(), target.decode(), block, client)
         try:
             key = path[len(_KEYS) :]
             if b"%" in key or not 0 < len(key) <= KEY_BYTES_MAX:
@@ -258,10 +265,11 @@ class Exchanges:
                 exchange.idempotency_key, exchange.target = block.only_key, target
                 exchange.timeout_seconds = how.timeout_seconds
             # Credentials matter on an open listener too, because users may be enabled meanwhile.
-            callers = self._api.callers
-            if block.credentials or certified is not None or not callers.is_open:
+            callers, certified = self._api.callers, client.certified
+            is_local = client.is_loopback and block.has_local_host
+            if block.credentials or certified is not None or not callers.is_open[is_local]:
                 exchange.caller = Caller()
-                callers.attach(exchange.caller, block.credentials, certified)
+                callers.attach(exchange.caller, block.credentials, certified, is_local=is_local)
                 exchange.caller.must_be_allowed((WriteKey if exchange.is_write else ReadKey)(key))
         except Refused:
             return None
@@ -269,10 +277,11 @@ class Exchanges:
         return exchange if block.body_bytes <= body_bytes_max else None
 
     def _any(
-        self, completed: Completed, method: str, target: str, block: Block, certified: str | None
+        self, completed: Completed, method: str, target: str, block: Block, client: ClientFacts
     ) -> Exchange | None:
         started_at = perf_counter()
-        request = Request(method, target, block.headers, _no_body, certified=certified)
+        request = Request(method, target, block.headers, _no_body, certified=client.certified)
+        request.is_local = client.is_loopback and block.has_local_host
         try:
             route = self._api.admit(request)
             if route.handler is read_key:

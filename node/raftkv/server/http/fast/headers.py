@@ -18,7 +18,7 @@ from multidict import CIMultiDict
 
 from raftkv.server.problems import Refused
 from raftkv.server.web.calls import Headers
-from raftkv.server.web.origins import check_headers
+from raftkv.server.web.origins import check_headers, has_local_host
 
 #: Longer header blocks go to aiohttp, whose limit for a single header is about the same.
 HEAD_BYTES_MAX: Final = 32_000
@@ -97,6 +97,7 @@ class Block(NamedTuple):
     #: Whether no other header changes the meaning of a read, or of a write.
     is_plain_read: bool
     is_plain_write: bool
+    has_local_host: bool
     #: The Idempotency-Key, if the headers are those of a plain write apart from it.
     only_key: bytes | None = None
 
@@ -119,7 +120,10 @@ class HeaderParser:
             if other is not None and other.is_plain_write and len(other.headers) < _HEADERS_MAX:
                 headers = CIMultiDict(other.headers)
                 headers.add("Idempotency-Key", key.decode("ascii"))
-                return Block(headers, other.body_bytes, other.credentials, False, False, key)
+                body_bytes, credentials = other.body_bytes, other.credentials
+                return Block(
+                    headers, body_bytes, credentials, False, False, other.has_local_host, key
+                )
         return self._parse_lines(block)
 
     def _parse_lines(self, block: bytes) -> Block | None:
@@ -160,7 +164,9 @@ class HeaderParser:
             return None
         credentials = tuple(headers.getall("Authorization", ()))
         is_plain_read = is_plain and headers.get("Accept", "*/*") == "*/*"
-        return Block(headers, int(length), credentials, is_plain_read, is_plain)
+        return Block(
+            headers, int(length), credentials, is_plain_read, is_plain, has_local_host(headers)
+        )
 
 
 def may_be_recognized(start: bytes) -> bool:
