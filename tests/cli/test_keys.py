@@ -12,9 +12,9 @@ from click.testing import CliRunner, Result
 
 from raftkv.cli.keys import ls
 from raftkv.cli.main import main
-from raftkv.cli.support import options, session
+from raftkv.cli.support import session
 from raftkv.cli.support.printing import printable
-from raftkv.client import Client, Page, UnreachableError
+from raftkv.client import Client, Page, UnreachableError, defaults
 from raftkv.client.transport.base import Transport
 from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.node.messages import Failure, FailureCode
@@ -312,7 +312,7 @@ def test_default_endpoints_suggest_raftkv_local(
     monkeypatch: pytest.MonkeyPatch, command: tuple[str, ...]
 ) -> None:
     monkeypatch.delenv("RAFTKV_ENDPOINTS", raising=False)
-    for module in (options, session):
+    for module in (defaults, session):
         monkeypatch.setattr(module, "LOCAL_ENDPOINTS", (REFUSED,))
     failed = raftkv(*command)
     assert failed.exit_code == 1

@@ -8,7 +8,7 @@ import pytest
 from click.testing import CliRunner
 
 from raftkv.cli.main import main
-from raftkv.client import AccessError, Client, SyncClient, UnreachableError, ssl_context
+from raftkv.client import AccessError, Client, SyncClient, UnreachableError, defaults, ssl_context
 from raftkv.client.transport import identity as module
 from tests.client.support import node_with_tokens, served_routes, shown, tls_flags
 from tests.support.certificates import Authority
@@ -121,10 +121,29 @@ async def test_arguments_override_mounted_credentials(
         assert not served_routes(node), "nothing was said to a stranger"
 
 
+def test_mounted_endpoints_are_used_unless_others_are_configured(
+    node, mounted: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def uses_the_node(*arguments: str) -> bool:
+        with SyncClient(*arguments, fail_fast=True) as client:
+            has_node = node.url in [str(each).rstrip("/") for each in client.endpoints]
+        options = [f"--endpoint={each}" for each in arguments]
+        assert (CliRunner().invoke(main, ["put", "k", "v", *options]).exit_code == 0) is has_node
+        return has_node
+
+    (mounted / "token").unlink()
+    monkeypatch.delenv("RAFTKV_ENDPOINTS", raising=False)
+    (mounted / "endpoints").write_text(f"\ufeff{REFUSED}, {node.url}\r\n")
+    assert uses_the_node()
+    assert not uses_the_node(REFUSED)
+    monkeypatch.setenv("RAFTKV_ENDPOINTS", REFUSED)
+    assert not uses_the_node()
+
+
 async def test_no_mounted_credentials(
     node, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr(module, "USUAL_PLACE", tmp_path / "none")
+    monkeypatch.setattr(defaults, "USUAL_PLACE", tmp_path / "none")
     for value in (None, ""):
         if value is None:
             monkeypatch.delenv("RAFTKV_IDENTITY", raising=False)

@@ -26,7 +26,8 @@ Start a cluster on this machine, then write and read a key:
     raftkv get greeting
 
 Commands that connect to a cluster can use any of its nodes. Specify nodes with --endpoint or
-RAFTKV_ENDPOINTS; the default is the `raftkv local` cluster: 127.0.0.1, ports 7400, 7410 and 7420.
+RAFTKV_ENDPOINTS, or else the file /var/run/raftkv/endpoints. The default is the `raftkv local`
+cluster: 127.0.0.1, ports 7400, 7410 and 7420.
 """
 
 

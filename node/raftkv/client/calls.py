@@ -78,9 +78,10 @@ class ClientBase:
         Args:
             endpoints: one or more nodes or load balancers, as "http://host:port" or "host:port".
                 A string may list several, separated by commas. If omitted, the client is
-                configured like the command line: from RAFTKV_ENDPOINTS (by default the nodes of
-                `raftkv local`), RAFTKV_TOKEN, RAFTKV_TOKEN_FILE, RAFTKV_CACERT, RAFTKV_CERT and
-                RAFTKV_KEY. If the last three files are renewed, new connections use them.
+                configured like the command line: from RAFTKV_ENDPOINTS (by default the file
+                ``endpoints`` in /var/run/raftkv, or else the nodes of `raftkv local`),
+                RAFTKV_TOKEN, RAFTKV_TOKEN_FILE, RAFTKV_CACERT, RAFTKV_CERT and RAFTKV_KEY. If the
+                last three files are renewed, new connections use them.
             token: a bearer token. Defaults to the file ``token`` in /var/run/raftkv, if it exists.
             ssl: the TLS context for https endpoints, see `ssl_context`. By default the system's
                 CAs and the mounted CA are trusted.

@@ -8,6 +8,8 @@ from raftkv.client.arguments import ArgumentError
 from raftkv.client.tls import TlsFiles
 from raftkv.text_files import BYTE_ORDER_MARK, decode_text
 
+IDENTITY_VARIABLE: Final = "RAFTKV_IDENTITY"
+USUAL_PLACE: Final = Path("/var/run/raftkv")
 #: The nodes of `raftkv local`.
 LOCAL_ENDPOINTS: Final = (
     "http://127.0.0.1:7400",
@@ -17,9 +19,36 @@ LOCAL_ENDPOINTS: Final = (
 
 
 def default_endpoints() -> tuple[str, ...]:
-    """Return the endpoints in RAFTKV_ENDPOINTS, or those of `raftkv local`."""
-    parts = _variable("RAFTKV_ENDPOINTS").split(",")
-    return tuple(part.strip() for part in parts if part.strip()) or LOCAL_ENDPOINTS
+    """Return the endpoints in RAFTKV_ENDPOINTS, the mounted ones, or those of `raftkv local`."""
+    listed = split_endpoints(_variable("RAFTKV_ENDPOINTS"))
+    return listed or split_endpoints(_mounted_endpoints()) or LOCAL_ENDPOINTS
+
+
+def split_endpoints(text: str) -> tuple[str, ...]:
+    return tuple(part.strip() for part in text.split(",") if part.strip())
+
+
+def identity_directory() -> Path | None:
+    """Return where Kubernetes mounts ``token``, ``ca.crt`` and ``endpoints``, unless disabled."""
+    named = os.environ.get(IDENTITY_VARIABLE)
+    if named is None:
+        return USUAL_PLACE
+    return Path(named) if named else None
+
+
+def mounted_text(path: Path) -> str | None:
+    try:
+        return path.read_text("utf-8-sig")  # with or without a byte-order mark
+    except FileNotFoundError, NotADirectoryError:
+        return None
+
+
+def _mounted_endpoints() -> str:
+    directory = identity_directory()
+    try:
+        return (directory and mounted_text(directory / "endpoints")) or ""
+    except (OSError, ValueError) as error:
+        raise ArgumentError(f"the identity in {directory} cannot be used: {error}") from None
 
 
 def default_token() -> str | None:

@@ -14,7 +14,7 @@ from raftkv.cli.support.quantity_types import duration
 from raftkv.cli.support.session import Session
 from raftkv.cli.support.streams import OutputFormat, is_terminal
 from raftkv.client import Fence
-from raftkv.client.defaults import LOCAL_ENDPOINTS
+from raftkv.client.defaults import default_endpoints, split_endpoints
 from raftkv.client.protocol.origin import parse_endpoint
 from raftkv.client.tls import TlsFiles
 from raftkv.client.transport.identity import find_identity
@@ -107,9 +107,8 @@ def _form(value: str | None) -> OutputFormat:
 
 
 def _endpoints(given: tuple[str, ...]) -> tuple[str, ...]:
-    listed = ",".join(given) or os.environ.get("RAFTKV_ENDPOINTS", "").removeprefix(BYTE_ORDER_MARK)
-    endpoints = tuple(part.strip() for part in listed.split(",") if part.strip())
     try:
+        endpoints = split_endpoints(",".join(given)) or default_endpoints()
         for endpoint in endpoints:
             parse_endpoint(endpoint)
         if not all("://" in endpoint for endpoint in endpoints):
@@ -118,7 +117,7 @@ def _endpoints(given: tuple[str, ...]) -> tuple[str, ...]:
                 return tuple(each if "://" in each else f"https://{each}" for each in endpoints)
     except ValueError as error:
         raise click.BadParameter(str(error)) from None
-    return endpoints or LOCAL_ENDPOINTS
+    return endpoints
 
 
 def _token(token: str | None, token_file: Path | None) -> str | None:

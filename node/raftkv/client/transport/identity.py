@@ -13,9 +13,8 @@ from time import monotonic
 from typing import Final
 
 from raftkv.client.arguments import ArgumentError
+from raftkv.client.defaults import IDENTITY_VARIABLE, identity_directory, mounted_text
 
-VARIABLE: Final = "RAFTKV_IDENTITY"
-USUAL_PLACE: Final = Path("/var/run/raftkv")
 READ_AGAIN_SECONDS: Final = 60.0
 
 
@@ -65,10 +64,9 @@ class Identity:
 
 def find_identity() -> Identity | None:
     """Return the mounted credentials, if any. `RAFTKV_IDENTITY` must not name an empty folder."""
-    named = os.environ.get(VARIABLE)
-    if named == "":
+    directory = identity_directory()
+    if directory is None:
         return None
-    directory = USUAL_PLACE if named is None else Path(named)
     try:
         found = Identity(directory)
         if found.has_ca:
@@ -77,13 +75,15 @@ def find_identity() -> Identity | None:
         raise ArgumentError(f"the identity in {directory} cannot be used: {error}") from None
     if not found.is_empty:
         return found
-    if named is None:
+    if IDENTITY_VARIABLE not in os.environ:
         return None
-    raise ArgumentError(f"{VARIABLE} names {directory}, which has neither a token nor a ca.crt")
+    raise ArgumentError(
+        f"{IDENTITY_VARIABLE} names {directory}, which has neither a token nor a ca.crt"
+    )
 
 
 def _token(path: Path) -> str | None:
-    text = _text(path)
+    text = mounted_text(path)
     if text is None:
         return None
     token = text.strip()
@@ -93,13 +93,6 @@ def _token(path: Path) -> str | None:
 
 
 def _read_ca(path: Path) -> str | None:
-    text = _text(path)
+    text = mounted_text(path)
     # OpenSSL accepts only ASCII, but comments between certificates may contain anything.
     return None if text is None else text.encode("ascii", "ignore").decode()
-
-
-def _text(path: Path) -> str | None:
-    try:
-        return path.read_text("utf-8-sig")  # with or without a byte-order mark
-    except FileNotFoundError, NotADirectoryError:
-        return None
