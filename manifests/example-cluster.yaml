@@ -1,4 +1,5 @@
-# A three-node cluster. For all other fields and their defaults, run:
+# A three-node cluster, which serves only kubectl exec and port-forward. To let applications in, see
+# docs/kubernetes.md#use-it. For all other fields and their defaults, run:
 # kubectl explain raftkvcluster.spec
 apiVersion: raftkv.io/v1
 kind: RaftKVCluster

@@ -1,5 +1,5 @@
 # charts/raftkv-operator with its default values, rendered by `make manifests`.
-# Digest of the chart's sources: ec8e6b671c2ec838e4534ed462ed0a8ba3893cc0f85d25f58fdbc7fc7c361a6f
+# Digest of the chart's sources: fd7ae783c1cfb650b16b132769dc7bdc0b65462f2564512cd66014b3570ec35f
 ---
 apiVersion: v1
 kind: Namespace
@@ -25,7 +25,7 @@ metadata:
   name: raftkvclusters.raftkv.io
   annotations:
     helm.sh/resource-policy: keep
-    raftkv.io/schema: 0cc7de66ee46ac1e
+    raftkv.io/schema: c9f826a24ef78e03
   labels:
     app.kubernetes.io/name: raftkv-operator
 spec:
@@ -166,8 +166,7 @@ spec:
             == int ? quantity(''0'').add(int(self.spec.resources.limits[''cpu''])) : quantity(self.spec.resources.limits[''cpu''].trim())))))
             || self.spec.resources.requests != self.spec.resources.requests || self.spec.resources.limits
             != self.spec.resources.limits'
-          message: spec.resources.limits.cpu must be at least spec.resources.requests.cpu, which may be
-            a default
+          message: spec.resources.limits.cpu must be at least spec.resources.requests.cpu
           fieldPath: .spec
         - rule: '!(has(self.spec) && has(self.spec.resources) && has(self.spec.resources.requests) &&
             has(self.spec.resources.requests.cpu) && has(self.spec.resources.limits) && has(self.spec.resources.limits.cpu)
@@ -181,8 +180,7 @@ spec:
             && has(oldSelf.spec.resources.requests.cpu) && has(oldSelf.spec.resources.limits) && has(oldSelf.spec.resources.limits.cpu)
             && self.spec.resources.requests[''cpu''] == oldSelf.spec.resources.requests[''cpu''] && self.spec.resources.limits[''cpu'']
             == oldSelf.spec.resources.limits[''cpu''])'
-          message: spec.resources.limits.cpu must be at least spec.resources.requests.cpu, which may be
-            a default
+          message: spec.resources.limits.cpu must be at least spec.resources.requests.cpu
           fieldPath: .spec
         - rule: 'has(self.status) || !(has(self.spec) && has(self.spec.resources) && has(self.spec.resources.requests)
             && has(self.spec.resources.requests.memory) && (!(type(self.spec.resources.requests[''memory''])
@@ -229,8 +227,7 @@ spec:
             == int ? quantity(''0'').add(int(self.spec.resources.limits[''memory''])) : quantity(self.spec.resources.limits[''memory''].trim())))))
             || self.spec.resources.requests != self.spec.resources.requests || self.spec.resources.limits
             != self.spec.resources.limits'
-          message: spec.resources.limits.memory must be at least spec.resources.requests.memory, which
-            may be a default
+          message: spec.resources.limits.memory must be at least spec.resources.requests.memory
           fieldPath: .spec
         - rule: '!(has(self.spec) && has(self.spec.resources) && has(self.spec.resources.requests) &&
             has(self.spec.resources.requests.memory) && has(self.spec.resources.limits) && has(self.spec.resources.limits.memory)
@@ -244,8 +241,7 @@ spec:
             && has(oldSelf.spec.resources.requests.memory) && has(oldSelf.spec.resources.limits) && has(oldSelf.spec.resources.limits.memory)
             && self.spec.resources.requests[''memory''] == oldSelf.spec.resources.requests[''memory'']
             && self.spec.resources.limits[''memory''] == oldSelf.spec.resources.limits[''memory''])'
-          message: spec.resources.limits.memory must be at least spec.resources.requests.memory, which
-            may be a default
+          message: spec.resources.limits.memory must be at least spec.resources.requests.memory
           fieldPath: .spec
         - rule: 'has(self.status) || !(has(self.spec) && has(self.spec.resources) && has(self.spec.resources.limits)
             && has(self.spec.resources.limits.memory) && ((type(self.spec.resources.limits[''memory''])
@@ -315,8 +311,7 @@ spec:
             == int ? quantity(''0'').add(int(self.spec.backup.resources.limits[''cpu''])) : quantity(self.spec.backup.resources.limits[''cpu''].trim())))))
             || self.spec.backup.resources.requests != self.spec.backup.resources.requests || self.spec.backup.resources.limits
             != self.spec.backup.resources.limits'
-          message: spec.backup.resources.limits.cpu must be at least spec.backup.resources.requests.cpu,
-            which may be a default
+          message: spec.backup.resources.limits.cpu must be at least spec.backup.resources.requests.cpu
           fieldPath: .spec
         - rule: '!(has(self.spec) && has(self.spec.backup) && dyn(self.spec.backup) != null && has(self.spec.backup.resources)
             && has(self.spec.backup.resources.requests) && has(self.spec.backup.resources.requests.cpu)
@@ -333,8 +328,7 @@ spec:
             && has(oldSelf.spec.backup.resources.limits.cpu) && self.spec.backup.resources.requests[''cpu'']
             == oldSelf.spec.backup.resources.requests[''cpu''] && self.spec.backup.resources.limits[''cpu'']
             == oldSelf.spec.backup.resources.limits[''cpu''])'
-          message: spec.backup.resources.limits.cpu must be at least spec.backup.resources.requests.cpu,
-            which may be a default
+          message: spec.backup.resources.limits.cpu must be at least spec.backup.resources.requests.cpu
           fieldPath: .spec
         - rule: 'has(self.status) || !(has(self.spec) && has(self.spec.backup) && dyn(self.spec.backup)
             != null && has(self.spec.backup.resources) && has(self.spec.backup.resources.requests) &&
@@ -388,8 +382,7 @@ spec:
             == int ? quantity(''0'').add(int(self.spec.backup.resources.limits[''memory''])) : quantity(self.spec.backup.resources.limits[''memory''].trim())))))
             || self.spec.backup.resources.requests != self.spec.backup.resources.requests || self.spec.backup.resources.limits
             != self.spec.backup.resources.limits'
-          message: spec.backup.resources.limits.memory must be at least spec.backup.resources.requests.memory,
-            which may be a default
+          message: spec.backup.resources.limits.memory must be at least spec.backup.resources.requests.memory
           fieldPath: .spec
         - rule: '!(has(self.spec) && has(self.spec.backup) && dyn(self.spec.backup) != null && has(self.spec.backup.resources)
             && has(self.spec.backup.resources.requests) && has(self.spec.backup.resources.requests.memory)
@@ -406,8 +399,7 @@ spec:
             && has(oldSelf.spec.backup.resources.limits.memory) && self.spec.backup.resources.requests[''memory'']
             == oldSelf.spec.backup.resources.requests[''memory''] && self.spec.backup.resources.limits[''memory'']
             == oldSelf.spec.backup.resources.limits[''memory''])'
-          message: spec.backup.resources.limits.memory must be at least spec.backup.resources.requests.memory,
-            which may be a default
+          message: spec.backup.resources.limits.memory must be at least spec.backup.resources.requests.memory
           fieldPath: .spec
         - rule: 'has(self.status) || !(has(self.spec) && has(self.spec.backup) && dyn(self.spec.backup)
             != null && has(self.spec.backup.resources) && has(self.spec.backup.resources.limits) && has(self.spec.backup.resources.limits.memory)
@@ -480,8 +472,7 @@ spec:
             == int ? quantity(''0'').add(int(self.spec.restore.resources.limits[''cpu''])) : quantity(self.spec.restore.resources.limits[''cpu''].trim())))))
             || self.spec.restore.resources.requests != self.spec.restore.resources.requests || self.spec.restore.resources.limits
             != self.spec.restore.resources.limits'
-          message: spec.restore.resources.limits.cpu must be at least spec.restore.resources.requests.cpu,
-            which may be a default
+          message: spec.restore.resources.limits.cpu must be at least spec.restore.resources.requests.cpu
           fieldPath: .spec
         - rule: '!(has(self.spec) && has(self.spec.restore) && dyn(self.spec.restore) != null && has(self.spec.restore.resources)
             && has(self.spec.restore.resources.requests) && has(self.spec.restore.resources.requests.cpu)
@@ -498,8 +489,7 @@ spec:
             && has(oldSelf.spec.restore.resources.limits.cpu) && self.spec.restore.resources.requests[''cpu'']
             == oldSelf.spec.restore.resources.requests[''cpu''] && self.spec.restore.resources.limits[''cpu'']
             == oldSelf.spec.restore.resources.limits[''cpu''])'
-          message: spec.restore.resources.limits.cpu must be at least spec.restore.resources.requests.cpu,
-            which may be a default
+          message: spec.restore.resources.limits.cpu must be at least spec.restore.resources.requests.cpu
           fieldPath: .spec
         - rule: 'has(self.status) || !(has(self.spec) && has(self.spec.restore) && dyn(self.spec.restore)
             != null && has(self.spec.restore.resources) && has(self.spec.restore.resources.requests) &&
@@ -553,8 +543,7 @@ spec:
             == int ? quantity(''0'').add(int(self.spec.restore.resources.limits[''memory''])) : quantity(self.spec.restore.resources.limits[''memory''].trim())))))
             || self.spec.restore.resources.requests != self.spec.restore.resources.requests || self.spec.restore.resources.limits
             != self.spec.restore.resources.limits'
-          message: spec.restore.resources.limits.memory must be at least spec.restore.resources.requests.memory,
-            which may be a default
+          message: spec.restore.resources.limits.memory must be at least spec.restore.resources.requests.memory
           fieldPath: .spec
         - rule: '!(has(self.spec) && has(self.spec.restore) && dyn(self.spec.restore) != null && has(self.spec.restore.resources)
             && has(self.spec.restore.resources.requests) && has(self.spec.restore.resources.requests.memory)
@@ -571,8 +560,7 @@ spec:
             && has(oldSelf.spec.restore.resources.limits.memory) && self.spec.restore.resources.requests[''memory'']
             == oldSelf.spec.restore.resources.requests[''memory''] && self.spec.restore.resources.limits[''memory'']
             == oldSelf.spec.restore.resources.limits[''memory''])'
-          message: spec.restore.resources.limits.memory must be at least spec.restore.resources.requests.memory,
-            which may be a default
+          message: spec.restore.resources.limits.memory must be at least spec.restore.resources.requests.memory
           fieldPath: .spec
         - rule: 'has(self.status) || !(has(self.spec) && has(self.spec.restore) && dyn(self.spec.restore)
             != null && has(self.spec.restore.resources) && has(self.spec.restore.resources.limits) &&
@@ -731,10 +719,8 @@ spec:
                         - 'a whole number, or an amount with a unit: write 100m for 0.1 cores'
                       - multipleOf: 1
                       x-kubernetes-int-or-string: true
-                    description: Reserved resources. A member under load needs 256Mi of memory.
-                    default:
-                      cpu: 100m
-                      memory: 128Mi
+                    description: Reserved resources. For a resource with neither a request nor a limit,
+                      the defaults are 100m of CPU and 128Mi of memory. A member under load needs 256Mi.
                   limits:
                     type: object
                     additionalProperties:
@@ -744,10 +730,6 @@ spec:
                       - multipleOf: 1
                       x-kubernetes-int-or-string: true
                     description: Upper limits, as in a container. There are none by default.
-                default:
-                  requests:
-                    cpu: 100m
-                    memory: 128Mi
               raft:
                 type: object
                 x-kubernetes-preserve-unknown-fields: true
@@ -873,7 +855,7 @@ spec:
               podTemplate:
                 type: object
                 x-kubernetes-preserve-unknown-fields: true
-                description: Additions to the pods. Affinity and spread constraints replace the defaults.
+                description: Additions to the pods.
                 properties:
                   labels:
                     type: object
@@ -888,7 +870,8 @@ spec:
                   affinity:
                     type: object
                     x-kubernetes-preserve-unknown-fields: true
-                    description: As in a pod. By default, members prefer separate machines.
+                    description: As in a pod. Members prefer separate machines, unless you set the preferred
+                      terms of podAntiAffinity.
                   nodeSelector:
                     type: object
                     additionalProperties:
@@ -905,7 +888,7 @@ spec:
                     items:
                       type: object
                       x-kubernetes-preserve-unknown-fields: true
-                    description: As in a pod. By default, members prefer separate zones.
+                    description: As in a pod. If unset, members prefer separate zones.
                   priorityClassName:
                     type: string
                     description: The PriorityClass of the pods.
@@ -1041,10 +1024,9 @@ spec:
                             - 'a whole number, or an amount with a unit: write 100m for 0.1 cores'
                           - multipleOf: 1
                           x-kubernetes-int-or-string: true
-                        description: Reserved resources. A member under load needs 256Mi of memory.
-                        default:
-                          cpu: 100m
-                          memory: 128Mi
+                        description: Reserved resources. For a resource with neither a request nor a limit,
+                          the defaults are 100m of CPU and 128Mi of memory. A member under load needs
+                          256Mi.
                       limits:
                         type: object
                         additionalProperties:
@@ -1054,10 +1036,6 @@ spec:
                           - multipleOf: 1
                           x-kubernetes-int-or-string: true
                         description: Upper limits, as in a container. There are none by default.
-                    default:
-                      requests:
-                        cpu: 100m
-                        memory: 128Mi
                   podTemplate:
                     type: object
                     x-kubernetes-preserve-unknown-fields: true
@@ -1077,7 +1055,8 @@ spec:
                       affinity:
                         type: object
                         x-kubernetes-preserve-unknown-fields: true
-                        description: As in a pod. By default, members prefer separate machines.
+                        description: As in a pod. Members prefer separate machines, unless you set the
+                          preferred terms of podAntiAffinity.
                       nodeSelector:
                         type: object
                         additionalProperties:
@@ -1094,7 +1073,7 @@ spec:
                         items:
                           type: object
                           x-kubernetes-preserve-unknown-fields: true
-                        description: As in a pod. By default, members prefer separate zones.
+                        description: As in a pod. If unset, members prefer separate zones.
                       priorityClassName:
                         type: string
                         description: The PriorityClass of the pods.
@@ -1192,10 +1171,9 @@ spec:
                             - 'a whole number, or an amount with a unit: write 100m for 0.1 cores'
                           - multipleOf: 1
                           x-kubernetes-int-or-string: true
-                        description: Reserved resources. A member under load needs 256Mi of memory.
-                        default:
-                          cpu: 100m
-                          memory: 128Mi
+                        description: Reserved resources. For a resource with neither a request nor a limit,
+                          the defaults are 100m of CPU and 128Mi of memory. A member under load needs
+                          256Mi.
                       limits:
                         type: object
                         additionalProperties:
@@ -1205,10 +1183,6 @@ spec:
                           - multipleOf: 1
                           x-kubernetes-int-or-string: true
                         description: Upper limits, as in a container. There are none by default.
-                    default:
-                      requests:
-                        cpu: 100m
-                        memory: 128Mi
                   podTemplate:
                     type: object
                     x-kubernetes-preserve-unknown-fields: true
@@ -1228,7 +1202,8 @@ spec:
                       affinity:
                         type: object
                         x-kubernetes-preserve-unknown-fields: true
-                        description: As in a pod. By default, members prefer separate machines.
+                        description: As in a pod. Members prefer separate machines, unless you set the
+                          preferred terms of podAntiAffinity.
                       nodeSelector:
                         type: object
                         additionalProperties:
@@ -1245,7 +1220,7 @@ spec:
                         items:
                           type: object
                           x-kubernetes-preserve-unknown-fields: true
-                        description: As in a pod. By default, members prefer separate zones.
+                        description: As in a pod. If unset, members prefer separate zones.
                       priorityClassName:
                         type: string
                         description: The PriorityClass of the pods.
@@ -1359,9 +1334,10 @@ spec:
                   properties:
                     serviceAccount:
                       type: string
-                      pattern: ^([a-z0-9]([-a-z0-9]*[a-z0-9])?/)?[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
+                      pattern: ^([a-z0-9]([-a-z0-9]*[a-z0-9])?/)?([a-z0-9]([-.a-z0-9]*[a-z0-9])?|\*)$
                       maxLength: 317
-                      description: A ServiceAccount, as name or namespace/name.
+                      description: A ServiceAccount, as name or namespace/name. The name * stands for
+                        all accounts of the namespace.
                     tokenSHA256:
                       type: string
                       pattern: ^[0-9a-fA-F]{64}$
@@ -1394,8 +1370,13 @@ spec:
                     message: the admin role applies to the whole cluster and cannot have a prefix
                 maxItems: 256
                 nullable: true
-                description: Access grants. If set, every client must authenticate. If unset, any client
-                  that the network policy admits has full access.
+                description: Access grants. If set, every client must authenticate. If unset, and etcd
+                  users are not enabled, a member serves only kubectl exec and port-forward.
+              allowAnonymous:
+                type: boolean
+                nullable: true
+                description: Give full access to every client that the network policy admits, unless access
+                  is set or etcd users are enabled. A change restarts no pod.
               audit:
                 type: string
                 enum:
@@ -1456,6 +1437,10 @@ spec:
             - rule: '!has(self.access) || dyn(self.access) == null || !self.access.exists(grant, has(grant.commonName))
                 || (has(self.tls) && (has(self.tls.clientCA) || has(self.tls.clientCAFrom)))'
               message: a grant with commonName needs tls.clientCA or tls.clientCAFrom
+            - rule: '!has(self.allowAnonymous) || dyn(self.allowAnonymous) != true || !self.networkPolicy.enabled
+                || (has(self.networkPolicy.clientFrom) && size(self.networkPolicy.clientFrom) > 0)'
+              message: 'allowAnonymous needs networkPolicy.clientFrom, which says who gets full access,
+                or else networkPolicy.enabled: false'
           status:
             type: object
             x-kubernetes-preserve-unknown-fields: true
@@ -1940,6 +1925,11 @@ spec:
                 required:
                 - working
                 nullable: true
+              legacyImages:
+                type: array
+                items:
+                  type: string
+                description: The operator's own state. The images that were seen to contain release 1.
               upgrade:
                 type: object
                 x-kubernetes-preserve-unknown-fields: true
@@ -2172,8 +2162,7 @@ spec:
             == int ? quantity(''0'').add(int(self.spec.resources.limits[''cpu''])) : quantity(self.spec.resources.limits[''cpu''].trim())))))
             || self.spec.resources.requests != self.spec.resources.requests || self.spec.resources.limits
             != self.spec.resources.limits'
-          message: spec.resources.limits.cpu must be at least spec.resources.requests.cpu, which may be
-            a default
+          message: spec.resources.limits.cpu must be at least spec.resources.requests.cpu
           fieldPath: .spec
         - rule: '!(has(self.spec) && has(self.spec.resources) && has(self.spec.resources.requests) &&
             has(self.spec.resources.requests.cpu) && has(self.spec.resources.limits) && has(self.spec.resources.limits.cpu)
@@ -2187,8 +2176,7 @@ spec:
             && has(oldSelf.spec.resources.requests.cpu) && has(oldSelf.spec.resources.limits) && has(oldSelf.spec.resources.limits.cpu)
             && self.spec.resources.requests[''cpu''] == oldSelf.spec.resources.requests[''cpu''] && self.spec.resources.limits[''cpu'']
             == oldSelf.spec.resources.limits[''cpu''])'
-          message: spec.resources.limits.cpu must be at least spec.resources.requests.cpu, which may be
-            a default
+          message: spec.resources.limits.cpu must be at least spec.resources.requests.cpu
           fieldPath: .spec
         - rule: 'has(self.status) || !(has(self.spec) && has(self.spec.resources) && has(self.spec.resources.requests)
             && has(self.spec.resources.requests.memory) && (!(type(self.spec.resources.requests[''memory''])
@@ -2235,8 +2223,7 @@ spec:
             == int ? quantity(''0'').add(int(self.spec.resources.limits[''memory''])) : quantity(self.spec.resources.limits[''memory''].trim())))))
             || self.spec.resources.requests != self.spec.resources.requests || self.spec.resources.limits
             != self.spec.resources.limits'
-          message: spec.resources.limits.memory must be at least spec.resources.requests.memory, which
-            may be a default
+          message: spec.resources.limits.memory must be at least spec.resources.requests.memory
           fieldPath: .spec
         - rule: '!(has(self.spec) && has(self.spec.resources) && has(self.spec.resources.requests) &&
             has(self.spec.resources.requests.memory) && has(self.spec.resources.limits) && has(self.spec.resources.limits.memory)
@@ -2250,8 +2237,7 @@ spec:
             && has(oldSelf.spec.resources.requests.memory) && has(oldSelf.spec.resources.limits) && has(oldSelf.spec.resources.limits.memory)
             && self.spec.resources.requests[''memory''] == oldSelf.spec.resources.requests[''memory'']
             && self.spec.resources.limits[''memory''] == oldSelf.spec.resources.limits[''memory''])'
-          message: spec.resources.limits.memory must be at least spec.resources.requests.memory, which
-            may be a default
+          message: spec.resources.limits.memory must be at least spec.resources.requests.memory
           fieldPath: .spec
         - rule: 'has(self.status) || !(has(self.spec) && has(self.spec.resources) && has(self.spec.resources.limits)
             && has(self.spec.resources.limits.memory) && ((type(self.spec.resources.limits[''memory''])
@@ -2321,8 +2307,7 @@ spec:
             == int ? quantity(''0'').add(int(self.spec.backup.resources.limits[''cpu''])) : quantity(self.spec.backup.resources.limits[''cpu''].trim())))))
             || self.spec.backup.resources.requests != self.spec.backup.resources.requests || self.spec.backup.resources.limits
             != self.spec.backup.resources.limits'
-          message: spec.backup.resources.limits.cpu must be at least spec.backup.resources.requests.cpu,
-            which may be a default
+          message: spec.backup.resources.limits.cpu must be at least spec.backup.resources.requests.cpu
           fieldPath: .spec
         - rule: '!(has(self.spec) && has(self.spec.backup) && dyn(self.spec.backup) != null && has(self.spec.backup.resources)
             && has(self.spec.backup.resources.requests) && has(self.spec.backup.resources.requests.cpu)
@@ -2339,8 +2324,7 @@ spec:
             && has(oldSelf.spec.backup.resources.limits.cpu) && self.spec.backup.resources.requests[''cpu'']
             == oldSelf.spec.backup.resources.requests[''cpu''] && self.spec.backup.resources.limits[''cpu'']
             == oldSelf.spec.backup.resources.limits[''cpu''])'
-          message: spec.backup.resources.limits.cpu must be at least spec.backup.resources.requests.cpu,
-            which may be a default
+          message: spec.backup.resources.limits.cpu must be at least spec.backup.resources.requests.cpu
           fieldPath: .spec
         - rule: 'has(self.status) || !(has(self.spec) && has(self.spec.backup) && dyn(self.spec.backup)
             != null && has(self.spec.backup.resources) && has(self.spec.backup.resources.requests) &&
@@ -2394,8 +2378,7 @@ spec:
             == int ? quantity(''0'').add(int(self.spec.backup.resources.limits[''memory''])) : quantity(self.spec.backup.resources.limits[''memory''].trim())))))
             || self.spec.backup.resources.requests != self.spec.backup.resources.requests || self.spec.backup.resources.limits
             != self.spec.backup.resources.limits'
-          message: spec.backup.resources.limits.memory must be at least spec.backup.resources.requests.memory,
-            which may be a default
+          message: spec.backup.resources.limits.memory must be at least spec.backup.resources.requests.memory
           fieldPath: .spec
         - rule: '!(has(self.spec) && has(self.spec.backup) && dyn(self.spec.backup) != null && has(self.spec.backup.resources)
             && has(self.spec.backup.resources.requests) && has(self.spec.backup.resources.requests.memory)
@@ -2412,8 +2395,7 @@ spec:
             && has(oldSelf.spec.backup.resources.limits.memory) && self.spec.backup.resources.requests[''memory'']
             == oldSelf.spec.backup.resources.requests[''memory''] && self.spec.backup.resources.limits[''memory'']
             == oldSelf.spec.backup.resources.limits[''memory''])'
-          message: spec.backup.resources.limits.memory must be at least spec.backup.resources.requests.memory,
-            which may be a default
+          message: spec.backup.resources.limits.memory must be at least spec.backup.resources.requests.memory
           fieldPath: .spec
         - rule: 'has(self.status) || !(has(self.spec) && has(self.spec.backup) && dyn(self.spec.backup)
             != null && has(self.spec.backup.resources) && has(self.spec.backup.resources.limits) && has(self.spec.backup.resources.limits.memory)
@@ -2486,8 +2468,7 @@ spec:
             == int ? quantity(''0'').add(int(self.spec.restore.resources.limits[''cpu''])) : quantity(self.spec.restore.resources.limits[''cpu''].trim())))))
             || self.spec.restore.resources.requests != self.spec.restore.resources.requests || self.spec.restore.resources.limits
             != self.spec.restore.resources.limits'
-          message: spec.restore.resources.limits.cpu must be at least spec.restore.resources.requests.cpu,
-            which may be a default
+          message: spec.restore.resources.limits.cpu must be at least spec.restore.resources.requests.cpu
           fieldPath: .spec
         - rule: '!(has(self.spec) && has(self.spec.restore) && dyn(self.spec.restore) != null && has(self.spec.restore.resources)
             && has(self.spec.restore.resources.requests) && has(self.spec.restore.resources.requests.cpu)
@@ -2504,8 +2485,7 @@ spec:
             && has(oldSelf.spec.restore.resources.limits.cpu) && self.spec.restore.resources.requests[''cpu'']
             == oldSelf.spec.restore.resources.requests[''cpu''] && self.spec.restore.resources.limits[''cpu'']
             == oldSelf.spec.restore.resources.limits[''cpu''])'
-          message: spec.restore.resources.limits.cpu must be at least spec.restore.resources.requests.cpu,
-            which may be a default
+          message: spec.restore.resources.limits.cpu must be at least spec.restore.resources.requests.cpu
           fieldPath: .spec
         - rule: 'has(self.status) || !(has(self.spec) && has(self.spec.restore) && dyn(self.spec.restore)
             != null && has(self.spec.restore.resources) && has(self.spec.restore.resources.requests) &&
@@ -2559,8 +2539,7 @@ spec:
             == int ? quantity(''0'').add(int(self.spec.restore.resources.limits[''memory''])) : quantity(self.spec.restore.resources.limits[''memory''].trim())))))
             || self.spec.restore.resources.requests != self.spec.restore.resources.requests || self.spec.restore.resources.limits
             != self.spec.restore.resources.limits'
-          message: spec.restore.resources.limits.memory must be at least spec.restore.resources.requests.memory,
-            which may be a default
+          message: spec.restore.resources.limits.memory must be at least spec.restore.resources.requests.memory
           fieldPath: .spec
         - rule: '!(has(self.spec) && has(self.spec.restore) && dyn(self.spec.restore) != null && has(self.spec.restore.resources)
             && has(self.spec.restore.resources.requests) && has(self.spec.restore.resources.requests.memory)
@@ -2577,8 +2556,7 @@ spec:
             && has(oldSelf.spec.restore.resources.limits.memory) && self.spec.restore.resources.requests[''memory'']
             == oldSelf.spec.restore.resources.requests[''memory''] && self.spec.restore.resources.limits[''memory'']
             == oldSelf.spec.restore.resources.limits[''memory''])'
-          message: spec.restore.resources.limits.memory must be at least spec.restore.resources.requests.memory,
-            which may be a default
+          message: spec.restore.resources.limits.memory must be at least spec.restore.resources.requests.memory
           fieldPath: .spec
         - rule: 'has(self.status) || !(has(self.spec) && has(self.spec.restore) && dyn(self.spec.restore)
             != null && has(self.spec.restore.resources) && has(self.spec.restore.resources.limits) &&
@@ -2737,10 +2715,8 @@ spec:
                         - 'a whole number, or an amount with a unit: write 100m for 0.1 cores'
                       - multipleOf: 1
                       x-kubernetes-int-or-string: true
-                    description: Reserved resources. A member under load needs 256Mi of memory.
-                    default:
-                      cpu: 100m
-                      memory: 128Mi
+                    description: Reserved resources. For a resource with neither a request nor a limit,
+                      the defaults are 100m of CPU and 128Mi of memory. A member under load needs 256Mi.
                   limits:
                     type: object
                     additionalProperties:
@@ -2750,10 +2726,6 @@ spec:
                       - multipleOf: 1
                       x-kubernetes-int-or-string: true
                     description: Upper limits, as in a container. There are none by default.
-                default:
-                  requests:
-                    cpu: 100m
-                    memory: 128Mi
               raft:
                 type: object
                 x-kubernetes-preserve-unknown-fields: true
@@ -2879,7 +2851,7 @@ spec:
               podTemplate:
                 type: object
                 x-kubernetes-preserve-unknown-fields: true
-                description: Additions to the pods. Affinity and spread constraints replace the defaults.
+                description: Additions to the pods.
                 properties:
                   labels:
                     type: object
@@ -2894,7 +2866,8 @@ spec:
                   affinity:
                     type: object
                     x-kubernetes-preserve-unknown-fields: true
-                    description: As in a pod. By default, members prefer separate machines.
+                    description: As in a pod. Members prefer separate machines, unless you set the preferred
+                      terms of podAntiAffinity.
                   nodeSelector:
                     type: object
                     additionalProperties:
@@ -2911,7 +2884,7 @@ spec:
                     items:
                       type: object
                       x-kubernetes-preserve-unknown-fields: true
-                    description: As in a pod. By default, members prefer separate zones.
+                    description: As in a pod. If unset, members prefer separate zones.
                   priorityClassName:
                     type: string
                     description: The PriorityClass of the pods.
@@ -3047,10 +3020,9 @@ spec:
                             - 'a whole number, or an amount with a unit: write 100m for 0.1 cores'
                           - multipleOf: 1
                           x-kubernetes-int-or-string: true
-                        description: Reserved resources. A member under load needs 256Mi of memory.
-                        default:
-                          cpu: 100m
-                          memory: 128Mi
+                        description: Reserved resources. For a resource with neither a request nor a limit,
+                          the defaults are 100m of CPU and 128Mi of memory. A member under load needs
+                          256Mi.
                       limits:
                         type: object
                         additionalProperties:
@@ -3060,10 +3032,6 @@ spec:
                           - multipleOf: 1
                           x-kubernetes-int-or-string: true
                         description: Upper limits, as in a container. There are none by default.
-                    default:
-                      requests:
-                        cpu: 100m
-                        memory: 128Mi
                   podTemplate:
                     type: object
                     x-kubernetes-preserve-unknown-fields: true
@@ -3083,7 +3051,8 @@ spec:
                       affinity:
                         type: object
                         x-kubernetes-preserve-unknown-fields: true
-                        description: As in a pod. By default, members prefer separate machines.
+                        description: As in a pod. Members prefer separate machines, unless you set the
+                          preferred terms of podAntiAffinity.
                       nodeSelector:
                         type: object
                         additionalProperties:
@@ -3100,7 +3069,7 @@ spec:
                         items:
                           type: object
                           x-kubernetes-preserve-unknown-fields: true
-                        description: As in a pod. By default, members prefer separate zones.
+                        description: As in a pod. If unset, members prefer separate zones.
                       priorityClassName:
                         type: string
                         description: The PriorityClass of the pods.
@@ -3198,10 +3167,9 @@ spec:
                             - 'a whole number, or an amount with a unit: write 100m for 0.1 cores'
                           - multipleOf: 1
                           x-kubernetes-int-or-string: true
-                        description: Reserved resources. A member under load needs 256Mi of memory.
-                        default:
-                          cpu: 100m
-                          memory: 128Mi
+                        description: Reserved resources. For a resource with neither a request nor a limit,
+                          the defaults are 100m of CPU and 128Mi of memory. A member under load needs
+                          256Mi.
                       limits:
                         type: object
                         additionalProperties:
@@ -3211,10 +3179,6 @@ spec:
                           - multipleOf: 1
                           x-kubernetes-int-or-string: true
                         description: Upper limits, as in a container. There are none by default.
-                    default:
-                      requests:
-                        cpu: 100m
-                        memory: 128Mi
                   podTemplate:
                     type: object
                     x-kubernetes-preserve-unknown-fields: true
@@ -3234,7 +3198,8 @@ spec:
                       affinity:
                         type: object
                         x-kubernetes-preserve-unknown-fields: true
-                        description: As in a pod. By default, members prefer separate machines.
+                        description: As in a pod. Members prefer separate machines, unless you set the
+                          preferred terms of podAntiAffinity.
                       nodeSelector:
                         type: object
                         additionalProperties:
@@ -3251,7 +3216,7 @@ spec:
                         items:
                           type: object
                           x-kubernetes-preserve-unknown-fields: true
-                        description: As in a pod. By default, members prefer separate zones.
+                        description: As in a pod. If unset, members prefer separate zones.
                       priorityClassName:
                         type: string
                         description: The PriorityClass of the pods.
@@ -3365,9 +3330,10 @@ spec:
                   properties:
                     serviceAccount:
                       type: string
-                      pattern: ^([a-z0-9]([-a-z0-9]*[a-z0-9])?/)?[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
+                      pattern: ^([a-z0-9]([-a-z0-9]*[a-z0-9])?/)?([a-z0-9]([-.a-z0-9]*[a-z0-9])?|\*)$
                       maxLength: 317
-                      description: A ServiceAccount, as name or namespace/name.
+                      description: A ServiceAccount, as name or namespace/name. The name * stands for
+                        all accounts of the namespace.
                     tokenSHA256:
                       type: string
                       pattern: ^[0-9a-fA-F]{64}$
@@ -3400,8 +3366,13 @@ spec:
                     message: the admin role applies to the whole cluster and cannot have a prefix
                 maxItems: 256
                 nullable: true
-                description: Access grants. If set, every client must authenticate. If unset, any client
-                  that the network policy admits has full access.
+                description: Access grants. If set, every client must authenticate. If unset, and etcd
+                  users are not enabled, a member serves only kubectl exec and port-forward.
+              allowAnonymous:
+                type: boolean
+                nullable: true
+                description: Give full access to every client that the network policy admits, unless access
+                  is set or etcd users are enabled. A change restarts no pod.
               audit:
                 type: string
                 enum:
@@ -3462,6 +3433,10 @@ spec:
             - rule: '!has(self.access) || dyn(self.access) == null || !self.access.exists(grant, has(grant.commonName))
                 || (has(self.tls) && (has(self.tls.clientCA) || has(self.tls.clientCAFrom)))'
               message: a grant with commonName needs tls.clientCA or tls.clientCAFrom
+            - rule: '!has(self.allowAnonymous) || dyn(self.allowAnonymous) != true || !self.networkPolicy.enabled
+                || (has(self.networkPolicy.clientFrom) && size(self.networkPolicy.clientFrom) > 0)'
+              message: 'allowAnonymous needs networkPolicy.clientFrom, which says who gets full access,
+                or else networkPolicy.enabled: false'
           status:
             type: object
             x-kubernetes-preserve-unknown-fields: true
@@ -3946,6 +3921,11 @@ spec:
                 required:
                 - working
                 nullable: true
+              legacyImages:
+                type: array
+                items:
+                  type: string
+                description: The operator's own state. The images that were seen to contain release 1.
               upgrade:
                 type: object
                 x-kubernetes-preserve-unknown-fields: true

@@ -32,7 +32,7 @@ def amount_rules() -> Iterator[Rule]:
                 f"{_is_amount(request)} && {_is_amount(limit)} && "
                 f"{_amount(request)}.isGreaterThan({_amount(limit)})"
             )
-            message = f"{limit} must be at least {request}, which may be a default"
+            message = f"{limit} must be at least {request}"
             yield from _refuse(is_above, message, request, limit)
         # A limit of 0 means none. A tiny request works, and so does a volume that is rounded up.
         limit = f"{resources}.limits.memory"

@@ -6,6 +6,7 @@ from raftkv_operator.model import names
 from raftkv_operator.model.cluster import Cluster, parse_cluster
 from raftkv_operator.model.objects import JsonObject, ObjectKey, key_of
 from raftkv_operator.model.observed import (
+    Anonymous,
     NodeCluster,
     NodeMember,
     NodeStatus,
@@ -111,6 +112,7 @@ def node(
         term=7,
         leader=None if leader is None else member_id(leader),
         version="1.0.0",
+        anonymous=Anonymous.LOCAL,
     )
 
 

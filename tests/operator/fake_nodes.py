@@ -10,6 +10,7 @@ from msgspec import structs
 
 from raftkv_operator.model.errors import NodeError, NodeRefusedError
 from raftkv_operator.model.observed import (
+    Anonymous,
     NodeCluster,
     NodeMember,
     NodeProblem,
@@ -153,6 +154,8 @@ class FakeNodes:
             uptime_seconds=self.uptime_seconds(pod),
             problems=(*self.problems(pod), *self._impairment(pod)),
             upgrade=self.upgrade,
+            anonymous=Anonymous.LOCAL if self.tls is None else self.tls.anonymous_of(pod),
+            has_users=self.tls is not None and self.tls.has_users,
         )
 
     async def cluster(self, ip: str) -> NodeCluster:

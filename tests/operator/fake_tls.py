@@ -11,12 +11,14 @@ from itertools import permutations
 from raftkv_operator.model import names
 from raftkv_operator.model.errors import NodeError, NodeRefusedError
 from raftkv_operator.model.objects import JsonObject
-from raftkv_operator.model.observed import NodeTls
+from raftkv_operator.model.observed import Anonymous, NodeTls
 from raftkv_operator.model.status import CaRecord
 from raftkv_operator.nodes.client import Channel
 from raftkv_operator.nodes.credentials import claims_of
 from raftkv_operator.planner.encryption import fingerprint
 from tests.operator.fake_kubernetes import FakeKubernetes
+
+LEGACY_IMAGE = "raftkv:one"  # every image that starts with this has release 1
 
 
 class Process:
@@ -25,6 +27,7 @@ class Process:
     def __init__(self, pod: JsonObject, issuer: str | None) -> None:
         self.uid = pod["metadata"]["uid"]
         self.issuer = issuer  # fingerprint; None without a CA
+        self.is_legacy = pod["spec"]["containers"][0]["image"].startswith(LEGACY_IMAGE)
         self.access: JsonObject = {}
         self.access_sha256: str | None = None
         self.prompted: str | None = None  # the pod annotation at the last update of the file
@@ -152,10 +155,26 @@ class FakeTls:
             access_sha256=process.access_sha256,
         )
 
+    def anonymous_of(self, pod: str) -> Anonymous | None:
+        """Return `anonymous` of the node's status."""
+        process = self._processes.get(pod)
+        return None if process and process.is_legacy else self._serves(process)
+
+    def served(self) -> set[Anonymous]:
+        """Return whom the running nodes really serve without credentials."""
+        return set(map(self._serves, self._processes.values()))
+
+    def _serves(self, process: Process | None) -> Anonymous:
+        access = {} if process is None else process.access
+        if self.has_users or access.get("grants") is not None:
+            return Anonymous.NOBODY
+        is_open = access.get("allow_anonymous") or (process and process.is_legacy)
+        return Anonymous.ANYONE if is_open else Anonymous.LOCAL
+
     def accept(self, pod: str, channel: Channel | None) -> None:
         """Accept or reject a request of the operator on the admin port."""
         process = self._processes.get(pod)
-        if self.has_users and process is not None:
+        if process is not None and self._serves(process) is not Anonymous.ANYONE:
             self._check_token(process.access, channel and channel.token)
         if channel is not None and channel.context is None:
             channel = None
@@ -168,7 +187,7 @@ class FakeTls:
                 raise NodeError("takes TLS alone")
             return
         assert process.step > 0
-        if process.step == 3:  # earlier steps do not check tokens
+        if process.step == 3:  # even if the client port is open
             self._check_token(process.access, channel.token)
 
     @staticmethod

@@ -19,6 +19,8 @@ from tests.operator.planner.backup_pods import backup_pod
 from tests.operator.production import PRODUCTION, edited
 from tests.operator.world import CrashError, Operator, World
 
+ANONYMOUS = {"allowAnonymous": True, "networkPolicy": {"clientFrom": [{"podSelector": {}}]}}
+
 
 async def formed(world: World, **spec: Any) -> Operator:
     """An operator and a settled cluster. Its restore, if it has one, finds no backup."""

@@ -2,15 +2,15 @@
 - expression: size([object.?spec.orValue(null)].filter(v, v != null).map(v, v.filter(k, !(k in ["replicas",
     "image", "storage", "resources", "raft", "settings", "inheritedMetadata", "service", "podTemplate",
     "restartAt", "podDisruptionBudget", "nodeFailure", "networkPolicy", "imagePullPolicy", "imagePullSecrets",
-    "monitoring", "backup", "restore", "acceptLoss", "tls", "access", "audit", "override", "upgrade",
-    "paused"]) && !(oldObject != null && [oldObject.?spec.orValue(null)].filter(v, v != null).exists(old,
+    "monitoring", "backup", "restore", "acceptLoss", "tls", "access", "allowAnonymous", "audit", "override",
+    "upgrade", "paused"]) && !(oldObject != null && [oldObject.?spec.orValue(null)].filter(v, v != null).exists(old,
     k in old)))).filter(found, size(found) > 0)) == 0
   messageExpression: '''unknown field spec.'' + [object.?spec.orValue(null)].filter(v, v != null).map(v,
     v.filter(k, !(k in ["replicas", "image", "storage", "resources", "raft", "settings", "inheritedMetadata",
     "service", "podTemplate", "restartAt", "podDisruptionBudget", "nodeFailure", "networkPolicy", "imagePullPolicy",
-    "imagePullSecrets", "monitoring", "backup", "restore", "acceptLoss", "tls", "access", "audit", "override",
-    "upgrade", "paused"]) && !(oldObject != null && [oldObject.?spec.orValue(null)].filter(v, v != null).exists(old,
-    k in old)))).filter(found, size(found) > 0)[0][0]'
+    "imagePullSecrets", "monitoring", "backup", "restore", "acceptLoss", "tls", "access", "allowAnonymous",
+    "audit", "override", "upgrade", "paused"]) && !(oldObject != null && [oldObject.?spec.orValue(null)].filter(v,
+    v != null).exists(old, k in old)))).filter(found, size(found) > 0)[0][0]'
 - expression: size([object.?spec.?storage.orValue(null)].filter(v, v != null).map(v, v.filter(k, !(k in
     ["size", "storageClassName", "labels", "annotations", "whenScaled", "whenDeleted", "quota", "historyRetention"])
     && !(oldObject != null && [oldObject.?spec.?storage.orValue(null)].filter(v, v != null).exists(old,

@@ -5,7 +5,7 @@ metadata:
   name: raftkvclusters.raftkv.io
   annotations:
     helm.sh/resource-policy: keep
-    raftkv.io/schema: 0cc7de66ee46ac1e
+    raftkv.io/schema: c9f826a24ef78e03
   labels:
     app.kubernetes.io/name: raftkv-operator
 spec:
@@ -146,8 +146,7 @@ spec:
             == int ? quantity(''0'').add(int(self.spec.resources.limits[''cpu''])) : quantity(self.spec.resources.limits[''cpu''].trim())))))
             || self.spec.resources.requests != self.spec.resources.requests || self.spec.resources.limits
             != self.spec.resources.limits'
-          message: spec.resources.limits.cpu must be at least spec.resources.requests.cpu, which may be
-            a default
+          message: spec.resources.limits.cpu must be at least spec.resources.requests.cpu
           fieldPath: .spec
         - rule: '!(has(self.spec) && has(self.spec.resources) && has(self.spec.resources.requests) &&
             has(self.spec.resources.requests.cpu) && has(self.spec.resources.limits) && has(self.spec.resources.limits.cpu)
@@ -161,8 +160,7 @@ spec:
             && has(oldSelf.spec.resources.requests.cpu) && has(oldSelf.spec.resources.limits) && has(oldSelf.spec.resources.limits.cpu)
             && self.spec.resources.requests[''cpu''] == oldSelf.spec.resources.requests[''cpu''] && self.spec.resources.limits[''cpu'']
             == oldSelf.spec.resources.limits[''cpu''])'
-          message: spec.resources.limits.cpu must be at least spec.resources.requests.cpu, which may be
-            a default
+          message: spec.resources.limits.cpu must be at least spec.resources.requests.cpu
           fieldPath: .spec
         - rule: 'has(self.status) || !(has(self.spec) && has(self.spec.resources) && has(self.spec.resources.requests)
             && has(self.spec.resources.requests.memory) && (!(type(self.spec.resources.requests[''memory''])
@@ -209,8 +207,7 @@ spec:
             == int ? quantity(''0'').add(int(self.spec.resources.limits[''memory''])) : quantity(self.spec.resources.limits[''memory''].trim())))))
             || self.spec.resources.requests != self.spec.resources.requests || self.spec.resources.limits
             != self.spec.resources.limits'
-          message: spec.resources.limits.memory must be at least spec.resources.requests.memory, which
-            may be a default
+          message: spec.resources.limits.memory must be at least spec.resources.requests.memory
           fieldPath: .spec
         - rule: '!(has(self.spec) && has(self.spec.resources) && has(self.spec.resources.requests) &&
             has(self.spec.resources.requests.memory) && has(self.spec.resources.limits) && has(self.spec.resources.limits.memory)
@@ -224,8 +221,7 @@ spec:
             && has(oldSelf.spec.resources.requests.memory) && has(oldSelf.spec.resources.limits) && has(oldSelf.spec.resources.limits.memory)
             && self.spec.resources.requests[''memory''] == oldSelf.spec.resources.requests[''memory'']
             && self.spec.resources.limits[''memory''] == oldSelf.spec.resources.limits[''memory''])'
-          message: spec.resources.limits.memory must be at least spec.resources.requests.memory, which
-            may be a default
+          message: spec.resources.limits.memory must be at least spec.resources.requests.memory
           fieldPath: .spec
         - rule: 'has(self.status) || !(has(self.spec) && has(self.spec.resources) && has(self.spec.resources.limits)
             && has(self.spec.resources.limits.memory) && ((type(self.spec.resources.limits[''memory''])
@@ -295,8 +291,7 @@ spec:
             == int ? quantity(''0'').add(int(self.spec.backup.resources.limits[''cpu''])) : quantity(self.spec.backup.resources.limits[''cpu''].trim())))))
             || self.spec.backup.resources.requests != self.spec.backup.resources.requests || self.spec.backup.resources.limits
             != self.spec.backup.resources.limits'
-          message: spec.backup.resources.limits.cpu must be at least spec.backup.resources.requests.cpu,
-            which may be a default
+          message: spec.backup.resources.limits.cpu must be at least spec.backup.resources.requests.cpu
           fieldPath: .spec
         - rule: '!(has(self.spec) && has(self.spec.backup) && dyn(self.spec.backup) != null && has(self.spec.backup.resources)
             && has(self.spec.backup.resources.requests) && has(self.spec.backup.resources.requests.cpu)
@@ -313,8 +308,7 @@ spec:
             && has(oldSelf.spec.backup.resources.limits.cpu) && self.spec.backup.resources.requests[''cpu'']
             == oldSelf.spec.backup.resources.requests[''cpu''] && self.spec.backup.resources.limits[''cpu'']
             == oldSelf.spec.backup.resources.limits[''cpu''])'
-          message: spec.backup.resources.limits.cpu must be at least spec.backup.resources.requests.cpu,
-            which may be a default
+          message: spec.backup.resources.limits.cpu must be at least spec.backup.resources.requests.cpu
           fieldPath: .spec
         - rule: 'has(self.status) || !(has(self.spec) && has(self.spec.backup) && dyn(self.spec.backup)
             != null && has(self.spec.backup.resources) && has(self.spec.backup.resources.requests) &&
@@ -368,8 +362,7 @@ spec:
             == int ? quantity(''0'').add(int(self.spec.backup.resources.limits[''memory''])) : quantity(self.spec.backup.resources.limits[''memory''].trim())))))
             || self.spec.backup.resources.requests != self.spec.backup.resources.requests || self.spec.backup.resources.limits
             != self.spec.backup.resources.limits'
-          message: spec.backup.resources.limits.memory must be at least spec.backup.resources.requests.memory,
-            which may be a default
+          message: spec.backup.resources.limits.memory must be at least spec.backup.resources.requests.memory
           fieldPath: .spec
         - rule: '!(has(self.spec) && has(self.spec.backup) && dyn(self.spec.backup) != null && has(self.spec.backup.resources)
             && has(self.spec.backup.resources.requests) && has(self.spec.backup.resources.requests.memory)
@@ -386,8 +379,7 @@ spec:
             && has(oldSelf.spec.backup.resources.limits.memory) && self.spec.backup.resources.requests[''memory'']
             == oldSelf.spec.backup.resources.requests[''memory''] && self.spec.backup.resources.limits[''memory'']
             == oldSelf.spec.backup.resources.limits[''memory''])'
-          message: spec.backup.resources.limits.memory must be at least spec.backup.resources.requests.memory,
-            which may be a default
+          message: spec.backup.resources.limits.memory must be at least spec.backup.resources.requests.memory
           fieldPath: .spec
         - rule: 'has(self.status) || !(has(self.spec) && has(self.spec.backup) && dyn(self.spec.backup)
             != null && has(self.spec.backup.resources) && has(self.spec.backup.resources.limits) && has(self.spec.backup.resources.limits.memory)
@@ -460,8 +452,7 @@ spec:
             == int ? quantity(''0'').add(int(self.spec.restore.resources.limits[''cpu''])) : quantity(self.spec.restore.resources.limits[''cpu''].trim())))))
             || self.spec.restore.resources.requests != self.spec.restore.resources.requests || self.spec.restore.resources.limits
             != self.spec.restore.resources.limits'
-          message: spec.restore.resources.limits.cpu must be at least spec.restore.resources.requests.cpu,
-            which may be a default
+          message: spec.restore.resources.limits.cpu must be at least spec.restore.resources.requests.cpu
           fieldPath: .spec
         - rule: '!(has(self.spec) && has(self.spec.restore) && dyn(self.spec.restore) != null && has(self.spec.restore.resources)
             && has(self.spec.restore.resources.requests) && has(self.spec.restore.resources.requests.cpu)
@@ -478,8 +469,7 @@ spec:
             && has(oldSelf.spec.restore.resources.limits.cpu) && self.spec.restore.resources.requests[''cpu'']
             == oldSelf.spec.restore.resources.requests[''cpu''] && self.spec.restore.resources.limits[''cpu'']
             == oldSelf.spec.restore.resources.limits[''cpu''])'
-          message: spec.restore.resources.limits.cpu must be at least spec.restore.resources.requests.cpu,
-            which may be a default
+          message: spec.restore.resources.limits.cpu must be at least spec.restore.resources.requests.cpu
           fieldPath: .spec
         - rule: 'has(self.status) || !(has(self.spec) && has(self.spec.restore) && dyn(self.spec.restore)
             != null && has(self.spec.restore.resources) && has(self.spec.restore.resources.requests) &&
@@ -533,8 +523,7 @@ spec:
             == int ? quantity(''0'').add(int(self.spec.restore.resources.limits[''memory''])) : quantity(self.spec.restore.resources.limits[''memory''].trim())))))
             || self.spec.restore.resources.requests != self.spec.restore.resources.requests || self.spec.restore.resources.limits
             != self.spec.restore.resources.limits'
-          message: spec.restore.resources.limits.memory must be at least spec.restore.resources.requests.memory,
-            which may be a default
+          message: spec.restore.resources.limits.memory must be at least spec.restore.resources.requests.memory
           fieldPath: .spec
         - rule: '!(has(self.spec) && has(self.spec.restore) && dyn(self.spec.restore) != null && has(self.spec.restore.resources)
             && has(self.spec.restore.resources.requests) && has(self.spec.restore.resources.requests.memory)
@@ -551,8 +540,7 @@ spec:
             && has(oldSelf.spec.restore.resources.limits.memory) && self.spec.restore.resources.requests[''memory'']
             == oldSelf.spec.restore.resources.requests[''memory''] && self.spec.restore.resources.limits[''memory'']
             == oldSelf.spec.restore.resources.limits[''memory''])'
-          message: spec.restore.resources.limits.memory must be at least spec.restore.resources.requests.memory,
-            which may be a default
+          message: spec.restore.resources.limits.memory must be at least spec.restore.resources.requests.memory
           fieldPath: .spec
         - rule: 'has(self.status) || !(has(self.spec) && has(self.spec.restore) && dyn(self.spec.restore)
             != null && has(self.spec.restore.resources) && has(self.spec.restore.resources.limits) &&
@@ -711,10 +699,8 @@ spec:
                         - 'a whole number, or an amount with a unit: write 100m for 0.1 cores'
                       - multipleOf: 1
                       x-kubernetes-int-or-string: true
-                    description: Reserved resources. A member under load needs 256Mi of memory.
-                    default:
-                      cpu: 100m
-                      memory: 128Mi
+                    description: Reserved resources. For a resource with neither a request nor a limit,
+                      the defaults are 100m of CPU and 128Mi of memory. A member under load needs 256Mi.
                   limits:
                     type: object
                     additionalProperties:
@@ -724,10 +710,6 @@ spec:
                       - multipleOf: 1
                       x-kubernetes-int-or-string: true
                     description: Upper limits, as in a container. There are none by default.
-                default:
-                  requests:
-                    cpu: 100m
-                    memory: 128Mi
               raft:
                 type: object
                 x-kubernetes-preserve-unknown-fields: true
@@ -853,7 +835,7 @@ spec:
               podTemplate:
                 type: object
                 x-kubernetes-preserve-unknown-fields: true
-                description: Additions to the pods. Affinity and spread constraints replace the defaults.
+                description: Additions to the pods.
                 properties:
                   labels:
                     type: object
@@ -868,7 +850,8 @@ spec:
                   affinity:
                     type: object
                     x-kubernetes-preserve-unknown-fields: true
-                    description: As in a pod. By default, members prefer separate machines.
+                    description: As in a pod. Members prefer separate machines, unless you set the preferred
+                      terms of podAntiAffinity.
                   nodeSelector:
                     type: object
                     additionalProperties:
@@ -885,7 +868,7 @@ spec:
                     items:
                       type: object
                       x-kubernetes-preserve-unknown-fields: true
-                    description: As in a pod. By default, members prefer separate zones.
+                    description: As in a pod. If unset, members prefer separate zones.
                   priorityClassName:
                     type: string
                     description: The PriorityClass of the pods.
@@ -1021,10 +1004,9 @@ spec:
                             - 'a whole number, or an amount with a unit: write 100m for 0.1 cores'
                           - multipleOf: 1
                           x-kubernetes-int-or-string: true
-                        description: Reserved resources. A member under load needs 256Mi of memory.
-                        default:
-                          cpu: 100m
-                          memory: 128Mi
+                        description: Reserved resources. For a resource with neither a request nor a limit,
+                          the defaults are 100m of CPU and 128Mi of memory. A member under load needs
+                          256Mi.
                       limits:
                         type: object
                         additionalProperties:
@@ -1034,10 +1016,6 @@ spec:
                           - multipleOf: 1
                           x-kubernetes-int-or-string: true
                         description: Upper limits, as in a container. There are none by default.
-                    default:
-                      requests:
-                        cpu: 100m
-                        memory: 128Mi
                   podTemplate:
                     type: object
                     x-kubernetes-preserve-unknown-fields: true
@@ -1057,7 +1035,8 @@ spec:
                       affinity:
                         type: object
                         x-kubernetes-preserve-unknown-fields: true
-                        description: As in a pod. By default, members prefer separate machines.
+                        description: As in a pod. Members prefer separate machines, unless you set the
+                          preferred terms of podAntiAffinity.
                       nodeSelector:
                         type: object
                         additionalProperties:
@@ -1074,7 +1053,7 @@ spec:
                         items:
                           type: object
                           x-kubernetes-preserve-unknown-fields: true
-                        description: As in a pod. By default, members prefer separate zones.
+                        description: As in a pod. If unset, members prefer separate zones.
                       priorityClassName:
                         type: string
                         description: The PriorityClass of the pods.
@@ -1172,10 +1151,9 @@ spec:
                             - 'a whole number, or an amount with a unit: write 100m for 0.1 cores'
                           - multipleOf: 1
                           x-kubernetes-int-or-string: true
-                        description: Reserved resources. A member under load needs 256Mi of memory.
-                        default:
-                          cpu: 100m
-                          memory: 128Mi
+                        description: Reserved resources. For a resource with neither a request nor a limit,
+                          the defaults are 100m of CPU and 128Mi of memory. A member under load needs
+                          256Mi.
                       limits:
                         type: object
                         additionalProperties:
@@ -1185,10 +1163,6 @@ spec:
                           - multipleOf: 1
                           x-kubernetes-int-or-string: true
                         description: Upper limits, as in a container. There are none by default.
-                    default:
-                      requests:
-                        cpu: 100m
-                        memory: 128Mi
                   podTemplate:
                     type: object
                     x-kubernetes-preserve-unknown-fields: true
@@ -1208,7 +1182,8 @@ spec:
                       affinity:
                         type: object
                         x-kubernetes-preserve-unknown-fields: true
-                        description: As in a pod. By default, members prefer separate machines.
+                        description: As in a pod. Members prefer separate machines, unless you set the
+                          preferred terms of podAntiAffinity.
                       nodeSelector:
                         type: object
                         additionalProperties:
@@ -1225,7 +1200,7 @@ spec:
                         items:
                           type: object
                           x-kubernetes-preserve-unknown-fields: true
-                        description: As in a pod. By default, members prefer separate zones.
+                        description: As in a pod. If unset, members prefer separate zones.
                       priorityClassName:
                         type: string
                         description: The PriorityClass of the pods.
@@ -1339,9 +1314,10 @@ spec:
                   properties:
                     serviceAccount:
                       type: string
-                      pattern: ^([a-z0-9]([-a-z0-9]*[a-z0-9])?/)?[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
+                      pattern: ^([a-z0-9]([-a-z0-9]*[a-z0-9])?/)?([a-z0-9]([-.a-z0-9]*[a-z0-9])?|\*)$
                       maxLength: 317
-                      description: A ServiceAccount, as name or namespace/name.
+                      description: A ServiceAccount, as name or namespace/name. The name * stands for
+                        all accounts of the namespace.
                     tokenSHA256:
                       type: string
                       pattern: ^[0-9a-fA-F]{64}$
@@ -1374,8 +1350,13 @@ spec:
                     message: the admin role applies to the whole cluster and cannot have a prefix
                 maxItems: 256
                 nullable: true
-                description: Access grants. If set, every client must authenticate. If unset, any client
-                  that the network policy admits has full access.
+                description: Access grants. If set, every client must authenticate. If unset, and etcd
+                  users are not enabled, a member serves only kubectl exec and port-forward.
+              allowAnonymous:
+                type: boolean
+                nullable: true
+                description: Give full access to every client that the network policy admits, unless access
+                  is set or etcd users are enabled. A change restarts no pod.
               audit:
                 type: string
                 enum:
@@ -1436,6 +1417,10 @@ spec:
             - rule: '!has(self.access) || dyn(self.access) == null || !self.access.exists(grant, has(grant.commonName))
                 || (has(self.tls) && (has(self.tls.clientCA) || has(self.tls.clientCAFrom)))'
               message: a grant with commonName needs tls.clientCA or tls.clientCAFrom
+            - rule: '!has(self.allowAnonymous) || dyn(self.allowAnonymous) != true || !self.networkPolicy.enabled
+                || (has(self.networkPolicy.clientFrom) && size(self.networkPolicy.clientFrom) > 0)'
+              message: 'allowAnonymous needs networkPolicy.clientFrom, which says who gets full access,
+                or else networkPolicy.enabled: false'
           status:
             type: object
             x-kubernetes-preserve-unknown-fields: true
@@ -1920,6 +1905,11 @@ spec:
                 required:
                 - working
                 nullable: true
+              legacyImages:
+                type: array
+                items:
+                  type: string
+                description: The operator's own state. The images that were seen to contain release 1.
               upgrade:
                 type: object
                 x-kubernetes-preserve-unknown-fields: true
@@ -2152,8 +2142,7 @@ spec:
             == int ? quantity(''0'').add(int(self.spec.resources.limits[''cpu''])) : quantity(self.spec.resources.limits[''cpu''].trim())))))
             || self.spec.resources.requests != self.spec.resources.requests || self.spec.resources.limits
             != self.spec.resources.limits'
-          message: spec.resources.limits.cpu must be at least spec.resources.requests.cpu, which may be
-            a default
+          message: spec.resources.limits.cpu must be at least spec.resources.requests.cpu
           fieldPath: .spec
         - rule: '!(has(self.spec) && has(self.spec.resources) && has(self.spec.resources.requests) &&
             has(self.spec.resources.requests.cpu) && has(self.spec.resources.limits) && has(self.spec.resources.limits.cpu)
@@ -2167,8 +2156,7 @@ spec:
             && has(oldSelf.spec.resources.requests.cpu) && has(oldSelf.spec.resources.limits) && has(oldSelf.spec.resources.limits.cpu)
             && self.spec.resources.requests[''cpu''] == oldSelf.spec.resources.requests[''cpu''] && self.spec.resources.limits[''cpu'']
             == oldSelf.spec.resources.limits[''cpu''])'
-          message: spec.resources.limits.cpu must be at least spec.resources.requests.cpu, which may be
-            a default
+          message: spec.resources.limits.cpu must be at least spec.resources.requests.cpu
           fieldPath: .spec
         - rule: 'has(self.status) || !(has(self.spec) && has(self.spec.resources) && has(self.spec.resources.requests)
             && has(self.spec.resources.requests.memory) && (!(type(self.spec.resources.requests[''memory''])
@@ -2215,8 +2203,7 @@ spec:
             == int ? quantity(''0'').add(int(self.spec.resources.limits[''memory''])) : quantity(self.spec.resources.limits[''memory''].trim())))))
             || self.spec.resources.requests != self.spec.resources.requests || self.spec.resources.limits
             != self.spec.resources.limits'
-          message: spec.resources.limits.memory must be at least spec.resources.requests.memory, which
-            may be a default
+          message: spec.resources.limits.memory must be at least spec.resources.requests.memory
           fieldPath: .spec
         - rule: '!(has(self.spec) && has(self.spec.resources) && has(self.spec.resources.requests) &&
             has(self.spec.resources.requests.memory) && has(self.spec.resources.limits) && has(self.spec.resources.limits.memory)
@@ -2230,8 +2217,7 @@ spec:
             && has(oldSelf.spec.resources.requests.memory) && has(oldSelf.spec.resources.limits) && has(oldSelf.spec.resources.limits.memory)
             && self.spec.resources.requests[''memory''] == oldSelf.spec.resources.requests[''memory'']
             && self.spec.resources.limits[''memory''] == oldSelf.spec.resources.limits[''memory''])'
-          message: spec.resources.limits.memory must be at least spec.resources.requests.memory, which
-            may be a default
+          message: spec.resources.limits.memory must be at least spec.resources.requests.memory
           fieldPath: .spec
         - rule: 'has(self.status) || !(has(self.spec) && has(self.spec.resources) && has(self.spec.resources.limits)
             && has(self.spec.resources.limits.memory) && ((type(self.spec.resources.limits[''memory''])
@@ -2301,8 +2287,7 @@ spec:
             == int ? quantity(''0'').add(int(self.spec.backup.resources.limits[''cpu''])) : quantity(self.spec.backup.resources.limits[''cpu''].trim())))))
             || self.spec.backup.resources.requests != self.spec.backup.resources.requests || self.spec.backup.resources.limits
             != self.spec.backup.resources.limits'
-          message: spec.backup.resources.limits.cpu must be at least spec.backup.resources.requests.cpu,
-            which may be a default
+          message: spec.backup.resources.limits.cpu must be at least spec.backup.resources.requests.cpu
           fieldPath: .spec
         - rule: '!(has(self.spec) && has(self.spec.backup) && dyn(self.spec.backup) != null && has(self.spec.backup.resources)
             && has(self.spec.backup.resources.requests) && has(self.spec.backup.resources.requests.cpu)
@@ -2319,8 +2304,7 @@ spec:
             && has(oldSelf.spec.backup.resources.limits.cpu) && self.spec.backup.resources.requests[''cpu'']
             == oldSelf.spec.backup.resources.requests[''cpu''] && self.spec.backup.resources.limits[''cpu'']
             == oldSelf.spec.backup.resources.limits[''cpu''])'
-          message: spec.backup.resources.limits.cpu must be at least spec.backup.resources.requests.cpu,
-            which may be a default
+          message: spec.backup.resources.limits.cpu must be at least spec.backup.resources.requests.cpu
           fieldPath: .spec
         - rule: 'has(self.status) || !(has(self.spec) && has(self.spec.backup) && dyn(self.spec.backup)
             != null && has(self.spec.backup.resources) && has(self.spec.backup.resources.requests) &&
@@ -2374,8 +2358,7 @@ spec:
             == int ? quantity(''0'').add(int(self.spec.backup.resources.limits[''memory''])) : quantity(self.spec.backup.resources.limits[''memory''].trim())))))
             || self.spec.backup.resources.requests != self.spec.backup.resources.requests || self.spec.backup.resources.limits
             != self.spec.backup.resources.limits'
-          message: spec.backup.resources.limits.memory must be at least spec.backup.resources.requests.memory,
-            which may be a default
+          message: spec.backup.resources.limits.memory must be at least spec.backup.resources.requests.memory
           fieldPath: .spec
         - rule: '!(has(self.spec) && has(self.spec.backup) && dyn(self.spec.backup) != null && has(self.spec.backup.resources)
             && has(self.spec.backup.resources.requests) && has(self.spec.backup.resources.requests.memory)
@@ -2392,8 +2375,7 @@ spec:
             && has(oldSelf.spec.backup.resources.limits.memory) && self.spec.backup.resources.requests[''memory'']
             == oldSelf.spec.backup.resources.requests[''memory''] && self.spec.backup.resources.limits[''memory'']
             == oldSelf.spec.backup.resources.limits[''memory''])'
-          message: spec.backup.resources.limits.memory must be at least spec.backup.resources.requests.memory,
-            which may be a default
+          message: spec.backup.resources.limits.memory must be at least spec.backup.resources.requests.memory
           fieldPath: .spec
         - rule: 'has(self.status) || !(has(self.spec) && has(self.spec.backup) && dyn(self.spec.backup)
             != null && has(self.spec.backup.resources) && has(self.spec.backup.resources.limits) && has(self.spec.backup.resources.limits.memory)
@@ -2466,8 +2448,7 @@ spec:
             == int ? quantity(''0'').add(int(self.spec.restore.resources.limits[''cpu''])) : quantity(self.spec.restore.resources.limits[''cpu''].trim())))))
             || self.spec.restore.resources.requests != self.spec.restore.resources.requests || self.spec.restore.resources.limits
             != self.spec.restore.resources.limits'
-          message: spec.restore.resources.limits.cpu must be at least spec.restore.resources.requests.cpu,
-            which may be a default
+          message: spec.restore.resources.limits.cpu must be at least spec.restore.resources.requests.cpu
           fieldPath: .spec
         - rule: '!(has(self.spec) && has(self.spec.restore) && dyn(self.spec.restore) != null && has(self.spec.restore.resources)
             && has(self.spec.restore.resources.requests) && has(self.spec.restore.resources.requests.cpu)
@@ -2484,8 +2465,7 @@ spec:
             && has(oldSelf.spec.restore.resources.limits.cpu) && self.spec.restore.resources.requests[''cpu'']
             == oldSelf.spec.restore.resources.requests[''cpu''] && self.spec.restore.resources.limits[''cpu'']
             == oldSelf.spec.restore.resources.limits[''cpu''])'
-          message: spec.restore.resources.limits.cpu must be at least spec.restore.resources.requests.cpu,
-            which may be a default
+          message: spec.restore.resources.limits.cpu must be at least spec.restore.resources.requests.cpu
           fieldPath: .spec
         - rule: 'has(self.status) || !(has(self.spec) && has(self.spec.restore) && dyn(self.spec.restore)
             != null && has(self.spec.restore.resources) && has(self.spec.restore.resources.requests) &&
@@ -2539,8 +2519,7 @@ spec:
             == int ? quantity(''0'').add(int(self.spec.restore.resources.limits[''memory''])) : quantity(self.spec.restore.resources.limits[''memory''].trim())))))
             || self.spec.restore.resources.requests != self.spec.restore.resources.requests || self.spec.restore.resources.limits
             != self.spec.restore.resources.limits'
-          message: spec.restore.resources.limits.memory must be at least spec.restore.resources.requests.memory,
-            which may be a default
+          message: spec.restore.resources.limits.memory must be at least spec.restore.resources.requests.memory
           fieldPath: .spec
         - rule: '!(has(self.spec) && has(self.spec.restore) && dyn(self.spec.restore) != null && has(self.spec.restore.resources)
             && has(self.spec.restore.resources.requests) && has(self.spec.restore.resources.requests.memory)
@@ -2557,8 +2536,7 @@ spec:
             && has(oldSelf.spec.restore.resources.limits.memory) && self.spec.restore.resources.requests[''memory'']
             == oldSelf.spec.restore.resources.requests[''memory''] && self.spec.restore.resources.limits[''memory'']
             == oldSelf.spec.restore.resources.limits[''memory''])'
-          message: spec.restore.resources.limits.memory must be at least spec.restore.resources.requests.memory,
-            which may be a default
+          message: spec.restore.resources.limits.memory must be at least spec.restore.resources.requests.memory
           fieldPath: .spec
         - rule: 'has(self.status) || !(has(self.spec) && has(self.spec.restore) && dyn(self.spec.restore)
             != null && has(self.spec.restore.resources) && has(self.spec.restore.resources.limits) &&
@@ -2717,10 +2695,8 @@ spec:
                         - 'a whole number, or an amount with a unit: write 100m for 0.1 cores'
                       - multipleOf: 1
                       x-kubernetes-int-or-string: true
-                    description: Reserved resources. A member under load needs 256Mi of memory.
-                    default:
-                      cpu: 100m
-                      memory: 128Mi
+                    description: Reserved resources. For a resource with neither a request nor a limit,
+                      the defaults are 100m of CPU and 128Mi of memory. A member under load needs 256Mi.
                   limits:
                     type: object
                     additionalProperties:
@@ -2730,10 +2706,6 @@ spec:
                       - multipleOf: 1
                       x-kubernetes-int-or-string: true
                     description: Upper limits, as in a container. There are none by default.
-                default:
-                  requests:
-                    cpu: 100m
-                    memory: 128Mi
               raft:
                 type: object
                 x-kubernetes-preserve-unknown-fields: true
@@ -2859,7 +2831,7 @@ spec:
               podTemplate:
                 type: object
                 x-kubernetes-preserve-unknown-fields: true
-                description: Additions to the pods. Affinity and spread constraints replace the defaults.
+                description: Additions to the pods.
                 properties:
                   labels:
                     type: object
@@ -2874,7 +2846,8 @@ spec:
                   affinity:
                     type: object
                     x-kubernetes-preserve-unknown-fields: true
-                    description: As in a pod. By default, members prefer separate machines.
+                    description: As in a pod. Members prefer separate machines, unless you set the preferred
+                      terms of podAntiAffinity.
                   nodeSelector:
                     type: object
                     additionalProperties:
@@ -2891,7 +2864,7 @@ spec:
                     items:
                       type: object
                       x-kubernetes-preserve-unknown-fields: true
-                    description: As in a pod. By default, members prefer separate zones.
+                    description: As in a pod. If unset, members prefer separate zones.
                   priorityClassName:
                     type: string
                     description: The PriorityClass of the pods.
@@ -3027,10 +3000,9 @@ spec:
                             - 'a whole number, or an amount with a unit: write 100m for 0.1 cores'
                           - multipleOf: 1
                           x-kubernetes-int-or-string: true
-                        description: Reserved resources. A member under load needs 256Mi of memory.
-                        default:
-                          cpu: 100m
-                          memory: 128Mi
+                        description: Reserved resources. For a resource with neither a request nor a limit,
+                          the defaults are 100m of CPU and 128Mi of memory. A member under load needs
+                          256Mi.
                       limits:
                         type: object
                         additionalProperties:
@@ -3040,10 +3012,6 @@ spec:
                           - multipleOf: 1
                           x-kubernetes-int-or-string: true
                         description: Upper limits, as in a container. There are none by default.
-                    default:
-                      requests:
-                        cpu: 100m
-                        memory: 128Mi
                   podTemplate:
                     type: object
                     x-kubernetes-preserve-unknown-fields: true
@@ -3063,7 +3031,8 @@ spec:
                       affinity:
                         type: object
                         x-kubernetes-preserve-unknown-fields: true
-                        description: As in a pod. By default, members prefer separate machines.
+                        description: As in a pod. Members prefer separate machines, unless you set the
+                          preferred terms of podAntiAffinity.
                       nodeSelector:
                         type: object
                         additionalProperties:
@@ -3080,7 +3049,7 @@ spec:
                         items:
                           type: object
                           x-kubernetes-preserve-unknown-fields: true
-                        description: As in a pod. By default, members prefer separate zones.
+                        description: As in a pod. If unset, members prefer separate zones.
                       priorityClassName:
                         type: string
                         description: The PriorityClass of the pods.
@@ -3178,10 +3147,9 @@ spec:
                             - 'a whole number, or an amount with a unit: write 100m for 0.1 cores'
                           - multipleOf: 1
                           x-kubernetes-int-or-string: true
-                        description: Reserved resources. A member under load needs 256Mi of memory.
-                        default:
-                          cpu: 100m
-                          memory: 128Mi
+                        description: Reserved resources. For a resource with neither a request nor a limit,
+                          the defaults are 100m of CPU and 128Mi of memory. A member under load needs
+                          256Mi.
                       limits:
                         type: object
                         additionalProperties:
@@ -3191,10 +3159,6 @@ spec:
                           - multipleOf: 1
                           x-kubernetes-int-or-string: true
                         description: Upper limits, as in a container. There are none by default.
-                    default:
-                      requests:
-                        cpu: 100m
-                        memory: 128Mi
                   podTemplate:
                     type: object
                     x-kubernetes-preserve-unknown-fields: true
@@ -3214,7 +3178,8 @@ spec:
                       affinity:
                         type: object
                         x-kubernetes-preserve-unknown-fields: true
-                        description: As in a pod. By default, members prefer separate machines.
+                        description: As in a pod. Members prefer separate machines, unless you set the
+                          preferred terms of podAntiAffinity.
                       nodeSelector:
                         type: object
                         additionalProperties:
@@ -3231,7 +3196,7 @@ spec:
                         items:
                           type: object
                           x-kubernetes-preserve-unknown-fields: true
-                        description: As in a pod. By default, members prefer separate zones.
+                        description: As in a pod. If unset, members prefer separate zones.
                       priorityClassName:
                         type: string
                         description: The PriorityClass of the pods.
@@ -3345,9 +3310,10 @@ spec:
                   properties:
                     serviceAccount:
                       type: string
-                      pattern: ^([a-z0-9]([-a-z0-9]*[a-z0-9])?/)?[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
+                      pattern: ^([a-z0-9]([-a-z0-9]*[a-z0-9])?/)?([a-z0-9]([-.a-z0-9]*[a-z0-9])?|\*)$
                       maxLength: 317
-                      description: A ServiceAccount, as name or namespace/name.
+                      description: A ServiceAccount, as name or namespace/name. The name * stands for
+                        all accounts of the namespace.
                     tokenSHA256:
                       type: string
                       pattern: ^[0-9a-fA-F]{64}$
@@ -3380,8 +3346,13 @@ spec:
                     message: the admin role applies to the whole cluster and cannot have a prefix
                 maxItems: 256
                 nullable: true
-                description: Access grants. If set, every client must authenticate. If unset, any client
-                  that the network policy admits has full access.
+                description: Access grants. If set, every client must authenticate. If unset, and etcd
+                  users are not enabled, a member serves only kubectl exec and port-forward.
+              allowAnonymous:
+                type: boolean
+                nullable: true
+                description: Give full access to every client that the network policy admits, unless access
+                  is set or etcd users are enabled. A change restarts no pod.
               audit:
                 type: string
                 enum:
@@ -3442,6 +3413,10 @@ spec:
             - rule: '!has(self.access) || dyn(self.access) == null || !self.access.exists(grant, has(grant.commonName))
                 || (has(self.tls) && (has(self.tls.clientCA) || has(self.tls.clientCAFrom)))'
               message: a grant with commonName needs tls.clientCA or tls.clientCAFrom
+            - rule: '!has(self.allowAnonymous) || dyn(self.allowAnonymous) != true || !self.networkPolicy.enabled
+                || (has(self.networkPolicy.clientFrom) && size(self.networkPolicy.clientFrom) > 0)'
+              message: 'allowAnonymous needs networkPolicy.clientFrom, which says who gets full access,
+                or else networkPolicy.enabled: false'
           status:
             type: object
             x-kubernetes-preserve-unknown-fields: true
@@ -3926,6 +3901,11 @@ spec:
                 required:
                 - working
                 nullable: true
+              legacyImages:
+                type: array
+                items:
+                  type: string
+                description: The operator's own state. The images that were seen to contain release 1.
               upgrade:
                 type: object
                 x-kubernetes-preserve-unknown-fields: true

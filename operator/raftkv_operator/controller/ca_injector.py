@@ -1,4 +1,4 @@
-"""Keep `ca.crt` current in the applications' ConfigMaps that ask for a cluster's CA.
+"""Keep `ca.crt` and `endpoints` current in the ConfigMaps that ask for a cluster's CA.
 
 The application's owner creates and labels the ConfigMap, so the operator creates nothing in that
 namespace and needs no new right. Only a ConfigMap that the cluster controls is a source, so an
@@ -32,9 +32,11 @@ from raftkv_operator.model.objects import (
     is_controlled_by,
 )
 from raftkv_operator.planner.actions import PostEvent
-from raftkv_operator.resources import CONFIG_MAP
+from raftkv_operator.resources import CONFIG_MAP, ca_config_map
 
 logger = logging.getLogger(__name__)
+
+Bundle = dict[str, str]  # the entries that are copied
 
 _KEY = "ca.crt"
 _DNS_LABEL = r"[a-z0-9](?:[-a-z0-9]{0,61}[a-z0-9])?"
@@ -77,7 +79,7 @@ class CaInjector:
             )
             for scope in scopes
         }
-        self._bundles: dict[ClusterKey, str] = {}  # as `follow_cluster` last saw them
+        self._bundles: dict[ClusterKey, Bundle] = {}  # as `follow_cluster` last saw them
         self.queue: WorkQueue[tuple[str, str]] = WorkQueue(
             self._reconcile,
             resync_seconds=_RESYNC_SECONDS,
@@ -93,7 +95,7 @@ class CaInjector:
 
     def follow_cluster(self, cluster: ClusterKey) -> None:
         """Wake the cluster's copies if its CA has changed. Other changes keep their backoff."""
-        bundle, before = self._bundle_of(cluster), self._bundles.pop(cluster, "")
+        bundle, before = self._bundle_of(cluster), self._bundles.pop(cluster, {})
         if bundle:
             self._bundles[cluster] = bundle
         if bundle == before:
@@ -112,8 +114,8 @@ class CaInjector:
     def _copies_in(self, namespace: str) -> Cache:
         return self._copies.get(namespace) or self._copies[None]
 
-    def _bundle_of(self, cluster: ClusterKey) -> str:
-        """Return the cluster's CA bundle, or "" if it has none.
+    def _bundle_of(self, cluster: ClusterKey) -> Bundle:
+        """Return the cluster's CA and endpoints, or nothing if it has no CA.
 
         Only the cluster's own ConfigMap counts. Otherwise, an annotation could make the operator
         reveal a ConfigMap that the annotation's author may not read.
@@ -121,9 +123,9 @@ class CaInjector:
         body = self._clusters.get(cluster)
         cache = self._caches.of(CONFIG_MAP.name, cluster.namespace)
         if body is None or cache is None:
-            return ""
+            return {}
         item = cache.get(cluster.namespace, names.ca_config_map(cluster.name))
-        return _bundle_in(item) if item and is_controlled_by(item, body["metadata"]["uid"]) else ""
+        return _bundle_in(item) if item and is_controlled_by(item, body["metadata"]["uid"]) else {}
 
     async def _reconcile(self, key: tuple[str, str]) -> float | None:
         """Update one ConfigMap, or report why not. Return the delay until the next attempt."""
@@ -148,7 +150,7 @@ class CaInjector:
         elif not (bundle := self._bundle_of(source)):
             text = f"the cluster {'/'.join(source)} does not exist, or has no CA"
             await self._report(copy, _WAITING, f"{text}; {_KEY} stays as it is until it has one")
-        elif bundle != _bundle_in(copy):
+        elif not bundle.items() <= _bundle_in(copy).items():
             await self._write(copy, bundle)
         return None
 
@@ -161,13 +163,13 @@ class CaInjector:
             return True
         return False
 
-    async def _write(self, copy: JsonObject, bundle: str) -> None:
+    async def _write(self, copy: JsonObject, bundle: Bundle) -> None:
         """Raise KubeError if the write fails, so that the queue retries it with backoff."""
         metadata = copy["metadata"]
         key = (metadata["namespace"], metadata["name"])
         # The version keeps the write from a ConfigMap that has just stopped asking for this CA.
         version = {"resourceVersion": metadata["resourceVersion"]}
-        change = {"metadata": version, "data": {_KEY: bundle}}
+        change = {"metadata": version, "data": bundle}
         try:
             await self._kube.merge(CONFIG_MAP, *key, change, uid=metadata["uid"])
         except ConflictError, NotFoundError:
@@ -193,5 +195,6 @@ def _source_of(copy: JsonObject) -> ClusterKey | None:
     return None if matched is None else ClusterKey(matched[1], matched[2])
 
 
-def _bundle_in(config_map: JsonObject) -> str:
-    return str((config_map.get("data") or {}).get(_KEY, ""))
+def _bundle_in(config_map: JsonObject) -> Bundle:
+    data = config_map.get("data") or {}
+    return {key: data[key] for key in ca_config_map.KEYS if data.get(key)}

@@ -27,6 +27,7 @@ from raftkv_operator.controller.ca_injector import CaInjector
 from raftkv_operator.controller.execute import Executor
 from raftkv_operator.controller.failpoints import Failpoints
 from raftkv_operator.controller.metrics import Metrics, build_app
+from raftkv_operator.controller.policy_sweeper import PolicySweeper
 from raftkv_operator.controller.reconcile import Reconciler
 from raftkv_operator.controller.repair_limit import RepairLimit
 from raftkv_operator.controller.work_queue import WorkQueue
@@ -150,6 +151,7 @@ async def operate(settings: Settings, failpoints: Failpoints) -> None:
         injector = CaInjector(
             kube=kube, caches=caches, clusters=clusters, gate=leases, namespaces=settings.namespaces
         )
+        sweeper = PolicySweeper(kube=kube, caches=caches, clusters=clusters, gate=leases)
         # A write can wait a minute for admission, by which time another operator may be acting.
         # Canceling its pass closes the connection, and the API server then drops the request. So
         # passes are canceled when a Lease is lost, and before the Leases are released.
@@ -159,6 +161,7 @@ async def operate(settings: Settings, failpoints: Failpoints) -> None:
             asyncio.create_task(leases.watch(on_lost=injector.queue.restart), name="gate"),
             asyncio.create_task(caches.run(), name="caches"),
             asyncio.create_task(injector.run(), name="injector"),
+            asyncio.create_task(sweeper.run(), name="sweeper"),
         ]
         stack.push_async_callback(_cancel_all, renewals)
         stack.push_async_callback(injector.queue.close)

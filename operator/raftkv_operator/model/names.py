@@ -35,8 +35,8 @@ ANNOTATION_INHERITED = f"{GROUP}/inherited"
 ANNOTATION_REQUESTED = f"{GROUP}/requested"
 # On claims: the CA, which a cluster that is recreated on these claims keeps using.
 ANNOTATION_CA = f"{GROUP}/ca"
-# On claims: these stop Argo CD from pruning them. It prunes objects that have an application's
-# instance label but are not in its repository.
+# On objects without an owner: these stop Argo CD from pruning them. It prunes objects that have an
+# application's instance label but are not in its repository.
 ARGO_ANNOTATIONS = {
     "argocd.argoproj.io/compare-options": "IgnoreExtraneous",
     "argocd.argoproj.io/sync-options": "Prune=false,Delete=false",
@@ -146,6 +146,11 @@ def pod_disruption_budget(cluster: str) -> str:
 
 def network_policy(cluster: str) -> str:
     return cluster
+
+
+def isolation_policy(cluster: str) -> str:
+    """A cluster's name has no dot, so this cannot be the policy of another one."""
+    return f"{cluster}.isolation"
 
 
 def pod_monitor(cluster: str) -> str:

@@ -1,6 +1,7 @@
 """The state observed in one reconcile pass: objects, pods, and the nodes' own reports."""
 
 from collections.abc import Mapping
+from enum import StrEnum
 
 from msgspec import Struct
 
@@ -22,6 +23,14 @@ UNKNOWN_ID = "0" * 16
 DISK_FULL = "DiskFull"
 # A member that responded this recently is running. This spans several heartbeats.
 _CONTACT_SECONDS = 3.0
+
+
+class Anonymous(StrEnum):
+    """Whom a node serves without credentials, from the fewest callers to the most."""
+
+    NOBODY = "nobody"
+    LOCAL = "local"
+    ANYONE = "anyone"
 
 
 class NodeTls(Struct, frozen=True, kw_only=True):
@@ -93,6 +102,9 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     certificates: tuple[NodeCertificate, ...] = ()
     problems: tuple[NodeProblem, ...] = ()
     upgrade: NodeUpgrade | None = None
+    anonymous: Anonymous | None = None  # None for release 1
+    users_revision: int = 1  # counts the changes to etcd's users
+    has_users: bool = False  # whether they are enabled; `HttpNodes` finds it out for release 1
 
     @property
     def errors(self) -> list[NodeProblem]:

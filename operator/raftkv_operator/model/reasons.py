@@ -61,6 +61,7 @@ class Reason(StrEnum):
     NODE_REFUSED = "NodeRefused"
     UPDATE_STALLED = "UpdateStalled"
     UNKNOWN_FIELDS = "UnknownFields"
+    WILDCARD_UNSUPPORTED = "WildcardUnsupported"
 
     # QuorumAtRisk and EvenVoters
     NO_SPARE_VOTER = "NoSpareVoter"
@@ -83,6 +84,12 @@ class Reason(StrEnum):
     REQUIRED = "Required"
     PLAIN_TEXT = "PlainText"
     CHANGING = "Changing"
+
+    # Open
+    ANONYMOUS_ALLOWED = "AnonymousAllowed"
+    OPEN_BY_DEFAULT = "OpenByDefault"
+    CREDENTIALS_REQUIRED = "CredentialsRequired"
+    LOCAL_ONLY = "LocalOnly"
 
     # CertificateExpiring
     EXPIRES_SOON = "ExpiresSoon"

@@ -10,7 +10,7 @@ resource, and after a rollback the previous operator would then stop changing al
 from enum import StrEnum
 from typing import Annotated, ClassVar, NamedTuple
 
-from msgspec import Meta, Struct, field
+from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from raftkv_operator.model.durations import DURATION_PATTERN, cel_is_duration
 from raftkv_operator.model.objects import JsonObject
@@ -47,6 +47,7 @@ Size = Annotated[
     str, _syntax(QUANTITY_PATTERN, f"self.matches(r'{QUANTITY_PATTERN}')", SIZE_ADVICE)
 ]
 Quantity = int | str  # as in Kubernetes: `cpu: 1` and `cpu: 100m`
+REQUESTS_DEFAULT: dict[str, Quantity] = {"cpu": "100m", "memory": "128Mi"}
 
 
 class Value(Struct, frozen=True, kw_only=True, rename="camel"):
@@ -168,13 +169,24 @@ class ResourcesSpec(Value, frozen=True, kw_only=True):
     """Container resources. There is no default CPU limit, because throttling causes elections."""
 
     requests: Annotated[
-        dict[str, Quantity],
-        Meta(description="Reserved resources. A member under load needs 256Mi of memory."),
-    ] = field(default_factory=lambda: {"cpu": "100m", "memory": "128Mi"})
+        dict[str, Quantity] | UnsetType,
+        Meta(
+            description="Reserved resources. For a resource with neither a request nor a limit, "
+            "the defaults are 100m of CPU and 128Mi of memory. A member under load needs 256Mi."
+        ),
+    ] = UNSET
     limits: Annotated[
         dict[str, Quantity],
         Meta(description="Upper limits, as in a container. There are none by default."),
     ] = field(default_factory=dict)
+
+    def for_container(self) -> JsonObject:
+        """Add the default requests. For a resource with a limit, Kubernetes requests that limit."""
+        defaults = {
+            name: each for name, each in REQUESTS_DEFAULT.items() if name not in self.limits
+        }
+        found = {"requests": defaults | (self.requests or {}), "limits": dict(self.limits)}
+        return {name: values for name, values in found.items() if values}
 
 
 class RaftSpec(Value, frozen=True, kw_only=True):
@@ -218,7 +230,7 @@ class ServiceSpec(Value, frozen=True, kw_only=True):
 
 
 class PodTemplateSpec(Value, frozen=True, kw_only=True):
-    """Additions to the pods. Affinity and spread constraints replace the defaults."""
+    """Additions to the pods."""
 
     labels: Annotated[dict[str, str], Meta(description="Added to the pods.")] = field(
         default_factory=dict
@@ -227,7 +239,11 @@ class PodTemplateSpec(Value, frozen=True, kw_only=True):
         default_factory=dict
     )
     affinity: Annotated[
-        JsonObject, Meta(description="As in a pod. By default, members prefer separate machines.")
+        JsonObject,
+        Meta(
+            description="As in a pod. Members prefer separate machines, unless you set the "
+            "preferred terms of podAntiAffinity."
+        ),
     ] = field(default_factory=dict)
     node_selector: Annotated[
         dict[str, str], Meta(description="The labels that a Node must have to run the pods.")
@@ -237,7 +253,7 @@ class PodTemplateSpec(Value, frozen=True, kw_only=True):
     ] = field(default_factory=list)
     topology_spread_constraints: Annotated[
         list[JsonObject],
-        Meta(description="As in a pod. By default, members prefer separate zones."),
+        Meta(description="As in a pod. If unset, members prefer separate zones."),
     ] = field(default_factory=list)
     priority_class_name: Annotated[str, Meta(description="The PriorityClass of the pods.")] = ""
 
@@ -345,6 +361,10 @@ class NetworkPolicySpec(Value, frozen=True, kw_only=True):
     metrics_from: Annotated[
         list[JsonObject], Meta(description="NetworkPolicyPeers allowed to reach port 7402.")
     ] = field(default_factory=list)
+
+    @property
+    def limits_clients(self) -> bool:
+        return self.enabled and bool(self.client_from)
 
 
 class ImagePullPolicy(StrEnum):
@@ -661,8 +681,9 @@ class Grant(Value, frozen=True, kw_only=True):
     service_account: Annotated[
         str,
         Meta(
-            description="A ServiceAccount, as name or namespace/name.",
-            pattern=r"^([a-z0-9]([-a-z0-9]*[a-z0-9])?/)?[a-z0-9]([-.a-z0-9]*[a-z0-9])?$",
+            description="A ServiceAccount, as name or namespace/name. The name * stands for all "
+            "accounts of the namespace.",
+            pattern=r"^([a-z0-9]([-a-z0-9]*[a-z0-9])?/)?([a-z0-9]([-.a-z0-9]*[a-z0-9])?|\*)$",
             max_length=317,
         ),
     ] = ""
@@ -716,6 +737,13 @@ class Spec(Value, frozen=True, kw_only=True):
             "!self.access.exists(grant, has(grant.commonName)) || "
             "(has(self.tls) && (has(self.tls.clientCA) || has(self.tls.clientCAFrom)))",
             "a grant with commonName needs tls.clientCA or tls.clientCAFrom",
+        ),
+        Rule(
+            "!has(self.allowAnonymous) || dyn(self.allowAnonymous) != true || "
+            "!self.networkPolicy.enabled || "
+            "(has(self.networkPolicy.clientFrom) && size(self.networkPolicy.clientFrom) > 0)",
+            "allowAnonymous needs networkPolicy.clientFrom, which says who gets full access, or "
+            "else networkPolicy.enabled: false",
         ),
     )
 
@@ -772,8 +800,15 @@ class Spec(Value, frozen=True, kw_only=True):
     access: Annotated[
         Annotated[list[Grant], Meta(max_length=256)] | None,
         Meta(
-            description="Access grants. If set, every client must authenticate. If unset, any "
-            "client that the network policy admits has full access."
+            description="Access grants. If set, every client must authenticate. If unset, and "
+            "etcd users are not enabled, a member serves only kubectl exec and port-forward."
+        ),
+    ] = None
+    allow_anonymous: Annotated[
+        bool | None,
+        Meta(
+            description="Give full access to every client that the network policy admits, unless "
+            "access is set or etcd users are enabled. A change restarts no pod."
         ),
     ] = None
     audit: Annotated[
@@ -787,3 +822,12 @@ class Spec(Value, frozen=True, kw_only=True):
     override: Override | None = None
     upgrade: UpgradeSpec | None = None
     paused: Annotated[bool, Meta(description="Update the status, but change nothing.")] = False
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the spec asks for members that serve everyone."""
+        return bool(self.allow_anonymous) and self.access is None
+
+    @property
+    def has_wildcard(self) -> bool:
+        return any(grant.service_account.endswith("*") for grant in self.access or ())

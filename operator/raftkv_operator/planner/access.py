@@ -1,13 +1,13 @@
 """Track whether the nodes enforce the current access file.
 
-The file carries `spec.access` and `tls.mode`. A kubelet updates it only when it syncs the pod,
-which can take over a minute, so the cluster is not Ready until every node reports it.
+The file carries `spec.access`, `allowAnonymous` and `tls.mode`. A kubelet updates it only when it
+syncs the pod, which can take over a minute, so the cluster is not Ready until every node has it.
 """
 
 from raftkv_operator.model import names
 from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.objects import JsonObject, annotations_of, seconds_of
-from raftkv_operator.model.observed import NodeStatus, Observed, PodView
+from raftkv_operator.model.observed import Anonymous, NodeStatus, Observed, PodView
 from raftkv_operator.model.reasons import Reason
 from raftkv_operator.planner.actions import RefreshPod
 from raftkv_operator.planner.step import Fault
@@ -48,6 +48,15 @@ def access_problems(cluster: Cluster, observed: Observed) -> list[Fault]:
     if observed.tokens_refused and any(item.service_account for item in cluster.spec.access or ()):
         text = f"ServiceAccounts in spec.access cannot authenticate: {observed.tokens_refused}"
         problems.append(Fault(Reason.TOKENS_UNAVAILABLE, text))
+    elif observed.tokens_refused and not (
+        cluster.spec.is_open or any(pod.node for pod in observed.pods)
+    ):
+        text = (
+            f"members refuse the operator without its token: {observed.tokens_refused}. If you "
+            "cannot correct that, set spec.allowAnonymous and networkPolicy.clientFrom instead of "
+            "spec.access"
+        )
+        problems.append(Fault(Reason.TOKENS_UNAVAILABLE, text))
     if cluster.spec.tls.client_ca and access_config_map.client_ca(cluster) is None:
         text = "spec.tls.clientCA is not a valid PEM certificate; client certificates are ignored"
         problems.append(Fault(Reason.INVALID_SPEC, text))
@@ -63,9 +72,7 @@ def access_problems(cluster: Cluster, observed: Observed) -> list[Fault]:
 
 
 def _config_map(cluster: Cluster, observed: Observed) -> JsonObject | None:
-    if cluster.tls is None:
-        return None
-    return observed.get("ConfigMap", names.access_config_map(cluster.name))
+    return observed.get("ConfigMap", access_config_map.name(cluster))
 
 
 def _stale_pods(cluster: Cluster, observed: Observed) -> list[PodView]:
@@ -79,8 +86,11 @@ def _stale_pods(cluster: Cluster, observed: Observed) -> list[PodView]:
     def is_stale(pod: PodView) -> bool:
         if pod.node is None:  # the node may serve clients even if the operator cannot reach it
             return pod.is_ready and age < _PROPAGATION_SECONDS
-        if pod.node.tls is None:
+        if (pod.node.tls is None) != (cluster.tls is None):
             return False  # the pod gets the file when it restarts
+        if pod.node.tls is None:  # it reports no hash, but this is all that the file changes
+            states = {pod.node.anonymous, access_config_map.anonymous_in(live)}
+            return states == {Anonymous.LOCAL, Anonymous.ANYONE}
         return pod.node.tls.access_sha256 != digest
 
     return [pod for pod in observed.pods if not pod.is_deleting and is_stale(pod)]

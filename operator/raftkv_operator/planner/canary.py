@@ -359,6 +359,9 @@ def _has_lasted(led: LedCluster, rollout: Rollout) -> bool:
     # The first template has no alternative, and pods that are told to stop cannot show more.
     if rollout.stage is Stage.DONE or cluster.spec.replicas == 0 or _is_finalizing(cluster):
         return True
+    previous_image = pod_settings.working_cluster(cluster).spec.image
+    if cluster.spec.has_wildcard and previous_image in cluster.status.legacy_images:
+        return True  # a return to that image would lock clients out; see `openness.py`
     is_calm = not any(pod.recent_exits for pod in pods)
     return is_calm and all(pod.ready_seconds >= LASTING_SECONDS for pod in ready)
 

@@ -156,7 +156,8 @@ def _rescue(cluster: Cluster, observed: Observed, ca: CreateCa | None) -> tuple[
     tls = cluster.status.tls
     if tls is None or tls.secret is None:
         return ()
-    if tls.step == TLS_ONLY and observed.tokens_refused is not None:
+    # At the last step, the admin port needs a token even if the client port does not.
+    if tls.step == TLS_ONLY and observed.tokens_refused is not None and cluster.spec.is_open:
         why = "the operator cannot authenticate"
         return (_record(cluster, observed, CONNECT_BY_TLS, why),)
     if not observed.is_ca_lost:

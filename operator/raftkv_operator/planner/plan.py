@@ -43,6 +43,7 @@ from raftkv_operator.planner.bootstrap import (
 from raftkv_operator.planner.budget import disruption_budget
 from raftkv_operator.planner.canary import Rollout, assess_rollout
 from raftkv_operator.planner.led_cluster import LedCluster, find_leader
+from raftkv_operator.planner.openness import for_access_file, hold_image, is_closing
 from raftkv_operator.planner.priorities import choose_step
 from raftkv_operator.planner.problems import find_problems, unknown_field_problems
 from raftkv_operator.planner.repairs import has_drifted, name_conflict, removals, repairs
@@ -65,6 +66,7 @@ from raftkv_operator.planner.storage_class import (
     postpone_scaling,
 )
 from raftkv_operator.resources import (
+    NETWORK_POLICY,
     Targets,
     access_config_map,
     desired_objects,
@@ -116,12 +118,13 @@ def plan(
     """
     # A volume may have grown since the status was written, and a new member must not get less.
     status = structs.replace(cluster.status, storage_size=reached_size(observed))
-    cluster = structs.replace(cluster, status=status)
+    cluster, why_held = hold_image(structs.replace(cluster, status=status), observed)
     led = find_leader(cluster, observed)
     if led is not None:
         led = postpone_scaling(led)
         cluster = led.cluster
     rollout = assess_rollout(cluster, observed, led)
+    rollout = structs.replace(rollout, problem=rollout.problem or why_held)
     unpaused = _plan_all(
         cluster,
         observed,
@@ -174,7 +177,7 @@ def _plan_all(
             return Plan(formation=formation, wait=wait)
         case None:
             pass
-    due = _due(cluster, targets, desired, is_formed=is_formed)
+    due = _due(cluster, observed, targets, desired, is_formed=is_formed)
     repaired, is_held = _with_fallback(cluster, observed, targets, repairs(observed, due))
     state = State(
         cluster=cluster,
@@ -205,10 +208,11 @@ def _plan_all(
     )
     if cluster.unknown_fields:
         return structs.replace(planned, problems=unknown_field_problems(cluster, observed))
+    kept_kinds = {NETWORK_POLICY.name} if is_closing(cluster, observed) else set()
     template = None if is_formed or repaired else new_template(cluster, observed, targets)
     actions: list[Action] = [
         *repaired,
-        *removals(cluster, observed, desired),
+        *(each for each in removals(cluster, observed, desired) if each.kind not in kept_kinds),
         *_pod_replacements(cluster, observed, is_formed=is_formed),
         *(empty_claims(cluster, observed) if template is None else (template,)),
         *_forming_step(cluster, observed, formation, new_cluster_id),
@@ -229,7 +233,12 @@ def _plan_all(
 
 
 def _due(
-    cluster: Cluster, targets: Targets, desired: list[JsonObject], *, is_formed: bool
+    cluster: Cluster,
+    observed: Observed,
+    targets: Targets,
+    desired: list[JsonObject],
+    *,
+    is_formed: bool,
 ) -> list[JsonObject]:
     """Return the objects to apply now. One that the spec describes wrongly stays as it is."""
     service = ObjectKey("Service", names.client_service(cluster.name))
@@ -239,6 +248,10 @@ def _due(
         held |= {service, cron_job, ObjectKey("Deployment", names.archive(cluster.name))}
     if invalid_schedule(cluster):
         held.add(cron_job)
+    policy = ObjectKey(NETWORK_POLICY.name, names.network_policy(cluster.name))
+    is_widened = policy in observed.objects and not cluster.spec.network_policy.limits_clients
+    if is_widened and is_closing(cluster, observed):
+        held.add(policy)
     for kind in override.errors(cluster):  # all three are named after the cluster
         if kind != "StatefulSet" or targets.offers_update:
             held.add(ObjectKey(kind, cluster.name))
@@ -287,6 +300,7 @@ def _targets(
         live_stateful_set=live,
         cluster_domain=observed.cluster_domain,
         tokens=observed.tokens or access_config_map.tokens_in(observed.get("ConfigMap", access)),
+        anonymous=for_access_file(cluster, observed),
         live=observed.objects,
         now=time_text(observed.now_seconds),
     )

@@ -8,7 +8,7 @@ from msgspec import structs
 
 from raftkv_operator.model.cluster import Cluster, to_json
 from raftkv_operator.model.spec import Override, Spec
-from raftkv_operator.resources.stateful_set import certificate_secret
+from raftkv_operator.resources.stateful_set import certificate_secret, chosen_resources
 
 
 def working_cluster(cluster: Cluster) -> Cluster:
@@ -26,6 +26,8 @@ def encode(cluster: Cluster) -> str:
     if not certificate_secret(cluster):  # while TLS is being enabled, no pod has tried it yet
         spec = structs.replace(spec, tls=structs.replace(spec.tls, secret_name=""))
     chosen = _differences(to_json(spec), to_json(Spec(image="")))
+    if not chosen_resources(spec.resources):
+        chosen.pop("resources", None)
     return msgspec.json.encode(chosen, order="sorted").decode()
 
 

@@ -18,6 +18,7 @@ from raftkv_operator.planner.bootstrap import (
 )
 from raftkv_operator.planner.canary import Rollout
 from raftkv_operator.planner.led_cluster import LedCluster
+from raftkv_operator.planner.openness import wildcard_problem
 from raftkv_operator.planner.restore import restore_problems
 from raftkv_operator.planner.step import Fault
 from raftkv_operator.planner.storage import claim_problems, resize_problems
@@ -86,6 +87,7 @@ def find_problems(
             if observed.is_stuck(pod.name) and not pod.awaits_machine
         ]
     problems += access_problems(cluster, observed)
+    problems += filter(None, [wildcard_problem(cluster, observed)])
     problems += [Fault(Reason.INVALID_SPEC, text) for text in override.errors(cluster).values()]
     if error := invalid_schedule(cluster):
         problems.append(Fault(Reason.INVALID_SPEC, error))

@@ -23,7 +23,7 @@ from raftkv_operator.model.observed import Applied, Observed
 from raftkv_operator.model.reasons import Reason
 from raftkv_operator.planner.actions import Apply, Delete
 from raftkv_operator.planner.step import Fault, Wait
-from raftkv_operator.resources import SWITCHED_KINDS
+from raftkv_operator.resources import SWITCHED_KINDS, network_policy
 
 _SWITCHED_KINDS = frozenset(kind.name for kind in SWITCHED_KINDS)
 _DELETION_SECONDS = 1.0
@@ -49,7 +49,7 @@ def name_conflict(
     taken: list[str] = []
     for key in map(key_of, desired):
         live = observed.objects.get(key)
-        if live is None or (is_controlled_by(live, cluster.uid) and not is_deleting(live)):
+        if live is None or (_belongs_to(cluster, live) and not is_deleting(live)):
             continue
         owner = controller_of(live) or {}
         is_predecessor = (
@@ -66,6 +66,10 @@ def name_conflict(
     if leaving:
         return Wait(_DELETION_SECONDS, f"waiting for the deletion of {', '.join(leaving)}")
     return None
+
+
+def _belongs_to(cluster: Cluster, live: JsonObject) -> bool:
+    return is_controlled_by(live, cluster.uid) or network_policy.is_isolation_of(cluster.name, live)
 
 
 def repairs(observed: Observed, due: list[JsonObject]) -> list[Apply]:
@@ -154,7 +158,7 @@ def removals(cluster: Cluster, observed: Observed, desired: list[JsonObject]) ->
         for key, live in sorted(observed.objects.items())
         if key.kind in _SWITCHED_KINDS
         and key not in keys
-        and is_controlled_by(live, cluster.uid)
+        and _belongs_to(cluster, live)
         and not is_deleting(live)
     ]
 

@@ -14,7 +14,7 @@ from msgspec import Struct, structs
 from raftkv_operator.model import names
 from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.objects import JsonObject, ObjectKey, ResourceKind
-from raftkv_operator.model.observed import TokenKeys
+from raftkv_operator.model.observed import Anonymous, TokenKeys
 from raftkv_operator.model.spec import StorageSpec
 from raftkv_operator.resources import (
     access_config_map,
@@ -80,6 +80,7 @@ class Targets(Struct, frozen=True, kw_only=True):
     live_stateful_set: JsonObject | None = None
     cluster_domain: str = "cluster.local"
     tokens: TokenKeys | None = None
+    anonymous: Anonymous = Anonymous.LOCAL  # for the access file; see `planner/openness.py`
     live: Mapping[ObjectKey, JsonObject] = {}
     now: str = ""
     backup_storage: StorageSpec | None = None  # replaces `spec.storage` for scratch volumes
@@ -98,13 +99,14 @@ def desired_objects(cluster: Cluster, targets: Targets) -> list[JsonObject]:
     spec, working = cluster.spec, targets.working or cluster
     desired = [service_account.build(cluster), peer_service.build(cluster)]
     if cluster.tls is not None:
-        desired.append(ca_config_map.build(cluster.name, cluster.tls))
+        desired.append(ca_config_map.build(cluster, cluster.tls))
     if cluster.tls is not None or cluster.is_plain:
         desired.append(
             access_config_map.build(
                 cluster,
                 cluster.tls,
                 targets.tokens,
+                anonymous=targets.anonymous,
                 is_restoring=targets.is_restoring,
                 live=targets.live.get(ObjectKey("ConfigMap", access_config_map.name(cluster))),
                 now=targets.now,
@@ -121,6 +123,8 @@ def desired_objects(cluster: Cluster, targets: Targets) -> list[JsonObject]:
                 sidecar_ports=override.sidecar_ports(cluster) | override.sidecar_ports(working),
             )
         )
+    if _is_isolated(cluster):
+        desired.append(network_policy.build_isolation(cluster))
     if spec.pod_disruption_budget.enabled and targets.budget is not None:
         desired.append(pod_disruption_budget.build(cluster, targets.budget))
     desired.append(_build_stateful_set(cluster if targets.offers_update else working, targets))
@@ -147,6 +151,10 @@ def desired_objects(cluster: Cluster, targets: Targets) -> list[JsonObject]:
         _finish(working if is_kept and item["kind"] == STATEFUL_SET.name else cluster, item)
         for item in desired
     ]
+
+
+def _is_isolated(cluster: Cluster) -> bool:
+    return cluster.spec.is_open and cluster.spec.network_policy.enabled
 
 
 def with_pods(cluster: Cluster, targets: Targets, replicas: int) -> JsonObject:
@@ -187,6 +195,8 @@ def claimed_keys(cluster: Cluster) -> list[tuple[ResourceKind, str]]:
         keys.append((CONFIG_MAP, access_config_map.name(cluster)))
     if spec.network_policy.enabled:
         keys.append((NETWORK_POLICY, names.network_policy(name)))
+    if _is_isolated(cluster):
+        keys.append((NETWORK_POLICY, names.isolation_policy(name)))
     if spec.pod_disruption_budget.enabled:  # depends on current members, not on the spec
         keys.append((POD_DISRUPTION_BUDGET, names.pod_disruption_budget(name)))
     if spec.monitoring.pod_monitor:
@@ -204,7 +214,8 @@ def _finish(cluster: Cluster, item: JsonObject) -> JsonObject:
     metadata["namespace"] = cluster.namespace
     labels = {**metadata.get("labels", {}), **names.labels(cluster.name)}
     metadata |= cluster.metadata(labels, metadata.get("annotations"))
-    metadata["ownerReferences"] = [names.owner_reference(cluster.name, cluster.uid)]
+    if metadata["name"] != names.isolation_policy(cluster.name):
+        metadata["ownerReferences"] = [names.owner_reference(cluster.name, cluster.uid)]
     built = {**item, "metadata": metadata}
     metadata["annotations"] = {
         **(metadata.get("annotations") or {}),

@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from raftkv_operator.model import names
 from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.objects import JsonObject, annotations_of
-from raftkv_operator.model.observed import TokenKeys
+from raftkv_operator.model.observed import Anonymous, TokenKeys
 from raftkv_operator.model.spec import Grant, TlsMode
 from raftkv_operator.model.status import TlsStatus
 from raftkv_operator.resources import backup_job
@@ -28,12 +28,15 @@ def build(
     tls: TlsStatus | None,
     tokens: TokenKeys | None,
     *,
+    anonymous: Anonymous = Anonymous.LOCAL,
     is_restoring: bool = False,
     live: JsonObject | None = None,
     now: str = "",
     awaits_client_ca: bool = False,
 ) -> JsonObject:
     """Build the ConfigMap. Without ``tokens``, ServiceAccounts cannot authenticate.
+
+    ``anonymous`` is whom the nodes serve without credentials, unless the spec has grants.
 
     With ``awaits_client_ca``, some pods do not mount `tls.clientCAFrom` yet, so a `tls.clientCA`
     that it replaces stays in the file.
@@ -47,8 +50,10 @@ def build(
             "clients": (TlsMode.REQUIRED if is_required else TlsMode.OPTIONAL).value,
         },
         "authorities": "".join(item.certificate for item in cas if item.retired_at is None),
-        "grants": None,
+        "grants": [] if anonymous is Anonymous.NOBODY else None,
     }
+    if anonymous is Anonymous.ANYONE:
+        access["allow_anonymous"] = True
     kept = _parse(live or {}).get("client_authorities") if awaits_client_ca else None
     if cluster.uses_tls and (bundle := client_ca(cluster) or kept):
         access["client_authorities"] = bundle
@@ -114,6 +119,14 @@ def tokens_in(config_map: JsonObject | None) -> TokenKeys | None:
         return None
 
 
+def anonymous_in(config_map: JsonObject | None) -> Anonymous:
+    """Return whom the live file lets nodes serve without credentials."""
+    access = _parse(config_map or {})
+    if access.get("grants") is not None:
+        return Anonymous.NOBODY
+    return Anonymous.ANYONE if access.get("allow_anonymous") else Anonymous.LOCAL
+
+
 def _text(config_map: JsonObject) -> str:
     return str((config_map.get("data") or {}).get(FILE, ""))
 
@@ -128,7 +141,8 @@ def _parse(config_map: JsonObject) -> JsonObject:
 
 def _client_rules(access: JsonObject) -> tuple[object, ...]:
     tls = access.get("tls")
-    return tls.get("clients") if isinstance(tls, dict) else None, access.get("grants")
+    clients = tls.get("clients") if isinstance(tls, dict) else None
+    return clients, access.get("grants"), access.get("allow_anonymous")
 
 
 def _grant(namespace: str, grant: Grant) -> JsonObject:

@@ -10,7 +10,6 @@ import re
 from copy import copy
 
 import msgspec
-from msgspec import structs
 
 from raftkv_operator.model import names
 from raftkv_operator.model.cluster import Cluster
@@ -121,7 +120,7 @@ def _backup_container(
             f"--report={_REPORT}",
             "--timeout=60s",  # long enough to outlast an election
         ],
-        "env": [_endpoint(cluster, _client_urls(cluster))],
+        "env": [_endpoint(cluster, client_service.urls(cluster))],
     }
 
 
@@ -238,7 +237,7 @@ def _pod(
         **container,
         # A container that rejects its flags, or is killed, writes no report.
         "terminationMessagePolicy": "FallbackToLogsOnError",
-        "resources": _non_empty(structs.asdict(access.resources)),
+        "resources": access.resources.for_container(),
         "securityContext": {
             "allowPrivilegeEscalation": False,
             "readOnlyRootFilesystem": True,
@@ -374,15 +373,6 @@ def scratch_class(cron_job: JsonObject) -> str | None:
     claim = scratch.get("ephemeral", {}).get("volumeClaimTemplate", {}).get("spec", {})
     name: str | None = claim.get("storageClassName")
     return name
-
-
-def _client_urls(cluster: Cluster) -> str:
-    """Return the Service URL, or pod URLs if the Service's certificate is from another CA."""
-    if not cluster.spec.tls.secret_for_services:
-        url = names.service_url(cluster.name, cluster.namespace)
-        return f"{url.rpartition(':')[0]}:{client_service.port(cluster)}"
-    pods = (names.pod(cluster.name, i) for i in range(min(max(cluster.spec.replicas, 1), 3)))
-    return ",".join(names.client_url(cluster.name, cluster.namespace, pod) for pod in pods)
 
 
 def _endpoint(cluster: Cluster, url: str) -> JsonObject:

@@ -37,6 +37,11 @@ def build(cluster: Cluster) -> JsonObject:
     return {**item, "spec": {**item["spec"], "ports": ports}}
 
 
-def port(cluster: Cluster) -> int:
-    """Return the number of the Service's port `client`, which a patch may have changed."""
-    return int(build(cluster)["spec"]["ports"][0]["port"])
+def urls(cluster: Cluster) -> str:
+    """Return the Service URL, or pod URLs if the Service's certificate is from another CA."""
+    if not cluster.spec.tls.secret_for_services:
+        url = names.service_url(cluster.name, cluster.namespace)
+        port = build(cluster)["spec"]["ports"][0]["port"]  # a patch may have changed it
+        return f"{url.rpartition(':')[0]}:{port}"
+    pods = (names.pod(cluster.name, i) for i in range(min(max(cluster.spec.replicas, 1), 3)))
+    return ",".join(names.client_url(cluster.name, cluster.namespace, pod) for pod in pods)

@@ -1,13 +1,18 @@
 """The NetworkPolicy, which limits the peer port to members and the admin port to the operator.
 
 Probes need no rule, because network policies never block the kubelet.
+
+When a cluster is deleted, Kubernetes collects this policy at once, while the members still drain.
+A pod that no policy selects accepts everyone, so members that allow anonymous callers have a second
+one, the *isolation* policy. It has no owner, because a foreground deletion would collect it early
+even if the pods owned it. `controller/policy_sweeper.py` deletes it.
 """
 
 from collections.abc import Collection
 
 from raftkv_operator.model import names
 from raftkv_operator.model.cluster import Cluster
-from raftkv_operator.model.objects import JsonObject
+from raftkv_operator.model.objects import JsonObject, labels_of
 
 
 def build(
@@ -60,6 +65,31 @@ def build(
             ],
         },
     }
+
+
+def build_isolation(cluster: Cluster) -> JsonObject:
+    """Build the isolation policy. Policies add up, so it has no effect beside the other one."""
+    members = {"matchLabels": names.selector(cluster.name)}
+    name = names.isolation_policy(cluster.name)
+    return {
+        "apiVersion": "networking.k8s.io/v1",
+        "kind": "NetworkPolicy",
+        "metadata": {"name": name, "annotations": names.ARGO_ANNOTATIONS},
+        "spec": {
+            "podSelector": members,
+            "policyTypes": ["Ingress"],
+            "ingress": [_rule(names.PEER_PORT, [{"podSelector": members}])],
+        },
+    }
+
+
+def is_isolation_of(cluster: str, item: JsonObject) -> bool:
+    has_name = item["metadata"]["name"] == names.isolation_policy(cluster)
+    return has_name and names.labels(cluster).items() <= labels_of(item).items()
+
+
+def admits_all_clients(live: JsonObject) -> bool:
+    return _rule(names.CLIENT_PORT, []) in live["spec"].get("ingress", ())
 
 
 def _rule(port: int, sources: list[JsonObject], protocol: str = "TCP") -> JsonObject:

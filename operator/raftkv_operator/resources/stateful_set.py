@@ -18,7 +18,7 @@ import msgspec
 from raftkv_operator.model import names
 from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.objects import JsonObject
-from raftkv_operator.model.spec import PodTemplateSpec, TlsMode
+from raftkv_operator.model.spec import REQUESTS_DEFAULT, PodTemplateSpec, ResourcesSpec, TlsMode
 from raftkv_operator.resources import access_config_map, node_settings, override
 
 TERMINATION_GRACE_SECONDS = 60  # covers the 8 s drain and requests in flight
@@ -73,7 +73,7 @@ def template_hash(cluster: Cluster) -> str:
     spec = cluster.spec
     restart_relevant: dict[str, Any] = {
         "image": spec.image,
-        "resources": _non_defaults(spec.resources),
+        "resources": chosen_resources(spec.resources),
         "config": _non_defaults(spec.raft),
         "podTemplate": _non_defaults(spec.pod_template),
         "restartAt": spec.restart_at,
@@ -94,6 +94,13 @@ def template_hash(cluster: Cluster) -> str:
     if cluster.tls is not None and spec.tls.client_ca_from is not None:
         restart_relevant["clientCAFrom"] = _non_defaults(spec.tls.client_ca_from)
     return _digest(restart_relevant)
+
+
+def chosen_resources(resources: ResourcesSpec) -> dict[str, Any]:
+    """Return what differs from the defaults, which older CRDs have stored in their resources."""
+    chosen = msgspec.to_builtins(resources)
+    defaults = {"requests": REQUESTS_DEFAULT, "limits": {}}
+    return {name: values for name, values in chosen.items() if values != defaults[name]}
 
 
 def pull_hash(cluster: Cluster) -> str | None:
@@ -248,7 +255,8 @@ def _tls_settings(cluster: Cluster, cluster_domain: str) -> tuple[dict[str, str]
 def _container(cluster: Cluster, cluster_domain: str) -> JsonObject:
     tls_settings, folders = _tls_settings(cluster, cluster_domain)
     if cluster.is_plain:
-        tls_settings, folders = {"RAFTKV_ACCESS_FILE": _ACCESS_FILE}, {"access": names.ACCESS_PATH}
+        tls_settings = {"RAFTKV_ACCESS_FILE": _ACCESS_FILE, "RAFTKV_ALLOW_PLAIN_PEERS": "true"}
+        folders = {"access": names.ACCESS_PATH}
     container: JsonObject = {
         "name": names.CONTAINER,
         "image": cluster.spec.image,
@@ -281,16 +289,7 @@ def _container(cluster: Cluster, cluster_domain: str) -> JsonObject:
     }
     if cluster.spec.image_pull_policy is not None:  # otherwise Kubernetes decides by tag
         container["imagePullPolicy"] = cluster.spec.image_pull_policy.value
-    resources = {
-        name: dict(values)
-        for name, values in (
-            ("requests", cluster.spec.resources.requests),
-            ("limits", cluster.spec.resources.limits),
-        )
-        if values
-    }
-    if resources:
-        container["resources"] = resources
+    container["resources"] = cluster.spec.resources.for_container()
     return container
 
 
@@ -334,21 +333,17 @@ def _probe(path: str, *, period_seconds: int, failure_threshold: int) -> JsonObj
 def _placement(cluster: Cluster, user: PodTemplateSpec) -> JsonObject:
     """Return the scheduling fields. By default, pods prefer separate machines and zones."""
     selector = {"matchLabels": names.selector(cluster.name)}
+    affinity = _sparing_jobs(user.affinity)
+    term = {"labelSelector": selector, "topologyKey": "kubernetes.io/hostname"}
+    with suppress(TypeError):  # as in `_sparing_jobs`
+        affinity["podAntiAffinity"] = {
+            "preferredDuringSchedulingIgnoredDuringExecution": [
+                {"weight": 100, "podAffinityTerm": term}
+            ],
+            **(affinity.get("podAntiAffinity") or {}),
+        }
     placement: JsonObject = {
-        "affinity": _sparing_jobs(user.affinity)
-        or {
-            "podAntiAffinity": {
-                "preferredDuringSchedulingIgnoredDuringExecution": [
-                    {
-                        "weight": 100,
-                        "podAffinityTerm": {
-                            "labelSelector": selector,
-                            "topologyKey": "kubernetes.io/hostname",
-                        },
-                    }
-                ]
-            }
-        },
+        "affinity": affinity,
         "topologySpreadConstraints": user.topology_spread_constraints
         or [
             {

@@ -9,7 +9,7 @@ from raftkv_operator.model import names
 from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.machines import Finding
 from raftkv_operator.model.objects import seconds_of
-from raftkv_operator.model.observed import Observed
+from raftkv_operator.model.observed import Anonymous, Observed
 from raftkv_operator.model.reasons import Reason
 from raftkv_operator.model.spec import TlsMode
 from raftkv_operator.model.status import Attempts, ConditionStatus, ConditionType, UpgradeState
@@ -28,6 +28,7 @@ from raftkv_operator.planner.bootstrap import (
     Formed,
 )
 from raftkv_operator.planner.encryption import CONNECT_BY_TLS, TLS_ONLY, plain_clients
+from raftkv_operator.planner.openness import anonymous, how_to_admit, is_closing
 from raftkv_operator.planner.plan import Plan
 from raftkv_operator.planner.spreading import fatal_machine, placement_status
 from raftkv_operator.planner.step import Fault
@@ -64,6 +65,7 @@ def evaluate_all(
         is_grown,
         even_voters(cluster),
         encrypted(cluster, observed, plan),
+        is_open(cluster, observed),
         certificate_expiring(observed),
         paused(cluster),
         backed_up(cluster, observed),
@@ -209,6 +211,26 @@ def encrypted(cluster: Cluster, observed: Observed, plan: Plan) -> Verdict:
     if cluster.spec.access is not None:
         text += ". Tokens sent in plain text can be intercepted: set tls.mode to Required"
     return true(kind, Reason.OPTIONAL, text)
+
+
+def is_open(cluster: Cluster, observed: Observed) -> Verdict:
+    """Open: members serve other machines without credentials. This does not affect Ready."""
+    kind, advice = ConditionType.OPEN, how_to_admit(cluster)
+    match anonymous(cluster, observed):
+        case Anonymous.NOBODY:
+            text = "every client needs credentials"
+            if not cluster.spec.access:
+                text += ", and spec.access has no grant, so only etcd users can have access"
+            return false(kind, Reason.CREDENTIALS_REQUIRED, text)
+        case Anonymous.LOCAL:
+            text = f"members serve only kubectl exec and port-forward. {advice}"
+            return false(kind, Reason.LOCAL_ONLY, text)
+        case Anonymous.ANYONE:
+            text = "every client that can connect has full access"
+            if cluster.spec.allow_anonymous or is_closing(cluster, observed):
+                return true(kind, Reason.ANONYMOUS_ALLOWED, text)
+            text += f", which is the default of release 1. {advice}"
+            return true(kind, Reason.OPEN_BY_DEFAULT, text)
 
 
 def certificate_expiring(observed: Observed) -> Verdict:

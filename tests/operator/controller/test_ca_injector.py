@@ -73,7 +73,7 @@ async def skip_until(api: SlowApi, condition) -> None:
     await until(holds, 20)
 
 
-async def test_only_the_one_key_of_a_labeled_config_map_is_written(api: SlowApi) -> None:
+async def test_only_two_keys_of_a_labeled_config_map_are_written(api: SlowApi) -> None:
     create(api, tls=TLS)
     before = ask(api, data={"other": "kept"}, binaryData={"logo": "AA=="})
     ask(api, "declined", label="false")
@@ -84,7 +84,8 @@ async def test_only_the_one_key_of_a_labeled_config_map_is_written(api: SlowApi)
     for item in (before, after):
         del item["metadata"]["resourceVersion"], item["metadata"]["generation"]
     assert ca.startswith("-----BEGIN CERTIFICATE-----")
-    assert after == {**before, "data": {"other": "kept", "ca.crt": ca}}
+    written = {"ca.crt": ca, "endpoints": "https://demo.default.svc:7400"}
+    assert after == {**before, "data": {"other": "kept", **written}}
     assert (patches(api), patches(api, "declined")) == (1, 0)
 
 

@@ -174,6 +174,11 @@ def granting(**grant: str) -> dict[str, Any]:
         (granting(role="read", serviceAccount="a/b/c"), "serviceAccount"),
         (granting(role="read", tokenSHA256="secret"), "tokenSHA256"),
         (granting(role="admin", serviceAccount="a", prefix="b/"), "prefix"),
+        (granting(role="read", serviceAccount="*/a"), "serviceAccount"),
+        (granting(role="read", serviceAccount="a*"), "serviceAccount"),
+        ({"allowAnonymous": True}, "needs networkPolicy.clientFrom"),
+        ({"allowAnonymous": True, "networkPolicy": {"clientFrom": []}}, "needs networkPolicy"),
+        ({"allowAnonymous": True, "networkPolicy": {"clientFrom": None}}, "needs networkPolicy"),
     ],
 )
 async def test_invalid_spec_is_rejected(
@@ -194,7 +199,10 @@ async def test_invalid_spec_is_rejected(
         ({"resources": {"requests": {"cpu": -1}}}, "such as 2 or 500m"),
         ({"resources": {"requests": {}, "limits": {"memory": "512m"}}}, "write 512Mi"),
         ({"resources": {"requests": {}, "limits": {"memory": 512}}}, "write 512Mi"),
-        ({"resources": {"limits": {"memory": "100Mi"}}}, "at least spec.resources.requests.memory"),
+        (
+            {"resources": {"requests": {"memory": "128Mi"}, "limits": {"memory": "100Mi"}}},
+            "at least spec.resources.requests.memory",
+        ),
         ({"resources": {"requests": {"cpu": 2}, "limits": {"cpu": "1500m"}}}, "must be at least"),
         ({"storage": {"size": "0"}}, "size must be more than 0, such as 1Gi"),
         ({"backup": {"to": "s3://b", "scratchSize": "0.0Gi"}}, "scratchSize must be more than 0"),
@@ -220,6 +228,7 @@ async def test_amount_that_cannot_work_is_refused_in_a_new_and_in_a_changed_reso
         {"resources": {"requests": {"cpu": 0, "memory": "256m", "example.com/device": 1}}},
         {"resources": {"requests": {}, "limits": {"cpu": "0", "memory": 0}}},
         {"resources": {"requests": {"cpu": 2.0}, "limits": {"cpu": 3, "memory": 1e9}}},
+        {"resources": {"limits": {"memory": "100Mi"}}},
         {"storage": {"size": "500m"}, "raft": {"snapshotMinBytes": "0"}},
         {"backup": {"to": "s3://b", "scratchSize": None}, "restore": None},
     ],
@@ -227,6 +236,21 @@ async def test_amount_that_cannot_work_is_refused_in_a_new_and_in_a_changed_reso
 async def test_unusual_amount_that_works_is_accepted(server: Server, spec: dict[str, Any]) -> None:
     await server.create("new", **spec)
     await server.change(await server.create(), **spec)
+
+
+@pytest.mark.parametrize(
+    "spec",
+    [
+        {"allowAnonymous": False},
+        {"allowAnonymous": None},
+        {"allowAnonymous": True, "networkPolicy": {"enabled": False}},
+        {"allowAnonymous": True, "networkPolicy": {"clientFrom": [{"podSelector": {}}]}},
+        granting(role="read", serviceAccount="*"),
+        granting(role="read", serviceAccount="team-a/*"),
+    ],
+)
+async def test_way_to_admit_clients_is_accepted(server: Server, spec: dict[str, Any]) -> None:
+    await server.create(**spec)
 
 
 async def _enforce_amounts(server: Server, *, is_enforced: bool) -> None:

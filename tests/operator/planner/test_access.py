@@ -20,7 +20,7 @@ from tests.operator.examples import (
     running_pods,
 )
 from tests.operator.fake_kubernetes import RefusedError
-from tests.operator.scenarios import DISABLED, assert_settled, formed, message, uids
+from tests.operator.scenarios import ANONYMOUS, DISABLED, assert_settled, formed, message, uids
 
 GRANTS = [{"serviceAccount": "checkout", "role": "write"}]
 CHANGES = [
@@ -74,7 +74,7 @@ async def test_operator_and_backups_authenticate_once_users_are_enabled(world, s
 
 async def test_member_that_rejects_the_operator_is_reported_and_kept(world):
     world.kubernetes.rejections["GET jwks"] = RefusedError(403, "Forbidden", "no keys")
-    operator = await formed(world, nodeFailure={"replaceAfter": "10s"}, **DISABLED)
+    operator = await formed(world, nodeFailure={"replaceAfter": "10s"}, **DISABLED, **ANONYMOUS)
     before = uids(world)
     world.tls.has_users = True
     world.idle = timedelta(hours=1)

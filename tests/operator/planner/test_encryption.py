@@ -10,6 +10,7 @@ import pytest
 
 from tests.operator.fake_kubernetes import RefusedError
 from tests.operator.scenarios import (
+    ANONYMOUS,
     DISABLED,
     OPTIONAL,
     TEN_MINUTES,
@@ -221,7 +222,7 @@ async def test_without_signing_keys_members_use_tls_and_the_operator_has_access(
     world: World,
 ) -> None:
     world.kubernetes.rejections["GET jwks"] = FORBIDDEN
-    operator = await formed(world, **OPTIONAL)
+    operator = await formed(world, **OPTIONAL, **ANONYMOUS)
     assert encrypted(world, step=2)
     assert world.condition("Encrypted") == ("True", "TokensUnavailable")
     assert "not for you" in message(world, "Encrypted")

@@ -206,6 +206,42 @@ def test_hash_follows_what_needs_a_restart_and_nothing_else() -> None:
         assert template_hash(cluster(**change)) == plain
 
 
+@pytest.mark.parametrize(
+    ("resources", "requests", "released_hash"),
+    [
+        ({}, {"cpu": "100m", "memory": "128Mi"}, "4a67d4cf9f240973"),
+        (
+            {"requests": {"cpu": "100m", "memory": "128Mi"}},
+            {"cpu": "100m", "memory": "128Mi"},
+            "4a67d4cf9f240973",
+        ),
+        ({"requests": {"cpu": 2}}, {"cpu": 2, "memory": "128Mi"}, "f586a15404683977"),
+        ({"requests": {}}, {"cpu": "100m", "memory": "128Mi"}, "248a5e0dec10ff59"),
+        ({"requests": {"cpu": 2}, "limits": {"memory": "1Gi"}}, {"cpu": 2}, "a9fc0a319101c1c1"),
+        ({"limits": {"memory": "64Mi"}}, {"cpu": "100m"}, "db8cd0ed5adc087e"),
+    ],
+)
+def test_default_requests_fill_the_gaps_and_restart_no_pod(resources, requests, released_hash):
+    subject = cluster(resources=resources)
+    assert pod_template(subject)["spec"]["containers"][0]["resources"]["requests"] == requests
+    assert template_hash(subject) == released_hash
+
+
+def test_partial_affinity_keeps_the_spreading() -> None:
+    def affinity_of(given):
+        return pod_template(cluster(podTemplate={"affinity": given}))["spec"]["affinity"]
+
+    default, term = affinity_of({}), {"topologyKey": "rack"}
+    machines = {"nodeAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": []}}
+    assert affinity_of(machines) == machines | default
+    required = {"requiredDuringSchedulingIgnoredDuringExecution": [term]}
+    merged = affinity_of({"podAntiAffinity": required})["podAntiAffinity"]
+    assert merged == required | default["podAntiAffinity"]
+    preferred = [{"weight": 1, "podAffinityTerm": term}]
+    own = {"podAntiAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": preferred}}
+    assert affinity_of(own) == own
+
+
 def test_template_hash_is_stable_across_operator_versions() -> None:
     """A different value would restart every pod of every cluster on upgrade."""
     assert template_hash(cluster()) == "4a67d4cf9f240973"

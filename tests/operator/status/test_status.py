@@ -81,6 +81,7 @@ def test_healthy_cluster() -> None:
         ConditionType.STORAGE_RESIZE: ("True", "AsSpecified"),
         ConditionType.EVEN_VOTERS: ("False", "OddReplicas"),
         ConditionType.ENCRYPTED: ("False", "PlainText"),
+        ConditionType.OPEN: ("False", "LocalOnly"),
         ConditionType.PAUSED: ("False", "NotRequested"),
         ConditionType.BACKED_UP: ("False", "NotConfigured"),
         ConditionType.NODE_WARNING: ("False", "NoWarnings"),

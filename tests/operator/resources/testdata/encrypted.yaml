@@ -74,11 +74,12 @@ metadata:
     controller: true
     blockOwnerDeletion: true
   annotations:
-    raftkv.io/applied-hash: 7cd259f8ea46eddd
+    raftkv.io/applied-hash: cd73beaef3dab69f
 data:
   ca.crt: 'PEM
 
     '
+  endpoints: https://demo.default.svc:7400
 ---
 apiVersion: v1
 kind: ConfigMap

@@ -185,7 +185,7 @@ metadata:
     controller: true
     blockOwnerDeletion: true
   annotations:
-    raftkv.io/applied-hash: b40ce1d62684dae7
+    raftkv.io/applied-hash: c6f0339bffacb19b
 spec:
   replicas: 5
   serviceName: demo-peers
@@ -320,6 +320,16 @@ spec:
             memory: 2Gi
       affinity:
         nodeAffinity: {}
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+          - weight: 100
+            podAffinityTerm:
+              labelSelector:
+                matchLabels:
+                  app.kubernetes.io/name: raftkv
+                  app.kubernetes.io/instance: demo
+                  app.kubernetes.io/component: node
+              topologyKey: kubernetes.io/hostname
       topologySpreadConstraints:
       - maxSkew: 2
         topologyKey: rack
@@ -499,15 +509,6 @@ spec:
               value: /scratch
             - name: RAFTKV_ACCESS_WAIT
               value: 3m
-            volumeMounts:
-            - name: scratch
-              mountPath: /scratch
-            - name: secret
-              mountPath: /etc/raftkv/backup
-              readOnly: true
-            - name: identity
-              mountPath: /var/run/raftkv
-              readOnly: true
             terminationMessagePolicy: FallbackToLogsOnError
             resources:
               requests:
@@ -523,6 +524,15 @@ spec:
             envFrom:
             - secretRef:
                 name: store
+            volumeMounts:
+            - name: scratch
+              mountPath: /scratch
+            - name: secret
+              mountPath: /etc/raftkv/backup
+              readOnly: true
+            - name: identity
+              mountPath: /var/run/raftkv
+              readOnly: true
           volumes:
           - name: scratch
             ephemeral:
@@ -555,8 +565,6 @@ apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: demo-archive
-  annotations:
-    raftkv.io/applied-hash: ff8eb90d48548e22
   namespace: default
   labels:
     app.kubernetes.io/name: raftkv
@@ -570,6 +578,8 @@ metadata:
     uid: 11111111-1111-1111-1111-111111111111
     controller: true
     blockOwnerDeletion: true
+  annotations:
+    raftkv.io/applied-hash: ff8eb90d48548e22
 spec:
   replicas: 1
   selector:
@@ -618,15 +628,6 @@ spec:
           value: /scratch
         - name: RAFTKV_ACCESS_WAIT
           value: 3m
-        volumeMounts:
-        - name: scratch
-          mountPath: /scratch
-        - name: secret
-          mountPath: /etc/raftkv/backup
-          readOnly: true
-        - name: identity
-          mountPath: /var/run/raftkv
-          readOnly: true
         readinessProbe:
           exec:
             command:
@@ -650,6 +651,15 @@ spec:
         envFrom:
         - secretRef:
             name: store
+        volumeMounts:
+        - name: scratch
+          mountPath: /scratch
+        - name: secret
+          mountPath: /etc/raftkv/backup
+          readOnly: true
+        - name: identity
+          mountPath: /var/run/raftkv
+          readOnly: true
       volumes:
       - name: scratch
         ephemeral:
