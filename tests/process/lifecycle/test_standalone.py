@@ -33,11 +33,13 @@ class Machines:
         self.ports = {f"n{number}": (free_port(), free_port()) for number in range(1, 5)}
         self.environment = dict(os.environ)
         self.page = REPLACING  # the text whose commands are run
+        self.token = "$TOKEN"
 
     def localize(self, text, machine):
         for name, (client, peer) in self.ports.items():
             text = text.replace(f"{name}.example.com:7400", f"127.0.0.1:{client}")
             text = text.replace(f"{name}.example.com:7401", f"127.0.0.1:{peer}")
+        text = text.replace("$TOKEN", self.token)
         text = text.replace("0.0.0.0:7400", f"127.0.0.1:{self.ports[machine][0]}")
         return re.sub("/(etc|var/lib)/raftkv", rf"{self.root / machine}/\1", text)
 
@@ -89,8 +91,14 @@ class Machines:
             for name in ("n1", "n2", "n3")
         }
 
+    def create_token(self):
+        (commands,) = re.findall(r"(?m)^    TOKEN=.*\n(?:    .*\n)*", PAGE)
+        script = ["sh", "-ec", self.localize(commands, "n1")]
+        self.token = subprocess.check_output(script, text=True).strip()
+
     async def set_up(self):
         assert self.run("raftkv certs /etc")
+        self.create_token()
         self.copy_ca("n2")
         self.copy_ca("n3")
         nodes = self.start_three()
