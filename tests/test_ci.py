@@ -176,9 +176,9 @@ def test_every_scenario_is_in_the_gate_or_the_release_check(all_calls):
     )
 
 
-def test_the_gate_has_eight_scenarios_and_upgrades_from_the_latest_release():
+def test_the_gate_has_nine_scenarios_and_upgrades_from_the_latest_release():
     gate = {each.name: each for each in scenarios.GROUPS["gate"]}
-    assert len(gate) == 8
+    assert len(gate) == 9
     assert gate["upgrade"].run.keywords == {"release": LATEST}
 
 

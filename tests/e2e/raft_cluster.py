@@ -10,6 +10,11 @@ from tests.e2e.kubectl import E2EError, JsonObject, Kubectl, NotYetError, wait_u
 CLIENT_PORT = 7400
 METRICS_PORT = 7402
 CONTAINER = "raftkv"
+#: Most scenarios are not about access, so their clusters serve the clients of all namespaces.
+OPEN: JsonObject = {
+    "allowAnonymous": True,
+    "networkPolicy": {"clientFrom": [{"namespaceSelector": {}}]},
+}
 
 
 class RaftCluster:
@@ -35,8 +40,11 @@ class RaftCluster:
 
     # ---- the custom resource ----------------------------------------------------------------
 
-    def manifest(self, **spec: Any) -> JsonObject:
+    def manifest(self, *, is_open: bool = True, **spec: Any) -> JsonObject:
         """Build the resource, with three small replicas unless ``spec`` overrides them."""
+        if is_open and "access" not in spec:
+            policy = OPEN["networkPolicy"] | spec.get("networkPolicy", {})
+            spec = OPEN | spec | {"networkPolicy": policy}
         return {
             "apiVersion": "raftkv.io/v1alpha1",
             "kind": "RaftKVCluster",
@@ -206,20 +214,20 @@ class RaftCluster:
 
     def put(self, key: str, value: str) -> None:
         """Write through the client Service, from the client pod."""
-        response = self._request("PUT", key, value)
+        response = self.request("PUT", key, value)
         if response.status not in (200, 201):
             raise E2EError(f"PUT {key}: {response.status} {response.body}")
 
     def get(self, key: str) -> str | None:
         """Read a key through the client Service. Return None if it does not exist."""
-        response = self._request("GET", key)
+        response = self.request("GET", key)
         if response.status == 404 and "x-raftkv-revision" in response.headers:
             return None
         if response.status != 200:
             raise E2EError(f"GET {key}: {response.status} {response.body}")
         return response.body
 
-    def _request(self, method: str, key: str, body: str = "") -> Response:
+    def request(self, method: str, key: str, body: str = "") -> Response:
         """Send a request to the Service, retrying until its endpoints have propagated."""
 
         def require_connection() -> Response:

@@ -18,7 +18,7 @@ from tests.e2e.load import RATE_OFFERED, Load, verify
 from tests.e2e.node_agent import NodeAgent
 from tests.e2e.operator_install import CRD, OperatorInstall
 from tests.e2e.operator_install import NAMESPACE as OPERATOR_NAMESPACE
-from tests.e2e.raft_cluster import RaftCluster
+from tests.e2e.raft_cluster import OPEN, RaftCluster
 from tests.e2e.report import Row
 
 _BUILD = Path(__file__).parents[2] / "build"
@@ -61,7 +61,8 @@ _SHARED_SPEC: JsonObject = {
     "imagePullPolicy": "IfNotPresent",
     "storage": {"whenScaled": "Retain", "whenDeleted": "Retain"},
     "nodeFailure": {"replaceAfter": None},
-    "networkPolicy": {"enabled": True, "clientFrom": [], "metricsFrom": []},
+    **OPEN,
+    "networkPolicy": {**OPEN["networkPolicy"], "enabled": True, "metricsFrom": []},
     "podDisruptionBudget": {"enabled": True},
     "monitoring": {"podMonitor": False},
 }

@@ -8,6 +8,7 @@ from tests.e2e.scenarios import (
     bootstrap,
     ca_copies,
     changes,
+    closed,
     control_plane,
     copies,
     crashes,
@@ -50,6 +51,7 @@ LIGHT_SCENARIOS: tuple[Scenario, ...] = (
     *platforms.LIGHT_SCENARIOS,
     *changes.LIGHT_SCENARIOS,
     *encryption.LIGHT_SCENARIOS,
+    *closed.LIGHT_SCENARIOS,
     *habits.LIGHT_SCENARIOS,
     *operators.LIGHT_SCENARIOS,
     *refusals.LIGHT_SCENARIOS,
@@ -71,7 +73,7 @@ SCENARIOS: tuple[Scenario, ...] = (
 
 _IN_THE_GATE = (
     *("install", "kill-leader", "scale", "roll", "volume-emptied"),
-    *("backup-and-restore", "tokens", "upgrade"),
+    *("backup-and-restore", "tokens", "closed", "upgrade"),
 )
 _NEW_CA = [each for each in recipes.LONG_SCENARIOS if each.name == "application-new-ca"]
 _HALF_OF_THE_CRASHES = len(crashes.LONG_SCENARIOS) // 2

@@ -1,12 +1,17 @@
 """The basic workflow: install the chart, apply the example, read, write and inspect."""
 
+import json
+import re
+import subprocess
 import time
 from collections.abc import Mapping
+from os import environ
 
-from tests.e2e.kubectl import E2EError, JsonObject
+from tests.e2e.kubectl import E2EError, JsonObject, run_command
 from tests.e2e.operator_install import EXAMPLE, NAMESPACE
-from tests.e2e.raft_cluster import METRICS_PORT, RaftCluster
+from tests.e2e.raft_cluster import METRICS_PORT, OPEN, RaftCluster
 from tests.e2e.scenario import Scenario
+from tests.e2e.scenarios.steps import require_equal, require_in, wait_changed
 from tests.e2e.suite import CLUSTERS_NAMESPACE, Suite
 
 _AVAILABLE_SECONDS = 60.0
@@ -34,19 +39,41 @@ def install(suite: Suite) -> None:
     suite.need_operator()
     demo = suite.cluster("demo")
     began = time.monotonic()
-    apply_example(suite)
+    apply_example(suite, is_open=False)
     demo.wait_condition("Available", "True", seconds=_AVAILABLE_SECONDS)
     suite.row.notes.append(f"Available in {time.monotonic() - began:.1f} s")
-    demo.wait_settled()
+    _follow_readme(demo)
+    demo.patch_spec(**OPEN)  # for this scenario's clients, and for the later scenarios
+    wait_changed(demo)
     write_and_read(demo)
     _check_objects(demo)
     _check_columns(demo)
     _check_events(demo)
 
 
-def apply_example(suite: Suite) -> None:
+def _follow_readme(demo: RaftCluster) -> None:
+    """The example serves a port-forward, including the console, but no other pod."""
+    command = ["kubectl", "port-forward", "-n", demo.namespace, "service/demo", ":7400"]
+    environment = environ | demo.kubectl.environment
+    with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True) as forward:
+        try:
+            (port,) = re.findall(r":(\d+) ->", forward.stdout.readline())
+            url, curl = f"http://localhost:{port}", ("curl", "-fsS", "--noproxy", "*")
+            run_command(*curl, "-X", "PUT", "--data-binary", "hello", f"{url}/v1/kv/greeting")
+            require_equal("the value", run_command(*curl, f"{url}/v1/kv/greeting"), "hello")
+            require_in("<title>", run_command(*curl, f"{url}/"))
+            require_in("demo-0", run_command(*curl, f"{url}/v1/cluster"))
+        finally:
+            forward.kill()
+    demo.wait_condition("Open", "False", "LocalOnly", seconds=20)
+    require_in("local_only", demo.request("GET", "greeting").body)
+
+
+def apply_example(suite: Suite, *, is_open: bool = True) -> None:
     """Apply the project's own example, with the image under test."""
     text = EXAMPLE.read_text().replace("raftkv:dev", suite.image)
+    if is_open:
+        text += "".join(f"  {name}: {json.dumps(value)}\n" for name, value in OPEN.items())
     suite.kubectl("apply", "-n", CLUSTERS_NAMESPACE, "-f", "-", stdin=text)
 
 

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 
 from tests.e2e.kubectl import CommandError, E2EError, JsonObject, NotYetError, wait_until
-from tests.e2e.raft_cluster import CLIENT_PORT, METRICS_PORT, RaftCluster
+from tests.e2e.raft_cluster import CLIENT_PORT, METRICS_PORT, OPEN, RaftCluster
 from tests.e2e.scenario import Scenario
 from tests.e2e.scenarios.steps import machines_of, wait_changed, wait_value
 from tests.e2e.suite import AGENT_NAMESPACE, CLIENT_NAMESPACE, MARK, Suite
@@ -35,7 +35,7 @@ def network_policy(suite: Suite) -> None:
     # Forwarding between members and the operator's access still work.
     demo.put("behind", "the policy")
     wait_changed(demo)
-    demo.patch_spec(networkPolicy={"clientFrom": [], "metricsFrom": []})
+    demo.patch_spec(networkPolicy={**OPEN["networkPolicy"], "metricsFrom": []})
     for reach in (by_client, by_agent):
         _wait_open(reach, {CLIENT_PORT, METRICS_PORT}, {_PEER_PORT, _ADMIN_PORT})
 

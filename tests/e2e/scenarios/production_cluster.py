@@ -33,14 +33,22 @@ def need_production(suite: Suite, namespace: str = PRODUCTION_NAMESPACE) -> Raft
 
 def as_administrator(suite: Suite, demo: RaftCluster) -> tuple[Suite, RaftCluster]:
     """Return a suite and a handle whose clients run in the cluster's namespace, with a token."""
+    client = Client(suite.kubectl, demo.namespace, suite.image)
+    client.start()
+    return as_account(suite, demo, client, f"{demo.name}-admin")
+
+
+def as_account(
+    suite: Suite, demo: RaftCluster, client: Client, account: str
+) -> tuple[Suite, RaftCluster]:
+    """Return a suite and a handle in which ``client`` uses TLS and the token of ``account``."""
     kubectl, where = suite.kubectl, ("-n", demo.namespace)
     inside = copy(suite)
-    inside.client = client = Client(kubectl, demo.namespace, suite.image)
-    client.start()
+    inside.client = client
     audience = f"--audience=raftkv.io/{demo.namespace}/{demo.name}"
     client.log_in(
         ca=kubectl.get("configmap", f"{demo.name}-ca", *where)["data"]["ca.crt"],
-        token=kubectl("create", "token", f"{demo.name}-admin", audience, *where).strip(),
+        token=kubectl("create", "token", account, audience, *where).strip(),
     )
     handle = RaftCluster(kubectl, client, demo.namespace, demo.name, demo.image, scheme="https")
     return inside, handle
