@@ -1,5 +1,5 @@
 # charts/raftkv-operator with its default values, rendered by `make manifests`.
-# Digest of the chart's sources: fd7ae783c1cfb650b16b132769dc7bdc0b65462f2564512cd66014b3570ec35f
+# Digest of the chart's sources: 31f5cb7937a3b3b7ee838647dedc27679a21dd1f8abcd9a56ee86edd00a752e9
 ---
 apiVersion: v1
 kind: Namespace

@@ -111,7 +111,7 @@ async def test_defaults_are_filled_in_by_the_api_server(server: Server) -> None:
     assert spec["networkPolicy"] == {"enabled": True}
     partly = await server.create("partly", raft={"electionTimeoutMs": 900}, resources={})
     assert partly["spec"]["raft"]["heartbeatIntervalMs"] == 80
-    assert partly["spec"]["resources"]["requests"] == {"cpu": "100m", "memory": "128Mi"}
+    assert partly["spec"]["resources"] == {}  # a stored request could exceed a later limit
 
 
 def granting(**grant: str) -> dict[str, Any]:
