@@ -56,6 +56,7 @@ def test_members_list(node):
     ]
     listed = json.loads(raftkv("members", "list", "-o", "json").stdout)
     assert listed["config_index"] == cluster_of(node)["config_index"]
+    assert raftkv("members", "list").stderr == ""
 
 
 @pytest.mark.usefixtures("terminal")
@@ -149,8 +150,10 @@ def test_a_learner_is_promoted_and_takes_over(nodes):
     until_sync(lambda: cluster_of(n1)["leader_name"] == "n1")
 
     n1.stop()  # only the leader knows the other members' progress
-    lines = raftkv("members", "list", "--endpoint", n2.url).stdout.splitlines()
+    listed = raftkv("members", "list", "--endpoint", n2.url)
+    lines = listed.stdout.splitlines()
     assert [line.split("\t")[3:6] for line in lines if line.startswith("n1")] == [["-"] * 3]
+    assert "only the leader knows" in listed.stderr
 
 
 def test_compact(node):

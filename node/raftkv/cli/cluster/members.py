@@ -8,7 +8,13 @@ import click
 from raftkv.cli.support.errors import AbsentError, CommandError
 from raftkv.cli.support.guesses import Forgiving
 from raftkv.cli.support.options import client_options
-from raftkv.cli.support.printing import print_json, print_outcome, print_rows, print_table
+from raftkv.cli.support.printing import (
+    print_json,
+    print_note,
+    print_outcome,
+    print_rows,
+    print_table,
+)
 from raftkv.cli.support.session import Session
 from raftkv.cli.support.streams import OutputFormat
 from raftkv.client import Client, Member
@@ -58,6 +64,7 @@ def list_command(session: Session) -> None:
     if session.form is OutputFormat.JSON:
         print_json(session.run(call))
         return
+    members = session.run(find)
     rows: list[tuple[object, ...]] = [
         (
             member.name,
@@ -69,12 +76,17 @@ def list_command(session: Session) -> None:
             member.client_url,
             member.peer_url,
         )
-        for member in session.run(find)
+        for member in members
     ]
     if session.form is OutputFormat.RAW:
         print_rows(rows)
     else:
         print_table(("name", "id", "role", "match", "lag", "healthy", "clients", "peers"), rows)
+    if any(member.healthy is None for member in members):
+        print_note(
+            "Note: only the leader knows the progress and health of the other members, and it is "
+            "unreachable or refuses this client. `raftkv top --once` shows them from any member."
+        )
 
 
 @members_group.command("add")
