@@ -132,6 +132,7 @@ def test_mounted_endpoints_are_used_unless_others_are_configured(
         return has_node
 
     (mounted / "token").unlink()
+    (mounted / "ca.crt").unlink()
     monkeypatch.delenv("RAFTKV_ENDPOINTS", raising=False)
     (mounted / "endpoints").write_text(f"\ufeff{REFUSED}, {node.url}\r\n")
     assert uses_the_node()
@@ -172,5 +173,5 @@ def test_invalid_credentials_name_the_file(mounted: Path, monkeypatch: pytest.Mo
         assert says in " ".join(refused.stderr.split())
         (mounted / name).write_bytes(before)
     monkeypatch.setenv("RAFTKV_IDENTITY", str(mounted / "gone"))
-    with pytest.raises(ValueError, match="has neither a token nor a"):
+    with pytest.raises(ValueError, match=r"has no token, ca\.crt or endpoints"):
         Client([REFUSED])

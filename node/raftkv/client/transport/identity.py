@@ -75,10 +75,10 @@ def find_identity() -> Identity | None:
         raise ArgumentError(f"the identity in {directory} cannot be used: {error}") from None
     if not found.is_empty:
         return found
-    if IDENTITY_VARIABLE not in os.environ:
+    if IDENTITY_VARIABLE not in os.environ or (directory / "endpoints").exists():
         return None
     raise ArgumentError(
-        f"{IDENTITY_VARIABLE} names {directory}, which has neither a token nor a ca.crt"
+        f"{IDENTITY_VARIABLE} names {directory}, which has no token, ca.crt or endpoints"
     )
 
 
