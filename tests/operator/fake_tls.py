@@ -161,20 +161,20 @@ class FakeTls:
         return None if process and process.is_legacy else self._serves(process)
 
     def served(self) -> set[Anonymous]:
-        """Return whom the running nodes really serve without credentials."""
+        """Return which callers the running nodes really serve without credentials."""
         return set(map(self._serves, self._processes.values()))
 
     def _serves(self, process: Process | None) -> Anonymous:
         access = {} if process is None else process.access
         if self.has_users or access.get("grants") is not None:
-            return Anonymous.NOBODY
+            return Anonymous.NONE
         is_open = access.get("allow_anonymous") or (process and process.is_legacy)
-        return Anonymous.ANYONE if is_open else Anonymous.LOCAL
+        return Anonymous.ALL if is_open else Anonymous.LOCAL
 
     def accept(self, pod: str, channel: Channel | None) -> None:
         """Accept or reject a request of the operator on the admin port."""
         process = self._processes.get(pod)
-        if process is not None and self._serves(process) is not Anonymous.ANYONE:
+        if process is not None and self._serves(process) is not Anonymous.ALL:
             self._check_token(process.access, channel and channel.token)
         if channel is not None and channel.context is None:
             channel = None

@@ -26,11 +26,11 @@ _CONTACT_SECONDS = 3.0
 
 
 class Anonymous(StrEnum):
-    """Whom a node serves without credentials, from the fewest callers to the most."""
+    """Which callers a node serves without credentials, from the fewest to the most."""
 
-    NOBODY = "nobody"
+    NONE = "none"
     LOCAL = "local"
-    ANYONE = "anyone"
+    ALL = "all"
 
 
 class NodeTls(Struct, frozen=True, kw_only=True):

@@ -129,7 +129,7 @@ class HttpNodes:
         return msgspec.structs.replace(status, has_users=has_users)
 
     async def _has_users(self, ip: str) -> bool:
-        """Release 1 tells this only in a refusal, which it audits, so the result is remembered."""
+        """Release 1 shows this only in a refusal, which it audits, so the result is remembered."""
         channel = self._channel and msgspec.structs.replace(self._channel, token=None)
         try:
             await self.through(channel)._call("GET", ip, "/v1/status")  # noqa: SLF001

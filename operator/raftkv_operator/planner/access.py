@@ -90,7 +90,7 @@ def _stale_pods(cluster: Cluster, observed: Observed) -> list[PodView]:
             return False  # the pod gets the file when it restarts
         if pod.node.tls is None:  # it reports no hash, but this is all that the file changes
             states = {pod.node.anonymous, access_config_map.anonymous_in(live)}
-            return states == {Anonymous.LOCAL, Anonymous.ANYONE}
+            return states == {Anonymous.LOCAL, Anonymous.ALL}
         return pod.node.tls.access_sha256 != digest
 
     return [pod for pod in observed.pods if not pod.is_deleting and is_stale(pod)]

@@ -1,4 +1,4 @@
-"""Whom the members serve without credentials, and the changes that must not alter that unasked.
+"""Which callers are served without credentials, and the changes that must not alter that unasked.
 
 A spec with neither `access` nor `allowAnonymous` closes a cluster. But members of release 1, the
 *legacy* ones, then serve everyone, and they ignore wildcards in grants. So:
@@ -24,17 +24,17 @@ from raftkv_operator.resources import access_config_map, network_policy
 
 _LEGACY_IMAGES_MAX = 8
 _BY_REASON: dict[str, Anonymous] = {
-    Reason.CREDENTIALS_REQUIRED: Anonymous.NOBODY,
+    Reason.CREDENTIALS_REQUIRED: Anonymous.NONE,
     Reason.LOCAL_ONLY: Anonymous.LOCAL,
 }
 
 
 def anonymous(cluster: Cluster, observed: Observed) -> Anonymous:
-    """Return whom the most open member serves without credentials, or would if it were running."""
+    """Return the anonymous callers that the most open member serves, or would if it ran."""
     in_file = _in_file(cluster, observed)
 
     def of_legacy(*, has_users: bool) -> Anonymous:
-        return Anonymous.NOBODY if has_users or in_file is Anonymous.NOBODY else Anonymous.ANYONE
+        return Anonymous.NONE if has_users or in_file is Anonymous.NONE else Anonymous.ALL
 
     # A member that is not ready may not know the users yet.
     ready = [pod.node for pod in observed.pods if pod.node is not None and pod.is_ready]
@@ -49,19 +49,19 @@ def anonymous(cluster: Cluster, observed: Observed) -> Anonymous:
 
 
 def for_access_file(cluster: Cluster, observed: Observed) -> Anonymous:
-    """Return whom the access file should admit without credentials, unless the spec has grants."""
+    """Return the anonymous callers for the access file to admit, unless the spec has grants."""
     in_file, policy = _in_file(cluster, observed), cluster.spec.network_policy
     if cluster.spec.allow_anonymous:
         live = observed.get("NetworkPolicy", names.network_policy(cluster.name))
         is_too_wide = live is not None and network_policy.admits_all_clients(live)
-        return in_file if policy.limits_clients and is_too_wide else Anonymous.ANYONE
-    is_kept = in_file is Anonymous.NOBODY and _has_legacy_members(cluster, observed)
-    return Anonymous.NOBODY if is_kept and cluster.spec.access is None else Anonymous.LOCAL
+        return in_file if policy.limits_clients and is_too_wide else Anonymous.ALL
+    is_kept = in_file is Anonymous.NONE and _has_legacy_members(cluster, observed)
+    return Anonymous.NONE if is_kept and cluster.spec.access is None else Anonymous.LOCAL
 
 
 def is_closing(cluster: Cluster, observed: Observed) -> bool:
     """Return whether a member still serves everyone, which the spec no longer allows."""
-    is_open = any(node.anonymous is Anonymous.ANYONE for node in _nodes(observed))
+    is_open = any(node.anonymous is Anonymous.ALL for node in _nodes(observed))
     return is_open and not cluster.spec.is_open
 
 
@@ -81,11 +81,11 @@ def hold_image(cluster: Cluster, observed: Observed) -> tuple[Cluster, Fault | N
     if spec.image in status.legacy_images and image not in status.legacy_images:
         if spec.has_wildcard:
             why = "it would lock out the accounts that spec.access grants by *. Name each of them"
-        elif is_undecided and served is not Anonymous.NOBODY:
+        elif is_undecided and served is not Anonymous.NONE:
             why = f"it would serve everyone without credentials. {how_to_admit(cluster)}"
         else:
             return cluster, None
-    elif served is Anonymous.ANYONE and _has_legacy_members(cluster, observed):
+    elif served is Anonymous.ALL and _has_legacy_members(cluster, observed):
         if _in_file(cluster, observed) is not Anonymous.LOCAL:
             return cluster, None
         if not is_undecided:
@@ -109,11 +109,8 @@ def wildcard_problem(cluster: Cluster, observed: Observed) -> Fault | None:
 
 def how_to_admit(cluster: Cluster) -> str:
     """Return the advice for a spec that does not say who its clients are."""
-    tls = (
-        ""
-        if cluster.spec.tls.mode is not None and cluster.uses_tls
-        else ", which needs TLS in tls.mode"
-    )
+    has_tls = cluster.spec.tls.mode is not None and cluster.uses_tls
+    tls = "" if has_tls else ", which needs TLS in tls.mode"
     return (
         f"Grant access in spec.access{tls}, or set spec.allowAnonymous together with "
         "networkPolicy.clientFrom"
@@ -147,6 +144,5 @@ def _legacy_images(cluster: Cluster, observed: Observed) -> tuple[str, ...]:
         for each in (working, cluster):
             if pod.node is not None and is_current(each, pod):
                 seen[each.spec.image] = seen.get(each.spec.image) or pod.node.anonymous is None
-    return tuple(image for image, is_so in (is_legacy | seen).items() if is_so)[
-        -_LEGACY_IMAGES_MAX:
-    ]
+    images = tuple(image for image, is_so in (is_legacy | seen).items() if is_so)
+    return images[-_LEGACY_IMAGES_MAX:]

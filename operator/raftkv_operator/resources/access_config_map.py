@@ -36,7 +36,7 @@ def build(
 ) -> JsonObject:
     """Build the ConfigMap. Without ``tokens``, ServiceAccounts cannot authenticate.
 
-    ``anonymous`` is whom the nodes serve without credentials, unless the spec has grants.
+    ``anonymous`` is the callers that need no credentials, unless the spec has grants.
 
     With ``awaits_client_ca``, some pods do not mount `tls.clientCAFrom` yet, so a `tls.clientCA`
     that it replaces stays in the file.
@@ -50,9 +50,9 @@ def build(
             "clients": (TlsMode.REQUIRED if is_required else TlsMode.OPTIONAL).value,
         },
         "authorities": "".join(item.certificate for item in cas if item.retired_at is None),
-        "grants": [] if anonymous is Anonymous.NOBODY else None,
+        "grants": [] if anonymous is Anonymous.NONE else None,
     }
-    if anonymous is Anonymous.ANYONE:
+    if anonymous is Anonymous.ALL:
         access["allow_anonymous"] = True
     kept = _parse(live or {}).get("client_authorities") if awaits_client_ca else None
     if cluster.uses_tls and (bundle := client_ca(cluster) or kept):
@@ -120,11 +120,11 @@ def tokens_in(config_map: JsonObject | None) -> TokenKeys | None:
 
 
 def anonymous_in(config_map: JsonObject | None) -> Anonymous:
-    """Return whom the live file lets nodes serve without credentials."""
+    """Return which callers the live file lets nodes serve without credentials."""
     access = _parse(config_map or {})
     if access.get("grants") is not None:
-        return Anonymous.NOBODY
-    return Anonymous.ANYONE if access.get("allow_anonymous") else Anonymous.LOCAL
+        return Anonymous.NONE
+    return Anonymous.ALL if access.get("allow_anonymous") else Anonymous.LOCAL
 
 
 def _text(config_map: JsonObject) -> str:

@@ -2,7 +2,7 @@
 
 Probes need no rule, because network policies never block the kubelet.
 
-When a cluster is deleted, Kubernetes collects this policy at once, while the members still drain.
+When a cluster is deleted, Kubernetes deletes this policy first, while the members still drain.
 A pod that no policy selects accepts everyone, so members that allow anonymous callers have a second
 one, the *isolation* policy. It has no owner, because a foreground deletion would collect it early
 even if the pods owned it. `controller/policy_sweeper.py` deletes it.
@@ -68,7 +68,7 @@ def build(
 
 
 def build_isolation(cluster: Cluster) -> JsonObject:
-    """Build the isolation policy. Policies add up, so it has no effect beside the other one."""
+    """Build the isolation policy. Policies add up, so it has no effect while the other exists."""
     members = {"matchLabels": names.selector(cluster.name)}
     name = names.isolation_policy(cluster.name)
     return {

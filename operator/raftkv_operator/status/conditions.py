@@ -217,7 +217,7 @@ def is_open(cluster: Cluster, observed: Observed) -> Verdict:
     """Open: members serve other machines without credentials. This does not affect Ready."""
     kind, advice = ConditionType.OPEN, how_to_admit(cluster)
     match anonymous(cluster, observed):
-        case Anonymous.NOBODY:
+        case Anonymous.NONE:
             text = "every client needs credentials"
             if not cluster.spec.access:
                 text += ", and spec.access has no grant, so only etcd users can have access"
@@ -225,7 +225,7 @@ def is_open(cluster: Cluster, observed: Observed) -> Verdict:
         case Anonymous.LOCAL:
             text = f"members serve only kubectl exec and port-forward. {advice}"
             return false(kind, Reason.LOCAL_ONLY, text)
-        case Anonymous.ANYONE:
+        case Anonymous.ALL:
             text = "every client that can connect has full access"
             if cluster.spec.allow_anonymous or is_closing(cluster, observed):
                 return true(kind, Reason.ANONYMOUS_ALLOWED, text)

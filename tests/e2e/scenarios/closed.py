@@ -62,7 +62,7 @@ def closed(suite: Suite) -> None:
 
 
 def deleted_while_open(suite: Suite) -> None:
-    """The members of a deleted cluster admit nobody whom its NetworkPolicy kept out."""
+    """The members of a deleted cluster admit no pod that its NetworkPolicy kept out."""
     suite.need_operator()
     cluster = suite.cluster("window")
     isolation = ("networkpolicy", "window.isolation", "-n", cluster.namespace)

@@ -26,7 +26,7 @@ CLOSED = {"allowAnonymous": None, "access": None, "networkPolicy": {}}
 
 
 async def change(world, operator, **spec):
-    """Apply a change, and return whom any member has served without credentials meanwhile."""
+    """Apply a change, and return the anonymous callers that any member served during it."""
     served = set()
     world.on_pods = lambda: served.update(world.tls.served())
     world.idle = timedelta(minutes=2)
@@ -84,7 +84,7 @@ async def test_image_of_an_open_cluster_is_held_while_all_else_continues(world):
     assert world.condition("Ready") == ("False", "UpdateStalled")
     assert "spec.allowAnonymous" in message(world, "Ready")
     world.nodes.lose_volume("demo-1")
-    assert await change(world, operator, replicas=4, audit="Writes") == {"anyone"}
+    assert await change(world, operator, replicas=4, audit="Writes") == {"all"}
     assert (len(world.nodes.voters()), images(world)) == (4, {OLD})
     assert not before.items() & uids(world).items()
 
@@ -95,7 +95,7 @@ async def test_allow_anonymous_serves_everyone_through_an_upgrade_and_back(world
     operator = await formed(world, image=OLD, replicas=replicas, **tls)
     world.tls.is_lazy = True
     for image in (NEW, OLD):
-        assert await change(world, operator, image=image, **ANONYMOUS) == {"anyone"}
+        assert await change(world, operator, image=image, **ANONYMOUS) == {"all"}
         assert images(world) == {image}
         assert_settled(world, replicas)
 
@@ -103,7 +103,7 @@ async def test_allow_anonymous_serves_everyone_through_an_upgrade_and_back(world
 @pytest.mark.parametrize("tls", [{}, DISABLED], ids=["tls", "plain"])
 async def test_no_member_is_upgraded_before_it_would_get_the_grants(world, tls):
     operator = await formed(world, image=OLD, **tls)
-    assert await change(world, operator, image=NEW, **NAMED) == {"anyone", "nobody"}
+    assert await change(world, operator, image=NEW, **NAMED) == {"all", "none"}
     assert images(world) == {NEW}
     assert_settled(world, 3)
 
@@ -113,7 +113,7 @@ async def test_cluster_with_users_is_not_held(world, replicas):
     operator = await formed(world, image=OLD, replicas=replicas)
     world.tls.has_users = True
     for image in (NEW, OLD):
-        assert await change(world, operator, image=image) == {"nobody"}
+        assert await change(world, operator, image=image) == {"none"}
         assert images(world) == {image}
 
 
@@ -124,7 +124,7 @@ async def test_cluster_that_only_the_old_operator_has_seen_wakes_with_its_old_im
     del item["status"]["legacyImages"]
     item["status"]["conditions"] = [c for c in item["status"]["conditions"] if c["type"] != "Open"]
     world.kubernetes.put("raftkvclusters", item, is_spec_changed=False)
-    assert await change(world, world.operator(), replicas=3, image=NEW) == {"anyone"}
+    assert await change(world, world.operator(), replicas=3, image=NEW) == {"all"}
     assert (images(world), world.condition("Ready")) == ({OLD}, ("False", "UpdateStalled"))
 
 
@@ -137,8 +137,8 @@ async def test_wildcard_is_reported_until_all_members_know_it(world):
 
 async def test_old_members_stay_closed_when_the_last_grant_is_removed(world):
     operator = await formed(world, image=OLD, **NAMED)
-    assert await change(world, operator, access=None) == {"nobody"}
-    assert await change(world, operator, image=NEW) == {"nobody", "local"}
+    assert await change(world, operator, access=None) == {"none"}
+    assert await change(world, operator, image=NEW) == {"none", "local"}
     assert world.condition("Open") == ("False", "LocalOnly")
 
 
@@ -154,7 +154,7 @@ async def test_rollback_that_changes_who_is_served_is_held(world, spec, why):
     await change(world, world.operator(), image=OLD)
     assert (uids(world), world.condition("Ready")) == (before, ("False", "UpdateStalled"))
     assert why in message(world, "Ready")
-    assert "anyone" not in await change(world, operator, **NAMED)
+    assert "all" not in await change(world, operator, **NAMED)
     assert images(world) == {OLD}
 
 
@@ -189,7 +189,7 @@ async def test_members_are_open_only_behind_the_policy(world, tls, then):
     assert world.tls.served() == {"local"}
     world.kubernetes.rejections.clear()
     await world.settle(operator)
-    assert (world.tls.served(), limits_clients(world)) == ({"anyone"}, True)
+    assert (world.tls.served(), limits_clients(world)) == ({"all"}, True)
 
     world.tls.deaf.add("demo-1")
     await change(world, operator, allowAnonymous=None, networkPolicy=then)

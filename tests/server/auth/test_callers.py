@@ -74,7 +74,7 @@ def test_access_file_grants_rights_to_a_certificate():
     assert callers.anonymous == "local"
     rules = AccessRules(needs_token=True, by_subject={"cn:app": grants}, client_authorities="PEM")
     tokens.set_rules(rules)
-    assert callers.anonymous == "nobody"
+    assert callers.anonymous == "none"
     for users in (Users(), USERS):
         assert callers.identify((), "app", 0, users) == Principal("cn:app", grants)
         assert not admin.identify((), "app", 0, users).grants

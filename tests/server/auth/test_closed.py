@@ -70,13 +70,13 @@ def test_both_ends_must_be_loopback(peer, own, expected):
         ({}, {}, False, None, "local"),
         ({"operator": "o", "backups": "b"}, {}, False, None, "local"),
         ({"client_authorities": "PEM"}, {}, False, None, "local"),
-        ({}, {}, False, "n2", "nobody"),
+        ({}, {}, False, "n2", "none"),
         ({"operator": "o"}, {}, False, "n2", "local"),
-        ({}, {"allows_anonymous": True}, False, "n2", "anyone"),
-        ({"allows_anonymous": True}, {}, False, None, "anyone"),
-        ({"needs_token": True}, {"allows_anonymous": True}, False, None, "nobody"),
-        ({"needs_token": True, "allows_anonymous": True}, {}, False, None, "nobody"),
-        ({}, {"allows_anonymous": True}, True, None, "nobody"),
+        ({}, {"allows_anonymous": True}, False, "n2", "all"),
+        ({"allows_anonymous": True}, {}, False, None, "all"),
+        ({"needs_token": True}, {"allows_anonymous": True}, False, None, "none"),
+        ({"needs_token": True, "allows_anonymous": True}, {}, False, None, "none"),
+        ({}, {"allows_anonymous": True}, True, None, "none"),
     ],
 )
 def test_who_is_served_without_credentials(rules, options, has_users, stricter_peer, expected):
@@ -87,14 +87,14 @@ def test_who_is_served_without_credentials(rules, options, has_users, stricter_p
     served = [
         callers.identify((), None, 0, is_local=each).problem is None for each in (False, True)
     ]
-    assert served == [expected == "anyone", expected != "nobody"]
+    assert served == [expected == "all", expected != "none"]
 
 
 def test_required_certificates_are_credentials():
     callers = Callers(needs_certificate=True)
     callers.set_stricter_peer("n2")
     assert callers.identify((), "app", 0).problem is None
-    assert callers.anonymous == "nobody"
+    assert callers.anonymous == "none"
 
 
 def test_starting_member_sends_a_possible_user_elsewhere():
@@ -192,7 +192,7 @@ def test_allow_anonymous_serves_a_stranger(leave_the_machine):
     with embedded_node(allow_anonymous=True) as node:
         node.put("a", b"1")
         assert node.values() == {b"a": b"1"}
-        assert node.json("GET", "/v1/status")["anonymous"] == "anyone"
+        assert node.json("GET", "/v1/status")["anonymous"] == "all"
 
 
 def test_member_without_the_tokens_of_its_peer_serves_no_client(tmp_path):

@@ -38,7 +38,7 @@ class ProcessState(NamedTuple):
     certificates: Callable[[], tuple[CertificateStatus, ...]] = tuple
     #: Whether the node's peers say that it is not a member (`process.removal`).
     is_unlisted: Callable[[], bool] = lambda: False
-    #: Whom the client port serves without credentials.
+    #: Which callers the client port serves without credentials.
     anonymous: Callable[[], Anonymous] = lambda: Anonymous.LOCAL
     #: Why it serves no client at all, or an empty string (`auth.closed.lacks_credentials`).
     missing_credentials: Callable[[], str] = str

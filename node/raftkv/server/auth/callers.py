@@ -88,11 +88,11 @@ class Callers:
 
     @property
     def anonymous(self) -> Anonymous:
-        """Whom the listener serves without credentials."""
+        """Which callers the listener serves without credentials."""
         to_anyone, to_local = self.is_open
         if self._needs_certificate or not to_local:
-            return Anonymous.NOBODY
-        return Anonymous.ANYONE if to_anyone else Anonymous.LOCAL
+            return Anonymous.NONE
+        return Anonymous.ALL if to_anyone else Anonymous.LOCAL
 
     def refusal(self, *, is_local: bool) -> ApiProblem | None:
         """Return why a caller is refused although no credentials are configured, if it is."""

@@ -1,12 +1,12 @@
 """Until credentials are configured, a member serves only its own machine. These are its refusals.
 
-`Callers.identify` applies the rule. Whom a member serves without credentials:
+`Callers.identify` applies the rule. The callers that a member serves without credentials:
 
     it has credentials   it allows anonymous callers   a peer requires credentials   it serves
-    yes                                                                              nobody
-    no                   yes                                                         anyone
-    no                   no                            yes                           nobody
-    no                   no                            no                            local callers
+    yes                                                                              none
+    no                   yes                                                         all
+    no                   no                            yes                           none
+    no                   no                            no                            local
 
 Credentials are a token file, grants in the access file, enabled users, or required client
 certificates. The tokens of the operator and its Jobs do not count, and work in every row.
@@ -22,22 +22,26 @@ from raftkv.server.problems import CREDENTIALS_MISSING, LOCAL_ONLY, ApiProblem
 
 
 class Anonymous(StrEnum):
-    """Whom a member serves without credentials."""
+    """Which callers a member serves without credentials."""
 
-    NOBODY = "nobody"
+    NONE = "none"
     LOCAL = "local"
-    ANYONE = "anyone"
+    ALL = "all"
 
 
-_ADVICE: Final = (
-    "so it serves only requests to localhost from its own machine. To let others in, configure "
-    "credentials (spec.access on Kubernetes, otherwise --auth-token-file or etcd users), or admit "
-    "everyone (spec.allowAnonymous, or --allow-anonymous)"
+NOT_LOCAL: Final = ApiProblem(
+    LOCAL_ONLY,
+    "this member has no credentials, so it serves only requests to localhost from its own machine. "
+    "To let others in, configure credentials (spec.access on Kubernetes, otherwise "
+    "--auth-token-file or etcd users), or admit everyone (spec.allowAnonymous, or "
+    "--allow-anonymous)",
 )
-NOT_LOCAL: Final = ApiProblem(LOCAL_ONLY, f"this member has no credentials, {_ADVICE}")
 #: The caller may be a user that a starting member has yet to learn of, so it should try another.
 USERS_UNKNOWN: Final = ApiProblem(
-    CREDENTIALS_MISSING, f"this member does not know its cluster's users yet, {_ADVICE}"
+    CREDENTIALS_MISSING,
+    "this member is starting or has not joined a cluster, and knows no users yet, so it serves "
+    "only requests to localhost from its own machine. Call it there, or start it with "
+    "--auth-token-file or --allow-anonymous",
 )
 
 

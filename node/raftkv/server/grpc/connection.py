@@ -136,7 +136,7 @@ class GrpcConnection(asyncio.Protocol):
 
     @cached_property
     def is_local(self) -> bool:
-        """The authority is not checked, because a web page cannot speak gRPC."""
+        """The authority is not checked, because a web page cannot use gRPC."""
         return is_loopback(self._transport)
 
     @cached_property

@@ -359,7 +359,7 @@ class NodeProcess:
         return refusal.detail if refusal else ""
 
     def _anonymous(self) -> Anonymous:
-        return Anonymous.NOBODY if self._server is None else self._server.api.callers.anonymous
+        return Anonymous.NONE if self._server is None else self._server.api.callers.anonymous
 
     def _tls_status(self) -> TlsStatus | None:
         plain = self._plain_clients
