@@ -22,6 +22,7 @@ from raftkv_operator.model.reasons import Reason
 from raftkv_operator.model.status import TemplateStatus, UpgradeState
 from raftkv_operator.planner import attempts, moves, pod_settings
 from raftkv_operator.planner.led_cluster import LedCluster
+from raftkv_operator.planner.openness import why_not_legacy
 from raftkv_operator.planner.pinning import pinned_pods, pinning_problem
 from raftkv_operator.planner.pods import (
     has_failed,
@@ -360,8 +361,8 @@ def _has_lasted(led: LedCluster, rollout: Rollout) -> bool:
     if rollout.stage is Stage.DONE or cluster.spec.replicas == 0 or _is_finalizing(cluster):
         return True
     previous_image = pod_settings.working_cluster(cluster).spec.image
-    if cluster.spec.has_wildcard and previous_image in cluster.status.legacy_images:
-        return True  # a return to that image would lock clients out; see `openness.py`
+    if previous_image in cluster.status.legacy_images and why_not_legacy(cluster, led.observed):
+        return True  # there is no way back
     is_calm = not any(pod.recent_exits for pod in pods)
     return is_calm and all(pod.ready_seconds >= LASTING_SECONDS for pod in ready)
 

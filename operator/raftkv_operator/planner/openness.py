@@ -5,6 +5,7 @@ A spec with neither `access` nor `allowAnonymous` closes a cluster. But members 
 
 - `spec.image` is held while its change would lock clients out, or let everyone in.
 - Legacy members that require credentials keep doing so when `access` is removed.
+- An open cluster stays open while it returns to its manifest from before the upgrade.
 - Members open only after the NetworkPolicy has narrowed, and close before it widens.
 
 An image's name says nothing about its release, so the status remembers the legacy ones.
@@ -55,8 +56,12 @@ def for_access_file(cluster: Cluster, observed: Observed) -> Anonymous:
         live = observed.get("NetworkPolicy", names.network_policy(cluster.name))
         is_too_wide = live is not None and network_policy.admits_all_clients(live)
         return in_file if policy.limits_clients and is_too_wide else Anonymous.ALL
-    is_kept = in_file is Anonymous.NONE and _has_legacy_members(cluster, observed)
-    return Anonymous.NONE if is_kept and cluster.spec.access is None else Anonymous.LOCAL
+    if in_file is Anonymous.ALL:
+        is_returning = cluster.spec.image in cluster.status.legacy_images
+        is_kept = is_returning and not _is_rolled_out(cluster, observed)
+    else:
+        is_kept = _has_legacy_members(cluster, observed)
+    return in_file if is_kept and cluster.spec.access is None else Anonymous.LOCAL
 
 
 def is_closing(cluster: Cluster, observed: Observed) -> bool:
@@ -73,27 +78,29 @@ def hold_image(cluster: Cluster, observed: Observed) -> tuple[Cluster, Fault | N
     status = structs.replace(cluster.status, legacy_images=_legacy_images(cluster, observed))
     cluster = structs.replace(cluster, status=status)
     spec, image = cluster.spec, working_cluster(cluster).spec.image
-    if spec.image == image:
+    if spec.image == image or _is_rolled_out(cluster, observed):
         return cluster, None
     held = structs.replace(cluster, spec=structs.replace(spec, image=image))
-    is_undecided = spec.access is None and not spec.allow_anonymous
-    served = anonymous(cluster, observed)
+    why = None
     if spec.image in status.legacy_images and image not in status.legacy_images:
-        if spec.has_wildcard:
-            why = "it would lock out the accounts that spec.access grants by *. Name each of them"
-        elif is_undecided and served is not Anonymous.NONE:
-            why = f"it would serve everyone without credentials. {how_to_admit(cluster)}"
-        else:
-            return cluster, None
-    elif served is Anonymous.ALL and _has_legacy_members(cluster, observed):
-        if _in_file(cluster, observed) is not Anonymous.LOCAL:
-            return cluster, None
-        if not is_undecided:
+        why = why_not_legacy(cluster, observed)
+    elif anonymous(cluster, observed) is Anonymous.ALL and _has_legacy_members(cluster, observed):
+        if _is_undecided(cluster):
+            why = f"release 2 would refuse all clients without credentials. {how_to_admit(cluster)}"
+        elif _in_file(cluster, observed) is Anonymous.LOCAL:
             return held, None  # until the file has the decision, which may have to wait for TLS
-        why = f"release 2 would refuse all clients without credentials. {how_to_admit(cluster)}"
-    else:
+    if why is None:
         return cluster, None
     return held, Fault(Reason.UPDATE_STALLED, f"the change to {spec.image} is held, because {why}")
+
+
+def why_not_legacy(cluster: Cluster, observed: Observed) -> str | None:
+    """Return how a return to a legacy image would change who is served, or None."""
+    if cluster.spec.has_wildcard:
+        return "it would lock out the accounts that spec.access grants by *. Name each of them"
+    if _is_undecided(cluster) and anonymous(cluster, observed) is Anonymous.LOCAL:
+        return f"it would serve everyone without credentials. {how_to_admit(cluster)}"
+    return None
 
 
 def wildcard_problem(cluster: Cluster, observed: Observed) -> Fault | None:
@@ -117,6 +124,14 @@ def how_to_admit(cluster: Cluster) -> str:
     )
 
 
+def _is_undecided(cluster: Cluster) -> bool:
+    return cluster.spec.access is None and not cluster.spec.allow_anonymous
+
+
+def _is_rolled_out(cluster: Cluster, observed: Observed) -> bool:
+    return bool(observed.pods) and all(is_current(cluster, pod) for pod in observed.pods)
+
+
 def _in_file(cluster: Cluster, observed: Observed) -> Anonymous:
     return access_config_map.anonymous_in(
         observed.get("ConfigMap", access_config_map.name(cluster))
@@ -137,7 +152,8 @@ def _legacy_images(cluster: Cluster, observed: Observed) -> tuple[str, ...]:
     """Add what the members show about their images. A tag can also move to another release."""
     status, working = cluster.status, working_cluster(cluster)
     is_legacy = dict.fromkeys(status.legacy_images, True)
-    if status.bootstrap is not None and status.condition(ConditionType.OPEN) is None:
+    is_unseen = status.bootstrap is not None and status.condition(ConditionType.OPEN) is None
+    if is_unseen and not _is_rolled_out(cluster, observed):
         is_legacy[working.spec.image] = True  # only an operator of release 1 has seen this cluster
     seen: dict[str, bool] = {}
     for pod in observed.pods:

@@ -7,6 +7,7 @@ import pytest
 from raftkv_operator.controller.policy_sweeper import PolicySweeper
 from tests.operator.fake_kubernetes import RefusedError
 from tests.operator.fake_tls import LEGACY_IMAGE as OLD
+from tests.operator.kubelets import Kubelets
 from tests.operator.scenarios import (
     ANONYMOUS,
     DISABLED,
@@ -33,6 +34,13 @@ async def change(world, operator, **spec):
     world.apply_cluster(**spec)
     await world.settle(operator)
     return served
+
+
+def forget_openness(world, item):
+    """Store the cluster with the status that an operator of release 1 would have written."""
+    del item["status"]["legacyImages"]
+    item["status"]["conditions"] = [c for c in item["status"]["conditions"] if c["type"] != "Open"]
+    world.kubernetes.put("raftkvclusters", item, is_spec_changed=False)
 
 
 def policy(world, name="demo"):
@@ -120,10 +128,7 @@ async def test_cluster_with_users_is_not_held(world, replicas):
 async def test_cluster_that_only_the_old_operator_has_seen_wakes_with_its_old_image(world):
     operator = await formed(world, image=OLD)
     await change(world, operator, replicas=0)
-    item = world.kubernetes.get("raftkvclusters", "demo")
-    del item["status"]["legacyImages"]
-    item["status"]["conditions"] = [c for c in item["status"]["conditions"] if c["type"] != "Open"]
-    world.kubernetes.put("raftkvclusters", item, is_spec_changed=False)
+    forget_openness(world, world.kubernetes.get("raftkvclusters", "demo"))
     assert await change(world, world.operator(), replicas=3, image=NEW) == {"all"}
     assert (images(world), world.condition("Ready")) == ({OLD}, ("False", "UpdateStalled"))
 
@@ -158,12 +163,45 @@ async def test_rollback_that_changes_who_is_served_is_held(world, spec, why):
     assert images(world) == {OLD}
 
 
-async def test_rollback_is_held_even_right_after_the_upgrade(world):
-    operator = await formed(world, image=OLD, **WILDCARD)
-    world.apply_cluster(image=NEW)
-    await world.settle(operator)  # no time passes
-    await change(world, operator, image=OLD)
-    assert images(world) == {NEW}
+@pytest.mark.parametrize(("before", "after"), [(WILDCARD, {}), (ANONYMOUS, CLOSED)])
+async def test_rollback_is_held_even_right_after_the_upgrade(world, before, after):
+    operator = await formed(world, image=OLD, **before)
+    Kubelets(world)  # they date the pods' readiness, and the wall clock stands still
+    for spec in ({"image": NEW}, after, {"image": OLD}):
+        world.apply_cluster(**spec)
+        await world.settle(operator)
+        assert images(world) == {NEW}
+
+
+@pytest.mark.parametrize("replicas", [1, 3])
+async def test_the_manifest_from_before_the_upgrade_locks_no_client_out(world, replicas):
+    operator = await formed(world, image=OLD, replicas=replicas)
+    await change(world, operator, image=NEW, **ANONYMOUS)
+    assert await change(world, operator, image=OLD, **CLOSED) == {"all"}
+    assert (images(world), world.condition("Open")) == ({OLD}, ("True", "OpenByDefault"))
+    assert await change(world, operator, image=NEW) == {"all"}
+    assert (images(world), world.condition("Ready")) == ({OLD}, ("False", "UpdateStalled"))
+
+
+async def test_upgrade_that_also_removes_allow_anonymous_is_held(world):
+    operator = await formed(world, image=OLD, **ANONYMOUS)
+    before = uids(world)
+    assert await change(world, operator, image=NEW, **CLOSED) == {"all"}
+    assert uids(world) == before
+
+
+async def test_rollback_that_the_old_operator_has_just_completed_stays(world):
+    operator = await formed(world, image=OLD)
+    before = uids(world)
+    item = world.kubernetes.get("raftkvclusters", "demo")
+    template = item["status"]["template"]
+    template["working"] = template["working"].replace(OLD, NEW)
+    forget_openness(world, item)
+    await change(world, operator)
+    assert uids(world) == before
+    assert world.condition("Ready") == ("True", "AsSpecified")
+    assert await change(world, operator, image=NEW) == {"all"}
+    assert uids(world) == before
 
 
 async def test_unknown_old_image_gets_no_further_than_one_pod(world):
