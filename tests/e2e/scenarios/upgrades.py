@@ -85,7 +85,8 @@ def upgrade(suite: Suite, release: Release) -> None:
         as_v1 = ("raftkvclusters.v1.raftkv.io", cluster.name, "-n", cluster.namespace)
         suite.kubectl("annotate", *as_v1, "example.com/team=storage")
         change("v1", old_image, is_open=True, upgrade={"hold": True})
-        change("v1", old_image, upgrade={"hold": True})  # the old operator lacks allowAnonymous
+        change("v1", suite.image, is_open=True, upgrade={"hold": True})
+        change("v1", old_image, upgrade={"hold": True})  # as when the commit is reverted
         _roll_chart_back(suite, cluster, old_image)
         change("v1", old_image, upgrade={"hold": False})
     require_same_members(cluster, members)
