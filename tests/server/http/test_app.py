@@ -217,7 +217,7 @@ async def test_readiness(served: Served, changes: dict[str, object], failing: st
     served.driver.change(**changes)
     answer = await served.ask("GET", "/readyz")
     verbose = (await served.ask("GET", "/readyz?verbose")).body.decode().splitlines()
-    assert len(verbose) == 8
+    assert len(verbose) == 7
     if failing is None:
         assert (answer.status, answer.body) == (200, b"ok\n")
         assert all(line.startswith("[+] ") for line in verbose)

@@ -61,11 +61,11 @@ _KNEW_A_LEADER: Final = "knew a leader within 10 s"
 _PROGRESS: Final = "makes progress"
 _NOT_DRAINING: Final = "not draining"
 _WARM: Final = "store is warm"
-_CREDENTIALS: Final = "has credentials if its peers do"
 CHECKS: Final = (
     _INITIALISED, _A_MEMBER, _CAUGHT_UP, _KNEW_A_LEADER, _PROGRESS, _NOT_DRAINING, _WARM,
-    _CREDENTIALS,
 )  # fmt: skip
+# Listed only when it fails, so that the documented output of `?verbose` stays the same.
+_CREDENTIALS: Final = "has credentials if its peers do"
 #: What etcd's `?exclude=linearizable_read` leaves out.
 QUORUM_CHECKS: Final = (_CAUGHT_UP, _KNEW_A_LEADER, _PROGRESS)
 

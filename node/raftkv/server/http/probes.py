@@ -31,7 +31,8 @@ async def readyz(service: Service, request: Request) -> Response:
     if "linearizable_read" in excluded:  # etcd's name for the checks that need a quorum
         excluded.update(QUORUM_CHECKS)
     failed = service.serving().failed_checks
-    checks = [(name, name not in failed) for name in CHECKS if name not in excluded]
+    names = dict.fromkeys((*CHECKS, *failed))
+    checks = [(name, name not in failed) for name in names if name not in excluded]
     is_ready = all(passed for _, passed in checks)
     if is_ready and not is_verbose:
         return _text(200, "ok\n")
