@@ -279,11 +279,19 @@ def _installed(suite: Suite, release: Release, *options: str) -> Iterator[tuple[
             yield None
             return
         suite.uninstall_operator()
-        suite.kubectl.delete("crd", CRD)  # also deletes leftovers of other scenarios
-        suite.kubectl.delete("pvc", "--all", "-n", suite.cluster("upgraded").namespace, seconds=120)
+        _delete_crd(suite)
         suite.create_namespace(OPERATOR_NAMESPACE)
         suite.operator.install_released(source, image, *options)
         yield source, image
+
+
+def _delete_crd(suite: Suite) -> None:
+    """Delete what other scenarios left first: without the CRD, Kubernetes would not collect it."""
+    where = ("-n", CLUSTERS_NAMESPACE)
+    if suite.kubectl.find("crd", CRD) is not None:
+        suite.kubectl.delete("raftkvclusters", "--all", *where)
+    suite.kubectl.delete("pvc", "--all", *where, seconds=120)  # waits for the pods
+    suite.kubectl.delete("crd", CRD)
 
 
 def _archiver_revision(cluster: RaftCluster) -> int:
