@@ -85,7 +85,7 @@ def list_command(session: Session) -> None:
     if any(member.healthy is None for member in members):
         print_note(
             "Note: only the leader knows the progress and health of the other members, and it is "
-            "unreachable or refuses this client. `raftkv top --once` shows them from any member."
+            "unreachable or refuses this client. `raftkv top` shows them from any member."
         )
 
 
