@@ -82,7 +82,7 @@ class PeerTransport:
         """``identity`` returns this node's identity, or None during recovery."""
         #: Set before first use. None means plain text.
         self.tls: PeerTls | None = None
-        #: Set before first use. Whether peers are told that this node's clients need credentials.
+        #: Set before first use. Sent to peers: whether this node's clients need credentials.
         self.needs_credentials = False
         #: Called with the name of a connected member that says so, or None, when that changes.
         self.on_stricter_peer: Callable[[str | None], None] = lambda _: None
