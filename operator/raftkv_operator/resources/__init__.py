@@ -115,16 +115,15 @@ def desired_objects(cluster: Cluster, targets: Targets) -> list[JsonObject]:
             )
         )
     if spec.network_policy.enabled:
-        desired.append(
-            network_policy.build(
-                cluster,
-                operator_namespace=targets.operator_namespace,
-                is_restoring=targets.is_restoring,
-                sidecar_ports=override.sidecar_ports(cluster) | override.sidecar_ports(working),
-            )
+        policy = network_policy.build(
+            cluster,
+            operator_namespace=targets.operator_namespace,
+            is_restoring=targets.is_restoring,
+            sidecar_ports=override.sidecar_ports(cluster) | override.sidecar_ports(working),
         )
-    if _is_isolated(cluster):
-        desired.append(network_policy.build_isolation(cluster))
+        desired.append(policy)
+        if _is_isolated(cluster):
+            desired.append(network_policy.build_isolation(cluster, policy))
     if spec.pod_disruption_budget.enabled and targets.budget is not None:
         desired.append(pod_disruption_budget.build(cluster, targets.budget))
     desired.append(_build_stateful_set(cluster if targets.offers_update else working, targets))

@@ -3,8 +3,8 @@
 Probes need no rule, because network policies never block the kubelet.
 
 When a cluster is deleted, Kubernetes deletes this policy first, while the members still drain.
-A pod that no policy selects accepts everyone, so members that allow anonymous callers have a second
-one, the *isolation* policy. It has no owner, because a foreground deletion would collect it early
+A pod that no policy selects accepts everyone, so members that allow anonymous callers have a copy
+of it, the *isolation* policy. It has no owner, because a foreground deletion would collect it early
 even if the pods owned it. `controller/policy_sweeper.py` deletes it.
 """
 
@@ -67,20 +67,10 @@ def build(
     }
 
 
-def build_isolation(cluster: Cluster) -> JsonObject:
-    """Build the isolation policy. Policies add up, so it has no effect while the other exists."""
-    members = {"matchLabels": names.selector(cluster.name)}
+def build_isolation(cluster: Cluster, policy: JsonObject) -> JsonObject:
+    """Copy ``policy``. Stricter rules would cut clients off whenever the original is missing."""
     name = names.isolation_policy(cluster.name)
-    return {
-        "apiVersion": "networking.k8s.io/v1",
-        "kind": "NetworkPolicy",
-        "metadata": {"name": name, "annotations": names.ARGO_ANNOTATIONS},
-        "spec": {
-            "podSelector": members,
-            "policyTypes": ["Ingress"],
-            "ingress": [_rule(names.PEER_PORT, [{"podSelector": members}])],
-        },
-    }
+    return {**policy, "metadata": {"name": name, "annotations": names.ARGO_ANNOTATIONS}}
 
 
 def is_isolation_of(cluster: str, item: JsonObject) -> bool:

@@ -252,6 +252,7 @@ async def test_isolation_policy_outlives_the_cluster_and_its_last_pod_only(world
         return policy(world, "demo.isolation") is not None
 
     assert "ownerReferences" not in policy(world, "demo.isolation")["metadata"]
+    assert policy(world, "demo.isolation")["spec"] == policy(world)["spec"]
     pod = world.kubernetes.get("pods", "demo-0")
     world.api_requests.clear()
     assert await is_left()
