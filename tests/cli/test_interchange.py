@@ -183,37 +183,40 @@ def test_quotes_in_properties_are_stored_and_reported(node):
 
 @pytest.mark.parametrize("command", ["import", "apply"])
 @pytest.mark.parametrize(
-    ("text", "assumed", "others"),
+    ("text", "guess", "other"),
     [
         ("a=1\nb=Your order #42\n", "env", "properties"),
         ("a=1\nb=jdbc\\:h2\n", "env", "properties"),
+        ("a=1\nb='x'\n", "env", "properties"),
+        ("b=ab #cd\nurl:jdbc:h2?x=y\n", "env", "properties"),
+        ("b=main\n#---\nb=test\n", "env", "properties"),
         ("a = 1\nb = 1_000\n", "env", "toml"),
-        ("a = 1\nb = [1,2] # ports\n", "env", "properties or toml"),
         ("a: 1\nb: Your order #42\n", "yaml", "properties"),
         ("a: 1\n! b: a comment\n", "yaml", "properties"),
         ("a: 1\nb: Gr\\u00fc\\u00dfe\n", "yaml", "properties"),
     ],
 )
-def test_guess_that_decides_a_value_is_reported(node, tmp_path, *, command, text, assumed, others):
+def test_guess_that_would_decide_a_value_is_refused(node, tmp_path, *, command, text, guess, other):
     path = tmp_path / "app.properties.example"
     path.write_text(text)
     for origin in ("-", path):
-        result = raftkv(command, origin, "--prefix", "app", stdin=text)
-        assert result.exit_code == 0
-        assert result.stderr == (
-            f"Note: assuming the {assumed} format. As {others}, the input would store other"
-            " values, for example for 'b'; use --format to choose.\n"
-        )
-    guessed = node.values()
-    result = raftkv(command, "-", "--prefix", "app", "--format", assumed, stdin=text)
-    assert (result.stderr, node.values()) == ("", guessed)
+        result = raftkv(command, origin, stdin=text)
+        assert (result.exit_code, node.values()) == (1, {})
+        assert f"{guess} and {other} read 'b' differently" in result.stderr
+        assert "--format" in result.stderr
+    result = raftkv(command, "-", "--format", guess, stdin=text)
+    assert (result.exit_code, result.stderr, b"b" in node.values()) == (0, "", True)
 
 
 @pytest.mark.parametrize(
     ("name", "text"),
     [
         ("-", "# settings\nA=1\nURL=http://a/b?c=d#e\nEMPTY=\n"),
+        ("-", "db.port=5432\ndb.pool=8\n"),
+        ("-", "export A='x'\nexport B=2\n"),
+        ("-", "export A=1\n#---\nexport B=2\n"),
         ("-", "a: 1\nb: some text\n"),
+        ("-", "db:\n  port: 1\n#---\nweb:\n  port: 2\n"),
         ("-", "db:\n  port: '5432' # the default\nhosts:\n- a\n"),
         ("-", "---\na: 'x'\n"),
         ("-", '{"a": "x #1"}'),
@@ -228,16 +231,25 @@ def test_format_is_not_mentioned_unless_it_is_in_doubt(node, tmp_path, monkeypat
     assert (result.exit_code, result.stderr) == (0, "")
 
 
+@pytest.mark.parametrize("command", ["import", "apply"])
 @pytest.mark.parametrize(
-    ("text", "has_note"),
+    ("file_format", "text"),
     [
-        ("port=1\n#---\nport=2\n", True),
-        ("port=1\r\n!---\r\nport=2\r\n", True),
-        ("port=1\n#-----\nport=2\n", False),
-        ("host=a\n#---\nport=1\nport=2\n", False),
+        ("properties", "port=1\n#---\nport=2\n"),
+        ("properties", "port=1\r\n!---\r\nport=2\r\n"),
+        ("yaml", "port: 1\n---\nport: 2\n"),
     ],
 )
-def test_spring_profiles_that_override_a_property_get_a_note(node, text, has_note):
+def test_spring_profiles_that_define_the_same_key_are_refused(node, command, file_format, text):
+    result = raftkv(command, "-", "--format", file_format, stdin=text)
+    assert (result.exit_code, node.values()) == (1, {})
+    assert "lines 1 and 2" in result.stderr
+    assert "--prefix" in result.stderr
+
+
+@pytest.mark.parametrize(
+    "text", ["port=1\n#-----\nport=2\n", "host=a\n#---\nport=1\nport=2\n", "#---\nport=2\n#---\n"]
+)
+def test_last_property_of_one_document_wins(node, text):
     result = raftkv("import", "-", "--format", "properties", stdin=text)
-    assert (result.exit_code, node.get("port")) == (0, b"2")
-    assert ("lines 1 and 2" in result.stderr) == has_note
+    assert (result.exit_code, result.stderr, node.get("port")) == (0, "", b"2")

@@ -76,10 +76,9 @@ def open_source(
         if chosen is None:
             yield read_by_guess(file, start)
         elif not chosen.is_dump:
-            notes: list[str] = []
             is_json5 = path.suffix.lower() == ".json5"
-            values = read_tree(file, chosen, is_json5=is_json5, note=notes.append)
-            yield Source(chosen, lambda: starmap(Record, values.items()), notes=tuple(notes))
+            values = read_tree(file, chosen, is_json5=is_json5)
+            yield Source(chosen, lambda: starmap(Record, values.items()))
         elif chosen is Format.CONSUL:
             yield Source(chosen, partial(dumps.read_consul, file))
         elif chosen is Format.ETCD:

@@ -1,15 +1,16 @@
 """Reading a configuration file whose format neither its name nor the user has given.
 
 The first line decides. But `subject=Your order #42` is valid both as `.env`, where `#` starts a
-comment, and as properties, where it does not. So the other formats are tried too, and the user is
-told if the choice matters.
+comment, and as properties, where it does not. So the other formats are tried too, and the file is
+refused if the choice matters.
 """
 
 import re
 from itertools import starmap
 from typing import BinaryIO, Final
 
-from raftkv.interchange.records import Doubt, Format, FormatError, Record, Source
+from raftkv.interchange.records import Format, FormatError, Record, Source, quoted
+from raftkv.interchange.tree_model import ProfilesError
 from raftkv.interchange.trees import read_tree
 
 _STARTS: Final = {
@@ -43,12 +44,13 @@ def read_by_guess(file: BinaryIO, start: str) -> Source:
     except FormatError as error:
         hint = f"assuming the {guess} format; use --format for another: {formats}"
         raise FormatError(f"{error} ({hint})") from None
-    doubts = [
-        Doubt(other, key)
-        for other in _SIMILAR.get(guess, ())
-        if (key := _first_difference(file, other, guess, values)) is not None
-    ]
-    return Source(guess, lambda: starmap(Record, values.items()), doubts=tuple(doubts))
+    for other in _SIMILAR.get(guess, ()):
+        if (key := _first_difference(file, other, guess, values)) is not None:
+            raise FormatError(
+                f"the format is unclear, and {guess} and {other} read {quoted(key)} differently;"
+                " specify the format with --format"
+            )
+    return Source(guess, lambda: starmap(Record, values.items()))
 
 
 def _first_difference(
@@ -57,9 +59,16 @@ def _first_difference(
     """Return a key that the other format reads differently, unless the file cannot have it."""
     try:
         other_values = read_tree(file, other)
+    except ProfilesError as error:
+        return error.key if error.key in values else None
     except FormatError:
         return None
-    # Any text is valid as properties, but YAML's nesting and lists add names such as `-` there.
-    if guess is Format.YAML and other_values.keys() - values.keys():
+    # A file can be valid in a format that it does not have, and then yields odd names: YAML's `-`
+    # and a shell's `export` as properties, and `db/port` for `db.port` as TOML. But `.env` also
+    # misreads the names of real properties, such as `url:h2?a=b`, so there only `export` counts.
+    odd_names = other_values.keys() - values.keys()
+    if (guess, other) == (Format.ENV, Format.PROPERTIES):
+        odd_names &= {b"export"}
+    if odd_names:
         return None
     return next((key for key, value in values.items() if other_values.get(key) != value), None)

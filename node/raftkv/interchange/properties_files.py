@@ -1,32 +1,28 @@
 """Parsing and writing of `.properties` files, by the rules of `java.util.Properties`."""
 
-from collections.abc import Callable
 from typing import Final
 
 import javaproperties
 
 from raftkv.interchange.records import FormatError
-from raftkv.interchange.tree_model import Tree, describe_conflict
+from raftkv.interchange.tree_model import Document, Tree
 
 # Spring starts another document at these lines, which are only comments to Java.
 _SEPARATORS: Final = ("#---", "!---")
 
 
-def parse_properties(text: str, note: Callable[[str], object]) -> Tree:
-    """Parse a file. The last assignment wins, and dots in names have no meaning."""
+def parse_properties(text: str) -> list[Document]:
+    """Parse a file. In a document, the last assignment wins. Dots in names have no meaning."""
     values: dict[str, Tree] = {}
-    defined_in: dict[str, int] = {}  # the line at which each name's first document starts
-    conflict = ""
-    line = start = 1
+    documents = [Document(values)]
+    line = 1
     try:
         for element in javaproperties.parse(text):
             if isinstance(element, javaproperties.KeyValue):
                 values[element.key] = element.value.encode()
-                first = defined_in.setdefault(element.key, start)
-                if first != start and not conflict:
-                    conflict = describe_conflict(element.key.encode(), first, start)
             elif element.source.rstrip() in _SEPARATORS:
-                start = line
+                values = {}
+                documents.append(Document(values, line))
             line += element.source.count("\n")
     except javaproperties.InvalidUEscapeError as error:
         raise FormatError(
@@ -34,9 +30,7 @@ def parse_properties(text: str, note: Callable[[str], object]) -> Tree:
         ) from None
     except UnicodeEncodeError:
         raise FormatError(f"line {line}: a \\u escape is half of a surrogate pair") from None
-    if conflict:
-        note(f"{conflict}. As in Java, the last value is used")
-    return values
+    return documents
 
 
 def format_properties(values: dict[str, str]) -> str:

@@ -85,13 +85,6 @@ class SkippedFile(NamedTuple):
     is_ignored: bool = False  # `--no-ignore` would include it
 
 
-class Doubt(NamedTuple):
-    """Another format that a file may have, and a key that it would read differently."""
-
-    format: Format
-    key: bytes
-
-
 @dataclass(frozen=True, slots=True)
 class Source:
     """An open file or folder."""
@@ -101,8 +94,6 @@ class Source:
     skipped_files: tuple[SkippedFile, ...] = ()
     #: Opens a folder again, including the ignored files and subfolders with the given paths.
     including: Callable[[tuple[str, ...]], Source] | None = None
-    doubts: tuple[Doubt, ...] = ()  # only if the format was guessed
-    notes: tuple[str, ...] = ()  # about input that is valid, but may not be read as intended
 
 
 class RecordWriter(Protocol):

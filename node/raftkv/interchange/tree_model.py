@@ -45,13 +45,16 @@ class Document(NamedTuple):
     line: int = 1  # where it starts
 
 
-def describe_conflict(key: bytes, first_line: int, second_line: int) -> str:
-    """Explain that two documents define a key, as the profiles of a Spring application do."""
-    return (
-        f"{quoted(key)} is defined twice, in the documents that start at lines {first_line} and"
-        f" {second_line}. If they are profiles, put each in its own file, and give each file its"
-        " own --prefix"
-    )
+class ProfilesError(FormatError):
+    """Two documents define a key, as the profiles of a Spring application do."""
+
+    def __init__(self, key: bytes, first_line: int, second_line: int) -> None:
+        super().__init__(
+            f"{quoted(key)} is defined twice, in the documents that start at lines {first_line} and"
+            f" {second_line}. If they are profiles, put each in its own file, and give each file"
+            " its own --prefix. Otherwise, remove one of the definitions"
+        )
+        self.key = key
 
 
 def flatten(documents: Sequence[Document]) -> dict[bytes, bytes]:
@@ -64,7 +67,7 @@ def flatten(documents: Sequence[Document]) -> dict[bytes, bytes]:
     def duplicate(key: bytes) -> FormatError:
         first, second = bisect_right(starts, list(values).index(key)) - 1, len(starts) - 1
         if first != second:
-            return FormatError(describe_conflict(key, lines[first], lines[second]))
+            return ProfilesError(key, lines[first], lines[second])
         return FormatError(
             f"{quoted(key)} is defined twice, because a slash in a name means the same as nesting;"
             " remove or rename one of the two"

@@ -22,29 +22,25 @@ _TOO_LARGE: Final = "more than 64 MiB of data; use the raftkv format, which is s
 _EXPORT_DEPTH_MAX: Final = 32
 
 
-def read_tree(
-    file: BinaryIO,
-    file_format: Format,
-    *,
-    is_json5: bool = False,
-    note: Callable[[str], object] = lambda _text: None,
-) -> dict[bytes, bytes]:
-    """Return the keys and values of a configuration file. ``note`` receives any warning."""
+def read_tree(file: BinaryIO, file_format: Format, *, is_json5: bool = False) -> dict[bytes, bytes]:
+    """Return the keys and values of a configuration file."""
     try:
         text = _read_text(file)
         if file_format is Format.YAML:
             return flatten(parse_yaml(text))
+        if file_format is Format.PROPERTIES:
+            return flatten(parse_properties(text))
         if file_format is Format.JSON:
             tree = parse_json(text, is_json5=is_json5)
         elif file_format is Format.TOML:
             tree = parse_toml(text)
-        elif file_format is Format.PROPERTIES:
-            tree = parse_properties(text, note)
         else:
             tree = parse_env(text)
         return flatten([Document(tree)])
     except RecursionError:
         raise FormatError(TOO_DEEP) from None
+    except FormatError:
+        raise
     except ValueError as error:
         raise FormatError(str(error)) from None
 

@@ -164,7 +164,7 @@ def import_command(
 
     Dumps of RaftKV, etcd and Consul are detected by their content. Otherwise the name selects the
     format: .json, .yaml, .toml, .env or .properties. On standard input, TOML and .properties need
-    --format.
+    --format, as does input that two formats read differently.
 
     \b
         raftkv import store.jsonl

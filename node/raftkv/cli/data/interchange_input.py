@@ -140,14 +140,6 @@ def open_input(
 
 
 def _print_notes(records: Input) -> None:
-    if doubts := records.source.doubts:
-        others = " or ".join(doubt.format for doubt in doubts)
-        print_note(
-            f"Note: assuming the {records.source.format} format. As {others}, the input would store"
-            f" other values, for example for {quoted(doubts[0].key)}; use --format to choose."
-        )
-    for note in records.source.notes:
-        print_note(f"Note: {note}.")
     paths_by_reason = defaultdict(list)
     for file in records.source.skipped_files:
         paths_by_reason[file.reason].append(file.path)
