@@ -253,3 +253,46 @@ def test_spring_profiles_that_define_the_same_key_are_refused(node, command, fil
 def test_last_property_of_one_document_wins(node, text):
     result = raftkv("import", "-", "--format", "properties", stdin=text)
     assert (result.exit_code, result.stderr, node.get("port")) == (0, "", b"2")
+
+
+def etcd_listing(*entries):
+    return json.dumps({"header": {"cluster_id": 1}, "kvs": entries, "count": len(entries)})
+
+
+KEYS_ONLY = etcd_listing({"key": "YQ=="}, {"key": "Yg=="})  # a and b
+
+
+@pytest.mark.parametrize("command", ["import", "apply"])
+def test_listing_without_values_erases_none_unless_allowed(node, command):
+    store(node, {b"app/b": b"kept"})
+    line = (command, "-", "--prefix", "app")
+    for options in ((), ("--dry-run",), ("--format", "etcd")):
+        result = raftkv(*line, *options, stdin=KEYS_ONLY)
+        assert (result.exit_code, node.values()) == (1, {b"app/b": b"kept"})
+        assert re.search("--keys-only.*'app/b'.*--allow-empty", result.stderr, re.DOTALL)
+    result = raftkv(*line, "--allow-empty", stdin=KEYS_ONLY)
+    assert (result.exit_code, node.values()) == (0, {b"app/a": b"", b"app/b": b""})
+
+
+@pytest.mark.parametrize("command", ["import", "apply"])
+def test_listing_without_values_is_stored_if_it_erases_none(node, command):
+    store(node, {b"b": b"", b"c": b"kept"})
+    result = raftkv(command, "-", stdin=KEYS_ONLY)
+    assert (result.exit_code, node.values()) == (0, {b"a": b"", b"b": b"", b"c": b"kept"})
+    assert "--keys-only" in result.stderr
+
+
+@pytest.mark.parametrize("command", ["import", "apply"])
+@pytest.mark.parametrize(
+    "text", ["a=\n", etcd_listing({"key": "YQ=="}, {"key": "Yg==", "value": "MQ=="})]
+)
+def test_other_input_may_empty_a_value(node, command, text):
+    store(node, {b"a": b"old"})
+    result = raftkv(command, "-", "--exclude", "b", stdin=text)
+    assert (result.exit_code, result.stderr, node.values()) == (0, "", {b"a": b""})
+
+
+def test_own_listing_without_values_is_refused(node):
+    store(node, {b"a": b"kept"})
+    result = raftkv("import", "-", stdin=raftkv("ls", "--keys-only", "-o", "json").stdout)
+    assert (result.exit_code, node.values()) == (1, {b"a": b"kept"})

@@ -8,6 +8,7 @@ from raftkv.interchange.patterns import Patterns
 from raftkv.interchange.records import (
     KEY_BYTES_MAX,
     VALUE_BYTES_MAX,
+    Format,
     FormatError,
     Record,
     Source,
@@ -67,6 +68,7 @@ class Input:
         exclude: Patterns,
         *,
         keep_leased: bool = False,
+        allow_empty: bool = False,
     ) -> None:
         self.source = source
         self.prefix = prefix
@@ -86,6 +88,13 @@ class Input:
                 self.leased_keys.add(record.key)
             elif not self.is_excluded(record.key):
                 self._count(record)
+        # etcd omits empty values, so nothing distinguishes them from those that --keys-only omits.
+        self.may_lack_values = (
+            source.format is Format.ETCD
+            and self.keys > 0
+            and not allow_empty
+            and not any(record.value for record in source.read())
+        )
 
     def __iter__(self) -> Iterator[Record]:
         for record in self._placed():

@@ -93,6 +93,19 @@ async def plan_apply(client: Client, records: Input, *, prune: bool) -> Plan:
     return plan
 
 
+async def check_missing_values(client: Client, records: Input) -> None:
+    """Raise `FormatError` if what may be a listing of keys alone would erase a stored value."""
+    if not records.may_lack_values:
+        return
+    for record in records:
+        if (item := await client.get(record.key)) is not None and item.value:
+            raise FormatError(
+                "the input has no values, like the output of `etcdctl get --keys-only`, and would"
+                f" erase that of {quoted(record.key)}; nothing was changed.\nExport without"
+                " --keys-only, or add --allow-empty if the values are meant to be empty."
+            )
+
+
 async def check_ignored_files(client: Client, records: Input, *, prune: bool) -> None:
     """Raise `FormatError` if skipping an ignored file would leave its stored key out of date.
 

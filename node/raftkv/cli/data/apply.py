@@ -54,6 +54,7 @@ def apply_command(
     key_form: KeyForm | None,
     exclude: tuple[str, ...],
     no_ignore: bool,
+    allow_empty: bool,
     prune: bool,
     max_deletes: int | None,
     force: bool,
@@ -85,6 +86,7 @@ def apply_command(
 
     async def check(client: Client, plan: Plan) -> None:
         await check_value_limit(client, plan.largest)
+        await plans.check_missing_values(client, records)
         await plans.check_ignored_files(client, records, prune=prune)
         _check_plan(plan, max_deletes=max_deletes, force=force, atomic=atomic)
 
@@ -113,6 +115,7 @@ def apply_command(
             key_form=key_form,
             exclude=exclude,
             no_ignore=no_ignore,
+            allow_empty=allow_empty,
         ) as records,
         written.reporting_failure(),
     ):

@@ -153,6 +153,7 @@ def import_command(
     key_form: KeyForm | None,
     exclude: tuple[str, ...],
     no_ignore: bool,
+    allow_empty: bool,
     dry_run: bool,
     keep_leased: bool,
     fence: Fence | None,
@@ -177,11 +178,12 @@ def import_command(
     async def call(client: Client) -> None:
         try:
             await transfer.check_value_limit(client, records.largest)
+            await plans.check_missing_values(client, records)
             await plans.check_ignored_files(client, records, prune=False)
         except (UnreachableError, AccessError) as error:
             if not dry_run:
                 raise
-            print_note(f"Note: the cluster's limit on values was not checked: {error}")
+            print_note(f"Note: the input was not checked against the cluster: {error}")
         if not dry_run:
             with written.bar(records.keys, records.largest) as progress:
                 await transfer.import_keys(client, records, progress, fence)
@@ -196,6 +198,7 @@ def import_command(
             key_form=key_form,
             exclude=exclude,
             no_ignore=no_ignore,
+            allow_empty=allow_empty,
             keep_leased=keep_leased,
             allow_offline=dry_run,
         ) as records,

@@ -53,6 +53,11 @@ input_options: Final = with_options(
             " the prefix. Can be repeated.",
         ),
         click.option(
+            "--allow-empty",
+            is_flag=True,
+            help="Overwrite stored values even if PATH is an etcd dump without any values.",
+        ),
+        click.option(
             "--no-ignore",
             is_flag=True,
             help="Also read the files of a folder that git ignores, and stray files such as *~.",
@@ -102,6 +107,7 @@ def open_input(
     key_form: KeyForm | None,
     exclude: tuple[str, ...],
     no_ignore: bool,
+    allow_empty: bool,
     keep_leased: bool = False,
     allow_offline: bool = False,
 ) -> Iterator[Input]:
@@ -134,7 +140,9 @@ def open_input(
     ):
         key_form = key_form or detect_key_form(source, bytes_of(prefix), exists)
         folder = as_folder(bytes_of(prefix))
-        records = Input(source, folder, key_form, patterns, keep_leased=keep_leased)
+        records = Input(
+            source, folder, key_form, patterns, keep_leased=keep_leased, allow_empty=allow_empty
+        )
         _print_notes(records)
         yield records
 
@@ -157,7 +165,7 @@ def _print_notes(records: Input) -> None:
             f"Note: skipping {keys_text(len(records.leased_keys))} with a lease of unknown TTL;"
             " `raftkv import --keep-leased` stores such keys permanently."
         )
-    if records.source.format is Format.ETCD and records.keys and not records.largest.value:
+    if records.may_lack_values:
         print_note("Note: all values are empty, as in the output of `etcdctl get --keys-only`.")
     if records.source.format is Format.PROPERTIES and (
         count := sum(1 for record in records if _IN_QUOTES.fullmatch(record.value))
