@@ -1,5 +1,6 @@
 """Files of keys, and the encryption of streams and small objects."""
 
+import base64
 import errno
 import os
 import threading
@@ -162,3 +163,48 @@ def test_a_missing_key_is_reported_even_without_scratch_space(keys, tmp_path):
     """A restore's pod gets its scratch volume only together with its keys."""
     with pytest.raises(BackupError, match="x is encrypted"):
         NO_KEYS.decrypted(BytesIO(keys.encrypt(b"text")), "x", tmp_path / "missing")
+
+
+@pytest.mark.parametrize("start", [b"", b"\r\n"])
+def test_an_armored_file_is_named_and_does_not_count_as_damaged(keys, tmp_path, start):
+    armored = b"%s-----BEGIN AGE ENCRYPTED FILE-----\n%s-----END AGE ENCRYPTED FILE-----\n" % (
+        start,
+        base64.encodebytes(keys.encrypt(b"text")),
+    )
+    for each in (keys, NO_KEYS):
+        with pytest.raises(BackupError, match=r"x is .* armor.*age --decrypt") as small:
+            each.decrypt(armored, "x")
+        with pytest.raises(BackupError, match=r"x is .* armor.*age --decrypt") as large:
+            each.decrypted(BytesIO(armored), "x", tmp_path)
+        assert small.type is large.type is BackupError
+
+
+BODY = "q7" * 29
+
+
+@pytest.mark.parametrize(
+    ("text", "kind"),
+    [
+        (f"AGE-SECRET-KEY-PQ-1{BODY.upper()}", "a post-quantum key"),
+        (f"-----BEGIN OPENSSH PRIVATE KEY-----\n{BODY}\n", "an SSH or PEM private key"),
+        (f"-----BEGIN RSA PRIVATE KEY-----\n{BODY}\n", "an SSH or PEM private key"),
+        (f"age1{BODY}", "a public key"),
+        (f"age1pq1{BODY}", "a public key"),
+        (f"ssh-ed25519 AAAA{BODY} ann@example", "a public key"),
+        (f"ecdsa-sha2-nistp256 AAAA{BODY}", "a public key"),
+    ],
+)
+def test_a_key_of_another_kind_is_named_but_not_quoted(tmp_path, text, kind):
+    (file := tmp_path / "keys").write_text(f"{generate_key()}\n{text}\n")
+    with pytest.raises(BackupError, match=f"line 2 of .* is {kind}.*raftkv keygen") as in_file:
+        Keys(str(file))
+    with pytest.raises(BackupError, match="was given a key") as as_name:
+        Keys(text)
+    assert BODY not in f"{in_file.value}{as_name.value}".lower()
+
+
+@pytest.mark.parametrize("name", ["age1", "age1.key", "ssh-keys"])
+def test_a_file_may_be_named_like_the_start_of_a_key(tmp_path, monkeypatch, name):
+    monkeypatch.chdir(tmp_path)
+    add_key(tmp_path / name)
+    assert Keys(name).is_encrypting

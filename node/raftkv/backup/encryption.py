@@ -5,6 +5,7 @@ recognize it by its first bytes, and a folder can therefore mix plain and encryp
 """
 
 import io
+import re
 import tempfile
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -20,7 +21,19 @@ from pyrage.x25519 import Identity
 from raftkv.backup.errors import BackupError
 
 AGE_MAGIC: Final = b"age-encryption.org/"
+_ARMOR_MAGIC: Final = b"-----BEGIN AGE ENCRYPTED FILE-----"
+_START_BYTES: Final = 1024  # enough for either, although white space may precede the armor
 _KEY_PREFIX: Final = "AGE-SECRET-KEY-"
+# What `age` accepts as a key, but RaftKV does not.
+_OTHER_KEYS: Final = {
+    "a post-quantum key, which RaftKV does not support": re.compile(r"AGE-SECRET-KEY-PQ-"),
+    "an SSH or PEM private key, which RaftKV does not support": re.compile(
+        r"-----BEGIN [A-Z ]*PRIVATE KEY-----"
+    ),
+    "a public key, but RaftKV needs the secret key even to encrypt": re.compile(
+        r"age1[a-z0-9]{58}|(ssh|ecdsa|sk)-\S+ AAAA"
+    ),
+}
 _KEY_FILE_BYTES_MAX: Final = 1 << 20
 _BLOCK_BYTES: Final = 1 << 20
 _QUEUED_BLOCKS_MAX: Final = 4
@@ -69,7 +82,7 @@ class Keys:
 
     def decrypt(self, content: bytes, name: str) -> bytes:
         """Return the plain content of a small object. `decrypted` describes the errors."""
-        if not content.startswith(AGE_MAGIC):
+        if not _is_encrypted(content[:_START_BYTES], name):
             return content
         output = io.BytesIO()
         self._decrypt(io.BytesIO(content), name, self._keys_for(name), output.write)
@@ -78,11 +91,11 @@ class Keys:
     def decrypted(self, file: BinaryIO, name: str, scratch: Path | None) -> BinaryIO:
         """Return ``file`` if it is plain, or else replace it with a nameless copy in ``scratch``.
 
-        Raises `ValueError` if it is damaged. If no key fits, that says nothing about the object,
-        so the error is a `BackupError`, which no caller takes for damage.
+        Raises `ValueError` if it is damaged. If no key fits or it is armored, the object may be
+        intact, so the error is a `BackupError`, which no caller takes for damage.
         """
         file.seek(0)
-        if file.read(len(AGE_MAGIC)) != AGE_MAGIC:
+        if not _is_encrypted(file.read(_START_BYTES), name):
             return file
         file.seek(0)
         try:
@@ -130,8 +143,21 @@ class Keys:
 NO_KEYS: Final = Keys()
 
 
+def _is_encrypted(start: bytes, name: str) -> bool:
+    if start.lstrip().startswith(_ARMOR_MAGIC):
+        raise BackupError(
+            f"{name} is encrypted in age's ASCII armor, which RaftKV does not read. Replace it "
+            "with the output of `age --decrypt`, or encrypt that again without --armor"
+        )
+    return start.startswith(AGE_MAGIC)
+
+
+def _describe_other_key(text: str) -> str | None:
+    return next((kind for kind, regex in _OTHER_KEYS.items() if regex.match(text)), None)
+
+
 def _read_keys(file: str) -> list[Identity]:
-    if _KEY_PREFIX in file.upper():
+    if _KEY_PREFIX in file.upper() or _describe_other_key(file):
         raise BackupError("--encryption-keys needs the name of a file, but was given a key")
     if not file:
         raise BackupError("--encryption-keys or RAFTKV_ENCRYPTION_KEYS is empty: specify a file")
@@ -146,9 +172,10 @@ def _read_keys(file: str) -> list[Identity]:
             try:
                 keys.append(Identity.from_str(line))
             except pyrage.IdentityError:
-                raise BackupError(
-                    f"line {number} of {file} is not a secret key, as `raftkv keygen` prints it"
-                ) from None
+                problem = "not a secret key, as `raftkv keygen` prints it"
+                if kind := _describe_other_key(line):
+                    problem = f"{kind}. Use only secret keys as `raftkv keygen` prints them"
+                raise BackupError(f"line {number} of {file} is {problem}") from None
     if not keys:
         raise BackupError(f"{file} holds no encryption key; `raftkv keygen` prints one")
     return keys
