@@ -9,6 +9,7 @@ from raftkv.cli.coordination import locks
 from raftkv.cli.coordination.jobs import JobResult
 from raftkv.cli.main import main
 from tests.cli.support import keys_of
+from tests.process.security.credentials import make_authority
 
 
 def raftkv(line: str) -> Result:
@@ -119,7 +120,36 @@ def test_h_among_arguments_is_not_a_success(node):
     assert node.get("k") == b"-h"
 
 
-def test_repeated_option_is_reported(node):
+def test_repeated_option_is_refused(node):
     node.put("a/1", b"")
-    assert "only the last --prefix" in raftkv("del --prefix a/ --prefix b/").stderr
-    assert keys_of(node) == ["a/1"]
+    node.put("b/1", b"")
+    for line, option in (
+        ("del --prefix a/ --prefix b/", "--prefix"),
+        ("export -f x --to y", "--to"),
+    ):
+        refused = raftkv(line)
+        assert (refused.exit_code, keys_of(node), names()) == (2, ["a/1", "b/1"], [])
+        assert f"{option} can be given only once" in refused.stderr
+    assert raftkv("del --prefix a/ --timeout 9s --timeout 20s").exit_code == 0
+
+
+def test_value_that_names_a_file_as_curl_does_is_refused(node):
+    node.put("k", b"kept")
+    Path("app.json").write_text("{}")
+    for command in ("put", "append"):
+        refused = raftkv(f"{command} k @app.json")
+        assert (refused.exit_code, node.get("k")) == (2, b"kept")
+        assert "< app.json" in refused.stderr
+    assert CliRunner().invoke(main, ["put", "k", "-"], input="@app.json").exit_code == 0
+    assert node.get("k") == b"@app.json"
+    assert raftkv("put k @example.com").exit_code == 0
+
+
+def test_tls_option_does_not_send_plain_text_to_an_endpoint_without_a_scheme(node):
+    address, ca = node.url.removeprefix("http://"), make_authority(Path("certs")) / "ca.crt"
+    for endpoints in (address, f"{address},https://{address}"):
+        refused = raftkv(f"put k v --cacert {ca} --endpoint {endpoints}")
+        assert (refused.exit_code, node.relay.requests) == (2, [])
+        assert f"--endpoint https://{address}" in refused.stderr
+    assert raftkv(f"put k v --cacert {ca} --endpoint {node.url}").exit_code == 0
+    assert raftkv(f"put k v --endpoint {address}").exit_code == 0

@@ -324,11 +324,14 @@ def _equals_hint(key: str) -> str:
 def _value_bytes(key: str, value: str | None) -> bytes:
     if value is not None and value != "-":
         # curl and consul treat @FILE as a file name. User names such as @ann get no hint.
-        if value.startswith("@") and (_FILE_NAME.search(value) or os.path.isfile(value[1:])):  # noqa: PTH113 - never raises
-            print_note(
-                f"Note: storing the text {value!r}. To store the content of a file, use"
-                f" `< {shlex.quote(value[1:])}` instead."
+        hint = f"To store the content of a file, use `< {shlex.quote(value[1:])}` instead."
+        if value.startswith("@") and os.path.isfile(value[1:]):  # noqa: PTH113 - never raises
+            raise click.UsageError(
+                f"{value!r} would be stored as text, but names a file. {hint}"
+                " To store the text, pass - as VALUE and write it to standard input."
             )
+        if _FILE_NAME.search(value):
+            print_note(f"Note: storing the text {value!r}. {hint}")
         return bytes_of(value)
     if value is None and sys.stdin.isatty():
         raise click.UsageError(

@@ -112,7 +112,7 @@ def _check_options(ctx: click.Context, args: list[str]) -> None:
         ctx.fail(_STRAY_HELP)
     for option in dict.fromkeys(order):
         if option.opts[0] in _SUBJECTS and order.count(option) > 1:
-            click.echo(f"Warning: only the last {option.opts[0]} has an effect.", err=True)
+            ctx.fail(f"{option.opts[0]} can be given only once.")
 
 
 def resembled(word: str, commands: Iterable[str]) -> str | None:

@@ -45,8 +45,7 @@ def client_options(command: Command) -> Command:
     ) -> None:
         if token_file is not None:
             note_unused("with --token-file", "token")
-        if not any(endpoint.lower().startswith("https://") for endpoint in endpoints):
-            note_unused("without an https:// endpoint", "cacert", "cert", "key_file")
+        _check_tls_options(endpoints)
         source = click.get_current_context().get_parameter_source("timeout")
         session = Session(
             endpoints,
@@ -81,16 +80,32 @@ class FenceType(click.ParamType[Fence]):
         return Fence(name, int(token), epoch)
 
 
-def note_unused(why: str, *parameters: str) -> None:
-    """Warn about options that were given on the command line but have no effect."""
+def _check_tls_options(endpoints: tuple[str, ...]) -> None:
+    """A user who names a TLS file expects encryption, unless the endpoint says http://."""
+    parameters = ("cacert", "cert", "key_file")
+    bare = [endpoint for endpoint in endpoints if "://" not in endpoint]
+    if bare and (given := _given_flags(parameters)):
+        raise click.UsageError(
+            f"{bare[0]} has no scheme, so the token and the data would be sent in plain text"
+            f" despite {given[0]}. Use --endpoint https://{bare[0]}, or http:// for plain text."
+        )
+    if not any(endpoint.lower().startswith("https://") for endpoint in endpoints):
+        note_unused("without an https:// endpoint", *parameters)
+
+
+def _given_flags(parameters: tuple[str, ...]) -> list[str]:
     context = click.get_current_context()
-    given = [
+    return [
         next(flag for flag in option.opts if flag.startswith("--"))
         for option in context.command.params
         if option.name in parameters
         and context.get_parameter_source(option.name) is ParameterSource.COMMANDLINE
     ]
-    if given:
+
+
+def note_unused(why: str, *parameters: str) -> None:
+    """Warn about options that were given on the command line but have no effect."""
+    if given := _given_flags(parameters):
         verb = "has" if len(given) == 1 else "have"
         click.echo(f"Note: {', '.join(given)} {verb} no effect {why}.", err=True)
 
