@@ -135,6 +135,7 @@ CALLS = (
     Call("GET", "/metrics", ALL),
     Call("POST", "/v1/cluster/bootstrap", "boss", _BOOTSTRAP),
     Call("GET", "/v1/backup", "boss"),
+    Call("HEAD", "/v1/watch?prefix=app/", "boss", b"", (("X-RaftKV-Archiver", "true"),)),
     Call("PUT", "/v1/cluster/restore", "boss", b"a backup"),
     Call("POST", "/v1/cluster/recover", "boss", b'{"cluster_id":"c2"}', _LOST),
     Call("POST", "/v1/cluster/members", "boss", _MEMBER),

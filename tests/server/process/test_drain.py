@@ -86,6 +86,21 @@ def test_when_a_draining_node_may_exit(now: DrainProgress, ends: bool) -> None:
     assert may_end(now) is ends
 
 
+@pytest.mark.parametrize(
+    ("facts", "seconds"),
+    [
+        ({"has_peers": False}, FINISH_SECONDS_MIN),
+        ({"is_leader": True}, FINISH_SECONDS_MIN),
+        ({}, 5.0),  # its leader may take writes for longer
+        ({"has_peers": False, "is_archiver_behind": True}, 10.0),
+    ],
+)
+def test_how_long_an_archiver_delays_the_exit(facts, seconds):
+    now = replace(progress(20.0), has_archiver=True, **facts)
+    assert not may_end(replace(now, finishing_seconds=seconds - 0.01))
+    assert may_end(replace(now, finishing_seconds=seconds))
+
+
 @pytest.mark.parametrize("seconds", [0.0, 8.0, 40.0])
 def test_the_drain_ends_before_the_pod_is_killed(seconds: float) -> None:
     worst = progress(55.0, in_flight=9, is_leader=True)

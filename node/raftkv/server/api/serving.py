@@ -32,6 +32,7 @@ for the differences:
 - The status's `healthy` is false only if someone must act, and a problem then says how. So it stays
   true for a removed member, which also has no leader.
 - Watches end when their node may be far behind without their noticing. They resume on another.
+  Only an archiver's watch outlasts *stopping*, so that it gets the last writes.
 - etcd's clients never read a probe, and use every address that accepts a gRPC connection. A
   *held* connection gets no HTTP/2 handshake, so its client uses other members, or continues as soon
   as this one is ready. Clients that are *sent away* also lose their open connections.
@@ -123,6 +124,11 @@ class Serving(NamedTuple):
     @property
     def ends_watches(self) -> bool:
         return any(each.ends_watches for each in self.obstacles)
+
+    @property
+    def may_be_outdated(self) -> bool:
+        """Whether watches end for any reason other than that the node is stopping."""
+        return any(each.ends_watches and each.check != _NOT_DRAINING for each in self.obstacles)
 
     @property
     def etcd_clients(self) -> EtcdClients:

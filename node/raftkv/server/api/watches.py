@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from functools import partial
 from math import inf
 from time import perf_counter
-from typing import Any, Final, override
+from typing import Any, Final, Protocol, override
 
 from raftkv.kv.changes import ChangesAfter
 from raftkv.kv.records import revision_of
@@ -30,6 +30,15 @@ CHECK_SECONDS: Final = 1.0
 #: A watch is not ready while its client leaves more than this unread.
 UNREAD_BYTES_MAX: Final = 1 << 20
 _WARNING_SECONDS: Final = 300.0
+
+
+class ArchiverWatch(Protocol):
+    """The watch of an archiver, which a stopping node serves until it takes no more writes."""
+
+    @property
+    def is_behind(self) -> bool: ...
+
+    def leave(self) -> None: ...
 
 
 class WatchHub(Hub):
@@ -59,6 +68,7 @@ class WatchHub(Hub):
         self.driver = driver
         #: Backlogs read one page at a time, because other reads queue behind theirs.
         self.reading = asyncio.Lock()
+        self.archivers: set[ArchiverWatch] = set()
         self._settings = settings
         self._serving = serving
         self._is_closing = self._was_draining = False

@@ -125,6 +125,7 @@ _HEADERS: Final[dict[str, tuple[Json, str]]] = {
     ),
     "X-RaftKV-End-Line": (_TEXT, '`true`: end NDJSON with `{"end":true}`, and echo this header'),
     "X-RaftKV-Heartbeat": (_TEXT, "`true`: send a comment every second, and echo this header"),
+    "X-RaftKV-Archiver": (_TEXT, "only for `raftkv backup follow`; needs the right to back up"),
     "X-RaftKV-Fence": (
         {"type": "string", "pattern": "^[^:]+.*:[1-9][0-9]*$"},
         "`<name>:<token>`: only if this token still holds the lock",

@@ -4,6 +4,7 @@ A watch that cannot start gets an error status, except in browsers (see `refused
 """
 
 import asyncio
+import base64
 import re
 import secrets
 from collections.abc import Mapping, Sequence
@@ -16,13 +17,14 @@ from multidict import istr
 from raftkv.kv.changes import LastChange, LastChanged
 from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.kv.ranges import end_of_prefix
+from raftkv.kv.users import NO_USERS, encode_users
 from raftkv.node.events import Consistency
 from raftkv.server import problems as p
 from raftkv.server.api.feeds import EncodedEvent, Subscription
 from raftkv.server.api.service import Service
 from raftkv.server.api.settings import CLIENT
 from raftkv.server.api.watches import UNREAD_BYTES_MAX, Backlog, Pages, StreamedWatch
-from raftkv.server.auth.access import NODE, ReadKey, ReadRange
+from raftkv.server.auth.access import NODE, BackUp, ReadKey, ReadRange
 from raftkv.server.driver.driver import HowToRead
 from raftkv.server.http import parameters as take
 from raftkv.server.http.accept import weight_of
@@ -46,6 +48,7 @@ _PAUSE_SECONDS: Final = 1.0
 _LAST_EVENT_ID: Final = istr("Last-Event-ID")
 _HEARTBEAT: Final = "X-RaftKV-Heartbeat"
 _HEARTBEAT_SECONDS: Final = 1.0
+_ARCHIVER: Final = "X-RaftKV-Archiver"
 _PATH: Final = "/v1/watch"
 _PARAMETERS: Final = ("prefix", "key", "from", "prev", "timeout")
 _BYTES: Final = frozenset({"prefix", "key"})  # may hold arbitrary bytes
@@ -132,7 +135,8 @@ def _position(text: str) -> Position | None:
 async def watch(service: Service, request: Request) -> Response:
     """Stream the changes to a key or prefix. `HEAD` returns only the headers."""
     parsed = parse_watch(request.query, request.headers)
-    request.must_be_allowed(parsed.access)
+    is_archiver = request.headers.get(istr(_ARCHIVER)) == "true"
+    request.must_be_allowed(parsed.access, *([BackUp()] if is_archiver else ()))
     service.watches.check_capacity()
     cluster_id = service.driver.view.status().cluster_id
     if cluster_id is None:
@@ -154,12 +158,9 @@ async def watch(service: Service, request: Request) -> Response:
 
     async def serve(connection: LiveConnection) -> None:
         connection.write(encoder.progress(start))
-        stream = _Stream(service, request, parsed, connection, encoder=encoder, revision=start)
-        service.watches.add(stream)
-        try:
-            await (stream.send_heartbeats() if heartbeat else stream.ended.wait())
-        finally:
-            stream.end()
+        kind = _ArchiverStream if is_archiver else _Stream
+        stream = kind(service, request, parsed, connection, encoder=encoder, revision=start)
+        await stream.run(has_heartbeats=bool(heartbeat))
 
     return Response(200, _headers(start) | heartbeat, live=serve)
 
@@ -188,7 +189,14 @@ class _Stream(StreamedWatch):
         self._encoder = encoder
         self._connection = connection
 
-    async def send_heartbeats(self) -> None:
+    async def run(self, *, has_heartbeats: bool) -> None:
+        self._service.watches.add(self)
+        try:
+            await (self._send_heartbeats() if has_heartbeats else self.ended.wait())
+        finally:
+            self.end()
+
+    async def _send_heartbeats(self) -> None:
         """Send a comment every second, until the stream ends."""
         while not self.ended.is_set():
             try:
@@ -204,6 +212,16 @@ class _Stream(StreamedWatch):
             self._service.watches.remove(self)
             self.backlog.cancel()
             self._connection.write(final_event)
+
+    def leave(self) -> None:
+        """End the stream, and tell the client to continue on another node."""
+        self.end(self._encoder.bye(self.revision))
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether this process holds changes that the client has not been sent."""
+        is_unsent = self._connection.unread_bytes > 0
+        return is_unsent or self.revision < self._service.acknowledged_revision
 
     @property
     @override
@@ -247,7 +265,7 @@ class _Stream(StreamedWatch):
 
     @override
     def on_unavailable(self) -> None:
-        self.end(self._encoder.bye(self.revision))
+        self.leave()
 
     @override
     def on_compacted(self, oldest_revision: int) -> None:
@@ -257,6 +275,39 @@ class _Stream(StreamedWatch):
     def abort(self) -> None:
         self._connection.abort()
         self.end()
+
+
+class _ArchiverStream(_Stream):
+    """The watch of `raftkv backup follow`, which needs two things that other watches do not.
+
+    It gets the users and roles, ahead of the changes that they protect. And it stays while the node
+    stops, because it may find no other node that could tell it the last writes.
+    """
+
+    _users_revision = NO_USERS.revision  # of those that were sent
+
+    @override
+    async def run(self, *, has_heartbeats: bool) -> None:
+        self._service.watches.archivers.add(self)
+        try:
+            await super().run(has_heartbeats=has_heartbeats)
+        finally:
+            self._service.watches.archivers.remove(self)
+
+    @override
+    def check(self) -> None:
+        """The hub calls this before the first event, and before the next after the users change."""
+        super().check()
+        users = self._service.driver.view.users
+        if users is not None and users.revision > self._users_revision:
+            self._users_revision = users.revision
+            data = base64.b64encode(encode_users(users))
+            self._connection.write(b"event: users\ndata: %b\n\n" % data)
+
+    @override
+    def on_unavailable(self) -> None:
+        if self._service.serving().may_be_outdated:
+            self.leave()
 
 
 def _headers(revision: int) -> dict[str, str]:
@@ -328,7 +379,7 @@ ROUTES: Final = (
         "stream changes as Server-Sent Events",
         {200: {EVENTS: "text"}},
         query=_PARAMETERS,
-        headers=("Last-Event-ID", _HEARTBEAT),
+        headers=("Last-Event-ID", _HEARTBEAT, _ARCHIVER),
         problems=(
             BAD_KEY,
             p.FUTURE_REVISION,

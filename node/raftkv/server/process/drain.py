@@ -5,16 +5,18 @@
                transfers leadership. Ends once the drain time has passed and the node no longer
                leads (or no successor was found).
     finishing  The listeners are closed, so new connections go elsewhere, while open ones are
-               still served. Ends when nothing is in flight.
+               still served. Ends when nothing is in flight, and archivers have all writes.
 
 Both phases end before Kubernetes would kill the pod.
 """
 
 import asyncio
 import logging
+from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Final, Protocol
 
+from raftkv.server.api.watches import ArchiverWatch
 from raftkv.server.driver.driver import Driver
 
 _LOG: Final = logging.getLogger(__name__)
@@ -27,6 +29,11 @@ HAND_OVER_SECONDS_MAX: Final = 3.0
 FORCED_SECONDS_MAX: Final = 2.0
 # Time for a client that connected just before the listeners closed to send its request.
 FINISH_SECONDS_MIN: Final = 0.1
+# How long an archiver that has stopped reading delays the exit.
+ARCHIVER_SECONDS_MAX: Final = 10.0
+# If all members stop together, their leader takes writes for longer than the others. The follower
+# that an archiver watches outlasts it, even if the leader got its signal two seconds later.
+_OUTLAST_LEADER_SECONDS: Final = HAND_OVER_SECONDS_MAX + 2.0
 POLL_SECONDS: Final = 0.05
 
 
@@ -42,6 +49,8 @@ class DrainProgress:
     in_flight: int  # unfinished requests and unsent responses
     is_leader: bool
     has_peers: bool  # whether other voters exist that could take over
+    has_archiver: bool = False
+    is_archiver_behind: bool = False
 
 
 def may_stop_listening(progress: DrainProgress, drain_seconds: float) -> bool:
@@ -62,7 +71,12 @@ def may_end(progress: DrainProgress) -> bool:
         return True
     if progress.forced_seconds is not None and progress.forced_seconds >= FORCED_SECONDS_MAX:
         return True
-    return progress.in_flight == 0 and progress.finishing_seconds >= FINISH_SECONDS_MIN
+    seconds = FINISH_SECONDS_MIN
+    if progress.is_archiver_behind:
+        seconds = ARCHIVER_SECONDS_MAX
+    elif progress.has_archiver and progress.has_peers and not progress.is_leader:
+        seconds = _OUTLAST_LEADER_SECONDS
+    return progress.in_flight == 0 and progress.finishing_seconds >= seconds
 
 
 class ForcedExit:
@@ -89,7 +103,11 @@ class Listeners(Protocol):
 
 
 async def drain(
-    node: Driver, listeners: Listeners, drain_seconds: float, force: ForcedExit
+    node: Driver,
+    listeners: Listeners,
+    drain_seconds: float,
+    force: ForcedExit,
+    archivers: Collection[ArchiverWatch] = (),
 ) -> None:
     """Take the node out of service, and return when its connections can be closed.
 
@@ -111,13 +129,19 @@ async def drain(
             drained_seconds=0.0 if node.draining_since is None else now - node.draining_since,
             finishing_seconds=None if finishing_at is None else now - finishing_at,
             forced_seconds=None if force.since is None else now - force.since,
-            in_flight=listeners.in_flight() + node.pending_count,
+            in_flight=max(0, listeners.in_flight() - len(archivers)) + node.pending_count,
             is_leader=node.view.status().role == "leader",
             has_peers=len(node.view.cluster().voters) > 1,
+            has_archiver=bool(archivers),
+            is_archiver_behind=any(each.is_behind for each in archivers),
         )
         if finishing_at is None and may_stop_listening(progress, drain_seconds):
             listeners.close()
             finishing_at = now
+            if archivers:
+                _LOG.info("sending the last writes to the archiver")
         elif may_end(progress):
+            for archiver in archivers:
+                archiver.leave()
             return
         await asyncio.sleep(POLL_SECONDS)

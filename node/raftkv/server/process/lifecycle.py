@@ -242,8 +242,10 @@ class NodeProcess:
                 ]
                 await asyncio.wait((self._shutdown, stopped), return_when=asyncio.FIRST_COMPLETED)
                 if not stopped.done():
-                    seconds = self._shutdown.result()
-                    await drain(self._driver, self._listeners, seconds, self._forced_exit)
+                    seconds, archivers = self._shutdown.result(), self._service.watches.archivers
+                    await drain(
+                        self._driver, self._listeners, seconds, self._forced_exit, archivers
+                    )
                 for task in tasks:
                     task.cancel()
         finally:
