@@ -309,7 +309,14 @@ async def test_the_way_back_keeps_revisions_leases_and_roles(tmp_path: Path) -> 
         etcdctl(url, "snapshot", "save", str(backup), root)
         expected = everything(url, root)
         users = [etcdctl(url, *query.split(), root) for query in queries]
-    assert "authentication is disabled" in raftkv("to-etcd", str(backup), str(file)).stderr
+    refused = CliRunner().invoke(main, ["to-etcd", str(backup), str(file)])
+    assert (refused.exit_code, "--disable-auth" in refused.stderr, file.exists()) == (
+        1,
+        True,
+        False,
+    )
+    converted = raftkv("to-etcd", str(backup), str(file), "--disable-auth")
+    assert "authentication is disabled" in converted.stderr
     async with running_etcd(tmp_path / "etcd", file) as etcd:
         found = everything(etcd)
         assert found["kvs"] == expected["kvs"]

@@ -10,6 +10,7 @@ from raftkv.backup.errors import BackupError, NoBackupError
 from raftkv.backup.repository import Manifest, Repository
 from raftkv.backup.source import find_newer, open_source
 from raftkv.backup.times import parse_time
+from raftkv.kv.archive import Segment
 from raftkv.storage.snapshots import encode_header
 from raftkv.storage.trailer import encode_trailer
 from tests.backup.support import make_backup
@@ -75,13 +76,41 @@ def test_a_second_restore_of_the_same_backup_replaces_the_first(tmp_path: Path) 
     assert chosen(tmp_path / "b") == ("b", "c")
 
 
-def test_a_cluster_that_kept_changing_beside_its_copy_is_a_separate_history(tmp_path: Path) -> None:
+@pytest.mark.parametrize("sign_of_life", ["a backup", "an idle segment"])
+def test_a_cluster_that_ran_beside_its_copy_is_never_passed_over(tmp_path, sign_of_life):
     add(tmp_path, "a", 1, 500)
-    add(tmp_path, "copy", 5, RESTORED, 2, "a")
-    add(tmp_path, "a", 3, 500)
-    assert chosen(tmp_path) == ("copy", None)
-    add(tmp_path, "a", 4, 501)
-    assert "cluster copy" in refusal(tmp_path)
+    add(tmp_path, "drill", 5, RESTORED, 2, "a")
+    assert chosen(tmp_path) == ("drill", None)
+    if sign_of_life == "a backup":
+        add(tmp_path, "a", 3, 500)
+    else:
+        Repository(str(tmp_path)).put_segment(Segment("a", 500, 500, ()), START_MS + 3 * HOUR_MS)
+    first, second = refusal(tmp_path).split("; ")
+    assert f"{tmp_path}/a (cluster a," in first
+    assert first.endswith("(spec.restore.discardNewer) set to drill")
+    assert second.startswith(f"{tmp_path}/drill (cluster drill,")
+    assert chosen(tmp_path / "a") == ("a", "drill")
+    assert chosen(tmp_path / "drill") == ("drill", None)
+
+
+@pytest.mark.parametrize("choice", [("a",), ("a", "copy")])
+def test_a_choice_settles_an_overlap(tmp_path, choice):
+    add(tmp_path, "a", 1, 500)
+    add(tmp_path, "copy", 3, RESTORED, 2, "a")
+    add(tmp_path, "a", 4, 500)
+    add(tmp_path, "next", 7, 2 * RESTORED, 6, *choice)
+    assert chosen(tmp_path) == ("next", None)
+    assert chosen(tmp_path, 5) == (choice[-1], "next")
+    add(tmp_path, "a", 8, 500)
+    assert "cluster copy" not in refusal(tmp_path)
+
+
+def test_a_choice_passes_over_an_empty_cluster_for_good(tmp_path):
+    add(tmp_path, "real", 1, 500)
+    add(tmp_path, "empty", 2, 0)
+    add(tmp_path, "next", 5, RESTORED, 4, "real")
+    assert chosen(tmp_path) == ("next", None)
+    assert chosen(tmp_path, 3) == ("real", "next")
 
 
 def test_newer_backups_are_found_in_another_folder(tmp_path: Path) -> None:

@@ -177,7 +177,7 @@ def test_archivers_overlap_and_backups_lie_in_between(tmp_path, seed):
 
 
 @pytest.mark.parametrize("is_encrypted", [False, True])
-def test_the_search_downloads_no_segment_twice_and_no_empty_one(
+def test_the_search_downloads_no_segment_twice_and_no_empty_one_but_the_last(
     tmp_path, monkeypatch, is_encrypted
 ):
     """Every segment ends with a lease, and then the cluster is idle."""
@@ -189,7 +189,7 @@ def test_the_search_downloads_no_segment_twice_and_no_empty_one(
     world.follow([1, *(last for last in range(3, 22, 2) for _ in range(5))])
     monkeypatch.setattr(Repository, "read", lambda *call: paths.append(call[1]) or read(*call))
     assert state_of(restored_store(str(tmp_path), None, keys)) == world.states[21]
-    assert len(paths) == 10
+    assert len(paths) == len(set(paths)) == 11  # the last one has the users
 
 
 def test_the_plain_part_of_an_archive_needs_no_key(tmp_path):

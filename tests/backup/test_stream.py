@@ -7,7 +7,8 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from raftkv.backup import archiver, recorder
+from raftkv.backup import recorder
+from raftkv.backup import stream as streams
 from raftkv.backup.errors import BackupError
 from raftkv.backup.recorder import Instant
 from raftkv.client import Client
@@ -42,7 +43,7 @@ class Rig:
         self.events, self.probes = Gate(), Gate()
         self.uploaded, self.may_upload, self.stop = [], asyncio.Event(), asyncio.Event()
         self.may_upload.set()
-        lines, probe = watch_module.lines, archiver._probe
+        lines, probe = watch_module.lines, streams.send_probe
 
         async def gated_lines(*arguments):
             async for line in lines(*arguments):
@@ -56,10 +57,10 @@ class Rig:
             return response
 
         monkeypatch.setattr(watch_module, "lines", gated_lines)
-        monkeypatch.setattr(archiver, "_probe", gated_probe)
-        monkeypatch.setattr(archiver, "_now", lambda: Instant(self.clock_ms, self.clock_ms))
-        monkeypatch.setattr(archiver, "_FINAL_WAIT_SECONDS", 60)
-        monkeypatch.setattr(archiver, "_PROBE_TIMEOUT_SECONDS", 60)
+        monkeypatch.setattr(streams, "send_probe", gated_probe)
+        monkeypatch.setattr(streams, "now", lambda: Instant(self.clock_ms, self.clock_ms))
+        monkeypatch.setattr(streams, "_FINAL_WAIT_SECONDS", 60)
+        monkeypatch.setattr(streams, "_PROBE_TIMEOUT_SECONDS", 60)
 
     @asynccontextmanager
     async def running(self):
@@ -70,10 +71,12 @@ class Rig:
         after = self.node.revision
         async with (
             Client(self.node.direct_url, timeout_seconds=60, prefer_leader=False) as client,
-            client.watch(prefix=b"", from_revision=after) as watch,
+            streams.ArchiverWatch(client, after) as watch,
         ):
             self.watch = watch
-            self.stream = archiver._Stream(client, watch, "c", after, upload, earlier_probes=())
+            self.stream = streams.Stream(
+                client, watch, "c", after, upload, earlier_probes=(), note=lambda _: None
+            )
             await self.stream.probe()
             self.task = asyncio.create_task(self.stream.run(self.stop, asyncio.Event().wait()))
             try:
@@ -112,8 +115,8 @@ async def test_an_event_and_a_probe_arrive_together(
     rig, monkeypatch, *, before, pause_ms, order, distance
 ):
     is_exit = before == "the exit"
-    monkeypatch.setattr(archiver, "_PROBE_INTERVAL_SECONDS", 0.001)
-    monkeypatch.setattr(archiver, "_FLUSH_SECONDS", 3600 if is_exit else 0)
+    monkeypatch.setattr(streams, "PROBE_INTERVAL_SECONDS", 0.001)
+    monkeypatch.setattr(streams, "_FLUSH_SECONDS", 3600 if is_exit else 0)
     async with rig.running():
         rig.events.close()
         written = rig.node.put("k", b"")
@@ -154,10 +157,10 @@ async def test_an_archiver_that_cannot_upload_leaves_the_changes_in_the_cluster(
         rig.may_upload.clear()
         written = [rig.node.put("k", b"") for _ in range(20)]
         ready = rig.stream._recorder.ready
-        await rig.until(lambda: len(ready) > archiver._QUEUED_SEGMENTS_MAX)
+        await rig.until(lambda: len(ready) > streams._QUEUED_SEGMENTS_MAX)
         for _ in range(5):
             await rig.stream.probe()
-        assert rig.watch.revision <= written[archiver._QUEUED_SEGMENTS_MAX]
+        assert rig.watch.revision <= written[streams._QUEUED_SEGMENTS_MAX]
         assert rig.watch._fetching is None
         rig.may_upload.set()
     assert rig.archived() == written
@@ -171,12 +174,14 @@ async def test_a_revision_without_changes_is_reached_by_the_progress_of_the_watc
 
 
 async def test_a_watch_that_is_idle_slow_or_paused_has_not_stalled(node, monkeypatch):
-    monkeypatch.setattr(archiver, "_STALL_SECONDS", 0)
-    monkeypatch.setattr(archiver, "_PROBE_TIMEOUT_SECONDS", 60)
+    monkeypatch.setattr(streams, "_STALL_SECONDS", 0)
+    monkeypatch.setattr(streams, "_PROBE_TIMEOUT_SECONDS", 60)
     start = node.revision
     async with Client(node.direct_url, timeout_seconds=60) as client:
         watch = client.watch(prefix=b"")
-        stream = archiver._Stream(client, watch, "c", start, None, earlier_probes=())
+        stream = streams.Stream(
+            client, watch, "c", start, None, earlier_probes=(), note=lambda _: None
+        )
         await stream.probe()
         await stream.probe()  # the cluster is idle
         for _ in range(2):
@@ -203,7 +208,9 @@ async def test_an_interrupted_stream_is_freed_without_the_garbage_collector(node
         Client(node.direct_url, timeout_seconds=60, prefer_leader=False) as client,
         client.watch(prefix=b"") as watch,
     ):
-        stream = archiver._Stream(client, watch, "c", node.revision, upload, earlier_probes=())
+        stream = streams.Stream(
+            client, watch, "c", node.revision, upload, earlier_probes=(), note=lambda _: None
+        )
         with pytest.raises(BackupError):
             await stream.run(asyncio.Event(), fail())
     stream = weakref.ref(stream)

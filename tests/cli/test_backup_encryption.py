@@ -257,11 +257,11 @@ def test_listing_and_retention_treat_them_like_any_other_backup(node, folder, ke
     first = back_up(folder, *keys)["url"]
     archive(node, folder, {b"later": b""}, *keys)
     before = files(folder)
-    assert back_up(folder, "--keep", "2", *unfit)["removed"] == []
+    assert back_up(folder, "--keep", "2", "--allow-unencrypted", *unfit)["removed"] == []
     assert before.items() <= files(folder).items()
     listed = json.loads(succeeds("backups", folder, "-o", "json"))
     assert [each["verified"] for each in listed] == [True, True]
-    assert back_up(folder, "--keep", "2", *unfit)["removed"] == [first]
+    assert back_up(folder, "--keep", "2", "--allow-unencrypted", *unfit)["removed"] == [first]
 
 
 # ---- damage ---------------------------------------------------------------------------------
@@ -342,3 +342,37 @@ def test_an_unusable_key_file_fails_before_anything_is_written(
         assert KEY[16:40] not in done.stderr
         assert os.listdir() == before  # noqa: PTH208
         assert report not in command or message in json.loads(report.read_text())["error"]
+
+
+@pytest.mark.parametrize(
+    "command",
+    ["run --to {} --keep 1", "follow --to {}", "{}/ --keep 1", "{}/one.backup --force"],
+)
+def test_plain_text_does_not_follow_an_encrypted_backup_unasked(node, folder, keys, command):
+    arguments = ("backup", *command.format(folder).split())
+    is_archiver = "follow" in arguments
+    folder.mkdir()
+    succeeds(*(("backup", "run", "--to", folder) if is_archiver else arguments), *keys)
+    before = files(folder)
+    refused = raftkv(*arguments)
+    assert (refused.exit_code, files(folder)) == (1, before)
+    assert "is encrypted, but no key is given" in refused.stderr
+    store(node, {b"later": b""})
+    if is_archiver:
+        archive(node, folder, {b"k": b""}, "--allow-unencrypted")
+    else:
+        succeeds(*arguments, "--allow-unencrypted")
+        succeeds(*arguments)
+
+
+def test_the_listing_shows_what_is_encrypted(node, folder, keys):
+    assert back_up(folder)["encrypted"] is False
+    with archiver(node.direct_url, folder):  # it continues when encryption is turned on
+        store(node, {b"a": b""})
+        assert back_up(folder, *keys)["encrypted"] is True
+        store(node, {b"b": b""})
+    first, second = json.loads(succeeds("backups", folder, "-o", "json"))
+    assert (first["encrypted"], second["encrypted"]) == (False, True)
+    assert second["unencrypted_segments"] > 0
+    assert "yes, except " in succeeds("backups", folder, "-o", "table")
+    assert restored(folder, folder.with_name("data"), *keys).keys() >= {b"a", b"b"}

@@ -151,3 +151,21 @@ def test_node_that_root_starts_in_another_users_directory_warns(monkeypatch, cap
     monkeypatch.setattr("raftkv.cli.start.node.run", lambda _settings: 0)
     raftkv("node --id n1 --data home")
     assert f"belongs to user {USER[0]}" in caplog.text
+
+
+@pytest.mark.parametrize("command", ["run", "follow"])
+@pytest.mark.parametrize("to", ["", "-", "s3:/bucket"])
+def test_destination_that_is_a_directory_by_accident_is_refused(command, to):
+    before = set(Path().rglob("*"))
+    refused = CliRunner().invoke(main, ["backup", command, "--to", to])
+    assert (refused.exit_code, set(Path().rglob("*"))) == (2, before)
+    assert f"write --to ./{to}" in refused.stderr
+    assert raftkv(f"backup run --to ./{to}").exit_code == 0
+
+
+def test_time_is_refused_for_a_single_backup():
+    assert raftkv("backup one").exit_code == 0
+    node = "--data new --id n --peer-url n:1 --client-url http://n:2"
+    refused = raftkv(f"restore one --before 2020-01-01T00:00:00Z {node}")
+    assert (refused.exit_code, Path("new").exists()) == (2, False)
+    assert "holds a single state" in refused.stderr

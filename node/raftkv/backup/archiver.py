@@ -12,7 +12,7 @@ import asyncio
 import hashlib
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from math import inf
@@ -21,10 +21,11 @@ from typing import Final, cast
 
 from raftkv.backup.errors import BackupError, OutageError
 from raftkv.backup.lineage import find_histories
-from raftkv.backup.recorder import PROBES_MAX, Cut, Instant, OutOfOrderError, Probe, Recorder
+from raftkv.backup.recorder import PROBES_MAX, Cut, Instant, Probe
 from raftkv.backup.repository import Manifest, Repository
+from raftkv.backup.stream import PROBE_INTERVAL_SECONDS, ArchiverWatch, Stream, now, send_probe
 from raftkv.backup.timeline import Timeline
-from raftkv.backup.times import format_time, now_ms
+from raftkv.backup.times import format_time
 from raftkv.backup.upload import cluster_id_of
 from raftkv.backup.verify import back_up
 from raftkv.client import (
@@ -34,23 +35,12 @@ from raftkv.client import (
     CompactedError,
     EpochChangedError,
     UnreachableError,
-    Watch,
 )
 from raftkv.kv.archive import Segment
 
-# Chosen so that a change reaches the archive within ten seconds, including the upload.
-_FLUSH_SECONDS: Final = 8.0
-_PROBE_INTERVAL_SECONDS: Final = 0.25
-_PROBE_TIMEOUT_SECONDS: Final = 5.0
-# A lagging watch that delivers nothing for this long is considered broken. Nodes report progress
-# every ten seconds; the extra margin allows for a very large revision.
-_STALL_SECONDS: Final = 90.0
-_FINAL_WAIT_SECONDS: Final = 2.0
 _USERS_POLL_SECONDS: Final = 5.0
 _USERS_BACKUP_PAUSE_SECONDS: Final = 60.0
 _RETRY_SECONDS: Final = 1.0
-_QUEUED_SEGMENTS_MAX: Final = 2
-_CONCURRENT_LOOKUPS: Final = 16
 
 
 class Archiver:
@@ -69,6 +59,7 @@ class Archiver:
         self._report = report
         self._has_started = False
         self._last_error = ""
+        self._is_unproven = False
         self._stop = asyncio.Event()
         self._cluster_id: str | None = None
         # Those sent to that cluster while no stream was running, each with its time of arrival.
@@ -93,6 +84,12 @@ class Archiver:
                 self._note(error)
                 seconds_left = inf if self._has_started else start_by - time.monotonic()
                 await asyncio.sleep(min(_RETRY_SECONDS, seconds_left))
+
+    def _note_probe(self, error: Exception | None) -> None:
+        """Log a failed probe once, whatever the wording of the next failures."""
+        if error is not None and not self._is_unproven:
+            self._log(f"Note: archiving continues, but the changes' times are unknown: {error}")
+        self._is_unproven = error is not None
 
     def _note(self, error: Exception) -> None:
         if str(error) != self._last_error:
@@ -124,7 +121,10 @@ class Archiver:
         if cluster_id != self._cluster_id:
             self._cluster_id = cluster_id
             self._probes.clear()
-        self._probes.append((await _probe(client), _now()))  # fail before the slow listing
+        self._probes.append((await send_probe(client), now()))  # fail before the slow listing
+        if not self._has_started:
+            check = partial(asyncio.to_thread, self._repository.check_encryption)
+            await self._while_probing(client, check)
         read = partial(asyncio.to_thread, read_timeline, self._repository, cluster_id)
         timeline = await self._while_probing(client, read)
         if timeline is not None:
@@ -138,9 +138,9 @@ class Archiver:
     ) -> Result:
         async def probe() -> None:
             while True:
-                await asyncio.sleep(_PROBE_INTERVAL_SECONDS)
+                await asyncio.sleep(PROBE_INTERVAL_SECONDS)
                 with suppress(ClientError):
-                    self._probes.append((await _probe(client), _now()))
+                    self._probes.append((await send_probe(client), now()))
 
         probing = asyncio.create_task(probe())
         try:
@@ -154,18 +154,19 @@ class Archiver:
         return manifest
 
     async def _back_up_users(self, client: Client, timeline: Timeline) -> None:
-        """Take a backup whenever users or roles have changed, which watches do not report.
+        """Take a backup whenever users or roles have changed.
 
-        Otherwise a restore would combine the newest keys with outdated access rules, or with none.
+        Segments hold them too, but release 1.0 neither sends them to a watch nor restores them.
         """
         read = partial(asyncio.to_thread, self._repository.manifest, timeline.backups[-1])
         manifest = await self._despite_outages(read)
         while True:
             await asyncio.sleep(_USERS_POLL_SECONDS)
-            revision = cast("int", (await client.status()).get("users_revision", 1))
-            if revision > (manifest.users_revision if manifest else 1):
-                manifest = await self._despite_outages(partial(self._back_up, client))
-                await asyncio.sleep(_USERS_BACKUP_PAUSE_SECONDS)
+            with suppress(ClientError):  # the stream decides whether the cluster is gone
+                revision = cast("int", (await client.status()).get("users_revision", 1))
+                if revision > (manifest.users_revision if manifest else 1):
+                    manifest = await self._despite_outages(partial(self._back_up, client))
+                    await asyncio.sleep(_USERS_BACKUP_PAUSE_SECONDS)
 
     async def _follow(self, client: Client, cluster_id: str, timeline: Timeline) -> None:
         start = {"restorable_from": format_time(timeline.extent[0])}
@@ -181,12 +182,18 @@ class Archiver:
         async def upload(segment: Segment, cut: Cut) -> None:
             await self._despite_outages(partial(asyncio.to_thread, put, segment, cut))
 
-        async with client.watch(prefix=b"", from_revision=timeline.revision) as watch:
+        async with ArchiverWatch(client, timeline.revision) as watch:
             epoch = hashlib.sha256(cluster_id.encode()).hexdigest()[:16]
             if not (watch.last_event_id or "").startswith(epoch):
                 raise UnreachableError("the endpoints belong to different clusters")
-            stream = _Stream(
-                client, watch, cluster_id, timeline.revision, upload, earlier_probes=self._probes
+            stream = Stream(
+                client,
+                watch,
+                cluster_id,
+                timeline.revision,
+                upload,
+                earlier_probes=self._probes,
+                note=self._note_probe,
             )
             self._probes.clear()
             await stream.probe()
@@ -194,155 +201,6 @@ class Archiver:
                 self._log(f"following from revision {timeline.revision}; press Ctrl-C to stop")
             self._has_started, self._last_error = True, ""
             await stream.run(self._stop, self._back_up_users(client, timeline))
-
-
-class _Stream:
-    """A watch with three tasks that read changes, send probes and upload segments.
-
-    Only the watch moves the recorder forward, in the order of its stream: it delivers the next
-    group of changes, or reports progress, only after `_read` has recorded the previous group.
-    A probe supplies a time, which counts once the stream has reached its revision.
-    """
-
-    def __init__(
-        self,
-        client: Client,
-        watch: Watch,
-        cluster_id: str,
-        after: int,
-        upload: Callable[[Segment, Cut], Awaitable[None]],
-        *,
-        earlier_probes: Iterable[tuple[Probe, Instant]],
-    ) -> None:
-        self._client = client
-        self._watch = watch
-        self._cluster_id = cluster_id
-        self._upload = upload
-        self._recorder = Recorder(after, _now())
-        for probe, arrived in earlier_probes:
-            self._recorder.add_probe(probe, arrived)
-        watch.on_status = self._on_status
-        self._cluster_revision = after
-        self._progress = (after, time.monotonic())
-        self._wake_uploader = asyncio.Event()
-        self._uploaded = asyncio.Event()
-        self._is_finished = False
-        self._has_lookup_failed = False
-        # Events carry only the lease ID, so the TTL is fetched promptly, before the lease expires.
-        self._ttls: dict[int, asyncio.Task[int | None]] = {}
-        self._lookups = asyncio.Semaphore(_CONCURRENT_LOOKUPS)
-
-    async def run(self, stop: asyncio.Event, companion: Coroutine[None, None, None]) -> None:
-        """Run until ``stop`` is set or a task fails, then upload the changes received so far."""
-        producers = list(map(asyncio.create_task, (self._read(), self._poll(stop), companion)))
-        uploader = asyncio.create_task(self._write())
-        try:
-            done, _ = await asyncio.wait(
-                [*producers, uploader], return_when=asyncio.FIRST_COMPLETED
-            )
-        finally:
-            for task in producers:
-                task.cancel()
-            outcome_of_read, *_ = await asyncio.gather(*producers, return_exceptions=True)
-            # A reference cycle would keep this stream's changes. A task that was
-            # cancelled in `asyncio.wait` is in one until its outcome is retrieved.
-            self._watch.on_status = lambda _: None
-            with suppress(asyncio.CancelledError):
-                producers[0].exception()
-            if isinstance(outcome_of_read, OutOfOrderError):
-                uploader.cancel()
-                raise outcome_of_read
-            self._recorder.flush(_now(), is_final=True)
-            self._is_finished = True
-            self._wake_uploader.set()
-            await uploader
-        try:
-            for task in done:
-                task.result()
-        finally:
-            del done, producers, task, _  # they hold the error, whose traceback holds them
-
-    async def probe(self) -> None:
-        """Send one probe, and raise if the watch has stalled."""
-        probe = await _probe(self._client)
-        if probe.revision < self._cluster_revision:
-            raise UnreachableError("the revision went backwards: this is a different cluster")
-        self._cluster_revision = probe.revision
-        recorder = self._recorder
-        recorder.add_probe(probe, _now())
-        position, since = self._progress
-        if recorder.position != position or position >= probe.revision or recorder.ready:
-            self._progress = (recorder.position, time.monotonic())
-        elif time.monotonic() - since > _STALL_SECONDS:
-            raise BackupError(
-                f"archiving has stalled: the cluster is at revision {probe.revision}, but no "
-                f"change after revision {position} has arrived for {_STALL_SECONDS:.0f} s"
-            )
-
-    def _on_status(self, status: int | ClientError) -> None:
-        if isinstance(status, int):  # the probes report an outage
-            self._recorder.advance(status)
-
-    async def _read(self) -> None:
-        async for group in self._watch.groups():
-            items = [each.item for each in group]
-            changes = [(e.key, None if e.item is None else e.item.value) for e in group]
-            leases = [0 if item is None else int(item.lease, 16) for item in items]
-            for lease in set(leases) - {0}:
-                if lease not in self._ttls:
-                    self._ttls[lease] = asyncio.create_task(self._fetch_ttl(lease))
-            self._recorder.add(group[0].revision, changes, leases, _now())
-            if self._recorder.ready:
-                self._wake_uploader.set()
-            while len(self._recorder.ready) > _QUEUED_SEGMENTS_MAX:
-                self._uploaded.clear()
-                await self._uploaded.wait()
-
-    async def _poll(self, stop: asyncio.Event) -> None:
-        flush_at = time.monotonic() + _FLUSH_SECONDS
-        while not stop.is_set():
-            with suppress(TimeoutError):
-                await asyncio.wait_for(stop.wait(), _PROBE_INTERVAL_SECONDS)
-            await self.probe()
-            if time.monotonic() >= flush_at and not self._recorder.ready:
-                self._recorder.flush(_now())
-                flush_at = time.monotonic() + _FLUSH_SECONDS
-            self._wake_uploader.set()
-        # Include every write that was acknowledged before the stop.
-        await self.probe()
-        deadline = time.monotonic() + _FINAL_WAIT_SECONDS
-        while self._recorder.position < self._cluster_revision and time.monotonic() < deadline:  # noqa: ASYNC110 - progress has no event
-            await asyncio.sleep(0.01)
-
-    async def _write(self) -> None:
-        ready = self._recorder.ready
-        while ready or not self._is_finished:
-            if not ready:
-                self._wake_uploader.clear()
-                await self._wake_uploader.wait()
-                continue
-            cut, ttls = ready[0], []
-            for lease in sorted({each for r in cut.revisions for each in r.leases if each}):
-                lookup = self._ttls.pop(lease, None) or self._fetch_ttl(lease)
-                if (ttl_ms := await lookup) is not None:
-                    ttls.append((lease, ttl_ms))
-            segment = Segment(self._cluster_id, cut.after, cut.last, cut.revisions, tuple(ttls))
-            await self._upload(segment, cut)
-            ready.popleft()
-            self._uploaded.set()
-
-    async def _fetch_ttl(self, lease: int) -> int | None:
-        """Return a lease's TTL in milliseconds, 0 if it has ended, or None if that is unknown."""
-        async with self._lookups:
-            if self._has_lookup_failed:
-                return None
-            try:
-                info = await self._client.get_lease(f"{lease:016x}")
-            except ClientError:
-                # The cluster is failing, so do not make the remaining lookups wait for a timeout.
-                self._has_lookup_failed = self._is_finished
-                return None
-        return 0 if info is None else round(info.ttl_seconds * 1000)
 
 
 def read_timeline(repository: Repository, cluster_id: str) -> Timeline | None:
@@ -354,16 +212,3 @@ def read_timeline(repository: Repository, cluster_id: str) -> Timeline | None:
         if (history.place, history.cluster_id) == ("", cluster_id):
             return history.timeline
     return None
-
-
-async def _probe(client: Client) -> Probe:
-    sent = _now()
-    try:
-        async with asyncio.timeout(_PROBE_TIMEOUT_SECONDS):
-            return Probe((await client.list(limit=1, keys_only=True)).revision, sent)
-    except TimeoutError:
-        raise UnreachableError("no node is responding to reads") from None
-
-
-def _now() -> Instant:
-    return Instant(int(time.monotonic() * 1000), now_ms())

@@ -12,6 +12,9 @@ class BackupError(Exception):
 class NoBackupError(BackupError):
     """The location is reachable but contains no backups."""
 
+    def __init__(self, message: str) -> None:
+        super().__init__(message, "no_backup")
+
 
 class OutageError(BackupError):
     """The location did not respond, or reported a failure of its own. That may pass."""

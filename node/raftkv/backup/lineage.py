@@ -1,9 +1,16 @@
 """Selects the cluster to restore when a repository holds backups of several clusters.
 
 Every restore creates a new cluster, so a folder accumulates a chain of them. The store records its
-ancestors, and manifests copy that list. If all clusters are related, and each stopped changing
-before the last one was created, they form one history. Otherwise the user must choose, so that the
-backup of an empty cluster cannot hide the real data.
+ancestors, and manifests copy that list. The last cluster continues the others if it is related to
+them, and was created after they had stopped writing to the folder. Otherwise the user must choose,
+so that neither a drill nor an empty cluster can hide the real data:
+
+    a  ------------            a  ------------            a  ------------
+    b               -----      b        ---               b        ---
+                                                          c                -----
+    b is restored              the user must choose       c is restored: it is that choice
+
+Even an idle segment counts, because it proves that its cluster was still in service.
 """
 
 from collections import defaultdict
@@ -25,10 +32,13 @@ class History:
     place: str  # the folder that the backups were sent to
     url: str  # a URL that selects only this cluster
     timeline: Timeline
-    changed_ms: int  # when its newest revision was first recorded
+    written_ms: int  # the time of its last backup or segment
     created_ms: int  # when it was restored, or else first backed up
     ancestors: tuple[str, ...] = ()
     keys: int | None = None
+
+    def overlaps(self, other: History) -> bool:
+        return self.written_ms > other.created_ms and other.written_ms > self.created_ms
 
     def describe(self) -> str:
         """Summarize the history for an error message."""
@@ -43,8 +53,7 @@ def find_histories(repository: Repository, listing: Listing) -> list[History]:
     segments: defaultdict[str, list[SegmentInfo]] = defaultdict(list)
     for each in listing.backups:
         if each.is_verified:
-            place = each.folder if each.is_standalone else each.folder.rpartition("/")[0]
-            backups[place, each.cluster_id].append(each)
+            backups[each.place, each.cluster_id].append(each)
     for segment in listing.segments:
         segments[segment.folder].append(segment)
     histories = []
@@ -53,10 +62,8 @@ def find_histories(repository: Repository, listing: Listing) -> list[History]:
         archive = [] if folder is None else segments[folder]
         timeline = Timeline(own, archive, now_ms())
         url = repository.url_of(timeline.backups[-1].path if folder is None else folder)
-        records = [(-each.revision, each.taken_ms) for each in own]
-        records += ((-each.last, each.until_ms) for each in archive)
-        changed_ms, created_ms = min(records)[1], timeline.extent[0]
-        histories.append(History(cluster_id, place, url, timeline, changed_ms, created_ms))
+        written_ms = max(*(e.taken_ms for e in own), *(e.until_ms for e in archive), 0)
+        histories.append(History(cluster_id, place, url, timeline, written_ms, timeline.extent[0]))
     return histories
 
 
@@ -84,21 +91,45 @@ def read_ancestry(repository: Repository, histories: Sequence[History]) -> None:
 def select(histories: Sequence[History], url: str, before_ms: int | None) -> History:
     """Return the cluster that was current at ``before_ms``, or the latest. Raise if ambiguous."""
     line = _in_order(histories)
-    last = line[-1]
-    if not all(
-        each.place == last.place
-        and _are_related(each, last.cluster_id, last.ancestors)
-        and each.changed_ms <= last.created_ms
-        for each in line[:-1]
-    ):
+    *earlier, last = line
+    # If it was restored from this folder, the user has passed over any unrelated cluster.
+    is_from_here = any(each.cluster_id in last.ancestors for each in earlier)
+    rivals = [
+        each
+        for each in earlier
+        if each.place != last.place
+        or each.written_ms > last.created_ms
+        or not (is_from_here or _are_related(each, last.cluster_id, last.ancestors))
+    ]
+    if rivals:
+        choices = "; ".join(_choice(each, line) for each in (*rivals, last))
         raise BackupError(
-            f"{url} holds the backups of separate clusters. Restore from one of these instead: "
-            + "; ".join(each.describe() for each in line),
+            f"{url} holds the backups of clusters that are unrelated, or ran at the same time. "
+            f"Choose one by its URL (spec.restore.from): {choices}",
             "unrelated_histories",
         )
     if before_ms is None:
         return last
+    line = [each for each in earlier if not _was_passed_over(each, line)] + [last]
     return next((each for each in reversed(line) if each.created_ms <= before_ms), line[0])
+
+
+def _choice(history: History, line: Sequence[History]) -> str:
+    if (newer := find_successor(line, history.cluster_id)) is None:
+        return history.describe()
+    return (
+        f"{history.describe()}, for which `restore run` also needs --discard-newer "
+        f"(spec.restore.discardNewer) set to {newer.cluster_id}"
+    )
+
+
+def _was_passed_over(history: History, line: Sequence[History]) -> bool:
+    """Return whether a cluster had a rival, and the last cluster does not descend from it."""
+    last = line[-1]
+    return history.cluster_id not in last.ancestors and (
+        not _are_related(history, last.cluster_id, last.ancestors)
+        or any(history.overlaps(each) for each in line if each.cluster_id in last.ancestors)
+    )
 
 
 def find_successor(histories: Sequence[History], cluster_id: str) -> History | None:

@@ -67,6 +67,7 @@ class Cut(NamedTuple):
     until_ms: int
     is_late: bool
     is_partial: bool
+    users: tuple[tuple[int, bytes], ...] = ()  # as in `Segment`
 
 
 class Recorder:
@@ -78,6 +79,8 @@ class Recorder:
         self._after = after  # where the next segment starts
         self._revisions: list[Revision] = []
         self._size_bytes = 0
+        self._users: list[tuple[int, bytes]] = []  # the first may be from an earlier segment
+        self._has_new_users = False
         self._probes: deque[tuple[Probe, Instant]] = deque()  # not yet reached, with arrival time
         self._proof: Probe | None = None  # the latest probe that the watch has reached
         self._last_cut: Probe | None = None
@@ -101,7 +104,7 @@ class Recorder:
             )
         self._check_clock(now)
         self.advance(number - 1)
-        seen = self._probes[0][1] if self._probes else now
+        seen = self._first_seen(now)
         if self._proof is None or seen.monotonic_ms - self._proof.sent.monotonic_ms > LAG_MS:
             self._start_late(number)
         # Rounded up, so that a restore never includes a change made after its time.
@@ -116,6 +119,11 @@ class Recorder:
             self._cut_at_proof()
         if self._size_bytes >= _SEGMENT_BYTES:
             self._cut_partial()
+
+    def add_users(self, record: bytes, now: Instant) -> None:
+        """Record the users and roles that apply to the next changes, and date them before those."""
+        self._users.append((self._first_seen(now).wall_ms, record))
+        self._has_new_users = True
 
     def add_probe(self, probe: Probe, now: Instant) -> None:
         """Record a probe whose response has just arrived."""
@@ -140,12 +148,16 @@ class Recorder:
         last = self._last_cut
         is_due = last is None or now.monotonic_ms - last.sent.monotonic_ms >= IDLE_MS
         needs_proof = last is not None and self._after > last.revision
-        if self._revisions or needs_proof or is_due or is_final:
+        if self._revisions or self._has_new_users or needs_proof or is_due or is_final:
             self._cut_at_proof()
         # Changes after the proof are left for the next segment, unless the proof is outdated.
         proof = self._proof
         if is_final or proof is None or now.monotonic_ms - proof.sent.monotonic_ms > LAG_MS:
             self._cut_partial()
+
+    def _first_seen(self, now: Instant) -> Instant:
+        """Return when the next change first showed: in a probe's response, or else just now."""
+        return self._probes[0][1] if self._probes else now
 
     def _check_clock(self, now: Instant) -> None:
         if abs(now.offset_ms - self._offset_ms) > _CLOCK_STEP_MS:
@@ -153,6 +165,7 @@ class Recorder:
             self._offset_ms, self._proof = now.offset_ms, None
             self._at_ms = self._until_ms = 0
             self._revisions = [replace(each, at_ms=now.wall_ms + 1) for each in self._revisions]
+            self._users = [(now.wall_ms, record) for _, record in self._users]
             self._probes.clear()
 
     def _start_late(self, until: int) -> None:
@@ -172,6 +185,8 @@ class Recorder:
     def _cut_partial(self) -> None:
         if self._revisions:
             self._cut(self._revisions[-1].number, self._revisions[-1].at_ms, is_partial=True)
+        elif self._has_new_users:
+            self._cut(self._after, self._users[-1][0], is_partial=True)
 
     def _cut(self, last: int, until_ms: int, *, is_partial: bool) -> None:
         count = bisect_right(self._revisions, last, key=lambda each: each.number)
@@ -183,7 +198,11 @@ class Recorder:
         del self._revisions[:count]
         self._size_bytes = sum(map(_size, self._revisions))
         is_late = self._late_until is not None
-        self.ready.append(Cut(self._after, last, revisions, until_ms, is_late, is_partial))
+        # Users that came after its end are left for the next segment, like changes.
+        users = tuple(each for each in self._users if is_partial or each[0] <= until_ms)
+        self._has_new_users = len(users) < len(self._users)
+        del self._users[: max(0, len(users) - 1)]
+        self.ready.append(Cut(self._after, last, revisions, until_ms, is_late, is_partial, users))
         self._after = last
 
 

@@ -49,6 +49,9 @@ class Replay:
             if segment.last > position:
                 segment = self._late_changes.complete(segment, info, self._read)
             new = tuple(each for each in segment.revisions if each.number > position)
+            if info in trailing:
+                users = tuple(each for each in segment.users if each[0] <= plan.at_ms)
+                segment = replace(segment, users=users)
             if info in trailing and any(each.at_ms > plan.at_ms for each in new):
                 kept = tuple(takewhile(lambda each: each.at_ms <= plan.at_ms, new))
                 yield replace(segment, last=kept[-1].number if kept else position, revisions=kept)

@@ -19,7 +19,7 @@ from urllib.parse import quote, unquote, urlsplit
 
 import msgspec
 
-from raftkv.backup.encryption import NO_KEYS, Keys
+from raftkv.backup.encryption import AGE_MAGIC, NO_KEYS, Keys
 from raftkv.backup.errors import BackupError, NoBackupError
 from raftkv.backup.folder import Folder, make_folder
 from raftkv.backup.times import format_time, now_ms, parse_time
@@ -33,7 +33,7 @@ _STANDALONE_BACKUP: Final = re.compile(r"raftkv-(\d{8}T\d{6}Z)-r(\d+)-(.+)\.back
 _SEGMENT: Final = re.compile(
     r"(\d{8}T\d{6}\.\d{3}Z)-r(\d+)-r(\d+)(-late)?(-partial)?-[0-9a-f]+\.changes"
 )
-_ENCRYPTED_SEGMENT: Final = re.compile(r"-ec[0-9a-f]{8}\.changes$")
+_ENCRYPTED: Final = re.compile(r"-ec[0-9a-f]{8}\.(backup|changes)$")
 # Where the operator mounts the claim of a pvc:// URL.
 _CLAIM_MOUNT: Final = Path("/backups")
 _DAY_MS: Final = 86_400_000
@@ -71,6 +71,11 @@ class BackupInfo(msgspec.Struct, frozen=True):
         """The directory part of the path."""
         return self.path.rpartition("/")[0]
 
+    @property
+    def place(self) -> str:
+        """The folder that it was sent to."""
+        return self.folder if self.is_standalone else self.folder.rpartition("/")[0]
+
 
 class SegmentInfo(msgspec.Struct, frozen=True):
     """An archive segment, as described by its name. It holds all changes in (after, last]."""
@@ -85,7 +90,7 @@ class SegmentInfo(msgspec.Struct, frozen=True):
 
     @property
     def is_encrypted(self) -> bool:
-        return _ENCRYPTED_SEGMENT.search(self.path) is not None
+        return _ENCRYPTED.search(self.path) is not None
 
     @property
     def folder(self) -> str:
@@ -103,9 +108,12 @@ class Listing(NamedTuple):
 class Repository:
     """A location that holds backups. Its methods block, and raise `BackupError`."""
 
-    def __init__(self, url: str, *, create: bool = False, keys: Keys = NO_KEYS) -> None:
+    def __init__(
+        self, url: str, *, create: bool = False, keys: Keys = NO_KEYS, allows_plain: bool = False
+    ) -> None:
         self.url = url.rstrip("/") or "/"
         self.keys = keys
+        self._allows_plain = allows_plain
         self._files: Folder | Bucket
         if (folder := local_path(url)) is None:
             from raftkv.backup import bucket  # noqa: PLC0415 - its library is slow to import
@@ -171,6 +179,22 @@ class Repository:
             return msgspec.json.decode(self.read(_manifest_path(backup.path)), type=Manifest)
         except msgspec.DecodeError:
             return None
+
+    def is_encrypted(self, backup: BackupInfo) -> bool:
+        if not backup.is_standalone:
+            return _ENCRYPTED.search(backup.path) is not None
+        with self.open(backup.path) as file:  # its name does not say
+            return file.read(len(AGE_MAGIC)) == AGE_MAGIC
+
+    def check_encryption(self) -> None:
+        """Refuse to follow an encrypted backup with plain text, as after a forgotten option."""
+        if self.keys.is_encrypting or self._allows_plain:
+            return
+        backups = [each for each in self.scan().backups if not each.place]
+        newest = max(((each.taken_ms, each.revision) for each in backups), default=None)
+        for each in backups:
+            if (each.taken_ms, each.revision) == newest and self.is_encrypted(each):
+                raise plain_refused(f"the newest backup, {self.url_of(each.path)},")
 
     def put_backup(self, cluster_id: str, revision: int, taken_ms: int, content: BinaryIO) -> str:
         """Store a backup, which was written through `keys`, and return its path."""
@@ -256,6 +280,14 @@ class Repository:
         return [each.path for each in old]
 
 
+def plain_refused(encrypted: str) -> BackupError:
+    return BackupError(
+        f"{encrypted} is encrypted, but no key is given. Provide the keys with --encryption-keys "
+        "(spec.backup.encryptionSecretName), or stop encrypting with --allow-unencrypted "
+        "(spec.backup.allowUnencrypted)"
+    )
+
+
 def standalone_backup_name(cluster_id: str, revision: int, taken_ms: int) -> str:
     """Return the name of a backup that `raftkv backup DIRECTORY` writes."""
     time = _timestamp(taken_ms, "seconds")
@@ -264,6 +296,8 @@ def standalone_backup_name(cluster_id: str, revision: int, taken_ms: int) -> str
 
 def local_path(url: str) -> Path | None:
     """Return the file or directory that ``url`` names, or None if it names an object store."""
+    if not url:  # probably an unset variable
+        raise BackupError("the location is empty. To name the current directory, write .")
     if url.lower().startswith("file:"):
         return Path(unquote(urlsplit(url).path))
     if url.startswith("pvc://"):

@@ -101,9 +101,9 @@ def find_newer(source: Source, backups_to: str | None = None) -> History | None:
 
 
 def find_latest(folder: str) -> History | None:
-    """Return the most recently changed cluster that has backups in ``folder``."""
+    """Return the cluster that was the last to write backups to ``folder``."""
     with suppress(NoBackupError):
-        return max(_read_histories(folder), key=lambda each: each.changed_ms, default=None)
+        return max(_read_histories(folder), key=lambda each: each.written_ms, default=None)
     return None
 
 

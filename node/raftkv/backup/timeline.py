@@ -7,6 +7,7 @@ time. That interval is a gap if the segment is *late* (the archiver did not see 
 happened), or if the archiver's clock was stepped.
 """
 
+from bisect import bisect_right
 from collections import deque
 from collections.abc import Iterable, Sequence
 from heapq import heappop, heappush
@@ -90,13 +91,22 @@ class Timeline:
             result[backup.path] = [(start, end) for start, end in clipped if start < end]
         return result
 
+    def segments_by_backup(self) -> dict[str, list[SegmentInfo]]:
+        """Return the segments between each backup and the next, by the backup's path."""
+        starts = self._starts()
+        result: dict[str, list[SegmentInfo]] = {each.path: [] for each in self.backups}
+        for each in self.segments:
+            index = max(0, bisect_right(starts, each.until_ms) - 1)
+            result[self.backups[index].path].append(each)
+        return result
+
     def plan(self, before_ms: int | None) -> Plan:
         """Plan a restore to ``before_ms`` or to the newest state, or raise `BackupError`."""
         if before_ms is None:
             chain = self._chains[-1]
             if chain.orphans:
                 raise self._unknown("the newest state", self.extent[1], "has a gap")
-            return self._plan(chain.revision, chain.segments, (), self.extent[1])
+            return self._plan(chain, chain.revision, chain.segments, (), self.extent[1])
         # Oldest first: a later backup's time is rounded down, so it may hold later changes.
         for chain in self._chains:
             if (plan := self._plan_within(chain, before_ms)) is not None:
@@ -128,23 +138,32 @@ class Timeline:
         is_exact = cut and chain.segments[cut - 1].until_ms == at_ms
         stop = cut if is_exact else next((index + 1 for index in proofs if index >= cut), cut)
         revision = chain.segments[cut - 1].last if cut else chain.base.revision
-        return self._plan(revision, chain.segments[:cut], chain.segments[cut:stop], at_ms)
+        return self._plan(chain, revision, chain.segments[:cut], chain.segments[cut:stop], at_ms)
 
     def _plan(
         self,
+        chain: _Chain,
         revision: int,
         segments: Sequence[SegmentInfo],
         trailing: Sequence[SegmentInfo],
         at_ms: int,
     ) -> Plan:
-        """Start from the newest backup that is not beyond ``revision``, and skip empty segments."""
-        backup = [each for each in self.backups if each.revision <= revision][-1]
+        """Start from the newest backup that is not beyond ``revision``, and skip empty segments.
+
+        The users and roles can change without a revision. So a backup from after ``at_ms`` is only
+        the last choice, and the last segment is needed even if it is empty.
+        """
+        usable = [each for each in self.backups if chain.base.revision <= each.revision <= revision]
+        backup = ([each for each in usable if each.taken_ms <= at_ms] or usable)[-1]
         position, needed = backup.revision, []
         for each in segments:
             if each.last > position:
                 needed.append(each)
                 position = each.last
-        return Plan(backup, needed, [each for each in trailing if each.last > position], at_ms)
+        last = max(segments, key=lambda each: (each.last, each.until_ms), default=None)
+        if last is not None and last not in needed[-1:] and last.until_ms > backup.taken_ms:
+            needed.append(last)
+        return Plan(backup, needed, trailing, at_ms)
 
     def _chain(self, base: BackupInfo) -> _Chain:
         """Link segments to ``base``. Where archivers overlapped, prefer live segments."""

@@ -68,6 +68,7 @@ async def back_up(
     unverified_max: int | None = None,
 ) -> tuple[str, Manifest]:
     """Take, upload and verify a backup. Return its path and manifest."""
+    await asyncio.to_thread(repository.check_encryption)
     await asyncio.to_thread(repository.remove_leftovers)
     # Read the clock first, so that the backup holds every write acknowledged before this time.
     taken_ms = now_ms()

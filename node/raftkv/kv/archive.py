@@ -37,6 +37,9 @@ class Segment(msgspec.Struct, frozen=True, array_like=True):
     revisions: tuple[Revision, ...]
     # Lease id and TTL in milliseconds; 0 if the lease had ended when the archiver asked.
     ttls: tuple[tuple[int, int], ...] = ()
+    # Each state of the users and roles during the segment (`encode_users`), with the time from
+    # which it applied. Empty if the cluster has never had any.
+    users: tuple[tuple[int, bytes], ...] = ()
 
 
 _ENCODER: Final = msgspec.msgpack.Encoder()

@@ -25,6 +25,7 @@ from raftkv.kv.engine import Engine, Pair, StoreError, Table
 from raftkv.kv.records import Lease, Lock, Meta
 from raftkv.kv.slice import Slice
 from raftkv.kv.store import SLICE_BYTES_MAX
+from raftkv.kv.users import NO_USERS, decode_users
 from raftkv.levels import LATEST_LEVEL
 
 #: The minimum increase over a backup's revision when the clock cannot be used. Earlier releases
@@ -161,11 +162,22 @@ def _replay(engine: Engine, meta: Meta, segments: Iterable[Segment]) -> Meta:
     for segment in segments:
         new = [r for r in segment.revisions if r.number > meta.revision or r.number in awaited]
         meta = _replay_revisions(engine, meta, new, dict(segment.ttls))
+        for _, users in segment.users:
+            _replay_users(engine, users)
         awaited.difference_update(each.number for each in new)
         if segment.last > meta.revision:
             awaited.add(segment.last)
         last = max(last, meta.revision, segment.last)
     return replace(meta, revision=last)
+
+
+def _replay_users(engine: Engine, record: bytes) -> None:
+    """Store a record of the users and roles, unless the store has a later one."""
+    with engine.read() as reader:
+        stored = reader.get(Table.META, records.USERS_KEY)
+    if decode_users(record).revision > (decode_users(stored) if stored else NO_USERS).revision:
+        with engine.write() as writer:
+            writer.put(Table.META, records.USERS_KEY, record)
 
 
 def _replay_revisions(

@@ -19,8 +19,8 @@ NEW_NODE = ("--id", "r1", "--peer-url", "127.0.0.1:1", "--client-url", "http://1
 PATIENT = (
     sys.executable,
     "-c",
-    "from raftkv.__main__ import main; from raftkv.backup import archiver, recorder;"
-    "recorder.LAG_MS = 60_000; archiver._FINAL_WAIT_SECONDS = archiver._PROBE_TIMEOUT_SECONDS = 30;"
+    "from raftkv.__main__ import main; from raftkv.backup import recorder, stream;"
+    "recorder.LAG_MS = 60_000; stream._FINAL_WAIT_SECONDS = stream._PROBE_TIMEOUT_SECONDS = 30;"
     "main()",
 )
 

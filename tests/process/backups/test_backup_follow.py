@@ -144,8 +144,8 @@ async def test_a_cluster_that_fails_is_waited_for(tmp_path: Path) -> None:
 async def test_an_outage_of_the_object_store_leaves_no_gap(tmp_path, monkeypatch, when) -> None:
     """The outage outlasts the library's retries, or begins before the archiver's restart."""
     monkeypatch.setattr("raftkv.backup.recorder.LAG_MS", 60_000)
-    monkeypatch.setattr("raftkv.backup.archiver._PROBE_TIMEOUT_SECONDS", 30)
-    monkeypatch.setattr("raftkv.backup.archiver._FLUSH_SECONDS", 0.1)
+    monkeypatch.setattr("raftkv.backup.stream._PROBE_TIMEOUT_SECONDS", 30)
+    monkeypatch.setattr("raftkv.backup.stream._FLUSH_SECONDS", 0.1)
     if when == "streaming":
         monkeypatch.setattr("raftkv.backup.bucket_connection._RETRY_TIME_MAX", timedelta(0))
     port, messages = free_port(), asyncio.Queue()
@@ -202,7 +202,7 @@ async def test_an_outage_of_the_object_store_leaves_no_gap(tmp_path, monkeypatch
 
 @pytest.mark.long
 async def test_a_refusal_of_the_repository_ends_the_archiver(tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr("raftkv.backup.archiver._FLUSH_SECONDS", 0.1)
+    monkeypatch.setattr("raftkv.backup.stream._FLUSH_SECONDS", 0.1)
     repository = Repository(str(tmp_path / "archive"), create=True)
 
     def log(message: str) -> None:
@@ -315,7 +315,7 @@ async def test_a_stalled_watch_ends_the_archiver_with_an_error(
         yield
 
     monkeypatch.setattr(Watch, "groups", silent)
-    monkeypatch.setattr("raftkv.backup.archiver._STALL_SECONDS", 0.3)
+    monkeypatch.setattr("raftkv.backup.stream._STALL_SECONDS", 0.3)
     started, repository = asyncio.Event(), Repository(str(tmp_path / "archive"), create=True)
 
     def log(message: str) -> None:

@@ -46,8 +46,8 @@ _RESTORES = 10
 _ARCHIVER = (
     sys.executable,
     "-c",
-    "from raftkv.__main__ import main; from raftkv.backup import archiver;"
-    "archiver._FLUSH_SECONDS = archiver._PROBE_INTERVAL_SECONDS = 0.02; main()",
+    "from raftkv.__main__ import main; from raftkv.backup import stream;"
+    "stream._FLUSH_SECONDS = stream.PROBE_INTERVAL_SECONDS = 0.02; main()",
 )
 
 

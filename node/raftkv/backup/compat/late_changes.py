@@ -46,7 +46,7 @@ class LateChanges:
         ``read`` raises `ValueError` if a segment is damaged.
         """
         has_last = segment.revisions and segment.revisions[-1].number == segment.last
-        if has_last or info.is_encrypted:  # those releases could not encrypt
+        if has_last or info.is_encrypted or segment.users:  # those releases had neither
             return segment
         damaged = []
         for other in self._touching[segment.last]:

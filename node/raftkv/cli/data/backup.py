@@ -1,4 +1,4 @@
-"""`raftkv backup`, `backup run`, `backup follow` and `backups`."""
+"""`raftkv backup`, `backup run` and `backup follow`."""
 
 import asyncio
 import os
@@ -6,6 +6,7 @@ import re
 import signal
 import time
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import BinaryIO, Final
@@ -13,19 +14,18 @@ from typing import BinaryIO, Final
 import click
 
 from raftkv.backup.archiver import Archiver, read_timeline
-from raftkv.backup.encryption import Keys
+from raftkv.backup.encryption import AGE_MAGIC, Keys
 from raftkv.backup.folder import make_folder, publish, temporary_file
-from raftkv.backup.lineage import find_histories
-from raftkv.backup.repository import Repository, standalone_backup_name
+from raftkv.backup.repository import Repository, plain_refused, standalone_backup_name
 from raftkv.backup.times import format_time, now_ms
 from raftkv.backup.verify import Downloaded, back_up, download
-from raftkv.cli.data.encryption import keys_option
+from raftkv.cli.data.encryption import allow_plain_option, keys_option
 from raftkv.cli.data.output_names import is_stdout, is_stream, open_stream, refuse_terminal
 from raftkv.cli.data.report import report_option, report_result, reporting_errors, write_report
 from raftkv.cli.support.errors import CommandError
 from raftkv.cli.support.new_names import check_new_name
-from raftkv.cli.support.options import client_options, note_unused, output_option
-from raftkv.cli.support.printing import print_listing, print_note, print_outcome
+from raftkv.cli.support.options import client_options, note_unused
+from raftkv.cli.support.printing import print_note, print_outcome
 from raftkv.cli.support.progress import bar
 from raftkv.cli.support.quantity_types import duration
 from raftkv.cli.support.session import Session
@@ -43,9 +43,12 @@ _ARCHIVE_SUFFIXES: Final = (".bz2", ".gz", ".tar", ".tgz", ".xz", ".zip", ".zst"
 
 
 def _check_to(_context: click.Context, _option: object, url: str) -> str:
-    """Warn of a URL that was probably not meant as the local directory that it names."""
+    """Refuse a URL that was probably not meant as the local directory that it names."""
     if url in ("", "-") or (_URL.match(url) and "://" not in url and not url.startswith("file:")):
-        print_note(f"Warning: --to {url!r} names the local directory {Path(url).absolute()}.")
+        raise click.BadParameter(
+            f"{url!r} would name the local directory {Path(url).absolute()}. If you mean that, "
+            f"write --to ./{url}"
+        )
     return url
 
 
@@ -105,9 +108,16 @@ def run_with_access[Result](
     help="In a directory, delete all but the newest N backups of this cluster.",
 )
 @keys_option
+@allow_plain_option
 @client_options
 def backup_command(
-    session: Session, *, name: str, force: bool, keep: int | None, encryption_keys: str | None
+    session: Session,
+    *,
+    name: str,
+    force: bool,
+    keep: int | None,
+    encryption_keys: str | None,
+    allow_unencrypted: bool,
 ) -> None:
     """Save a backup of the whole store, at one revision, to FILE (- for standard output).
 
@@ -139,11 +149,16 @@ def backup_command(
                 raise click.UsageError("to write to a bucket, use raftkv backup run --to URL")
             elif name.endswith("/") or file.is_dir():
                 note_unused("in a directory", "force")
+                make_folder(file)
+                folder = Repository(str(file), keys=keys, allows_plain=allow_unencrypted)
+                folder.check_encryption()
                 file, saved = _save_in_folder(file, save)
                 if keep is not None:
-                    removed = Repository(str(file.parent)).prune(file.name, keep)
+                    removed = folder.prune(file.name, keep)
             else:
                 note_unused("for a file", "keep")
+                if force and not (keys.is_encrypting or allow_unencrypted) and _is_encrypted(file):
+                    raise plain_refused(name)
                 saved = _save_as_file(file, save, force=force)
         except OSError as error:
             raise CommandError(f"cannot write {file}: {os.strerror(error.errno or 0)}") from None
@@ -158,8 +173,13 @@ def backup_command(
     print_outcome(session.form, fields, summary)
 
 
+def _is_encrypted(file: Path) -> bool:
+    with suppress(OSError), file.open("rb") as content:
+        return content.read(len(AGE_MAGIC)) == AGE_MAGIC
+    return False
+
+
 def _save_in_folder(folder: Path, save: _Save) -> tuple[Path, Downloaded]:
-    make_folder(folder)
     taken_ms = now_ms()
     with temporary_file(folder / "raftkv") as (path, content):
         saved = save(content)
@@ -202,6 +222,7 @@ def _save_as_file(file: Path, save: _Save, *, force: bool) -> Downloaded:
     " --keep, a backup is deleted only if both allow it.",
 )
 @keys_option
+@allow_plain_option
 @_scratch_option
 @access_wait_option
 @report_option
@@ -213,6 +234,7 @@ def backup_run_command(
     keep: int | None,
     keep_for: float | None,
     encryption_keys: str | None,
+    allow_unencrypted: bool,
     scratch: Path | None,
     access_wait: float,
     report: Path | None,
@@ -234,7 +256,8 @@ def backup_run_command(
     `raftkv backup follow` archives every change between them.
     """  # noqa: D301 - click needs the control character
     with reporting_errors(report):
-        repository = Repository(to, create=True, keys=Keys(encryption_keys))
+        keys = Keys(encryption_keys)
+        repository = Repository(to, create=True, keys=keys, allows_plain=allow_unencrypted)
         take = partial(
             back_up, repository=repository, scratch=scratch, progress=bar, unverified_max=keep
         )
@@ -252,13 +275,15 @@ def backup_run_command(
         "keys": manifest.keys,
         "cluster_id": manifest.cluster_id,
         "verified_at": manifest.verified_at,
+        "encrypted": keys.is_encrypting,
         "removed": [repository.url_of(each) for each in removed],
     }
     if timeline is not None:
         result["restorable_from"], result["restorable_until"] = map(format_time, timeline.extent)
     summary = (
         f"{result['url']}: {manifest.size_bytes} bytes, {manifest.keys} keys at revision "
-        f"{manifest.revision}, verified by a test restore"
+        f"{manifest.revision}, {'' if keys.is_encrypting else 'not '}encrypted, "
+        "verified by a test restore"
     )
     if removed:
         summary += f"; removed {len(removed)} old"
@@ -268,6 +293,7 @@ def backup_run_command(
 @click.command("backup follow")
 @_to_option
 @keys_option
+@allow_plain_option
 @_scratch_option
 @access_wait_option
 @report_option
@@ -277,6 +303,7 @@ def backup_follow_command(
     *,
     to: str,
     encryption_keys: str | None,
+    allow_unencrypted: bool,
     scratch: Path | None,
     access_wait: float,
     report: Path | None,
@@ -290,6 +317,9 @@ def backup_follow_command(
     if the changes it missed have been compacted, and whenever users or roles change. Keep running
     `raftkv backup run` daily: a restore replays all changes since the last backup, and old changes
     are deleted only by that command's --keep.
+
+    After a signal, it exits once it has uploaded every acknowledged write. If the cluster is
+    stopping too, it first waits up to 50 s for that. A second signal ends it at once.
 
     For credentials, see `raftkv backup run --help`.
     """
@@ -312,43 +342,8 @@ def backup_follow_command(
         await archiver.run(client, stop, session.connect_seconds)
 
     with reporting_errors(report, status):
-        repository = Repository(to, create=True, keys=Keys(encryption_keys))
+        keys = Keys(encryption_keys)
+        repository = Repository(to, create=True, keys=keys, allows_plain=allow_unencrypted)
         archiver = Archiver(repository, scratch, print_note, update)
         # A call that waits for a node would delay the upload of the last changes.
         run_with_access(session, access_wait, follow, fail_fast=True)
-
-
-@click.command("backups")
-@click.argument("url")
-@output_option
-def backups_command(*, url: str, form: OutputFormat) -> None:
-    """List the backups under URL, oldest first, and the times that can be restored.
-
-    An unverified backup is left by an interrupted run. Restorable times cover the periods when
-    `raftkv backup follow` was running; use them with `raftkv restore URL --before TIME`.
-
-    For credentials, see `raftkv backup run --help`.
-    """
-    with reporting_errors():
-        repository = Repository(url)
-        listing = repository.scan()
-    spans = {}
-    for history in find_histories(repository, listing):
-        spans.update(history.timeline.spans_by_backup())
-    listed = []
-    rows: list[tuple[object, ...]] = []
-    for each in listing.backups:
-        times = [tuple(map(format_time, span)) for span in spans.get(each.path, ())]
-        fields: dict[str, object] = {
-            "taken_at": format_time(each.taken_ms, "seconds"),
-            "cluster_id": each.cluster_id,
-            "revision": each.revision,
-            "size_bytes": each.size_bytes,
-            "verified": each.is_verified,
-        }
-        text = ", ".join(f"{start} to {end}" for start, end in times)
-        rows.append((*fields.values(), text or None, repository.url_of(each.path)))
-        fields["moments"] = [{"from": start, "to": end} for start, end in times]
-        listed.append(fields | {"url": repository.url_of(each.path)})
-    header = ("taken at", "cluster", "revision", "bytes", "verified", "restorable times", "url")
-    print_listing(form, listed, header, rows)

@@ -1,4 +1,4 @@
-"""`raftkv keygen`, and the --encryption-keys option of the backup and restore commands."""
+"""`raftkv keygen`, and the encryption options of the backup and restore commands."""
 
 import os
 from typing import Final
@@ -16,6 +16,13 @@ keys_option: Final = click.option(
     callback=lambda _context, _option, file: os.environ.get(_VARIABLE) if file is None else file,
     help="A file of keys from `raftkv keygen`, one per line. The first encrypts, and all decrypt."
     f"  [env: {_VARIABLE}]",
+)
+allow_plain_option: Final = click.option(
+    "--allow-unencrypted",
+    is_flag=True,
+    envvar="RAFTKV_ALLOW_UNENCRYPTED",
+    help="Without keys, write plain text even if the newest backup there is encrypted."
+    "  [env: RAFTKV_ALLOW_UNENCRYPTED]",
 )
 
 

@@ -1,26 +1,23 @@
-"""`raftkv restore`, `restore run`, `new-cluster` and `to-etcd`."""
+"""`raftkv restore` and `restore run`."""
 
 import asyncio
-import os
+import errno
 import secrets
 import shutil
 import sys
 from contextlib import ExitStack
 from pathlib import Path
-from tempfile import TemporaryDirectory, TemporaryFile
+from tempfile import TemporaryFile
 from typing import Any, BinaryIO, Final
 
 import click
 
-from raftkv.backup import etcd_export, etcd_files, upload
+from raftkv.backup import etcd_files, upload
 from raftkv.backup.encryption import Keys
 from raftkv.backup.errors import BackupError, NoBackupError
-from raftkv.backup.folder import private, publish
-from raftkv.backup.in_place import schedule
 from raftkv.backup.restore import (
     RESTORE_ERRORS,
     Restored,
-    opened_store,
     restore_file,
     restore_member,
 )
@@ -28,19 +25,17 @@ from raftkv.backup.source import Source, find_latest, find_newer, open_file, ope
 from raftkv.backup.times import format_time, parse_time
 from raftkv.cli.data.backup import access_wait_option, run_with_access
 from raftkv.cli.data.encryption import keys_option
-from raftkv.cli.data.output_names import is_stdout, is_stream, open_stream, refuse_terminal
 from raftkv.cli.data.report import report_option, report_result, reporting_errors
 from raftkv.cli.support.errors import CommandError
-from raftkv.cli.support.options import client_options, note_unused
+from raftkv.cli.support.options import client_options
 from raftkv.cli.support.printing import print_note, print_outcome
 from raftkv.cli.support.progress import bar
 from raftkv.cli.support.session import Session
 from raftkv.cli.support.streams import OutputFormat
-from raftkv.client import Client, ClientError
+from raftkv.client import Client
 from raftkv.files.ownership import keeping_owner
 from raftkv.node.settings import NodeSettings
-from raftkv.storage.errors import CorruptionError, SnapshotRefusedError, StorageError
-from raftkv.storage.identity import decode_identity
+from raftkv.storage.errors import CorruptionError, SnapshotRefusedError
 from raftkv.storage.layout import IDENTITY
 
 
@@ -132,14 +127,24 @@ def restore_command(
     """  # noqa: D301 - click needs the control character
     settings = NodeSettings(name=name, peer_url=peer_url, client_url=client_url, version="")
     path, origin = Path(source), ""
-    if source != "-" and "://" not in source and not path.exists():
-        raise click.BadParameter(f"{source} does not exist", param_hint="SOURCE")
+    if source != "-" and "://" not in source:
+        try:
+            path.stat()
+        except OSError as error:
+            why = (
+                "does not exist"
+                if error.errno == errno.ENOENT
+                else f"is unusable: {error.strerror}"
+            )
+            raise click.BadParameter(f"{source} {why}", param_hint="SOURCE") from None
     is_member = "://" not in source and (path / IDENTITY).exists()
     if is_member and data.resolve().is_relative_to(path.resolve()):
         raise click.BadParameter(f"the directory must be outside {source}", param_hint="--data")
-    if source == "-" or is_member or path.is_file():
-        note_unused("for a single backup", "before_ms")
-        before_ms = None
+    if before_ms is not None and (source == "-" or is_member or path.is_file()):
+        raise click.UsageError(
+            f"{source} holds a single state. Leave out --before to restore it, or name a folder "
+            "of backups"
+        )
     try:
         with reporting_errors(), keeping_owner(data), ExitStack() as stack:
             keys = Keys(encryption_keys)
@@ -156,7 +161,7 @@ def restore_command(
                     data.parent.mkdir(parents=True, exist_ok=True)
                     opened = _with_checksum(opened, data.parent)
                 stack.enter_context(opened.content)
-                restored = _restore_source(opened, data, settings, cluster_id)
+                restored = restore_source(opened, data, settings, cluster_id)
                 origin = "" if opened.url == source else f", from {opened.url}"
     except RESTORE_ERRORS as error:
         raise CommandError(f"cannot restore {source} into {data}: {error}") from None
@@ -167,9 +172,7 @@ def restore_command(
     print_outcome(OutputFormat.TABLE, None, summary)
 
 
-def _restore_source(
-    source: Source, data: Path, settings: NodeSettings, cluster_id: str
-) -> Restored:
+def restore_source(source: Source, data: Path, settings: NodeSettings, cluster_id: str) -> Restored:
     if (newer := find_newer(source)) is not None:
         print_note(f"Note: this does not include the newer data in {newer.describe()}")
     segments = None if source.at_ms is None else source.segments
@@ -304,63 +307,6 @@ def restore_run_command(
     report_result(session, report, result, summary)
 
 
-@click.command("to-etcd")
-@click.argument("source")
-@click.argument("file", type=click.Path(dir_okay=False, readable=False))
-@keys_option
-def to_etcd_command(source: str, file: str, *, encryption_keys: str | None) -> None:
-    """Convert a backup into an etcd snapshot, for `etcdutl snapshot restore`.
-
-    SOURCE is a backup, or a folder of backups whose newest state is used. The directory of FILE
-    needs space for three times the size of the store. If FILE is a pipe or - for standard output,
-    the system's temporary directory does.
-
-    Keys keep their revisions and leases, and leases keep their IDs. Users and roles are copied,
-    but passwords cannot be, so authentication is disabled in the snapshot. It is not encrypted.
-    """
-    if file.endswith("/"):
-        raise click.UsageError(f"{file} names a folder; specify a FILE")
-    path = None if is_stream(file) else Path(os.path.realpath(file))
-    if path is not None and path.exists():
-        raise CommandError(f"{file} exists; choose another FILE")
-    # Restoring replays the archived changes, and moves the revision beyond any later write.
-    settings = NodeSettings(name="export", peer_url="", client_url="", version="")
-    try:
-        with reporting_errors(), ExitStack() as stack:
-            keys = Keys(encryption_keys)
-            scratch = TemporaryDirectory(dir=path and path.parent, prefix=".raftkv-")
-            data = Path(stack.enter_context(scratch))
-            opened = open_source(source, None, keys, data.parent)
-            with opened.content:
-                restored = _restore_source(opened, data, settings, secrets.token_hex(16))
-            temporary = data / "snapshot.db"
-            with opened_store(data) as store, open(temporary, "w+b", opener=private) as target:
-                etcd_export.write(store, target)
-                if path is None:
-                    _copy_to_stream(target, file)
-                else:
-                    publish(target, temporary, path)
-                has_authentication = store.users.auth_enabled
-    except RESTORE_ERRORS as error:
-        raise CommandError(f"cannot convert {source} into {file}: {error}") from None
-    if has_authentication:
-        print_note(
-            "Warning: authentication is disabled in the snapshot. Before clients can reach etcd, "
-            "run `etcdctl user passwd` for each user, and then `etcdctl auth enable`"
-        )
-    if not is_stdout(file):
-        summary = f"{file}: {restored.keys} keys at revision {restored.revision}"
-        print_outcome(OutputFormat.TABLE, None, summary)
-
-
-def _copy_to_stream(snapshot: BinaryIO, name: str) -> None:
-    snapshot.seek(0)
-    with open_stream(name) as stream:
-        refuse_terminal(stream, "a snapshot")
-        shutil.copyfileobj(snapshot, stream)
-        stream.flush()
-
-
 def _select(
     url: str, before_ms: int | None, keys: Keys, backups_to: str | None, discard_newer: str | None
 ) -> Source:
@@ -387,61 +333,3 @@ def _select(
             "newer_backups",
         )
     return source
-
-
-@click.command("new-cluster")
-@click.option(
-    "--data",
-    required=True,
-    envvar="RAFTKV_DATA",
-    show_envvar=True,
-    type=click.Path(exists=True, file_okay=False, path_type=Path),
-    help="The node's data directory.",
-)
-@client_options
-def new_cluster_command(session: Session, *, data: Path) -> None:
-    """Make this node leave its failed cluster and start a NEW one with its data.
-
-    Use this when too many members are lost to elect a leader, or to recover from disk copies. It
-    takes effect at the node's next start and cannot be undone afterward; until then, deleting
-    DATA/new-cluster cancels it. The result is the same as with `raftkv restore`, which does not
-    modify this directory.
-
-    Choose the member with the highest `last_log_term` in /v1/status, and among those the highest
-    `last_log_index`. Shut the others down, and keep their disks until you have checked the result.
-    """
-    try:
-        identity = decode_identity((data / IDENTITY).read_bytes())
-        if identity.cluster_id is None:
-            raise CommandError(f"the node in {data} is not in a cluster yet")
-        leader = _leader_of(session, f"{identity.member_id:016x}")
-        if leader is not None:
-            raise CommandError(
-                f"this node's leader is {leader}, so its cluster is alive. To create a cluster "
-                "with the same data, take a backup and restore it"
-            )
-        cluster_id = secrets.token_hex(16)
-        with keeping_owner(data):
-            schedule(data, cluster_id)
-    except StorageError as error:
-        raise CommandError(str(error)) from None
-    except OSError as error:
-        raise CommandError(f"{error.filename}: {error.strerror}") from None
-    fields = {"cluster_id": cluster_id, "data": str(data)}
-    print_outcome(session.form, fields, f"restart the node to create cluster {cluster_id}")
-
-
-def _leader_of(session: Session, member_id: str) -> str | None:
-    """Return the name of a member's leader, or None if it has none or is not running."""
-
-    async def call(client: Client) -> str | None:
-        for endpoint in client.endpoints:
-            try:
-                status = await client.status(endpoint)
-            except ClientError:
-                continue
-            if status["member_id"] == member_id:
-                return str(status["leader_name"]) if status["leader_name"] else None
-        return None
-
-    return session.run(call)
