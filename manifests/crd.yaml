@@ -5,7 +5,7 @@ metadata:
   name: raftkvclusters.raftkv.io
   annotations:
     helm.sh/resource-policy: keep
-    raftkv.io/schema: c9f826a24ef78e03
+    raftkv.io/schema: b91564b3eb46f1cb
   labels:
     app.kubernetes.io/name: raftkv-operator
 spec:
@@ -1113,6 +1113,11 @@ spec:
                     description: Archive every change continuously, for point-in-time recovery. Runs one
                       additional pod.
                     default: false
+                  allowUnencrypted:
+                    type: boolean
+                    nullable: true
+                    description: Without encryptionSecretName, write plain text even if the newest backup
+                      in the folder is encrypted.
                 required:
                 - to
                 nullable: true
@@ -1211,8 +1216,11 @@ spec:
                     - rule: self.matches('^(s3|gs|az|pvc)://[^/]+(/.*)?$')
                       message: must be s3://BUCKET/FOLDER, gs://BUCKET/FOLDER, az://CONTAINER/FOLDER or
                         pvc://CLAIM/FOLDER
+                    nullable: true
                     description: A cluster's backup folder, such as s3://BUCKET/FOLDER/NAMESPACE/NAME,
-                      to restore its latest verified backup; or the URL of one backup.
+                      to restore its latest verified backup; or the URL of one backup. Defaults to this
+                      cluster's folder under backup.to, which is then read with the Secrets, ServiceAccount
+                      and pod settings of backup, unless they are set here.
                   before:
                     type: string
                     nullable: true
@@ -1228,8 +1236,6 @@ spec:
                     nullable: true
                     description: Confirms a restore that discards newer backups. Set it to the cluster
                       ID that the RestoreFailed message names. It does not apply to later backups.
-                required:
-                - from
                 nullable: true
               acceptLoss:
                 type: string
@@ -1421,6 +1427,9 @@ spec:
                 || (has(self.networkPolicy.clientFrom) && size(self.networkPolicy.clientFrom) > 0)'
               message: 'allowAnonymous needs networkPolicy.clientFrom, which says who gets full access,
                 or else networkPolicy.enabled: false'
+            - rule: '!has(self.restore) || dyn(self.restore) == null || has(self.restore.from) || (has(self.backup)
+                && dyn(self.backup) != null)'
+              message: restore needs from, unless it restores this cluster's own backups under backup.to
           status:
             type: object
             x-kubernetes-preserve-unknown-fields: true
@@ -1699,6 +1708,14 @@ spec:
                 x-kubernetes-preserve-unknown-fields: true
                 description: The state of backups and continuous archiving.
                 properties:
+                  folder:
+                    type: string
+                    nullable: true
+                    description: The destination that the other fields describe.
+                  movedAt:
+                    type: string
+                    nullable: true
+                    description: When this destination replaced another one.
                   lastVerified:
                     type: object
                     x-kubernetes-preserve-unknown-fields: true
@@ -3109,6 +3126,11 @@ spec:
                     description: Archive every change continuously, for point-in-time recovery. Runs one
                       additional pod.
                     default: false
+                  allowUnencrypted:
+                    type: boolean
+                    nullable: true
+                    description: Without encryptionSecretName, write plain text even if the newest backup
+                      in the folder is encrypted.
                 required:
                 - to
                 nullable: true
@@ -3207,8 +3229,11 @@ spec:
                     - rule: self.matches('^(s3|gs|az|pvc)://[^/]+(/.*)?$')
                       message: must be s3://BUCKET/FOLDER, gs://BUCKET/FOLDER, az://CONTAINER/FOLDER or
                         pvc://CLAIM/FOLDER
+                    nullable: true
                     description: A cluster's backup folder, such as s3://BUCKET/FOLDER/NAMESPACE/NAME,
-                      to restore its latest verified backup; or the URL of one backup.
+                      to restore its latest verified backup; or the URL of one backup. Defaults to this
+                      cluster's folder under backup.to, which is then read with the Secrets, ServiceAccount
+                      and pod settings of backup, unless they are set here.
                   before:
                     type: string
                     nullable: true
@@ -3224,8 +3249,6 @@ spec:
                     nullable: true
                     description: Confirms a restore that discards newer backups. Set it to the cluster
                       ID that the RestoreFailed message names. It does not apply to later backups.
-                required:
-                - from
                 nullable: true
               acceptLoss:
                 type: string
@@ -3417,6 +3440,9 @@ spec:
                 || (has(self.networkPolicy.clientFrom) && size(self.networkPolicy.clientFrom) > 0)'
               message: 'allowAnonymous needs networkPolicy.clientFrom, which says who gets full access,
                 or else networkPolicy.enabled: false'
+            - rule: '!has(self.restore) || dyn(self.restore) == null || has(self.restore.from) || (has(self.backup)
+                && dyn(self.backup) != null)'
+              message: restore needs from, unless it restores this cluster's own backups under backup.to
           status:
             type: object
             x-kubernetes-preserve-unknown-fields: true
@@ -3695,6 +3721,14 @@ spec:
                 x-kubernetes-preserve-unknown-fields: true
                 description: The state of backups and continuous archiving.
                 properties:
+                  folder:
+                    type: string
+                    nullable: true
+                    description: The destination that the other fields describe.
+                  movedAt:
+                    type: string
+                    nullable: true
+                    description: When this destination replaced another one.
                   lastVerified:
                     type: object
                     x-kubernetes-preserve-unknown-fields: true

@@ -1,5 +1,5 @@
 # charts/raftkv-operator with its default values, rendered by `make manifests`.
-# Digest of the chart's sources: 31f5cb7937a3b3b7ee838647dedc27679a21dd1f8abcd9a56ee86edd00a752e9
+# Digest of the chart's sources: 82836cfc919181eb497c1feb0cf89343fb687263f5fcf6144e016ec3d3cf6e83
 ---
 apiVersion: v1
 kind: Namespace
@@ -25,7 +25,7 @@ metadata:
   name: raftkvclusters.raftkv.io
   annotations:
     helm.sh/resource-policy: keep
-    raftkv.io/schema: c9f826a24ef78e03
+    raftkv.io/schema: b91564b3eb46f1cb
   labels:
     app.kubernetes.io/name: raftkv-operator
 spec:
@@ -1133,6 +1133,11 @@ spec:
                     description: Archive every change continuously, for point-in-time recovery. Runs one
                       additional pod.
                     default: false
+                  allowUnencrypted:
+                    type: boolean
+                    nullable: true
+                    description: Without encryptionSecretName, write plain text even if the newest backup
+                      in the folder is encrypted.
                 required:
                 - to
                 nullable: true
@@ -1231,8 +1236,11 @@ spec:
                     - rule: self.matches('^(s3|gs|az|pvc)://[^/]+(/.*)?$')
                       message: must be s3://BUCKET/FOLDER, gs://BUCKET/FOLDER, az://CONTAINER/FOLDER or
                         pvc://CLAIM/FOLDER
+                    nullable: true
                     description: A cluster's backup folder, such as s3://BUCKET/FOLDER/NAMESPACE/NAME,
-                      to restore its latest verified backup; or the URL of one backup.
+                      to restore its latest verified backup; or the URL of one backup. Defaults to this
+                      cluster's folder under backup.to, which is then read with the Secrets, ServiceAccount
+                      and pod settings of backup, unless they are set here.
                   before:
                     type: string
                     nullable: true
@@ -1248,8 +1256,6 @@ spec:
                     nullable: true
                     description: Confirms a restore that discards newer backups. Set it to the cluster
                       ID that the RestoreFailed message names. It does not apply to later backups.
-                required:
-                - from
                 nullable: true
               acceptLoss:
                 type: string
@@ -1441,6 +1447,9 @@ spec:
                 || (has(self.networkPolicy.clientFrom) && size(self.networkPolicy.clientFrom) > 0)'
               message: 'allowAnonymous needs networkPolicy.clientFrom, which says who gets full access,
                 or else networkPolicy.enabled: false'
+            - rule: '!has(self.restore) || dyn(self.restore) == null || has(self.restore.from) || (has(self.backup)
+                && dyn(self.backup) != null)'
+              message: restore needs from, unless it restores this cluster's own backups under backup.to
           status:
             type: object
             x-kubernetes-preserve-unknown-fields: true
@@ -1719,6 +1728,14 @@ spec:
                 x-kubernetes-preserve-unknown-fields: true
                 description: The state of backups and continuous archiving.
                 properties:
+                  folder:
+                    type: string
+                    nullable: true
+                    description: The destination that the other fields describe.
+                  movedAt:
+                    type: string
+                    nullable: true
+                    description: When this destination replaced another one.
                   lastVerified:
                     type: object
                     x-kubernetes-preserve-unknown-fields: true
@@ -3129,6 +3146,11 @@ spec:
                     description: Archive every change continuously, for point-in-time recovery. Runs one
                       additional pod.
                     default: false
+                  allowUnencrypted:
+                    type: boolean
+                    nullable: true
+                    description: Without encryptionSecretName, write plain text even if the newest backup
+                      in the folder is encrypted.
                 required:
                 - to
                 nullable: true
@@ -3227,8 +3249,11 @@ spec:
                     - rule: self.matches('^(s3|gs|az|pvc)://[^/]+(/.*)?$')
                       message: must be s3://BUCKET/FOLDER, gs://BUCKET/FOLDER, az://CONTAINER/FOLDER or
                         pvc://CLAIM/FOLDER
+                    nullable: true
                     description: A cluster's backup folder, such as s3://BUCKET/FOLDER/NAMESPACE/NAME,
-                      to restore its latest verified backup; or the URL of one backup.
+                      to restore its latest verified backup; or the URL of one backup. Defaults to this
+                      cluster's folder under backup.to, which is then read with the Secrets, ServiceAccount
+                      and pod settings of backup, unless they are set here.
                   before:
                     type: string
                     nullable: true
@@ -3244,8 +3269,6 @@ spec:
                     nullable: true
                     description: Confirms a restore that discards newer backups. Set it to the cluster
                       ID that the RestoreFailed message names. It does not apply to later backups.
-                required:
-                - from
                 nullable: true
               acceptLoss:
                 type: string
@@ -3437,6 +3460,9 @@ spec:
                 || (has(self.networkPolicy.clientFrom) && size(self.networkPolicy.clientFrom) > 0)'
               message: 'allowAnonymous needs networkPolicy.clientFrom, which says who gets full access,
                 or else networkPolicy.enabled: false'
+            - rule: '!has(self.restore) || dyn(self.restore) == null || has(self.restore.from) || (has(self.backup)
+                && dyn(self.backup) != null)'
+              message: restore needs from, unless it restores this cluster's own backups under backup.to
           status:
             type: object
             x-kubernetes-preserve-unknown-fields: true
@@ -3715,6 +3741,14 @@ spec:
                 x-kubernetes-preserve-unknown-fields: true
                 description: The state of backups and continuous archiving.
                 properties:
+                  folder:
+                    type: string
+                    nullable: true
+                    description: The destination that the other fields describe.
+                  movedAt:
+                    type: string
+                    nullable: true
+                    description: When this destination replaced another one.
                   lastVerified:
                     type: object
                     x-kubernetes-preserve-unknown-fields: true

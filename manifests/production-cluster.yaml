@@ -66,12 +66,8 @@ spec:
     serviceAccountName: demo-backup
 
   # A cluster that is created without volumes gets the newest state in its own backups. If there
-  # are none, as on the first day, it starts empty.
-  restore:
-    from: s3://BUCKET/raftkv/NAMESPACE/demo
-    optional: true
-    secretName: backup-store
-    serviceAccountName: demo-backup
+  # are none, as on the first day, it waits until you confirm that it may start empty.
+  restore: {}
 
   # Without the Prometheus operator, delete everything from here to the end.
   monitoring:

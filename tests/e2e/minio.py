@@ -5,6 +5,7 @@ import io
 import shutil
 import tarfile
 import tempfile
+from hashlib import sha256
 from pathlib import Path
 
 from tests.e2e.environment import build_image
@@ -33,9 +34,16 @@ CMD ["minio", "server", "/tmp/data", "--address", ":{_PORT}"]
 
 
 def start(kubectl: Kubectl, namespace: str, bucket: str, policy: str) -> dict[str, str]:
-    """Start a server unless one runs. Return the AWS variables of a user with only ``policy``."""
+    """Start a server unless one runs. Return the AWS variables of a user who gets ``policy``."""
     if kubectl.find("pod", _NAME, "-n", namespace) is None:
-        _create(kubectl, namespace, bucket, policy)
+        _create(kubectl, namespace, bucket)
+    name = sha256(policy.encode()).hexdigest()[:16]
+    script = f"""
+        cat > /tmp/policy.json
+        mc admin policy create own {name} /tmp/policy.json
+        mc admin user info own test | grep {name} || mc admin policy attach own {name} --user test
+    """
+    kubectl("exec", "-i", _NAME, "-n", namespace, "--", "sh", "-ec", script, stdin=policy)
     return {
         "AWS_ENDPOINT_URL": f"http://{_NAME}.{namespace}.svc:{_PORT}",
         "AWS_REGION": "us-east-1",
@@ -62,7 +70,7 @@ def download(kubectl: Kubectl, namespace: str, url: str) -> dict[str, bytes]:
         return {name.removeprefix("./"): file.read() for name, file in files if file is not None}
 
 
-def _create(kubectl: Kubectl, namespace: str, bucket: str, policy: str) -> None:
+def _create(kubectl: Kubectl, namespace: str, bucket: str) -> None:
     _build(kubectl)
     labels = {"app.kubernetes.io/name": _NAME}
     metadata = {"name": _NAME, "namespace": namespace, "labels": labels}
@@ -79,14 +87,8 @@ def _create(kubectl: Kubectl, namespace: str, bucket: str, policy: str) -> None:
     )
     target = (f"pod/{_NAME}", "-n", namespace)
     kubectl("wait", *target, "--for=condition=Ready", timeout_flag(120), seconds=130)
-    script = f"""
-        cat > /tmp/policy.json
-        mc mb --ignore-existing own/{bucket}
-        mc admin policy create own documented /tmp/policy.json
-        mc admin user add own test testtest
-        mc admin policy attach own documented --user test
-    """
-    kubectl("exec", "-i", *target, "--", "sh", "-ec", script, stdin=policy)
+    script = f"mc mb --ignore-existing own/{bucket}; mc admin user add own test testtest"
+    kubectl("exec", *target, "--", "sh", "-ec", script)
 
 
 def _build(kubectl: Kubectl) -> None:

@@ -7,7 +7,7 @@ import yaml
 
 MANIFEST = Path(__file__).parents[2] / "manifests" / "production-cluster.yaml"
 
-_TEXT = MANIFEST.read_text().replace("BUCKET", "backups").replace("NAMESPACE", "default")
+_TEXT = MANIFEST.read_text().replace("BUCKET", "backups")
 (PRODUCTION,) = (item["spec"] for item in yaml.safe_load_all(_TEXT) if "spec" in item)
 (ZONE_CONSTRAINT,) = PRODUCTION["podTemplate"]["topologySpreadConstraints"]
 

@@ -41,7 +41,9 @@ async def formed(world: World, **spec: Any) -> Operator:
 
 
 def pods(world: World) -> list[str]:
-    return [pod["metadata"]["name"] for pod in world.kubernetes.of("pods")]
+    """Return the names of all pods, except that of a first backup."""
+    found = (pod["metadata"]["name"] for pod in world.kubernetes.of("pods"))
+    return [name for name in found if not name.startswith("demo-backup-")]
 
 
 def claims(world: World) -> list[str]:

@@ -75,7 +75,8 @@ def test_nested_defaults_are_repeated_in_the_outer_default() -> None:
             for name, part in (schema.get("properties") or {}).items()
             if "default" in part
         }
-        if path and inner and not schema.get("required"):  # else it is absent by default
+        is_absent_by_default = schema.get("required") or path == ".restore"
+        if path and inner and not is_absent_by_default:
             assert schema.get("default") == inner, path
 
 

@@ -96,13 +96,14 @@
     v != null).exists(old, k in old)))).filter(found, size(found) > 0)[0][0]'
 - expression: size([object.?spec.?backup.orValue(null)].filter(v, v != null).map(v, v.filter(k, !(k in
     ["secretName", "encryptionSecretName", "serviceAccountName", "resources", "podTemplate", "to", "schedule",
-    "keep", "keepFor", "suspend", "scratchSize", "continuous"]) && !(oldObject != null && [oldObject.?spec.?backup.orValue(null)].filter(v,
-    v != null).exists(old, k in old)))).filter(found, size(found) > 0)) == 0
+    "keep", "keepFor", "suspend", "scratchSize", "continuous", "allowUnencrypted"]) && !(oldObject !=
+    null && [oldObject.?spec.?backup.orValue(null)].filter(v, v != null).exists(old, k in old)))).filter(found,
+    size(found) > 0)) == 0
   messageExpression: '''unknown field spec.backup.'' + [object.?spec.?backup.orValue(null)].filter(v,
     v != null).map(v, v.filter(k, !(k in ["secretName", "encryptionSecretName", "serviceAccountName",
-    "resources", "podTemplate", "to", "schedule", "keep", "keepFor", "suspend", "scratchSize", "continuous"])
-    && !(oldObject != null && [oldObject.?spec.?backup.orValue(null)].filter(v, v != null).exists(old,
-    k in old)))).filter(found, size(found) > 0)[0][0]'
+    "resources", "podTemplate", "to", "schedule", "keep", "keepFor", "suspend", "scratchSize", "continuous",
+    "allowUnencrypted"]) && !(oldObject != null && [oldObject.?spec.?backup.orValue(null)].filter(v, v
+    != null).exists(old, k in old)))).filter(found, size(found) > 0)[0][0]'
 - expression: size([object.?spec.?backup.?resources.orValue(null)].filter(v, v != null).map(v, v.filter(k,
     !(k in ["requests", "limits"]) && !(oldObject != null && [oldObject.?spec.?backup.?resources.orValue(null)].filter(v,
     v != null).exists(old, k in old)))).filter(found, size(found) > 0)) == 0

@@ -67,6 +67,7 @@ from raftkv_operator.planner.actions import (
     ReplaceMember,
     ReplacePod,
     SetDrain,
+    StartBackup,
     StartRestore,
     StopPod,
     TransferLeader,
@@ -201,7 +202,7 @@ class Executor:
                 await self._change_pod(namespace, action)
             case DeleteClaim() | GrowClaim() | OwnClaim() | OrphanStatefulSet():
                 await self._change_storage(namespace, action)
-            case CreateCa() | StartRestore():
+            case CreateCa() | StartRestore() | StartBackup():
                 await self._create(body, action)
             case _ if isinstance(action, Record):
                 await self._record(body, action)
@@ -339,7 +340,9 @@ class Executor:
                 return
         await self._kube.check_recreation(STATEFUL_SET, stateful_sets[-1])
 
-    async def _create(self, body: JsonObject, action: CreateCa | StartRestore) -> None:
+    async def _create(
+        self, body: JsonObject, action: CreateCa | StartRestore | StartBackup
+    ) -> None:
         """Create an immutable object."""
         if isinstance(action, CreateCa):
             secret = ca_secret(parse_cluster(body), action.secret, action.certificate, action.key)
@@ -413,9 +416,17 @@ def _starts_pods(action: Action) -> bool:
 
 def _is_about_the_object(action: Action, error: Exception) -> bool:
     """Return whether only this object was rejected, so that the other actions can proceed."""
-    is_object = isinstance(
-        action, Apply | Delete | GrowClaim | OwnClaim | OrphanStatefulSet | RefreshPod | CleanUp
+    kinds = (
+        Apply,
+        Delete,
+        GrowClaim,
+        OwnClaim,
+        OrphanStatefulSet,
+        RefreshPod,
+        CleanUp,
+        StartBackup,
     )
+    is_object = isinstance(action, kinds)
     # Status 500 usually means that an admission webhook for this kind is down.
     is_refusal = isinstance(error, KubeError) and error.code in (400, 401, 403, 422, 500)
     return is_object and is_refusal

@@ -3,12 +3,21 @@
 from collections.abc import Mapping
 
 import msgspec
-from msgspec import Struct
+from msgspec import Struct, structs
 
+from raftkv_operator.model import names
 from raftkv_operator.model.errors import InvalidSpecError
 from raftkv_operator.model.fields import unknown_paths
 from raftkv_operator.model.objects import JsonObject, is_deleting, quantity
-from raftkv_operator.model.spec import InheritedMetadata, Retention, Rule, Spec, TlsMode
+from raftkv_operator.model.spec import (
+    InheritedMetadata,
+    RestoreSpec,
+    Retention,
+    Rule,
+    Spec,
+    StoreAccess,
+    TlsMode,
+)
 from raftkv_operator.model.status import CaRecord, ClusterStatus, TlsStatus
 
 # Validated on the whole object, where metadata.name is visible.
@@ -45,6 +54,7 @@ class Cluster(Struct, frozen=True, kw_only=True):
     spec: Spec
     status: ClusterStatus
     unknown_fields: tuple[str, ...] = ()  # paths in the spec
+    may_start_empty: bool = False  # see `names.ANNOTATION_START_EMPTY`
 
     def metadata(
         self, labels: Mapping[str, str], annotations: Mapping[str, str] | None = None
@@ -79,6 +89,25 @@ class Cluster(Struct, frozen=True, kw_only=True):
         """The pod that is added while the storage class changes."""
         change = self.status.storage_class_change
         return None if change is None else change.extra_member
+
+    @property
+    def backup_folder(self) -> str | None:
+        """The URL of this cluster's own backups."""
+        backup = self.spec.backup
+        return None if backup is None else f"{backup.to.rstrip('/')}/{self.namespace}/{self.name}"
+
+    @property
+    def restore(self) -> RestoreSpec | None:
+        """`spec.restore`, with what it takes from `spec.backup` if it names no source."""
+        restore, backup, unset = self.spec.restore, self.spec.backup, StoreAccess()
+        if restore is None or restore.source is not None or backup is None:
+            return restore
+        inherited = {
+            name: getattr(backup, name)
+            for name, default in structs.asdict(unset).items()
+            if getattr(restore, name) == default
+        }
+        return structs.replace(restore, source=self.backup_folder, **inherited)
 
     @property
     def retains_data(self) -> bool:
@@ -134,6 +163,9 @@ def parse_cluster(body: JsonObject) -> Cluster:
         spec = msgspec.convert(body.get("spec") or {}, Spec)
     except msgspec.ValidationError as error:
         raise InvalidSpecError(f"spec is not valid for this operator version: {error}") from error
+    if spec.restore is not None and spec.restore.source is None and spec.backup is None:
+        raise InvalidSpecError("spec.restore needs from, because there is no spec.backup")
+    confirmed = (metadata.get("annotations") or {}).get(names.ANNOTATION_START_EMPTY)
     return Cluster(
         name=metadata["name"],
         namespace=metadata["namespace"],
@@ -144,6 +176,7 @@ def parse_cluster(body: JsonObject) -> Cluster:
         spec=spec,
         status=parse_status(body),
         unknown_fields=tuple(dict.fromkeys(unknown_paths(body["spec"], Spec, "spec"))),
+        may_start_empty=confirmed == metadata["uid"],
     )
 
 

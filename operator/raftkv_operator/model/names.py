@@ -47,6 +47,9 @@ ANNOTATION_CHANGED_AT = f"{GROUP}/changed-at"
 ANNOTATION_ACCESS_HASH = f"{GROUP}/access-hash"
 # On every owned object: a hash of what was applied, which reveals removed fields.
 ANNOTATION_APPLIED_HASH = f"{GROUP}/applied-hash"
+# On a RaftKVCluster: its own UID confirms that it may start empty if it finds no backup. A saved
+# manifest cannot do that, because the next object has another UID.
+ANNOTATION_START_EMPTY = f"{GROUP}/start-empty"
 
 # On an application's ConfigMap: "true" asks for the CA of the cluster that the annotation names.
 LABEL_INJECT_CA = f"{GROUP}/inject-ca"

@@ -483,18 +483,27 @@ class BackupSpec(StoreAccess, frozen=True, kw_only=True):
             "additional pod."
         ),
     ] = False
+    allow_unencrypted: Annotated[
+        bool | None,
+        Meta(
+            description="Without encryptionSecretName, write plain text even if the newest backup "
+            "in the folder is encrypted."
+        ),
+    ] = None
 
 
 class RestoreSpec(StoreAccess, frozen=True, kw_only=True):
     """The backup to bootstrap from. Ignored if the volumes already hold data."""
 
     source: Annotated[
-        _STORE_URL,
+        _STORE_URL | None,
         Meta(
             description="A cluster's backup folder, such as s3://BUCKET/FOLDER/NAMESPACE/NAME, to "
-            "restore its latest verified backup; or the URL of one backup."
+            "restore its latest verified backup; or the URL of one backup. Defaults to this "
+            "cluster's folder under backup.to, which is then read with the Secrets, ServiceAccount "
+            "and pod settings of backup, unless they are set here."
         ),
-    ] = field(name="from")
+    ] = field(default=None, name="from")
     before: Annotated[
         str | None,
         Meta(
@@ -744,6 +753,11 @@ class Spec(Value, frozen=True, kw_only=True):
             "(has(self.networkPolicy.clientFrom) && size(self.networkPolicy.clientFrom) > 0)",
             "allowAnonymous needs networkPolicy.clientFrom, which says who gets full access, or "
             "else networkPolicy.enabled: false",
+        ),
+        Rule(
+            "!has(self.restore) || dyn(self.restore) == null || has(self.restore.from) || "
+            "(has(self.backup) && dyn(self.backup) != null)",
+            "restore needs from, unless it restores this cluster's own backups under backup.to",
         ),
     )
 

@@ -168,6 +168,12 @@ class ArchiveGap(_StatusValue, frozen=True, kw_only=True):
 class BackupStatus(_StatusValue, frozen=True, kw_only=True):
     """The state of backups and continuous archiving."""
 
+    folder: Annotated[
+        str | None, Meta(description="The destination that the other fields describe.")
+    ] = None
+    moved_at: Annotated[
+        str | None, Meta(description="When this destination replaced another one.")
+    ] = None
     last_verified: VerifiedBackup | None = None
     last_failure: BackupFailure | None = None
     archive_gap: ArchiveGap | None = None

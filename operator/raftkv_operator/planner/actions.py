@@ -98,6 +98,14 @@ class StartRestore(Struct, frozen=True):
     job: JsonObject
 
 
+class StartBackup(Struct, frozen=True):
+    """Create the Job of a first backup unless it exists."""
+
+    point: ClassVar[str] = "start-backup"
+
+    job: JsonObject
+
+
 class CleanUp(Struct, frozen=True, kw_only=True):
     """Delete a Job or pod of a backup or restore."""
 
@@ -370,6 +378,7 @@ Action = (
     | Bootstrap
     | Recover
     | StartRestore
+    | StartBackup
     | CreateCa
     | AddLearner
     | PromoteLearner
@@ -428,7 +437,7 @@ def describe(action: Action) -> str:
             return f"ask {action.pod} to bootstrap cluster {action.record.cluster_id}"
         case CreateCa():
             return "create a Secret with a new CA"
-        case StartRestore():
+        case StartRestore() | StartBackup():
             return f"start Job {action.job['metadata']['name']}"
         case PostEvent():
             return f"post event {action.reason}: {action.message}"

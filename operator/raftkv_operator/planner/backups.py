@@ -1,7 +1,8 @@
 """Derive the state of backups from their Jobs and pods, and clean up stalled and failed ones.
 
 Each pod writes a JSON report as its termination message. Finished pods are deleted after an hour,
-so their results are kept in the status. `resources/backup_job.py` builds the workloads.
+so their results are kept in the status. Only what was written to the present destination counts.
+`resources/backup_job.py` builds the workloads.
 """
 
 import json
@@ -31,7 +32,7 @@ from raftkv_operator.model.pod_status import (
 )
 from raftkv_operator.model.schedule import due_times, schedule_error
 from raftkv_operator.model.status import ArchiveGap, BackupFailure, BackupStatus, VerifiedBackup
-from raftkv_operator.planner.actions import CleanUp
+from raftkv_operator.planner.actions import CleanUp, StartBackup
 from raftkv_operator.resources import backup_job
 
 _MESSAGE_MAX = 2000
@@ -61,7 +62,8 @@ def backup_status(cluster: Cluster, observed: Observed) -> BackupStatus | None:
     backup = cluster.spec.backup
     if backup is None:
         return None
-    known = cluster.status.backup or BackupStatus()
+    known = _recorded(cluster, observed)
+    observed = _at_destination(cluster, observed)
     failures = list(_job_failures(observed))
     for ended in filter(None, map(termination, observed.backup_pods)):
         at, report = str(ended.get("finishedAt") or ""), read_report(ended)
@@ -83,8 +85,49 @@ def backup_status(cluster: Cluster, observed: Observed) -> BackupStatus | None:
     for failure in failures:
         if known.last_failure is None or failure.at > known.last_failure.at:
             known = structs.replace(known, last_failure=failure)
-    known = structs.replace(known, archive_gap=_archive_gap(cluster, observed))
+    known = structs.replace(known, archive_gap=_archive_gap(cluster, observed, known.archive_gap))
     return _with_archived_range(known, observed)
+
+
+def has_moved(cluster: Cluster) -> bool:
+    """Return whether the recorded status describes another destination than the spec."""
+    known = cluster.status.backup or BackupStatus()
+    return known.folder not in (None, cluster.backup_folder)
+
+
+def _recorded(cluster: Cluster, observed: Observed) -> BackupStatus:
+    if has_moved(cluster):
+        return BackupStatus(folder=cluster.backup_folder, moved_at=time_text(observed.now_seconds))
+    return structs.replace(cluster.status.backup or BackupStatus(), folder=cluster.backup_folder)
+
+
+def _at_destination(cluster: Cluster, observed: Observed) -> Observed:
+    """Leave out the Jobs and pods that write to an earlier destination."""
+    return structs.replace(
+        observed,
+        jobs=tuple(job for job in observed.jobs if _is_current(cluster, job["spec"]["template"])),
+        backup_pods=tuple(pod for pod in observed.backup_pods if _is_current(cluster, pod)),
+        archive_pods=tuple(pod for pod in observed.archive_pods if _is_current(cluster, pod)),
+    )
+
+
+def _is_current(cluster: Cluster, pod: JsonObject) -> bool:
+    return backup_job.destination(pod) in (None, cluster.backup_folder)
+
+
+def first_backup(cluster: Cluster, observed: Observed) -> Iterator[StartBackup]:
+    """Back up at once if the destination has no backup. An archiver does that by itself."""
+    backup, cron_job = cluster.spec.backup, observed.get("CronJob", names.backup_job(cluster.name))
+    status = backup_status(cluster, observed)
+    if backup is None or status is None or cron_job is None:
+        return
+    if status.last_verified or backup.continuous or backup.suspend or cluster.spec.replicas == 0:
+        return
+    template = cron_job["spec"]["jobTemplate"]
+    started = map(backup_job.job_hash, observed.jobs_of(names.BACKUP_COMPONENT))
+    is_started = backup_job.job_hash(template) in started
+    if not is_started and _is_current(cluster, template["spec"]["template"]):
+        yield StartBackup(backup_job.build_first(cluster, cron_job))
 
 
 def _job_failures(observed: Observed) -> Iterator[BackupFailure]:
@@ -124,28 +167,31 @@ def stalled_backup(observed: Observed) -> str | None:
 
 
 def stalled_archiver(cluster: Cluster, observed: Observed) -> str | None:
-    """Return why an archiver that should encrypt cannot replace the one that still runs.
+    """Return why a new archiver cannot replace the one that still runs.
 
-    This is not a gap in the archive, but the previous archiver may be writing plain text.
+    This is not a gap in the archive, but the previous archiver may be writing plain text, or to
+    another destination.
     """
     backup = cluster.spec.backup
     deployment = observed.get("Deployment", names.archive(cluster.name))
-    if backup is None or backup.encryption_secret_name is None or deployment is None:
+    if backup is None or deployment is None:
         return None
     pods = [pod for pod in observed.archive_pods if not is_deleting(pod)]
     new = [
         pod
         for pod in pods
         if backup_job.encryption_secret(pod) == backup.encryption_secret_name
+        and _is_current(cluster, pod)
         and ready_seconds(pod, observed.now_seconds) < backup_job.ARCHIVER_READY_SECONDS
     ]
-    previous = [backup_job.encryption_secret(p) for p in pods if p not in new and is_ready(p)]
+    previous = [pod for pod in pods if pod not in new and is_ready(pod)]
     cause = _why_not_started(deployment, new, observed)
     if not previous or cause is None:
         return None
-    state = (
-        "unencrypted" if None in previous else f"encrypted with the keys of Secret {previous[0]}"
-    )
+    keys = [backup_job.encryption_secret(pod) for pod in previous]
+    state = "unencrypted" if None in keys else f"encrypted with the keys of Secret {keys[0]}"
+    if not _is_current(cluster, previous[0]):
+        state += f" in {backup_job.destination(previous[0])}"
     return f"changes are still archived {state}, because the new archiver cannot start: {cause}"
 
 
@@ -186,7 +232,8 @@ def clean_up(cluster: Cluster, observed: Observed) -> Iterator[CleanUp]:
     for pod in observed.backup_pods:
         ended = termination(pod) or {}
         is_recorded = recorded is not None and str(ended.get("finishedAt") or "") <= recorded.at
-        if pod["status"].get("phase") == "Failed" and is_recorded and not is_deleting(pod):
+        is_done = is_recorded or not _is_current(cluster, pod)
+        if pod["status"].get("phase") == "Failed" and is_done and not is_deleting(pod):
             yield CleanUp.of(pod, "it failed and still holds a scratch claim")
 
 
@@ -205,7 +252,8 @@ def _held_by_sidecars(cluster: Cluster, observed: Observed) -> Iterator[CleanUp]
             at = (termination(pod) or {}).get("finishedAt")
             if not at or pod["status"].get("phase") != "Running" or is_deleting(job):
                 continue
-            has_result = at <= recorded if is_backup else _has_restore_result(cluster)
+            is_done = at <= recorded or not _is_current(cluster, pod)
+            has_result = is_done if is_backup else _has_restore_result(cluster)
             if has_result and observed.now_seconds - seconds_of(at) >= _SIDECAR_SECONDS:
                 yield CleanUp.of(job, "it has finished, but a sidecar keeps its pod running")
                 break
@@ -216,18 +264,19 @@ def _has_restore_result(cluster: Cluster) -> bool:
     return cluster.status.restore is not None or (record is not None and not record.restored)
 
 
-def is_archived(observed: Observed) -> bool:
-    """Return whether continuous archiving is running."""
-    return any(map(is_ready, observed.archive_pods))
+def is_archived(cluster: Cluster, observed: Observed) -> bool:
+    """Return whether changes are being archived at the present destination."""
+    return any(is_ready(pod) and _is_current(cluster, pod) for pod in observed.archive_pods)
 
 
-def _archive_gap(cluster: Cluster, observed: Observed) -> ArchiveGap | None:
+def _archive_gap(
+    cluster: Cluster, observed: Observed, known: ArchiveGap | None
+) -> ArchiveGap | None:
     """Return the interruption of continuous archiving, which lasts until an archiver is ready."""
     deployment = observed.get("Deployment", names.archive(cluster.name))
-    if deployment is None or cluster.spec.replicas == 0 or is_archived(observed):
+    if deployment is None or cluster.spec.replicas == 0 or is_archived(cluster, observed):
         return None
     now, name = observed.now_seconds, f"deployment/{names.archive(cluster.name)}"
-    known = (cluster.status.backup or BackupStatus()).archive_gap
     pods = [pod for pod in observed.archive_pods if not is_deleting(pod)]
     if stuck := next(filter(has_been_ready, pods), None):
         unready = unready_seconds(stuck, now)
@@ -271,6 +320,8 @@ def freshness(cluster: Cluster, observed: Observed) -> Freshness | None:
     status = backup_status(cluster, observed)
     if status is not None and status.last_verified is not None:
         since = status.last_verified.at
+    elif status is not None and status.moved_at is not None:
+        since = status.moved_at
     verified = seconds_of(since) if since else observed.now_seconds
     try:  # the live schedule, which stays in force while the spec's is invalid
         first, second, third = due_times(job["spec"]["schedule"], verified, 3)

@@ -25,10 +25,11 @@ from raftkv_operator.planner.actions import (
     CreateCa,
     RecordBootstrap,
     ReplacePod,
+    StartBackup,
     are_resizes,
     describe,
 )
-from raftkv_operator.planner.backups import clean_up, invalid_schedule
+from raftkv_operator.planner.backups import clean_up, first_backup, invalid_schedule
 from raftkv_operator.planner.bootstrap import (
     Adoptable,
     Foreign,
@@ -100,7 +101,7 @@ class Plan(Struct, frozen=True, kw_only=True):
     @property
     def changes(self) -> list[Action]:
         """The actions that bring the cluster closer to its spec, which excludes housekeeping."""
-        return [action for action in self.actions if not isinstance(action, CleanUp)]
+        return [each for each in self.actions if not isinstance(each, CleanUp | StartBackup)]
 
 
 def plan(
@@ -219,6 +220,7 @@ def _plan_all(
         *step.actions,
         *(() if repaired or step.actions else refreshes(cluster, observed)),
         *clean_up(cluster, observed),
+        *(() if led is None or repaired else first_backup(cluster, observed)),
         *step.afterward,
     ]
     return structs.replace(

@@ -1,7 +1,8 @@
 """Bootstrap a cluster from a backup, which a Job sends to the first member.
 
 The Job is replaced when the spec changes, and recreated after it has failed and expired. The
-cluster starts empty only if `spec.restore` is removed, or is optional and finds no backup.
+cluster starts empty only if `spec.restore` is removed, or if the Job finds no backup and the user
+has allowed for that: with `optional`, or once with an annotation.
 """
 
 from msgspec import structs
@@ -65,7 +66,7 @@ def restore_status(
     cluster: Cluster, observed: Observed, *, is_formed: bool
 ) -> RestoreStatus | None:
     """Merge the restore Job's report into the recorded status."""
-    known, restore, job = cluster.status.restore, cluster.spec.restore, _live_job(observed)
+    known, restore, job = cluster.status.restore, cluster.restore, _live_job(observed)
     # A failure stays visible between attempts, until the spec changes or the cluster forms.
     is_changed = cluster.status.observed_generation != cluster.generation
     if known is not None and known.failure is not None and (is_formed or is_changed):
@@ -75,11 +76,11 @@ def restore_status(
     last = last_termination(observed.pods_of(job))
     if last is None:
         return known
-    report = read_report(last)
+    report, source = read_report(last), restore.source or ""
     if last.get("exitCode") == 0:
         return (
             RestoreStatus(
-                url=backup_job.public_urls(restore.source, str(report["url"])),
+                url=backup_job.public_urls(source, str(report["url"])),
                 source_cluster_id=report.get("source_cluster_id"),
                 source_revision=report.get("source_revision"),
                 restored_to=report.get("restored_to"),
@@ -89,7 +90,13 @@ def restore_status(
         )
     if is_formed or _is_outdated(cluster, observed, job):
         return known
-    text = backup_job.public_urls(restore.source, failure_message(last))
+    text = backup_job.public_urls(source, failure_message(last))
+    if report.get("code") == "no_backup":
+        text += (
+            ". If you expected backups, check the URL and the credentials. If this cluster has "
+            f"never had any data, start it empty: kubectl -n {cluster.namespace} annotate "
+            f"--overwrite rkv/{cluster.name} {names.ANNOTATION_START_EMPTY}={cluster.uid}"
+        )
     return RestoreStatus(failure=text)
 
 
@@ -110,7 +117,7 @@ def _live_job(observed: Observed) -> JsonObject | None:
 
 
 def _desired_job(cluster: Cluster, observed: Observed) -> JsonObject | None:
-    restore, record = cluster.spec.restore, cluster.status.bootstrap
+    restore, record = cluster.restore, cluster.status.bootstrap
     if restore is None or record is None:
         return None
     return backup_job.build_restore(cluster, restore, record, assigns_users=observed.assigns_users)

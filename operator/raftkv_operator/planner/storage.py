@@ -347,9 +347,9 @@ def claim_problems(cluster: Cluster, observed: Observed, led: LedCluster | None)
 
 def _restore_steps(cluster: Cluster) -> str:
     """Explain how to replace a cluster whose volumes are all empty."""
-    backup, name, namespace = cluster.spec.backup, cluster.name, cluster.namespace
-    source = "URL" if backup is None else f"{backup.to.rstrip('/')}/{namespace}/{name}"
-    setting = "" if cluster.spec.restore else f", with spec.restore.from set to {source}"
+    name, namespace = cluster.name, cluster.namespace
+    source = "restore.from set to URL" if cluster.spec.backup is None else "restore set to {}"
+    setting = "" if cluster.spec.restore else f", with spec.{source}"
     return (
         f"to restore a backup into a new cluster, run `kubectl -n {namespace} delete rkv {name} "
         f"--cascade=foreground` and apply the manifest again{setting}"

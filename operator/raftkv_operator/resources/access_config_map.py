@@ -64,8 +64,8 @@ def build(
             "jwks": tokens.jwks,
         }
         access["operator"] = tokens.operator
-        if is_restoring and spec.restore is not None:
-            account = backup_job.account(cluster, spec.restore)
+        if is_restoring and cluster.restore is not None:
+            account = backup_job.account(cluster, cluster.restore)
             access["restorer"] = _subject(cluster.namespace, account)
         if spec.backup is not None:
             account = backup_job.account(cluster, spec.backup)

@@ -24,7 +24,8 @@ _SECONDS_MAX = 4 * 3600
 # How long a finished Job, with its log and scratch volume, is kept.
 _KEPT_SECONDS = 3600
 _USER = ("runAsUser", "runAsGroup", "fsGroup")
-_RESTORE_KEPT_SECONDS = 120
+# The operator creates its own Jobs again when they expire, so this is also the time until a retry.
+_RETRY_SECONDS = 120
 _SCRATCH = "/scratch"
 _REPORT = "/dev/termination-log"  # Kubernetes copies this file into the pod's status
 _CLAIM = "/backups"
@@ -33,9 +34,12 @@ _SECRET = "/etc/raftkv/backup"  # noqa: S105 - a path
 _KEYS_VOLUME = "encryption"
 _KEYS_FOLDER = "/etc/raftkv/encryption"
 _KEYS_ENTRY = "keys"
-#: How long an archiver that encrypts must be ready before it replaces the previous one. A pod
-#: that rejects its flag or its keys can pass a probe just before it exits.
+#: How long an archiver must be ready before it replaces the previous one.
 ARCHIVER_READY_SECONDS = 10
+# An archiver that finds the members stopping waits for their last writes. Kubernetes signals pods
+# in no particular order, so its own signal is delayed.
+_ARCHIVER_STOP_DELAY_SECONDS = 5
+_ARCHIVER_GRACE_SECONDS = 90
 _CLAIM_URL = "pvc://"
 _CLAIM_PATH = re.compile(rf"(?<![\w/.:-]){_CLAIM}(?![\w.-])")
 # A new grant can take this long to reach the nodes.
@@ -66,33 +70,59 @@ def build(cluster: Cluster, backup: BackupSpec, *, assigns_users: bool) -> JsonO
     }
 
 
+def build_first(cluster: Cluster, cron_job: JsonObject) -> JsonObject:
+    """Build the Job that gives a destination its first backup, ahead of the schedule."""
+    template = cron_job["spec"]["jobTemplate"]
+    name = f"{names.backup_job(cluster.name)}-{(job_hash(template) or '')[:8]}"
+    spec = {**template["spec"], "ttlSecondsAfterFinished": _RETRY_SECONDS}
+    # As with `kubectl create job --from`, so that it goes when backups are turned off.
+    owner = {key: cron_job["metadata"][key] for key in ("name", "uid")}
+    owner |= {"apiVersion": "batch/v1", "kind": "CronJob", "controller": True}
+    return _owned_job(cluster, name, owner, {**template, "spec": spec})
+
+
+def _owned_job(cluster: Cluster, name: str, owner: JsonObject, template: JsonObject) -> JsonObject:
+    metadata = {
+        **template["metadata"],
+        "name": name,
+        "namespace": cluster.namespace,
+        "ownerReferences": [owner],
+    }
+    return {"apiVersion": "batch/v1", "kind": "Job", "metadata": metadata, "spec": template["spec"]}
+
+
 def build_archive(
     cluster: Cluster, backup: BackupSpec, *, replicas: int, assigns_users: bool
 ) -> JsonObject:
     """Build the archiver Deployment. Two pods may overlap briefly, which is harmless."""
     container = _backup_container(cluster, backup, "follow")
-    # A healthy archiver rewrites its report at least once a minute.
-    probe = f'test -n "$(find {_REPORT} -size +0 -mmin -2)"'
+    # A healthy archiver rewrites its report at least once a minute, and without an error.
+    probe = f'test -n "$(find {_REPORT} -size +0 -mmin -2)" && ! grep -q \\"error\\": {_REPORT}'
     container["readinessProbe"] = {
         "exec": {"command": ["sh", "-c", probe]},
         "periodSeconds": 10,
         "timeoutSeconds": 5,
     }
+    delay = {"exec": {"command": ["sleep", str(_ARCHIVER_STOP_DELAY_SECONDS)]}}
+    container["lifecycle"] = {"preStop": delay}
     labels = names.archive_labels(cluster.name)
     pod = _backup_pod(cluster, backup, container, assigns_users=assigns_users)
+    pod["terminationGracePeriodSeconds"] = _ARCHIVER_GRACE_SECONDS
     # A claim may be unable to follow the pod, which would then only wait on another machine.
     if not backup.to.startswith(_CLAIM_URL):
         pod["tolerations"] = _leaving_lost_machines(pod.get("tolerations", []))
     metadata = _pod_metadata(cluster, backup, labels)
     template = override.inherited(cluster, {"metadata": metadata, "spec": pod})
-    spec = {"replicas": replicas, "selector": {"matchLabels": labels}, "template": template}
-    if backup.encryption_secret_name is not None:
-        spec["minReadySeconds"] = ARCHIVER_READY_SECONDS
     return {
         "apiVersion": "apps/v1",
         "kind": "Deployment",
         "metadata": {"name": names.archive(cluster.name)},
-        "spec": spec,
+        "spec": {
+            "replicas": replicas,
+            "minReadySeconds": ARCHIVER_READY_SECONDS,
+            "selector": {"matchLabels": labels},
+            "template": template,
+        },
     }
 
 
@@ -110,6 +140,10 @@ def _backup_container(
     cluster: Cluster, backup: BackupSpec, command: str, *options: str
 ) -> JsonObject:
     """Build the container that runs `raftkv backup run` or `raftkv backup follow`."""
+    # A variable, which an image that has no such check ignores.
+    plain = (
+        [{"name": "RAFTKV_ALLOW_UNENCRYPTED", "value": "true"}] if backup.allow_unencrypted else []
+    )
     return {
         "name": "backup",
         "command": ["raftkv", "backup", command],
@@ -120,7 +154,7 @@ def _backup_container(
             f"--report={_REPORT}",
             "--timeout=60s",  # long enough to outlast an election
         ],
-        "env": [_endpoint(cluster, client_service.urls(cluster))],
+        "env": [_endpoint(cluster, client_service.urls(cluster)), *plain],
     }
 
 
@@ -147,15 +181,16 @@ def build_restore(
     cluster: Cluster, restore: RestoreSpec, record: BootstrapRecord, *, assigns_users: bool
 ) -> JsonObject:
     """Build the Job that sends a backup to the first member of a new cluster."""
-    first_member = record.members[0].pod
+    first_member, source = record.members[0].pod, restore.source
+    assert source is not None, "`Cluster.restore` always has one"
     container: JsonObject = {
         "name": "restore",
         "command": ["raftkv", "restore", "run"],
         "args": [
-            f"--from={_in_pod(restore.source)}",
+            f"--from={_in_pod(source)}",
             *([] if restore.before is None else [f"--before={restore.before}"]),
             *([f"--discard-newer={restore.discard_newer}"] if restore.discard_newer else []),
-            *(["--if-present"] if restore.optional else []),
+            *(["--if-present"] if restore.optional or cluster.may_start_empty else []),
             f"--cluster-id={record.cluster_id}",
             f"--report={_REPORT}",
             "--timeout=60s",
@@ -163,26 +198,21 @@ def build_restore(
         "env": [_endpoint(cluster, names.admin_url(cluster.name, cluster.namespace, first_member))],
     }
     backup = cluster.spec.backup
-    if backup is not None and _shares_storage(backup, restore):
+    if backup is not None and _shares_storage(backup, restore, source):
         # Lets the restore notice newer backups that it would discard.
         container["env"].append({"name": "RAFTKV_BACKUPS_TO", "value": _folder(cluster, backup)})
     pod = _pod(
         cluster,
         restore,
-        restore.source,
+        source,
         container,
         # A plain backup is streamed, but an encrypted one is first decrypted into a file.
         scratch_size=None if restore.encryption_secret_name is None else cluster.volume_size,
         assigns_users=assigns_users,
     )
-    # A short TTL, so that a failed Job is soon retried.
-    job = _job(cluster, restore, names.restore_labels(cluster.name), pod, _RESTORE_KEPT_SECONDS)
-    job["metadata"] |= {
-        "name": names.restore_job(cluster.name),
-        "namespace": cluster.namespace,
-        "ownerReferences": [names.owner_reference(cluster.name, cluster.uid)],
-    }
-    return {"apiVersion": "batch/v1", "kind": "Job", **job}
+    job = _job(cluster, restore, names.restore_labels(cluster.name), pod, _RETRY_SECONDS)
+    owner = names.owner_reference(cluster.name, cluster.uid)
+    return _owned_job(cluster, names.restore_job(cluster.name), owner, job)
 
 
 def job_hash(job: JsonObject) -> str | None:
@@ -309,6 +339,18 @@ def encryption_secret(pod: JsonObject) -> str | None:
     return name
 
 
+def destination(pod: JsonObject) -> str | None:
+    """Return the folder that a backup pod or its template writes to, as `Cluster.backup_folder`."""
+    spec = pod.get("spec", {})
+    arguments = (each for item in spec.get("containers", ()) for each in item.get("args", ()))
+    folder: str | None = next((e[len("--to=") :] for e in arguments if e.startswith("--to=")), None)
+    volume: JsonObject = next((v for v in spec.get("volumes", ()) if v["name"] == "backups"), {})
+    if folder is None or "persistentVolumeClaim" not in volume:
+        return folder
+    claim = volume["persistentVolumeClaim"]["claimName"]
+    return f"{_CLAIM_URL}{claim}{folder.removeprefix(_CLAIM)}"
+
+
 def _non_empty(values: JsonObject) -> JsonObject:
     return {name: copy(value) for name, value in values.items() if value}
 
@@ -335,12 +377,12 @@ def _folder(cluster: Cluster, backup: BackupSpec) -> str:
     return f"{_in_pod(backup.to)}/{cluster.namespace}/{cluster.name}"
 
 
-def _shares_storage(backup: BackupSpec, restore: RestoreSpec) -> bool:
+def _shares_storage(backup: BackupSpec, restore: RestoreSpec, source: str) -> bool:
     """Return whether the restore pod can also read the backup destination."""
-    if backup.to.partition(":")[0] != restore.source.partition(":")[0]:
+    if backup.to.partition(":")[0] != source.partition(":")[0]:
         return False
     if backup.to.startswith(_CLAIM_URL):
-        return _claim_of(backup.to) == _claim_of(restore.source)
+        return _claim_of(backup.to) == _claim_of(source)
     credentials = {(each.secret_name, each.service_account_name) for each in (backup, restore)}
     return len(credentials) == 1
 

@@ -18,6 +18,7 @@ from raftkv_operator.planner.actions import Apply, describe
 from raftkv_operator.planner.backups import (
     backup_status,
     freshness,
+    has_moved,
     invalid_schedule,
     is_archived,
     stalled_archiver,
@@ -364,19 +365,18 @@ def backed_up(cluster: Cluster, observed: Observed) -> Verdict:
         return false(kind, Reason.SUSPENDED, "spec.backup.suspend is true")
     before = cluster.status.condition(kind)
     was_archived = before is not None and before.status is ConditionStatus.TRUE
-    if verified is None and is_archived(observed):
+    if verified is None and is_archived(cluster, observed):
         return true(
             kind, Reason.VERIFIED, "continuous archiving is running, based on a verified backup"
         )
-    if verified is None and was_archived:
+    if verified is None and was_archived and not has_moved(cluster):
         return true(
             kind, Reason.VERIFIED, "the archiver has verified a backup, but is not ready now"
         )
     if verified is None:
-        job = names.backup_job(cluster.name)
-        text = f"no backup yet. To start one now: kubectl create job --from=cronjob/{job} NAME"
+        text = f"{status.folder} has no backup yet. One is taken as soon as the cluster serves"
         return false(kind, Reason.NONE_YET, text)
     text = f"{verified.url} passed a test restore at {verified.at}"
-    if is_archived(observed):
+    if is_archived(cluster, observed):
         text += ", and continuous archiving is running"
     return true(kind, Reason.VERIFIED, text)

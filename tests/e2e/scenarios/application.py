@@ -81,7 +81,7 @@ def namespace_restored(suite: Suite) -> None:
 
 
 def _require_outdated_keys_refused(demo: RaftCluster, saved: backup_keys.Saved) -> None:
-    """These keys decrypt the backup, but not its last changes. The restore is `optional`."""
+    """These keys decrypt the backup, but not its last changes."""
     backup_keys.create_secret(demo, saved.keys)
     demo.kubectl("apply", "-n", demo.namespace, "-f", "-", stdin=saved.manifest)
     failure = demo.wait_condition("Degraded", "True", "RestoreFailed", seconds=CHANGE_SECONDS)

@@ -1,5 +1,6 @@
 """Backups and restores, using only the spec and kubectl."""
 
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import cache
 from pathlib import Path
 from time import gmtime, strftime, time
@@ -17,26 +18,33 @@ from tests.e2e.kubectl import (
 )
 from tests.e2e.raft_cluster import RaftCluster
 from tests.e2e.scenario import Scenario, crash_scenarios
-from tests.e2e.scenarios.steps import require_event
+from tests.e2e.scenarios.steps import require_event, require_in, wait_value
 from tests.e2e.suite import CLUSTERS_NAMESPACE, Suite
 
-RESTORE_ACTIONS = ("start-restore",)
+RESTORE_ACTIONS = ("start-backup", "start-restore")
 STORE = "raftkv-e2e-store"  # an S3 server
 _STORE_PORT = 9000
+_OK = (200, 201)
 
 
 def operator_killed(suite: Suite, *, action: str) -> None:
-    """The operator crashes at ``action``, and exactly one cluster is restored."""
+    """The operator crashes at ``action``, and exactly one cluster is backed up and restored."""
     suite.need_operator()
     source = suite.cluster("archived")
     claim = f"backups-{action}"
     suite.kubectl.apply(_claim(claim))
-    source.apply(replicas=1, backup={"to": f"pvc://{claim}"})
+    source.apply(replicas=1)
     source.wait_settled()
     source.put("key", action)
-    back_up_now(source)
+
+    def crashing_at(point: str) -> AbstractContextManager[object]:
+        return suite.operator.crashing_at(action) if action == point else nullcontext()
+
+    with crashing_at("start-backup"):
+        source.patch_spec(backup={"to": f"pvc://{claim}"})
+    source.wait_condition("BackedUp", "True", "Verified", seconds=120)
     cluster = suite.cluster(f"fire-{action}")
-    with suite.operator.crashing_at(action):
+    with crashing_at("start-restore"):
         cluster.apply(restore={"from": f"pvc://{claim}/{source.namespace}/{source.name}"})
     cluster.wait_settled(seconds=120)
     require_restored(cluster, source, {"key": action})
@@ -46,7 +54,7 @@ def operator_killed(suite: Suite, *, action: str) -> None:
 
 
 def backed_up_and_restored(suite: Suite) -> None:
-    """Back up to S3 on schedule and on demand, then restore under a new and the old name."""
+    """Back up to S3 at once, on schedule and on demand. Restore under a new and the old name."""
     suite.need_operator()
     cluster, copy = suite.cluster("saved"), suite.cluster("saved-copy")
     if not start_store(suite):
@@ -60,6 +68,9 @@ def backed_up_and_restored(suite: Suite) -> None:
     cluster.put("first", "1")
     cluster.wait_condition("BackedUp", "True", "Verified", seconds=180)
     require_event(cluster, "BackupVerified")
+    jobs = ("get", "cronjob", f"{cluster.name}-backup", "-n", cluster.namespace)
+    times = ("-o", "jsonpath={.status.lastSuccessfulTime}{.status.lastScheduleTime}")
+    wait_value("the schedule runs", lambda: suite.kubectl(*jobs, *times).count("Z"), 2, 180)
     cluster.patch_spec(backup={"schedule": None})
     cluster.put("second", "2")
     back_up_now(cluster)
@@ -72,7 +83,7 @@ def backed_up_and_restored(suite: Suite) -> None:
     cluster.delete()
     # Delete the claims as docs/backups.md says, or their data would take precedence.
     suite.kubectl("delete", "pvc", "-l", cluster.selector, "-n", cluster.namespace)
-    cluster.apply(replicas=1, restore=restore, backup=backup)
+    cluster.apply(replicas=1, restore={}, backup=backup)
     cluster.wait_settled(seconds=120)
     require_restored(cluster, copy, {"first": "1", "second": "2"})
     back_up_now(cluster, "after-restore")
@@ -110,6 +121,42 @@ def any_moment_restored(suite: Suite) -> None:
     for used in (cluster, copy):
         used.discard()
     suite.kubectl("delete", "pvc", claim, "-n", CLUSTERS_NAMESPACE, "--wait=false")
+
+
+def last_writes_archived(suite: Suite) -> None:
+    """The only member hibernates under load. Before that, a missing bucket is not BackedUp."""
+    suite.need_operator()
+    cluster, copy = suite.cluster("stopped"), suite.cluster("stopped-copy")
+    if not start_store(suite):
+        suite.row.notes.append("skipped: E2E_BUILD is not set, and an S3 server is to be built")
+        return
+    backup = {"to": "s3://backups/raftkv", "secretName": STORE, "continuous": True}
+    folder = f"s3://backups/raftkv/{cluster.namespace}/{cluster.name}"
+    cluster.apply(replicas=1, backup=backup)
+    cluster.wait_condition("BackedUp", "True", "Verified", seconds=180)
+    cluster.patch_spec(backup={"to": "s3://missing/raftkv"})
+    stalled = cluster.wait_condition("BackedUp", "False", "Stalled", seconds=120)
+    require_in(f"in {folder}", stalled["message"])
+    cluster.patch_spec(backup=backup)
+    cluster.wait_condition("BackedUp", "True", "Verified", seconds=120)
+
+    # The Service stops routing to a member that is stopping, but its own address still works.
+    url = f"http://{cluster.pod(f'{cluster.name}-0')['status']['podIP']}:7400/v1/kv/last"
+    cluster.patch_spec(replicas=0)
+    count, deadline = 0, time() + 60
+    with suppress(E2EError):
+        while time() < deadline and suite.client.request("PUT", url, str(count + 1)).status in _OK:
+            count += 1
+    wait_value("the archiver has stopped", cluster.archivers, [], 120)
+    copy.apply(replicas=1, restore={"from": folder, "secretName": STORE})
+    copy.wait_settled(seconds=120)
+    # The outcome of the write that failed is unknown.
+    if not count or copy.get("last") not in (str(count), str(count + 1)):
+        raise E2EError(f"{count} writes were acknowledged, but the last is {copy.get('last')}")
+    suite.row.notes.append(f"{count} writes during the stop")
+    for used in (cluster, copy):
+        used.discard()
+    stop_store(suite)
 
 
 def _require_later(seconds: float) -> None:
@@ -204,4 +251,5 @@ LIGHT_SCENARIOS = (
 LONG_SCENARIOS = (
     *crash_scenarios(operator_killed, RESTORE_ACTIONS),
     Scenario("any-moment", "a cluster as it was between two backups", any_moment_restored),
+    Scenario("last-writes", "archived when the only member stops", last_writes_archived),
 )

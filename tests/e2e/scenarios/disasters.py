@@ -21,11 +21,13 @@ from tests.e2e.scenarios.losses import (
 from tests.e2e.scenarios.production_cluster import (
     as_administrator,
     backups_of,
-    check_cluster,
     copy_manifest,
     create_cluster,
+    list_backups,
     need_production,
     prepare_namespace,
+    recover_cluster,
+    run_drill,
     wait_archived,
     wait_for_archiver,
     wait_healthy,
@@ -64,9 +66,9 @@ def wrong_key(suite: Suite) -> None:
     suite.kubectl.apply(
         {"apiVersion": "v1", "kind": "Secret", "metadata": secret, "stringData": access}
     )
-    with _timed(suite, "Ready after the correction"):
-        demo.wait_condition("Ready", "True", seconds=300)
-    check_cluster(demo)
+    with _timed(suite, "asked to confirm after the correction"):
+        wait_value("the folder is read", lambda: "start-empty" in str(demo.status()), True, 300)
+    create_cluster(demo, copy_manifest(demo))
 
 
 def machine_drained(suite: Suite) -> None:
@@ -183,7 +185,7 @@ def archive_interrupted(suite: Suite) -> None:
 
 
 def namespace_lost(suite: Suite) -> None:
-    """The same `demo.yaml` restores every archived write, also of a cluster that was restored."""
+    """The same `demo.yaml` restores every write, also of a cluster that was restored."""
     _, demo = _need_cluster(suite)
     manifest = copy_manifest(demo)
     require_equal("status.restore at the first start", demo.status().get("restore"), None)
@@ -192,16 +194,19 @@ def namespace_lost(suite: Suite) -> None:
         demo.put(f"life/{loss}/backed-up", "kept")
         if loss == 1:  # the later ones depend on the backup with which the archiver starts
             back_up_now(demo)
+            require_in("hello", run_drill(demo))
+            writers = {each["cluster_id"] for each in list_backups(demo)}
+            require_equal("the clusters in the folder", writers, {demo.cluster_id()})
         demo.put(f"life/{loss}/archived", "kept")
         written |= {f"life/{loss}/{key}": "kept" for key in ("backed-up", "archived")}
-        wait_archived(demo)
         old_id = demo.cluster_id()
         suite.kubectl.delete("namespace", demo.namespace, seconds=180)
         prepare_namespace(suite, demo)
         if loss == _LOSSES:
-            mistyped = manifest.replace(backups_of(demo), f"{backups_of(demo)}-mistyped")
-            _require_refused(demo, mistyped, old_id)
-        create_cluster(demo, manifest)
+            access = "secretName: backup-store, serviceAccountName: demo-backup"
+            mistyped = f"restore: {{from: {backups_of(demo)}-mistyped, optional: true, {access}}}"
+            _require_refused(demo, manifest.replace("restore: {}", mistyped), old_id)
+        recover_cluster(demo, manifest)
         _, demo = as_administrator(suite, demo)
         require_equal(
             f"the keys after loss {loss}", {key: demo.get(key) for key in written}, written

@@ -64,7 +64,9 @@ def prepare_namespace(suite: Suite, demo: RaftCluster, **mistakes: str) -> dict[
     suite.create_namespace(CLUSTERS_NAMESPACE)
     for kind in ("PodMonitor", "ServiceMonitor", "PrometheusRule"):
         install_monitoring_crd(suite, kind)
-    policy = sample_of(_PAGE, "json").replace("BUCKET", _BUCKET)
+    policy = (
+        sample_of(_PAGE, "json").replace("BUCKET", _BUCKET).replace("NAMESPACE", demo.namespace)
+    )
     access = minio.start(kubectl, CLUSTERS_NAMESPACE, _BUCKET, policy)
     documented = re.findall(r"(?m)^(\w+)=", sample_of(_PAGE, "ini"))
     require_equal("the variables of the Secret", set(documented), set(access))
@@ -86,17 +88,34 @@ def copy_manifest(demo: RaftCluster, source: Path = ROOT) -> str:
     """Return the recipe's `demo.yaml`, made from the manifest in ``source``."""
     with clone(source) as folder:
         Runbook("Create the cluster", demo, _PAGE).run_next(cwd=folder, **_variables(demo))
-        return (folder / "demo.yaml").read_text()
+        # The manifest of release 1.0 also names its namespace.
+        return (folder / "demo.yaml").read_text().replace("NAMESPACE", demo.namespace)
 
 
 def create_cluster(demo: RaftCluster, manifest: str) -> None:
-    """Apply ``manifest`` as `demo.yaml`, and check the cluster."""
+    """Apply ``manifest`` as `demo.yaml` on the first day, and check the cluster."""
     create = Runbook("Create the cluster", demo, _PAGE)
     create.skip_next()
     with clone() as folder:
         (folder / "demo.yaml").write_text(manifest)
-        create.run_last(cwd=folder)
+        message = create.run_next(cwd=folder)
+    require_in(f"there is no verified backup in {backups_of(demo)}", message)
+    require_in(f"raftkv.io/start-empty={demo.object()['metadata']['uid']}", message)
+    demo.wait_condition("Available", "False", seconds=0)
+    create.run_last()
     check_cluster(demo)
+
+
+def recover_cluster(demo: RaftCluster, manifest: str) -> None:
+    """Apply ``manifest`` as after a disaster, and check the cluster."""
+    with clone() as folder:
+        (folder / "demo.yaml").write_text(manifest)
+        Runbook("Recover from a disaster", demo, _PAGE).run_last(cwd=folder)
+    check_cluster(demo)
+
+
+def run_drill(demo: RaftCluster) -> str:
+    return Runbook("Run a drill", demo, _PAGE).run_last(**_variables(demo))
 
 
 def check_cluster(demo: RaftCluster) -> None:

@@ -29,8 +29,8 @@ from tests.e2e.scenarios.production_cluster import (
     as_administrator,
     backups_of,
     copy_manifest,
-    create_cluster,
     prepare_namespace,
+    recover_cluster,
     wait_healthy,
 )
 from tests.e2e.scenarios.steps import (
@@ -177,7 +177,7 @@ def production(suite: Suite) -> None:
             return
         source, old_image = released
         demo = RaftCluster(suite.kubectl, suite.client, demo.namespace, demo.name, old_image)
-        create_cluster(demo, copy_manifest(demo, source))
+        recover_cluster(demo, copy_manifest(demo, source))  # it needs no confirmation
     inside, demo = as_administrator(suite, demo)
     members, written = member_ids(demo), {}
 

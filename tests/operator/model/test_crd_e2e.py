@@ -165,6 +165,8 @@ def granting(**grant: str) -> dict[str, Any]:
         ({"backup": {"to": "s3://b", "keepFor": "soon"}}, "keepFor"),
         ({"backup": {"to": "s3://b", "encryptionSecretName": ""}}, "backup.encryptionSecretName"),
         ({"restore": {"from": "s3://b", "encryptionSecretName": "Keys"}}, "encryptionSecretName"),
+        ({"restore": {}}, "restore needs from"),
+        ({"restore": {"from": None}, "backup": None}, "restore needs from"),
         ({"access": []}, "access needs tls.mode Optional or Required"),
         ({"tls": {"mode": "Disabled"}, "access": []}, "access needs tls.mode"),
         (granting(role="read"), "either serviceAccount or tokenSHA256"),

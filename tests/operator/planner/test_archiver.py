@@ -261,3 +261,14 @@ async def test_ordinary_rollout_of_an_encrypting_archiver_is_quiet(world, archiv
         await take_over(new, archiver)
         archiver = new
     assert "BackupStalled" not in reasons(world)
+
+
+async def test_archiver_of_an_earlier_destination_does_not_count(world, archiver):
+    world.apply_cluster(**edited(PRODUCTION, {"backup": {"to": "s3://typo"}}))
+    assert await archiver.backed_up_after(seconds=1) == ("False", "NoneYet")
+    new = Archiver(world, archiver.operator)
+    new.start("second", is_deployment_current=False)
+    new.exit(1, error="no such bucket")
+    assert await new.backed_up_after(seconds=10) == ("False", "Stalled")
+    assert "in s3://backups/raftkv/default/demo, because" in message(world, "BackedUp")
+    await take_over(new, archiver)

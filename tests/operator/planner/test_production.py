@@ -1,28 +1,67 @@
 """The production manifest's restore, and its status where two things happen at once."""
 
+import json
+
 import pytest
 
+from raftkv_operator.resources import backup_job
 from tests.operator.machines import on_machines
-from tests.operator.production import MANIFEST, PRODUCTION
+from tests.operator.planner.backup_pods import backup_pod
+from tests.operator.production import PRODUCTION, edited
 from tests.operator.scenarios import formed, message
 
 
-async def test_restore_reads_the_folder_of_the_backups_and_checks_it(world):
-    await formed(world, **PRODUCTION)
-    (archiver,) = world.kubernetes.of("deployments")
-    folder = archiver["spec"]["template"]["spec"]["containers"][0]["args"][0].removeprefix("--to=")
-    job = next(item for _, plural, _, item in world.kubernetes.history if plural == "jobs")
-    (restore,) = job["spec"]["template"]["spec"]["containers"]
-    assert {f"--from={folder}", "--if-present"} <= set(restore["args"])
-    assert {"name": "RAFTKV_BACKUPS_TO", "value": folder} in restore["env"]
+def restore_pod(world):
+    return world.kubernetes.get("jobs", "demo-restore")["spec"]["template"]["spec"]
 
 
-def test_manual_restores_with_the_credentials_of_the_manifests_backups():
-    page = (MANIFEST.parents[1] / "docs" / "kubernetes.md").read_text()
-    lines = [line for line in page.splitlines() if line.startswith(("  backup: {", "  restore: {"))]
-    assert len(lines) == 2
-    for field in ("secretName", "serviceAccountName"):
-        assert all(f"{field}: {PRODUCTION['backup'][field]}," in line for line in lines)
+async def test_restore_reads_its_own_folder_with_the_settings_of_the_backups(world):
+    backup = {"encryptionSecretName": "keys", "podTemplate": {"nodeSelector": {"a": "b"}}}
+    restore = {"resources": {"requests": {"cpu": "2"}}}
+    world.apply_cluster(**edited(PRODUCTION, {"backup": backup, "restore": restore}))
+    await world.settle(world.operator())
+    pod = restore_pod(world)
+    (container,) = pod["containers"]
+    assert container["args"][0] == "--from=s3://backups/raftkv/default/demo"
+    assert "--if-present" not in container["args"]
+    assert container["envFrom"] == [{"secretRef": {"name": "backup-store"}}]
+    assert container["resources"]["requests"]["cpu"] == "2"
+    assert (pod["serviceAccountName"], pod["nodeSelector"]) == ("demo-backup", {"a": "b"})
+    assert backup_job.encryption_secret({"spec": pod}) == "keys"
+    access = json.loads(world.kubernetes.get("configmaps", "demo-access")["data"]["access.json"])
+    assert access["restorer"] == "system:serviceaccount:default:demo-backup"
+
+
+async def test_only_the_command_in_the_status_lets_it_start_empty(world):
+    world.kubernetes.absent.clear()
+    world.apply_cluster(**PRODUCTION)
+    operator = world.operator()
+
+    async def end_job(exit_code, **report):
+        await world.settle(operator)
+        pod = world.kubernetes.get("pods", "demo-restore-x7k2p")
+        ended = backup_pod("", "2026-11-21T10:00:00Z", code=exit_code, message=json.dumps(report))
+        world.kubernetes.put("pods", {**pod, "status": ended["status"]})
+        await world.settle(operator)
+
+    async def annotate(value):
+        (item,) = world.kubernetes.of("raftkvclusters")
+        item["metadata"]["annotations"] = {"raftkv.io/start-empty": value}
+        world.kubernetes.put("raftkvclusters", item)
+        await world.settle(operator)
+        return "--if-present" in restore_pod(world)["containers"][0]["args"]
+
+    await end_job(1, error="access denied")
+    assert "start-empty" not in message(world, "Degraded")
+    await end_job(1, error="there is no verified backup", code="no_backup")
+    assert world.condition("Ready") == ("False", "RestoreFailed")
+    command, _, value = message(world, "Degraded").partition("raftkv.io/start-empty=")
+    assert command.endswith("kubectl -n default annotate --overwrite rkv/demo ")
+    assert not await annotate("the UID of an earlier object")
+    assert await annotate(value)
+    await end_job(0, restored=False)
+    assert world.condition("Ready") == ("True", "AsSpecified")
+    assert "restore" not in world.status()
 
 
 async def test_paused_cluster_reports_a_drained_member_at_once(world):

@@ -52,7 +52,7 @@ async def test_status_gives_the_steps_after_all_volumes_are_lost(world: World) -
     await world.settle(operator)
     steps = message(world, "Ready")
     assert "kubectl -n default delete rkv demo --cascade=foreground" in steps
-    assert "spec.restore.from set to s3://backups/default/demo" in steps
+    assert "with spec.restore set to {}" in steps
 
 
 @pytest.mark.parametrize(

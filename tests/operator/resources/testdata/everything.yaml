@@ -579,9 +579,10 @@ metadata:
     controller: true
     blockOwnerDeletion: true
   annotations:
-    raftkv.io/applied-hash: ff8eb90d48548e22
+    raftkv.io/applied-hash: 5ae450b7b1978306
 spec:
   replicas: 1
+  minReadySeconds: 10
   selector:
     matchLabels:
       app.kubernetes.io/name: raftkv
@@ -633,9 +634,16 @@ spec:
             command:
             - sh
             - -c
-            - test -n "$(find /dev/termination-log -size +0 -mmin -2)"
+            - 'test -n "$(find /dev/termination-log -size +0 -mmin -2)" && ! grep
+              -q \"error\": /dev/termination-log'
           periodSeconds: 10
           timeoutSeconds: 5
+        lifecycle:
+          preStop:
+            exec:
+              command:
+              - sleep
+              - '5'
         terminationMessagePolicy: FallbackToLogsOnError
         resources:
           requests:
@@ -695,3 +703,4 @@ spec:
         operator: Exists
         effect: NoExecute
         tolerationSeconds: 30
+      terminationGracePeriodSeconds: 90
