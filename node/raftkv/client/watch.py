@@ -101,7 +101,7 @@ class Watch(Feed[Event]):
             silence_seconds=_READ_TIMEOUT_SECONDS,
             is_endless=True,
             is_prompt=True,
-            on_error=self.on_status,
+            on_error=lambda error: self.on_status(error),  # noqa: PLW0108 - it can be set later
         )
         is_first = True
         reason = "the stream ended"

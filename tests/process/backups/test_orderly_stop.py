@@ -50,8 +50,10 @@ async def test_every_acknowledged_write_is_archived(tmp_path, count, archiver_st
                 process.terminate()
             acknowledged = max(await writers)
             assert [await node.wait_exit(60) for node in nodes] == [0] * count
-            if archiver_stops == "with the members":
-                assert process.wait(60) == 0, process.stderr.read()
+            if archiver_stops == "after them":
+                process.terminate()
+            # It would wait for 50 s if it had not noticed that the members are gone.
+            assert process.wait(30) == 0, process.stderr.read()
     assert source_revision(archive) >= acknowledged > 10
 
 
