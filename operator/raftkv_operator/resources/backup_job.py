@@ -39,7 +39,7 @@ ARCHIVER_READY_SECONDS = 10
 # An archiver that finds the members stopping waits for their last writes. Kubernetes signals pods
 # in no particular order, so its own signal is delayed.
 _ARCHIVER_STOP_DELAY_SECONDS = 5
-_ARCHIVER_GRACE_SECONDS = 90
+_ARCHIVER_GRACE_SECONDS = 60  # as for the members
 _CLAIM_URL = "pvc://"
 _CLAIM_PATH = re.compile(rf"(?<![\w/.:-]){_CLAIM}(?![\w.-])")
 # A new grant can take this long to reach the nodes.

@@ -579,7 +579,7 @@ metadata:
     controller: true
     blockOwnerDeletion: true
   annotations:
-    raftkv.io/applied-hash: 5ae450b7b1978306
+    raftkv.io/applied-hash: 67d75cf5f75b7d16
 spec:
   replicas: 1
   minReadySeconds: 10
@@ -703,4 +703,4 @@ spec:
         operator: Exists
         effect: NoExecute
         tolerationSeconds: 30
-      terminationGracePeriodSeconds: 90
+      terminationGracePeriodSeconds: 60
