@@ -17,13 +17,14 @@ from tests.kv.support import archived, run
 START_MS = parse_time("2025-01-01T00:00:00Z")
 
 
-def record(folder, steps):
+def record(folder, steps, *, has_users=True):
     """Archive one step each second. Return the users and the value after each."""
     repository, store = Repository(str(folder)), Store(MemoryEngineFactory().open())
     run(store, RaiseLevel(LATEST_LEVEL.number))
     run(store, Put(b"k", b""))
     back_up(store, repository, START_MS)
     recorder, states = Recorder(store.revision, Instant(0, START_MS)), []
+    recorder.add_users(encode_users(store.users), Instant(0, START_MS))
     for second, step in enumerate(steps):
         now = Instant(second * 1000, START_MS + second * 1000)
         if step == "toggle":
@@ -41,7 +42,7 @@ def record(folder, steps):
         states.append(state_of(store))
     recorder.flush(now, is_final=True)
     for cut in recorder.ready:
-        segment = Segment("c", cut.after, cut.last, cut.revisions, users=cut.users)
+        segment = Segment("c", cut.after, cut.last, cut.revisions, users=cut.users * has_users)
         repository.put_segment(segment, cut.until_ms, is_partial=cut.is_partial)
     return states
 
@@ -56,6 +57,7 @@ def state_of(store):
         ("toggle", "write", "toggle", "write", "toggle"),
         ("write", "flush", "toggle", "flush", "flush", "write", "flush"),
         ("toggle", "flush", "idle", "toggle", "idle", "back up", "flush"),
+        ("write", "flush", "idle", "toggle", "back up", "flush"),
         ("write", "toggle", "write", "back up", "write", "flush", "toggle"),
     ],
 )
@@ -72,3 +74,10 @@ def test_a_change_of_users_alone_is_archived(tmp_path, last):
     states = record(tmp_path, ("flush", "write", "flush", "toggle", *last))
     assert restored_store(str(tmp_path), None).users == states[-1][0]
     assert states[-1][0].auth_enabled
+
+
+def test_an_archive_without_users_has_them_from_the_backup_that_their_change_caused(tmp_path):
+    steps = ("flush", "write", "flush", "toggle", "flush", "back up", "flush")
+    states = record(tmp_path, steps, has_users=False)
+    assert state_of(restored_store(str(tmp_path), START_MS + 4500)) == states[4]
+    assert states[4][0].auth_enabled

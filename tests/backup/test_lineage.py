@@ -91,6 +91,7 @@ def test_a_cluster_that_ran_beside_its_copy_is_never_passed_over(tmp_path, sign_
     assert second.startswith(f"{tmp_path}/drill (cluster drill,")
     assert chosen(tmp_path / "a") == ("a", "drill")
     assert chosen(tmp_path / "drill") == ("drill", None)
+    assert chosen(tmp_path, 1) == ("a", "drill")  # there was only one then
 
 
 @pytest.mark.parametrize("choice", [("a",), ("a", "copy")])

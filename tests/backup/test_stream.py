@@ -60,6 +60,7 @@ class Rig:
         monkeypatch.setattr(streams, "send_probe", gated_probe)
         monkeypatch.setattr(streams, "now", lambda: Instant(self.clock_ms, self.clock_ms))
         monkeypatch.setattr(streams, "_FINAL_WAIT_SECONDS", 60)
+        monkeypatch.setattr(streams, "_SIGNALS_APART_SECONDS", 0)
         monkeypatch.setattr(streams, "_PROBE_TIMEOUT_SECONDS", 60)
 
     @asynccontextmanager

@@ -88,7 +88,7 @@ class Archiver:
     def _note_probe(self, error: Exception | None) -> None:
         """Log a failed probe once, whatever the wording of the next failures."""
         if error is not None and not self._is_unproven:
-            self._log(f"Note: archiving continues, but the changes' times are unknown: {error}")
+            self._log(f"Note: a read failed, so the times of further changes are unknown: {error}")
         self._is_unproven = error is not None
 
     def _note(self, error: Exception) -> None:

@@ -42,7 +42,7 @@ class History:
 
     def describe(self) -> str:
         """Summarize the history for an error message."""
-        first, last = (format_time(each, "seconds") for each in self.timeline.extent)
+        first, last = (format_time(e, "seconds") for e in (self.created_ms, self.written_ms))
         keys = "" if self.keys is None else f"{self.keys} keys, "
         return f"{self.url} (cluster {self.cluster_id}, {keys}{first} to {last})"
 
@@ -94,18 +94,22 @@ def select(histories: Sequence[History], url: str, before_ms: int | None) -> His
     *earlier, last = line
     # If it was restored from this folder, the user has passed over any unrelated cluster.
     is_from_here = any(each.cluster_id in last.ancestors for each in earlier)
+    is_before_last = before_ms is not None and before_ms < last.created_ms
     rivals = [
         each
         for each in earlier
         if each.place != last.place
-        or each.written_ms > last.created_ms
+        or (
+            each.written_ms > last.created_ms
+            and not (is_before_last and each.cluster_id in last.ancestors)
+        )
         or not (is_from_here or _are_related(each, last.cluster_id, last.ancestors))
     ]
     if rivals:
         choices = "; ".join(_choice(each, line) for each in (*rivals, last))
         raise BackupError(
-            f"{url} holds the backups of clusters that are unrelated, or ran at the same time. "
-            f"Choose one by its URL (spec.restore.from): {choices}",
+            f"{url} holds unrelated clusters, or one that still ran when another was restored. "
+            f"Restore from one of these URLs (on Kubernetes, in spec.restore.from): {choices}",
             "unrelated_histories",
         )
     if before_ms is None:

@@ -3,6 +3,7 @@
 import io
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
 from itertools import takewhile
 from typing import Final
 
@@ -59,6 +60,12 @@ class Replay:
             position = max(position, segment.last)
             good_ms = good_ms if info.is_partial else info.until_ms
             yield replace(segment, revisions=new)
+
+    def lacks_users(self) -> bool:
+        """Return whether the plan ends with a segment of release 1.0, which records no users."""
+        with suppress(ValueError):  # the replay reports the damage
+            return bool(self._needed) and not self._read(self._needed[-1]).users
+        return False
 
     def _read(self, info: SegmentInfo) -> Segment:
         """Raise `ValueError` if the segment is damaged."""

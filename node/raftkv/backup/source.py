@@ -13,6 +13,7 @@ from raftkv.backup.errors import BackupError, NoBackupError
 from raftkv.backup.lineage import History, find_histories, find_successor, read_ancestry, select
 from raftkv.backup.replay import Replay
 from raftkv.backup.repository import Repository, local_path
+from raftkv.backup.timeline import Plan
 from raftkv.kv.archive import Segment
 
 
@@ -118,6 +119,9 @@ def _open_history(
     repository: Repository, history: History, before_ms: int | None, scratch: Path | None
 ) -> Source:
     plan = history.timeline.plan(before_ms)
+    # Without users in the archive, only a later backup has those that were changed just before.
+    if plan.later is not None and Replay(repository, history, plan, lambda _: None).lacks_users():
+        plan = Plan(plan.later, (), plan.trailing, plan.at_ms)
     backups, path = history.timeline.backups, plan.backup.path
     index = backups.index(plan.backup)
     previous_url = repository.url_of(backups[index - 1].path) if index else None

@@ -5,6 +5,7 @@ import base64
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import suppress
+from math import inf
 from typing import Final, override
 
 from raftkv.backup.errors import BackupError
@@ -22,6 +23,8 @@ _PROBE_TIMEOUT_SECONDS: Final = 5.0
 # every ten seconds; the extra margin allows for a very large revision.
 _STALL_SECONDS: Final = 90.0
 _FINAL_WAIT_SECONDS: Final = 2.0
+# If the members are stopped too, their signals may come this much later than the archiver's.
+_SIGNALS_APART_SECONDS: Final = 1.0
 # A member exits at most this long after its own signal.
 _MEMBER_STOP_SECONDS: Final = 50.0
 _STOPPING_FLUSH_SECONDS: Final = 0.5
@@ -169,9 +172,11 @@ class Stream:
 
     async def _poll(self, stop: asyncio.Event) -> None:
         flush_at = time.monotonic() + _FLUSH_SECONDS
-        while not stop.is_set():
-            with suppress(TimeoutError):
-                await asyncio.wait_for(stop.wait(), PROBE_INTERVAL_SECONDS)
+        ends_at = inf
+        while time.monotonic() < ends_at:
+            if stop.is_set():
+                ends_at = min(ends_at, time.monotonic() + _SIGNALS_APART_SECONDS)
+            await asyncio.sleep(PROBE_INTERVAL_SECONDS)
             await self.probe()
             if time.monotonic() >= flush_at and not self._recorder.ready:
                 self._recorder.flush(now())

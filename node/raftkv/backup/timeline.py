@@ -36,6 +36,7 @@ class Plan(NamedTuple):
     segments: Sequence[SegmentInfo]  # replayed completely
     trailing: Sequence[SegmentInfo]  # then replayed up to ``at_ms``
     at_ms: int
+    later: BackupInfo | None = None  # has the keys of `segments` too, but is from after ``at_ms``
 
 
 class _Chain(NamedTuple):
@@ -163,7 +164,7 @@ class Timeline:
         last = max(segments, key=lambda each: (each.last, each.until_ms), default=None)
         if last is not None and last not in needed[-1:] and last.until_ms > backup.taken_ms:
             needed.append(last)
-        return Plan(backup, needed, trailing, at_ms)
+        return Plan(backup, needed, trailing, at_ms, None if backup is usable[-1] else usable[-1])
 
     def _chain(self, base: BackupInfo) -> _Chain:
         """Link segments to ``base``. Where archivers overlapped, prefer live segments."""

@@ -38,7 +38,7 @@ class Segment(msgspec.Struct, frozen=True, array_like=True):
     # Lease id and TTL in milliseconds; 0 if the lease had ended when the archiver asked.
     ttls: tuple[tuple[int, int], ...] = ()
     # Each state of the users and roles during the segment (`encode_users`), with the time from
-    # which it applied. Empty if the cluster has never had any.
+    # which it applied. Empty if the archiver or the member had release 1.0 or earlier.
     users: tuple[tuple[int, bytes], ...] = ()
 
 

@@ -12,7 +12,6 @@ from raftkv.client import Client, ClientError
 from raftkv.server.process.drain import ARCHIVER_SECONDS_MAX
 from tests.process.backups.archives import archiver, restore, source_revision
 from tests.support.cluster import Cluster
-from tests.support.waiting import until
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
 
@@ -30,7 +29,7 @@ async def write_until_refused(url):
 
 
 @pytest.mark.parametrize("count", [1, 3])
-@pytest.mark.parametrize("archiver_stops", ["with the members", "after them"])
+@pytest.mark.parametrize("archiver_stops", ["just before the members", "after them"])
 async def test_every_acknowledged_write_is_archived(tmp_path, count, archiver_stops):
     """Of three members, the archiver can reach only a follower, and the leader stops last."""
     archive = tmp_path / "archive"
@@ -39,15 +38,11 @@ async def test_every_acknowledged_write_is_archived(tmp_path, count, archiver_st
         nodes = sorted(cluster.nodes, key=lambda node: node is leader)
         with archiver(nodes[0].url, archive) as process:
             writers = asyncio.gather(*(write_until_refused(node.url) for node in nodes))
+            if archiver_stops == "just before the members":
+                process.terminate()
+                await asyncio.sleep(0.2)  # the distance between the signals
             for node in nodes:
                 node.send_signal(signal.SIGTERM)
-
-                async def is_draining(node=node):
-                    return (await cluster.status(node))["state"] == "draining"
-
-                await until(is_draining)
-            if archiver_stops == "with the members":
-                process.terminate()
             acknowledged = max(await writers)
             assert [await node.wait_exit(60) for node in nodes] == [0] * count
             if archiver_stops == "after them":

@@ -176,7 +176,7 @@ def node_command(
 
     With --peers and an empty data directory, the listed nodes form a cluster automatically.
     Otherwise a new node waits to be bootstrapped or added. SIGTERM drains the node; Ctrl-C shuts
-    it down cleanly without waiting.
+    it down cleanly without waiting for load balancers.
     """
     for name, setting in ({"config": _CONFIG} | SETTINGS).items():
         for variable in _variables(name, setting) if setting.is_for_security else ():

@@ -17,7 +17,7 @@ from multidict import istr
 from raftkv.kv.changes import LastChange, LastChanged
 from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.kv.ranges import end_of_prefix
-from raftkv.kv.users import NO_USERS, encode_users
+from raftkv.kv.users import encode_users
 from raftkv.node.events import Consistency
 from raftkv.server import problems as p
 from raftkv.server.api.feeds import EncodedEvent, Subscription
@@ -284,7 +284,7 @@ class _ArchiverStream(_Stream):
     stops, because it may find no other node that could tell it the last writes.
     """
 
-    _users_revision = NO_USERS.revision  # of those that were sent
+    _users_revision = 0  # of those that were sent
 
     @override
     async def run(self, *, has_heartbeats: bool) -> None:
