@@ -187,7 +187,7 @@ class Repository:
             return file.read(len(AGE_MAGIC)) == AGE_MAGIC
 
     def check_encryption(self) -> None:
-        """Refuse to follow an encrypted backup with plain text, as after a forgotten option."""
+        """Refuse to follow an encrypted backup with plain text, as after a missing option."""
         if self.keys.is_encrypting or self._allows_plain:
             return
         backups = [each for each in self.scan().backups if not each.place]

@@ -116,7 +116,7 @@ def _is_current(cluster: Cluster, pod: JsonObject) -> bool:
 
 
 def first_backup(cluster: Cluster, observed: Observed) -> Iterator[StartBackup]:
-    """Back up at once if the destination has no backup. An archiver does that by itself."""
+    """Back up now if the destination has no backup. An archiver takes its own first backup."""
     backup, cron_job = cluster.spec.backup, observed.get("CronJob", names.backup_job(cluster.name))
     status = backup_status(cluster, observed)
     if backup is None or status is None or cron_job is None:

@@ -2,16 +2,20 @@
 
 import asyncio
 import signal
+import threading
 from contextlib import suppress
 
 import aiohttp
 import pytest
 
+from raftkv.backup.archiver import Archiver
+from raftkv.backup.repository import Repository
 from raftkv.backup.restore import opened_store
 from raftkv.client import Client, ClientError
 from raftkv.server.process.drain import ARCHIVER_SECONDS_MAX
 from tests.process.backups.archives import archiver, restore, source_revision
 from tests.support.cluster import Cluster
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
 
@@ -52,16 +56,31 @@ async def test_every_acknowledged_write_is_archived(tmp_path, count, archiver_st
     assert source_revision(archive) >= acknowledged > 10
 
 
-async def test_an_archiver_that_has_stopped_reading_delays_the_member_for_a_bounded_time(tmp_path):
+@pytest.mark.parametrize("does_resume", [True, False])
+async def test_a_member_waits_a_bounded_time_for_an_archiver_that_is_behind(tmp_path, does_resume):
+    """The archiver stops reading its watch while its uploads wait."""
+    repository, may_upload = Repository(str(tmp_path / "archive"), create=True), threading.Event()
+    put_segment, stop, messages = repository.put_segment, asyncio.Event(), asyncio.Queue()
+    repository.put_segment = lambda *call, **how: may_upload.wait(90) and put_segment(*call, **how)
     async with Cluster(tmp_path, 1, DRAIN) as cluster, Client(cluster.urls) as client:
         (node,) = cluster.nodes
-        with archiver(node.url, tmp_path / "archive") as process:
-            process.send_signal(signal.SIGSTOP)
-            for _ in range(10):
-                await client.put(b"k", b"x" * 900_000)
+        running = Archiver(repository, None, messages.put_nowait, lambda _: None).run(client, stop)
+        task = asyncio.create_task(running)
+        try:
+            while not (await messages.get()).startswith("following"):
+                pass
+            for _ in range(60):
+                written = await client.put(b"k", b"x" * 900_000)
             node.send_signal(signal.SIGTERM)
-            assert await node.wait_exit(2 + ARCHIVER_SECONDS_MAX + 10) == 0
-            process.send_signal(signal.SIGCONT)
+            await until(lambda: "sending the last writes" in node.log_tail(), 60)
+            if does_resume:
+                may_upload.set()
+            assert await node.wait_exit(ARCHIVER_SECONDS_MAX + 10) == 0
+        finally:
+            may_upload.set()
+            stop.set()
+            await task
+    assert (source_revision(tmp_path / "archive") == written.revision) == does_resume
 
 
 async def auth(session, url, path, token=None, **body):

@@ -319,7 +319,7 @@ def backup_follow_command(
     are deleted only by that command's --keep.
 
     After a signal, it exits once it has uploaded every acknowledged write. If the cluster is
-    stopping too, it first waits up to 50 s for that. A second signal ends it at once.
+    stopping too, it first waits up to 50 s for that. A second signal ends it immediately.
 
     For credentials, see `raftkv backup run --help`.
     """

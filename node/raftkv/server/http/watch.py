@@ -10,7 +10,7 @@ import secrets
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Final, NamedTuple, override
+from typing import ClassVar, Final, NamedTuple, override
 
 from multidict import istr
 
@@ -168,7 +168,7 @@ async def watch(service: Service, request: Request) -> Response:
 class _Stream(StreamedWatch):
     """A watch that has a connection of its own."""
 
-    may_fall_behind = False  # the client resumes with Last-Event-ID
+    may_fall_behind: ClassVar[bool] = False  # the client resumes with Last-Event-ID
 
     def __init__(
         self,
@@ -214,7 +214,7 @@ class _Stream(StreamedWatch):
             self._connection.write(final_event)
 
     def leave(self) -> None:
-        """End the stream, and tell the client to continue on another node."""
+        """End the stream, so that the client continues on another node."""
         self.end(self._encoder.bye(self.revision))
 
     @property
@@ -281,9 +281,10 @@ class _ArchiverStream(_Stream):
     """The watch of `raftkv backup follow`, which needs two things that other watches do not.
 
     It gets the users and roles, ahead of the changes that they protect. And it stays while the node
-    stops, because it may find no other node that could tell it the last writes.
+    stops, because it may find no other node that could send it the last writes.
     """
 
+    may_fall_behind = True  # it might be unable to resume
     _users_revision = 0  # of those that were sent
 
     @override
