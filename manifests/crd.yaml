@@ -5,7 +5,7 @@ metadata:
   name: raftkvclusters.raftkv.io
   annotations:
     helm.sh/resource-policy: keep
-    raftkv.io/schema: b91564b3eb46f1cb
+    raftkv.io/schema: 289289054573fe9b
   labels:
     app.kubernetes.io/name: raftkv-operator
 spec:
@@ -1219,8 +1219,8 @@ spec:
                     nullable: true
                     description: A cluster's backup folder, such as s3://BUCKET/FOLDER/NAMESPACE/NAME,
                       to restore its latest verified backup; or the URL of one backup. Defaults to this
-                      cluster's folder under backup.to, which is then read with the Secrets, ServiceAccount
-                      and pod settings of backup, unless they are set here.
+                      cluster's folder under backup.to. Anything in that folder is read with the Secrets,
+                      ServiceAccount and pod settings of backup, unless they are set here.
                   before:
                     type: string
                     nullable: true
@@ -3232,8 +3232,8 @@ spec:
                     nullable: true
                     description: A cluster's backup folder, such as s3://BUCKET/FOLDER/NAMESPACE/NAME,
                       to restore its latest verified backup; or the URL of one backup. Defaults to this
-                      cluster's folder under backup.to, which is then read with the Secrets, ServiceAccount
-                      and pod settings of backup, unless they are set here.
+                      cluster's folder under backup.to. Anything in that folder is read with the Secrets,
+                      ServiceAccount and pod settings of backup, unless they are set here.
                   before:
                     type: string
                     nullable: true

@@ -1,5 +1,5 @@
 # charts/raftkv-operator with its default values, rendered by `make manifests`.
-# Digest of the chart's sources: 82836cfc919181eb497c1feb0cf89343fb687263f5fcf6144e016ec3d3cf6e83
+# Digest of the chart's sources: 5b7db9f6febf442275bad6eccd6a9f7affd97de3b462367638f72b2f12a99ad8
 ---
 apiVersion: v1
 kind: Namespace
@@ -25,7 +25,7 @@ metadata:
   name: raftkvclusters.raftkv.io
   annotations:
     helm.sh/resource-policy: keep
-    raftkv.io/schema: b91564b3eb46f1cb
+    raftkv.io/schema: 289289054573fe9b
   labels:
     app.kubernetes.io/name: raftkv-operator
 spec:
@@ -1239,8 +1239,8 @@ spec:
                     nullable: true
                     description: A cluster's backup folder, such as s3://BUCKET/FOLDER/NAMESPACE/NAME,
                       to restore its latest verified backup; or the URL of one backup. Defaults to this
-                      cluster's folder under backup.to, which is then read with the Secrets, ServiceAccount
-                      and pod settings of backup, unless they are set here.
+                      cluster's folder under backup.to. Anything in that folder is read with the Secrets,
+                      ServiceAccount and pod settings of backup, unless they are set here.
                   before:
                     type: string
                     nullable: true
@@ -3252,8 +3252,8 @@ spec:
                     nullable: true
                     description: A cluster's backup folder, such as s3://BUCKET/FOLDER/NAMESPACE/NAME,
                       to restore its latest verified backup; or the URL of one backup. Defaults to this
-                      cluster's folder under backup.to, which is then read with the Secrets, ServiceAccount
-                      and pod settings of backup, unless they are set here.
+                      cluster's folder under backup.to. Anything in that folder is read with the Secrets,
+                      ServiceAccount and pod settings of backup, unless they are set here.
                   before:
                     type: string
                     nullable: true

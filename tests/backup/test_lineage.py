@@ -54,8 +54,9 @@ def test_an_empty_cluster_does_not_hide_the_real_one(tmp_path: Path) -> None:
     add(tmp_path, "real", 1, 500)
     add(tmp_path, "empty", 2, 0)
     message = refusal(tmp_path)
-    assert f"{tmp_path}/real (cluster real, 500 keys, 2025-01-01T01:00:00Z" in message
-    assert f"{tmp_path}/empty (cluster empty, 0 keys, 2025-01-01T02:00:00Z" in message
+    assert f"{tmp_path}/real (cluster real, 2025-01-01T01:00:00Z" in message
+    assert f"{tmp_path}/empty (cluster empty, 2025-01-01T02:00:00Z" in message
+    assert message.index(", 500 keys in its last") < message.index(", 0 keys in its last")
     assert chosen(tmp_path / "real") == ("real", None)
 
 

@@ -43,8 +43,8 @@ class History:
     def describe(self) -> str:
         """Summarize the history for an error message."""
         first, last = (format_time(e, "seconds") for e in (self.created_ms, self.written_ms))
-        keys = "" if self.keys is None else f"{self.keys} keys, "
-        return f"{self.url} (cluster {self.cluster_id}, {keys}{first} to {last})"
+        keys = "" if self.keys is None else f", {self.keys} keys in its last full backup"
+        return f"{self.url} (cluster {self.cluster_id}, {first} to {last}{keys})"
 
 
 def find_histories(repository: Repository, listing: Listing) -> list[History]:

@@ -98,16 +98,19 @@ class Cluster(Struct, frozen=True, kw_only=True):
 
     @property
     def restore(self) -> RestoreSpec | None:
-        """`spec.restore`, with what it takes from `spec.backup` if it names no source."""
+        """`spec.restore`, with what it takes from `spec.backup` if it reads the same folder."""
         restore, backup, unset = self.spec.restore, self.spec.backup, StoreAccess()
-        if restore is None or restore.source is not None or backup is None:
+        if restore is None or backup is None:
+            return restore
+        source = restore.source or self.backup_folder
+        if not f"{source}/".startswith(f"{self.backup_folder}/"):
             return restore
         inherited = {
             name: getattr(backup, name)
             for name, default in structs.asdict(unset).items()
             if getattr(restore, name) == default
         }
-        return structs.replace(restore, source=self.backup_folder, **inherited)
+        return structs.replace(restore, source=source, **inherited)
 
     @property
     def retains_data(self) -> bool:

@@ -500,8 +500,8 @@ class RestoreSpec(StoreAccess, frozen=True, kw_only=True):
         Meta(
             description="A cluster's backup folder, such as s3://BUCKET/FOLDER/NAMESPACE/NAME, to "
             "restore its latest verified backup; or the URL of one backup. Defaults to this "
-            "cluster's folder under backup.to, which is then read with the Secrets, ServiceAccount "
-            "and pod settings of backup, unless they are set here."
+            "cluster's folder under backup.to. Anything in that folder is read with the Secrets, "
+            "ServiceAccount and pod settings of backup, unless they are set here."
         ),
     ] = field(default=None, name="from")
     before: Annotated[

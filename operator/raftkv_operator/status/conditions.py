@@ -374,7 +374,7 @@ def backed_up(cluster: Cluster, observed: Observed) -> Verdict:
             kind, Reason.VERIFIED, "the archiver has verified a backup, but is not ready now"
         )
     if verified is None:
-        text = f"{status.folder} has no backup yet. One is taken as soon as the cluster serves"
+        text = f"this cluster has no backup in {status.folder} yet. One is taken once it serves"
         return false(kind, Reason.NONE_YET, text)
     text = f"{verified.url} passed a test restore at {verified.at}"
     if is_archived(cluster, observed):

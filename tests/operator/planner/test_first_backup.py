@@ -75,3 +75,18 @@ async def test_backups_of_an_earlier_destination_do_not_count(world, old, new):
     assert len(started(world)) == 2
     await finish(world, operator, url=f"{new}/default/demo/c/2.backup")
     assert world.condition("BackedUp") == ("True", "Verified")
+
+
+@pytest.mark.parametrize(("written_to", "reason"), [("a", "Verified"), ("earlier", "NoneYet")])
+async def test_status_without_a_folder_counts_only_if_its_backup_is_there(
+    world, written_to, reason
+):
+    operator = await formed(world, backup={"to": "s3://a"})
+    await finish(world, operator, url=f"s3://{written_to}/default/demo/c/1.backup")
+    await expire(world, operator)
+    (item,) = world.kubernetes.of("raftkvclusters")
+    del item["status"]["backup"]["folder"]
+    world.kubernetes.put("raftkvclusters", item)
+    await world.settle(operator)
+    assert world.condition("BackedUp")[1] == reason
+    assert len(started(world)) == (reason == "NoneYet")

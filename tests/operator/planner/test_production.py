@@ -32,6 +32,18 @@ async def test_restore_reads_its_own_folder_with_the_settings_of_the_backups(wor
     assert access["restorer"] == "system:serviceaccount:default:demo-backup"
 
 
+@pytest.mark.parametrize(
+    ("folder", "is_own"), [("demo", True), ("demo/0a0b", True), ("demo-other", False)]
+)
+async def test_only_its_own_folder_is_read_with_the_secret_of_the_backups(world, folder, is_own):
+    restore = {"from": f"s3://backups/raftkv/default/{folder}"}
+    world.apply_cluster(**PRODUCTION | {"restore": restore})
+    await world.settle(world.operator())
+    (container,) = restore_pod(world)["containers"]
+    assert container["args"][0] == f"--from={restore['from']}"
+    assert ("envFrom" in container) == is_own
+
+
 async def test_only_the_command_in_the_status_lets_it_start_empty(world):
     world.kubernetes.absent.clear()
     world.apply_cluster(**PRODUCTION)
