@@ -56,6 +56,13 @@ def pod_in(kubectl: Kubectl, namespace: str) -> JsonObject:
     return kubectl.get("pod", _NAME, "-n", namespace)
 
 
+def remove(kubectl: Kubectl, namespace: str, url: str) -> None:
+    """Delete all objects below an s3:// URL, if there are any."""
+    script = 'test -z "$(mc ls "$0")" || mc rm --recursive --force "$0"'
+    folder = f"own/{url.removeprefix('s3://')}/"
+    kubectl("exec", _NAME, "-n", namespace, "--", "sh", "-ec", script, folder)
+
+
 def download(kubectl: Kubectl, namespace: str, url: str) -> dict[str, bytes]:
     """Return all objects below an s3:// URL, by their relative names."""
     script = f"""

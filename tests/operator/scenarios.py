@@ -358,7 +358,7 @@ SCENARIOS = {
     "stalled-backup": Scenario(
         {"backup": {"to": "s3://backups"}},
         stall_backup,
-        settled(3, deleted=lambda world: world.kubernetes.of("jobs") == []),
+        settled(3, deleted=lambda world: world.kubernetes.get("jobs", "now") is None),
     ),
     "upgrade-held": Scenario(
         {}, hold_upgrade, settled(3, held=lambda world: world.nodes.calls == ["hold"])

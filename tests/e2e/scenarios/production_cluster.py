@@ -27,6 +27,7 @@ def need_production(suite: Suite, namespace: str = PRODUCTION_NAMESPACE) -> Raft
     demo = RaftCluster(suite.kubectl, suite.client, namespace, "demo", suite.image)
     if suite.kubectl.find("namespace", namespace) is None:
         prepare_namespace(suite, demo)
+        minio.remove(suite.kubectl, CLUSTERS_NAMESPACE, backups_of(demo))  # of an earlier scenario
         create_cluster(demo, copy_manifest(demo))
     return demo
 
