@@ -143,6 +143,11 @@ class Keys:
 NO_KEYS: Final = Keys()
 
 
+def has_age_header(file: BinaryIO) -> bool:
+    """Return whether a file that has just been opened is encrypted, as `Keys` writes it."""
+    return file.read(len(AGE_MAGIC)) == AGE_MAGIC
+
+
 def _is_encrypted(start: bytes, name: str) -> bool:
     if start.lstrip().startswith(_ARMOR_MAGIC):
         raise BackupError(

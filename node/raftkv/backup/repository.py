@@ -19,7 +19,7 @@ from urllib.parse import quote, unquote, urlsplit
 
 import msgspec
 
-from raftkv.backup.encryption import AGE_MAGIC, NO_KEYS, Keys
+from raftkv.backup.encryption import NO_KEYS, Keys, has_age_header
 from raftkv.backup.errors import BackupError, NoBackupError
 from raftkv.backup.folder import Folder, make_folder
 from raftkv.backup.times import format_time, now_ms, parse_time
@@ -184,7 +184,7 @@ class Repository:
         if not backup.is_standalone:
             return _ENCRYPTED.search(backup.path) is not None
         with self.open(backup.path) as file:  # its name does not say
-            return file.read(len(AGE_MAGIC)) == AGE_MAGIC
+            return has_age_header(file)
 
     def check_encryption(self) -> None:
         """Refuse to follow an encrypted backup with plain text, as after a missing option."""

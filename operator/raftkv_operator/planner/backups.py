@@ -120,10 +120,11 @@ def _is_current(cluster: Cluster, pod: JsonObject) -> bool:
 def first_backup(cluster: Cluster, observed: Observed) -> Iterator[StartBackup]:
     """Back up now if the destination has no backup. An archiver takes its own first backup."""
     backup, cron_job = cluster.spec.backup, observed.get("CronJob", names.backup_job(cluster.name))
-    status = backup_status(cluster, observed)
-    if backup is None or status is None or cron_job is None:
+    if backup is None or cron_job is None:
         return
-    if status.last_verified or backup.continuous or backup.suspend or cluster.spec.replicas == 0:
+    if backup.continuous or backup.suspend or cluster.spec.replicas == 0:
+        return
+    if (backup_status(cluster, observed) or BackupStatus()).last_verified:
         return
     template = cron_job["spec"]["jobTemplate"]
     started = map(backup_job.job_hash, observed.jobs_of(names.BACKUP_COMPONENT))

@@ -14,7 +14,7 @@ from typing import BinaryIO, Final
 import click
 
 from raftkv.backup.archiver import Archiver, read_timeline
-from raftkv.backup.encryption import AGE_MAGIC, Keys
+from raftkv.backup.encryption import Keys, has_age_header
 from raftkv.backup.folder import make_folder, publish, temporary_file
 from raftkv.backup.repository import Repository, plain_refused, standalone_backup_name
 from raftkv.backup.times import format_time, now_ms
@@ -175,7 +175,7 @@ def backup_command(
 
 def _is_encrypted(file: Path) -> bool:
     with suppress(OSError), file.open("rb") as content:
-        return content.read(len(AGE_MAGIC)) == AGE_MAGIC
+        return has_age_header(content)
     return False
 
 
