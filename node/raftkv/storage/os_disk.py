@@ -61,6 +61,8 @@ Done = Callable[[DiskError | None], None]
 
 # Timeout for the probe that tests for kernel support. It blocks the event loop.
 _PROBE_SECONDS_MAX: Final = 5
+# For a failed system call, caio 1 raises OSError, and earlier versions raise SystemError.
+_CALL_ERRORS: Final = (OSError, SystemError)
 
 
 class KernelSync(Protocol):
@@ -86,7 +88,7 @@ def open_kernel_sync(handle: Handle) -> KernelSync | None:
     if sys.platform == "linux" and linux_aio is not None:
         try:
             sync = LinuxKernelSync()
-        except SystemError:  # io_setup was refused, or there are no contexts left
+        except _CALL_ERRORS:  # io_setup was refused, or there are no contexts left
             return None
         if sync.is_supported_for(handle):
             return sync
@@ -100,7 +102,7 @@ if sys.platform == "linux":
         """`KernelSync` on Linux AIO."""
 
         def __init__(self) -> None:
-            """Raise SystemError if AIO is unavailable."""
+            """Raise one of `_CALL_ERRORS` if AIO is unavailable."""
             self._context = linux_aio.Context(1)
             self._in_flight: tuple[Fdatasync, Done] | None = None
             self._result: int | None = None
@@ -124,7 +126,7 @@ if sys.platform == "linux":
             operation.set_callback(self._on_complete)
             try:
                 accepted = self._context.submit(operation)
-            except SystemError, ValueError, OverflowError:
+            except (*_CALL_ERRORS, ValueError, OverflowError):
                 accepted = 0
             if accepted != 1:
                 return False
@@ -151,7 +153,7 @@ if sys.platform == "linux":
                 try:
                     self._context.process_events(1, count_min, seconds)
                 except SystemError as error:
-                    if error.args[0] != errno.EINTR:  # retry after a signal
+                    if error.args[0] != errno.EINTR:  # retry after a signal, as caio 1 does itself
                         raise
                 else:
                     return

@@ -352,3 +352,28 @@ async def test_forbidden_kernel_aio_is_detected_at_startup(
     assert open_kernel_sync(file) is None
     monkeypatch.setattr(os_disk, "linux_aio", None)  # how caio reports it
     assert open_kernel_sync(file) is None
+
+
+@needs_linux
+async def test_context_that_the_kernel_refuses_is_detected_at_startup(
+    file: Handle, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The installed caio raises the error, because its type depends on the version."""
+    too_large = SimpleNamespace(Context=lambda _: linux_aio.Context(1 << 30))
+    monkeypatch.setattr(os_disk, "linux_aio", too_large)
+    assert open_kernel_sync(file) is None
+
+
+@needs_linux
+@pytest.mark.parametrize("error", [SystemError, PermissionError])
+async def test_forbidden_submission_is_detected_at_startup(
+    file: Handle, monkeypatch: pytest.MonkeyPatch, error: type[Exception]
+) -> None:
+    def forbidden(_: object) -> None:
+        raise error("Operation not permitted")
+
+    replaced = SimpleNamespace(
+        Context=lambda _: SimpleNamespace(submit=forbidden), Operation=linux_aio.Operation
+    )
+    monkeypatch.setattr(os_disk, "linux_aio", replaced)
+    assert open_kernel_sync(file) is None
