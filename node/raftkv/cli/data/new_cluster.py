@@ -6,14 +6,16 @@ from pathlib import Path
 import click
 
 from raftkv.backup.in_place import schedule
+from raftkv.cli.data.listed_members import listed_members
+from raftkv.cli.data.live_cluster import why_alive
 from raftkv.cli.support.errors import CommandError
 from raftkv.cli.support.options import client_options
 from raftkv.cli.support.printing import print_outcome
 from raftkv.cli.support.session import Session
-from raftkv.client import Client, ClientError
 from raftkv.files.ownership import keeping_owner
+from raftkv.storage.disk import DiskError
 from raftkv.storage.errors import StorageError
-from raftkv.storage.identity import decode_identity
+from raftkv.storage.identity import Identity, decode_identity
 from raftkv.storage.layout import IDENTITY
 
 
@@ -26,8 +28,15 @@ from raftkv.storage.layout import IDENTITY
     type=click.Path(exists=True, file_okay=False, path_type=Path),
     help="The node's data directory.",
 )
+@click.option(
+    "--from-copy",
+    is_flag=True,
+    envvar="RAFTKV_FROM_COPY",
+    show_envvar=True,
+    help="DATA is a copy whose node will run at other addresses, so the cluster may be alive.",
+)
 @client_options
-def new_cluster_command(session: Session, *, data: Path) -> None:
+def new_cluster_command(session: Session, *, data: Path, from_copy: bool) -> None:
     """Make this node leave its failed cluster and start a NEW one with its data.
 
     Use this when too many members are lost to elect a leader, or to recover from disk copies. It
@@ -37,39 +46,31 @@ def new_cluster_command(session: Session, *, data: Path) -> None:
 
     Choose the member with the highest `last_log_term` in /v1/status, and among those the highest
     `last_log_index`. Shut the others down, and keep their disks until you have checked the result.
+
+    The command asks the endpoints and the members that DATA lists, and refuses if the cluster has a
+    leader, or if it cannot tell without credentials. Those are sent only to the endpoints.
     """
     try:
         identity = decode_identity((data / IDENTITY).read_bytes())
         if identity.cluster_id is None:
             raise CommandError(f"the node in {data} is not in a cluster yet")
-        leader = _leader_of(session, f"{identity.member_id:016x}")
-        if leader is not None:
-            raise CommandError(
-                f"this node's leader is {leader}, so its cluster is alive. To create a cluster "
-                "with the same data, take a backup and restore it"
-            )
+        if not from_copy:
+            _refuse_live_cluster(session, data, identity)
         cluster_id = secrets.token_hex(16)
         with keeping_owner(data):
             schedule(data, cluster_id)
     except StorageError as error:
         raise CommandError(str(error)) from None
+    except DiskError as error:
+        raise CommandError(f"{data} cannot be read: {error.reason}") from None
     except OSError as error:
         raise CommandError(f"{error.filename}: {error.strerror}") from None
     fields = {"cluster_id": cluster_id, "data": str(data)}
     print_outcome(session.form, fields, f"restart the node to create cluster {cluster_id}")
 
 
-def _leader_of(session: Session, member_id: str) -> str | None:
-    """Return the name of a member's leader, or None if it has none or is not running."""
-
-    async def call(client: Client) -> str | None:
-        for endpoint in client.endpoints:
-            try:
-                status = await client.status(endpoint)
-            except ClientError:
-                continue
-            if status["member_id"] == member_id:
-                return str(status["leader_name"]) if status["leader_name"] else None
-        return None
-
-    return session.run(call)
+def _refuse_live_cluster(session: Session, data: Path, identity: Identity) -> None:
+    members = listed_members(data)
+    why = session.run(lambda client: why_alive(client, identity, members, session.timeout_seconds))
+    if why is not None:
+        raise CommandError(f"{why}. If {data} is a copy of a member's directory, add --from-copy")
