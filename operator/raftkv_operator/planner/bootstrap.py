@@ -158,7 +158,8 @@ def _existing_data(cluster: Cluster, observed: Observed, desired: list[str]) -> 
     return Foreign(
         f"the claims {claims} hold data of cluster {cluster_id}, which has {len(view.voters)} "
         f"voters, but too few are present; set spec.replicas to {_replicas_for(cluster, view)} "
-        "to adopt it, or delete these claims to discard their data and start empty"
+        "to adopt it. If the other volumes are lost, start a new cluster from "
+        f"{_new_cluster_advice(cluster, holders)}"
     )
 
 
@@ -175,9 +176,10 @@ def _several_clusters(
     claims = ", ".join(names.claim(pod) for pod in others)
     kubectl = f"kubectl -n {cluster.namespace}"
     return Foreign(
-        f"cluster {led[0]} is running, but the claims {claims} hold data of another cluster. To "
-        f"delete that data permanently: {kubectl} delete --wait=false pvc "
-        f"{claims.replace(',', '')} && {kubectl} delete pod {' '.join(others)}"
+        f"cluster {led[0]} is running, but the claims {claims} hold data of another cluster, and "
+        "may be its last copy. Only if the running cluster has all the data that you need, delete "
+        f"them permanently: {kubectl} delete --wait=false pvc {claims.replace(',', '')} && "
+        f"{kubectl} delete pod {' '.join(others)}"
     )
 
 
@@ -196,13 +198,25 @@ def _copied_volumes(cluster: Cluster, holders: list[tuple[PodView, NodeStatus]])
     if len(copies) < len(holders):
         return None
     claims = ", ".join(names.claim(pod.name) for pod, _, _ in copies)
-    newest, _, address = max(copies, key=lambda c: (c[1].last_log_term, c[1].last_log_index))
-    kubectl = f"kubectl -n {cluster.namespace}"
+    address = next(address for pod, _, address in copies if pod is _newest(holders))
     return Foreign(
         f"the claims {claims} hold volumes that were copied or moved from another place: their "
         f"members are expected at {address.rpartition(':')[0]} and stay inactive here. To start "
-        f"a new cluster from {names.claim(newest.name)}, the most recent: {kubectl} exec "
-        f"{newest.name} -- raftkv new-cluster && {kubectl} delete pod {newest.name}"
+        f"a new cluster from {_new_cluster_advice(cluster, holders)}"
+    )
+
+
+def _newest(holders: list[tuple[PodView, NodeStatus]]) -> PodView:
+    return max(holders, key=lambda each: (each[1].last_log_term, each[1].last_log_index))[0]
+
+
+def _new_cluster_advice(cluster: Cluster, holders: list[tuple[PodView, NodeStatus]]) -> str:
+    """Name the claim to start a new cluster from, and the commands that do it."""
+    pod, kubectl = _newest(holders).name, f"kubectl -n {cluster.namespace}"
+    # An image that lacks `--from-copy` would refuse the flag, but ignores the variable.
+    return (
+        f"{names.claim(pod)}, the most recent: {kubectl} exec {pod} -- env RAFTKV_FROM_COPY=true "
+        f"raftkv new-cluster && {kubectl} delete pod {pod}"
     )
 
 

@@ -40,8 +40,9 @@ def volumes_copied(suite: Suite, *, has_policies: bool = False) -> None:
             raise E2EError(f"what was written to the copy {when} the original is in the original")
     # Follow the condition's instructions.
     output = copy.wait_condition("Available", "False", "ForeignData", seconds=30)["message"]
-    newest = next(pod for pod in PODS if f"exec {pod} -- raftkv new-cluster" in output)
-    copy.kubectl("exec", newest, "-n", COPY_NAMESPACE, "--", "raftkv", "new-cluster")
+    command = "env RAFTKV_FROM_COPY=true raftkv new-cluster"
+    newest = next(pod for pod in PODS if f"exec {pod} -- {command}" in output)
+    copy.kubectl("exec", newest, "-n", COPY_NAMESPACE, "--", *command.split())
     copy.kubectl("delete", "pod", newest, "-n", COPY_NAMESPACE, seconds=90)
     others = [pod for pod in PODS if pod != newest]
 

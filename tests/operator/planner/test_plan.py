@@ -159,6 +159,11 @@ def test_foreign_data_error_names_the_claims_and_the_remedy() -> None:
     assert isinstance(planned.formation, Foreign)
     assert "data-demo-0" in planned.formation.message
     assert "set spec.replicas to 3" in planned.formation.message
+    # The claim may hold the last copy.
+    assert (
+        "exec demo-0 -- env RAFTKV_FROM_COPY=true raftkv new-cluster" in planned.formation.message
+    )
+    assert "delete these claims" not in planned.formation.message
 
 
 def test_data_of_a_cluster_of_another_name_is_not_adopted() -> None:
@@ -185,7 +190,7 @@ def test_copied_volumes_are_reported_with_their_origin_and_the_remedy() -> None:
     for words in (
         "data-demo-0, data-demo-1, data-demo-2",
         "demo-1.demo-peers.production.svc",
-        "kubectl -n default exec demo-1 -- raftkv new-cluster",
+        "kubectl -n default exec demo-1 -- env RAFTKV_FROM_COPY=true raftkv new-cluster",
     ):
         assert words in planned.formation.message
     # One has started a new cluster, and the other volumes now block its members.
@@ -198,6 +203,7 @@ def test_copied_volumes_are_reported_with_their_origin_and_the_remedy() -> None:
     planned = make_plan(desired, observed(desired, (copies[0], begun, copies[2])))
     assert isinstance(planned.formation, Foreign)
     assert "delete --wait=false pvc data-demo-0 data-demo-2 " in planned.formation.message
+    assert "may be its last copy" in planned.formation.message
     assert "delete pod demo-0 demo-2" in planned.formation.message
 
 
