@@ -138,7 +138,7 @@ def identity(data: bytes) -> None:
     try:
         found = decode_identity(content)
     except CorruptionError as error:
-        must("must rejoin as a new one" in str(error))
+        must("Keep the data directory" in str(error))
         return
     assert decode_identity(encode_identity(found)) == found
 

@@ -41,7 +41,7 @@ from tests.storage.support import (
 
 SEGMENTS = ["00000001.sealed", "00000002.sealed", "00000003.active"]
 LAST = segment_path(SEGMENTS[-1])
-REJOIN = "must rejoin as a new one: empty its data directory"
+ADVICE = "Keep the data directory: it may be the last copy"
 
 
 @pytest.fixture(scope="module")
@@ -52,7 +52,7 @@ def sample() -> SampleLog:
 def refused(disk: SimDisk) -> CorruptionError:
     """Check that recovery refuses the disk, advises rejoining, and changes nothing."""
     before = {path: disk.read(path) for path in disk.paths()}
-    with pytest.raises(CorruptionError, match=REJOIN) as raised:
+    with pytest.raises(CorruptionError, match=ADVICE) as raised:
         open_on(disk)
     assert {path: disk.read(path) for path in disk.paths()} == before
     return raised.value

@@ -106,7 +106,7 @@ def test_every_flipped_bit_of_an_identity_is_refused() -> None:
         for bit in range(8):
             damaged = bytearray(content)
             damaged[offset] ^= 1 << bit
-            with pytest.raises(CorruptionError, match=r"identity: .* must rejoin as a new one"):
+            with pytest.raises(CorruptionError, match=r"identity: .* Keep the data directory"):
                 decode_identity(bytes(damaged))
 
 

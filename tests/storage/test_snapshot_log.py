@@ -359,7 +359,7 @@ def refused(disk: SimDisk) -> CorruptionError:
     """Check that recovery refuses the disk, advises rejoining, and changes nothing."""
     disk.kill()
     before = {path: disk.read(path) for path in disk.paths()}
-    with pytest.raises(CorruptionError, match="must rejoin as a new one") as raised:
+    with pytest.raises(CorruptionError, match="Keep the data directory") as raised:
         restart(disk)
     assert {path: disk.read(path) for path in disk.paths()} == before
     return raised.value

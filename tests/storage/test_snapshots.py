@@ -177,7 +177,7 @@ def damaged_is_refused(disk: SimDisk, changed: bytes, *, loads_only: bool = Fals
     """Check that every reader rejects this content, and return the reason from `load`."""
     disk.write(PATH, changed)
     sink = BlobReader()
-    with pytest.raises(CorruptionError, match="must rejoin") as raised:
+    with pytest.raises(CorruptionError, match="Keep the data directory") as raised:
         run_task(disk, load(NAME, sink))
     assert sink.content is None
     assert raised.value.path == PATH
@@ -300,7 +300,7 @@ def test_damaged_current_snapshot_is_refused_at_startup(disk: SimDisk, sent: Sen
         changed = bytearray(sent.content)
         changed[offset] ^= 1
         disk.write(PATH, bytes(changed))
-        with pytest.raises(CorruptionError, match=f"^{PATH}: .* must rejoin as a new one"):
+        with pytest.raises(CorruptionError, match=f"^{PATH}: .* Keep the data directory"):
             restart(disk)
     disk.write(PATH, sent.content)
     assert restart(disk).base == LAST

@@ -16,12 +16,12 @@ Each makes the process exit with an error before it serves anything. Failed syst
 
 from raftkv.raft.messages import Index
 
-# A member that has lost part of its log must not vote (Raft thesis 3.8). It is repaired by joining
-# the cluster as a new member.
+# A member that has lost part of its log must not vote (Raft thesis 3.8), and cannot know whether
+# another has its data. The operator shows 500 characters, including the place and the reason.
 REJOIN_ADVICE = (
-    "This member can no longer trust its disk and must rejoin as a new one: "
-    "empty its data directory, start it again, remove the old member from the cluster "
-    "and add the new one."
+    "Keep the data directory: it may be the last copy. If the other members have a leader, replace "
+    "this one. Otherwise run `raftkv restore` on an intact member's directory, a backup, or the "
+    "file in snapshots/, which lacks later writes. See docs/backups.md#the-last-copy-is-damaged"
 )
 
 

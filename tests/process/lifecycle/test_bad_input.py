@@ -140,7 +140,7 @@ async def test_damaged_log(tmp_path: Path) -> None:
     before = contents(node.data)
     output = refusal(node.arguments)
     assert f"wal/{segment.name} at offset " in output
-    assert "must rejoin as a new one" in output
+    assert "Keep the data directory" in output
     assert contents(node.data) == before
 
 

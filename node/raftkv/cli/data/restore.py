@@ -114,7 +114,8 @@ def restore_command(
     - a folder of backups: its newest state is restored, or the one at --before;
     - a stopped member's data directory, or a copy of it. Choose the member whose
       last log entry has the highest term, and among those the highest index.
-      A longer log with a lower term can lack committed writes.
+      A longer log with a lower term can lack committed writes;
+    - the file in a damaged directory's snapshots/, which lacks the later writes.
 
     The new cluster has a new ID and much higher revisions, so no old ETag, watch position or
     fencing token is valid. Leases and locks restart with their full TTL. History is restored only
@@ -178,7 +179,9 @@ def restore_source(source: Source, data: Path, settings: NodeSettings, cluster_i
     segments = None if source.at_ms is None else source.segments
     try:
         restored = restore_file(source.content, data, settings, cluster_id, bar, segments=segments)
-    except (ValueError, SnapshotRefusedError, CorruptionError) as error:
+    except CorruptionError as error:  # its advice is for a member, not for a backup
+        raise source.unusable(error.reason) from None
+    except (ValueError, SnapshotRefusedError) as error:
         raise source.unusable(error) from None
     _print_notes(source)
     return restored

@@ -231,7 +231,10 @@ async def _admit(node: Driver, own: Identity, reserved: Unstarted) -> str | None
     # The node already has the id if an earlier leader added it but did not commit that change.
     has_id = (found.cluster_id, found.member_id) == (own.cluster_id, reserved.id)
     if found.cluster_id is not None and not has_id:
-        return f"the node at {address} must be restarted with an empty data directory"
+        return (
+            f"the node at {address} already has data of cluster {found.cluster_id}. If that is the "
+            "right node, stop it, move its data directory aside, and start it again"
+        )
     member = Member(reserved.id, found.name, address, found.client_url, found.disk_id)
     change = AddLearner(member, reserved.auto_promote)
     request = ConfigChangeRequest(node.next_id(), change, None, node.deadline(_ADMIT_SECONDS))
