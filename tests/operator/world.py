@@ -77,11 +77,17 @@ class DirectLister(Kube):
 
     @override
     async def list(
-        self, kind: ResourceKind, namespace: str | None, *, selector: str = "", fields: str = ""
+        self,
+        kind: ResourceKind,
+        namespace: str | None,
+        *,
+        selector: str = "",
+        fields: str = "",
+        trim: Callable[[JsonObject], JsonObject] = lambda item: item,
     ) -> tuple[list[JsonObject], str]:
         if kind.plural in self._kubernetes.absent:
             raise NotFoundError(f"{kind.plural} is not known")
-        return self._kubernetes.listed(kind, namespace or "", selector), "0"
+        return [*map(trim, self._kubernetes.listed(kind, namespace or "", selector))], "0"
 
 
 class Operator:

@@ -5,7 +5,8 @@ namespace and needs no new right. Only a ConfigMap that the cluster controls is 
 annotation cannot reveal another one. A rotation waits for no copy, or any tenant could block it.
 
 These ConfigMaps have their own watch and their own work queue, with one task each. So one that
-cannot be written holds up neither another one nor a cluster's pass.
+cannot be written holds up neither another one nor a cluster's pass. Anyone may create them, in any
+number and size, so only a small summary of each is kept.
 """
 
 import asyncio
@@ -41,6 +42,8 @@ Bundle = dict[str, str]  # the entries that are copied
 _KEY = "ca.crt"
 _DNS_LABEL = r"[a-z0-9](?:[-a-z0-9]{0,61}[a-z0-9])?"
 _SOURCE = re.compile(rf"({_DNS_LABEL})/({_DNS_LABEL})")
+# Longer than any valid source or name, so that a text that is cut to it stays invalid.
+_TEXT_LENGTH_MAX = 256
 # The watches report every change. A resync only replaces the Events that have expired.
 _RESYNC_SECONDS = 300.0
 # If another controller writes the key too, the two must not flood the API server.
@@ -76,6 +79,7 @@ class CaInjector:
                 self._follow_copy,
                 selector=f"{names.LABEL_INJECT_CA}=true",
                 name_to_wake=lambda item: item["metadata"]["name"],
+                trim=_summary_of,
             )
             for scope in scopes
         }
@@ -150,7 +154,7 @@ class CaInjector:
         elif not (bundle := self._bundle_of(source)):
             text = f"the cluster {'/'.join(source)} does not exist, or has no CA"
             await self._report(copy, _WAITING, f"{text}; {_KEY} stays as it is until it has one")
-        elif not bundle.items() <= _bundle_in(copy).items():
+        elif not _digests_of(bundle).items() <= copy["digests"].items():
             await self._write(copy, bundle)
         return None
 
@@ -184,9 +188,30 @@ class CaInjector:
     async def _report(self, copy: JsonObject, kind: tuple[str, str], message: str) -> None:
         # The name makes retries post one Event. It omits the message, which a webhook may vary.
         annotation = annotations_of(copy).get(names.ANNOTATION_CA_FROM)
-        state = (copy["metadata"]["uid"], kind, annotation, _bundle_in(copy))
+        state = (copy["metadata"]["uid"], kind, annotation, copy["digests"])
         name = hashlib.sha256(repr(state).encode()).hexdigest()[:16]
         await post_event(self._kube, copy, PostEvent(name, *kind, message), datetime.now(UTC))
+
+
+def _summary_of(config_map: JsonObject) -> JsonObject:
+    """Return the metadata that the injector reads, and `digests` in place of the data."""
+    metadata = config_map["metadata"]
+    kept = {key: metadata[key] for key in ("namespace", "name", "uid", "resourceVersion")}
+    source = annotations_of(config_map).get(names.ANNOTATION_CA_FROM, "")
+    kept["annotations"] = {names.ANNOTATION_CA_FROM: source[:_TEXT_LENGTH_MAX]}
+    if owner := controller_of(config_map):
+        reference = {key: owner[key][:_TEXT_LENGTH_MAX] for key in ("kind", "name")}
+        kept["ownerReferences"] = [{**reference, "controller": True}]
+    return {
+        "apiVersion": CONFIG_MAP.api_version,
+        "kind": CONFIG_MAP.name,
+        "metadata": kept,
+        "digests": _digests_of(_bundle_in(config_map)),
+    }
+
+
+def _digests_of(bundle: Bundle) -> dict[str, bytes]:
+    return {key: hashlib.sha256(text.encode()).digest() for key, text in bundle.items()}
 
 
 def _source_of(copy: JsonObject) -> ClusterKey | None:

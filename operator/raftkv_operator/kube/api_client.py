@@ -26,8 +26,6 @@ from raftkv_operator.model.errors import KubeError, describe_error
 
 logger = logging.getLogger(__name__)
 
-# An object can be 1.5 MB, and a watch sends it as one line.
-_LINE_MAX_BYTES = 1 << 21
 # Minimum interval between credential renewals, since a login plugin may be slow.
 _RENEWAL_SECONDS = 10.0
 
@@ -82,7 +80,6 @@ class ApiClient:
             headers={hdrs.USER_AGENT: f"raftkv-operator/{__version__}"},
             middlewares=(*middlewares, _report_proxy_refusal, self._authenticate),
             proxy=self._proxy,
-            read_bufsize=_LINE_MAX_BYTES,
         )
 
     async def authorization(self) -> str | None:

@@ -5,7 +5,8 @@ Nothing is retried here; the next reconcile pass is the retry.
 
 import json
 import re
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
+from contextlib import asynccontextmanager
 from typing import Any
 
 import aiohttp
@@ -33,7 +34,9 @@ _CALL_TIMEOUT = aiohttp.ClientTimeout(total=CALL_TIMEOUT_SECONDS, connect=CONNEC
 # The API server ends a watch after this time. The client times out a little later.
 WATCH_SECONDS = 240
 _WATCH_GRACE_SECONDS = 15
-_PAGE_ITEMS = 50
+_SCAN_PAGE_ITEMS = 50
+# Anyone can give a ConfigMap the labels that the operator selects, and its JSON can have 6 MiB.
+_LIST_PAGE_ITEMS = 10
 
 # Matches "exceeded quota: q, requested: count/x=1, used: count/x=2, limited: count/x=2"
 _QUOTA_USED_UP = re.compile(r"exceeded quota: .*, used: (\S+), limited: \1$")
@@ -74,28 +77,44 @@ class Kube:
         return await self._call("GET", _path(kind, namespace, name))
 
     async def list(
-        self, kind: ResourceKind, namespace: str | None, *, selector: str = "", fields: str = ""
+        self,
+        kind: ResourceKind,
+        namespace: str | None,
+        *,
+        selector: str = "",
+        fields: str = "",
+        trim: Callable[[JsonObject], JsonObject] = lambda item: item,
     ) -> tuple[list[JsonObject], str]:
         """Return the matching objects and the resourceVersion to watch from.
 
         A ``namespace`` of None means all. The apiVersion and kind, which lists omit, are added.
+        ``trim`` returns the part of an object to keep, and runs before the next page is read.
         """
         selectors = {"labelSelector": selector, "fieldSelector": fields}
         query = {name: value for name, value in selectors.items() if value}
-        result = await self._call("GET", _path(kind, namespace), query=query)
         stamp = {"apiVersion": kind.api_version, "kind": kind.name}
-        items = [{**stamp, **item} for item in result.get("items") or ()]
-        return items, str(result["metadata"]["resourceVersion"])
+        items, since = [], ""
+        async for page in self._pages(_path(kind, namespace), query, _LIST_PAGE_ITEMS):
+            items += [trim({**stamp, **item}) for item in page.pop("items", None) or ()]
+            since = since or str(page["metadata"]["resourceVersion"])
+        return items, since
 
     async def scan(
         self, kind: ResourceKind, namespace: str | None = None, *, selector: str = ""
     ) -> AsyncIterator[JsonObject]:
         """Yield the matching objects, reading one page at a time."""
-        query = {"labelSelector": selector, "limit": str(_PAGE_ITEMS)}
-        while True:
-            page = await self._call("GET", _path(kind, namespace), query=query)
+        query = {"labelSelector": selector}
+        async for page in self._pages(_path(kind, namespace), query, _SCAN_PAGE_ITEMS):
             for item in page.get("items") or ():
                 yield item
+
+    async def _pages(
+        self, path: str, selectors: Mapping[str, str], items_max: int
+    ) -> AsyncIterator[JsonObject]:
+        query = {**selectors, "limit": str(items_max)}
+        while True:
+            page = await self._call("GET", path, query=query)
+            yield page
             if not page["metadata"].get("continue"):
                 return
             query["continue"] = page["metadata"]["continue"]
@@ -124,7 +143,7 @@ class Kube:
                 f"{self._server}{_path(kind, namespace)}", params=query, timeout=timeout
             ) as response:
                 await _raise_for_status(response)
-                async for line in response.content:
+                async for line in _lines(response.content):
                     change = json.loads(line)
                     if change["type"] == "ERROR":
                         raise _error_of(change["object"].get("code", 0), change["object"])
@@ -230,16 +249,19 @@ class Kube:
 
     async def merge(
         self, kind: ResourceKind, namespace: str, name: str, change: JsonObject, *, uid: str
-    ) -> JsonObject:
+    ) -> None:
         """Merge-patch an object if its UID still matches."""
         metadata = {**(change.get("metadata") or {}), "uid": uid}
-        return await self._call(
+        async with self._request(
             "PATCH",
             _path(kind, namespace, name),
             query={"fieldManager": names.FIELD_MANAGER},
             body={**change, "metadata": metadata},
             content_type="application/merge-patch+json",
-        )
+        ) as response:
+            # Any number of large ConfigMaps may be patched at once, so the result is discarded.
+            while await response.content.readany():
+                pass
 
     async def delete(
         self,
@@ -279,6 +301,23 @@ class Kube:
         body: JsonObject | None = None,
         content_type: str = "application/json",
     ) -> JsonObject:
+        async with self._request(
+            method, path, query=query, body=body, content_type=content_type
+        ) as response:
+            result: JsonObject = await response.json(content_type=None)
+            return result
+
+    @asynccontextmanager
+    async def _request(
+        self,
+        method: str,
+        path: str,
+        *,
+        query: Mapping[str, str] | None,
+        body: JsonObject | None,
+        content_type: str,
+    ) -> AsyncGenerator[aiohttp.ClientResponse]:
+        """Yield a successful response. A failure to read it raises KubeError too."""
         self.on_request(_VERBS[method])
         try:
             async with self._session.request(
@@ -290,8 +329,7 @@ class Kube:
                 timeout=_CALL_TIMEOUT,
             ) as response:
                 await _raise_for_status(response)
-                result: JsonObject = await response.json(content_type=None)
-                return result
+                yield response
         except _BROKEN as error:
             text = f"{method} {path}: {describe_error(error)}"
             raise KubeError(text) from error
@@ -308,6 +346,19 @@ def _path(kind: ResourceKind, namespace: str | None, name: str = "", subresource
         parts += ["namespaces", namespace]
     parts += [part for part in (kind.plural, name, subresource) if part]
     return "/".join(parts)
+
+
+async def _lines(content: aiohttp.StreamReader) -> AsyncIterator[bytes]:
+    """Yield lines of any length, unlike aiohttp. The API server limits the size of an object."""
+    parts: list[bytes] = []
+    async for data in content.iter_any():
+        *ends, rest = data.split(b"\n")
+        for end in ends:
+            line, parts = b"".join([*parts, end]), []
+            yield line
+        parts.append(rest)
+    if any(parts):
+        yield b"".join(parts)
 
 
 async def _raise_for_status(response: aiohttp.ClientResponse) -> None:

@@ -57,8 +57,12 @@ class Cache:
         on_served: Callable[[], None] | None = None,
         selector: str = names.MANAGED_BY_SELECTOR,
         name_to_wake: Callable[[JsonObject], str | None] = _cluster_of,
+        trim: Callable[[JsonObject], JsonObject] = lambda item: item,
     ) -> None:
-        """``on_served`` marks the kind as optional, and is called whenever its CRD appears."""
+        """``on_served`` marks the kind as optional, and is called whenever its CRD appears.
+
+        ``trim`` returns the part of an object to keep.
+        """
         self.kind = kind
         self.namespace = namespace
         self.is_current = False
@@ -69,6 +73,7 @@ class Cache:
         self._selector = selector
         self._wake = wake
         self._name_to_wake = name_to_wake
+        self._trim = trim
         self._items: dict[tuple[str, str], JsonObject] = {}
         self._applied: dict[tuple[str, str], Applied] = {}
         self._seen: _Version | None = None  # how far the list and its watch have come
@@ -142,7 +147,9 @@ class Cache:
     async def list(self) -> str | None:
         """Reload all objects. Return the resourceVersion, or None if the kind is not served."""
         try:
-            items, since = await self._kube.list(self.kind, self.namespace, selector=self._selector)
+            items, since = await self._kube.list(
+                self.kind, self.namespace, selector=self._selector, trim=self._trim
+            )
         except NotFoundError:
             if self._on_served is None:
                 raise
@@ -182,7 +189,7 @@ class Cache:
                     self._items.pop(key, None)
                     self._applied.pop(key, None)
                 else:
-                    self._items[key] = item
+                    self._items[key] = self._trim(item)
                 self._wake_for([item])
 
     def _wake_for(self, items: Iterable[JsonObject]) -> None:

@@ -1,5 +1,7 @@
 """The whole operator keeps `ca.crt` current in the ConfigMaps that ask for a cluster's CA."""
 
+import gc
+import tracemalloc
 from collections.abc import AsyncIterator
 
 import pytest
@@ -197,6 +199,44 @@ async def test_malformed_annotation_gets_an_event(api: SlowApi) -> None:
             assert patches(api, name) == 0
         ask(api, "bad-00")
         await copied(api, "bad-00")
+
+
+async def test_config_map_of_the_largest_size_stops_no_watch(api: SlowApi) -> None:
+    data = {"file": "\0" * 1_000_000}  # each takes six bytes of JSON
+    create(api, tls=TLS)
+    async with operating(api):
+        await caught_up(api)
+        ask(api, data=data)
+        await copied(api)
+        await caught_up(api)
+    assert api.kubernetes.objects["configmaps", "web", "trust"]["data"]["file"] == data["file"]
+
+
+@pytest.mark.parametrize("is_listed", [False, True], ids=["watched", "listed"])
+async def test_operator_keeps_no_content_of_a_config_map(api: SlowApi, is_listed: bool) -> None:
+    text, count = "x" * 200_000, 30  # the fake server shares this one string
+
+    def ask_with_large_fields() -> None:
+        for number in range(count):
+            data = {"file": text, "ca.crt": text}
+            ask(api, f"large-{number}", text, data=data, binaryData={"logo": text})
+
+    create(api, tls=TLS)
+    tracemalloc.start()
+    try:
+        if is_listed:
+            ask_with_large_fields()
+        async with operating(api):
+            await caught_up(api)
+            if not is_listed:
+                ask_with_large_fields()
+            await until(lambda: len(events(api, "InvalidCaSource")) == count, 20)
+            await caught_up(api)
+            gc.collect()
+            copies = [x for x in tracemalloc.take_snapshot().traces if x.size >= len(text)]
+    finally:
+        tracemalloc.stop()
+    assert len(copies) < count / 2
 
 
 async def test_event_about_a_config_map_with_the_longest_name_is_valid(api: SlowApi) -> None:

@@ -38,7 +38,8 @@ async def test_merge_requires_a_matching_uid(world: World) -> None:
     with pytest.raises(ConflictError):
         await world.kube.merge(CONFIG_MAP, "default", "a", change, uid="another")
     uid = created["metadata"]["uid"]
-    changed = await world.kube.merge(CONFIG_MAP, "default", "a", change, uid=uid)
+    await world.kube.merge(CONFIG_MAP, "default", "a", change, uid=uid)
+    changed = await world.kube.get(CONFIG_MAP, "default", "a")
     assert changed["data"] == {"key": "b"}
 
 
@@ -59,6 +60,24 @@ async def test_list_selects_and_completes_items(world: World) -> None:
     assert [(item["kind"], item["metadata"]["name"]) for item in items] == [("ConfigMap", "a")]
     everywhere, _ = await world.kube.list(CONFIG_MAP, None)
     assert len(everywhere) == 2
+
+
+async def test_long_list_is_read_in_pages_as_of_the_first(world: World) -> None:
+    """A page is in memory as a whole, and each of its objects can have megabytes."""
+    expected = [f"map-{number:02}" for number in range(25)]
+    for name in expected:
+        last = world.kubernetes.put("configmaps", config_map(name))
+    verbs: list[str] = []
+
+    def change_between_pages(verb: str) -> None:
+        if verbs:
+            world.kubernetes.put("configmaps", config_map(expected[0]))
+        verbs.append(verb)
+
+    world.kube.on_request = change_between_pages
+    items, since = await world.kube.list(CONFIG_MAP, "default")
+    assert [item["metadata"]["name"] for item in items] == expected
+    assert (len(verbs), since) == (3, last["metadata"]["resourceVersion"])
 
 
 async def test_watch_yields_changes_after_the_list(world: World) -> None:
