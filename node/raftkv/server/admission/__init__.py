@@ -21,10 +21,11 @@ immediately, including renewals.
    it follows promptly. So a crowd that retries drains, even if the node is not told their
    deadlines. The failures of these four add no turns, so the rotation still advances.
 5. **A grant is enough to finish** (`memory_budget`), except for a result that keeps growing, such
-   as a sort. One of those at a time may exceed the budget, and the others wait for it.
+   as a sort. One of those at a time may exceed the budget, and the others wait for it. No result
+   may reserve more than twice the budget, however many operations contribute to it.
 6. **A request is refused only for its own reasons.** Its timeout is about to pass before it has
    started; or memory is used up, and its client has the most waiting requests; or its client has
-   stalled while it holds memory that others wait for.
+   stalled while it holds memory that others wait for; or its result is too large.
 
 A request's permits and memory are its *share*. Handlers use only `shares`:
 

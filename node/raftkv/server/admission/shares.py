@@ -25,6 +25,16 @@ from raftkv.server.problems import OVERLOADED, ApiProblem, Refused
 ASKING_BYTES: Final = 32 << 10
 # Thousands of timeouts can pass together, and each costs a response, so the wakes are spread out.
 _WAKES_PER_ITERATION: Final = 50
+# A sort holds all its keys, so one result at a time may take this many times the budget.
+_RESULT_BUDGETS: Final = 2
+
+
+class ResultTooLargeError(Exception):
+    """A result needs more memory than any request may reserve, so waiting would not help."""
+
+    def __init__(self, bytes_max: int) -> None:
+        super().__init__(bytes_max)
+        self.bytes_max = bytes_max
 
 
 class Shares:
@@ -77,9 +87,10 @@ class Share(ShareState):
     on_evict: Callable[[int], int] | None = None
     #: Set if the response belongs to an applied write. Its failure must not look like a refusal.
     follows_write = False
+    #: The sum of the reserved parts of its result.
+    result_bytes = 0
     _has_queued = False
     _woken: asyncio.Future[None] | None = None
-    _result_bytes = 0
 
     def __init__(
         self, shares: Shares, lane: Lane, client: Client, timeout_seconds: float | None
@@ -165,9 +176,15 @@ class Share(ShareState):
             await self.take_permit()
 
     def try_reserve_result(self, size_bytes: int) -> bool:
-        """Ask for the memory of one more part of the result, which cannot be read again."""
-        is_granted = self.try_reserve(self._result_bytes + size_bytes)
-        self._result_bytes += size_bytes if is_granted else 0
+        """Ask for the memory of one more part of the result, which cannot be read again.
+
+        Raises ResultTooLargeError.
+        """
+        bytes_max = _RESULT_BUDGETS * self._admission.budget.size_bytes
+        if self.result_bytes + size_bytes > bytes_max:
+            raise ResultTooLargeError(bytes_max)
+        is_granted = self.try_reserve(self.result_bytes + size_bytes)
+        self.result_bytes += size_bytes if is_granted else 0
         return is_granted
 
     async def reserve_result(self, size_bytes: int) -> None:
@@ -176,9 +193,9 @@ class Share(ShareState):
 
     def release_result(self, size_bytes: int) -> None:
         """Undo a part of `reserve_result`, which frees that memory for `try_cache`."""
-        self._result_bytes -= size_bytes
+        self.result_bytes -= size_bytes
         if self.is_granted:
-            self._admission.budget.grant(self, max(self._result_bytes, READ_BYTES))
+            self._admission.budget.grant(self, max(self.result_bytes, READ_BYTES))
 
     def try_cache(self, size_bytes: int) -> bool:
         """Take spare memory for a part of the result that could be read again. Never waits."""
@@ -188,7 +205,7 @@ class Share(ShareState):
         self._admission.budget.release_cached(self, size_bytes)
 
     def drop_result(self) -> None:
-        self._result_bytes = 0
+        self.result_bytes = 0
         self.release_cached(self.cached_bytes)
 
     def wait_for_client(self, unsent_bytes: int) -> None:

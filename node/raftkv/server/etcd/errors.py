@@ -10,6 +10,7 @@ from raftkv.kv.outcomes import EtcdReason
 from raftkv.quantities import format_bytes
 from raftkv.raft.errors import RefusalReason
 from raftkv.server import problems
+from raftkv.server.admission.shares import ResultTooLargeError
 from raftkv.server.auth.access import OLD_USERS_REVISION, USER_NEEDED
 from raftkv.server.auth.closed import NOT_LOCAL
 from raftkv.server.grpc.call import Code
@@ -240,6 +241,12 @@ def status_of(error: BaseException) -> RpcStatus | None:
             return error.status
         case Refused():
             return status_of_problem(error.problem)
+        case ResultTooLargeError():
+            text = (
+                "etcdserver: response is too large: it needs more than "
+                f"{format_bytes(error.bytes_max)} of memory, so set a limit or use several calls"
+            )
+            return RpcStatus(Code.RESOURCE_EXHAUSTED, text)
         case DecodeError():
             return RpcStatus(Code.INTERNAL, "grpc: failed to unmarshal the received message")
         case _:

@@ -33,6 +33,7 @@ from raftkv.kv.outcomes import (
     EtcdRefused,
     Item,
     Removed,
+    Selected,
     Written,
 )
 from raftkv.kv.ranges import Page
@@ -40,7 +41,7 @@ from raftkv.node.events import Consistency, Get, ReadResult, ReadTxn, Result, St
 from raftkv.node.messages import Failure
 from raftkv.node.waits import HandlerWait
 from raftkv.server.admission.rules import SMALL_BYTES
-from raftkv.server.admission.shares import Share
+from raftkv.server.admission.shares import ResultTooLargeError, Share
 from raftkv.server.api.replies import reading
 from raftkv.server.auth.access import (
     NODE,
@@ -95,10 +96,11 @@ from raftkv.server.etcd.wire import encode_items, encode_packed, field
 from raftkv.server.grpc.call import Call, Code
 from raftkv.server.problems import COMPACTED, Refused
 
-# A transaction gathers this much while it is applied, or one value of any size. Larger results are
-# read afterward, on this node only.
+# A transaction gathers this much while it runs. Larger results are read afterward, on this node
+# only. A read is repeated if there is no memory for what it has gathered. A write cannot be, so it
+# gathers only `SMALL_BYTES`.
 _GATHERED_KEYS_MAX: Final = 1000
-_GATHERED_BYTES_MAX: Final = 2 << 20
+_GATHERED_READ_BYTES_MAX: Final = 2 << 20
 
 _LAST_SWEEP_SECONDS: Final = 3.0
 _CATCH_UP_SECONDS: Final = 30.0
@@ -281,15 +283,11 @@ class Keys:
             self._start_write(call, caller, branch, put, single_put_response)
         elif not _WRITES.isdisjoint(map(type, _each_op(branch))):
             respond = partial(self._txn_response, call, branch)
-            self._start_write(call, caller, branch, self._txn_of(branch), respond)
+            self._start_write(call, caller, branch, _txn_of(branch), respond)
         else:
             caller.must_be_allowed(*_accesses(branch))
             how = self._how(call, _is_serializable(request))
             call.run(self._read_only_txn(call, branch, how, caller))
-
-    def _txn_of(self, branch: EtcdBranch) -> EtcdTxn:
-        bytes_max = max(_GATHERED_BYTES_MAX, self._service.settings.etcd_request_bytes_max)
-        return EtcdTxn(branch, KEYS_MAX, _GATHERED_KEYS_MAX, bytes_max)
 
     def _start_operation(
         self, call: Call, caller: Caller, branch: EtcdBranch, encode: Callable[[Any], Message]
@@ -304,7 +302,7 @@ class Keys:
             call.run(self._respond_after_write(call, done.revision, read))
             return None
 
-        self._start_write(call, caller, branch, self._txn_of(branch), respond)
+        self._start_write(call, caller, branch, _txn_of(branch), respond)
 
     def _start_write(
         self, call: Call, caller: Caller, branch: EtcdBranch, command: Command, respond: Respond
@@ -324,16 +322,26 @@ class Keys:
     async def _read_only_txn(
         self, call: Call, branch: EtcdBranch, how: HowToRead, caller: Caller
     ) -> None:
-        """Serve a read-only transaction, without a log entry unless it compares many keys."""
-        query = ReadTxn(self._txn_of(branch))
+        with self._share_of(call) as share:
+            done = await self._evaluate(branch, how, caller)
+            while not share.try_reserve_result(_gathered_bytes(done)):
+                del done  # it must hold nothing while it waits
+                await share.wait()
+                done = await self._evaluate(branch, how, caller)
+            parts: Parts = [self._etcd.header_field(done.revision)]
+            parts += await self._read_branch(branch, done, share)
+            del done  # the client may take long, and the parts have a copy of its items
+            await send_parts(call, parts, share)
+
+    async def _evaluate(self, branch: EtcdBranch, how: HowToRead, caller: Caller) -> Branched:
+        """Run a read-only transaction, without a log entry unless it compares many keys."""
+        query = ReadTxn(_txn_of(branch, _GATHERED_READ_BYTES_MAX))
         done = (await self._service.read(query, how, TxnFound, caller)).found.outcome
         if isinstance(done, EtcdRefused):
             if done.reason is not EtcdReason.TOO_MANY_KEYS:
                 raise EtcdError(status_of_reason(done.reason))
-            done = await self._etcd.write(self._txn_of(branch), Branched, caller)
-        header = self._etcd.header_field(done.revision)
-        with self._share_of(call) as share:
-            await send_parts(call, [header, *await self._read_branch(branch, done, share)], share)
+            done = await self._etcd.write(_txn_of(branch), Branched, caller)
+        return done
 
     async def _attach(
         self, call: Call, caller: Caller, leases: set[int], command: Command, respond: Respond
@@ -394,7 +402,7 @@ class Keys:
             with share:
                 header = self._etcd.header_field(revision)
                 await send_parts(call, [header, *await read(share)], share)
-        except (EtcdError, Refused) as error:
+        except (EtcdError, Refused, ResultTooLargeError) as error:
             status = status_of(error)
             assert status is not None
             cause = status.text.removeprefix("etcdserver: ")
@@ -446,6 +454,22 @@ class Keys:
         elif isinstance(op, EtcdRange):
             totals = RangeResponse(more=found.has_more, count=found.total)
         return [*found.items, totals.SerializeToString()]
+
+
+def _txn_of(branch: EtcdBranch, gathered_bytes_max: int = SMALL_BYTES) -> EtcdTxn:
+    return EtcdTxn(branch, KEYS_MAX, _GATHERED_KEYS_MAX, gathered_bytes_max)
+
+
+def _gathered_bytes(done: Branched) -> int:
+    """Return the size of the items in the outcome of a read-only transaction."""
+    size_bytes = 0
+    for result in done.results:
+        if type(result) is Selected:
+            for item in result.items:
+                size_bytes += len(item.key) + len(item.value)
+        elif type(result) is Branched:
+            size_bytes += _gathered_bytes(result)
+    return size_bytes
 
 
 def _is_deferred(result: EtcdOutcome) -> bool:

@@ -3,7 +3,8 @@
 Concatenated protobuf messages parse as one, with their repeated fields merged, so a response is a
 list of parts. gRPC needs a message's size first, so the whole range is read before any is sent.
 The pages for which the request's share has no memory (`raftkv.server.admission`) are only
-measured, and are read again when they are sent.
+measured, and are read again when they are sent. The ranges of a transaction count as one list:
+once they have filled a page, even a single value is a further page.
 """
 
 import asyncio
@@ -38,10 +39,12 @@ _PAGE_KEYS_WITHOUT_VALUES: Final = 3000
 _PAGE_KEYS_SORTED: Final = 1500
 _PAGE_BYTES: Final = 400 << 10  # about 15 ms if none of it is in the page cache
 
-# A sort holds all its keys, so one at a time may take this many times the budget.
+# A sorted result may be this many times the budget.
 _SORTED_BUDGETS: Final = 2
 _SORTED_ITEM_BYTES: Final = 200  # the memory of an item besides its key and value
 _KEY_BYTES: Final = 48  # the memory of a key in a list besides its length
+_MEASURED_BYTES: Final = 128  # the memory of a `_Measured` besides its position
+_ITEMS_BYTES: Final = 2 << 10  # the memory of an `_Items` besides its pages
 
 #: The field number of a RangeResponse's items.
 KVS: Final = 2
@@ -57,16 +60,16 @@ class _Measured:
 
     @property
     def held_bytes(self) -> int:
-        keys = self.position if isinstance(self.position, list) else []
-        return sum(map(len, keys)) + _KEY_BYTES * len(keys)
+        keys = self.position if isinstance(self.position, list) else [self.position or b""]
+        return _MEASURED_BYTES + sum(map(len, keys)) + _KEY_BYTES * len(keys)
 
 
 class _Items:
-    """The encoded items of a range that continues after its first page, which has pinned it."""
+    """The encoded items of a range whose revision is pinned, by its first page or transaction."""
 
     def __init__(self, service: Service, scan: Range, number: int, share: Share) -> None:
         self.size = 0
-        self.held_bytes = 0  # what it cannot drop
+        self.held_bytes = _ITEMS_BYTES  # what it cannot drop
         self._service = service
         self._scan = scan  # at a fixed revision
         self._number = number
@@ -161,14 +164,19 @@ class Ranges:
             revision, sub_revision = deferred.revision, deferred.sub_revision
             scan = replace(scan, revision=revision, sub_revision=sub_revision, is_continued=True)
         limit = items_needed(query) or 0 if is_sorted else query.limit
+        follows_page = share.result_bytes >= _PAGE_BYTES  # of its transaction's earlier results
+        if follows_page:
+            await share.take_permit()
         while True:
             first = (await service.pager.first_page(scan, limit, how, caller, share)).found
             if query.count_only:
                 total = await service.pager.counts.total(scan, first, first.count, share=share)
                 return Selection(first.revision, [], total, has_more=False)
-            if is_sorted and first.resume is not None:
+            # To measure a small result would take more memory than to hold it.
+            is_further_page = follows_page and first.size_bytes > _ITEMS_BYTES
+            if is_sorted and (is_further_page or first.resume is not None):
                 return await self._sort(query, scan, first, number, share)
-            if first.resume is not None and not 0 < limit <= first.count:
+            if is_further_page or (first.resume is not None and not 0 < limit <= first.count):
                 return await self._measure(scan, first, limit, number, share)
             if is_sorted:
                 found, has_more = select(first.items, query)
@@ -193,6 +201,7 @@ class Ranges:
             if items.size > MESSAGE_BYTES_MAX:
                 raise EtcdError(errors.RESPONSE_TOO_LARGE)
         total = await service.pager.counts.total(scan, page, count, share=share)
+        await share.reserve_result(items.held_bytes)
         return Selection(first.revision, [items], total, total > count)
 
     async def _sort(
@@ -208,14 +217,12 @@ class Ranges:
         kept = query.limit + 1 if query.limit else None
         bytes_max = _SORTED_BUDGETS * self._service.settings.admission_bytes
         runs: list[list[Item]] = []
-        runs_bytes = count = matches = 0
+        earlier_bytes, count, matches = share.result_bytes, 0, 0
         async for page in self._service.pager.pages(scan, first, items_needed(query) or 0, share):
             run = sorted(filtered(page.items, query), key=order, reverse=is_reverse)[:kept]
             runs.append(run)
             count, matches = count + len(page.items), matches + len(run)
             run_bytes = sum(len(item.key) + len(item.value) + _SORTED_ITEM_BYTES for item in run)
-            if (runs_bytes := runs_bytes + run_bytes) > bytes_max:
-                raise EtcdError(errors.sort_too_large(bytes_max))
             await share.reserve_result(run_bytes)
         # Each item is freed as soon as it has been encoded.
         merged = heapq.merge(*map(_drained, runs), key=order, reverse=is_reverse)
@@ -232,6 +239,12 @@ class Ranges:
             if items.size > bytes_max:
                 raise EtcdError(errors.sort_too_large(bytes_max))
         total = await self._service.pager.counts.total(scan, page, count, share=share)
+        # The items beyond the limit are freed now, and must not count against later operations.
+        missing_bytes = earlier_bytes + items.held_bytes - share.result_bytes
+        if missing_bytes > 0:
+            await share.reserve_result(missing_bytes)
+        else:
+            share.release_result(-missing_bytes)
         return Selection(first.revision, [items], total, 0 < query.limit < matches)
 
     async def _batches(
