@@ -11,7 +11,6 @@ from raftkv.kv.outcomes import Item
 from raftkv.kv.ranges import Packed
 from raftkv.kv.records import encode_current, rev_key
 from raftkv.node.requests import reads
-from raftkv.server.admission.shares import Share
 from raftkv.server.api.counts import Counts
 from raftkv.server.api.settings import ApiSettings
 from raftkv.server.etcd import keys, ranges
@@ -20,11 +19,11 @@ from raftkv.server.etcd.messages import key_value
 from raftkv.server.etcd.wire import encode_items, encode_packed
 from tests.kv.support import DETERMINISTIC
 from tests.server.etcd.client import RpcError, etcd
+from tests.server.etcd.large_results import ALL, READS, TRANSACTION, cache_at_most, read
 from tests.server.http.fake_driver import FakeDriver
 
 pytestmark = pytest.mark.long
 
-ALL = {"key": b"k", "range_end": b"l"}
 numbers = st.integers(1, 2**63 - 1) | st.integers(1, 40_000)
 leases = st.integers(0, 2**64 - 1) | st.sampled_from((0, 1, 1 << 56, 1 << 63, (1 << 63) + 1))
 items = st.builds(Item, st.binary(min_size=1), st.binary(), numbers, numbers, numbers, leases)
@@ -85,42 +84,6 @@ def filled(count: int) -> FakeDriver:
     return driver
 
 
-def read(**options: object) -> rpc.RequestOp:
-    return rpc.RequestOp(request_range=rpc.RangeRequest(**ALL, **options))
-
-
-def put(key: bytes) -> rpc.RequestOp:
-    return rpc.RequestOp(request_put=rpc.PutRequest(key=key, value=b"new", prev_kv=True))
-
-
-def delete(start: bytes, end: bytes) -> rpc.RequestOp:
-    request = rpc.DeleteRangeRequest(key=start, range_end=end, prev_kv=True)
-    return rpc.RequestOp(request_delete_range=request)
-
-
-READS = (
-    read(),
-    read(limit=1),
-    read(count_only=True),
-    read(keys_only=True, limit=4, sort_order=rpc.RangeRequest.DESCEND),
-    read(limit=5, sort_order=rpc.RangeRequest.DESCEND, sort_target=rpc.RangeRequest.VALUE),
-    read(min_mod_revision=20, limit=30),
-    read(limit=9, sort_order=rpc.RangeRequest.DESCEND, sort_target=rpc.RangeRequest.MOD),
-    read(sort_order=rpc.RangeRequest.DESCEND, sort_target=rpc.RangeRequest.VERSION),
-    read(limit=8, sort_target=rpc.RangeRequest.CREATE),
-)
-TRANSACTION = rpc.TxnRequest(
-    success=[
-        *READS,
-        put(b"k0001"),
-        delete(b"k0010", b"k0020"),
-        rpc.RequestOp(request_txn=rpc.TxnRequest(success=[*READS, put(b"k0002")])),
-        delete(b"k0020", b"k0030"),
-        *READS,
-    ]
-)
-
-
 @pytest.mark.parametrize("buffered_bytes", [100, 1 << 20])
 async def test_deferred_results_equal_gathered_ones(
     monkeypatch: pytest.MonkeyPatch, buffered_bytes: int
@@ -141,15 +104,6 @@ async def test_deferred_results_equal_gathered_ones(
     monkeypatch.setattr(ranges, "_PAGE_BYTES", 30)
     cache_at_most(monkeypatch, buffered_bytes)
     assert await responses(filled(40)) == gathered
-
-
-def cache_at_most(monkeypatch, size_bytes):
-    try_cache = Share.try_cache
-    monkeypatch.setattr(
-        Share,
-        "try_cache",
-        lambda share, more: share.cached_bytes + more <= size_bytes and try_cache(share, more),
-    )
 
 
 def compact_between_reads(monkeypatch, *, times=1000):

@@ -12,7 +12,7 @@ from raftkv.server.etcd import keys, ranges
 from raftkv.server.etcd import rpc_pb2 as rpc
 from raftkv.server.grpc.call import Code
 from tests.server.etcd.client import RpcError, connected, etcd
-from tests.server.etcd.test_large_results import TRANSACTION, cache_at_most
+from tests.server.etcd.large_results import TRANSACTION, cache_at_most
 from tests.server.http.fake_driver import FakeDriver
 from tests.support.waiting import until
 
