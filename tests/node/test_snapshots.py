@@ -19,7 +19,7 @@ from raftkv.node.events import (
     SubmitDisk,
 )
 from raftkv.node.messages import Failure, FailureCode
-from raftkv.node.snapshots.lifecycle import BACKUPS_MAX, IDLE_SECONDS
+from raftkv.node.snapshots.backups import BACKUPS_MAX, IDLE_SECONDS
 from raftkv.node.tuning import REQUEST_SECONDS
 from raftkv.raft import Input, InstallSnapshot
 from raftkv.storage.disk import DiskQueue

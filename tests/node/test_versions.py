@@ -273,7 +273,7 @@ def test_members_are_probed_once_a_second():
 def test_the_data_of_a_later_release_is_refused_with_the_reason():
     disk = SimDisk()
     recover(disk)
-    run_task(disk, upgrade_files._write("level-9.needs-raftkv-1.2-or-later.do-not-remove", b""))
+    disk.write("wal/level-9.needs-raftkv-1.2-or-later.do-not-remove", b"")
     with pytest.raises(DataTooNewError, match=r"needs raftkv 1\.2 or later"):
         recover(disk)
 

@@ -37,6 +37,7 @@ class ClusterChecker:
         # index -> the entry, and the term of the leader that was first seen to have committed it
         self.committed: dict[int, tuple[Entry, int]] = {}
         self.applied: dict[int, Entry] = {}
+        self.reverted: set[NodeId] = set()  # those that may have lost acknowledged entries
         self.commit_max = 0
         # context -> the highest commit index on any node when the read was requested
         self.reads: dict[int, int] = {}
@@ -79,6 +80,7 @@ class ClusterChecker:
         """Check all properties for the hosts that a step may have changed."""
         up = [host for host in hosts if host.is_up]
         for host in up:
+            assert host.raft.quarantine is None or host.id in self.reverted, "needless quarantine"
             self._check_log(host)
             self._check_commit(host)
             self._check_leader(host)

@@ -13,6 +13,7 @@ from raftkv.raft import (
     ConfState,
     Entry,
     HardState,
+    Heartbeat,
     Message,
     NodeId,
     PreVote,
@@ -97,6 +98,13 @@ def adds_copy(leader: NodeId, member: NodeId, state: HardState, log: tuple[Entry
     added = adds_again(leader, member)
     text = f"{added.text}, with a copy of its disk that has {describe_entry_ids(log)}"
     return Event(text, (*added.calls, Call(member, _restore, (state, log))))
+
+
+def is_reverted(member: NodeId, state: HardState, log: tuple[Entry, ...], *, heard: bool) -> Event:
+    """A member loses committed entries. If ``heard``, its leader's heartbeat arrives first."""
+    text = f"n{member} restarts with a copy of its disk that has {describe_entry_ids(log)}"
+    text += ", and hears its leader" if heard else ""
+    return Event(text, (Call(member, _revert, (state, log, heard)),))
 
 
 def arrives_late(ack: AppendResp) -> Event:
@@ -200,6 +208,16 @@ def _restart(host: ExploredHost) -> None:
 def _restore(host: ExploredHost, state: HardState, log: tuple[Entry, ...]) -> None:
     host.disk = DemoDisk(state, entries=list(log))
     _restart(host)
+
+
+def _revert(host: ExploredHost, state: HardState, log: tuple[Entry, ...], heard: bool) -> None:
+    raft = host.raft
+    commit, leader = raft.commit_index, raft.leader_id
+    _require(leader not in (None, host.id) and commit > len(log))
+    heartbeat = Heartbeat(leader, host.id, raft.term, 1, commit, 0, 0, raft.term_of(commit))
+    _restore(host, state, log)
+    if heard:
+        host.raft.step(heartbeat)
 
 
 def _wipe(host: ExploredHost) -> None:

@@ -59,6 +59,7 @@ class Scope:
     prelude: Sequence[Event]  # these lead from three empty nodes to the start, without a fault
     events: Sequence[Event]
     resumed: Sequence[Event] = ()  # these happen once the faults end, if they are possible
+    reverted: Sequence[NodeId] = ()  # only these may enter quarantine
 
 
 @dataclass(frozen=True)
@@ -134,6 +135,7 @@ class _Explorer:
         self.seen: set[State] = set()
         self.happened: set[str] = set()
         self.checker = ClusterChecker(DemoCluster())
+        self.checker.reverted = set(scope.reverted)
         self.checked: dict[tuple[Members, Record, NodeId | None], Record] = {}
         self.records: dict[Record, Record] = {}  # one object for each value
         self.recovering: set[State] = set()  # these are known to commit once the faults end

@@ -69,3 +69,9 @@ def vote_is_sent_before_it_is_durable() -> Iterator[None]:
 def entries_are_acknowledged_before_they_are_durable() -> Iterator[None]:
     with patch.object(RaftState, "send_when_durable", lambda self, ack, _: self.send(ack)):
         yield
+
+
+@contextmanager
+def lost_entries_are_ignored() -> Iterator[None]:
+    with patch.object(RaftState, "enter_quarantine", lambda *_: None):
+        yield

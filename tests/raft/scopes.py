@@ -14,6 +14,7 @@ from tests.raft.events import (
     adds_copy,
     arrives_late,
     bootstraps,
+    is_reverted,
     is_wiped,
     promotes,
     proposes,
@@ -87,4 +88,19 @@ REJOINING = Scope(
 REJOINING_AFTER_TWO_REMOVALS = Scope(
     prelude=[THREE_VOTERS],
     events=[removes(1, 3), removes(1, 2), adds_copy(1, 2, *OLDER_COPY), times_out(3)],
+)
+
+# ---- a member that has lost entries never returns -------------------------------------------
+
+REVERTING = Scope(
+    prelude=[THREE_VOTERS],
+    events=[*IN_EVERY_SCOPE, proposes(1), is_reverted(3, *OLDER_COPY, heard=True)],
+    reverted=[3],
+)
+
+# Not safe: see the test that uses it.
+REVERTING_UNNOTICED = Scope(
+    prelude=[THREE_VOTERS],
+    events=[proposes(1), is_reverted(3, *OLDER_COPY, heard=False), times_out(2)],
+    reverted=IDS,
 )

@@ -179,8 +179,8 @@ def test_empty_node_with_a_lost_nodes_id_neither_votes_nor_campaigns() -> None:
     assert cluster.in_flight == []
     assert (wiped.term, wiped.vote) == (0, None)
     # The leader's heartbeat reveals that acknowledged entries are gone, so the node must stop.
-    with pytest.raises(AssertionError, match="acknowledged its log up to 2"):
-        wiped.step(Heartbeat(1, 3, 2, 1, commit=2, round=0))
+    wiped.step(Heartbeat(1, 3, 2, 1, commit=2, round=0))
+    assert wiped.quarantine == "reverted"
 
 
 def test_voter_starts_as_a_learner_and_must_catch_up() -> None:

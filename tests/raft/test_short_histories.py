@@ -61,6 +61,10 @@ def leads_after_rejoining(host: ExploredHost) -> bool:
     return has_rejoined(host) and host.raft.role.kind is Role.LEADER
 
 
+def is_quarantined(host: ExploredHost) -> bool:
+    return host.raft.quarantine is not None
+
+
 # ---- the real core --------------------------------------------------------------------------
 
 
@@ -93,6 +97,8 @@ def run(name: str, depth: int, *subjects: Subject, crashes: bool = True):
         run("replacement", 4, campaigns_as_non_voter),
         run("rejoining", 2, has_rejoined),
         run("rejoining", 4, leads_after_rejoining),
+        run("reverting", 2, is_quarantined, succeeds_n1, crashes=False),
+        run("reverting", 3, is_quarantined, succeeds_n1),
     ],
 )
 def test_every_history_is_safe_and_recovers(
@@ -119,6 +125,12 @@ def test_an_older_copy_is_not_safe_if_removed_members_were_a_majority() -> None:
     ]
 
 
+def test_an_older_copy_is_not_safe_if_a_candidate_reaches_it_first() -> None:
+    """A limit of any Raft: nothing reveals the loss before the member votes."""
+    with pytest.raises(ViolationError, match=r"^leader completeness"):
+        explore(scopes.REVERTING_UNNOTICED, 3, crashes_in_writes=False)
+
+
 # ---- mutants --------------------------------------------------------------------------------
 
 NO_LEADER = "no leader commits after the faults end"
@@ -126,7 +138,8 @@ MUTANTS = [
     (mutants.empty_node_votes, scopes.BOOTSTRAP, 2, "leader completeness"),
     (mutants.bootstrap_is_not_resumed, scopes.BOOTSTRAP, 1, NO_LEADER),
     (mutants.only_voters_campaign, scopes.REPLACEMENT, 2, NO_LEADER),
-    (mutants.old_session_counts, scopes.REJOINING, 2, "this node acknowledged its log up to 2"),
+    (mutants.old_session_counts, scopes.REJOINING, 2, "needless quarantine"),
+    (mutants.lost_entries_are_ignored, scopes.REVERTING, 2, "leader completeness"),
     (mutants.vote_is_sent_before_it_is_durable, scopes.PLAIN, 2, "leader completeness"),
     (mutants.entries_are_acknowledged_before_they_are_durable, scopes.PLAIN, 1, "quorum of disks"),
 ]
@@ -152,7 +165,7 @@ def test_a_violation_prints_its_history() -> None:
     with mutants.old_session_counts(), pytest.raises(ViolationError) as caught:
         explore(scopes.REJOINING, 2)
     assert str(caught.value).splitlines() == [
-        "this node acknowledged its log up to 2 and holds 1",
+        "needless quarantine",
         "The history, with every message that arrives:",
         "  n1 adds n3 again, with a copy of its disk that has [1@1]",
         "  from an old session arrives n3@2 -> n1 AppendResp match=2",
@@ -163,5 +176,5 @@ def test_a_violation_prints_its_history() -> None:
         "The members:",
         "  n1 leader term=2 vote=n1 commit=3 [1@1 2@2 3@2 4@2] voters=n1,n2 learners=n3",
         "  n2 follower term=2 vote=n1 commit=3 [1@1 2@2 3@2] voters=n1,n2 removed=n3",
-        "  n3 follower term=1 vote=none commit=0 [1@1] voters=n1,n2,n3",
+        "  n3 follower term=2 vote=none commit=0 [1@1] voters=n1,n2,n3",
     ]

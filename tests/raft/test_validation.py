@@ -189,10 +189,3 @@ def test_message_that_no_correct_node_sends_is_dropped(message: Message) -> None
     cluster.raft(1).step(message)
     assert cluster.raft(1).dropped_messages == 1
     assert cluster.raft(1).term == 1
-
-
-def test_losing_acknowledged_entries_stops_the_node() -> None:
-    # Its disk lost acknowledged data, so it must neither vote nor count in a quorum.
-    cluster = bootstrapped_cluster(1, 2, 3)
-    with pytest.raises(AssertionError, match="acknowledged its log up to 7 and holds 1"):
-        cluster.raft(1).step(Heartbeat(2, 1, 2, 1, commit=7, round=0))

@@ -75,7 +75,7 @@ class FakeNode:
     is_closed: bool = False
     core: None = None  # as during recovery
     parts = SimpleNamespace(
-        health=SimpleNamespace(problem=None),
+        health=SimpleNamespace(problem=None, problem_code=""),
         writes=SimpleNamespace(quota=Quota(NodeSettings("n1", "n1:1", "http://n1", "0"))),
     )
     settings: NodeSettings = field(

@@ -17,7 +17,7 @@ import pytest
 
 from raftkv.kv.prefetch import Urgency
 from raftkv.node.messages import Channel
-from raftkv.node.snapshots.lifecycle import BACKUPS_MAX
+from raftkv.node.snapshots.backups import BACKUPS_MAX
 from raftkv.server.api.settings import ApiSettings
 from raftkv.server.grpc.frames import NUMBER, PREFACE, ErrorCode, FrameType, frame
 from raftkv.server.net import listening, unread

@@ -18,6 +18,7 @@ A failure names the invariant that it broke. The first five are those of the pap
 - liveness: after the faults, a leader emerges, every request ends and replicas agree (`run`).
 - progress: leases, watchers and members keep up under load and at the quota (`progress`).
 - damage: a damaged disk is refused with the location of the damage, and never served (`damage`).
+- quarantine: a member that runs on an older copy takes no part, and all others do (`reverts`).
 - bounds: requests and files stay bounded.
 
 The checkers inspect the nodes but never modify them. They record, outside of any node, what must
@@ -35,6 +36,7 @@ from raftkv.raft.messages import (
     Entry,
     EntryType,
     Index,
+    Message,
     NodeId,
     Term,
     VoteResp,
@@ -102,10 +104,17 @@ class Invariants:
         for effect in effects:
             if isinstance(effect, Send):
                 for message in effect.frame.messages:
+                    if machine.is_reverted and isinstance(message, Message):
+                        raise InvariantError(f"quarantine: {machine.name} sent {message}")
                     self._check_promise(message)
         core = process.node.core
         if core is None:
             return
+        if machine.is_reverted:
+            self.reached["member in quarantine"] += core.raft.quarantine is not None
+            return  # what it has promised is on its newer disk, which may come back
+        if core.raft.quarantine is not None:
+            raise InvariantError(f"quarantine: {machine.name} is in it with an intact disk")
         if not self._is_as_it_was(machine, process, core):
             self.inspect(process, core)
         raft = core.raft
@@ -135,6 +144,9 @@ class Invariants:
         raft = core.raft
         for book in (self._seen_last, self._payload_last, self._led):
             book.pop(raft.id, None)
+        if machine.is_reverted:
+            self.reached["restart in quarantine"] += raft.quarantine is not None
+            return
         self._note_what_memory_lacks(machine, process)
         index, term = self._acknowledged.get(raft.id, (0, 0))
         if raft.last_index < index:

@@ -42,7 +42,7 @@ from raftkv.raft import Ready
 from raftkv.raft.messages import Entry, Member, NodeId
 from raftkv.storage.disk import DiskError, DiskOps, DiskQueue, DiskResult
 from raftkv.storage.recovery import Recovered
-from tests.simulation.damage import Harm
+from tests.simulation.damage import REVERTED, Harm
 from tests.simulation.disk import Crash, SimDisk
 from tests.simulation.engines import LmdbEngines, SimulatedEngines, make_engines
 from tests.simulation.network import Network, Weather
@@ -126,6 +126,10 @@ class Machine:
         self.harm: Harm | None = None  # damage done to its disk while it was down
         self.is_newer = False  # it runs `next_release`
         self.is_copy = False  # its disk is a copy of a member's, at another address
+
+    @property
+    def is_reverted(self) -> bool:
+        return self.harm is not None and self.harm.kind == REVERTED
 
     @property
     def is_started(self) -> bool:

@@ -13,6 +13,8 @@ from typing import NamedTuple
 from raftkv.storage.wal import HEADER_BYTES, SECTOR_BYTES, Frame, decode_frame
 from tests.simulation.disk import SimDisk
 
+REVERTED = "older copy"  # the kind of harm that `reverts` does
+
 
 class Harm(NamedTuple):
     """One instance of damage to a file."""

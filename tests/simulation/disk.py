@@ -40,6 +40,7 @@ from raftkv.storage.disk import (
     Listdir,
     Mkdir,
     Open,
+    OpenUnnamed,
     Pread,
     Pwrite,
     ReadInto,
@@ -319,7 +320,7 @@ class SimDisk:
     def _on_names(self, op: DiskOp) -> DiskResult:
         """Perform an operation that takes a path."""
         match op:
-            case Open():
+            case Open() | OpenUnnamed():
                 return self._open(op)
             case Rename(source, target):
                 parent, name = self._parent(source)
@@ -399,7 +400,9 @@ class SimDisk:
                 file.sync()
         return None
 
-    def _open(self, op: Open) -> Handle:
+    def _open(self, op: Open | OpenUnnamed) -> Handle:
+        if isinstance(op, OpenUnnamed):
+            return self._new_handle(File())
         parent, name = self._parent(op.path)
         node = parent.names.get(name)
         if node is None:
@@ -411,9 +414,12 @@ class SimDisk:
             raise _error(op, errnos.EEXIST)
         if isinstance(node, Directory):
             raise _error(op, errnos.EISDIR)
+        return self._new_handle(node)
+
+    def _new_handle(self, file: File) -> Handle:
         # The lowest free number, as in POSIX, so that a closed handle may soon be another file.
         handle = next(number for number in count(1) if number not in self._handles)
-        self._handles[handle] = node
+        self._handles[handle] = file
         return handle
 
     def _free_bytes(self) -> int:

@@ -15,17 +15,19 @@ from random import Random
 from raftkv.node.events import Effect
 from raftkv.raft.messages import NodeId
 from raftkv.raft.roles import Role
-from raftkv.storage.errors import REJOIN_ADVICE
+from raftkv.storage.errors import DAMAGE_ADVICE
 from tests.simulation.aimed_faults import AimedFaults
 from tests.simulation.checkers import InvariantError, Invariants
 from tests.simulation.cluster import Cluster, Machine, Process
 from tests.simulation.damage import Harm, harm, rot
 from tests.simulation.network_faults import NetworkFaults
+from tests.simulation.reverts import Reverts
 
 HANG_SECONDS = (1.0, 4.0, 10.0, 25.0)  # a leader hands over after 3 s; a node stops after 20 s
 # How often a fault is followed by a quiet period, so that faults also hit a working cluster.
 LULL = 0.3
 LULL_SECONDS = (1.0, 4.0)
+QUARANTINE_SECONDS = (2.0, 10.0)  # until a reverted member is repaired
 PLACES = ("wal", "snapshots", "identity", "no identity file")
 
 
@@ -52,6 +54,7 @@ class Faults:
         self._can_replace = can_replace
         self.network = NetworkFaults(cluster, self.leads)
         self.aimed = AimedFaults(cluster, invariants, self.network)
+        self.reverts = Reverts(cluster)
         rng = cluster.world.rng
         crashes = [self._kill, self._lose_power, self._crash_in_an_operation]
         others = [
@@ -59,6 +62,7 @@ class Faults:
             self._sleep_alone,
             self._damage,
             self._rot,
+            self._revert,
             self._kill_all,
             self._fail_a_sync,
             self._hang,
@@ -112,6 +116,7 @@ class Faults:
             machine.disk_seconds_max = None
             self.cluster.free_disk(machine)
             self.cluster.resume(machine)
+            self._end_revert(machine, machine.harm)
             self._restart(machine)
 
     # ---- targets ----------------------------------------------------------------------------
@@ -238,8 +243,8 @@ class Faults:
         A sequence of such leaders is the reason for the rule on committing old terms (paper fig.
         8).
         """
-        del effects
         assert machine.process is not None
+        self.reverts.after_turn(machine, effects)
         self.aimed.after_turn(machine, machine.process)
         if self.is_over or not self.leads(machine):
             return
@@ -355,6 +360,30 @@ class Faults:
             self._note_harm(victim, rot(victim.disk, self.world.rng))
             self._restart_later(victim)
 
+    def _revert(self) -> None:
+        """Restart a machine from an older copy of its disk, or else take copies."""
+        intact = [machine for machine in self._alive() if machine.harm is None]
+        victims = [
+            each for each in intact if self.reverts.can_revert(each) and self._is_spare(each)
+        ]
+        if not victims:
+            for machine in intact:
+                self.reverts.take_copy(machine)
+            return
+        victim = self.world.rng.choice(victims)
+        self.crash_count += 1
+        self.cluster.kill(victim)
+        self._note_harm(victim, self.reverts.revert(victim))
+        self._restart_later(victim)
+        seconds = self.world.rng.uniform(*QUARANTINE_SECONDS)
+        self.world.after(seconds, partial(self._end_revert, victim, victim.harm))
+
+    def _end_revert(self, machine: Machine, harm: Harm | None) -> None:
+        if machine.is_reverted and machine.harm is harm:
+            if machine.process is not None:
+                self.cluster.kill(machine)
+            self._replace_or_mend(machine)
+
     def _lose_disk(self) -> None:
         """Restart the machine with an empty disk, if the others can do without it."""
         victim = self._victim()
@@ -389,7 +418,7 @@ class Faults:
         elif "the disk has not finished a write for" in reason:
             self.reached["stop after a long stall"] += 1
         elif machine.harm is not None and any(place in reason for place in PLACES):
-            assert REJOIN_ADVICE in reason or PLACES[-1] in reason, reason
+            assert DAMAGE_ADVICE in reason or PLACES[-1] in reason, reason
             is_named = machine.harm.what in reason
             assert is_named or not machine.harm.is_fatal, f"damage: {machine.harm.what}: {reason}"
             self.reached["damage refused"] += 1
@@ -410,9 +439,11 @@ class Faults:
         If the others cannot do without it, or members are no longer being replaced, its data is
         restored instead, as if from a mirror.
         """
-        if machine.process is not process or process is None:
-            return
-        self.cluster.kill(machine)
+        if machine.process is process and process is not None:
+            self.cluster.kill(machine)
+            self._replace_or_mend(machine)
+
+    def _replace_or_mend(self, machine: Machine) -> None:
         assert machine.harm is not None
         if self._can_replace and not self.is_over and self._may_lose(machine):
             self.reached["damaged disk replaced"] += 1
@@ -426,7 +457,7 @@ class Faults:
     def settle_harm(self) -> None:
         """Periodically drop the records of damage to files that no longer exist."""
         for machine in self.cluster.machines:
-            if machine.harm is None or not machine.is_started:
+            if machine.harm is None or machine.is_reverted or not machine.is_started:
                 continue
             path = next((word for word in machine.harm.what.split() if "/" in word), "identity")
             is_snapshot = path.startswith("snapshots/")

@@ -46,6 +46,7 @@ from raftkv.raft.rawnode import RawNode
 from raftkv.raft.roles import Leader, ReadState
 from raftkv.raft.state import RaftState
 from raftkv.server.peers.address_book import AddressBook, PeerKind
+from raftkv.storage import quarantine_file
 from raftkv.storage.disk import DiskError, DiskTask, Fdatasync
 from raftkv.storage.frame_reader import FrameReader
 from raftkv.storage.snapshots import SnapshotMeta
@@ -86,6 +87,18 @@ def acknowledged_before_fsync() -> Iterator[None]:
         original(self, core, Write(write.number, write.hard_state, write.entries, []))
 
     with patch.object(Node, "_start_write", start_write):
+        yield
+
+
+@contextmanager
+def quarantine_not_recorded() -> Iterator[None]:
+    """A member that has lost entries falls silent, but only until its next start."""
+
+    def record_reason(_: object) -> DiskTask[bool]:
+        yield from ()
+        return True
+
+    with patch.object(quarantine_file, "record_reason", record_reason):
         yield
 
 
@@ -578,6 +591,7 @@ MUTANTS: dict[str, Mutant] = {
     for mutant in (
         vote_not_persisted,
         acknowledged_before_fsync,
+        quarantine_not_recorded,
         commit_of_old_term,
         applied_before_it_is_committed,
         late_append_truncates,

@@ -75,6 +75,13 @@ def test_slots_hold_every_invariant() -> None:
     run_until_reached(*paths, **chosen, faults=("kill", "partition"))
 
 
+@pytest.mark.long
+@pytest.mark.timeout(300)
+def test_reverted_members_hold_every_invariant() -> None:
+    paths = ("restart in quarantine", "damaged disk replaced", "damage mended")
+    run_until_reached(*paths, size=3, faults=("revert", "revert", "kill", "partition"))
+
+
 @pytest.mark.parametrize("name", SCENARIOS)
 @pytest.mark.parametrize("seed", sample((1, 2, 3), quick=(1,)))
 def test_scenario(name: str, seed: int) -> None:
@@ -109,6 +116,7 @@ FOUND_WITH = {
     "late_append_truncates": {"ancient": 0.1, "faults": ("kill", "clog")} | NO_SNAPSHOTS,
     "lock_outlives_its_lease": {"faults": ("kill", "pause")},
     "log_time_runs_ahead": {"faults": ("kill",)},
+    "quarantine_not_recorded": {"faults": ("revert", "revert", "kill")},
     "read_before_it_is_applied": {"faults": ("kill", "slow_disk")},
     "retry_done_again": {"faults": ("kill", "partition")},
     "snapshot_without_idempotency_records": SNAPSHOTS,

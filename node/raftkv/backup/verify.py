@@ -40,7 +40,9 @@ class Downloaded(NamedTuple):
         return decode_header(self.header)[0]
 
 
-async def download(client: Client, target: BinaryIO, progress: Progress, keys: Keys) -> Downloaded:
+async def download(
+    client: Client, target: BinaryIO, progress: Progress, keys: Keys, *, local: bool = False
+) -> Downloaded:
     """Write a backup to ``target``, verifying its checksum."""
     size_bytes, header = 0, b""
 
@@ -49,7 +51,7 @@ async def download(client: Client, target: BinaryIO, progress: Progress, keys: K
         target.write(data)
         size_bytes += len(data)
 
-    async with client.backup() as backup:
+    async with client.backup(local=local) as backup:
         with progress("backup", backup.size_bytes) as advance, keys.encrypting(store) as write:
             async for chunk in aiter(backup):
                 write(chunk)

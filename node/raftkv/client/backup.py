@@ -67,16 +67,23 @@ class BackupCalls(ClientBase):
     """Backup and restore."""
 
     @asynccontextmanager
-    async def backup(self) -> AsyncIterator[Backup]:
+    async def backup(self, *, local: bool = False) -> AsyncIterator[Backup]:
         """Download the store at one revision, for the duration of a ``with`` block.
 
         This can take longer than ``timeout_seconds``, but fails after 900 s of silence.
+
+        Args:
+            local: download what the client's only endpoint has, even if that member has no leader.
+                The backup may lack acknowledged writes.
         """
+        if local and self._transport.context.endpoints.count > 1:
+            raise ValueError("a local backup needs exactly one endpoint: the member to save")
+        request = Request("GET", "/v1/backup", {"local": "true"} if local else {})
         streams = Streams(
             self._transport, "application/octet-stream", silence_seconds=_READ_TIMEOUT_SECONDS
         )
         try:
-            async with streams.open(Request("GET", "/v1/backup")) as response:
+            async with streams.open(request) as response:
                 yield Backup(response, self._check_loop)
         except BrokenStreamError as error:
             raise DamagedBackupError(f"the backup download was interrupted: {error}") from error

@@ -29,6 +29,7 @@ from raftkv.raft import (
     Member,
     Message,
     NodeId,
+    Quarantine,
     RawNode,
     ReadState,
     Rng,
@@ -96,6 +97,7 @@ class DemoDisk:
     entries: list[Entry] = field(default_factory=list)
     # The snapshot's state machine: all entries applied up to ``base``.
     state: tuple[Entry, ...] = ()
+    quarantine: Quarantine | None = None
 
     def snapshot(self, base: SnapshotBase, state: tuple[Entry, ...]) -> None:
         """Restart the log after ``base``, keeping later entries only if the log contains it."""
@@ -176,6 +178,8 @@ class Host:
             applied=self.disk.base.index if applied is None else applied,
             rng=self.rng,
         )
+        if self.disk.quarantine is not None:
+            self.raft.enter_quarantine(self.disk.quarantine)
         known = self.disk.entries[: self.raft.applied_index - self.disk.base.index]
         self.state = [*self.disk.state, *known]
 
@@ -197,6 +201,9 @@ class Host:
         name = describe_id(self.id)
         if ready.soft_state is not None:
             self._trace(f"{name} {describe_soft_state(ready.soft_state)}")
+        if ready.quarantine is not None:
+            self.disk.quarantine = ready.quarantine
+            self._trace(f"{name} in quarantine: {ready.quarantine}")
         if ready.conf_state is not None:
             self._trace(f"{name} configuration {describe_conf_state(ready.conf_state)}")
         if ready.write is not None:

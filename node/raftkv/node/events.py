@@ -305,6 +305,10 @@ class VolumeMeasured(msgspec.Struct, frozen=True):
     reserve_bytes: int = 0  # a file that the host removes when nothing else is free
 
 
+class DirectoryDeleted(msgspec.Struct, frozen=True):
+    """The host has found that the data directory no longer holds the log that is being written."""
+
+
 class FrameReceived(msgspec.Struct, frozen=True):
     frame: PeerFrame
 
@@ -347,6 +351,7 @@ Event = (
     | CommitTimerExpired
     | AwaitWatches
     | VolumeMeasured
+    | DirectoryDeleted
     | FrameReceived
     | IdAssigned
     | PeerUp

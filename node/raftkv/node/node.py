@@ -16,7 +16,7 @@ produces a `Stop` effect: the process exits, and the next one recovers from the 
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from math import inf
-from typing import Any
+from typing import Any, Final
 
 from raftkv.kv.engine import DamagedError
 from raftkv.kv.environment import EngineFactory
@@ -28,6 +28,7 @@ from raftkv.node.cluster.floor import SkippedUpgradeError
 from raftkv.node.core import Core
 from raftkv.node.events import (
     Advanced,
+    Consistency,
     Continue,
     Effect,
     HistoryCompacted,
@@ -39,15 +40,27 @@ from raftkv.node.inbox import Inbox
 from raftkv.node.messages import NO_CLUSTER, STARTING
 from raftkv.node.parts import Parts
 from raftkv.node.replica.opening import open_store, start_core
+from raftkv.node.replica.quarantine import refusal_of
 from raftkv.node.requests.pending import NO_LEADER
 from raftkv.node.settings import NodeSettings
 from raftkv.node.tuning import IDLE_SECONDS, SLOW_TICK_SECONDS
 from raftkv.node.turn import Turn
-from raftkv.raft import Append, Positions, Ready, Rng, Role, Write
+from raftkv.raft import Append, Positions, Quarantine, Ready, Rng, Role, Write
 from raftkv.storage.disk import DiskError, DiskQueue
 from raftkv.storage.errors import StorageError
 from raftkv.storage.identity import Identity
 from raftkv.storage.recovery import Recovered, open_storage
+
+_REFUSED_IN_QUARANTINE: Final = (
+    events.WriteRequest,
+    events.LockRequest,
+    events.ReadRequest,
+    events.ConfigChangeRequest,
+    events.TransferRequest,
+    events.BootstrapRequest,
+    events.SnapshotRequest,
+    events.DefragmentRequest,
+)
 
 
 class Node:
@@ -99,6 +112,7 @@ class Node:
             events.BackupRequest: parts.snapshots.on_request,
             events.DefragmentRequest: parts.space.on_request,
             events.VolumeMeasured: parts.supervisor.on_measured,
+            events.DirectoryDeleted: parts.disk.on_deleted,
             events.PollMembers: parts.reports.on_poll,
             events.RequestEtcd: parts.versions.on_request_etcd,
             events.FinalizeUpgrade: parts.versions.on_finalize,
@@ -191,7 +205,7 @@ class Node:
 
         Failures are not raised: the next start rebuilds the store instead.
         """
-        if self.core is not None and not self.is_stopped:
+        if self.core is not None and not self.is_stopped and not self.parts.disk.is_deleted:
             self.is_stopped = True
             try:
                 self._engine_factory.close_clean(self.core.store.engine)
@@ -236,9 +250,11 @@ class Node:
                 part.on_tick(core, tick, now)
             self._is_tick_taken = True
         # Before recovery it is unknown whether there is a cluster, so report a missing leader.
-        has_cluster = core is None or core.identity.cluster_id is not None
+        failure = NO_LEADER if core is None or core.identity.cluster_id is not None else NO_CLUSTER
+        if core is not None and core.raft.quarantine is not None:
+            failure = refusal_of(core.raft.quarantine)
         for part in parts:
-            part.expire(now, NO_LEADER if has_cluster else NO_CLUSTER)
+            part.expire(now, failure)
 
     def _on_commit_timer(self, _: events.CommitTimerExpired) -> None:
         for message in self.turn.commit_notices.take_all():
@@ -323,6 +339,8 @@ class Node:
         parts, turn = self.parts, self.turn
         if ready.soft_state is not None:
             self._role_changed(core)
+        if ready.quarantine is not None:
+            self._quarantined(core, ready.quarantine)
         if ready.contacts is not None:
             turn.announce_peers(core)
         for message in ready.messages:
@@ -369,7 +387,7 @@ class Node:
         tick may arrive before the write's completion.
         """
         self._engine_factory.check_written()
-        if self.parts.wal_writes.started_at is None:
+        if self.parts.wal_writes.started_at is None or self.parts.disk.is_deleted:
             return
         stalled_seconds = self.turn.now - self.parts.wal_writes.started_at
         if stalled_seconds > self.settings.disk_stall_exit_seconds:
@@ -383,6 +401,19 @@ class Node:
         self.parts.reports.role_changed(raft, self.turn.now)
         self._slow_tick_at = -inf
         self.turn.emit(RoleChanged(str(raft.role.kind), raft.term, raft.leader_id))
+
+    def _quarantined(self, core: Core, reason: Quarantine) -> None:
+        """Record the quarantine, and from now on refuse the requests that could only time out."""
+
+        def refuse(request: events.Request[Any]) -> None:
+            if isinstance(request, events.ReadRequest) and request.consistency is Consistency.LOCAL:
+                self.parts.reads.on_read(request)
+            else:
+                self.turn.reply(request.id, refusal_of(reason))
+
+        self.parts.quarantine.record(core)
+        self._handlers |= dict.fromkeys(_REFUSED_IN_QUARANTINE, refuse)
+        self._slow_tick_at = -inf
 
     def _stop(self, reason: str, *, is_refused: bool = False, is_repairable: bool = False) -> None:
         if not self.is_stopped:

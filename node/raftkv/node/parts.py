@@ -18,6 +18,7 @@ from raftkv.node.part import Part
 from raftkv.node.replica.disk_tasks import DiskTasks, WalWrites
 from raftkv.node.replica.hash_check import HashCheck
 from raftkv.node.replica.prefetches import Prefetches
+from raftkv.node.replica.quarantine import QuarantineRecord
 from raftkv.node.replica.scrubber import Scrubber
 from raftkv.node.requests.admin import AdminRequests
 from raftkv.node.requests.hand_over import HandOver
@@ -45,6 +46,7 @@ class Parts:
         # The data directory.
         self.disk = DiskTasks(turn.submissions.append)
         self.wal_writes = WalWrites(self.disk, turn.clock)
+        self.quarantine = QuarantineRecord(self.wal_writes)
         self.prefetches = Prefetches(turn.emit)
         self.snapshots = Snapshots(
             settings,
@@ -114,6 +116,7 @@ class Parts:
             self.reads,
             self.writes,
             self.disk,
+            self.quarantine,
             self.prefetches,
             self.applying,
             self.scrubber,

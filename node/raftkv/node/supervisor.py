@@ -76,7 +76,7 @@ class Supervisor(Part):
 
     @override
     def on_slow_tick(self, core: Core, now: float) -> None:
-        if core.identity.cluster_id is None:
+        if core.identity.cluster_id is None and core.raft.quarantine is None:
             return
         raft, lack_of_space = core.raft, ""
         if self._has_failed:

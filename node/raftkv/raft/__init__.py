@@ -111,6 +111,15 @@ others have just heard from it). If it crashes before that, it finds 1@1, term 1
 commit index 0 on disk, and resumes: it cannot have sent anything else. If it never returns, a
 majority that holds 1@1 can elect one of its own in term 2, because 1@1 is the same everywhere.
 
+QUARANTINE
+
+All of this assumes that a disk keeps what it has acknowledged. One that is replaced by an older
+copy does not, and a leader's messages can reveal that in two ways (`Quarantine`). A heartbeat may
+name an entry that this node has acknowledged but lacks. Or the leader's log may differ from what
+this node has committed, because another node voted with such a disk. The node then ignores every
+message and never campaigns, so to the others it is down. The host makes that permanent. Catching up
+would not repair the node, because no leader knows which votes it has forgotten.
+
 OUT OF SCOPE
 
 The host decides when to take a snapshot, and transfers it. Client sessions belong to the state
@@ -169,7 +178,7 @@ from raftkv.raft.messages import (
 )
 from raftkv.raft.progress import Progress, ProgressState, SnapshotNeeded
 from raftkv.raft.rawnode import Positions, RawNode, Ready
-from raftkv.raft.roles import ReadState, Role, SoftState
+from raftkv.raft.roles import Quarantine, ReadState, Role, SoftState
 from raftkv.raft.state import Config, Rng
 
 __all__ = [
@@ -202,6 +211,7 @@ __all__ = [
     "ProgressState",
     "PromoteLearner",
     "ProposalDropped",
+    "Quarantine",
     "RaftError",
     "RawNode",
     "ReadDropped",

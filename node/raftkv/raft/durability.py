@@ -86,7 +86,7 @@ class DurabilityQueue:
         self._waiting.append((durable_index, message))
 
     def discard_waiting(self) -> None:
-        """Drop the waiting messages, which belong to a term that has ended."""
+        """Drop the waiting messages, because their term or this node's part in it has ended."""
         self._waiting.clear()
 
     def can_release(self, term: Term, vote: NodeId | None, durable_index: Index) -> bool:

@@ -7,8 +7,8 @@
     └── ConfigChangeRefused  nothing was changed: see ``reason`` and ``detail``
 
 Only the host's own calls raise these. A bad message from a peer never raises: it is dropped and
-counted. An AssertionError means a bug, or a disk that lost acknowledged data. The process must then
-exit, because continuing could violate safety.
+counted. An AssertionError means a bug. The process must then exit, because continuing could violate
+safety.
 """
 
 from enum import StrEnum

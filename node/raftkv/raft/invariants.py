@@ -61,6 +61,7 @@ def check_basic(raft: RaftState) -> None:
     assert log.base.term <= log.last_term <= raft.term
     assert raft.quorum == Quorum.of(log.conf_state)
     assert raft.vote is None or raft.term > 0
+    assert raft.quarantine is None or (role == Follower() and not raft.messages)
     match role:
         case Leader():
             assert raft.vote == raft.id

@@ -244,6 +244,12 @@ class RaftLog:
             own_term = self.term_of(index)
         return EntryId(0, 0) if own_term is None else EntryId(own_term, index)
 
+    def contradicts(self, entry: EntryId) -> bool:
+        """Return whether this log has, or has compacted, another entry at the same index."""
+        if entry.index < self.base.index:
+            return entry.term > self.base.term  # terms never decrease along a log
+        return self.term_of(entry.index) not in (entry.term, None)
+
     def count_present(self, entries: Sequence[Entry]) -> int:
         """Count the leading ``entries`` already in the log. Their predecessor must match."""
         if entries and entries[0].index > self.last_index:

@@ -207,16 +207,18 @@ class AppendResp(_Message, frozen=True, tag=6):
 class Heartbeat(_Message, frozen=True, tag=7):
     """The leader's heartbeat, separate from Append so that it never queues behind bulk data.
 
-    ``commit`` never exceeds what the receiver is known to hold. ``round`` numbers the leader's
-    rounds of heartbeats within its term. Echoing it confirms leadership for the reads that arrived
-    before the round started (thesis 6.4). ``applied`` plays no part in consensus: it lets a
-    follower that gets heartbeats but no entries see that it is falling behind.
+    ``commit`` never exceeds what the receiver has acknowledged, so a receiver without that entry
+    knows that its disk is wrong. ``round`` numbers the leader's rounds of heartbeats within its
+    term. Echoing it confirms leadership for the reads that arrived before the round started (thesis
+    6.4). ``applied`` plays no part in consensus: it lets a follower that gets heartbeats but no
+    entries see that it is falling behind.
     """
 
     session: Index
     commit: Index
     round: int
     applied: Index = 0  # the leader's applied index
+    commit_term: Term = 0  # the term of the entry at ``commit``, or 0 if the leader does not say
 
 
 class HeartbeatResp(_Message, frozen=True, tag=8):
@@ -306,7 +308,9 @@ def is_plausible(message: Input, receiver: NodeId) -> bool:
         case InstallSnapshot():
             return _is_plausible_snapshot(message)
         case Heartbeat():
-            return message.term > 0 and _are_indexes(message.commit, message.applied)
+            return message.term > 0 and _are_indexes(
+                message.commit, message.applied, message.commit_term
+            )
         case ReadIndexResp():
             return message.index is None or _are_indexes(message.index)
         case VoteResp() | PreVoteResp() | HeartbeatResp() | TimeoutNow() | ReadIndex():

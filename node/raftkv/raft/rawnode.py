@@ -17,6 +17,7 @@ The host (`raftkv.node.node`, the demo or a test) calls it from one thread, in t
           `snapshot_failed`.
        f. on a leader, periodically propose the promotion of `learners_to_promote`.
        g. `compact` the log when it grows too long.
+       h. record ``quarantine`` on the disk, and call `enter_quarantine` after every later start.
     3. Repeat on the next input. Inputs need not wait for the write or for entries to be applied.
 
 After a crash, the host builds a new RawNode from its disk.
@@ -78,6 +79,7 @@ from raftkv.raft.roles import (
     Follower,
     Leader,
     PreCandidate,
+    Quarantine,
     ReadState,
     Role,
     SoftState,
@@ -105,6 +107,7 @@ class Ready(msgspec.Struct):
     # The peers to stay connected to, if they changed: the other members and those just removed.
     contacts: tuple[Member, ...] | None = None
     snapshots_needed: list[SnapshotNeeded] = []
+    quarantine: Quarantine | None = None  # set if the node has entered it since the last Ready
 
 
 class Positions(msgspec.Struct, frozen=True):
@@ -155,6 +158,7 @@ class RawNode(RaftState):
         self._prev_soft_state = SoftState(Role.FOLLOWER, None, hard_state.term)
         self._prev_conf_state = log.conf_state
         self._prev_contacts: tuple[Member, ...] = self.contacts
+        self._prev_quarantine: Quarantine | None = None
         self._observation: Observation | None = None
         self._check()
 
@@ -248,6 +252,8 @@ class RawNode(RaftState):
         """
         if not is_plausible(message, self.id):
             self.dropped_messages += 1
+        elif self.quarantine is not None:
+            pass
         elif isinstance(message, PreVote | Vote) and self.log.is_empty:
             pass  # an empty node may have lost its disk, so a vote could be its second in this term
         elif message.term == self.term or self._compare_terms(message):
@@ -533,11 +539,12 @@ class RawNode(RaftState):
             self.messages
             or self.read_states
             or self.reads_dropped
-            or log.has_applicable
+            or (log.has_applicable and self._is_term_durable)
             or self.durability.can_start(self.term, self.vote, log)
             or self.durability.can_release(self.term, self.vote, log.durable)
             or log.conf_state is not self._prev_conf_state
             or self.contacts is not self._prev_contacts
+            or self.quarantine is not self._prev_quarantine
             or self._soft_state_changed()
             or (
                 isinstance(role, Leader)
@@ -555,11 +562,10 @@ class RawNode(RaftState):
         if isinstance(self.role, Leader):
             replication.flush(self, self.role)
         ready = Ready(
-            messages=self.messages,
-            read_states=self.read_states,
-            reads_dropped=self.reads_dropped,
-            committed_entries=list(log.take_applicable(self.config.apply_bytes_max)),
+            messages=self.messages, read_states=self.read_states, reads_dropped=self.reads_dropped
         )
+        if self._is_term_durable:
+            ready.committed_entries = list(log.take_applicable(self.config.apply_bytes_max))
         self.messages, self.read_states, self.reads_dropped = [], [], []
         ready.snapshots_needed, self.snapshots_needed = self.snapshots_needed, []
         # Messages whose promises are already durable do not wait for the next write.
@@ -573,8 +579,19 @@ class RawNode(RaftState):
             ready.conf_state = self._prev_conf_state = log.conf_state
         if self.contacts is not self._prev_contacts:
             ready.contacts = self._prev_contacts = self.contacts
+        if self.quarantine is not self._prev_quarantine:
+            ready.quarantine = self._prev_quarantine = self.quarantine
         self._check()
         return ready
+
+    @property
+    def _is_term_durable(self) -> bool:
+        """Whether entries may be applied, which makes them committed after a restart too.
+
+        A node that restarted in an earlier term could follow a deposed leader that rightly lacks
+        them (paper fig. 8), and would take that for a conflict.
+        """
+        return self.durability.durable.term == self.term
 
     def _soft_state_changed(self) -> bool:
         prev = self._prev_soft_state

@@ -14,6 +14,9 @@ A host that still has the compacted entries on its disk may send them instead (`
 
 Committed entries are never rolled back. A snapshot at or below the commit index changes nothing, so
 it is harmless if it arrives late, twice, or from a leader whose snapshot is older.
+
+A follower compares each entry that a leader's message names with what it knows for certain. If they
+disagree, some disk has lost acknowledged entries, and the follower enters quarantine.
 """
 
 from raftkv.raft import membership, reading
@@ -31,7 +34,7 @@ from raftkv.raft.messages import (
     TimeoutNow,
 )
 from raftkv.raft.progress import Progress, ProgressState, SnapshotNeeded
-from raftkv.raft.roles import Leader
+from raftkv.raft.roles import Leader, Quarantine
 from raftkv.raft.state import RaftState
 
 # ---- leader ---------------------------------------------------------------------------------
@@ -58,8 +61,11 @@ def _send_heartbeat(raft: RaftState, leader: Leader, peer: NodeId) -> None:
     progress = leader.progress[peer]
     # Cap the commit index at ``match``: beyond it, the peer's log may still differ from this one.
     commit = min(progress.match, raft.log.commit)
+    commit_term = raft.log.term_of(commit) or 0
     number, applied = leader.reads.number, raft.log.applied
-    raft.send(Heartbeat(raft.id, peer, raft.term, progress.session, commit, number, applied))
+    raft.send(
+        Heartbeat(raft.id, peer, raft.term, progress.session, commit, number, applied, commit_term)
+    )
 
 
 def _replicate(raft: RaftState, peer: NodeId, progress: Progress) -> None:
@@ -221,12 +227,20 @@ def on_append(raft: RaftState, message: Append) -> None:
     log = raft.log
     raft.leader_commit = max(raft.leader_commit, message.commit)
     if message.prev_index < log.commit:
-        # The message is delayed, or the leader missed our responses. Committed entries match every
-        # leader's log, so report the commit index and leave the log untouched.
-        raft.accept(message, log.commit)
+        # The message is delayed, or the leader missed our responses. Leave the log untouched, and
+        # acknowledge the committed entries that it covers. By log matching, the last one decides.
+        committed = message.entries[: log.commit - message.prev_index]
+        last = committed[-1].id if committed else EntryId(message.prev_term, message.prev_index)
+        if log.contradicts(last):
+            raft.enter_quarantine(Quarantine.CONFLICT)
+        else:
+            raft.accept(message, last.index)
         return
     if log.term_of(message.prev_index) != message.prev_term:
-        _reject(raft, message)
+        if message.prev_index == log.commit:
+            raft.enter_quarantine(Quarantine.CONFLICT)
+        else:
+            _reject(raft, message)
         return
     missing = message.entries[log.count_present(message.entries) :]
     if missing:
@@ -261,12 +275,14 @@ def on_heartbeat(raft: RaftState, message: Heartbeat) -> None:
     """Recognize the leader and echo the round, without waiting for the log to be durable."""
     if not raft.follow(message.sender):
         return
-    # The leader caps ``commit`` at what this node acknowledged as durable. A shorter log means that
-    # the disk lost acknowledged entries, and such a node must not vote or count in a quorum.
-    assert message.commit <= raft.log.last_index, (
-        f"this node acknowledged its log up to {message.commit} and holds {raft.log.last_index}"
-    )
-    raft.commit_to(message.commit)
+    log, commit, commit_term = raft.log, message.commit, message.commit_term
+    # The leader caps ``commit`` at what this node has acknowledged, so this log must have it.
+    if commit > log.last_index or (commit_term and log.contradicts(EntryId(commit_term, commit))):
+        raft.enter_quarantine(Quarantine.REVERTED if commit > log.commit else Quarantine.CONFLICT)
+        return
+    # Without a term to compare, only an entry of the leader's own term is certainly the leader's.
+    if commit_term or log.term_of(commit) == raft.term:
+        raft.commit_to(commit)
     raft.leader_applied = message.applied
     raft.send(HeartbeatResp(raft.id, message.sender, raft.term, message.session, message.round))
 
@@ -277,7 +293,10 @@ def on_install_snapshot(raft: RaftState, message: InstallSnapshot) -> None:
         return
     log, last = raft.log, message.last
     if last.index <= log.commit:
-        raft.accept(message, log.commit)
+        if log.contradicts(last):
+            raft.enter_quarantine(Quarantine.CONFLICT)
+        else:
+            raft.accept(message, log.commit)
     elif log.term_of(last.index) == last.term:
         # By log matching, this log already has everything in the snapshot: just commit it.
         raft.commit_to(last.index)

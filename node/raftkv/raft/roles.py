@@ -24,6 +24,14 @@ class Role(StrEnum):
     LEADER = "leader"
 
 
+class Quarantine(StrEnum):
+    """Why a node takes no part in its cluster (see QUARANTINE in the package docstring)."""
+
+    REVERTED = "reverted"  # its log lacks entries that it has acknowledged
+    CONFLICT = "conflict"  # a leader's log lacks an entry that this node has committed
+    DELETED = "deleted"  # its host has found that a restart would not find the log
+
+
 class SoftState(msgspec.Struct, frozen=True):
     """Volatile state that is reported to the host and need not survive a restart."""
 

@@ -32,7 +32,15 @@ from raftkv.raft.messages import (
     Term,
 )
 from raftkv.raft.progress import Inflights, Progress, SnapshotNeeded
-from raftkv.raft.roles import Candidate, Follower, Leader, PreCandidate, ReadState, RoleState
+from raftkv.raft.roles import (
+    Candidate,
+    Follower,
+    Leader,
+    PreCandidate,
+    Quarantine,
+    ReadState,
+    RoleState,
+)
 
 
 class Rng(Protocol):
@@ -96,6 +104,7 @@ class RaftState:
         self.leader_applied: Index = 0  # according to the last heartbeat
         # Set by a host that would be a poor leader: it campaigns only if no other node has won.
         self.is_reluctant = False
+        self.quarantine: Quarantine | None = None  # once set, it never changes
         self.durability = DurabilityQueue(hard_state)
         self.messages: list[Message] = []  # ready to send
         self.read_states: list[ReadState] = []  # confirmed reads of this host
@@ -148,6 +157,8 @@ class RaftState:
         the configuration of a candidate that cannot win against its log. If elected, such a node
         leads without counting itself, and steps down as soon as it has committed an entry.
         """
+        if self.quarantine is not None:
+            return False
         log = self.log
         if self.is_voter or (self.may_be_needed and self.id in log.conf_state.learners):
             return True
@@ -237,6 +248,15 @@ class RaftState:
             # Committing this no-op also commits the entries of earlier terms (paper 5.4.2 and 8).
             self.append_own(leader, EntryType.NOOP, b"")
         return leader
+
+    def enter_quarantine(self, reason: Quarantine) -> None:
+        """Stop leading, following and voting for good, and drop what was about to be sent."""
+        if self.quarantine is None:
+            self.quarantine = reason
+            self.become_follower(self.term, None)
+            self.messages.clear()
+            self.snapshots_needed.clear()
+            self.durability.discard_waiting()
 
     def note_outdated_candidate(self) -> None:
         """Record that a candidate with an older log has requested this node's vote.

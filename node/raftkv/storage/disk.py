@@ -68,6 +68,10 @@ class Open(msgspec.Struct, frozen=True):
     is_optional: bool = False
 
 
+class OpenUnnamed(msgspec.Struct, frozen=True):
+    """Create a file that disappears when it is closed, even without a data directory."""
+
+
 class Close(msgspec.Struct, frozen=True):
     """Close a file."""
 
@@ -176,6 +180,7 @@ class Run(msgspec.Struct, frozen=True):
 
 DiskOp = (
     Open
+    | OpenUnnamed
     | Close
     | Pread
     | Pwrite
@@ -194,6 +199,10 @@ DiskOp = (
 )
 DiskOps = tuple[DiskOp, ...]
 DiskResult = int | bytes | list[tuple[str, int]] | None
+#: The operations that do not look up a name in the data directory.
+NAMELESS: Final = (
+    OpenUnnamed, Close, Pread, Pwrite, WriteFrom, ReadInto, Allocate, Truncate, Fdatasync,
+)  # fmt: skip
 
 type DiskTask[T] = Generator[DiskOps, list[DiskResult], T]
 

@@ -1,11 +1,13 @@
 """Atomic, durable file replacement: write a temporary file, sync, rename, sync the directory."""
 
+import errno
 from collections.abc import Sequence
 from typing import Final
 
 from raftkv.storage.disk import (
     Allocate,
     Close,
+    DiskError,
     DiskOps,
     DiskTask,
     Fdatasync,
@@ -40,6 +42,21 @@ def replace_file(
         *_finish(handle, directory, name),
     )
     return handle
+
+
+def replace_unless_full(directory: str, name: str, content: bytes) -> DiskTask[bool]:
+    """Replace a small file and close it. Return False, instead of failing, if the disk is full."""
+    handle, is_written = None, True
+    try:
+        handle = yield from _open_temporary(directory, name)
+        yield (Truncate(handle, 0), Pwrite(handle, 0, [content]), *_finish(handle, directory, name))
+    except DiskError as error:
+        if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+            raise
+        is_written = False
+    if handle is not None:
+        yield (Close(handle),)
+    return is_written
 
 
 def rewrite_file(

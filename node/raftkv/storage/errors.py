@@ -18,7 +18,7 @@ from raftkv.raft.messages import Index
 
 # A member that has lost part of its log must not vote (Raft thesis 3.8), and cannot know whether
 # another has its data. The operator shows 500 characters, including the place and the reason.
-REJOIN_ADVICE = (
+DAMAGE_ADVICE = (
     "Keep the data directory: it may be the last copy. If the other members have a leader, replace "
     "this one. Otherwise run `raftkv restore` on an intact member's directory, a backup, or the "
     "file in snapshots/, which lacks later writes. See docs/backups.md#the-last-copy-is-damaged"
@@ -44,7 +44,7 @@ class CorruptionError(StorageError):
             place += f" at offset {offset}"
         if sequence is not None:
             place += f" (frame {sequence})"
-        super().__init__(f"{place}: {reason}. {REJOIN_ADVICE}")
+        super().__init__(f"{place}: {reason}. {DAMAGE_ADVICE}")
         self.path = path
         self.reason = reason
         self.offset = offset

@@ -5,6 +5,7 @@
     wal/NNNNNNNN.sealed   a full segment of the write-ahead log
     wal/NNNNNNNN.active   the segment being written; there is always exactly one
     wal/level-*, wal/upgrade-to-*       the state of upgrades (`.upgrade_files`)
+    wal/quarantine-*      this member must not vote with this log (`.quarantine_file`)
     snapshots/<index>-<term>.snapshot   the state machine as of that entry (`.snapshots`)
     *.tmp                 an incomplete file, removed after a crash
 

@@ -14,6 +14,7 @@ import fcntl
 import io
 import os
 import sys
+import tempfile
 from collections.abc import Callable, Sequence
 from itertools import islice
 from pathlib import Path
@@ -36,6 +37,7 @@ from raftkv.storage.disk import (
     Listdir,
     Mkdir,
     Open,
+    OpenUnnamed,
     Pread,
     Pwrite,
     ReadInto,
@@ -269,6 +271,11 @@ class OsDisk:
                 flags = os.O_RDONLY if read_only else os.O_RDWR
                 flags |= os.O_CREAT * create | os.O_EXCL * exclusive
                 return os.open(self._root / path, flags, _FILE_MODE)
+            case OpenUnnamed():
+                try:  # the volume is sized for a snapshot, and a container may have nothing else
+                    return _open_unnamed(self._root)
+                except OSError:
+                    return _open_unnamed(None)
             case Close(handle, evicts):
                 if sys.platform == "linux" and evicts:
                     os.posix_fadvise(handle, 0, 0, os.POSIX_FADV_DONTNEED)
@@ -303,6 +310,11 @@ def _waits_for_descriptor(failure: DiskError) -> bool:
         return False
     op = failure.op
     return isinstance(op, Listdir | FsyncDir) or (isinstance(op, Open) and not op.is_optional)
+
+
+def _open_unnamed(directory: Path | None) -> Handle:
+    with tempfile.TemporaryFile(dir=directory) as file:
+        return os.dup(file.fileno())
 
 
 def _allocate(handle: Handle, size_bytes: int) -> None:

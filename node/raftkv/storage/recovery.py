@@ -28,8 +28,9 @@ from raftkv.raft.messages import (
     Index,
     decode_conf_state,
 )
+from raftkv.raft.roles import Quarantine
 from raftkv.raft.state import Rng
-from raftkv.storage import upgrade_files
+from raftkv.storage import quarantine_file, upgrade_files
 from raftkv.storage.disk import DiskTask, FsyncDir, Listdir, Mkdir, Unlink
 from raftkv.storage.durable_file import rewrite_file
 from raftkv.storage.errors import (
@@ -98,6 +99,7 @@ class Recovered:
     torn_bytes_cut: int  # size of the torn write at the end of the log; 0 after a clean stop
     upgrade_progress: upgrade_files.Progress | None  # of an upgrade that is not finalized
     is_finalized: bool  # earlier releases refuse this directory
+    quarantine: Quarantine | None
 
     @property
     def snapshot_index(self) -> Index:
@@ -184,6 +186,7 @@ def open_storage(rng: Rng, *, segment_bytes: int, log_bytes_max: int) -> DiskTas
         torn_bytes_cut=replay.torn_bytes,
         upgrade_progress=progress,
         is_finalized=is_finalized,
+        quarantine=quarantine_file.find_reason(wal_files),
     )
 
 
@@ -218,7 +221,8 @@ def _order_segments(names: list[tuple[str, int]]) -> list[SegmentFile]:
     """Sort the segments, and check that there are no gaps and only the last is active."""
     segments: dict[int, SegmentFile] = {}
     for name, size_bytes in names:
-        if name.endswith(TEMPORARY_SUFFIX) or upgrade_files.is_marker(name):
+        is_marker = upgrade_files.is_marker(name) or name in quarantine_file.NAMES.values()
+        if is_marker or name.endswith(TEMPORARY_SUFFIX):
             continue
         parsed = parse_segment_name(name)
         if parsed is None or size_bytes < 0:

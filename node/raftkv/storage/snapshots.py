@@ -38,6 +38,7 @@ from raftkv.storage.disk import (
     Handle,
     Listdir,
     Open,
+    OpenUnnamed,
     Pread,
     Pwrite,
     ReadInto,
@@ -71,6 +72,8 @@ _SYNC_BYTES: Final = 8 << 20
 _RECEIVING_SUFFIX: Final = ".receiving" + TEMPORARY_SUFFIX
 # Resource exhaustion errors. Unlike I/O errors, they are temporary and cannot corrupt data.
 _EXHAUSTED: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG}) | NO_DESCRIPTOR
+
+type _Copied = Callable[[int], Generator[tuple[int, int], bytes]]
 
 
 class SnapshotMeta(msgspec.Struct, frozen=True, array_like=True):
@@ -164,7 +167,7 @@ def write_snapshot(
     *,
     keep_free_bytes: int = 0,
     allocated: Callable[[], None] = lambda: None,
-    copied: Callable[[int], Generator[tuple[int, int], bytes]] | None = None,
+    copied: _Copied | None = None,
 ) -> DiskTask[SnapshotInfo]:
     """Durably create the snapshot file for ``meta``, replacing any file of the same entry.
 
@@ -186,14 +189,7 @@ def write_snapshot(
         handle = opened
         yield (Truncate(handle, 0), Allocate(handle, expected_bytes))
         allocated()
-        (blob_bytes,) = yield (WriteFrom(handle, HEADER_BYTES, source),)
-        assert isinstance(blob_bytes, int)
-        if copied is not None:
-            yield from _read_blob(handle, blob_bytes, copied(blob_bytes))
-        trailer_at = HEADER_BYTES + blob_bytes
-        yield (Truncate(handle, trailer_at), Pwrite(handle, 0, [encode_header(meta, blob_bytes)]))
-        digest = yield from _digest(handle, trailer_at)
-        yield (Pwrite(handle, trailer_at, [encode_trailer(blob_bytes, digest)]),)
+        info = yield from _fill(handle, meta, source, copied)
     except DiskError as error:
         if error.errno not in _EXHAUSTED and not _source_failed(error):
             raise
@@ -204,7 +200,37 @@ def write_snapshot(
         ) from error
     close = Close(handle, evicts=True)
     yield (Fdatasync(handle), close, Rename(temporary, path), FsyncDir(SNAPSHOTS))
-    return SnapshotInfo(name, trailer_at + TRAILER_BYTES, digest, meta)
+    return info
+
+
+def write_unnamed(
+    meta: SnapshotMeta, source: BlobSource, copied: _Copied
+) -> DiskTask[tuple[Handle, SnapshotInfo]]:
+    """Like `write_snapshot`, but return an open file that lasts only until it is closed."""
+    handle: Handle | None = None
+    try:
+        (opened,) = yield (OpenUnnamed(),)
+        assert isinstance(opened, int)
+        handle = opened
+        return handle, (yield from _fill(handle, meta, source, copied))
+    except DiskError as error:
+        if handle is not None:
+            yield (Close(handle),)
+        raise SnapshotRefusedError(f"cannot write a temporary file: {error.reason}") from error
+
+
+def _fill(
+    handle: Handle, meta: SnapshotMeta, source: BlobSource, copied: _Copied | None
+) -> DiskTask[SnapshotInfo]:
+    (blob_bytes,) = yield (WriteFrom(handle, HEADER_BYTES, source),)
+    assert isinstance(blob_bytes, int)
+    if copied is not None:
+        yield from _read_blob(handle, blob_bytes, copied(blob_bytes))
+    trailer_at = HEADER_BYTES + blob_bytes
+    yield (Truncate(handle, trailer_at), Pwrite(handle, 0, [encode_header(meta, blob_bytes)]))
+    digest = yield from _digest(handle, trailer_at)
+    yield (Pwrite(handle, trailer_at, [encode_trailer(blob_bytes, digest)]),)
+    return SnapshotInfo(snapshot_name(meta.last), trailer_at + TRAILER_BYTES, digest, meta)
 
 
 def _read_blob(

@@ -19,19 +19,8 @@ from typing import Final
 import msgspec
 
 from raftkv.levels import LATEST_LEVEL
-from raftkv.storage.disk import (
-    Close,
-    DiskError,
-    DiskTask,
-    Fdatasync,
-    FsyncDir,
-    Open,
-    Pwrite,
-    Rename,
-    Truncate,
-    Unlink,
-)
-from raftkv.storage.durable_file import read_file
+from raftkv.storage.disk import DiskError, DiskTask, Unlink
+from raftkv.storage.durable_file import read_file, replace_unless_full
 from raftkv.storage.errors import DataTooNewError
 from raftkv.storage.layout import TEMPORARY_SUFFIX, WAL
 
@@ -90,12 +79,12 @@ def read_progress() -> DiskTask[Progress | None]:
 
 def write_progress(progress: Progress) -> DiskTask[bool]:
     """Durably replace the file. Return False if the disk is full."""
-    return (yield from _write(PROGRESS, msgspec.json.encode(progress) + b"\n"))
+    return (yield from replace_unless_full(WAL, PROGRESS, msgspec.json.encode(progress) + b"\n"))
 
 
 def mark_finalized() -> DiskTask[bool]:
     """Durably create the marker, and remove the progress. Return False if the disk is full."""
-    if not (yield from _write(_MARKER, b"")):
+    if not (yield from replace_unless_full(WAL, _MARKER, b"")):
         return False
     try:
         yield (Unlink(f"{WAL}/{PROGRESS}"),)
@@ -103,27 +92,3 @@ def mark_finalized() -> DiskTask[bool]:
         if error.errno != errno.ENOENT:
             raise
     return True
-
-
-def _write(name: str, content: bytes) -> DiskTask[bool]:
-    """Replace a file as `replace_file` does, except that a full disk does not stop the node."""
-    path, handle = f"{WAL}/{name}", None
-    try:
-        (handle,) = yield (Open(path + TEMPORARY_SUFFIX, create=True),)
-        assert isinstance(handle, int)
-        yield (
-            Truncate(handle, 0),
-            Pwrite(handle, 0, [content]),
-            Fdatasync(handle),
-            Rename(path + TEMPORARY_SUFFIX, path),
-            FsyncDir(WAL),
-        )
-    except DiskError as error:
-        if error.errno not in (errno.ENOSPC, errno.EDQUOT):
-            raise
-        is_written = False
-    else:
-        is_written = True
-    if isinstance(handle, int):
-        yield (Close(handle),)
-    return is_written

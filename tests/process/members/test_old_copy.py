@@ -12,11 +12,12 @@ import pytest
 from tests.process.judge import check_history
 from tests.process.load import Load, wait_for_traffic
 from tests.support.cluster import Cluster
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.process, pytest.mark.own_target, pytest.mark.timeout(240)]
 
 
-async def test_member_with_an_outdated_disk_is_detected_and_exits(
+async def test_member_with_an_outdated_disk_is_detected(
     tmp_path: Path,
 ) -> None:
     async with Cluster(tmp_path, ready_seconds=180) as cluster:
@@ -36,10 +37,9 @@ async def test_member_with_an_outdated_disk_is_detected_and_exits(
             await asyncio.to_thread(shutil.rmtree, member.data)
             await asyncio.to_thread(shutil.copytree, copy, member.data)
             member.start()
-            assert await member.wait_exit(60.0) == 1
-            assert "this node acknowledged its log up to" in member.log.read_text()
+            await until(lambda: "DataReverted" in member.log.read_text(), 60)
             # The others continue without it.
             await wait_for_traffic(load)
-            cluster.check_alive(others)
+            cluster.check_alive(cluster.nodes)
         await load.read_back()
     check_history(load.history, tmp_path)

@@ -171,6 +171,8 @@ class FakeDriver:
     client_compaction: int = 0
     is_warming: bool = False
     why_unhealthy: str = ""
+    is_quarantined: bool = False
+    is_directory_deleted: bool = False
     unapplied: Command | None = None  # a change of the users; applied before the next request
     last_id: int = 0
     begun: dict[RequestId, asyncio.Task[Result]] = field(default_factory=dict)

@@ -158,8 +158,8 @@ def test_openings_and_replies_round_trip() -> None:
 
 def test_golden_bytes() -> None:
     """Different versions share this encoding: only a trailing field needs no new protocol."""
-    head, body = encode(frame(Heartbeat(1, 2, 7, 3, 4, 5, applied=6)))
-    assert body.hex() == "94a26331010291980701020703040506"
+    head, body = encode(frame(Heartbeat(1, 2, 7, 3, 4, 5, applied=6, commit_term=2)))
+    assert body.hex() == "94a2633101029199070102070304050602"
     shorter = bytes.fromhex("94a263310102919707010207030405")
     assert msgspec.msgpack.decode(shorter, type=PeerFrame) == frame(Heartbeat(1, 2, 7, 3, 4, 5))
     assert head == header(len(body), google_crc32c.value(body))

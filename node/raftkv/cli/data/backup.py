@@ -107,6 +107,11 @@ def run_with_access[Result](
     metavar="N",
     help="In a directory, delete all but the newest N backups of this cluster.",
 )
+@click.option(
+    "--local",
+    is_flag=True,
+    help="Save what one member has, even without a leader. It may lack acknowledged writes.",
+)
 @keys_option
 @allow_plain_option
 @client_options
@@ -116,6 +121,7 @@ def backup_command(
     name: str,
     force: bool,
     keep: int | None,
+    local: bool,
     encryption_keys: str | None,
     allow_unencrypted: bool,
 ) -> None:
@@ -131,10 +137,12 @@ def backup_command(
     `raftkv backup run --to URL` also writes to buckets, and verifies the copy with a test restore.
     `raftkv backups` lists backups, and `raftkv restore` creates a cluster from one.
     """  # noqa: D301 - click needs the control character
+    if local and len(session.endpoints) > 1:
+        raise click.UsageError("--local needs exactly one endpoint: the member to save")
     progress = partial(bar, is_silent=session.form is not OutputFormat.TABLE)
 
     def save(target: BinaryIO) -> Downloaded:
-        return session.run(lambda client: download(client, target, progress, keys))
+        return session.run(lambda client: download(client, target, progress, keys, local=local))
 
     file, removed = Path(name), []
     with reporting_errors():

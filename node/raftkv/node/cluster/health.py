@@ -6,6 +6,7 @@ works. So a member is healthy unless it has one of these problems:
     Lagging         It has not applied what the leader applied five seconds ago.
     CommitStalled   It leads, has entries to commit, and has committed none for three seconds.
     DiskFull        Its volume is full, while a majority has space.
+    Data...         It is in quarantine (`raftkv.node.replica.quarantine`).
 
 Fault tolerance and promotion read this verdict, and the other members learn it from the `Condition`
 in this one's reports. An unhealthy member avoids leadership. `raftkv.server.api.serving` combines
@@ -23,6 +24,7 @@ from raftkv.node.cluster.reports import Reports
 from raftkv.node.core import Core
 from raftkv.node.messages import Pressure
 from raftkv.node.problems import NodeProblem, ProblemCode, Severity
+from raftkv.node.replica import quarantine
 from raftkv.node.tuning import (
     HAND_OVER_SECONDS,
     RETRY_SECONDS,
@@ -62,6 +64,10 @@ class Health:
         self._resigned_at = -inf
 
     @property
+    def problem_code(self) -> str:
+        return "" if self.problem is None else self.problem.code
+
+    @property
     def must_hand_over(self) -> bool:
         """Whether to transfer leadership. A stalled leader cannot, and resigns instead."""
         return self.problem is not None and self.problem is not _STALLED
@@ -71,8 +77,10 @@ class Health:
         self._measure_lag(raft, now)
         self._measure_stall(raft, now)
         self._full_seconds = self._full_seconds + SLOW_TICK_SECONDS if lack_of_space else 0.0
+        if raft.quarantine is not None:
+            self.problem = quarantine.PROBLEMS[raft.quarantine]
         # A busy member is full for a moment while its own snapshot is freeing space.
-        if self._full_seconds > HAND_OVER_SECONDS:
+        elif self._full_seconds > HAND_OVER_SECONDS:
             self.problem = NodeProblem(ProblemCode.DISK_FULL, Severity.ERROR, lack_of_space)
         elif self.is_lagging:
             message = (
@@ -139,9 +147,10 @@ class Health:
         """Return why a member is not healthy, or an empty string."""
         if member == raft.id:
             return "" if self.problem is None else self.problem.message
-        if raft.progress[member].silent_ticks > raft.config.election_ticks:
-            return "it does not respond"
-        return self._reports.condition(member, now).problem
+        # A member in quarantine ignores heartbeats, but still reports its problem.
+        is_silent = raft.progress[member].silent_ticks > raft.config.election_ticks
+        problem = self._reports.condition(member, now).problem
+        return problem or ("it does not respond" if is_silent else "")
 
     def unfit_to_lead(self, now: float) -> tuple[NodeId, ...]:
         conditions = self._reports.conditions(now).items()

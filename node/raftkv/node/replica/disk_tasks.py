@@ -2,8 +2,13 @@
 
 A failed operation is thrown into its task. Whatever the task then raises propagates to the caller
 of `complete`, unless the task was started with a handler for refusals.
+
+A node must survive the deletion of its data directory, because its process may have the last copy
+of the data. So a task that misses a file is abandoned. From then on, so is any task that needs a
+name, because the path may lead to another directory by now.
 """
 
+import errno
 from collections import deque
 from collections.abc import Callable
 from typing import Any, override
@@ -13,10 +18,12 @@ import msgspec
 from raftkv.node.core import Core
 from raftkv.node.events import DiskDone, SubmitDisk
 from raftkv.node.part import Part
-from raftkv.storage.disk import DiskError, DiskQueue, DiskResult, DiskTask, Run
-from raftkv.storage.errors import SnapshotRefusedError, StorageError
+from raftkv.raft import Quarantine
+from raftkv.storage.disk import NAMELESS, DiskError, DiskQueue, DiskResult, DiskTask, Run
+from raftkv.storage.errors import SnapshotMissingError, SnapshotRefusedError, StorageError
+from raftkv.storage.recovery import Recovered
 
-# Errors that the node may survive. A `DiskError` is always fatal.
+# Errors that the node may survive. A `DiskError` is fatal, unless a file is missing.
 Refusal = SnapshotRefusedError | StorageError
 
 
@@ -34,6 +41,8 @@ class DiskTasks(Part):
         self._submit = submit
         self._running: dict[int, _Running] = {}
         self._last_submission = 0
+        self._core: Core | None = None
+        self.is_deleted = False
 
     def __len__(self) -> int:
         return len(self._running)
@@ -41,6 +50,15 @@ class DiskTasks(Part):
     @override
     def is_idle(self, core: Core) -> bool:
         return not self._running
+
+    @override
+    def on_recovered(self, core: Core, recovered: Recovered) -> None:
+        self._core = core
+
+    def on_deleted(self, core: Core, *_: object) -> None:
+        """Stop using the data directory, and stop promising that anything is in it."""
+        self.is_deleted = True
+        core.raft.enter_quarantine(Quarantine.DELETED)
 
     def start[T](
         self,
@@ -85,14 +103,32 @@ class DiskTasks(Part):
         except StopIteration as stop:
             running.done(stop.value)
             return
-        except (SnapshotRefusedError, StorageError) as refusal:
-            if running.refused is None:
+        except (DiskError, SnapshotRefusedError, StorageError) as error:
+            if running.refused is not None and not isinstance(error, DiskError):
+                running.refused(error)
+            elif self._core is not None and _misses_a_file(error):
+                self.on_deleted(self._core)
+                _abandon(running)
+            else:
                 raise
-            running.refused(refusal)
+            return
+        if self.is_deleted and not all(isinstance(op, NAMELESS) for op in ops):
+            _abandon(running)
             return
         self._last_submission += 1
         self._running[self._last_submission] = running
         self._submit(SubmitDisk(self._last_submission, ops, running.queue))
+
+
+def _abandon(running: _Running) -> None:
+    """Drop a task. Its owner learns of that only if it can handle a refusal."""
+    if running.refused is not None:
+        running.refused(StorageError("the data directory was deleted"))
+
+
+def _misses_a_file(error: Exception) -> bool:
+    is_unknown_name = isinstance(error, DiskError) and error.errno == errno.ENOENT
+    return is_unknown_name or isinstance(error, SnapshotMissingError)
 
 
 class WalWrites:

@@ -25,14 +25,9 @@ from raftkv.kv.store import Store
 from raftkv.levels import SNAPSHOT_FORMATS
 from raftkv.node.core import Core
 from raftkv.node.events import (
-    BackupChunk,
-    BackupEndRequest,
-    BackupOpened,
-    BackupReadRequest,
     BackupRequest,
     Result,
     SnapshotRequest,
-    SnapshotTaken,
     Tick,
 )
 from raftkv.node.messages import (
@@ -47,20 +42,17 @@ from raftkv.node.messages import (
 from raftkv.node.part import Part
 from raftkv.node.replica.disk_tasks import DiskTasks, Refusal, WalWrites
 from raftkv.node.settings import NodeSettings
+from raftkv.node.snapshots.backups import Backups, describe
 from raftkv.node.snapshots.catch_up import SILENT_TIMEOUTS, CatchUp, is_waiting
-from raftkv.node.snapshots.transfer import WINDOW_BYTES, IncomingSnapshot, OutgoingSnapshot
+from raftkv.node.snapshots.transfer import IncomingSnapshot, OutgoingSnapshot
 from raftkv.node.tuning import REPORT_SECONDS, REQUEST_SECONDS, RETRY_SECONDS
 from raftkv.raft import EntryId, InstallSnapshot, NodeId, RawNode, Rng, Role, SnapshotNeeded, Write
-from raftkv.storage.disk import Handle
 from raftkv.storage.errors import CorruptionError
 from raftkv.storage.recovery import Recovered
 from raftkv.storage.snapshots import (
     SnapshotInfo,
     SnapshotMeta,
-    close_snapshot,
     load,
-    open_snapshot,
-    read_chunk,
     remove,
     remove_older_than,
     verify_snapshot,
@@ -206,35 +198,30 @@ class Snapshots(Part):
 
     def create(self, core: Core) -> None:
         """Start to create a snapshot, unless that is impossible or needless at the moment."""
-        now = self._clock()
         store, raft = core.store, core.raft
+        if store.is_paused:
+            return
+        if self._disk.is_deleted:
+            for request in self._take_requests():
+                if isinstance(request, BackupRequest):
+                    self.backups.copy_store(request, store, _meta_of(core))
+            return
         # The core may have accepted a snapshot whose write has not started, making this state
         # obsolete.
         is_replaced = store.applied_index < raft.first_index - 1
         if self.is_creating or self.is_installing or is_replaced or not self.may_create:
             return
-        if store.is_paused:
-            return
         newest = self.newest
         if newest is not None and newest.meta.last.index == store.applied_index:
             self._created(core, newest, self._take_requests())
-            return
-        term = raft.term_of(store.applied_index)
-        assert term is not None, "the log reaches back to what is applied"
-        config_index, conf = raft.log.conf_at(store.applied_index)
-        meta = SnapshotMeta(
-            cluster_id=core.identity.cluster_id or "",
-            last=EntryId(term, store.applied_index),
-            config_index=config_index,
-            conf=conf,
-            chain_hash=store.chain_hash,
-            revision=store.revision,
-            state_bytes=store.engine.used_bytes(),
-            record_format=store.command_level.snapshot_format,
-        )
+        else:
+            self._write(core)
+
+    def _write(self, core: Core) -> None:
+        now, meta = self._clock(), _meta_of(core)
         self.is_creating = self.is_copying = True
         requests = self._take_requests()
-        copy = store.engine.start_copy()
+        copy = core.store.engine.start_copy()
 
         def allocated() -> None:
             self.allocated_bytes = meta.state_bytes
@@ -271,12 +258,8 @@ class Snapshots(Part):
             self.is_creating, self.is_copying, self.allocated_bytes = False, False, 0
             self._not_before = self._clock() + RETRY_SECONDS
             self.last_refusal = str(refusal)
-            failure = Failure(FailureCode.REFUSED, str(refusal), "no_snapshot")
             for request in (*requests, *self._take_requests()):
-                if isinstance(request, BackupRequest):
-                    self.backups.refuse(request, failure)
-                else:
-                    self._respond(request.id, failure)
+                self.backups.refuse(request, refusal)
 
         self._disk.start(
             write_snapshot(
@@ -306,9 +289,9 @@ class Snapshots(Part):
         self._is_replacement_due = False
         for request in requests:
             if isinstance(request, SnapshotRequest):
-                self._respond(request.id, _taken(info))
+                self._respond(request.id, describe(info))
             else:
-                self.backups.open(request, _taken(info))
+                self.backups.open(request, info)
         waiting, self._waiting = self._waiting, {}
         for need in waiting.values():
             self.on_needed(core, need)
@@ -534,8 +517,24 @@ def _is_any_catching_up(raft: RawNode) -> bool:
     )
 
 
-def _taken(info: SnapshotInfo) -> SnapshotTaken:
-    return SnapshotTaken(info.name, info.meta.last.index, info.meta.revision, info.size_bytes)
+def _meta_of(core: Core) -> SnapshotMeta:
+    """Describe the store, which must not be paused."""
+    store, raft = core.store, core.raft
+    # An install that the deletion of the directory has interrupted leaves the log ahead of it.
+    position = max(store.applied_index, raft.first_index - 1)
+    term = raft.term_of(position)
+    assert term is not None, "the log reaches back to what is applied"
+    config_index, conf = raft.log.conf_at(position)
+    return SnapshotMeta(
+        cluster_id=core.identity.cluster_id or "",
+        last=EntryId(term, store.applied_index),
+        config_index=config_index,
+        conf=conf,
+        chain_hash=store.chain_hash,
+        revision=store.revision,
+        state_bytes=store.engine.used_bytes(),
+        record_format=store.command_level.snapshot_format,
+    )
 
 
 def _check_installed(store: Store, info: SnapshotInfo) -> None:
@@ -544,96 +543,3 @@ def _check_installed(store: Store, info: SnapshotInfo) -> None:
     found = (store.applied_index, store.revision, store.chain_hash)
     if found != (meta.last.index, meta.revision, meta.chain_hash):
         raise CorruptionError(f"snapshots/{info.name}", "its state does not match its header")
-
-
-BACKUPS_MAX: Final = 4  # open, or about to be
-IDLE_SECONDS: Final = 60.0
-
-
-class Backups:
-    """The snapshot files that are open for clients downloading a backup.
-
-    Their number is limited, and idle ones are closed. Unlike file descriptors, backup numbers are
-    never reused, so a client that returns late cannot read another's backup.
-    """
-
-    def __init__(
-        self,
-        disk: DiskTasks,
-        clock: Callable[[], float],
-        respond: Callable[[RequestId, Result], None],
-    ) -> None:
-        self._disk = disk
-        self._clock = clock
-        self._respond = respond
-        # The requests that have a slot, and their backup numbers: 0 until the file is open.
-        self._admitted: dict[RequestId, int] = {}
-        # Backup number -> (file, time of the last read, snapshot).
-        self._open: dict[int, tuple[Handle, float, SnapshotTaken]] = {}
-        self._last_number = 0
-
-    def admit(self, request: BackupRequest) -> bool:
-        """Reserve a slot for a backup, or refuse the request and return False."""
-        if len(self._admitted) >= BACKUPS_MAX:
-            detail = f"{BACKUPS_MAX} backups of this node are already being read"
-            self._respond(request.id, Failure(FailureCode.OVERLOADED, detail))
-            return False
-        self._admitted[request.id] = 0
-        return True
-
-    def refuse(self, request: BackupRequest, failure: Failure) -> None:
-        """Fail an admitted request, and free its slot."""
-        self._admitted.pop(request.id, None)
-        self._respond(request.id, failure)
-
-    def cancel(self, request_id: RequestId) -> None:
-        """Free the slot of a request, and close its file if that is open."""
-        if number := self._admitted.pop(request_id, 0):
-            self.on_end(BackupEndRequest(number))
-
-    def open(self, request: BackupRequest, taken: SnapshotTaken) -> None:
-        """Open the snapshot file for an admitted request."""
-
-        def opened(handle: Handle) -> None:
-            if request.id not in self._admitted:
-                self._disk.start(close_snapshot(handle))
-                return
-            self._last_number += 1
-            self._admitted[request.id] = self._last_number
-            self._open[self._last_number] = (handle, self._clock(), taken)
-            self._respond(request.id, BackupOpened(taken, self._last_number))
-
-        def refused(refusal: Refusal) -> None:
-            self.refuse(request, Failure(FailureCode.REFUSED, str(refusal), "no_snapshot"))
-
-        if request.id in self._admitted:
-            self._disk.start(open_snapshot(taken.name), opened, refused=refused)
-
-    def on_read(self, request: BackupReadRequest) -> None:
-        if request.handle not in self._open:
-            detail = f"the backup was not read for {IDLE_SECONDS:.0f} s"
-            self._respond(request.id, Failure(FailureCode.DEADLINE, detail))
-            return
-        handle, _, taken = self._open[request.handle]
-        self._open[request.handle] = (handle, self._clock(), taken)
-        self._disk.start(
-            read_chunk(handle, request.offset, min(request.size, WINDOW_BYTES)),
-            lambda data: self._respond(request.id, BackupChunk(data)),
-        )
-
-    def on_end(self, request: BackupEndRequest) -> None:
-        if request.handle in self._open:
-            handle, _, _ = self._open.pop(request.handle)
-            self._admitted = {id_: n for id_, n in self._admitted.items() if n != request.handle}
-            self._disk.start(close_snapshot(handle))
-
-    def bytes_besides(self, newest: SnapshotInfo | None) -> int:
-        """Return the size of the snapshots that only a download keeps on the volume."""
-        sizes = {taken.name: taken.size_bytes for _, _, taken in self._open.values()}
-        return sum(size for name, size in sizes.items() if newest is None or name != newest.name)
-
-    def close_idle(self) -> None:
-        now = self._clock()
-        for number, (_, read_at, _) in list(self._open.items()):
-            if now - read_at > IDLE_SECONDS:
-                self.on_end(BackupEndRequest(number))

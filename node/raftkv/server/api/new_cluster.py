@@ -44,6 +44,8 @@ class NewCluster:
         status = self._driver.view.status()
         if status.cluster_id is None:
             raise Refused(CONFLICT, "this node is not in a cluster, so it has no data to recover")
+        if self._driver.view.is_directory_deleted:
+            raise Refused(CONFLICT, self._driver.view.why_unhealthy)  # a restart would lose all
         since = status.seconds_since_leader
         if status.leader is not None or (since is not None and since < _LEADERLESS_SECONDS_MIN):
             detail = f"cluster {status.cluster_id} had a leader moments ago, so it is not lost"

@@ -143,6 +143,7 @@ class Service:
             view.why_unhealthy,
             knows_users=view.knows_users(),
             is_warming=view.is_warming,
+            is_quarantined=view.is_quarantined,
             is_unlisted=self.process.is_unlisted(),
             is_stopping=self.is_stopping,
             missing_credentials=self.process.missing_credentials(),

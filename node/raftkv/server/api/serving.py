@@ -15,6 +15,7 @@ all read its result. They must react differently, and only in the way that this 
     electing          200      true     false          continue  served
     failing follower  503      false    false          end       sent away
     failing leader    503      false    false          end       served
+    quarantined       503      false    false          end       sent away
     no credentials    503      false    false          end       sent away
     draining          503      true     true           continue  served
     warming           503      true     true           continue  held
@@ -86,6 +87,7 @@ class Facts(NamedTuple):
     why_unhealthy: str = ""  # if `Status.healthy` is false
     knows_users: bool = True
     is_warming: bool = False
+    is_quarantined: bool = False
     is_unlisted: bool = False  # its peers say that it has been removed
     is_stopping: bool = False  # its listeners are closed
     missing_credentials: str = ""  # why it serves no client
@@ -158,6 +160,11 @@ def _of_membership(facts: Facts) -> Iterator[Obstacle]:
 
 def _of_progress(facts: Facts) -> Iterator[Obstacle]:
     status = facts.status
+    if facts.is_quarantined:
+        # It has no leader either, but its cluster is not at fault.
+        quarantined = _unavailable(facts.why_unhealthy or "quarantined", _PROGRESS)
+        yield quarantined._replace(is_healthy=False, etcd_clients=EtcdClients.SENT_AWAY)
+        return
     if facts.leaderless_seconds > LEADERLESS_SECONDS_MAX:
         message = (
             f"this member has had no leader for {facts.leaderless_seconds:.0f} s: check that a "

@@ -191,7 +191,7 @@ class Driver:
         self._commit_timer: asyncio.TimerHandle | None = None
         self._commit_due_at = 0.0
         self._is_closing = False
-        self._logged = (FIRST_LEVEL, 0), True, Level.OPEN
+        self._logged = (FIRST_LEVEL, 0), "", Level.OPEN
         #: Loop time at which the current drain started.
         self.draining_since: float | None = None
         #: Resolves to the reason when the node cannot continue.
@@ -508,7 +508,7 @@ class Driver:
         health, quota = self._node.parts.health, self._node.parts.writes.quota
         level = FIRST_LEVEL if self._node.core is None else self._node.core.store.command_level
         news = level, quota.retention.early_compaction_count
-        if (news, health.problem is None, quota.verdict.level) != self._logged:
+        if (news, health.problem_code, quota.verdict.level) != self._logged:
             self._log_news(*news)
         # Missed ticks count only toward heartbeats, because a pause of this process is no evidence
         # that the leader failed. A tick that is less than an interval late keeps the schedule.
@@ -525,17 +525,17 @@ class Driver:
         )
 
     def _log_news(self, level: CommandLevel, early_compactions: int) -> None:
-        (old_level, old_compactions), was_healthy, old_space = self._logged
-        problem, verdict = self._node.parts.health.problem, self._node.parts.writes.quota.verdict
-        self._logged = (level, early_compactions), problem is None, verdict.level
+        (old_level, old_compactions), old_code, old_space = self._logged
+        health, verdict = self._node.parts.health, self._node.parts.writes.quota.verdict
+        self._logged = (level, early_compactions), health.problem_code, verdict.level
         if level != old_level:
             _LOG.info("the cluster's data is at level %d", level.number)
         if early_compactions != old_compactions:
             message = "history was compacted before its retention time to free space, up to %d"
             _LOG.warning(message, self.view.compacted_revision)
-        if was_healthy and problem is not None:
-            _LOG.warning("%s: %s", problem.code, problem.message)
-        elif problem is None and not was_healthy:
+        if health.problem is not None and health.problem_code != old_code:
+            _LOG.warning("%s: %s", health.problem_code, health.problem.message)
+        elif health.problem is None and old_code:
             _LOG.info("this member is healthy again")
         if verdict.level is Level.REFUSED and old_space is not Level.REFUSED:
             _LOG.warning("writes are refused: %s", verdict.reason)

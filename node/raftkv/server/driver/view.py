@@ -86,6 +86,14 @@ class NodeView:
         return "" if problem is None else problem.message
 
     @property
+    def is_quarantined(self) -> bool:
+        return self._node.core is not None and self._node.core.raft.quarantine is not None
+
+    @property
+    def is_directory_deleted(self) -> bool:
+        return self._node.parts.disk.is_deleted
+
+    @property
     def leaderless_seconds(self) -> float:
         """How long this process has been in a cluster without knowing a leader."""
         timings = self._node.parts.timings

@@ -18,8 +18,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from raftkv.node.events import VolumeMeasured
+from raftkv.node.events import DirectoryDeleted, VolumeMeasured
 from raftkv.node.space import budget
+from raftkv.server.driver.log_watch import LogWatch
 from raftkv.storage.layout import IDENTITY, SNAPSHOTS, TEMPORARY_SUFFIX, WAL
 
 _LOG: Final = logging.getLogger(__name__)
@@ -45,7 +46,7 @@ def make_room_to_start(data: Path) -> None:
     if not (data / IDENTITY).exists():
         return
     with contextlib.suppress(OSError):  # recovery reports a disk that does not work
-        segments = sorted((data / WAL).glob("*"))[-2:]  # the last may be temporary
+        segments = sorted((data / WAL).glob("[0-9]*"))[-2:]  # the last may be temporary
         needed_bytes = (
             max((path.stat().st_size for path in segments), default=0) + budget.COMMIT_BYTES
         )
@@ -62,10 +63,13 @@ def make_room_to_start(data: Path) -> None:
 
 
 class VolumeMonitor:
-    """A thread that measures the volume, and creates or removes the reserve."""
+    """A thread that measures the volume, keeps the reserve, and looks for the log."""
 
     def __init__(
-        self, data: Path, segment_bytes: int, report: Callable[[VolumeMeasured], object]
+        self,
+        data: Path,
+        segment_bytes: int,
+        report: Callable[[VolumeMeasured | DirectoryDeleted], object],
     ) -> None:
         self._report = report  # called in any thread
         self._data = data
@@ -168,9 +172,14 @@ class VolumeMonitor:
                     os.posix_fallocate(descriptor, 0, reserve_bytes)
 
     def _run(self) -> None:
+        log = LogWatch(self._data)
         while True:
             # The log reports a disk that fails. RuntimeError means that the event loop has closed.
             with contextlib.suppress(OSError, RuntimeError):
+                is_due = monotonic() - self._measured_at >= _MEASURE_SECONDS
+                if is_due and not log.is_in_place():
+                    self._report(DirectoryDeleted())
+                    return  # a new reserve would keep the next start from using the directory
                 self.check(monotonic())
             is_busy = monotonic() - self._changed_at < _BUSY_SECONDS
             if self._closed.wait(_BUSY_CHECK_SECONDS if is_busy else _MEASURE_SECONDS):

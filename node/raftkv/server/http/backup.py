@@ -4,10 +4,14 @@ from typing import Final
 
 import msgspec
 
+from raftkv.kv.ranges import Page
+from raftkv.node.events import Consistency
 from raftkv.server import problems as p
+from raftkv.server.api.replies import EMPTY_RANGE
 from raftkv.server.api.service import Service
 from raftkv.server.api.settings import ADMIN, CLIENT
 from raftkv.server.auth.access import BackUp
+from raftkv.server.driver.driver import HowToRead
 from raftkv.server.http import parameters as take
 from raftkv.server.http.bodies import JSON_BODY_BYTES_MAX, decode_body
 from raftkv.server.http.guards import refuse_guards
@@ -20,11 +24,14 @@ from raftkv.server.web.calls import BYTES, JSON, Request, Response, Route
 async def backup(service: Service, request: Request) -> Response:
     """Stream a backup that holds every write acknowledged before the request.
 
-    Content-Length and the trailing checksum let the client detect a truncated file.
+    With ``?local``, it holds whatever this member has, and needs no quorum. Content-Length and the
+    trailing checksum let the client detect a truncated file.
     """
     request.must_be_allowed(BackUp())
-    take.parse_query(request.query, ())
-    await service.barrier(caller=request)
+    if take.flag("local", take.parse_query(request.query, ("local",)).get("local")):
+        await service.read(EMPTY_RANGE, HowToRead(Consistency.LOCAL), Page, request)
+    else:
+        await service.barrier(caller=request)
     if request.method == "HEAD":
         return Response(200, _headers(service.revision))  # without creating a backup
     opened = await service.backup()
@@ -90,6 +97,7 @@ ROUTES: Final = (
         backup,
         "download a backup of the whole store at one revision",
         {200: {BYTES: "binary"}},
+        query=("local",),
         problems=(p.DEADLINE, p.NO_LEADER, p.UNINITIALISED, p.STOPPING),
         response_headers=("Content-Disposition",),
     ),

@@ -79,6 +79,7 @@ _QUERY: Final[dict[str, tuple[Json, str]]] = {
         "return only the keys that match this glob; a page may be empty and still have a cursor",
     ),
     "match_values": (_FLAG, "also return the keys whose value matches `match`"),
+    "local": (_FLAG, "save what this member has, without a quorum; it may lack writes"),
     "max_stale": (_DURATION, "the maximum staleness for `consistency=bounded`"),
     "min_revision": (
         {"type": "integer", "minimum": 0, "maximum": 2**63 - 1},

@@ -161,7 +161,7 @@ class NodeProcess:
         self._volume = VolumeMonitor(
             settings.flags.data,
             node_settings.segment_bytes,
-            lambda volume: loop.call_soon_threadsafe(driver.post, volume),
+            lambda event: loop.call_soon_threadsafe(driver.post, event),
         )
         self._engines = engine_factory = LmdbEngineFactory(
             str(settings.flags.data / "store"),
