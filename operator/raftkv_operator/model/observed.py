@@ -21,6 +21,8 @@ DRAINING = "draining"
 # The member ID that a node reports until it has read its volume.
 UNKNOWN_ID = "0" * 16
 DISK_FULL = "DiskFull"
+_DATA_DELETED = "DataDeleted"
+_QUARANTINE = ("DataReverted", "DataConflict", _DATA_DELETED)
 # A member that responded this recently is running. This spans several heartbeats.
 _CONTACT_SECONDS = 3.0
 
@@ -111,6 +113,16 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
         """The node's own errors. A lost quorum is not one: only all members together explain it."""
         errors = (item for item in self.problems if item.severity == "error")
         return [item for item in errors if item.code != "QuorumLost"]
+
+    @property
+    def is_quarantined(self) -> bool:
+        """Whether the node will never vote again, because it knows that its volume is wrong."""
+        return any(item.code in _QUARANTINE for item in self.problems)
+
+    @property
+    def has_lost_files(self) -> bool:
+        """Whether the node's data exists only until its process ends."""
+        return any(item.code == _DATA_DELETED for item in self.problems)
 
     @property
     def leaderless_seconds(self) -> float:
@@ -283,6 +295,11 @@ class Observed(Struct, frozen=True, kw_only=True):
 
     def pod(self, name: str) -> PodView | None:
         return next((pod for pod in self.pods if pod.name == name), None)
+
+    @property
+    def quarantined(self) -> set[str]:
+        """The pods whose nodes respond to the operator, but ignore their peers on purpose."""
+        return {pod.name for pod in self.pods if pod.node is not None and pod.node.is_quarantined}
 
     def why_unresponsive(self, name: str) -> str | None:
         """Explain why a pod's node does not respond. Return None if it does."""

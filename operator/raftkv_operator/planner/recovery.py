@@ -65,12 +65,15 @@ def find_offer(cluster: Cluster, observed: Observed) -> Offer | None:
         if pod is not None and node is not None and node.member_id == member.id:
             if node.leaderless_seconds < _LEADERLESS_SECONDS_MIN:
                 return None
-            alive.append((member, pod, node))
+            if node.has_lost_files:  # a new cluster starts with a restart
+                lost.append(member)
+            else:
+                alive.append((member, pod, node))
         elif pod is not None and pod.node is None and pod.is_ready:
             return None  # the pod is ready, so only the operator cannot reach it
         else:
             lost.append(member)
-    present = [member.id for member, _, _ in alive]
+    present = [member.id for member, _, node in alive if not node.is_quarantined]
     halves = (view.voters, view.voters_outgoing)
     if not alive or all(is_quorum(present, half) for half in halves if half):
         return None
@@ -90,7 +93,7 @@ def recovery_status(cluster: Cluster, observed: Observed, *, is_led: bool) -> Re
     if offer is None:
         return None
     before = cluster.status.recovery
-    lost = tuple(member.name for member in offer.lost)
+    lost = tuple(sorted({member.name for member in offer.lost} | observed.quarantined))
     previous = None if before is None else (before.source, before.lost, before.accept)
     if previous == (offer.pod.name, lost, offer.consent):
         return before

@@ -89,7 +89,10 @@ def _replaceable(
     cluster: Cluster, observed: Observed, led: LedCluster | None, rollout: Rollout
 ) -> list[PodView]:
     """Return the pods that would be better off with the StatefulSet's present template."""
-    outdated = [pod for pod in outdated_pods(cluster, observed) if pod.name not in rollout.pinned]
+    # Without a leader, a node whose files were deleted may have the last copy of the data.
+    copies = [pod.name for pod in observed.pods if pod.node and pod.node.has_lost_files]
+    spared = {*rollout.pinned, *(copies if led is None else ())}
+    outdated = [pod for pod in outdated_pods(cluster, observed) if pod.name not in spared]
     if rollout.is_proven:
         return outdated
     if rollout.stage is Stage.OFFERED:
@@ -103,6 +106,7 @@ def _replaceable(
         for pod in observed.pods
         if pod.template_hash != working
         and pod not in kept
+        and (led is not None or pod.name not in copies)
         and ((pod.is_stuck and pod.node is None) or is_broken(cluster, led, pod))
     ]
 

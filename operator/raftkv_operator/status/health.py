@@ -168,7 +168,7 @@ def _member_problems(
 ) -> list[Fault]:
     """Report the members that are cut off, unreachable or behind, each of them once."""
     expected = _expected(cluster, observed, plan, membership)
-    found, reported = [], set(expected)
+    found, reported = [], expected | observed.quarantined  # which report their own problem
     cut_off = membership.cut_off
     if cut_off is not None and not _is_due_to_restart(cluster, observed, plan, cut_off.pods):
         found.append(Fault(Reason.PEERS_UNREACHABLE, cut_off.message))

@@ -123,6 +123,7 @@ def _cut_off(observed: Observed, what: str, silent: set[str]) -> CutOff | None:
         for pod in observed.pods
         if pod.node is not None
         and pod.node.member_id in silent
+        and not pod.node.is_quarantined
         and pod.node.leaderless_seconds > _CUT_OFF_SECONDS
     )
     if not reached:
@@ -172,7 +173,8 @@ def _last_known(
     newest = view or newest_view(observed, record.cluster_id)
     versions = {member.id: member.version for member in cluster.status.members}
     known = _by_name(newest) if newest and newest.members else recorded_members(cluster)
-    responding = {pod.node.member_id for pod in observed.pods if pod.node is not None}
+    nodes = (pod.node for pod in observed.pods if pod.node is not None)
+    responding = {node.member_id for node in nodes if not node.is_quarantined}
     members = tuple(
         MemberStatus(
             name=member.name,

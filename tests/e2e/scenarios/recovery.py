@@ -6,11 +6,12 @@ from contextlib import nullcontext
 from functools import partial
 
 from tests.e2e.kubectl import E2EError, JsonObject, NotYetError, run_command, wait_until
-from tests.e2e.raft_cluster import RaftCluster
+from tests.e2e.raft_cluster import CONTAINER, RaftCluster
 from tests.e2e.scenario import Scenario, crash_scenarios
 from tests.e2e.scenarios.steps import (
     lose_majority,
     machines_of,
+    member_ids,
     power_controls,
     require_event,
     wait_changed,
@@ -58,6 +59,31 @@ def machines_lost(suite: Suite) -> None:
             commands.start(machine)
     _require_recovered(cluster)
     suite.client.wait_back()
+    cluster.discard()
+
+
+def volume_reverted(suite: Suite) -> None:
+    """A follower's files are replaced by older ones. It says so, and can still be the survivor."""
+    suite.need_operator()
+    cluster = _filled(suite, "reverted")
+    pod = next(name for name in member_ids(cluster) if name != cluster.leader())
+    where = ("-n", cluster.namespace)
+
+    def run(script: str) -> str:
+        return cluster.kubectl("exec", pod, "-c", CONTAINER, *where, "--", "sh", "-c", script)
+
+    run(f"raftkv get key-{_KEYS - 1} && cd /data && mkdir copy && cp -r wal snapshots copy")
+    cluster.put("later", "1")
+    run("raftkv get later && cd /data && rm -r wal snapshots && mv copy/* .")
+    cluster.wait_condition("Degraded", "True", "DataDeleted", seconds=60)
+    if not int(run("raftkv backup --local - | wc -c")):
+        raise E2EError("the member has not saved its data")
+    cluster.kubectl("delete", "pod", pod, *where, seconds=90)
+    cluster.wait_condition("Degraded", "True", "DataReverted", seconds=90)
+    cluster.put("later", "2")
+    lose_majority(cluster, survivor=pod)
+    run_command(*_offered_command(cluster), environment=cluster.kubectl.environment)
+    _require_recovered(cluster)
     cluster.discard()
 
 
@@ -110,5 +136,6 @@ def _require_recovered(cluster: RaftCluster) -> None:
 LIGHT_SCENARIOS = (Scenario("majority-lost", "one patch goes on with the survivor", volumes_lost),)
 LONG_SCENARIOS = (
     Scenario("machines-lost", "two of three machines are switched off", machines_lost),
+    Scenario("volume-reverted", "a member with older files takes no part", volume_reverted),
     *crash_scenarios(volumes_lost, RECOVERY_ACTIONS),
 )

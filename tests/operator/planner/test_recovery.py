@@ -6,6 +6,7 @@ import shlex
 
 import pytest
 
+from raftkv_operator.model.observed import NodeProblem
 from tests.operator.scenarios import claims, formed, message, pods, reasons, uids
 from tests.operator.world import CrashError, Operator, World
 
@@ -148,3 +149,56 @@ async def test_crash_around_a_recovery(world: World, when: str, what: str) -> No
     await world.settle(world.operator())
     recovered(world, before, "demo-0")
     assert len(claims(world)) == 3
+
+
+def quarantine(world, name, code):
+    """Keep the member in quarantine for as long as it has a volume of its present cluster."""
+    nodes = world.nodes
+    cluster_id = nodes.volumes[name].cluster_id
+    problem = NodeProblem(code=code, severity="error", message=f"it is {code}")
+
+    def is_quarantined(pod):
+        return pod == name and pod in nodes.volumes and nodes.volumes[pod].cluster_id == cluster_id
+
+    nodes.are_isolated = is_quarantined
+    nodes.problems = lambda pod: (problem,) if is_quarantined(pod) else ()
+    nodes.leaderless_seconds = 61.0
+
+
+@pytest.mark.parametrize("code", ["DataReverted", "DataConflict", "DataDeleted"])
+async def test_quarantine_is_reported_once_and_changes_nothing(world, code):
+    operator = await formed(world)
+    before = uids(world)
+    quarantine(world, "demo-2", code)
+    await world.settle(operator)
+    assert world.condition("Available")[0] == "True"
+    assert world.condition("Degraded") == ("True", code)
+    assert message(world, "Degraded") == f"demo-2: it is {code}"
+    assert uids(world) == before
+
+
+async def test_member_in_quarantine_can_be_the_survivor(world):
+    operator = await formed(world)
+    before = world.nodes.clusters()
+    lose(world, "demo-0")
+    quarantine(world, "demo-2", "DataReverted")
+    world.nodes.log_ends = {"demo-1": 41, "demo-2": 42}
+    await world.settle(operator)
+    assert world.condition("Available") == ("False", "QuorumLost")
+    assert world.status()["recovery"]["lost"] == ["demo-0", "demo-2"]
+    accept(world)
+    await world.settle(operator)
+    recovered(world, before, "demo-2")
+
+
+async def test_member_without_its_files_is_neither_the_survivor_nor_restarted(world):
+    operator = await formed(world)
+    lose(world, "demo-0")
+    quarantine(world, "demo-2", "DataDeleted")
+    world.nodes.log_ends = {"demo-1": 41, "demo-2": 42}
+    await world.settle(operator)
+    assert world.status()["recovery"]["from"] == "demo-1"
+    uid = world.kubernetes.of("pods")[2]["metadata"]["uid"]
+    world.apply_cluster(restartAt="2027-01-01T00:00:00Z")
+    await world.settle(operator)
+    assert uid in {pod["metadata"]["uid"] for pod in world.kubernetes.of("pods")}
