@@ -79,13 +79,11 @@ def test_node_without_its_directory_only_gives_its_data_away(delete):
     revision = ask(node, write(2)).revision
     delete(node)
     node.effects.clear()
-    for request in (write(3), ReadRequest(4, Get(b"k2"), Consistency.LINEARIZABLE, 0, 100.0)):
+    for request in (write(3), ReadRequest(4, Get(b"k2"), Consistency.LOCAL, 0, 100.0)):
         refusal = ask(node, request)
         assert isinstance(refusal, Failure)
         assert refusal.code is FailureCode.NO_LEADER
         assert "raftkv backup --local" in refusal.detail
-    local = ask(node, ReadRequest(5, Get(b"k2"), Consistency.LOCAL, 0, 100.0))
-    assert local.found.item.value == b"v"
     backup = ask(node, BackupRequest(6))
     assert isinstance(backup, BackupOpened)
     assert backup.snapshot.revision == revision

@@ -42,8 +42,8 @@ class Reverts:
         if machine.is_started and (copy is None or copy.member != machine.member_id):
             disk, raft = machine.disk.clone(), machine.process.node.core.raft
             disk.power_loss(self._random)
-            # An Append may still be replacing entries, so the disk's log may be the longer one.
-            if not raft.log.has_unwritten:
+            # An empty node ignores heartbeats. During a write, the disk's log may be the longer one.
+            if raft.last_index and not raft.log.has_unwritten:
                 self._copies[machine] = _Copy(raft.id, disk, raft.last_index)
 
     def can_revert(self, machine: Machine) -> bool:

@@ -28,7 +28,6 @@ from raftkv.node.cluster.floor import SkippedUpgradeError
 from raftkv.node.core import Core
 from raftkv.node.events import (
     Advanced,
-    Consistency,
     Continue,
     Effect,
     HistoryCompacted,
@@ -403,13 +402,10 @@ class Node:
         self.turn.emit(RoleChanged(str(raft.role.kind), raft.term, raft.leader_id))
 
     def _quarantined(self, core: Core, reason: Quarantine) -> None:
-        """Record the quarantine, and from now on refuse the requests that could only time out."""
+        """Record the quarantine, and from now on refuse clients without a wait."""
 
         def refuse(request: events.Request[Any]) -> None:
-            if isinstance(request, events.ReadRequest) and request.consistency is Consistency.LOCAL:
-                self.parts.reads.on_read(request)
-            else:
-                self.turn.reply(request.id, refusal_of(reason))
+            self.turn.reply(request.id, refusal_of(reason))
 
         self.parts.quarantine.record(core)
         self._handlers |= dict.fromkeys(_REFUSED_IN_QUARANTINE, refuse)

@@ -1,8 +1,10 @@
 """Members whose data directory is an older copy, or is deleted while they run."""
 
 import asyncio
+import json
 import shutil
 import signal
+from urllib.request import urlopen
 
 import pytest
 from click.testing import CliRunner
@@ -12,6 +14,7 @@ from raftkv.cli.main import main
 from raftkv.client import Client, ClientError
 from tests.process.backups.archives import restore
 from tests.support.cluster import Cluster
+from tests.support.users import enable_users
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.process
@@ -111,6 +114,20 @@ async def test_only_member_without_its_files_refuses_writes_and_saves_its_data(t
         node.send_signal(signal.SIGINT)
         assert await node.wait_exit(60) == 0
         assert not (node.data / "wal").exists()
+
+
+async def test_local_backup_without_a_leader_still_needs_a_user(tmp_path):
+    async with Cluster(tmp_path, 1) as cluster:
+        (node,) = cluster.nodes
+        await asyncio.to_thread(enable_users, node.url)
+        node.data.rename(tmp_path / "moved")
+        await until(lambda: "DataDeleted" in node.log.read_text(), 60)
+        login = b'{"name": "root", "password": "secret"}'
+        with await asyncio.to_thread(urlopen, f"{node.url}/v3/auth/authenticate", login) as reply:
+            (tmp_path / "token").write_text(json.load(reply)["token"])
+        command = ("backup", "--local", tmp_path / "saved.backup", "--endpoint", node.url)
+        assert (await raftkv(*command)).exit_code != 0
+        assert (await raftkv(*command, "--token-file", tmp_path / "token")).exit_code == 0
 
 
 async def test_local_backup_needs_one_endpoint(tmp_path):

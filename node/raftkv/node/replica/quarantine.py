@@ -1,8 +1,8 @@
 """What a node does once it knows that its data directory is wrong (`raftkv.raft.Quarantine`).
 
 The consensus core falls silent. The process keeps running, so that it can say why, and because it
-may have the last copy of some writes. It serves only what needs no cluster: its status, local reads
-and a local backup.
+may have the last copy of some writes. It serves its status and a local backup. It refuses even local
+reads, because an older copy would authorize them by users that have changed since.
 """
 
 from typing import Final, override
@@ -47,7 +47,7 @@ PROBLEMS: Final = {
 
 
 def refusal_of(reason: Quarantine) -> Failure:
-    """Return the response to a request that needs the cluster. Clients try another member."""
+    """Return the response to a client, which then tries another member."""
     return Failure(FailureCode.NO_LEADER, PROBLEMS[reason].message)
 
 

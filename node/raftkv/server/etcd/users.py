@@ -60,7 +60,12 @@ class Accounts:
         call.run(self._authenticate(call, rpc.AuthenticateRequest.FromString(message)))
 
     async def _authenticate(self, call: Call, request: rpc.AuthenticateRequest) -> None:
-        callers, users = self._etcd.callers, await self._users(NODE)
+        callers, view = self._etcd.callers, self._etcd.driver.view
+        # Its administrator must be able to save the last copy. Other members check the token
+        # against the current password.
+        users = view.users if view.is_directory_deleted else None
+        if users is None:
+            users = await self._users(NODE)
         if callers.is_open[call.is_local]:
             raise EtcdError(errors.AUTH_NOT_ENABLED)
         if (refusal := callers.refusal(is_local=call.is_local)) is not None:

@@ -4,14 +4,10 @@ from typing import Final
 
 import msgspec
 
-from raftkv.kv.ranges import Page
-from raftkv.node.events import Consistency
 from raftkv.server import problems as p
-from raftkv.server.api.replies import EMPTY_RANGE
 from raftkv.server.api.service import Service
 from raftkv.server.api.settings import ADMIN, CLIENT
 from raftkv.server.auth.access import BackUp
-from raftkv.server.driver.driver import HowToRead
 from raftkv.server.http import parameters as take
 from raftkv.server.http.bodies import JSON_BODY_BYTES_MAX, decode_body
 from raftkv.server.http.guards import refuse_guards
@@ -29,7 +25,7 @@ async def backup(service: Service, request: Request) -> Response:
     """
     request.must_be_allowed(BackUp())
     if take.flag("local", take.parse_query(request.query, ("local",)).get("local")):
-        await service.read(EMPTY_RANGE, HowToRead(Consistency.LOCAL), Page, request)
+        await service.authorizer.authorize_on_node(request)
     else:
         await service.barrier(caller=request)
     if request.method == "HEAD":
