@@ -98,7 +98,8 @@ class Administrator:
         process = machine.process
         if process is None or not machine.is_started:
             return False
-        return machine.is_newer or not self._cluster.is_upgrading
+        has_begun = any(each.is_newer for each in self._cluster.machines)
+        return machine.is_newer or not (self._cluster.is_upgrading or has_begun)
 
     def _is_new(self, machine: Machine, conf: ConfState) -> bool:
         return machine.member_id not in (*conf.ids, *conf.removed)
