@@ -42,7 +42,7 @@ class Reverts:
         if machine.is_started and (copy is None or copy.member != machine.member_id):
             disk, raft = machine.disk.clone(), machine.process.node.core.raft
             disk.power_loss(self._random)
-            # An empty node ignores heartbeats. During a write, the disk's log may be the longer one.
+            # An empty node ignores heartbeats. During a write, the disk's log may be longer.
             if raft.last_index and not raft.log.has_unwritten:
                 self._copies[machine] = _Copy(raft.id, disk, raft.last_index)
 

@@ -1,8 +1,8 @@
 """What a node does once it knows that its data directory is wrong (`raftkv.raft.Quarantine`).
 
 The consensus core falls silent. The process keeps running, so that it can say why, and because it
-may have the last copy of some writes. It serves its status and a local backup. It refuses even local
-reads, because an older copy would authorize them by users that have changed since.
+may have the last copy of some writes. It serves its status and a local backup. It refuses even
+local reads, because an older copy would authorize them by users that have changed since.
 """
 
 from typing import Final, override
