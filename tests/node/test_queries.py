@@ -1,6 +1,7 @@
 """What each query finds in a store."""
 
 from raftkv.kv.budget import Budget
+from raftkv.kv.changes import LastChange
 from raftkv.kv.commands import AcquireLock, Compact, GrantLease, Put, Stamp
 from raftkv.kv.listing import (
     GetLease,
@@ -90,7 +91,8 @@ def test_one_turn_runs_a_bounded_number_of_queries() -> None:
         ([large] * 9, 2),
         ([large], 1),
         # Not all of them plain.
-        ([ListLocks(), large, small, large, small], 5),
+        ([ListLocks(), large, small, large, small], 4),
+        ([LastChange(b"large")] * 9, 2),
         ([ListLocks()] * 2000, 1001),
     ]
     for queries, count in cases:

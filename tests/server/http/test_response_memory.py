@@ -140,6 +140,21 @@ async def test_unread_responses_wait_without_their_values_and_all_arrive(shape):
         await until(lambda: not crowd.admission.budget.held_bytes)
 
 
+async def test_waiting_long_polls_hold_no_values():
+    async with crowded() as crowd:
+        tracemalloc.start()
+        try:
+            clients = [await crowd.send(get(key, f"?after={FILLED_REVISION}")) for key in KEYS]
+            await until(lambda: len(crowd.served.driver.reads) >= COUNT)
+            assert (await crowd.served.ask("GET", "/livez")).status == 200  # they have resumed
+            held_bytes, _ = tracemalloc.get_traced_memory()
+        finally:
+            tracemalloc.stop()
+        assert held_bytes < BUDGET_BYTES
+        crowd.served.driver.apply(encode_command(Put(KEYS[0].encode(), b"new")))
+        assert (await read(clients[0])).body == b"new"
+
+
 async def test_unread_responses_over_tls_wait_too(tmp_path):
     write_ca(tmp_path, (), time.time())
     leaf, tls = read_ca(tmp_path).issue("localhost", (), time.time()), ServerTls(None)

@@ -26,7 +26,7 @@ import msgspec
 from msgspec.structs import replace
 
 from raftkv.kv import listing
-from raftkv.kv.changes import ChangesAfter, LastChange, last_change, read_changes
+from raftkv.kv.changes import ChangesAfter, LastChange, LastChanged, last_change, read_changes
 from raftkv.kv.ranges import GetEach, Range, read_each, read_range
 from raftkv.kv.slice import CHUNK_KEYS
 from raftkv.kv.store import SLICE_BYTES_MAX, RevisionCompacted, Store
@@ -323,9 +323,12 @@ def run_queries(store: Store, queries: Sequence[Query]) -> list[Found | Failure]
             revision = store.revision
             return [ReadResult(item, revision) for item in store.get_each(keys, SLICE_BYTES_MAX)]
         found: list[Found | Failure] = []
+        value_bytes = 0  # a change can wake thousands of long polls, which each get a copy
         for query in queries:
-            found.append(run_query(store, query))
-            if store.engine.budget.is_spent():
+            found.append(result := run_query(store, query))
+            if isinstance(result, ReadResult | LastChanged) and result.item is not None:
+                value_bytes += len(result.item.value)
+            if value_bytes > SLICE_BYTES_MAX or store.engine.budget.is_spent():
                 break
         return found
 

@@ -228,10 +228,15 @@ async def _wait_for_change(
             request.recheck()
             if _has_changed(parsed, reading):
                 return _change_response(parsed, reading)
+            unchanged = _unchanged_response(parsed, reading)
+            del reading  # thousands of polls may wait, and each has read its own copy of the value
             await asyncio.wait((change,), timeout=max(0.0, deadline - loop.time()))
             if not change.done() or change.result() is None:  # None: the node cannot serve
-                break
+                return unchanged
         how = parsed.how._replace(consistency=Consistency.LOCAL, min_revision=0)
+
+
+def _unchanged_response(parsed: Read, reading: Reading[LastChanged]) -> Response:
     if parsed.if_none_match is not None:
         return _change_response(parsed, reading)  # 304
     headers = read_headers(reading)
