@@ -118,7 +118,7 @@ copy does not, and a leader's messages can reveal that in two ways (`Quarantine`
 name an entry that this node has acknowledged but lacks. Or the leader's log may differ from what
 this node has committed, because another node voted with such a disk. The node then ignores every
 message and never campaigns, so to the others it is down. The host makes that permanent. Catching up
-would not repair the node, because no leader knows which votes it has forgotten.
+would not repair the node, because no leader knows which votes it has lost.
 
 OUT OF SCOPE
 

@@ -250,7 +250,7 @@ class RaftState:
         return leader
 
     def enter_quarantine(self, reason: Quarantine) -> None:
-        """Stop leading, following and voting for good, and drop what was about to be sent."""
+        """Permanently stop leading, following and voting, and drop what was about to be sent."""
         if self.quarantine is None:
             self.quarantine = reason
             self.become_follower(self.term, None)

@@ -259,7 +259,7 @@ class Kube:
             body={**change, "metadata": metadata},
             content_type="application/merge-patch+json",
         ) as response:
-            # Any number of large ConfigMaps may be patched at once, so the result is discarded.
+            # Many large ConfigMaps may be patched concurrently, so the result is discarded.
             while await response.content.readany():
                 pass
 

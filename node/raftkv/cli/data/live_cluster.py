@@ -8,8 +8,9 @@
     another member's address accepts TLS, but not our call    may be alive
 
 An address in the directory may have a new owner, so only the user's endpoints get credentials. The
-other requests have nothing to protect, and verify no certificate: whoever could forge a response
-could also drop the connection. They try both schemes, because a member with TLS may list http.
+other requests have nothing to protect, and verify no certificate: an attacker who could forge a
+response could also drop the connection. They try both schemes, because a member with TLS may list
+http.
 """
 
 import asyncio
@@ -52,18 +53,18 @@ async def why_alive(
     anonymous = _anonymous_transport(origins, timeout_seconds)
     anonymous.open()
     try:
-        answers = await asyncio.gather(
+        results = await asyncio.gather(
             *(_ask_as_user(client, origin) for origin in endpoints),
             *(_ask(anonymous, origin, is_other=_address(origin) in others) for origin in origins),
         )
     finally:
         await anonymous.close(0)
     known = set()  # the addresses whose status we have seen
-    for origin, answer in zip((*endpoints, *origins), answers, strict=True):
-        if isinstance(answer, dict):
-            if answer.get("cluster_id") == identity.cluster_id and answer.get("leader"):
+    for origin, result in zip((*endpoints, *origins), results, strict=True):
+        if isinstance(result, dict):
+            if result.get("cluster_id") == identity.cluster_id and result.get("leader"):
                 return (
-                    f"{origin} reports the leader {answer['leader_name'] or answer['leader']}, so "
+                    f"{origin} reports the leader {result['leader_name'] or result['leader']}, so "
                     "its cluster is alive, and this would split it. To create a cluster with the "
                     "same data, take a backup and restore it"
                 )
@@ -71,13 +72,13 @@ async def why_alive(
             known |= {
                 _address(at)
                 for id_, at in listed.items()
-                if f"{id_:016x}" == answer.get("member_id")
+                if f"{id_:016x}" == result.get("member_id")
             }
-    for answer in answers:
-        if isinstance(answer, _Doubt) and _address(answer.origin) not in known:
+    for result in results:
+        if isinstance(result, _Doubt) and _address(result.origin) not in known:
             return (
-                f"{answer.origin} {answer.reason}, so this node's cluster may be alive. Stop that "
-                f"member, or add --endpoint {answer.origin} and your credentials"
+                f"{result.origin} {result.reason}, so this node's cluster may be alive. Stop that "
+                f"member, or add --endpoint {result.origin} and your credentials"
             )
     return None
 
@@ -105,7 +106,7 @@ async def _ask_as_user(client: Client, origin: Origin) -> JsonObject | None:
     try:
         return await client.status(str(origin))
     except ClientError:
-        return None  # the anonymous request to the same address tells what this means
+        return None  # the anonymous request to the same address shows what this means
 
 
 async def _ask(

@@ -17,7 +17,7 @@ class LogWatch:
         self._number = self._inode = 0
 
     def is_in_place(self) -> bool:
-        """Look at the directory, blocking. Raise OSError if that fails for another reason."""
+        """Inspect the directory, blocking. Raise OSError if that fails for another reason."""
         # The node may rename the segment between the listing and the `stat`, when it is full.
         return self._follow() or self._follow()
 

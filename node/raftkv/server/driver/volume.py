@@ -63,7 +63,7 @@ def make_room_to_start(data: Path) -> None:
 
 
 class VolumeMonitor:
-    """A thread that measures the volume, keeps the reserve, and looks for the log."""
+    """A thread that measures the volume, keeps the reserve, and watches the log."""
 
     def __init__(
         self,
