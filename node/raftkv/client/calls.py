@@ -37,6 +37,7 @@ if TYPE_CHECKING:
 
 _DISCOVERY_INTERVAL_SECONDS: Final = 5.0
 _LEADER_TIMEOUT_SECONDS: Final = 2.0
+_CLUSTER: Final = Request("GET", "/v1/cluster")
 # How long closing waits for the release of locks and leases whose holders were canceled.
 _CLOSE_SECONDS: Final = 1.5
 
@@ -261,16 +262,29 @@ class ClientBase:
         return url if url.scheme == self._transport.context.origins[0].scheme else None
 
     async def _fetch_cluster(self) -> Response:
-        """Fetch `/v1/cluster` from the leader, falling back to any node."""
-        request = Request("GET", "/v1/cluster")
-        response = await self._transport.call(request)
-        with suppress(ClientError, NotSentError, InterruptedRequestError, ValueError):
-            cluster = decode(response, _ClusterBody)
-            if (url := self._leader_url(cluster)) is not None:
-                # Another cluster may respond at that address, as behind a tunnel.
-                from_leader = await self._transport.once(
-                    url, request, _LEADER_TIMEOUT_SECONDS, is_ours=False
-                )
-                if decode(from_leader, _ClusterBody).cluster_id == cluster.cluster_id:
-                    return from_leader
+        """Fetch `/v1/cluster` from the leader, else from a node that knows it, else from any."""
+        response = await self._transport.call(_CLUSTER)
+        with suppress(ClientError, ValueError):
+            cluster, origins = decode(response, _ClusterBody), self._transport.context.origins
+            # A member that is cut off, or in quarantine, may have missed any number of changes.
+            for origin in origins if len(origins) > 1 else ():
+                if cluster.leader is None:
+                    found = await self._view_at(origin, cluster.cluster_id)
+                    if found is not None and found[1].leader is not None:
+                        response, cluster = found
+            url = self._leader_url(cluster)
+            if url is not None and (found := await self._view_at(url, cluster.cluster_id)):
+                return found[0]
         return response
+
+    async def _view_at(
+        self, origin: Origin, cluster_id: str | None
+    ) -> tuple[Response, _ClusterBody] | None:
+        with suppress(ClientError, NotSentError, InterruptedRequestError):
+            # Another cluster may respond at that address, as behind a tunnel.
+            response = await self._transport.once(
+                origin, _CLUSTER, _LEADER_TIMEOUT_SECONDS, is_ours=False
+            )
+            if (cluster := decode(response, _ClusterBody)).cluster_id == cluster_id:
+                return response, cluster
+        return None
