@@ -251,7 +251,7 @@ class Node:
         # Before recovery it is unknown whether there is a cluster, so report a missing leader.
         failure = NO_LEADER if core is None or core.identity.cluster_id is not None else NO_CLUSTER
         if core is not None and core.raft.quarantine is not None:
-            failure = refusal_of(core.raft.quarantine)
+            failure = refusal_of(core.raft.quarantine, self.settings.name)
         for part in parts:
             part.expire(now, failure)
 
@@ -405,7 +405,7 @@ class Node:
         """Record the quarantine, and from now on refuse clients without a wait."""
 
         def refuse(request: events.Request[Any]) -> None:
-            self.turn.reply(request.id, refusal_of(reason))
+            self.turn.reply(request.id, refusal_of(reason, self.settings.name))
 
         self.parts.quarantine.record(core)
         self._handlers |= dict.fromkeys(_REFUSED_IN_QUARANTINE, refuse)

@@ -276,6 +276,8 @@ def _state(node: Node) -> State:
         return State.FAILED
     if node.parts.hand_over.is_draining:
         return State.DRAINING
+    if node.core is not None and node.core.raft.quarantine is not None:
+        return State.FAILED
     identity = node.identity
     if identity is None or identity.cluster_id is None:
         return State.UNINITIALISED

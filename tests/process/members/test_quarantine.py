@@ -64,6 +64,9 @@ async def test_older_copy_never_votes_but_can_found_a_new_cluster(tmp_path):
         # Clients that list it first use the others.
         async with Client([reverted.url, leader.url], timeout_seconds=60) as client:
             assert (await client.get("balance")).value == b"new"
+        async with Client([reverted.url, leader.url], timeout_seconds=60) as client:
+            assert (await client.cluster())["leader_name"] == leader.name
+        assert "in quarantine (reverted)" in (await raftkv("wal", "dump", reverted.data)).stdout
 
         for node in (leader, reverted):
             node.kill()
@@ -101,7 +104,8 @@ async def test_only_member_without_its_files_refuses_writes_and_saves_its_data(t
         node.send_signal(signal.SIGCONT)
         await wait_problem(cluster, node, "DataDeleted")
         async with Client(node.url, timeout_seconds=1) as client:
-            with pytest.raises(ClientError, match="raftkv backup --local FILE"):
+            assert (await client.status())["state"] == "failed"
+            with pytest.raises(ClientError, match=r"n1: .*raftkv backup --local FILE"):
                 await client.put("late", "")
 
         file = tmp_path / "saved.backup"

@@ -39,7 +39,7 @@ ROWS = {
     "electing": facts(of_node={"leader": None}, leaderless_seconds=9.9),
     "failing follower": facts(of_node={"healthy": False, "leader": LEADER_ID}),
     "failing leader": facts(of_node={"healthy": False}),
-    "quarantined": facts(of_node={"leader": None}, is_quarantined=True),
+    "quarantined": facts(of_node={"leader": None, "state": State.FAILED}, is_quarantined=True),
     "no credentials": facts(missing_credentials="n2 requires them"),
     "draining": facts(of_node={"state": State.DRAINING}),
     "warming": facts(is_warming=True),

@@ -29,6 +29,7 @@ from raftkv.storage.dump import (
 from raftkv.storage.identity import Identity
 from raftkv.storage.layout import SegmentFile
 from raftkv.storage.os_disk import OsDisk
+from raftkv.storage.quarantine_file import find_reason
 from raftkv.storage.snapshots import SnapshotInfo
 from raftkv.storage.wal import AppendRecord, SegmentStart, SnapshotRecord, SnapshotRef, WalRecord
 
@@ -99,7 +100,10 @@ def _scan(disk: OsDisk) -> Iterator[Item]:
         yield from findings
     yield from run_task(disk, find_missing(listing, reader.newest))
     for path in listing.others:
-        yield Note(path, "unknown file, ignored by the node")
+        if reason := find_reason([Path(path).name]):
+            yield Note(path, f"this member is in quarantine ({reason}), and must not vote")
+        else:
+            yield Note(path, "unknown file, ignored by the node")
 
 
 _GONE = "removed during the dump"

@@ -46,9 +46,9 @@ PROBLEMS: Final = {
 }
 
 
-def refusal_of(reason: Quarantine) -> Failure:
+def refusal_of(reason: Quarantine, name: str) -> Failure:
     """Return the response to a client, which then tries another member."""
-    return Failure(FailureCode.NO_LEADER, PROBLEMS[reason].message)
+    return Failure(FailureCode.NO_LEADER, f"{name}: {PROBLEMS[reason].message}")
 
 
 class QuarantineRecord(Part):

@@ -149,7 +149,7 @@ def _of_membership(facts: Facts) -> Iterator[Obstacle]:
     status = facts.status
     if status.removed or facts.is_unlisted:
         yield Obstacle("removed", _A_MEMBER, ends_watches=True, etcd_clients=EtcdClients.REFUSED)
-    if status.cluster_id is None or status.state is State.FAILED:
+    if status.cluster_id is None or (status.state is State.FAILED and not facts.is_quarantined):
         yield _unavailable("no cluster", _INITIALISED)._replace(etcd_clients=EtcdClients.HELD)
     # A node that finds no leader falls back to the users in its own store after a while.
     if not status.caught_up and not facts.knows_users:
