@@ -6,7 +6,6 @@ immediately, including renewals.
 
     write:  upload, with a grant of memory if that is scarce --> permit --> result
     read:   permit, with a grant for one page --> send <--> permit for each further page
-    a large value, or the results of a write:  grant of its size --> send
 
 1. **A permit is CPU time.** A request that waits for its client, for memory or for a quorum returns
    its permit.
@@ -28,8 +27,7 @@ immediately, including renewals.
    started; or memory is used up, and its client has the most waiting requests; or its client has
    stalled while it holds memory that others wait for; or its result is too large.
 
-A request's permits and memory are its *share*. Handlers use only `shares`, or
-`raftkv.server.web.delivery` for an HTTP response of one piece:
+A request's permits and memory are its *share*. Handlers use only `shares`:
 
     shares          connects the rules to the clock and the event loop
     rules           decides who waits, who continues and who is refused

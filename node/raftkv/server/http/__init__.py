@@ -11,7 +11,6 @@ in `raftkv.server.api` and `raftkv.server.auth`. The other modules are:
 
 - `parameters`, `bodies`, `accept`, `conditions`, `guards`, `events`: parsing and encoding.
 - `responses`: the responses that several resources share.
-- `write_results`: reads the values in a write's response again, after a wait for memory.
 - `routes`: the route table, and the checks that apply to every request.
 - `app`: the aiohttp adapter. Requests, connections and their limits are in `raftkv.server.web`.
 - `fast`: the fast path for requests to a single key, which bypasses aiohttp.

@@ -8,7 +8,7 @@ import asyncio
 import logging
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import closing, suppress
+from contextlib import suppress
 from functools import partial
 from time import perf_counter
 from typing import Final, cast
@@ -16,8 +16,6 @@ from typing import Final, cast
 from aiohttp import HttpVersion10, HttpVersion11, web
 from aiohttp.http_exceptions import BadHttpMessage, LineTooLong
 
-from raftkv.server.admission.fair_queue import Client
-from raftkv.server.admission.rules import SMALL_BYTES
 from raftkv.server.api.settings import ApiSettings
 from raftkv.server.auth.audit import CLIENT_LEFT
 from raftkv.server.http.responses import problem_response
@@ -32,7 +30,7 @@ from raftkv.server.problems import (
     ApiProblem,
     Refused,
 )
-from raftkv.server.web.calls import LiveConnection, Remake, Request, Response
+from raftkv.server.web.calls import LiveConnection, Request, Response
 from raftkv.server.web.connection import (
     HEADER_BYTES_MAX,
     HEADERS_MAX,
@@ -40,7 +38,6 @@ from raftkv.server.web.connection import (
     Connection,
     LimitedServer,
 )
-from raftkv.server.web.delivery import Delivery
 from raftkv.server.web.origins import has_local_host
 from raftkv.server.web.request_bodies import BodyReader, read_chunks
 
@@ -90,14 +87,9 @@ class HttpServer(LimitedServer):
             problem = ApiProblem(MALFORMED, "only HTTP/1.1 and HTTP/1.0 are supported")
             response = problem_response(problem, None)
         self.api.record(request, response)
-        if len(response.body) > SMALL_BYTES and request.method != "HEAD":
-            delivery = self._delivery(request, response)
-            del response
-            with closing(delivery):
-                await delivery.reserve(self.api.failed)
-                self._observe(request, delivery.response, started_at)
-                return await self._send_large(raw, delivery)
-        self._observe(request, response, started_at)
+        route = "(none)" if request.route is None else request.route.path
+        seconds = perf_counter() - started_at
+        self.metrics.observe_request(route, request.method, response.status, seconds)
         headers = self.api.common | response.headers
         if response.upgrade is not None:
             return cast("web.StreamResponse", await response.upgrade(raw))
@@ -112,29 +104,6 @@ class HttpServer(LimitedServer):
                 await sent.prepare(raw)
                 await sent.write_eof()
                 await body.discard()
-        return sent
-
-    def _observe(self, request: Request, response: Response, started_at: float) -> None:
-        route = "(none)" if request.route is None else request.route.path
-        seconds = perf_counter() - started_at
-        self.metrics.observe_request(route, request.method, response.status, seconds)
-
-    def _delivery(self, request: Request, response: Response) -> Delivery:
-        if request.route is not None and request.route.is_read and not response.is_reserved:
-            response = response._replace(remake=Remake(partial(self.api.respond, request)))
-        return Delivery(self.api.service.shares, Client(request.address, id(request)), response)
-
-    async def _send_large(self, request: web.BaseRequest, delivery: Delivery) -> web.StreamResponse:
-        response = delivery.response
-        sent = web.StreamResponse(
-            status=response.status, headers=self.api.common | response.headers
-        )
-        sent.content_length = len(response.body)
-        self._close_if_due(request, sent)
-        with suppress(ConnectionError):  # the client disconnected
-            await sent.prepare(request)
-            if request.transport is not None:
-                await delivery.send_body(request.transport, request.writer.drain)
         return sent
 
     def _close_if_due(self, request: web.BaseRequest, sent: web.StreamResponse) -> None:

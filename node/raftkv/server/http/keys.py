@@ -30,7 +30,6 @@ from raftkv.kv.outcomes import Deleted, Incremented, Item, Outcome, Written
 from raftkv.node.events import Consistency, Get, ReadResult
 from raftkv.node.messages import Failure
 from raftkv.server import problems as p
-from raftkv.server.admission.rules import SMALL_BYTES
 from raftkv.server.api.replies import Reading
 from raftkv.server.api.service import Done, Service
 from raftkv.server.api.settings import CLIENT
@@ -48,7 +47,6 @@ from raftkv.server.http.conditions import (
 )
 from raftkv.server.http.guards import GUARDS, Guards, parse_guards
 from raftkv.server.http.responses import done_response, encode, failed_read, read_headers, redirect
-from raftkv.server.http.write_results import with_remake
 from raftkv.server.problems import BAD_PARAMETER, CONDITION_FAILED, KEY_NOT_FOUND, Refused
 from raftkv.server.web.calls import BYTES, JSON, Headers, Request, Response, Route
 
@@ -398,11 +396,7 @@ def end_write(service: Service, write: Write, result: Outcome | Failure) -> Resp
         elif problem.kind is p.TOO_LARGE and isinstance(write.command, Append):
             problem = p.append_too_large(problem, write.command.key)
         raise Refused.because(problem) from None
-    body = _written_body(write.command.key, done)
-    response = _response_with(body, done)
-    if len(response.body) > SMALL_BYTES and isinstance(body.prev, ItemBody):
-        return with_remake(service, response, body, [body.prev], done.revision)
-    return response
+    return written_response(write.command.key, done)
 
 
 def _has_weak_tag(if_match: Sequence[str]) -> bool:
@@ -412,25 +406,16 @@ def _has_weak_tag(if_match: Sequence[str]) -> bool:
 
 def written_response(key: bytes, done: Done) -> Response:
     """Return the response for a stored or deleted key."""
-    return _response_with(_written_body(key, done), done)
-
-
-def _written_body(key: bytes, done: Done) -> WrittenBody | DeletedBody:
     outcome, prev = done.outcome, done.previous
     before = item_body(prev) if isinstance(prev, Item) else prev
     if isinstance(outcome, Deleted):
-        return DeletedBody(outcome.count, outcome.revision, before)
+        return done_response(done, DeletedBody(outcome.count, outcome.revision, before))
     assert isinstance(outcome, Written | Incremented)
     body = WrittenBody(*text_of(key), outcome.revision, outcome.version, before)
     if isinstance(outcome, Incremented):
         body.value, body.value_encoding = str(outcome.value), "utf-8"
-    return body
-
-
-def _response_with(body: WrittenBody | DeletedBody, done: Done) -> Response:
-    if isinstance(body, DeletedBody):
-        return done_response(done, body)
-    return done_response(done, body, 201 if body.version == 1 else 200, etag=etag(body.revision))
+    status = 201 if outcome.version == 1 else 200
+    return done_response(done, body, status, etag=etag(outcome.revision))
 
 
 # ---- routes ---------------------------------------------------------------------------------

@@ -178,7 +178,7 @@ async def _read(service: Service, request: Request, parsed: RangeRead, share: Sh
         response = await _page_response(parsed, reading, pages, share)
     share.drop_result()
     share.wait_for_client(len(response.body))
-    return response._replace(is_reserved=share.is_granted)
+    return response
 
 
 async def _fill_page(

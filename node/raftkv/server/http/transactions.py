@@ -21,7 +21,6 @@ from raftkv.kv.commands import (
 )
 from raftkv.kv.outcomes import Deleted, Got, Incremented, OpOutcome, TxnDone, Written
 from raftkv.server import problems as p
-from raftkv.server.admission.rules import SMALL_BYTES
 from raftkv.server.api.service import TXN_RESULT_BYTES_MAX, Service
 from raftkv.server.api.settings import CLIENT
 from raftkv.server.auth.access import AnyRole, WriteLease, accesses_of
@@ -42,7 +41,6 @@ from raftkv.server.http.bodies import (
 from raftkv.server.http.guards import GUARDS, parse_guards
 from raftkv.server.http.ranges import check_open, parse_bounds
 from raftkv.server.http.responses import done_response, redirect
-from raftkv.server.http.write_results import with_remake
 from raftkv.server.problems import BAD_BODY, Refused
 from raftkv.server.web.calls import JSON, Request, Response, Route
 
@@ -183,11 +181,7 @@ async def transact(service: Service, request: Request) -> Response:
         raise
     outcome = done.outcome
     assert isinstance(outcome, TxnDone)
-    result = _result(parsed, outcome, is_replay=done.is_replay)
-    response = done_response(done, result)
-    if len(response.body) > SMALL_BYTES:
-        return with_remake(service, response, result, _items_in_history(result), result.revision)
-    return response
+    return done_response(done, _result(parsed, outcome, is_replay=done.is_replay))
 
 
 async def _read_body(request: Request, value_bytes_max: int) -> bytes:
@@ -327,17 +321,6 @@ def _result(parsed: Txn, done: TxnDone, *, is_replay: bool) -> TxnResult:
         for op, outcome in zip(ops, done.results, strict=True)
     ]
     return TxnResult(done.succeeded, done.revision, results)
-
-
-def _items_in_history(result: TxnResult) -> list[ItemBody]:
-    """Return the items that were read, except those that may be from between two writes."""
-    items, is_final = [], True
-    for each in reversed(result.results):
-        is_final = is_final and each.op == "get"
-        item = each.item
-        if isinstance(item, ItemBody) and (is_final or item.mod_revision < result.revision):
-            items.append(item)
-    return items
 
 
 def _op_result(op: TxnOp, outcome: OpOutcome, *, is_replay: bool) -> OpResult:

@@ -100,14 +100,6 @@ class LiveConnection(Protocol):
         ...
 
 
-class Remake(NamedTuple):
-    """How to make a large response again, after it has waited for memory without its body."""
-
-    make: Callable[[], Awaitable[Response]]
-    applied_revision: int | None = None  # set for a write
-    held_bytes: int = 0  # what `make` keeps meanwhile
-
-
 class Response(NamedTuple):
     """A response, without the headers that the node adds to all responses."""
 
@@ -120,10 +112,6 @@ class Response(NamedTuple):
     live: Callable[[LiveConnection], Awaitable[None]] | None = None
     # If set, takes over aiohttp's request to serve a WebSocket instead of a response.
     upgrade: Callable[[Any], Awaitable[Any]] | None = None
-    # Without it, a large body is sent immediately.
-    remake: Remake | None = None
-    # Set if the handler's own share already holds the memory of the body.
-    is_reserved: bool = False
 
 
 Handler = Callable[[Service, Request], Awaitable[Response]]

@@ -277,8 +277,7 @@ async def fill(served: Served, raw: Raw) -> int:
     [connection] = fast_connections(served)
 
     def is_answered(count: int) -> bool:
-        is_sent = not connection._queue or connection._is_blocked
-        return len(served.driver.reads) == count and is_sent
+        return len(served.driver.reads) == count and not connection._queue
 
     count = 0
     while not connection._is_blocked:

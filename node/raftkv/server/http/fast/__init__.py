@@ -6,7 +6,6 @@ bytes, and the connection stays there. No byte is parsed twice, so two parsers c
 about request boundaries (request smuggling).
 
 - `connection`: ordering, flow control, timeouts and the handover.
-- `large_sender`: sends a large response, which may have to wait for memory.
 - `headers`: the strict header parser.
 - `exchange`: the request to the node, and the bytes of the response. The semantics are those of
   `raftkv.server.http.keys`. Requests that fail before reaching the node also go to aiohttp.

@@ -8,16 +8,15 @@ not parsed, and beyond `READ_BUFFER_BYTES` not read.
 import asyncio
 from collections import deque
 from collections.abc import Callable
-from functools import partial
 from math import inf
 from time import perf_counter
 from typing import Final, cast, override
 
-from raftkv.node.events import Result
+from raftkv.node.events import ReadResult, Result, Stale
 from raftkv.server.admission.fair_queue import Client
 from raftkv.server.admission.rules import SMALL_BYTES
 from raftkv.server.admission.shares import ASKING_BYTES, Share
-from raftkv.server.http.fast.exchange import ClientFacts, Exchange, Exchanges, log_bug, value_bytes
+from raftkv.server.http.fast.exchange import ClientFacts, Exchange, Exchanges, log_bug
 from raftkv.server.http.fast.headers import (
     END,
     HEAD_BYTES_MAX,
@@ -26,7 +25,6 @@ from raftkv.server.http.fast.headers import (
     match_line,
     may_be_recognized,
 )
-from raftkv.server.http.fast.large_sender import LargeSender
 from raftkv.server.http.routes import Api
 from raftkv.server.net.plain_clients import PlainClient
 from raftkv.server.net.sockets import common_name, is_loopback, is_plain
@@ -37,7 +35,6 @@ from raftkv.server.web.connection import (
     body_timeout,
     restarts_body_timeout,
 )
-from raftkv.server.web.delivery import Delivery
 
 # Concurrent reads per connection, unless the responses are large.
 PIPELINED_MAX = 32
@@ -73,7 +70,6 @@ class FastConnection(asyncio.Protocol):
         "_pipelined_max",
         "_plain",
         "_queue",
-        "_sender",
         "_server",
         "_share",
         "_transport",
@@ -89,7 +85,6 @@ class FastConnection(asyncio.Protocol):
         self._body = bytearray()  # received so far
         self._missing = 0  # bytes of the body still expected, or to discard after the end
         self._share: Share | None = None  # of a large write, until it has its result
-        self._sender: LargeSender | None = None  # while the first response is a large one
         self._peer: object = None  # the client's socket address
         self._client = ClientFacts()
         self._header_chunks = 0
@@ -194,14 +189,10 @@ class FastConnection(asyncio.Protocol):
     @override
     def pause_writing(self) -> None:
         self._is_blocked = True
-        if self._sender is not None:
-            self._sender.is_writable.clear()
 
     @override
     def resume_writing(self) -> None:
         self._is_blocked = False
-        if self._sender is not None:
-            self._sender.is_writable.set()
         self._proceed()
 
     @override
@@ -210,9 +201,6 @@ class FastConnection(asyncio.Protocol):
         self._awaiting = None
         self._arrived = b""
         self._close_share()
-        if self._sender is not None:
-            self._sender.cancel()
-            self._sender = None
         self._out.clear()
         self._server.remove(self)
         for exchange in self._queue:
@@ -310,11 +298,9 @@ class FastConnection(asyncio.Protocol):
         self._continue_body()
 
     def _open_share(self, exchange: Exchange) -> None:
-        self._share = self._server.shares.for_write(self._as_client(), exchange.timeout_seconds)
+        client = Client(str(self._peer[0]) if isinstance(self._peer, tuple) else None, self)
+        self._share = self._server.shares.for_write(client, exchange.timeout_seconds)
         self._share.on_wake = self._on_wake
-
-    def _as_client(self) -> Client:
-        return Client(str(self._peer[0]) if isinstance(self._peer, tuple) else None, self)
 
     def _on_wake(self) -> None:
         try:
@@ -401,53 +387,22 @@ class FastConnection(asyncio.Protocol):
 
     def _respond(self, transport: asyncio.Transport, exchange: Exchange, result: Result) -> None:
         exchanges, queue = self._server.exchanges, self._queue
-        size_bytes = value_bytes(result)
-        is_large = size_bytes > exchange.small_value_bytes
-        if is_large or size_bytes >= _LARGE_RESPONSE_BYTES:
-            if not exchange.is_write and (self._is_blocked or queue[0] is not exchange):
-                # Do not buffer many large responses for a client that is not reading.
-                exchange.is_deferred = True
-                return
-            if is_large:
-                self._send_large(transport, exchange, result)
-                return
+        if (self._is_blocked or queue[0] is not exchange) and _is_large(result):
+            # Do not buffer many large responses for a client that is not reading.
+            exchange.is_deferred = True
+            return
         raw, closes = exchanges.render(exchange, result)
         if exchanges.audits_writes or exchanges.status > 400:
             exchanges.record(exchange, result, self._peer)
         if queue[0] is not exchange:
             exchange.raw = raw, closes
             return
-        self._send_finished(transport, raw, closes)
-
-    def _send_large(self, transport: asyncio.Transport, exchange: Exchange, result: Result) -> None:
-        server, exchanges = self._server, self._server.exchanges
-        delivery = Delivery(
-            server.shares, self._as_client(), exchanges.large_response(exchange, result)
-        )
-        exchanges.record(exchange, result, self._peer)
-        exchange.raw = b"", False  # the node has finished it
-        self._pipelined_max = 1
-        self._write()
-        self._sender = sender = LargeSender(transport, is_writable=not self._is_blocked)
-        sender.start(
-            delivery, server.failed, partial(exchanges.render_head, exchange), self._on_large_sent
-        )
-
-    def _on_large_sent(self, transport: asyncio.Transport, closes: bool) -> None:
-        self._sender = None
-        self._server.exchanges.now = perf_counter()
-        self._send_finished(transport, b"", closes)
-
-    def _send_finished(self, transport: asyncio.Transport, raw: bytes, closes: bool) -> None:
-        """Send ``raw``, the rest of the first response, and the finished ones that follow it."""
-        exchanges, queue = self._server.exchanges, self._queue
         while True:
             queue.popleft()
-            if raw:
-                self._send(raw)
-                self._pipelined_max = PIPELINED_MAX
+            self._send(raw)
             if self._plain is not None:
                 self._plain.count(exchanges.now)
+            self._pipelined_max = PIPELINED_MAX
             if len(raw) >= _LARGE_RESPONSE_BYTES:
                 self._pipelined_max = 1
                 self._write()  # the transport signals backpressure only after a write
@@ -579,7 +534,6 @@ class FastServer:
         self.unread_limit = server.unread_limit
         self.driver = api.service.driver
         self.turns = self.driver.turns
-        self.failed = api.failed
         self.shares = api.service.shares
         self.exchanges = Exchanges(api, server.metrics)
         self.connections: set[FastConnection] = set()
@@ -642,3 +596,10 @@ class FastServer:
         idle_since = perf_counter() - self.settings.keepalive_seconds
         for connection in list(self.connections):
             connection.expire_idle(idle_since)
+
+
+def _is_large(result: Result) -> bool:
+    found = result.found if type(result) is Stale else result
+    if type(found) is not ReadResult or found.item is None:
+        return False
+    return len(found.item.value) >= _LARGE_RESPONSE_BYTES

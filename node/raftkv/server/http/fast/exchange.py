@@ -18,7 +18,7 @@ from typing import Final, NamedTuple, NoReturn, override
 
 from raftkv.kv.commands import Once, Put, encode_command
 from raftkv.kv.engine import KEY_BYTES_MAX
-from raftkv.kv.outcomes import Item, Outcome, Returned, Written
+from raftkv.kv.outcomes import Item, Outcome, Written
 from raftkv.node.events import (
     Consistency,
     Get,
@@ -29,7 +29,6 @@ from raftkv.node.events import (
     WriteRequest,
 )
 from raftkv.node.messages import Failure, RequestId
-from raftkv.server.admission.rules import SMALL_BYTES
 from raftkv.server.api.replies import Reading, reading
 from raftkv.server.api.service import Done, Service
 from raftkv.server.auth.access import ANONYMOUS, Caller, ReadKey, WriteKey
@@ -55,7 +54,7 @@ from raftkv.server.http.responses import EPOCH, encode
 from raftkv.server.http.routes import Api
 from raftkv.server.metrics import Metrics
 from raftkv.server.problems import INTERNAL, ApiProblem, Refused
-from raftkv.server.web.calls import Remake, Request, Response
+from raftkv.server.web.calls import Request, Response
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -66,7 +65,6 @@ _KEYS: Final = b"/v1/kv/"
 _ONLY_TIMEOUT: Final = re.compile(rb"timeout=[0-9a-z.]{1,20}")
 _GET: Final = ("/v1/kv/{key}", "GET")
 _PUT: Final = ("/v1/kv/{key}", "PUT")
-_SMALL_AS_JSON_BYTES: Final = SMALL_BYTES // 6  # a control character takes six bytes
 
 
 class Exchange:
@@ -79,8 +77,6 @@ class Exchange:
 
     is_write = False
     timeout_seconds: float  # only of a write
-    #: The response to a larger value may exceed `SMALL_BYTES`.
-    small_value_bytes = _SMALL_AS_JSON_BYTES
 
     def __init__(
         self, completed: Completed, label: Label, key: bytes, body_bytes: int, started_at: float
@@ -110,11 +106,6 @@ class Exchange:
         """Build the response from the node's result. Raises Refused."""
         raise NotImplementedError
 
-    def remake(self, service: Service) -> Remake | None:
-        """Return how to repeat a read. The response to a write has its own `Remake`."""
-        del service
-        return None
-
 
 #: Called with the node's result.
 Completed = Callable[[Exchange, Result], None]
@@ -126,8 +117,6 @@ class PlainRead(Exchange):
     __slots__ = ("how",)
     how: HowToRead
 
-    small_value_bytes = SMALL_BYTES
-
     @override
     def submit(self, driver: Driver, body: bytes) -> None:
         assert not body
@@ -137,20 +126,15 @@ class PlainRead(Exchange):
     def respond(self, service: Service, result: Result) -> Response:
         return _read_response(Read(self.key, self.how), result)
 
-    @override
-    def remake(self, service: Service) -> Remake:
-        return Remake(partial(_read_again, service, Read(self.key, self.how), self.caller))
-
 
 class AnyRead(Exchange):
     """Any other `GET` of a key, except a long poll."""
 
-    __slots__ = ("parsed", "small_value_bytes")
+    __slots__ = ("parsed",)
 
     def __init__(self, completed: Completed, label: Label, parsed: Read, started_at: float) -> None:
         super().__init__(completed, label, parsed.key, 0, started_at)
         self.parsed = parsed
-        self.small_value_bytes = _SMALL_AS_JSON_BYTES if parsed.as_json else SMALL_BYTES
 
     @override
     def submit(self, driver: Driver, body: bytes) -> None:
@@ -164,10 +148,6 @@ class AnyRead(Exchange):
     @override
     def respond(self, service: Service, result: Result) -> Response:
         return _read_response(self.parsed, result)
-
-    @override
-    def remake(self, service: Service) -> Remake:
-        return Remake(partial(_read_again, service, self.parsed, self.caller))
 
 
 class PlainPut(Exchange):
@@ -226,19 +206,6 @@ class AnyWrite(Exchange):
 def _read_response(parsed: Read, result: Result) -> Response:
     assert isinstance(result, ReadResult | Stale | Failure), "the result of a read"
     return read_response(parsed, reading(result, parsed.how.consistency, ReadResult))
-
-
-async def _read_again(service: Service, parsed: Read, caller: Caller) -> Response:
-    found = await service.read(Get(parsed.key), parsed.how, ReadResult, caller)
-    return read_response(parsed, found)
-
-
-def value_bytes(result: Result) -> int:
-    """Return the size of the value that a read has found, or that a write has replaced."""
-    found = result.found if type(result) is Stale else result
-    if type(found) is ReadResult:
-        return 0 if found.item is None else len(found.item.value)
-    return len(found.previous.value) if type(found) is Returned and found.previous else 0
 
 
 def _write_result(result: Result) -> Outcome | Failure:
@@ -367,20 +334,6 @@ class Exchanges:
         self._observe(*exchange.label, status, now - exchange.started_at)
         self.status = status
         return raw, closes
-
-    def large_response(self, exchange: Exchange, result: Result) -> Response:
-        """Return the response to a ``result`` with a large value. `render_head` counts it."""
-        response = exchange.respond(self._service, result)
-        self.status = response.status
-        return response._replace(remake=response.remake or exchange.remake(self._service))
-
-    def render_head(self, exchange: Exchange, response: Response) -> tuple[bytes, bool]:
-        """Like `render`, for a `large_response`, and without its body."""
-        if not self._wire.has_epoch:
-            self._wire = Wire(self._api)
-        closes = self._driver.draining_since is not None
-        self._observe(*exchange.label, response.status, perf_counter() - exchange.started_at)
-        return self._wire.head(response, closes=closes), closes
 
     def record(self, exchange: Exchange, result: Result | None, peer: object) -> None:
         """Audit the last response. ``result`` is None if the client left before it."""
@@ -514,9 +467,6 @@ class Wire:
 
     def response(self, response: Response, *, closes: bool) -> bytes:
         """Render any response that is not streamed."""
-        return self.head(response, closes=closes) + response.body
-
-    def head(self, response: Response, *, closes: bool) -> bytes:
         status = response.status
         lines = [_status_line(status)]
         headers = self._common | response.headers
@@ -525,7 +475,7 @@ class Wire:
             lines.append(f"Content-Length: {len(response.body)}\r\n")
         preamble = "".join(lines).encode("utf-8")
         close = _CLOSE if closes else b""
-        return b"%bDate: %b\r\n%b\r\n" % (preamble, self._date_line(), close)
+        return b"%bDate: %b\r\n%b\r\n%b" % (preamble, self._date_line(), close, response.body)
 
     def _date_line(self) -> bytes:
         now = int(time.time())
