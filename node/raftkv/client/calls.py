@@ -45,6 +45,7 @@ _CLOSE_SECONDS: Final = 1.5
 class _MemberBody(msgspec.Struct, frozen=True):
     id: str
     client_url: str
+    healthy: bool | None = None
 
 
 class _ClusterBody(msgspec.Struct, frozen=True):
@@ -266,8 +267,9 @@ class ClientBase:
         response = await self._transport.call(_CLUSTER)
         with suppress(ClientError, ValueError):
             cluster, origins = decode(response, _ClusterBody), self._transport.context.origins
-            # A member that is cut off, or in quarantine, may have missed any number of changes.
-            for origin in origins if len(origins) > 1 else ():
+            # A member in quarantine calls itself unhealthy, and has missed all changes since.
+            is_failing = any(member.healthy is False for member in cluster.members)
+            for origin in origins if is_failing and len(origins) > 1 else ():
                 if cluster.leader is None:
                     found = await self._view_at(origin, cluster.cluster_id)
                     if found is not None and found[1].leader is not None:
