@@ -10,6 +10,7 @@ from raftkv.server.config.capacity import (
     CONNECTIONS_MAX,
     admission_bytes,
     memory_bytes,
+    unsent_bytes_max,
 )
 from raftkv.server.config.flags import ETCD_VALUE_BYTES_DEFAULT, VALUE_BYTES_DEFAULT, Flags
 from raftkv.server.config.settings import ServerSettings
@@ -44,6 +45,7 @@ class ApiSettings:
     header_seconds_max: float = 10.0  # time to send the headers, from connect or their first byte
     body_seconds_max: float = 30.0
     unread_seconds_max: float = 30.0  # how long a client may leave a response unread
+    unsent_bytes_max: int = 1 << 30  # see `raftkv.server.net.unsent`
     # How long the rest of a rejected body is discarded, so that the client sees the error.
     linger_seconds: float = 2.0
     # Longer than any common proxy keeps an idle connection (600 s).
@@ -56,6 +58,7 @@ class ApiSettings:
             server.name,
             server.flags,
             admission_bytes=admission_bytes(memory_bytes()),
+            unsent_bytes_max=unsent_bytes_max(memory_bytes()),
             insecure_listeners=server.insecure_listeners,
             warnings=server.warnings,
         )

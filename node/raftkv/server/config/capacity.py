@@ -120,6 +120,11 @@ def admission_bytes(memory: int) -> int:
     return min(ADMISSION_BYTES_MAX, max(_ADMISSION_BYTES_MIN, fitting))
 
 
+def unsent_bytes_max(memory: int) -> int:
+    """Return how much memory the large responses that clients have not read may take."""
+    return max(_ADMISSION_BYTES_MIN, (memory - _PROCESS_BYTES) // _MEMORY_PART)
+
+
 def cache_bytes(memory: int) -> int:
     """Return the memory that remains for the store's pages."""
     return max(memory - _PROCESS_BYTES - log_bytes_max(memory), 0)

@@ -21,6 +21,7 @@ from raftkv.server.auth.audit import CLIENT_LEFT
 from raftkv.server.http.responses import problem_response
 from raftkv.server.http.routes import Api
 from raftkv.server.net.sockets import common_name, is_loopback, reset_on_close
+from raftkv.server.net.unsent import LARGE_BYTES, UnsentLimit
 from raftkv.server.problems import (
     HEAD_TOO_LARGE,
     INTERNAL,
@@ -97,6 +98,11 @@ class HttpServer(LimitedServer):
             return await self._send_stream(raw, headers, response.stream)
         if response.live is not None:
             return await self._send_live(raw, headers, response.live)
+        is_large = len(response.body) > LARGE_BYTES and raw.method != "HEAD"
+        if is_large and not (
+            raw.transport and self.unsent_limit.admit(raw.transport, len(response.body))
+        ):
+            return web.Response()  # the connection is closed, so nothing is sent
         sent = web.Response(status=response.status, headers=headers, body=response.body)
         self._close_if_due(raw, sent)
         if body.is_refused_early:
@@ -147,7 +153,7 @@ class HttpServer(LimitedServer):
         self._close_if_due(request, sent)
         await sent.prepare(request)
         with suppress(ConnectionError):  # the client disconnected
-            await live(_LiveConnection(request, sent))
+            await live(_LiveConnection(request, sent, self.unsent_limit))
         return sent
 
     def _error_response(self, status: int, error: BaseException | None) -> web.StreamResponse:
@@ -165,9 +171,12 @@ class HttpServer(LimitedServer):
 class _LiveConnection:
     """A `LiveConnection` that bypasses aiohttp's writer, which needs a task for each write."""
 
-    __slots__ = ("_is_chunked", "_transport", "_writer")
+    __slots__ = ("_is_chunked", "_limit", "_transport", "_writer")
 
-    def __init__(self, request: web.BaseRequest, sent: web.StreamResponse) -> None:
+    def __init__(
+        self, request: web.BaseRequest, sent: web.StreamResponse, limit: UnsentLimit
+    ) -> None:
+        self._limit = limit
         self._writer = request.writer
         self._transport = request.transport
         self._is_chunked = sent.headers.get("Transfer-Encoding") == "chunked"
@@ -182,7 +191,9 @@ class _LiveConnection:
     def write(self, raw: bytes) -> None:
         transport = self._transport
         if raw and transport is not None and not transport.is_closing():
-            transport.write(b"%x\r\n%b\r\n" % (len(raw), raw) if self._is_chunked else raw)
+            size_bytes = transport.get_write_buffer_size() + len(raw)
+            if size_bytes <= LARGE_BYTES or self._limit.admit(transport, size_bytes):
+                transport.write(b"%x\r\n%b\r\n" % (len(raw), raw) if self._is_chunked else raw)
 
     async def drain(self) -> None:
         await self._writer.drain()

@@ -243,6 +243,7 @@ class _Stream(StreamedWatch):
             *events, last = held + page
             self._connection.write(self._encoder.join(events, last.revision) if events else b"")
             held = [last]
+            del events, page  # the connection has a copy, and its client may take long
             await self.drain()
         self._connection.write(self._encoder.join(held))
 

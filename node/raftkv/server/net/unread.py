@@ -10,14 +10,11 @@ Our kernel does the timing, so the limit also covers a connection that is closin
 
 import asyncio
 import socket
-import struct
-import sys
 from typing import Final
 
 from raftkv.server.net.sockets import limit_unacknowledged
+from raftkv.server.net.tcp_info import may_be_stalled
 
-# `tcpi_snd_wnd` of Linux's `struct tcp_info`, which has it since version 5.4.
-_SEND_WINDOW: Final = struct.Struct("=228xI")
 _CHECKS_PER_LIMIT: Final = 4
 _SOCKETS_PER_TURN: Final = 200
 
@@ -46,7 +43,7 @@ class UnreadLimit:
         for _ in range(min(len(sockets), _SOCKETS_PER_TURN)):
             sock = sockets.pop()
             try:
-                if (is_stalled := _may_be_stalled(sock)) != self._is_limited[sock]:
+                if (is_stalled := may_be_stalled(sock)) != self._is_limited[sock]:
                     self._is_limited[sock] = is_stalled
                     limit_unacknowledged(sock, self._seconds if is_stalled else 0)
             except OSError, ValueError:  # it is closed; uvloop raises the latter
@@ -55,11 +52,3 @@ class UnreadLimit:
             self._loop.call_soon(self._check, sockets)
         elif self._is_limited:
             self._check_later()
-
-
-def _may_be_stalled(sock: socket.socket) -> bool:
-    """Return whether the client's receive window is zero, or the kernel does not report it."""
-    info = b""
-    if sys.platform == "linux":
-        info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _SEND_WINDOW.size)
-    return len(info) < _SEND_WINDOW.size or _SEND_WINDOW.unpack(info) == (0,)

@@ -22,6 +22,7 @@ from raftkv.server.loop.tracebacks import drop_traceback
 from raftkv.server.metrics import Metrics
 from raftkv.server.net.sockets import is_plain
 from raftkv.server.net.unread import UnreadLimit
+from raftkv.server.net.unsent import UnsentLimit
 from raftkv.server.problems import BODY_TIMEOUT, ApiProblem
 
 _LOG: Final = logging.getLogger(__name__)
@@ -104,6 +105,7 @@ class LimitedServer(web.Server):
         self.error_response = error_response
         self.metrics = metrics
         self.unread_limit = UnreadLimit(settings.unread_seconds_max)
+        self.unsent_limit = UnsentLimit(settings.unsent_bytes_max)
         # The eviction candidates from the last scan, with the best candidate last.
         self._idle: list[ClientConnection] = []
         self._scanned_at = -inf

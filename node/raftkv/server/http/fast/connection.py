@@ -28,6 +28,7 @@ from raftkv.server.http.fast.headers import (
 from raftkv.server.http.routes import Api
 from raftkv.server.net.plain_clients import PlainClient
 from raftkv.server.net.sockets import common_name, is_loopback, is_plain
+from raftkv.server.net.unsent import LARGE_BYTES
 from raftkv.server.problems import ApiProblem
 from raftkv.server.web.connection import (
     READ_BUFFER_BYTES,
@@ -426,7 +427,10 @@ class FastConnection(asyncio.Protocol):
     def _write(self) -> None:
         """Flush this turn's responses to the transport."""
         if self._out and self._transport is not None:
-            self._transport.write(self._out[0] if len(self._out) == 1 else b"".join(self._out))
+            raw = self._out[0] if len(self._out) == 1 else b"".join(self._out)
+            limit = self._server.unsent_limit
+            if len(raw) <= LARGE_BYTES or limit.admit(self._transport, len(raw)):
+                self._transport.write(raw)
             self._out.clear()
 
     def _resubmit(self) -> None:
@@ -532,6 +536,7 @@ class FastServer:
         self.settings = server.settings
         self.plain_clients = api.plain_clients
         self.unread_limit = server.unread_limit
+        self.unsent_limit = server.unsent_limit
         self.driver = api.service.driver
         self.turns = self.driver.turns
         self.shares = api.service.shares
