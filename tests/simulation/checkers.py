@@ -117,10 +117,12 @@ class Invariants:
             raise InvariantError(f"quarantine: {machine.name} is in it with an intact disk")
         if not self._is_as_it_was(machine, process, core):
             self.inspect(process, core)
-        raft = core.raft
+        self.note_truncation(core.raft)
+
+    def note_truncation(self, raft: RawNode) -> None:
+        """A leader may have made a running node drop a suffix that was never committed."""
         spoken_for = self._acknowledged.get(raft.id)
         if spoken_for is not None and raft.last_index < spoken_for[0]:
-            # A leader made it drop a suffix that was never committed.
             self._acknowledged[raft.id] = (raft.last_index, raft.last_term)
 
     def inspect(self, process: Process, core: Core) -> None:

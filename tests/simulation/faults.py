@@ -230,6 +230,8 @@ class Faults:
             return False
         self.crash_count += 1
         self.reached["crash before it applied"] += 1
+        if not machine.is_reverted:
+            self.invariants.note_truncation(process.node.core.raft)  # this turn never ends
         if random.random() < 0.5:
             self.cluster.kill(machine)
         else:

@@ -26,6 +26,8 @@ from raftkv.storage.log_reader import LogReader
 SILENT_TIMEOUTS: Final = 10
 # The limit on entries that are sent but not applied, in terms of the follower's memory.
 _WINDOW_BYTES: Final = 4 << 20
+# Reads that need no disk follow each other by recursion, so tiny Appends are limited in number.
+_WINDOW_APPENDS: Final = 64
 
 
 class CatchUp:
@@ -123,7 +125,7 @@ class CatchUp:
 
     def _continue(self, raft: RawNode, peer: NodeId) -> None:
         stream = self.streams[peer]
-        if stream.is_reading or stream.unapplied_bytes >= _WINDOW_BYTES:
+        if stream.is_reading or stream.is_window_full:
             return
 
         def is_wanted() -> bool:
@@ -186,6 +188,10 @@ class LogStream:
         self.idle_ticks = 0  # since the last Append with entries
         self.unapplied_bytes = 0
         self._unapplied: deque[tuple[Index, int]] = deque()  # each Append's last index and size
+
+    @property
+    def is_window_full(self) -> bool:
+        return self.unapplied_bytes >= _WINDOW_BYTES or len(self._unapplied) >= _WINDOW_APPENDS
 
     def sent(self, entries: list[Entry]) -> None:
         size_bytes = sum(len(entry.data) + ENTRY_MEMORY_BYTES for entry in entries)
