@@ -55,7 +55,8 @@ def uids(world: World) -> dict[str, str]:
 
 
 def images(world: World) -> set[str]:
-    return {pod["spec"]["containers"][0]["image"] for pod in world.kubernetes.of("pods")}
+    found = (pod for pod in world.kubernetes.of("pods") if pod["metadata"]["name"] in pods(world))
+    return {pod["spec"]["containers"][0]["image"] for pod in found}
 
 
 def reasons(world: World) -> list[str]:
