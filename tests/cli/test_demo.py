@@ -84,11 +84,6 @@ def test_golden_traces_can_be_run() -> None:
         ("propose 1 " + "x" * 5000, 2, "it has more than 4096 characters"),
         ("timeout 9", 1, "there is no node n9; choose from: n1, n2, n3"),
         ("deliver", 1, "no such message is in flight"),
-        (
-            "inject Heartbeat sender=2 receiver=1 term=4 session=1 commit=3 round=1",
-            1,
-            "Raft's invariants are broken: this node acknowledged its log up to 3 and holds 1.",
-        ),
     ],
 )
 def test_invalid_line_stops_a_script(line: str, exit_code: int, message: str) -> None:
@@ -97,6 +92,17 @@ def test_invalid_line_stops_a_script(line: str, exit_code: int, message: str) ->
     assert done.stderr.startswith("Error: line ")
     assert done.stderr.count("\n") == 1
     assert message in done.stderr
+    assert "> status 2" not in done.stdout
+
+
+def test_broken_invariant_stops_a_script(monkeypatch) -> None:
+    def campaign(_):
+        raise AssertionError("two leaders in one term")
+
+    monkeypatch.setattr("raftkv.raft.RawNode.campaign", campaign)
+    done = run_script("campaign 1\nstatus 2\n")
+    assert done.exit_code == 1
+    assert "Raft's invariants are broken: two leaders in one term." in done.stderr
     assert "> status 2" not in done.stdout
 
 
