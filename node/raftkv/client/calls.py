@@ -269,11 +269,12 @@ class ClientBase:
             cluster, origins = decode(response, _ClusterBody), self._transport.context.origins
             # A member in quarantine calls itself unhealthy, and has missed all changes since.
             is_failing = any(member.healthy is False for member in cluster.members)
-            for origin in origins if is_failing and len(origins) > 1 else ():
-                if cluster.leader is None:
+            if cluster.leader is None and is_failing and len(origins) > 1:
+                for origin in origins:
                     found = await self._view_at(origin, cluster.cluster_id)
                     if found is not None and found[1].leader is not None:
                         response, cluster = found
+                        break
             url = self._leader_url(cluster)
             if url is not None and (found := await self._view_at(url, cluster.cluster_id)):
                 return found[0]
