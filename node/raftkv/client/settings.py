@@ -16,7 +16,8 @@ class LiveSettings[Model](Cache):
     """A cache that parses its keys: ``async with client.settings("app/", Config) as settings``.
 
     `value` is replaced as a whole after each revision, so it never shows half of a transaction.
-    If the stored keys are invalid, it keeps the last valid value and logs a warning.
+    If the stored keys are invalid, it keeps the last valid value and logs a warning. Until there
+    is one, the valid keys apply, and ``default`` supplies the invalid and missing required fields.
     """
 
     def __init__(
@@ -31,7 +32,9 @@ class LiveSettings[Model](Cache):
         super().__init__(calls, prefix, calls._check_loop, on_change=on_change)  # noqa: SLF001
         self._model = model
         self._reported = self._value = default
+        self._default = default  # None after the first valid load
         self._validation_error: InvalidSettingsError | None = None
+        self._warning = ""
         self._unknown_keys: frozenset[str] = frozenset()
 
     @property
@@ -43,7 +46,7 @@ class LiveSettings[Model](Cache):
 
     @property
     def validation_error(self) -> InvalidSettingsError | None:
-        """Why the stored keys are being ignored, or None if they are valid."""
+        """Why stored keys are being ignored, or None if all are valid."""
         return self._validation_error
 
     @override
@@ -61,17 +64,41 @@ class LiveSettings[Model](Cache):
         try:
             new, unknown_keys = parse_settings(self._model, stored)
         except ValueError as problem:
-            error = InvalidSettingsError(f"invalid settings in {self._name}: {problem}")
-            if self._value is None:
-                raise error from None
-            if str(error) != str(self._validation_error):
-                _log.warning("%s; keeping the previous settings", error)
-            self._validation_error = error
-            return
+            self._on_invalid(stored, f"invalid settings in {self._name}: {problem}")
+        else:
+            self._default, self._validation_error, self._warning = None, None, ""
+            self._set_value(new, unknown_keys)
+
+    def _on_invalid(self, stored: dict[str, bytes], problem: str) -> None:
+        from raftkv.client.binding.fallback import parse_with_default  # noqa: PLC0415
+
+        if self._value is None:
+            raise InvalidSettingsError(problem) from None
+        if self._default is not None:
+            try:
+                new, unknown_keys, supplied = parse_with_default(self._model, stored, self._default)
+            except ValueError as rejection:
+                if not problem.endswith(str(rejection)):
+                    problem += f"; with the default for the invalid fields: {rejection}"
+                # Starting from the whole default would ignore the valid keys, if there are any.
+                if stored and not (self._is_open or self._is_resumed):
+                    raise InvalidSettingsError(problem) from None
+            else:
+                self._report(problem, f"using the default for {', '.join(supplied)}")
+                self._set_value(new, unknown_keys)
+                return
+        self._report(problem, "keeping the previous settings")
+
+    def _report(self, problem: str, consequence: str) -> None:
+        warning = f"{problem}; {consequence}"
+        if warning != self._warning:
+            _log.warning("%s", warning)
+        self._validation_error, self._warning = InvalidSettingsError(problem), warning
+
+    def _set_value(self, new: Model, unknown_keys: frozenset[str]) -> None:
         for key in sorted(unknown_keys - self._unknown_keys):
             _log.warning("%s has no field for %r in %s", self._model.__name__, key, self._name)
-        self._value = new
-        self._validation_error, self._unknown_keys = None, unknown_keys
+        self._value, self._unknown_keys = new, unknown_keys
         super()._on_change()
 
     @override
@@ -99,8 +126,10 @@ class SettingsCalls(CacheCalls):
         Args:
             prefix: such as "app/", whose key "app/db/port" sets the field ``db.port``.
             model: the class to parse into. Fields without a key get their defaults.
-            default: the value to start with if the cluster is unreachable or its keys are
-                invalid. Without one, entering the block raises in those cases.
+            default: the value to start with if the cluster is unreachable. Until the first valid
+                load, it also supplies the invalid fields and the missing required ones. Without
+                one, entering the block raises in those cases. With one, it still raises
+                `InvalidSettingsError` if the model rejects the combination of the fields.
             on_change: called with the old and the new value after each change, one call at a
                 time. It may be a coroutine function.
         """

@@ -8,7 +8,7 @@ import json
 from collections.abc import Mapping
 from contextlib import suppress
 from types import NoneType
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 from raftkv.client.binding.scalars import read_scalar
 from raftkv.client.binding.types import (
@@ -38,6 +38,14 @@ class _Number(str):
     __slots__ = ()
 
 
+class Reading(NamedTuple):
+    """The input for a model's validation."""
+
+    data: object
+    unknown_keys: frozenset[str]
+    errors: list[ValueError]  # each also stands in ``data``, for the value that could not be read
+
+
 def check_model(model: object) -> None:
     """Raise TypeError unless ``model`` is a dataclass or a pydantic model with usable types."""
     if not is_model(model):
@@ -52,19 +60,24 @@ def parse_settings[Model](model: type[Model], stored: _Keys) -> tuple[Model, fro
         ValueError: a key is missing or invalid. The message names it.
     """
     try:
-        return _parse(model, stored, _Reader(converts_text=True))
+        return _parse(model, read_keys(model, stored, converts_text=True))
     except (Exception, SystemExit) as error:  # noqa: BLE001 - a validator can raise anything
         # A pydantic validator that runs before the conversion may expect text, as from a variable.
         with suppress(Exception, SystemExit):
-            return _parse(model, stored, _Reader(converts_text=False))
+            return _parse(model, read_keys(model, stored, converts_text=False))
         raise ValueError(describe(error)) from None
 
 
-def _parse[Model](
-    model: type[Model], stored: _Keys, reader: _Reader
-) -> tuple[Model, frozenset[str]]:
+def read_keys(model: type, stored: _Keys, *, converts_text: bool) -> Reading:
+    reader = _Reader(converts_text=converts_text)
     data = reader.folder(options_of(model), stored, "", None)
-    return validate(model, data), frozenset(reader.unknown)
+    return Reading(data, frozenset(reader.unknown), reader.errors)
+
+
+def _parse[Model](model: type[Model], reading: Reading) -> tuple[Model, frozenset[str]]:
+    if reading.errors:
+        raise reading.errors[0]
+    return validate(model, reading.data), reading.unknown_keys
 
 
 class _Reader:
@@ -76,6 +89,7 @@ class _Reader:
     def __init__(self, *, converts_text: bool) -> None:
         self._converts_text = converts_text
         self.unknown: set[str] = set()
+        self.errors: list[ValueError] = []
 
     def folder(self, options: list[Annotation], keys: _Keys, path: str, default: object) -> object:
         """Read keys as the fields of a model or the entries of a dict, on top of ``default``."""
@@ -99,7 +113,7 @@ class _Reader:
     def _model(self, models: list[type], keys: _Keys, path: str, default: object) -> object:
         fields = [field for model in models for field in fields_of(model)]
         names = {name for field in fields for name in field.names}
-        inherited = _given_values(default)
+        inherited = given_values(default)
         data: dict[str, object] = {}
         for name, child in _children(_with_field_names(keys, names)).items():
             known = name if name in names else name.replace("-", "_")
@@ -111,7 +125,8 @@ class _Reader:
                     self.unknown.add(path + name)
                 continue
             if known in data:
-                raise ValueError(f"{path}{name} is set by more than one key")
+                data[known] = self._unreadable(f"{path}{name} is set by more than one key")
+                continue
             field = matching[0]
             old = next((inherited.pop(each) for each in field.names if each in inherited), ...)
             if old is ...:
@@ -130,13 +145,17 @@ class _Reader:
         if keys == {"": b""} and self._is_section(options):
             return self._empty_section(options, path, default)
         if len(keys) > 1:
-            raise ValueError(f"{path} is set by more than one key")
+            return self._unreadable(f"{path} is set by more than one key")
         if bytes in options:
             return None if NoneType in options and keys[""] in (b"null", b"~") else keys[""]
         try:
             return self._text(options, _decode(keys[""], is_text=str in options))
         except ValueError as error:
-            raise ValueError(f"{path}: {error}") from None
+            return self._unreadable(f"{path}: {error}")
+
+    def _unreadable(self, message: str) -> ValueError:
+        self.errors.append(ValueError(message))
+        return self.errors[-1]
 
     def _is_section(self, options: list[Annotation]) -> bool:
         """Return whether an empty value can only be a section whose lines are all commented out."""
@@ -221,7 +240,7 @@ def _with_field_names(keys: _Keys, names: set[str]) -> _Keys:
     return renamed
 
 
-def _given_values(default: object) -> dict[str, object]:
+def given_values(default: object) -> dict[str, object]:
     """Return the input that recreates a default such as `Database(host="db.example.com")`."""
     if isinstance(default, Mapping):
         return dict(default)

@@ -2,12 +2,18 @@
 
 import re
 from bisect import bisect_left
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import PurePath
+from traceback import walk_tb
 from typing import Any, Final
 
 import msgspec
+
+from raftkv.client.binding.types import fields_of
+
+#: The names that lead to a part of a model's input. It is empty for the model as a whole.
+Location = tuple[str, ...]
 
 # msgspec leaves out the keys of dicts: "Expected `int`, got `str` - at `$.pools[...].size`". If the
 # key itself is invalid, the message ends in "at `key` in `$.pools`".
@@ -16,6 +22,7 @@ _MESSAGE: Final = re.compile(
 )
 _STEP: Final = re.compile(r"\[(?:\d+|\.\.\.)\]|\.[^.\[]+")
 _ENTRY: Final = "[...]"
+_ABOUT_A_FIELD: Final = re.compile(r"Object (?:missing required|contains unknown) field `(.*?)`")
 
 
 def validate[Model](model: type[Model], data: object) -> Model:
@@ -37,12 +44,78 @@ def describe(error: BaseException) -> str:
     return "; ".join(f"{'/'.join(map(str, each['loc']))}: {each['msg']}" for each in problems)
 
 
+def find_fault(model: type, data: Any) -> Location | None:  # noqa: ANN401
+    """Return the first part of ``data`` that the model rejects, or None if all of it is valid."""
+    validator = getattr(model, "__pydantic_validator__", None)
+    try:
+        _convert(model, data) if validator is None else validator.validate_python(_copied(data))
+    except (Exception, SystemExit) as error:  # noqa: BLE001 - a validator can raise anything
+        if validator is not None:
+            locations = _locations(error)
+            return locations[0] if locations else _find_raising_field(model, data, error)
+        if not isinstance(error, msgspec.ValidationError):
+            return ()
+        field = _ABOUT_A_FIELD.match(str(error))
+        return (*_names_in(str(error), model, data), *(field.groups() if field else ()))
+    return None
+
+
+def _copied(data: Any) -> object:  # noqa: ANN401
+    """Copy the dicts and lists, which a validator may modify."""
+    if type(data) is dict:
+        return {name: _copied(value) for name, value in data.items()}
+    return list(map(_copied, data)) if type(data) is list else data
+
+
+def _locations(error: BaseException) -> list[Location]:
+    problems = error.errors() if hasattr(error, "errors") else ()
+    return [tuple(map(str, each["loc"])) for each in problems]
+
+
+def _find_raising_field(model: Any, data: Mapping[str, object], error: BaseException) -> Location:  # noqa: ANN401
+    """Add one field at a time: pydantic gives no location for a validator's `KeyError`."""
+    if _is_from_model_validator(model, error):
+        return ()
+    partial: dict[str, object] = {}
+    for field in fields_of(model):
+        partial |= {name: data[name] for name in field.names if name in data}
+        try:
+            model.__pydantic_validator__.validate_python(_copied(partial))
+        except (Exception, SystemExit) as raised:  # noqa: BLE001 - a validator can raise anything
+            locations = _locations(raised)
+            for location in locations:
+                if location and location[0] in (field.attribute, *field.names):
+                    return location
+            if not locations and not _is_from_model_validator(model, raised):
+                return field.names[:1]
+    return ()
+
+
+def _is_from_model_validator(model: Any, error: BaseException) -> bool:  # noqa: ANN401
+    checks = {"__post_init__", "model_post_init", *model.__pydantic_decorators__.model_validators}
+    # The first frame is the one that called pydantic, which has no frames of its own.
+    called = [frame.f_code.co_name for frame, _ in walk_tb(error.__traceback__)][1:2]
+    return not checks.isdisjoint(called)
+
+
 def _convert[Model](model: type[Model], data: object) -> Model:
     return msgspec.convert(data, model, strict=False, dec_hook=_to_path)
 
 
 def _with_entry(message: str, model: type, data: object) -> str:
     """Rewrite a message about a dict as "pools/web/size: Expected `int`, got `str`"."""
+    found = _MESSAGE.fullmatch(message)
+    if found and _ENTRY in _steps(found) and (names := _names_in(message, model, data)):
+        return f"{'/'.join(names)}: {found['problem']}"
+    return message
+
+
+def _steps(found: re.Match[str]) -> list[str]:
+    return _STEP.findall(found["path"]) + [_ENTRY] * bool(found["in_key"])
+
+
+def _names_in(message: str, model: type, data: object) -> list[str]:
+    """Return the names along the path in a message of msgspec."""
 
     def fails(candidate: object) -> bool:
         try:
@@ -52,11 +125,9 @@ def _with_entry(message: str, model: type, data: object) -> str:
         return False
 
     if found := _MESSAGE.fullmatch(message):
-        steps = _STEP.findall(found["path"]) + [_ENTRY] * bool(found["in_key"])
-        if _ENTRY in steps:
-            with suppress(LookupError, TypeError, AttributeError):  # the path leads into a default
-                return f"{'/'.join(_locate(data, steps, fails))}: {found['problem']}"
-    return message
+        with suppress(LookupError, TypeError, AttributeError):  # the path leads into a default
+            return _locate(data, _steps(found), fails)
+    return []
 
 
 def _locate(data: Any, steps: list[str], fails: Callable[[object], bool]) -> list[str]:  # noqa: ANN401
