@@ -29,6 +29,12 @@ def test_prices_follow_valid_settings(raftkv_client: SyncClient) -> None:
     assert app.test_client().get("/prices").json == {"tea": 300}
 
 
+def test_starts_with_the_valid_settings(raftkv_client: SyncClient) -> None:
+    raftkv_client.put("shop/settings/prices/tea", "500")
+    raftkv_client.put("shop/settings/discount_percent", "250")
+    assert create_app(raftkv_client).test_client().get("/prices").json == {"tea": 500}
+
+
 def test_each_order_takes_one_item(raftkv_client: SyncClient) -> None:
     app = create_app(raftkv_client)
     raftkv_client.put("shop/stock/tea", "2")
