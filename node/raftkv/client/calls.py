@@ -17,7 +17,7 @@ from raftkv.client.arguments import (
     checked_seconds,
     checked_ssl,
 )
-from raftkv.client.defaults import default_endpoints, default_tls_files, default_token
+from raftkv.client.defaults import default_endpoints, default_tls_files
 from raftkv.client.errors import ClientError
 from raftkv.client.model import Fence
 from raftkv.client.protocol.grants import Grant
@@ -30,7 +30,7 @@ from raftkv.client.runtime.home import Home
 from raftkv.client.transport.asynchronous import AsyncTransport
 from raftkv.client.transport.base import Transport
 from raftkv.client.transport.context import Context
-from raftkv.client.transport.identity import find_identity
+from raftkv.client.transport.identity import TokenFile, find_identity, token_from_environment
 
 if TYPE_CHECKING:
     from yarl import URL
@@ -82,8 +82,8 @@ class ClientBase:
                 A string may list several, separated by commas. If omitted, the client is
                 configured like the command line: from RAFTKV_ENDPOINTS (by default the file
                 ``endpoints`` in /var/run/raftkv, or else the nodes of `raftkv local`),
-                RAFTKV_TOKEN, RAFTKV_TOKEN_FILE, RAFTKV_CACERT, RAFTKV_CERT and RAFTKV_KEY. If the
-                last three files are renewed, new connections use them.
+                RAFTKV_TOKEN, RAFTKV_TOKEN_FILE, RAFTKV_CACERT, RAFTKV_CERT and RAFTKV_KEY. The
+                last four files may be replaced while the program runs.
             token: a bearer token. Defaults to the file ``token`` in /var/run/raftkv, if it exists.
             ssl: the TLS context for https endpoints, see `ssl_context`. By default the system's
                 CAs and the mounted CA are trusted.
@@ -101,18 +101,21 @@ class ClientBase:
             TypeError, ValueError: an argument is invalid.
         """
         is_from_environment, tls = endpoints is None, checked_ssl(ssl)
+        given_token: TokenFile | str | None = token  # the command line passes a file
         if endpoints is None:
             # Credentials from the environment must not be sent to explicitly given endpoints.
             endpoints = default_endpoints()
-            token = default_token() if token is None else token
+            given_token = token_from_environment() if token is None else token
             tls = default_tls_files() if tls is None else tls
+        if not isinstance(given_token, TokenFile | None):
+            given_token = checked_header("token", given_token)
         identity = find_identity()
         is_known = identity is not None and identity.has_ca
         context = Context(
             checked_endpoints(endpoints, "https" if is_known else "http"),
             identity=identity,
             timeout_seconds=checked_seconds("timeout_seconds", timeout_seconds),
-            token=None if token is None else checked_header("token", token),
+            token=given_token,
             tls=tls,
             cluster_id=None if cluster_id is None else checked_header("cluster_id", cluster_id),
             fail_fast=fail_fast,

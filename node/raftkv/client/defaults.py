@@ -6,7 +6,7 @@ from typing import Final
 
 from raftkv.client.arguments import ArgumentError
 from raftkv.client.tls import TlsFiles
-from raftkv.text_files import BYTE_ORDER_MARK, decode_text
+from raftkv.text_files import BYTE_ORDER_MARK
 
 IDENTITY_VARIABLE: Final = "RAFTKV_IDENTITY"
 USUAL_PLACE: Final = Path("/var/run/raftkv")
@@ -36,7 +36,7 @@ def identity_directory() -> Path | None:
     return Path(named) if named else None
 
 
-def mounted_text(path: Path) -> str | None:
+def _mounted_text(path: Path) -> str | None:
     try:
         return path.read_text("utf-8-sig")  # with or without a byte-order mark
     except FileNotFoundError, NotADirectoryError:
@@ -46,23 +46,17 @@ def mounted_text(path: Path) -> str | None:
 def _mounted_endpoints() -> str:
     directory = identity_directory()
     try:
-        return (directory and mounted_text(directory / "endpoints")) or ""
+        return (directory and _mounted_text(directory / "endpoints")) or ""
     except (OSError, ValueError) as error:
         raise ArgumentError(f"the identity in {directory} cannot be used: {error}") from None
 
 
 def default_token() -> str | None:
-    """Return the first line of RAFTKV_TOKEN_FILE, or else RAFTKV_TOKEN, or None."""
-    file = _path("RAFTKV_TOKEN_FILE")
-    if file is None:
-        return _variable("RAFTKV_TOKEN") or None
-    try:
-        token = decode_text(file.read_bytes()).partition("\n")[0].strip()
-    except (OSError, ValueError) as error:
-        raise ArgumentError(f"cannot read RAFTKV_TOKEN_FILE ({file}): {error}") from None
-    if not token:
-        raise ArgumentError(f"the first line of RAFTKV_TOKEN_FILE ({file}) is empty")
-    return token
+    return _variable("RAFTKV_TOKEN") or None
+
+
+def default_token_path() -> Path | None:
+    return _path("RAFTKV_TOKEN_FILE")
 
 
 def default_tls_files() -> TlsFiles | None:

@@ -17,8 +17,8 @@ from raftkv.client import Fence
 from raftkv.client.defaults import default_endpoints, split_endpoints
 from raftkv.client.protocol.origin import parse_endpoint
 from raftkv.client.tls import TlsFiles
-from raftkv.client.transport.identity import find_identity
-from raftkv.text_files import BYTE_ORDER_MARK, decode_text
+from raftkv.client.transport.identity import TokenFile, find_identity
+from raftkv.text_files import BYTE_ORDER_MARK
 
 Command = Callable[..., None]
 Decorator = Callable[[Command], Command]
@@ -138,10 +138,10 @@ def _endpoints(given: tuple[str, ...]) -> tuple[str, ...]:
 def _token(token: str | None, token_file: Path | None) -> str | None:
     if token_file is not None:
         try:
-            lines = decode_text(token_file.read_bytes()).splitlines()
+            # The client takes this in place of a token, and reloads it.
+            return cast("str", TokenFile(token_file))
         except (OSError, ValueError) as error:
             raise click.BadParameter(f"cannot read the token file: {error}") from None
-        token = lines[0] if lines else ""
     if token is not None:  # The variable may have been read from a file that has a BOM.
         token = token.removeprefix(BYTE_ORDER_MARK).strip()
     if token is not None and not (token and token.isascii() and token.isprintable()):
@@ -196,8 +196,9 @@ _CLIENT_OPTIONS: Final = (
         "--token-file",
         type=_FILE,
         envvar="RAFTKV_TOKEN_FILE",
-        help="Read the token from the first line of this file.  [env: RAFTKV_TOKEN_FILE; default:"
-        " the token and ca.crt in RAFTKV_IDENTITY or /var/run/raftkv]",
+        help="Read the token from the first line of this file, and reload it when it is replaced."
+        "  [env: RAFTKV_TOKEN_FILE; default: the token and ca.crt in RAFTKV_IDENTITY or"
+        " /var/run/raftkv]",
     ),
     click.option(
         "--token",

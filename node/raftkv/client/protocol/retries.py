@@ -2,7 +2,7 @@
 
 A request is retried only when there is no risk of applying it twice:
 
-- if it was never sent, or a node responded that it was not committed;
+- if it was never sent, or a node responded that it was not committed, or refused its token;
 - after any failure, if it is a read or idempotent (`Repeat.SAFE`);
 - after any failure, if it has an Idempotency-Key (`Repeat.KEYED`). The key covers the whole
   request, so every attempt is byte-identical, including its `timeout` parameter.
@@ -179,9 +179,16 @@ class Call:
             attempt.endpoint.saw_delay(now - attempt.sent_at, now)
 
     def finish(
-        self, attempt: Attempt, outcome: Response | AttemptError, now: float
+        self,
+        attempt: Attempt,
+        outcome: Response | AttemptError,
+        now: float,
+        *,
+        has_other_token: bool = False,
     ) -> Response | None:
         """Take an attempt's outcome. Return the final response, or None if the call continues.
+
+        ``has_other_token`` means that the node refused a token which has since been replaced.
 
         Raises:
             UnreachableError: no node responded; a write was certainly not committed.
@@ -194,6 +201,8 @@ class Call:
         if not isinstance(outcome, Response):
             return self._retry(self._error_without_response(attempt.endpoint, outcome, now), now)
         self._unconnected = 0
+        if has_other_token:
+            return self._retry(failure(outcome, is_write=self._request.is_write), now)
         if outcome.status >= 429 and self._can_retry(outcome):
             self._back_off(attempt.endpoint, outcome, now)
             return self._retry(failure(outcome, is_write=self._request.is_write), now)

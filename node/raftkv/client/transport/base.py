@@ -8,6 +8,7 @@ so there a coroutine never suspends, and needs no event loop (`blocking.run_here
 import ssl
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Collection, Coroutine
+from concurrent.futures import Future
 from contextlib import asynccontextmanager
 from math import inf
 from typing import Any, Final
@@ -39,6 +40,11 @@ from raftkv.client.transport.pool import (
 )
 
 _TLS_PROBE_SECONDS: Final = 1.0
+# How long the request that starts a periodic reload waits for it. A late renewal loses its lock.
+_RELOAD_WAIT_SECONDS: Final = 0.25
+_RELOAD_POLL_SECONDS: Final = 0.002
+# A single attempt may need the token of its file, then the new one, and then the previous one.
+_TOKENS_MAX: Final = 3
 # When a call makes its connection patient. Most are over by then, and save those system calls.
 _PATIENT_AFTER_SECONDS: Final = 1.0
 # A node leaves its fast path to refuse a request, so only these statuses show that it has stayed.
@@ -67,6 +73,8 @@ class Transport(ABC):
         self.at_home()
         context = self.context
         context.guard.check(is_write=request.is_write)
+        if context.files:
+            await self._reload_due_files()
         since = now = self.now()
         timeout_seconds = request.timeout_seconds or context.timeout_seconds
         of_kind, ticket = self._permits[request.kind], object()
@@ -123,6 +131,7 @@ class Transport(ABC):
                 now = self.now()
                 for connection, attempt in tuple(running.items()):
                     outcome: Response | AttemptError
+                    token, has_other_token = connection.token, False
                     if not connection.parser.is_complete:
                         connection.check_time(now, attempt.ends_at)
                     if connection.has_progressed:
@@ -132,12 +141,16 @@ class Transport(ABC):
                         del running[connection]
                         outcome = self._take_response(request, connection, now)
                         self.context.saw(outcome)
+                        if self.context.token_file is not None:
+                            has_other_token = await self.should_resend(outcome, token)
+                            now = self.now()
                     elif connection.error is not None:
                         del running[connection]
                         outcome = await self._take_error(connection)
                     else:
                         continue
-                    if (response := call.finish(attempt, outcome, now)) is not None:
+                    response = call.finish(attempt, outcome, now, has_other_token=has_other_token)
+                    if response is not None:
                         return response
                 self.at_home()
         finally:
@@ -151,20 +164,30 @@ class Transport(ABC):
     ) -> Response:
         """Make a single attempt at one node; raise an `AttemptError` if it fails.
 
-        Only the response of a node that ``is_ours`` counts for read-your-writes.
+        Only the response of a node that ``is_ours`` counts for read-your-writes, and is a reason
+        to repeat the attempt with another token.
         """
-        now, endpoint = self.now(), self.context.endpoints.at(origin)
-        ends_at = now + seconds + RESPONSE_GRACE_SECONDS
-        connection = self._send_one(request, Attempt(endpoint, seconds, now, ends_at))
+        await self._reload_due_files()
+        endpoint = self.context.endpoints.at(origin)
+        tokens_left = _TOKENS_MAX
+        while True:
+            now = self.now()
+            ends_at = now + seconds + RESPONSE_GRACE_SECONDS
+            connection = self._send_one(request, Attempt(endpoint, seconds, now, ends_at))
+            token, tokens_left = connection.token, tokens_left - 1
+            await self._until_complete(connection, ends_at)
+            response = self._take_response(request, connection, self.now())
+            if is_ours:
+                self.context.saw(response)
+            if not (is_ours and await self.should_resend(response, token) and tokens_left):
+                return response
+
+    async def _until_complete(self, connection: Connection, ends_at: float) -> None:
         try:
             await self.until(connection, lambda: connection.parser.is_complete, ends_at)
         except BaseException:
             connection.close()
             raise
-        response = self._take_response(request, connection, self.now())
-        if is_ours:
-            self.context.saw(response)
-        return response
 
     @asynccontextmanager
     async def stream(
@@ -181,6 +204,7 @@ class Transport(ABC):
         ``body`` is sent in chunks. ``header_seconds`` limits each pause of the upload,
         and the wait for the headers. A stream takes no permit, and its connection is not reused.
         """
+        await self._reload_due_files()
         attempt = Attempt(endpoint, self.context.timeout_seconds, self.now(), inf)
         attempt.needs_new_connection = is_patient  # it would not notice that an idle one is dead
         connection = self._send_one(request, attempt)
@@ -223,6 +247,35 @@ class Transport(ABC):
         while self.now() < until:
             await self._wait((), until)
 
+    # ---- credentials ------------------------------------------------------------------------
+
+    async def should_resend(self, response: Response, token: str | None) -> bool:
+        """Note a node's verdict on ``token``. Return True if it was refused, and is replaced."""
+        file = self.context.token_file
+        if file is None or response.status >= 429:
+            return False
+        if response.status != 401:
+            self.context.accepted(token)
+            return False
+        until = self.now() + self.context.timeout_seconds
+        # A reload that is already running may have opened the file before it was replaced.
+        await self._wait_for_reload(file.reloading, until)
+        if file.text == token:
+            await self._wait_for_reload(file.reload() or file.reloading, until)
+        return file.replace(token)
+
+    async def _reload_due_files(self) -> None:
+        if started := [file.reload() for file in self.context.files if file.is_due]:
+            self.at_home()
+            until = self.now() + _RELOAD_WAIT_SECONDS
+            for reloading in started:
+                await self._wait_for_reload(reloading, until)
+
+    async def _wait_for_reload(self, reloading: Future[None] | None, until: float) -> None:
+        while reloading is not None and not reloading.done() and self.now() < until:
+            await self.sleep(_RELOAD_POLL_SECONDS)
+            self.at_home()
+
     # ---- connections ------------------------------------------------------------------------
 
     @property
@@ -247,7 +300,9 @@ class Transport(ABC):
         context, endpoint = self.context, attempt.endpoint
         if attempt.wait_seconds != request.wait_seconds:
             request = request.waiting(attempt.wait_seconds)
-        data = request.encode(endpoint.host_header, context.headers(), attempt.seconds, attempt.key)
+        token = None if context.token_file is None else context.token_file.text
+        headers = context.headers(token)
+        data = request.encode(endpoint.host_header, headers, attempt.seconds, attempt.key)
         connection = None
         if not attempt.needs_new_connection:
             connection = self._pool.take(endpoint, now, is_fast=request.takes_fast_path)
@@ -257,6 +312,7 @@ class Transport(ABC):
             tls = context.tls() if endpoint.origin.scheme == "https" else None
             seconds = connect_seconds(request, attempt, context.endpoints.count)
             connection = self._connect(endpoint, tls, seconds)
+        connection.token = token
         connection.patient_at = inf if request.wait_seconds else now + _PATIENT_AFTER_SECONDS
         return connection, data
 

@@ -31,6 +31,7 @@ class Connection(ABC):
         self, endpoint: Endpoint, context: ssl.SSLContext | None, connect_seconds: float
     ) -> None:
         self.endpoint = endpoint
+        self.token: str | None = None  # that of the current request, if it came from a file
         self.parser = ResponseParser()
         self.error: AttemptError | None = None
         self.is_open = False  # connected, and past the TLS handshake

@@ -12,7 +12,7 @@ from raftkv.client.protocol.responses import Response
 from raftkv.client.protocol.slots import Slots
 from raftkv.client.runtime.threads import native_lock
 from raftkv.client.tls import TlsFiles, ssl_context
-from raftkv.client.transport.identity import Identity
+from raftkv.client.transport.identity import Identity, ReloadedFile, TokenFile
 from raftkv.client.transport.isolation import Guard
 from raftkv.client.transport.sockets import Resolver
 
@@ -25,7 +25,7 @@ class Context:
         origins: tuple[Origin, ...],
         *,
         timeout_seconds: float,
-        token: str | None,
+        token: TokenFile | str | None,
         tls: ssl.SSLContext | TlsFiles | bool | None,
         cluster_id: str | None,
         fail_fast: bool,
@@ -48,18 +48,28 @@ class Context:
         self._tls = tls
         self._identity = identity
         self._headers = {"User-Agent": f"raftkv-client/{__version__}"}
-        if token is not None:
+        if token is None and identity is not None:
+            token = identity.token_file
+        self.token_file = token if isinstance(token, TokenFile) else None
+        #: The files to reload. The mounted CA is needed with a given token too.
+        self.files: list[ReloadedFile] = [] if identity is None else [identity.ca_file]
+        if isinstance(token, TokenFile):
+            self.files.append(token)
+        elif token is not None:
             self._headers["Authorization"] = f"Bearer {token}"
         if cluster_id is not None:
             self._headers["X-RaftKV-Cluster"] = cluster_id
 
-    def headers(self) -> dict[str, str]:
-        """Return the headers of every request. Kubernetes rotates a mounted token."""
-        token = None if self._identity is None else self._identity.token()
-        # That has also reloaded the mounted CA, which is needed with a given token too.
-        if token is None or "Authorization" in self._headers:
+    def headers(self, token: str | None) -> dict[str, str]:
+        """Return the headers of every request, with the ``token`` from `token_file`, if any."""
+        if token is None:
             return self._headers
         return self._headers | {"Authorization": f"Bearer {token}"}
+
+    def accepted(self, token: str | None) -> None:
+        """Note that a node has accepted ``token`` from `token_file`."""
+        if self.token_file is not None:
+            self.token_file.accepted = token
 
     def tls(self) -> ssl.SSLContext:
         """Return the TLS context. It is created on first use, because loading the CAs is slow."""

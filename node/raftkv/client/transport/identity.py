@@ -1,21 +1,145 @@
-"""Credentials mounted by Kubernetes, in `RAFTKV_IDENTITY` or the default directory.
+"""Credentials in files: a token file, and those that Kubernetes mounts (`RAFTKV_IDENTITY`).
 
     /var/run/raftkv/token     the bearer token, which Kubernetes rotates before it expires
     /var/run/raftkv/ca.crt    CA certificates, trusted in addition to the system's
 
-Both are reloaded every minute. Arguments passed to the client take precedence.
+Each is reloaded every minute, and a token also when a node refuses it. A file that has become
+unusable leaves its previous content in use. A pipe is read once.
 """
 
+import logging
 import os
 import ssl
+from collections.abc import Callable
+from concurrent.futures import Future
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from time import monotonic
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftkv.client.arguments import ArgumentError
-from raftkv.client.defaults import IDENTITY_VARIABLE, identity_directory, mounted_text
+from raftkv.client.defaults import (
+    IDENTITY_VARIABLE,
+    default_token,
+    default_token_path,
+    identity_directory,
+)
+from raftkv.client.runtime.threads import Outcome, start_thread
+from raftkv.text_files import decode_text
 
 READ_AGAIN_SECONDS: Final = 60.0
+# These name a descriptor, which the program may close, or reuse for an unrelated file.
+_DESCRIPTORS: Final = ("/dev/stdin", "/dev/fd", "/proc/self/fd")
+
+_log: Final = logging.getLogger("raftkv.client")
+
+
+class _Pipe(NamedTuple):
+    pid: int  # of the process that read it
+    inode: tuple[int, int] | None
+    data: bytes
+
+
+# What each pipe has delivered, for later clients. A `SyncClient` creates one after every fork.
+_pipes: Final[dict[Path, _Pipe]] = {}
+
+
+class ReloadedFile:
+    """A file that may be replaced while the program runs."""
+
+    def __init__(
+        self, path: Path, parse: Callable[[bytes], str], *, is_optional: bool = False
+    ) -> None:
+        """Load the file; raise OSError or ValueError if it is unreadable or invalid."""
+        #: The latest usable content, or None while an optional file has never existed.
+        self.text: str | None = None
+        #: The latest reload, which may still be running.
+        self.reloading: Future[None] | None = None
+        self._path = path.absolute()
+        self._parse = parse
+        self._read_at = monotonic()
+        self._warning = ""
+        self._is_pipe = False
+        with suppress(*((FileNotFoundError, NotADirectoryError) if is_optional else ())):
+            self._load_first()
+
+    @property
+    def is_due(self) -> bool:
+        return monotonic() - self._read_at >= READ_AGAIN_SECONDS
+
+    def reload(self) -> Future[None] | None:
+        """Start a reload in a thread, because the file system may hang.
+
+        Return None if one is still running, or the file is a pipe.
+        """
+        self._read_at = monotonic()
+        if self._is_pipe or not (self.reloading is None or self.reloading.done()):
+            return None
+        reloading: Future[None] = Outcome()
+        try:
+            start_thread(partial(self._reload, reloading), "raftkv-reload")
+        except RuntimeError:  # the interpreter is exiting, or has run out of threads
+            self._reload(reloading)
+        self.reloading = reloading  # last, or a signal could leave one that never finishes
+        return reloading
+
+    def _load_first(self) -> None:
+        path, pipe = self._path, _pipes.get(self._path)
+        inode = _inode_of(path)
+        # In a forked process, the descriptor may already belong to another pipe.
+        if pipe is None or (pipe.pid == os.getpid() and inode not in (None, pipe.inode)):
+            if path.is_file() and not any(map(path.is_relative_to, _DESCRIPTORS)):
+                _pipes.pop(path, None)
+                self.text = self._parse(path.read_bytes())
+                return
+            pipe = _Pipe(os.getpid(), inode, path.read_bytes())
+        self.text = self._parse(pipe.data)
+        self._is_pipe, _pipes[path] = True, pipe
+
+    def _reload(self, reloading: Future[None]) -> None:
+        problem: object = None
+        try:
+            if self._path.is_file():  # opening a pipe could block forever
+                self.text, self._warning = self._parse(self._path.read_bytes()), ""
+            elif self.text is not None:
+                problem = "it is missing, or is not a regular file"
+        except (OSError, ValueError) as error:
+            problem = error
+        finally:
+            reloading.set_result(None)  # first, because a logging handler may use the client
+        if problem is not None:
+            self._warn(str(problem))
+
+    def _warn(self, problem: str) -> None:
+        if problem != self._warning:
+            self._warning = problem
+            _log.warning("cannot use %s: %s; keeping its previous content", self._path, problem)
+
+
+class TokenFile(ReloadedFile):
+    """A file whose first line is a bearer token."""
+
+    def __init__(self, path: Path, *, is_mounted: bool = False) -> None:
+        """Raise OSError or ValueError if the file is unusable. A mounted one may be missing."""
+        parse = partial(_mounted_token, path) if is_mounted else _first_line
+        super().__init__(path, parse, is_optional=is_mounted)
+        #: The token that a node has accepted most recently, or else the first one.
+        self.accepted = self.text
+
+    def replace(self, refused: str | None) -> bool:
+        """Return whether there is a token to try instead of ``refused``. Call it after a reload.
+
+        Only a node can tell that a token is half written, so the accepted one is kept for that.
+        """
+        accepted = self.accepted
+        if refused == accepted:
+            self.accepted = None
+        elif self.text == refused and accepted is not None:
+            self.text = accepted
+            self._warn("a node has refused its token")
+            return True
+        return self.text != refused
 
 
 class Identity:
@@ -23,43 +147,32 @@ class Identity:
 
     def __init__(self, directory: Path) -> None:
         """Load the files; raise OSError or ValueError if one is unreadable or invalid."""
-        self._directory = directory
-        self._read_at = monotonic()
-        self._token = _token(directory / "token")
-        self._ca_pem = _read_ca(directory / "ca.crt")
         self._context: ssl.SSLContext | None = None
+        self._trusted_pem: str | None = None
+        self.token_file = TokenFile(directory / "token", is_mounted=True)
+        self.ca_file = ReloadedFile(directory / "ca.crt", self._load_ca, is_optional=True)
 
     @property
     def is_empty(self) -> bool:
-        return self._token is None and self._ca_pem is None
+        return self.token_file.text is None and not self.has_ca
 
     @property
     def has_ca(self) -> bool:
-        return self._ca_pem is not None
-
-    def token(self) -> str | None:
-        """Return the current token, reloading the files if the reload interval has passed."""
-        if monotonic() - self._read_at >= READ_AGAIN_SECONDS:
-            self._reload()
-        return self._token
+        return self.ca_file.text is not None
 
     def trust(self, context: ssl.SSLContext) -> None:
         """Add the CA bundle to ``context``, now and whenever it is reloaded."""
         self._context = context
-        if self._ca_pem is not None:
-            context.load_verify_locations(cadata=self._ca_pem)
+        if self._trusted_pem is not None:
+            context.load_verify_locations(cadata=self._trusted_pem)
 
-    def _reload(self) -> None:
-        """Reload the files, keeping the previous values on failure."""
-        self._read_at = monotonic()
-        try:
-            self._token = _token(self._directory / "token") or self._token
-            ca_pem = _read_ca(self._directory / "ca.crt")
-            if ca_pem not in (None, self._ca_pem) and self._context is not None:
-                self._context.load_verify_locations(cadata=ca_pem)
-            self._ca_pem = ca_pem or self._ca_pem
-        except OSError, ValueError:
-            return
+    def _load_ca(self, data: bytes) -> str:
+        # OpenSSL accepts only ASCII, but comments between certificates may contain anything.
+        pem = data.decode("utf-8-sig").encode("ascii", "ignore").decode()
+        if pem != self._trusted_pem and self._context is not None:
+            self._context.load_verify_locations(cadata=pem)
+        self._trusted_pem = pem
+        return pem
 
 
 def find_identity() -> Identity | None:
@@ -82,17 +195,34 @@ def find_identity() -> Identity | None:
     )
 
 
-def _token(path: Path) -> str | None:
-    text = mounted_text(path)
-    if text is None:
-        return None
-    token = text.strip()
+def token_from_environment() -> TokenFile | str | None:
+    """Return the file in RAFTKV_TOKEN_FILE, or else RAFTKV_TOKEN, or None."""
+    path = default_token_path()
+    try:
+        return default_token() if path is None else TokenFile(path)
+    except (OSError, ValueError) as error:
+        raise ArgumentError(f"cannot read RAFTKV_TOKEN_FILE ({path}): {error}") from None
+
+
+def _first_line(data: bytes) -> str:
+    token = "".join(decode_text(data).splitlines()[:1]).strip()
+    if not token:
+        raise ValueError("its first line is empty")
+    if not (token.isascii() and token.isprintable()):
+        raise ValueError("the token must be one line of printable ASCII")
+    return token
+
+
+def _mounted_token(path: Path, data: bytes) -> str:
+    token = data.decode("utf-8-sig").strip()
     if not (token and token.isascii() and token.isprintable() and " " not in token):
         raise ValueError(f"{path} does not contain a valid token")
     return token
 
 
-def _read_ca(path: Path) -> str | None:
-    text = mounted_text(path)
-    # OpenSSL accepts only ASCII, but comments between certificates may contain anything.
-    return None if text is None else text.encode("ascii", "ignore").decode()
+def _inode_of(path: Path) -> tuple[int, int] | None:
+    try:
+        status = path.stat()
+    except OSError:
+        return None
+    return status.st_dev, status.st_ino

@@ -134,10 +134,14 @@ class Streams:
                         accepted = opened
                         self._endpoints.succeeded(endpoint)
                         self._refusals.clear()
+                        transport.context.accepted(opened.token)
                         yield stream
                         return
                     rejection = await stream.read()
-                self._handle_rejection(endpoint, rejection)
+                if await transport.should_resend(rejection, opened.token):
+                    self._raise_if_expired(failure(rejection, is_write=False))
+                else:
+                    self._handle_rejection(endpoint, rejection)
             except (NotSentError, InterruptedRequestError) as error:
                 self._failed(endpoint)
                 if accepted is not None:
