@@ -65,6 +65,7 @@ class Harness:
             settings,
             incarnation=99,
             respond=self._respond,
+            read=lambda request: self._respond(request.id, request),
             send=lambda peer, message: self.sent.append((peer, message)),
         )
         self.writes.pending.peer_up(LEADER)

@@ -21,6 +21,7 @@ from raftkv.kv.commands import Command, EtcdSweep, RaiseLevel, Sweep, decode_bat
 from raftkv.kv.engine import Table
 from raftkv.kv.outcomes import Item, Outcome, Returned
 from raftkv.kv.ranges import Page, Range
+from raftkv.kv.replays import ReplayedWithValues
 from raftkv.kv.store import Store
 from raftkv.kv.users import Users
 from raftkv.node.events import Get, ReadResult, Result
@@ -74,7 +75,11 @@ class Oracle:
                 self._single[command] = True
             return
         assert isinstance(result, Outcome), result
-        self._answers.append((command, result))
+        if isinstance(result, ReplayedWithValues):
+            self.reached["replay with its values"] += 1
+            self._answers.append((command, result.outcome))  # that of the first attempt, in full
+        else:
+            self._answers.append((command, result))
         self._acknowledge(result, least)
 
     def read_answered(self, query: Get | Range, least: int, result: Result) -> None:

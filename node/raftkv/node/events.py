@@ -18,6 +18,7 @@ from raftkv.kv.commands import EtcdTxn
 from raftkv.kv.outcomes import Branched, EtcdRefused, Item, Outcome
 from raftkv.kv.prefetch import Fetch, Residency, Urgency
 from raftkv.kv.ranges import GetEach, Page, Range
+from raftkv.kv.replays import ReadReplayed
 from raftkv.kv.users import Users
 from raftkv.node.messages import Channel, ConfigChanged, Failure, PeerFrame, RequestId, Transferred
 from raftkv.raft.configuration import ConfigChange
@@ -130,7 +131,7 @@ class ReadTxn(msgspec.Struct, frozen=True):
 
 
 #: Queries that read at a revision. Leases and locks have only a current state.
-VersionedQuery = Get | GetEach | Range | ChangesAfter | LastChange
+VersionedQuery = Get | GetEach | Range | ChangesAfter | LastChange | ReadReplayed
 Query = VersionedQuery | ReadTxn | listing.Query
 
 #: A callback that returns why a request is denied, or None if it is allowed. It must not raise.

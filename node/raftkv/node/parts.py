@@ -79,6 +79,7 @@ class Parts:
             incarnation=incarnation,
             respond=turn.reply,
             send=turn.send,
+            read=self.reads.on_read,
             is_draining=self._is_draining,
             new_commands=self._new_commands,
         )

@@ -22,6 +22,8 @@ from raftkv.kv.prefetch import (
 )
 from raftkv.kv.ranges import GetEach, Range
 from raftkv.kv.records import AFTER_ALL, rev_key_last
+from raftkv.kv.replays import ReadReplayed
+from raftkv.kv.store import SLICE_BYTES_MAX
 from raftkv.node.core import Core
 from raftkv.node.events import Get, Prefetch, Prefetched, Query, ReadTxn, Tick
 from raftkv.node.part import Part
@@ -94,6 +96,9 @@ def _fetch_of(query: Query) -> Fetch | None:
             return fetch_items([query.key], AFTER_ALL, 0)
         case GetEach():
             return fetch_items(query.keys, _before(query.revision), query.bytes_max)
+        case ReadReplayed():
+            keys = [key for key, _ in query.reads]
+            return fetch_items(keys, _before(query.revision), SLICE_BYTES_MAX)
         case Range() if query.end is None or query.start < query.end:
             return fetch_page(query, _before(query.revision))
         case ChangesAfter():

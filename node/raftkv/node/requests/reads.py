@@ -15,6 +15,9 @@ A follower responds to a write before it has applied it, which etcd never does. 
 reads therefore wait for the last acknowledged revision. They are meant to work without a quorum, so
 they wait only briefly, and only while the member makes progress.
 
+The response to a replayed write is a local read too, of the values that it returned at first.
+If that read fails, the write has still succeeded, and is reported without them.
+
 A read at the store that turns out to need a round becomes linearizable, and waits for one.
 """
 
@@ -27,7 +30,9 @@ from msgspec.structs import replace
 
 from raftkv.kv import listing
 from raftkv.kv.changes import ChangesAfter, LastChange, LastChanged, last_change, read_changes
+from raftkv.kv.outcomes import Replayed
 from raftkv.kv.ranges import GetEach, Range, read_each, read_range
+from raftkv.kv.replays import ReadReplayed, read_replayed
 from raftkv.kv.slice import CHUNK_KEYS
 from raftkv.kv.store import SLICE_BYTES_MAX, RevisionCompacted, Store
 from raftkv.kv.users import NO_USERS
@@ -59,6 +64,9 @@ _LATE: Final = Failure(FailureCode.DEADLINE, "the deadline passed before the rea
 _LAGGING: Final = Failure(
     FailureCode.DEADLINE, "the deadline passed before this node had applied what the read needs"
 )
+
+
+_UNDATED: Final = (Failure, Replayed)  # the results that cannot be stale
 
 
 class _Round(msgspec.Struct):
@@ -115,7 +123,7 @@ class Reads(Part):
 
     def on_read(self, request: ReadRequest) -> None:
         if self.count >= self._count_max:
-            self._respond(request.id, FULL)
+            self._respond(request.id, _result_of(request, FULL))
             return
         self._pending.add(request.id)
         self.count += 1
@@ -161,7 +169,9 @@ class Reads(Part):
         found = run_queries(store, [request.query for request in ready])
         result: Result
         for request, result in zip(ready, found, strict=False):
-            if not (request.consistency is Consistency.LINEARIZABLE or isinstance(result, Failure)):
+            if not (
+                request.consistency is Consistency.LINEARIZABLE or isinstance(result, _UNDATED)
+            ):
                 result = Stale(result, age)  # noqa: PLW2901
             refusal = None if users is NO_USERS else refusal_of(request.authorize, users)
             self._settle(request, refusal or result)
@@ -231,7 +241,9 @@ class Reads(Part):
     def _settle(self, request: ReadRequest, result: Result) -> None:
         self._pending.remove(request.id)
         self.count -= 1
-        self._respond(request.id, result)
+        self._respond(
+            request.id, _result_of(request, result) if type(result) is Failure else result
+        )
 
     # ---- rounds -------------------------------------------------------------------------------
 
@@ -306,13 +318,17 @@ class Reads(Part):
             self._at_store += released.requests
 
 
+def _result_of(request: ReadRequest, failure: Failure) -> Result:
+    return request.query.replayed if isinstance(request.query, ReadReplayed) else failure
+
+
 def _is_too_stale(request: ReadRequest, age: float | None) -> bool:
     """Return whether a store of this age is too stale for a bounded read."""
     is_bounded = request.consistency is Consistency.BOUNDED
     return is_bounded and (age is None or age > request.max_stale_seconds)
 
 
-def run_queries(store: Store, queries: Sequence[Query]) -> list[Found | Failure]:
+def run_queries(store: Store, queries: Sequence[Query]) -> list[Found | Replayed | Failure]:
     """Run as many of ``queries`` as fit in one turn, but at least one.
 
     Plain reads of current values share one read of the engine.
@@ -322,7 +338,7 @@ def run_queries(store: Store, queries: Sequence[Query]) -> list[Found | Failure]
         if len(keys) == len(queries):
             revision = store.revision
             return [ReadResult(item, revision) for item in store.get_each(keys, SLICE_BYTES_MAX)]
-        found: list[Found | Failure] = []
+        found: list[Found | Replayed | Failure] = []
         value_bytes = 0  # a change can wake thousands of long polls, which each get a copy
         for query in queries:
             found.append(result := run_query(store, query))
@@ -333,13 +349,15 @@ def run_queries(store: Store, queries: Sequence[Query]) -> list[Found | Failure]
         return found
 
 
-def run_query(store: Store, query: Query) -> Found | Failure:
+def run_query(store: Store, query: Query) -> Found | Replayed | Failure:
     """Run ``query``. Return a failure if its revision is compacted or in the future."""
     match query:
         case Get() | GetEach() | Range() | ChangesAfter():
             return _read_at_revision(store, query)
         case LastChange():
             return last_change(store.engine, store.revision, store.compacted_revision, query)
+        case ReadReplayed():
+            return read_replayed(store.engine, query)
         case ReadTxn():
             return TxnFound(store.read_txn(query.txn), store.revision)
         case listing.GetLease():

@@ -25,10 +25,11 @@ from raftkv.kv.commands import (
     join_batch,
 )
 from raftkv.kv.outcomes import Replayed, SessionRequired, StaleWrite, decode_outcome, encode_outcome
+from raftkv.kv.replays import query_for
 from raftkv.kv.store import AppliedEntry, Store
 from raftkv.kv.users import NO_USERS
 from raftkv.node.core import Core
-from raftkv.node.events import LockRequest, Result, Tick, WriteRequest
+from raftkv.node.events import Consistency, LockRequest, ReadRequest, Result, Tick, WriteRequest
 from raftkv.node.messages import (
     Failure,
     FailureCode,
@@ -101,6 +102,7 @@ class Writes(Part):
         incarnation: int,
         respond: Callable[[RequestId, Result], None],
         send: Callable[[NodeId, PeerMessage], None],
+        read: Callable[[ReadRequest], None],
         is_draining: Callable[[], bool] = lambda: False,
         new_commands: Callable[[], tuple[RaiseLevel | EnableEtcd, ...]] = tuple,
     ) -> None:
@@ -123,6 +125,7 @@ class Writes(Part):
         self._incarnation = incarnation
         self._respond = respond
         self._send = send
+        self._read = read
         self._is_draining = is_draining
         # When parked writes were last offered again, and the store's size at that time.
         self._retried = -inf, 0
@@ -523,7 +526,17 @@ class Writes(Part):
             self.replayed_count += 1
         if write.then is not None:
             write.then(result)
-        elif is_awaited:
+        elif not is_awaited:
+            return
+        elif type(result) is Replayed and (query := query_for(write.command, result)):
+            # A follower may not have applied the first attempt yet.
+            revision, deadline = query.min_revision, write.deadline
+            self._read(
+                ReadRequest(
+                    write.id, query, Consistency.LOCAL, revision, deadline, 0.0, write.authorize
+                )
+            )
+        else:
             self._respond(write.id, result)
 
 

@@ -33,6 +33,7 @@ from raftkv.kv.outcomes import (
     Written,
 )
 from raftkv.kv.ranges import Page
+from raftkv.kv.replays import ReplayedWithValues
 from raftkv.node.events import (
     BackupEndRequest,
     BackupOpened,
@@ -90,6 +91,8 @@ class Done(NamedTuple):
     is_replay: bool = False  # an earlier request with the same idempotency key applied it
     #: The key's previous item; unset if it was not requested.
     previous: Item | msgspec.UnsetType | None = msgspec.UNSET
+    #: Whether this is a replay without the items that the command has read, if it has read any.
+    lacks_values: bool = False
 
 
 class Service:
@@ -268,10 +271,10 @@ class Service:
             raise Refused.because(problem_of_session(reply, identity.cluster_id))
         is_replay = isinstance(reply, Replayed)
         outcome = reply.outcome if isinstance(reply, Replayed) else reply
+        lacks_values = is_replay and not isinstance(reply, ReplayedWithValues)
         previous: Item | msgspec.UnsetType | None = msgspec.UNSET
         if isinstance(outcome, Returned):
-            # Idempotency records hold no values, so a replay omits the previous item.
-            previous = msgspec.UNSET if is_replay else outcome.previous
+            previous = msgspec.UNSET if lacks_values else outcome.previous
             outcome = outcome.outcome
         revision = reply.revision if isinstance(reply, Replayed) else outcome.revision
         self.record_write(revision)
@@ -280,7 +283,7 @@ class Service:
             detail = problem.detail + remark
             problem = replace(problem, detail=detail, revision=revision, is_replay=is_replay)
             raise Refused.because(problem)
-        return Done(outcome, revision, is_replay, previous)
+        return Done(outcome, revision, is_replay, previous, lacks_values)
 
     def record_write(self, revision: int) -> None:
         """Record an applied write. Every path that acknowledges a write must call this."""

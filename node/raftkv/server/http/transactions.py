@@ -141,15 +141,16 @@ class OpResult(msgspec.Struct, omit_defaults=True):
     value: str | msgspec.UnsetType = msgspec.UNSET  # increment: the sum
     value_encoding: str | msgspec.UnsetType = msgspec.UNSET
     deleted: int | msgspec.UnsetType = msgspec.UNSET  # delete, delete_range
-    item: ItemBody | msgspec.UnsetType | None = msgspec.UNSET  # get; omitted in a replay
+    item: ItemBody | msgspec.UnsetType | None = msgspec.UNSET  # get, unless it is unavailable
 
 
-class TxnResult(msgspec.Struct):
+class TxnResult(msgspec.Struct, omit_defaults=True):
     """The response to `POST /v1/txn`."""
 
     succeeded: bool  # whether all comparisons held
     revision: int
     results: list[OpResult]
+    values_unavailable: bool = False  # set if a replay has to omit the items
 
 
 # ---- the call -------------------------------------------------------------------------------
@@ -181,7 +182,7 @@ async def transact(service: Service, request: Request) -> Response:
         raise
     outcome = done.outcome
     assert isinstance(outcome, TxnDone)
-    return done_response(done, _result(parsed, outcome, is_replay=done.is_replay))
+    return done_response(done, _result(parsed, outcome, lacks_values=done.lacks_values))
 
 
 async def _read_body(request: Request, value_bytes_max: int) -> bytes:
@@ -313,17 +314,18 @@ _NAMES: Final[dict[type[TxnOp], str]] = {
 }
 
 
-def _result(parsed: Txn, done: TxnDone, *, is_replay: bool) -> TxnResult:
+def _result(parsed: Txn, done: TxnDone, *, lacks_values: bool) -> TxnResult:
     """Build the response body of a completed transaction."""
     ops: Sequence[TxnOp] = parsed.success if done.succeeded else parsed.failure
     results = [
-        _op_result(op, outcome, is_replay=is_replay)
+        _op_result(op, outcome, lacks_values=lacks_values)
         for op, outcome in zip(ops, done.results, strict=True)
     ]
-    return TxnResult(done.succeeded, done.revision, results)
+    is_unavailable = lacks_values and any(isinstance(op, ReadKey) for op in ops)
+    return TxnResult(done.succeeded, done.revision, results, is_unavailable)
 
 
-def _op_result(op: TxnOp, outcome: OpOutcome, *, is_replay: bool) -> OpResult:
+def _op_result(op: TxnOp, outcome: OpOutcome, *, lacks_values: bool) -> OpResult:
     result = OpResult(_NAMES[type(op)])
     if not isinstance(op, DeleteRange):
         result.key, result.key_encoding = text_of(op.key)
@@ -336,7 +338,7 @@ def _op_result(op: TxnOp, outcome: OpOutcome, *, is_replay: bool) -> OpResult:
         case Deleted():
             result.deleted = outcome.count
         case Got(item):
-            if not is_replay:
+            if not lacks_values:
                 result.item = None if item is None else item_body(item)
     return result
 
