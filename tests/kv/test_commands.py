@@ -34,6 +34,7 @@ from raftkv.kv.commands import (
     encode_command,
     join_batch,
 )
+from raftkv.kv.counters import expiring
 from raftkv.kv.outcomes import (
     ConditionFailed,
     CounterOverflow,
@@ -194,7 +195,9 @@ def test_outcome_encodings_are_stable(outcome: Outcome, encoded: str) -> None:
         (Fenced(b"l", 1, DeleteRange(b"", None, 9)), EFFORT_MAX + 1),
         (Once(b"i", bytes(16), 9, Put(b"k", b"v")), 1),
         (Once(b"i", bytes(16), 9, Fenced(b"l", 1, Append(b"k", b"v", 9))), 16),
-        (Once(b"i", bytes(16), 9, Txn((), (), (), 9, 9)), EFFORT_MAX + 1),
+        (Once(b"i", bytes(16), 9, Txn((), (), (DeleteRange(b"", None),), 9, 9)), EFFORT_MAX + 2),
+        (Txn((), (Put(b"k", b"v"),) * 128, (), 9, 9), 129),
+        (expiring(Increment(b"k", 1), 60_000, returns_previous=False), 3),
         # The transaction that Kubernetes uses to update a key. Many of these share one entry.
         (
             EtcdTxn(

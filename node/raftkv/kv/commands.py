@@ -504,10 +504,10 @@ _ONCE_TAGS: Final = (_tag(Once), _tag(ScopedOnce))
 _EFFORTS: Final = {
     **{_tag(kind): 1 for kind in get_args(Command)},
     **{_tag(kind): _LARGE for kind in (Append, ReturnPrevious)},
-    **{_tag(kind): _ALONE for kind in (DeleteRange, Txn, RevokeLease, ChangeUsers)},
+    **{_tag(kind): _ALONE for kind in (DeleteRange, RevokeLease, ChangeUsers)},
 }
-_WRAPPERS: Final = (_tag(Fenced), *_ONCE_TAGS)
-_ETCD_TXN_TAG: Final = _tag(EtcdTxn)
+# The effort of these depends on what they contain.
+_CONTAINERS: Final = (_tag(Txn), _tag(EtcdTxn), _tag(Fenced), *_ONCE_TAGS)
 
 
 _RENEWAL_TAGS: Final = (_tag(KeepLeaseAlive), _tag(KeepLockAlive))
@@ -524,16 +524,25 @@ def effort_of(command: bytes) -> int:
     Batches are limited by effort, so that small writes do not wait for a large one in their entry.
     """
     tag = command[_TAG_AT]
-    if tag == _ETCD_TXN_TAG:
-        txn = decode_command(command)
-        assert isinstance(txn, EtcdTxn)
-        return _effort_of_branch(txn.branch)
-    if tag in _WRAPPERS:
-        decoded = decode_command(command)
-        while isinstance(decoded, Fenced | Once):
-            decoded = decoded.command
-        tag = _tag(type(decoded))
-    return _EFFORTS.get(tag, _ALONE)
+    if tag not in _CONTAINERS:
+        return _EFFORTS.get(tag, _ALONE)
+    decoded = decode_command(command)
+    while isinstance(decoded, Fenced | Once):
+        decoded = decoded.command
+    if isinstance(decoded, EtcdTxn):
+        return _effort_of_branch(decoded.branch)
+    if isinstance(decoded, Txn):
+        ops_effort = max(map(_effort_of_txn_ops, (decoded.success, decoded.failure)))
+        return (
+            1
+            + sum(_LARGE if c.target is Target.VALUE else 1 for c in decoded.compares)
+            + ops_effort
+        )
+    return _EFFORTS[_tag(type(decoded))]
+
+
+def _effort_of_txn_ops(ops: tuple[TxnOp, ...]) -> int:
+    return sum(_LARGE if type(op) is ReadKey else _EFFORTS[_tag(type(op))] for op in ops)
 
 
 def _effort_of_branch(branch: EtcdBranch) -> int:

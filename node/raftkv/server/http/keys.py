@@ -15,11 +15,13 @@ from urllib.parse import unquote_to_bytes
 import msgspec
 from multidict import istr
 
+from raftkv.kv import counters
 from raftkv.kv.changes import LastChange, LastChanged
 from raftkv.kv.commands import (
     Append,
     Command,
     Delete,
+    Fenceable,
     Increment,
     KeyCommand,
     Put,
@@ -58,7 +60,7 @@ _READ_PARAMETERS: Final = ("revision", "after", "wait")
 _WRITE_PARAMETERS: Final = {
     "PUT": ("lease", "prev", "redirect", "timeout", "ttl"),
     "DELETE": ("prev", "redirect", "timeout"),
-    "POST": ("by", "op", "prev", "redirect", "timeout"),
+    "POST": ("by", "op", "prev", "redirect", "timeout", "ttl"),
 }
 
 # An istr is already case-folded, which makes header lookups cheaper.
@@ -79,6 +81,7 @@ class WrittenBody(msgspec.Struct, omit_defaults=True):
     prev: ItemBody | msgspec.UnsetType | None = msgspec.UNSET  # unset unless requested
     value: str | msgspec.UnsetType = msgspec.UNSET  # the new value of a counter
     value_encoding: str | msgspec.UnsetType = msgspec.UNSET
+    values_unavailable: bool = False  # set if a replay has to omit `prev`
 
 
 class DeletedBody(msgspec.Struct, omit_defaults=True):
@@ -87,6 +90,7 @@ class DeletedBody(msgspec.Struct, omit_defaults=True):
     deleted: int
     revision: int
     prev: ItemBody | msgspec.UnsetType | None = msgspec.UNSET
+    values_unavailable: bool = False  # set if a replay has to omit `prev`
 
 
 def _key_of(request: Request) -> bytes:
@@ -282,6 +286,7 @@ class Write(NamedTuple):
     how: take.HowToWrite
     returns_previous: bool
     guards: Guards
+    counter_ttl_ms: int  # of an increment, or 0
 
     @property
     def has_body(self) -> bool:
@@ -300,7 +305,9 @@ class Write(NamedTuple):
             command = msgspec.structs.replace(command, value=body)
         elif isinstance(command, Append):
             command = msgspec.structs.replace(command, suffix=body)
-        wrapped = ReturnPrevious(command) if self.returns_previous else command
+        wrapped: Fenceable = ReturnPrevious(command) if self.returns_previous else command
+        if isinstance(command, Increment) and (ttl_ms := self.counter_ttl_ms):
+            wrapped = counters.expiring(command, ttl_ms, returns_previous=self.returns_previous)
         return self.guards.wrap(wrapped, self.request, body)
 
 
@@ -348,16 +355,19 @@ def parse_write(request: Request, key: bytes, value_bytes_max: int) -> Write:
     if request.query or method == "POST":
         given = take.parse_query(request.query, _WRITE_PARAMETERS[method])
     command: KeyCommand
+    counter_ttl_ms = 0
     if method == "DELETE":
         command = Delete(key, condition)
     elif method == "PUT":
         command = Put(key, b"", condition, *_lease_of(given))
     elif given.get("op") == "append":
-        if "by" in given:
-            raise Refused(BAD_PARAMETER, "by requires op=increment")
+        for name in ("by", "ttl"):
+            if name in given:
+                raise Refused(BAD_PARAMETER, f"{name} requires op=increment")
         command = Append(key, b"", value_bytes_max, condition)
     elif given.get("op") == "increment":
         command = Increment(key, _by(given.get("by", "1")), condition)
+        _, counter_ttl_ms = _lease_of(given)
     else:
         raise Refused(BAD_PARAMETER, "POST to a key needs op=append or op=increment")
     return Write(
@@ -366,6 +376,7 @@ def parse_write(request: Request, key: bytes, value_bytes_max: int) -> Write:
         take.how_to_write(given) if given else take.WRITE_DEFAULTS,
         take.flag("prev", given.get("prev")),
         parse_guards(headers),
+        counter_ttl_ms,
     )
 
 
@@ -387,16 +398,19 @@ def _by(text: str) -> int:
 
 def end_write(service: Service, write: Write, result: Outcome | Failure) -> Response:
     """Build the response from the node's result."""
+    command = write.command
+    if write.counter_ttl_ms and isinstance(command, Increment) and not isinstance(result, Failure):
+        result = counters.outcome_of_expiring(command, result)
     try:
         done = service.done(result)
     except Refused as refused:
         problem = refused.problem
         if problem.mod_revision and _has_weak_tag(write.request.headers.getall(_IF_MATCH, [])):
             problem = replace(problem, detail=f"{problem.detail}; {WEAK_TAG}")
-        elif problem.kind is p.TOO_LARGE and isinstance(write.command, Append):
-            problem = p.append_too_large(problem, write.command.key)
+        elif problem.kind is p.TOO_LARGE and isinstance(command, Append):
+            problem = p.append_too_large(problem, command.key)
         raise Refused.because(problem) from None
-    return written_response(write.command.key, done)
+    return written_response(command.key, done, returns_previous=write.returns_previous)
 
 
 def _has_weak_tag(if_match: Sequence[str]) -> bool:
@@ -404,14 +418,17 @@ def _has_weak_tag(if_match: Sequence[str]) -> bool:
     return tags is not None and bool(tags.weak)
 
 
-def written_response(key: bytes, done: Done) -> Response:
+def written_response(key: bytes, done: Done, *, returns_previous: bool = False) -> Response:
     """Return the response for a stored or deleted key."""
     outcome, prev = done.outcome, done.previous
     before = item_body(prev) if isinstance(prev, Item) else prev
+    is_unavailable = returns_previous and done.lacks_values
     if isinstance(outcome, Deleted):
-        return done_response(done, DeletedBody(outcome.count, outcome.revision, before))
+        deleted = DeletedBody(outcome.count, outcome.revision, before, is_unavailable)
+        return done_response(done, deleted)
     assert isinstance(outcome, Written | Incremented)
     body = WrittenBody(*text_of(key), outcome.revision, outcome.version, before)
+    body.values_unavailable = is_unavailable
     if isinstance(outcome, Incremented):
         body.value, body.value_encoding = str(outcome.value), "utf-8"
     status = 201 if outcome.version == 1 else 200

@@ -100,7 +100,10 @@ _QUERY: Final[dict[str, tuple[Json, str]]] = {
     "start": (_ANY_KEY, "the range starts at this key"),
     "timeout": ({**_DURATION, "default": "5s"}, "the request timeout, up to 60s"),
     "token": (_REVISION, "the fencing token of the lock"),
-    "ttl": (_DURATION, "delete the key after this time"),
+    "ttl": (
+        _DURATION,
+        "delete the key after this time; for `op=increment`, only if that creates it",
+    ),
     "wait": ({**_DURATION, "default": "30s"}, "how long to wait for a change, up to 10m"),
     "verbose": ({"type": "boolean"}, "list all checks"),
     "exclude": ({"type": "string"}, "skip the check with this name; may be repeated"),
