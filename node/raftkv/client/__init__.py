@@ -73,6 +73,7 @@ from raftkv.client.errors import (
     RequestFailedError,
     StaleCacheError,
     UnreachableError,
+    ValuesUnavailableError,
 )
 from raftkv.client.leases import Lease
 from raftkv.client.locks.lock import Lock
@@ -184,6 +185,7 @@ __all__ = [
     "Txn",
     "TxnResult",
     "UnreachableError",
+    "ValuesUnavailableError",
     "Watch",
     "Writer",
     "Written",

@@ -11,6 +11,7 @@ ClientError
 │       ├── CompactedError          the history before ``oldest_revision`` was compacted
 │       └── EpochChangedError       the store was restored from a backup, or has restarted empty
 ├── OutcomeUnknownError         a write may or may not have taken effect, or still may
+├── ValuesUnavailableError      a retried write took effect, but the values that it read are gone
 ├── LeaseLostError              a lease expired or could not be renewed
 │   └── LockLostError           likewise for a lock, which may have a new holder
 ├── StaleCacheError             a cache is older than its ``max_stale_seconds``
@@ -129,6 +130,18 @@ class OutcomeUnknownError(ClientError):
             code=code,
             outcome="unknown",
         )
+
+
+class ValuesUnavailableError(ClientError):
+    """The write took effect, but its retry could not return the values that it had read.
+
+    That happens if the history was compacted in between, if the node could not read it in time, or
+    if it runs release 1.0.
+    """
+
+    def __init__(self, detail: str, *, result: object = None) -> None:
+        super().__init__(detail, code="values_unavailable", outcome="committed")
+        self.result = result  # what the call would have returned, with None for those values
 
 
 class LeaseLostError(ClientError):

@@ -34,8 +34,9 @@ from raftkv.client.protocol.wire import (
     failure,
     item_of,
     key_path,
-    prev_item,
+    read_item,
     segment,
+    values_unavailable,
 )
 
 _CONSISTENCIES: Final = get_args(Consistency)
@@ -173,6 +174,7 @@ class KeyCalls(ClientBase):
         Raises:
             ConditionFailedError: ``if_match``, ``create_only`` or ``fence`` does not hold, and
                 nothing was changed.
+            ValuesUnavailableError: the write took effect, but a retry has lost ``prev``.
         """
         key = checked_bytes("key", key)
         value = checked_bytes("value", value)
@@ -184,7 +186,7 @@ class KeyCalls(ClientBase):
         response = await self._write(
             request, idempotency_key=idempotency_key, fence=fence, grants=grants
         )
-        return _written(response)
+        return _written(response, prev=prev)
 
     async def append(
         self,
@@ -209,7 +211,7 @@ class KeyCalls(ClientBase):
             has_deadline=True,
         )
         response = await self._write(request, idempotency_key=idempotency_key, fence=fence)
-        return _written(response)
+        return _written(response, prev=prev)
 
     async def increment(
         self,
@@ -217,15 +219,20 @@ class KeyCalls(ClientBase):
         by: int = 1,
         *,
         if_match: IfMatch | None = None,
+        ttl_seconds: float | None = None,
         fence: Fence | None = None,
         idempotency_key: str | None = None,
     ) -> int:
-        """Add ``by`` to the decimal number under ``key`` (0 if absent) and return the sum."""
+        """Add ``by`` to the decimal number under ``key`` (0 if absent) and return the sum.
+
+        If this creates the key, it expires after ``ttl_seconds``. Increments never extend a TTL.
+        """
+        options = WriteOptions(if_match, ttl_seconds=ttl_seconds)
         request = Request(
             "POST",
             key_path(checked_bytes("key", key)),
-            {"op": "increment", "by": str(checked_number("by", by, least=None))},
-            WriteOptions(if_match).headers(),
+            {"op": "increment", "by": str(checked_number("by", by, least=None))} | options.query(),
+            options.headers(),
             has_deadline=True,
         )
         response = await self._write(request, idempotency_key=idempotency_key, fence=fence)
@@ -248,7 +255,10 @@ class KeyCalls(ClientBase):
         )
         response = await self._write(request, idempotency_key=idempotency_key, fence=fence)
         body = decode(response, DeletedBody, is_write=True)
-        return Deleted(body.deleted, body.revision, prev_item(body.prev, body.revision))
+        result = Deleted(body.deleted, body.revision, read_item(body.prev, body.revision))
+        if prev and body.prev is msgspec.UNSET and body.deleted:
+            raise values_unavailable(result, body.revision)
+        return result
 
 
 def _item(key: bytes, response: Response) -> Item | None:
@@ -263,6 +273,9 @@ def _item(key: bytes, response: Response) -> Item | None:
         raise failure(response, is_write=False) from None
 
 
-def _written(response: Response) -> Written:
+def _written(response: Response, *, prev: bool) -> Written:
     body = decode(response, WrittenBody, is_write=True)
-    return Written(body.revision, body.version, prev_item(body.prev, body.revision))
+    result = Written(body.revision, body.version, read_item(body.prev, body.revision))
+    if prev and body.prev is msgspec.UNSET and body.version > 1:  # a new key has no previous item
+        raise values_unavailable(result, body.revision)
+    return result

@@ -25,7 +25,14 @@ from raftkv.client.arguments import (
 from raftkv.client.calls import ClientBase
 from raftkv.client.model import Data, Fence, Item, always_true
 from raftkv.client.protocol.requests import Request
-from raftkv.client.protocol.wire import ItemBody, bytes_fields, decode, duration
+from raftkv.client.protocol.wire import (
+    ReadItem,
+    bytes_fields,
+    decode,
+    duration,
+    read_item,
+    values_unavailable,
+)
 
 OPS_MAX: Final = 128
 
@@ -89,9 +96,7 @@ class TxnResult(msgspec.Struct, frozen=True):
     succeeded: bool  # True if the ``then`` branch ran, False if ``otherwise`` did
     revision: int  # the store's revision after the transaction
     results: tuple[OpResult, ...]  # one per executed operation
-    # True if this is the replayed result of an earlier attempt. Nodes do not store what `op.get`
-    # read, so those items are None; read the keys again at ``revision``.
-    replayed: bool = False
+    replayed: bool = False  # True if this is the result of an earlier attempt
 
     def __bool__(self) -> bool:
         return always_true(self, "succeeded")
@@ -102,7 +107,7 @@ class _ResultBody(msgspec.Struct, frozen=True):
     version: int = 0
     deleted: int = 0
     value: str = "0"
-    item: ItemBody | None = None
+    item: ReadItem = msgspec.UNSET
 
 
 class _TxnBody(msgspec.Struct, frozen=True):
@@ -278,13 +283,16 @@ class TxnCalls(ClientBase):
         done = decode(response, _TxnBody, is_write=True)
         results = tuple(_result(each, done.revision) for each in done.results)
         replayed = response.headers.get(b"idempotency-replayed") == b"true"
-        return TxnResult(done.succeeded, done.revision, results, replayed)
+        result = TxnResult(done.succeeded, done.revision, results, replayed)
+        if any(each.op == "get" and each.item is msgspec.UNSET for each in done.results):
+            raise values_unavailable(result, done.revision)
+        return result
 
 
 def _result(body: _ResultBody, revision: int) -> OpResult:
     match body.op:
         case "get":
-            return GetResult(None if body.item is None else body.item.item(revision))
+            return GetResult(read_item(body.item, revision))
         case "delete" | "delete_range":
             return DeleteResult(body.deleted)
         case "increment":

@@ -237,6 +237,12 @@ def _print_details(item: Item, seconds_left: float | None) -> None:
 @click.command("incr")
 @_key
 @click.option("--by", type=int, default=1, show_default=True, metavar="N", help="Amount to add.")
+@click.option(
+    "--ttl",
+    type=duration(),
+    help="If this creates the key, expire it after this time, such as 60s. Later increments do not"
+    " extend it.",
+)
 @_if_match_option
 @with_options(WRITE_OPTIONS)
 @client_options
@@ -245,6 +251,7 @@ def incr_command(
     *,
     key: str,
     by: int,
+    ttl: float | None,
     if_match: IfMatch | None,
     fence: Fence | None,
     idempotency_key: str | None,
@@ -253,7 +260,12 @@ def incr_command(
 
     async def call(client: Client) -> int:
         return await client.increment(
-            bytes_of(key), by, if_match=if_match, fence=fence, idempotency_key=idempotency_key
+            bytes_of(key),
+            by,
+            if_match=if_match,
+            ttl_seconds=ttl,
+            fence=fence,
+            idempotency_key=idempotency_key,
         )
 
     total = session.run(call)

@@ -17,6 +17,7 @@ from raftkv.client.errors import (
     NotFoundError,
     OutcomeUnknownError,
     RequestFailedError,
+    ValuesUnavailableError,
 )
 from raftkv.client.model import NO_LEASE, Fence, Item, Page
 from raftkv.client.protocol.responses import Problem, Response
@@ -110,18 +111,22 @@ class ItemBody(msgspec.Struct, frozen=True):
         )
 
 
+#: An item that a write has read: None if the key was missing, and unset if a replay omits it.
+ReadItem = ItemBody | msgspec.UnsetType | None
+
+
 class WrittenBody(msgspec.Struct, frozen=True):
     """The response to a PUT or an append."""
 
     revision: int
     version: int
-    prev: ItemBody | None = None
+    prev: ReadItem = msgspec.UNSET
 
 
 class DeletedBody(msgspec.Struct, frozen=True):
     deleted: int
     revision: int
-    prev: ItemBody | None = None
+    prev: ReadItem = msgspec.UNSET
 
 
 class CounterBody(msgspec.Struct, frozen=True):
@@ -178,8 +183,16 @@ def decode_line[Shape](line: bytes, shape: type[Shape]) -> Shape:
         raise RequestFailedError(detail, status=200, code="foreign_answer") from None
 
 
-def prev_item(body: ItemBody | None, revision: int) -> Item | None:
-    return None if body is None else body.item(revision)
+def read_item(body: ReadItem, revision: int) -> Item | None:
+    return body.item(revision) if isinstance(body, ItemBody) else None
+
+
+def values_unavailable(result: object, revision: int) -> ValuesUnavailableError:
+    detail = (
+        f"the write took effect at revision {revision}, but the response to its retry lacks the"
+        " values that it read"
+    )
+    return ValuesUnavailableError(detail, result=result)
 
 
 def item_of(key: bytes, response: Response) -> Item:
