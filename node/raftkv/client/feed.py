@@ -37,7 +37,7 @@ class Feed[Value](LoopBound):
         raise NotImplementedError
 
     def _on_read(self) -> None:
-        """Called when the program is given the first value of the last group from `_follow`."""
+        """Called when the program is given the last value of the last group from `_follow`."""
 
     async def __aenter__(self) -> Self:
         """Wait until a node has confirmed the start."""
@@ -93,9 +93,9 @@ class Feed[Value](LoopBound):
             return ()
         # A blocking reader calls this while the event loop runs. The values are removed last,
         # because an empty buffer lets `_follow` continue.
+        self._is_partly_read = not whole_group and len(self._buffered) > 1
         if not self._is_partly_read:
             self._on_read()
-        self._is_partly_read = not whole_group and len(self._buffered) > 1
         if not whole_group:
             return (self._buffered.popleft(),)
         group = tuple(self._buffered)

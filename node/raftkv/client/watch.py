@@ -64,10 +64,11 @@ class Watch(Feed[Event]):
         self._from_revision = from_revision
         # `revision` together with the cluster's epoch, as `EPOCH:REVISION`.
         self.last_event_id: str | None = None
-        # The revision of the last event that was read. While a reader waits, it follows the store.
-        # Save it as a checkpoint only after you have handled all events of that revision.
+        # The revision up to which all events have been read, from which a new watch can resume.
+        # While a reader waits, it follows the store.
         self.revision = from_revision or 0
-        self._received = ("", 0)  # the ID and revision that `_on_read` advances to
+        # The ID and revision that the stream has reached, and that `_on_read` advances to.
+        self._received: tuple[str | None, int] = (None, self.revision)
         # Called with `revision` whenever all events up to it have been consumed, including on an
         # idle stream, and with the error whenever reconnecting fails.
         self.on_status: Callable[[int | ClientError], None] = lambda _: None
@@ -85,16 +86,17 @@ class Watch(Feed[Event]):
 
     @override
     def _on_read(self) -> None:
-        self.last_event_id, revision = self._received
-        self.revision = max(self.revision, revision)
+        self.last_event_id, self.revision = self._received
 
     @override
     async def _follow(self) -> AsyncGenerator[tuple[Event, ...]]:
         """Yield groups indefinitely, starting with an empty one for the first progress event.
 
-        It continues only after a group has been read. So whenever it reconnects or reports its
-        progress, the position of the stream is that of the program.
+        It continues only after a group has been read. So whenever it reports its progress, the
+        position of the stream is that of the program.
         """
+        if not self._is_partly_read:  # an unread group has been dropped, and must be repeated
+            self._received = (self.last_event_id, self.revision)
         streams = Streams(
             self._transport,
             _EVENTS,
@@ -139,15 +141,15 @@ class Watch(Feed[Event]):
             streams.leave(UnreachableError(f"no events received: {reason}"))
 
     def _start(self) -> dict[str, str]:
-        if self.last_event_id is not None or self._from_revision is None:
+        if self._received[0] is not None or self._from_revision is None:
             return {}
         return {"from": str(self._from_revision)}
 
     def _headers(self) -> dict[str, str]:
         # Accepting only text/event-stream would make errors arrive inside the stream.
         headers = {"Accept": f"{_EVENTS}, application/problem+json", _HEARTBEAT: "true"}
-        if self.last_event_id is not None:
-            headers["Last-Event-ID"] = self.last_event_id
+        if (last_id := self._received[0]) is not None:
+            headers["Last-Event-ID"] = last_id
         return headers
 
     def _collect(self, event: SseEvent, group: list[Event]) -> tuple[Event, ...]:
@@ -168,10 +170,11 @@ class Watch(Feed[Event]):
         complete = tuple(group)
         group.clear()
         revision = self._revision_of(event.id)
-        if revision <= self.revision and self.last_event_id is not None:
+        last_id, last_revision = self._received
+        if last_id is not None and revision <= last_revision:
             return ()  # a duplicate
-        self._received = (event.id, revision)
-        if not complete:  # there is nothing to read
+        self._received = (event.id, max(revision, last_revision))
+        if not (complete or self._is_partly_read):  # there is nothing to read
             self._on_read()
         return complete
 
@@ -179,7 +182,7 @@ class Watch(Feed[Event]):
         epoch, _, number = event_id.rpartition(":")
         if not number.isascii() or not number.isdigit():
             raise BrokenStreamError(f"invalid event ID: {event_id!r}")
-        if self.last_event_id is not None and self.last_event_id.rpartition(":")[0] != epoch:
+        if (last_id := self._received[0]) is not None and last_id.rpartition(":")[0] != epoch:
             raise EpochChangedError("the store was restored from a backup")
         return int(number)
 
@@ -201,7 +204,7 @@ class WatchCalls(ClientBase):
             key: the key to watch.
             prefix: the prefix to watch instead; ``b""`` matches every key.
             from_revision: start after this revision. By default, start now. To resume, pass the
-                revision of the last group from `groups` that you have handled completely.
+                `Watch.revision` that you saved after handling an event.
             prev: include the previous item in each event.
         """
         if (key is None) == (prefix is None):
