@@ -2,7 +2,8 @@
 
 The leader holds the lock that has the election's name, and the other candidates queue for it. It
 also attaches the key of that name to the lock's lease. The key thus ends with the term, observers
-can watch it, and its lease ID is the fencing token.
+can watch it, and its lease ID is the fencing token. A key without a lease is somebody's data, and
+is never replaced.
 """
 
 import asyncio
@@ -21,18 +22,13 @@ from raftkv.client.arguments import (
     checked_text,
     checked_wait,
 )
-from raftkv.client.errors import ClientError, HistoryLostError, LeaseLostError
+from raftkv.client.errors import ClientError, ConditionFailedError, HistoryLostError, LeaseLostError
 from raftkv.client.feed import Feed
+from raftkv.client.kept_keys import RESTART_SECONDS, KeptKey, keep_key
 from raftkv.client.locks.lock import Lock, LockCalls, unique_owner
 from raftkv.client.locks.managed import lending_lease, lock_for_term, note_expiry
-from raftkv.client.model import NO_LEASE, Data, Fence, Item, Leader
-from raftkv.client.registrations import (
-    RESTART_SECONDS,
-    Background,
-    RegistrationCalls,
-    is_temporary,
-    keep_key,
-)
+from raftkv.client.model import NO_LEASE, Data, Fence, Item, Leader, Written
+from raftkv.client.registrations import Background, RegistrationCalls, is_temporary
 from raftkv.client.runtime.termination import exit_on_sigterm
 
 # How long `lead` gets to return, unless the TTL is longer. It is Kubernetes' default grace period.
@@ -101,7 +97,9 @@ class Candidate:
             lock._make_internal(self.grace_seconds, partial(end_term, term))  # noqa: SLF001
             with lending_lease(lock) as lease:
                 published: asyncio.Future[None] = home.loop.create_future()
-                publishing = asyncio.create_task(self._publish(lock, lease, key, value, published))
+                publishing = asyncio.create_task(
+                    self._publish(lock, KeptKey(key, value, lease), published)
+                )
                 try:
                     await published
                     self.term = term
@@ -110,14 +108,14 @@ class Candidate:
                     end_term(term)
                     home.cancel(publishing)
 
-    async def _publish(
-        self,
-        lock: Lock,
-        lease: str,
-        key: bytes,
-        value: bytes,
-        published: asyncio.Future[None],
-    ) -> None:
+    async def _publish(self, lock: Lock, kept: KeptKey, published: asyncio.Future[None]) -> None:
+        def on_overwritten() -> None:
+            _log.warning(
+                "a write has replaced the leader's value in the key %r. Store data under another"
+                " name, because the next term cannot start while that key has no lease",
+                self._name,
+            )
+
         def on_status(status: bool | ClientError) -> None:
             if published.done():
                 return
@@ -127,9 +125,25 @@ class Candidate:
                 published.set_exception(status)
 
         try:
-            await keep_key(self._calls, key, value, lease, on_status)
+            await keep_key(self._calls, kept, self._write, on_status, on_overwritten)
         except LeaseLostError:
             note_expiry(lock)
+
+    async def _write(self, kept: KeptKey) -> Written:
+        """Create the key, or replace one with a lease, such as a restored or imported leader's."""
+        put = partial(self._calls.put, kept.key, kept.value, lease=kept.lease)
+        item = None
+        while item is None or item.lease != NO_LEASE:
+            with suppress(ConditionFailedError):
+                return await (
+                    put(create_only=True) if item is None else put(if_match=item.mod_revision)
+                )
+            item = await self._calls.get(kept.key)
+        raise ConditionFailedError(
+            f"the election {self._name!r} publishes its leader in the key of that name, which holds"
+            " stored data: choose another name, or delete the key",
+            mod_revision=item.mod_revision,
+        )
 
     async def serve_term[Result](self, lead: Callable[[Term], Awaitable[Result]]) -> Result:
         async with self.elected() as term:
@@ -316,6 +330,9 @@ class Election:
             lead: a coroutine function that takes the `Term`.
             value: what to publish while leading, such as an address; "host:pid" by default.
             ttl_seconds: how long a crashed leader delays its successor.
+
+        Raises:
+            ConditionFailedError: a key without a lease has the election's name. It is kept.
         """
         _check_async(lead)
         candidate = Candidate(self._calls, self.name, value, ttl_seconds)

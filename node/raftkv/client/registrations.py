@@ -2,21 +2,20 @@
 
 import asyncio
 import logging
-from collections.abc import Callable
 from math import inf
 from types import TracebackType
 from typing import Final, Self, override
 
 from raftkv.client.arguments import checked_bytes, checked_seconds
-from raftkv.client.errors import ClientError, LeaseLostError, NotFoundError
+from raftkv.client.errors import ClientError
+from raftkv.client.kept_keys import RESTART_SECONDS, KeptKey, keep_key
 from raftkv.client.keys import KeyCalls
 from raftkv.client.leases import Lease, LeaseCalls
-from raftkv.client.model import NO_LEASE, Data
+from raftkv.client.model import Data, Written
 from raftkv.client.runtime.home import Home, LoopBound
+from raftkv.client.runtime.threads import ClosedError
 from raftkv.client.watch import WatchCalls
 
-#: The pause before a registration or a campaign starts over.
-RESTART_SECONDS: Final = 0.5
 _WARN_EVERY_SECONDS: Final = 60.0
 
 _log: Final = logging.getLogger("raftkv.client")
@@ -31,6 +30,14 @@ class Background(LoopBound):
         self._what = what
         self._task: asyncio.Task[object] | None = None
 
+    @property
+    def _is_running(self) -> bool:
+        return self._task is not None and not self._task.done()
+
+    def _warn_of_closing(self, place: str) -> None:
+        if self._is_running:
+            _log.warning("%s has ended, because the client was closed at %s", self._what, place)
+
     async def _run(self) -> None:
         raise NotImplementedError
 
@@ -40,7 +47,7 @@ class Background(LoopBound):
 
     async def __aenter__(self) -> Self:
         home = self._check_loop()
-        if self._task is not None and not self._task.done():
+        if self._is_running:
             raise RuntimeError(f"{self._what} is already open")
         self._task = home.start(self._run_until_closed(home))
         return self
@@ -66,8 +73,8 @@ class Background(LoopBound):
 class Registration(Background):
     """A key that is kept present: ``async with client.register("services/web/a", address)``.
 
-    It is written again after an outage, an expired lease or a delete, and deleted when the block
-    exits. Entering waits for the first attempt, and raises only if retrying cannot help.
+    It is written again after an outage, an expired lease, a delete or a put, and deleted when the
+    block exits. Entering waits for the first attempt, and raises only if retrying cannot help.
     """
 
     def __init__(
@@ -79,7 +86,10 @@ class Registration(Background):
         self._value = value
         self._ttl_seconds = ttl_seconds
         self._lease: Lease | None = None  # set while the key is attached to it
+        self._keeping: asyncio.Task[None] | None = None  # one value, under one lease
+        # The result of the first attempt to store the current value.
         self._first_attempt: asyncio.Future[ClientError | None] | None = None
+        self._updating = asyncio.Lock()
         self._warned_at = -inf
 
     @property
@@ -91,18 +101,50 @@ class Registration(Background):
     @override
     async def __aenter__(self) -> Self:
         await super().__aenter__()
-        first_attempt = self._first_attempt = asyncio.get_running_loop().create_future()
-        assert self._task is not None
         try:
-            await asyncio.wait([first_attempt, self._task], return_when=asyncio.FIRST_COMPLETED)
-            if self._task.done():
-                self._task.result()
-            if (error := first_attempt.result()) is not None and not is_temporary(error):
-                raise error  # noqa: TRY301 - needs the same cleanup as a cancellation
+            await self._await_first_attempt()
         except BaseException:
             await self.__aexit__(None, None, None)
             raise
         return self
+
+    async def update(self, value: Data) -> None:
+        """Change the value, such as from "starting" to "ready".
+
+        Like entering, this waits for the first attempt. After an outage, the new value is written.
+
+        Raises:
+            ClientError: retrying cannot help, as with a value that is too large. The registration
+                keeps its previous value.
+            RuntimeError: the registration is not open.
+        """
+        value = checked_bytes("value", value)
+        self._check_loop()
+        async with self._updating:
+            if not self._is_running:
+                raise RuntimeError(f"{self._what} is not open")
+            previous = self._value
+            self._change_value(value)
+            try:
+                await self._await_first_attempt()
+            except ClientError:
+                self._change_value(previous)
+                raise
+
+    def _change_value(self, value: bytes) -> None:
+        self._value = value
+        if self._keeping is not None:
+            self._keeping.cancel()  # `_register` starts it again
+
+    async def _await_first_attempt(self) -> None:
+        task = self._task
+        assert task is not None
+        attempt = self._first_attempt = task.get_loop().create_future()
+        await asyncio.wait([attempt, task], return_when=asyncio.FIRST_COMPLETED)
+        if not attempt.done():
+            raise ClosedError if task.cancelled() else task.exception() or ClosedError
+        if (error := attempt.result()) is not None and not is_temporary(error):
+            raise error
 
     @override
     async def _run(self) -> None:
@@ -124,12 +166,27 @@ class Registration(Background):
             if status:
                 self._report(None)
 
+        home = self._check_loop()
         async with self._calls.lease(self._ttl_seconds) as lease:
             lease._make_internal(inf)  # noqa: SLF001
-            try:
-                await keep_key(self._calls, self._key, self._value, lease.id, on_status)
-            finally:
-                self._lease = None
+            while True:
+                kept = KeptKey(self._key, self._value, lease.id)
+                keeping = self._keeping = asyncio.create_task(
+                    keep_key(self._calls, kept, self._write, on_status, self._warn_of_put)
+                )
+                try:
+                    await asyncio.wait([keeping])
+                finally:
+                    home.cancel(keeping)
+                    self._lease = self._keeping = None
+                if not keeping.cancelled():
+                    keeping.result()
+
+    async def _write(self, kept: KeptKey) -> Written:
+        return await self._calls.put(kept.key, kept.value, lease=kept.lease)
+
+    def _warn_of_put(self) -> None:
+        _log.warning("%s reverts a write to its key; change its value with update()", self._what)
 
     def _report(self, error: ClientError | None) -> None:
         if self._first_attempt is not None and not self._first_attempt.done():
@@ -155,7 +212,7 @@ class RegistrationCalls(KeyCalls, LeaseCalls, WatchCalls):
         Args:
             key: should be unique to this process. If several register it, the latest one's value
                 is stored, and another takes over when that one leaves.
-            value: such as the address of this process.
+            value: such as the address of this process. `Registration.update` changes it.
             ttl_seconds: how long the key outlives this process after a crash.
         """
         return Registration(
@@ -173,37 +230,3 @@ def is_temporary(error: BaseException) -> bool:
     return isinstance(error, ClientError) and (
         error.is_transient or error.code in ("lock_lost", "lease_not_found")
     )
-
-
-async def keep_key(
-    calls: RegistrationCalls,
-    key: bytes,
-    value: bytes,
-    lease: str,
-    on_status: Callable[[bool | ClientError], None],
-) -> None:
-    """Attach a key to ``lease``, and write it again whenever it is deleted or modified.
-
-    ``on_status`` is told whether the key is in place, and of errors that are being retried.
-
-    Raises:
-        LeaseLostError: the lease is gone. Its end deletes the key, so this is noticed at once.
-    """
-    while True:
-        try:
-            written = await calls.put(key, value, lease=lease)
-            on_status(True)
-            async with calls.watch(key=key, from_revision=written.revision) as watch:
-                async for event in watch:
-                    item = event.item
-                    on_status(item is not None and (item.lease, item.value) == (lease, value))
-                    # Overwriting a key of another lease would start an endless contest.
-                    if item is None or item.lease == NO_LEASE:
-                        break
-                    if item.lease == lease and item.value != value:
-                        break
-        except NotFoundError as error:
-            raise LeaseLostError(f"the lease has expired or was revoked: {error}") from None
-        except ClientError as error:
-            on_status(error)
-            await asyncio.sleep(RESTART_SECONDS)

@@ -40,6 +40,7 @@ class ValueTooLargeError(Exception):
 class Exported(NamedTuple):
     keys: int
     leased_keys: int
+    leader_keys: int  # left out
     revision: int
 
 
@@ -50,19 +51,29 @@ async def export_keys(
     progress: ProgressCallback,
     *,
     strip_prefix: bool,
+    has_ttls: bool,
     revision: int = 0,
 ) -> Exported:
-    """Write all keys with ``prefix``, as of one revision."""
+    """Write all keys with ``prefix``, as of one revision.
+
+    Unless the format ``has_ttls``, leave out the keys that name the leaders of elections. They
+    would be imported without a lease, and an election never replaces such a key.
+    """
     page = await client.list(prefix, revision=revision)
     writer = create_writer(page.revision)
     ttls: dict[str, float] | None = None
-    keys = leased_keys = 0
+    leaders: set[tuple[bytes, str]] = set()
+    keys = leased_keys = leader_keys = 0
     while True:
         for item in page.items:
             record = Record(item.key.removeprefix(prefix) if strip_prefix else item.key, item.value)
             if item.lease != NO_LEASE:
                 if ttls is None:
                     ttls = {lease.id: lease.ttl_seconds for lease in await client.list_leases()}
+                    leaders = set() if has_ttls else await _leaders(client)
+                if (item.key, item.lease) in leaders:
+                    leader_keys += 1
+                    continue
                 record = record._replace(is_leased=True, ttl_seconds=ttls.get(item.lease))
                 leased_keys += 1
             writer.add(record)
@@ -72,7 +83,13 @@ async def export_keys(
             break
         page = await client.list(prefix, cursor=page.next_cursor)
     writer.finish()
-    return Exported(keys, leased_keys, page.revision)
+    return Exported(keys - leader_keys, leased_keys, leader_keys, page.revision)
+
+
+async def _leaders(client: Client) -> set[tuple[bytes, str]]:
+    """Return the key and lease that each lock's holder would publish if it led an election."""
+    locks = await client.list_locks()
+    return {(lock.name.encode(errors="surrogateescape"), lock.lease) for lock in locks}
 
 
 @contextmanager

@@ -100,11 +100,14 @@ def export_command(
                 create_writer,
                 progress,
                 strip_prefix=strip_prefix,
+                has_ttls=chosen is Format.RAFTKV,
                 revision=revision or 0,
             )
         )
         sys.stdout.flush()
-    if not result.keys:
+    if result.leader_keys:
+        print_note(f"Note: left out {keys_text(result.leader_keys)} with an election's leader.")
+    elif not result.keys:
         print_note(f"Note: no key starts with {quoted(start)}. To write a file, use --to PATH.")
     if result.leased_keys and chosen is not Format.RAFTKV:
         print_note(
