@@ -30,7 +30,8 @@ from raftkv.client import (
     op,
     sync,
 )
-from raftkv.client.blocking.loop_thread import HeldBlock, LoopThread
+from raftkv.client.blocking.held_blocks import HeldBlock
+from raftkv.client.blocking.loop_thread import Closing, LoopThread
 from raftkv.client.runtime.threads import ClosedError
 from tests.client.support import break_lock, hold_lock, lock_tokens, renew_often, requests_to, run
 from tests.support.dead_addresses import REFUSED
@@ -280,7 +281,7 @@ def test_close_interrupts_a_block_that_is_being_entered() -> None:
     with ThreadPoolExecutor(1) as pool:
         entered = pool.submit(HeldBlock(thread, never_entered()).enter)
         assert entering.wait(60)
-        thread.close()
+        thread.close(Closing.by_caller())
         assert isinstance(entered.exception(60), ClosedError)
 
 

@@ -34,7 +34,7 @@ from raftkv.client.blocking.coordination import (
     SyncRegistration,
 )
 from raftkv.client.blocking.elections import SyncElection
-from raftkv.client.blocking.loop_thread import LoopThread, call_in_thread
+from raftkv.client.blocking.loop_thread import Closing, LoopThread, call_in_thread
 from raftkv.client.blocking.semaphores import SyncSemaphore
 from raftkv.client.cache import Cache, CacheState, Contents, check_callback
 from raftkv.client.client import Client
@@ -148,9 +148,9 @@ class SyncWatch(FeedWrapper[Watch, Event]):
 
     @property
     def revision(self) -> int:
-        """The revision of the last event that was read. While a reader waits, it follows the store.
+        """The revision up to which all events have been read, from which a new watch can resume.
 
-        Save it as a checkpoint only after you have handled all events of that revision.
+        While a reader waits, it follows the store.
         """
         return self._inner.revision
 
@@ -262,7 +262,7 @@ class SyncLiveSettings[Model](_CachingBlock[LiveSettings[Model]]):
 
     @property
     def validation_error(self) -> InvalidSettingsError | None:
-        """Why the stored keys are being ignored, or None if they are valid."""
+        """Why stored keys are being ignored, or None if all are valid."""
         return self._current().validation_error
 
 
@@ -323,9 +323,11 @@ class _Process:
         self.transport = BlockingTransport(client._transport.context)  # noqa: SLF001
         self.direct = client._copy_with(self.transport)  # noqa: SLF001
 
-    def close(self, *, is_final: bool) -> None:
-        self.transport.close()
-        self.thread.close(is_final=is_final)
+    def close(self, *, is_final: bool = False) -> None:
+        is_exiting = is_at_exit()
+        # A later exit handler may wait for workers, which need their calls to finish their work.
+        self.transport.close(stays_usable=is_exiting)
+        self.thread.close(Closing.at_end() if is_exiting or is_final else Closing.by_caller())
 
 
 class SyncClient:
@@ -443,15 +445,15 @@ class SyncClient:
         return self._inner.revision
 
     def close(self) -> None:
-        """Release this thread's locks and leases, and close all connections.
+        """End all waits, streams, campaigns and registrations. A later call reopens the client.
 
-        Those that another thread took are marked as lost, and left to their TTL. A later call
-        reopens the connections.
+        It releases only the locks that this thread took with ``acquire``. Any other lock, permit or
+        lease gets ``is_lost``, but is renewed until its block ends or it is released.
         """
         process = self._process()
         self._notifying.clear()
-        process.close(is_final=is_at_exit())
-        # The old thread may still be renewing a leadership, until its `lead` returns.
+        process.close()
+        # The old thread goes on renewing the locks, leases and leaderships of unfinished work.
         client = process.thread.client._copy_for_another_loop()  # noqa: SLF001
         self._processes[os.getpid()] = _Process(client)
 

@@ -17,7 +17,8 @@ from typing import (
     get_args,
 )
 
-from raftkv.client.blocking.loop_thread import HeldBlock, LoopThread
+from raftkv.client.blocking.held_blocks import HeldBlock
+from raftkv.client.blocking.loop_thread import LoopThread
 from raftkv.client.client import Client
 from raftkv.client.feed import Feed
 from raftkv.client.runtime.clock import monotonic
@@ -118,8 +119,11 @@ class BlockWrapper[Block: AbstractAsyncContextManager[Any]]:
         return self
 
     def _enter(self, thread: LoopThread, block: AbstractAsyncContextManager[Any]) -> None:
-        kept = self if self._works_unattended else None
-        held = HeldBlock(thread, block, keeps_alive=kept)
+        self._enter_as(
+            HeldBlock(thread, block, keeps_alive=self if self._works_unattended else None)
+        )
+
+    def _enter_as(self, held: HeldBlock[Any]) -> None:
         try:
             held.enter()
             self._held = held  # only now, because another thread may have been inside the block

@@ -1,41 +1,37 @@
 """Blocking leases, locks and registrations."""
 
 import asyncio
-from concurrent.futures import Future
-from contextlib import AbstractAsyncContextManager, suppress
+from contextlib import suppress
 from math import inf
 from threading import current_thread, main_thread
-from types import TracebackType
-from typing import Any, NamedTuple, Self, override
+from typing import Any, Self, override
 
-from raftkv.client.blocking.blocks import BlockWrapper, OpenableBlock, ThreadOwner
-from raftkv.client.blocking.loop_thread import HeldBlock, LoopThread
+from raftkv.client.blocking.blocks import BlockWrapper, OpenableBlock, ThreadOwner, blocking
+from raftkv.client.blocking.held_blocks import AcquiredHold, Hold
+from raftkv.client.blocking.loop_thread import LoopThread
 from raftkv.client.errors import LockHeldError
 from raftkv.client.keepalive import KeptAlive
 from raftkv.client.leases import Lease
-from raftkv.client.locks.deadlocks import CallSite, find_call_site, reentry_error
+from raftkv.client.locks.deadlocks import find_call_site
 from raftkv.client.locks.lock import Lock, check_releasable, held_locally_error
 from raftkv.client.locks.managed import ManagedLock
 from raftkv.client.model import Fence, always_true
 from raftkv.client.registrations import Registration
 from raftkv.client.runtime.clock import monotonic
-from raftkv.client.runtime.threads import ClosedError, Outcome, wait_until
+from raftkv.client.runtime.threads import ClosedError
 
 
 class Lost:
     """A read-only `threading.Event` lookalike that is set when a lease or lock is lost."""
 
-    def __init__(
-        self, thread: LoopThread, inner: asyncio.Event, held: HeldBlock[Any] | None = None
-    ) -> None:
+    def __init__(self, thread: LoopThread, inner: asyncio.Event, held: Hold[Any]) -> None:
         self._thread = thread
         self._inner = inner
         self._held = held
 
     def is_set(self) -> bool:
         self._thread.check_process()
-        # Closing the client gives up a lock while the thread that holds it continues.
-        return self._inner.is_set() or (self._held is not None and self._held.was_interrupted)
+        return self._inner.is_set() or self._held.was_interrupted
 
     def wait(self, timeout: float | None = None) -> bool:
         """Wait up to ``timeout`` seconds for the loss, and return whether it happened."""
@@ -44,7 +40,7 @@ class Lost:
         except ClosedError:
             # If the client is closed because the program ends, a watchdog must not report a loss.
             is_exiting = current_thread().daemon and not main_thread().is_alive()
-            if self._held is not None and self._held.is_open and not is_exiting:
+            if self._held.was_interrupted and not is_exiting:
                 return True
             raise
 
@@ -65,11 +61,19 @@ class _RenewedBlock[Kept: KeptAlive](BlockWrapper[Kept]):
     Check ``lost`` between steps, and protect writes with the lock's fence.
     """
 
-    _works_unattended = True
+    _held: Hold[Any]  # type: ignore[mutable-override]  # only `_hold` enters a block
+
+    def __init__(self, client: ThreadOwner, inner: Kept) -> None:
+        super().__init__(client, inner)
+        self._held = Hold(self._thread, inner)
 
     @override
-    def _enter(self, thread: LoopThread, block: AbstractAsyncContextManager[Any]) -> None:
-        super()._enter(thread, block)
+    def __enter__(self) -> Self:
+        self._hold(Hold(self._thread, self._inner, keeps_alive=self))
+        return self
+
+    def _hold(self, held: Hold[Any]) -> None:
+        self._enter_as(held)
         # An open block keeps its client from being collected. After a loss, it no longer needs to.
         self._inner._on_loss = self._held.let_go  # noqa: SLF001
 
@@ -80,7 +84,7 @@ class _RenewedBlock[Kept: KeptAlive](BlockWrapper[Kept]):
 
     @property
     def is_lost(self) -> bool:
-        """Whether the lease or lock is lost, or its TTL has passed without a renewal."""
+        """Whether it is lost, its TTL has passed without a renewal, or the client was closed."""
         return self.lost.is_set()
 
 
@@ -97,13 +101,6 @@ class SyncLease(_RenewedBlock[Lease]):
         return self._inner.id
 
 
-class _Statement(NamedTuple):
-    """The ``with`` statement that holds a lock."""
-
-    site: CallSite
-    ended: Future[None]
-
-
 class SyncLock(_RenewedBlock[ManagedLock]):
     """A blocking `Lock`: ``with client.lock("jobs") as lock``.
 
@@ -114,7 +111,6 @@ class SyncLock(_RenewedBlock[ManagedLock]):
         assert isinstance(inner, ManagedLock), "the client of a thread creates no others"
         super().__init__(client, inner)
         self._copies: dict[LoopThread, ManagedLock] = {}
-        self._statement: _Statement | None = None
         # `with` finds `__enter__` on the class. Only explicit calls reach this attribute, and they
         # may never call `__exit__`.
         vars(self)["__enter__"] = self._enter_without_statement
@@ -126,20 +122,21 @@ class SyncLock(_RenewedBlock[ManagedLock]):
         ``wait_seconds`` apply.
         """
         try:
-            self._acquire(self._inner.wait_of_call(blocking=blocking, timeout=timeout))
+            self._acquire(
+                self._inner.wait_of_call(blocking=blocking, timeout=timeout), AcquiredHold
+            )
         except LockHeldError:
             return False
         return True
 
     def release(self) -> None:
-        """Release the lock. Any thread may do that.
+        """Release the lock. Any thread may do that, also after closing has kept the lock.
 
         Raises:
             RuntimeError: this object does not hold the lock.
             LockLostError: the lock was lost while it was held, and ``cancel_on_loss`` is set.
         """
-        if self._statement is None or self._thread.is_inherited:
-            check_releasable(self._inner)
+        check_releasable(self._inner)
         self.__exit__(None, None, None)
 
     def locked(self) -> bool:
@@ -148,54 +145,33 @@ class SyncLock(_RenewedBlock[ManagedLock]):
 
     @override
     def __enter__(self) -> Self:
-        statement = _Statement(find_call_site(), Outcome())
-        self._acquire(self._inner.wait_of_block())
-        self._statement = statement
-        self._inner.note_block(statement.site)
+        site = find_call_site()
+        self._acquire(self._inner.wait_of_block(), Hold)
+        self._inner.note_block(site)
         return self
 
     def _enter_without_statement(self) -> Self:
-        self._acquire(self._inner.wait_of_block())
+        self._acquire(self._inner.wait_of_block(), Hold)
         return self
 
-    @override
-    def __exit__(
-        self,
-        error_type: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
-        held, statement, self._statement = self._held, self._statement, None
-        try:
-            held.leave(has_failed=error_type is not None)
-        finally:
-            if statement is not None:
-                statement.ended.set_result(None)
-
-    def _acquire(self, wait_seconds: float | None) -> None:
+    def _acquire(self, wait_seconds: float | None, kind: type[Hold[None]]) -> None:
         thread = self._current_thread
         if self._thread is not thread:
-            wait_seconds = self._await_statement(wait_seconds)
+            wait_seconds = self._await_earlier_hold(wait_seconds)
             # Several threads may get here together, and must agree on one copy.
             copy = self._copies.setdefault(thread, self._inner.copy_for(thread.client))
             self._copies, self._inner = {thread: copy}, copy
             self._thread = thread  # last, because other threads check it first
-        self._enter(thread, self._inner.held(wait_seconds))
+        self._hold(kind(thread, self._inner.held(wait_seconds), keeps_alive=self))
 
-    def _await_statement(self, wait_seconds: float | None) -> float | None:
-        """Wait for a block that the closing of the client has interrupted. Return the time left.
+    def _await_earlier_hold(self, wait_seconds: float | None) -> float | None:
+        """Wait for a hold that has outlived the closing of the client. Return the time left.
 
-        Its thread may still be inside, using this object. If we acquired the lock now, that thread
-        would see our token, and would release our lock when it leaves.
+        Its thread is still using this object. If we replaced the inner lock now, that thread would
+        see our token, and could not release its own.
         """
-        statement = self._statement
-        if statement is None or self._thread.is_inherited:
-            self._statement = None
-            return wait_seconds
         deadline = monotonic() + (inf if wait_seconds is None else wait_seconds)
-        if deadline == inf and statement.site.is_waiting_for_us:
-            raise reentry_error(self.name)
-        if not wait_until(statement.ended, deadline):
+        if not self._held.wait_for_end(deadline):
             raise held_locally_error(self.name)
         return None if wait_seconds is None else max(deadline - monotonic(), 0.0)
 
@@ -222,6 +198,8 @@ class SyncRegistration(OpenableBlock[Registration]):
     """A blocking `Registration`: ``with client.register("services/web/a", address)``."""
 
     _works_unattended = True
+
+    update = blocking(Registration.update)
 
     @property
     def is_registered(self) -> bool:

@@ -12,7 +12,8 @@ from types import TracebackType
 from typing import Any, Final, Self, override
 
 from raftkv.client.blocking.blocks import FeedWrapper, OpenableBlock, ThreadOwner
-from raftkv.client.blocking.loop_thread import HeldBlock, LoopThread, call_in_thread
+from raftkv.client.blocking.held_blocks import HeldBlock
+from raftkv.client.blocking.loop_thread import LoopThread, call_in_thread
 from raftkv.client.elections import (
     Campaign,
     Candidate,
@@ -23,8 +24,8 @@ from raftkv.client.elections import (
     end_term,
 )
 from raftkv.client.errors import ClientError
+from raftkv.client.kept_keys import RESTART_SECONDS
 from raftkv.client.model import Data, Leader
-from raftkv.client.registrations import RESTART_SECONDS
 from raftkv.client.runtime.termination import exit_on_sigterm
 from raftkv.client.runtime.threads import ClosedError, Outcome, remember_hub, start_callback
 

@@ -5,16 +5,16 @@ first of those, so a program that only reads and writes has none.
 """
 
 import asyncio
+import inspect
 import sys
 import threading
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import Future
-from contextlib import AbstractAsyncContextManager, suppress
+from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any, Final, override
+from typing import Any, Final, NamedTuple, Self, override
 
 from raftkv.client.client import Client
-from raftkv.client.errors import LeaseLostError
 from raftkv.client.runtime.clock import monotonic
 from raftkv.client.runtime.home import ThreadHome
 from raftkv.client.runtime.threads import (
@@ -30,6 +30,8 @@ from raftkv.client.runtime.threads import (
 
 # Time allowed for cleanup after an interrupted call or at exit.
 _CLEANUP_SECONDS: Final = 2.0
+# The modules between a program's statement and `LoopThread.close`.
+_PLUMBING: Final = ("raftkv.client.", "contextlib")
 
 
 if sys.platform == "win32":
@@ -60,6 +62,26 @@ def _thread_id() -> tuple[int, int]:
     return threading.get_native_id(), threading.get_ident()
 
 
+class Closing(NamedTuple):
+    """What is known about the closing of a client."""
+
+    may_be_working: Callable[[threading.Thread], bool]  # whether a thread may go on with its work
+    place: str | None  # such as "app.py:17 in helper", or None if the program is ending
+
+    @classmethod
+    def by_caller(cls) -> Self:
+        caller, frame = threading.current_thread(), inspect.currentframe()
+        while frame is not None and frame.f_globals.get("__name__", "").startswith(_PLUMBING):
+            frame = frame.f_back
+        place = frame and f"{frame.f_code.co_filename}:{frame.f_lineno} in {frame.f_code.co_name}"
+        return cls(lambda thread: thread is not caller, place)
+
+    @classmethod
+    def at_end(cls) -> Self:
+        others = set(threading.enumerate()) - {threading.current_thread(), threading.main_thread()}
+        return cls(others.__contains__, None)
+
+
 class LoopThread:
     """Runs coroutines on behalf of blocking threads. Each process needs its own."""
 
@@ -67,15 +89,21 @@ class LoopThread:
         self.client = client
         self._home = ThreadHome()
         self._lock = native_lock()  # guards startup and shutdown
-        self._is_closed = False
+        self._closed: Closing | None = None
         self._thread: threading.Thread | None = None
         self._thread_id = (0, 0)
         self._loop: Future[asyncio.AbstractEventLoop] | None = None  # done once the client is open
         self._stopped: Future[None] = Outcome()
         self._closing = asyncio.Event()
-        self._closed_by: threading.Thread | None = None
-        # Each task, and the thread for which it works. It is accessed only in the loop.
-        self._tasks: dict[asyncio.Task[Any], threading.Thread] = {}
+        # Whether any task outlives the closing. It is done when all others have ended.
+        self._goes_on: Future[bool] = Outcome()
+        # These two are accessed only in the loop.
+        self._tasks: set[asyncio.Task[Any]] = set()
+        self._outlives: dict[asyncio.Task[Any], Callable[[Closing], bool]] = {}
+
+    @property
+    def is_closed(self) -> bool:
+        return self._closed is not None
 
     @property
     def is_inherited(self) -> bool:
@@ -113,8 +141,21 @@ class LoopThread:
         self.check_process()
         if self._thread_id == _thread_id():
             raise RuntimeError("a SyncClient cannot be used in its own thread, as by a validator")
-        if self._is_closed:
+
+    def check_open(self) -> None:
+        if self.is_closed:
             raise ClosedError
+
+    @contextmanager
+    def asking_on_closing(self, outlives: Callable[[Closing], bool]) -> Iterator[None]:
+        """If the client is closed meanwhile, let ``outlives`` decide whether this task goes on."""
+        task = asyncio.current_task()
+        assert task is not None
+        self._outlives[task] = outlives
+        try:
+            yield
+        finally:
+            del self._outlives[task]
 
     def wait(self, task: LoopTask[Any], outcome: Future[Any]) -> None:
         """Wait for ``outcome``, which ``task`` produces. Cancel the task if interrupted."""
@@ -129,32 +170,29 @@ class LoopThread:
         if not outcome.done():
             raise ClosedError
 
-    def close(self, *, is_final: bool = False) -> None:
-        """Cancel all tasks, then stop the thread.
-
-        That releases the locks and leases of the calling thread. If ``is_final``, the process is
-        ending, and with it the work of all threads.
-        """
+    def close(self, closing: Closing) -> None:
+        """Cancel the tasks that do not outlive this. The thread stops with the last of all."""
         if self.is_inherited:
             return
-        closed_by = None if is_final else threading.current_thread()
         with self._lock:
-            if not self._is_closed:
-                self._is_closed, self._closed_by = True, closed_by
+            self._closed = self._closed or closing
         if self._loop is None or self._stopped.done():
             return
-        with suppress(Exception):  # the loop has failed to open, or is already closed
+        try:
             wait_for(self._loop).call_soon_threadsafe(self._closing.set)
+        except Exception:  # noqa: BLE001 - the loop has failed to open, or is already closed
+            return
         # A finalizer may call this in the background thread, which cannot wait for its own end.
         if self._thread_id == _thread_id():
+            return
+        if not waiter(self._goes_on)(_CLEANUP_SECONDS) or self._goes_on.result():
             return
         if waiter(self._stopped)(_CLEANUP_SECONDS) and self._thread is not None:
             self._thread.join(_CLEANUP_SECONDS)
 
     def _opened(self) -> asyncio.AbstractEventLoop:
         with self._lock:
-            if self._is_closed:
-                raise ClosedError
+            self.check_open()
             loop = self._loop
             if loop is None or loop.cancelled() or (loop.done() and loop.exception()):
                 loop, stopped = Outcome[asyncio.AbstractEventLoop](), Outcome[None]()
@@ -187,10 +225,13 @@ class LoopThread:
         async with self.client:
             loop.set_result(asyncio.get_running_loop())
             await self._closing.wait()
-            own = {task for task, by in self._tasks.items() if self._closed_by in (by, None)}
-            for task in own:
+            assert self._closed is not None
+            kept = {task for task, outlives in self._outlives.items() if outlives(self._closed)}
+            ending = self._tasks - kept
+            for task in ending:
                 task.cancel()
-            self.client._check_loop().holders.interrupt(self._tasks.keys() - own)  # noqa: SLF001
+            await asyncio.gather(*ending, return_exceptions=True)
+            self._goes_on.set_result(bool(kept & self._tasks))
             await asyncio.gather(*self._tasks, return_exceptions=True)
 
 
@@ -201,13 +242,12 @@ class LoopTask[Result]:
         self,
         start: Callable[[], Coroutine[Any, Any, Result]],
         loop: asyncio.AbstractEventLoop,
-        tasks: dict[asyncio.Task[Any], threading.Thread],
+        tasks: set[asyncio.Task[Any]],
     ) -> None:
         self.outcome: Future[Result] = Outcome()
         self._start = start
         self._loop = loop
         self._tasks = tasks
-        self._caller = threading.current_thread()
         self._task: asyncio.Task[Result] | None = None
 
     def start(self) -> None:
@@ -228,7 +268,7 @@ class LoopTask[Result]:
 
     def _create_task(self) -> None:
         self._task = self._loop.create_task(self._run())
-        self._tasks[self._task] = self._caller
+        self._tasks.add(self._task)
         self._task.add_done_callback(self._on_done)
 
     async def _run(self) -> Result:
@@ -237,98 +277,12 @@ class LoopTask[Result]:
         return await self._start()
 
     def _on_done(self, task: asyncio.Task[Result]) -> None:
-        del self._tasks[task]
+        self._tasks.remove(task)
         error = ClosedError() if task.cancelled() else task.exception()
         if error is None:
             self.outcome.set_result(task.result())
         else:
             self.outcome.set_exception(error)
-
-
-class HeldBlock[Entered]:
-    """An ``async with`` block in the loop that another thread enters and exits.
-
-    One task runs both entry and exit, so cleanup is correct wherever the task is canceled. That
-    task keeps ``keeps_alive`` from being garbage-collected.
-    """
-
-    def __init__(
-        self,
-        thread: LoopThread,
-        block: AbstractAsyncContextManager[Entered],
-        *,
-        keeps_alive: object = None,
-    ) -> None:
-        self._kept_alive = keeps_alive
-        self._thread = thread
-        self._block = block
-        self._entered: Future[Entered] = Outcome()
-        self._exited = asyncio.Event()
-        self._has_failed = False
-        self._task: LoopTask[None] | None = None
-
-    @property
-    def is_open(self) -> bool:
-        """Whether its thread has entered the block, and has not left it."""
-        has_entered = self._entered.done() and self._entered.exception() is None
-        return has_entered and not self._exited.is_set()
-
-    @property
-    def was_interrupted(self) -> bool:
-        """Whether the block ended, for example by closing the client, before its thread left it."""
-        return self._task is not None and self._task.outcome.done() and self.is_open
-
-    def enter(self) -> Entered:
-        self._task = self._thread.submit(self._hold)
-        self._thread.wait(self._task, self._entered)
-        return self._entered.result()
-
-    def abandon(self) -> None:
-        """End the block without waiting, because an exception has kept its thread from using it."""
-        if self._task is not None:
-            self._task.cancel()
-
-    def let_go(self) -> None:
-        """Allow the garbage collection of ``keeps_alive``."""
-        self._kept_alive = None
-
-    def leave(self, *, has_failed: bool) -> None:
-        """Exit the block. If ``has_failed``, do not mask the caller's exception with a loss."""
-        if self._task is None or self._thread.is_inherited:
-            return
-        self._has_failed = has_failed
-        try:
-            self._thread.check_caller()
-            self._task.call_soon(self._exited.set)
-            self._thread.wait(self._task, self._task.outcome)
-            self._task.outcome.result()
-        except LeaseLostError, ClosedError:
-            if not has_failed:
-                raise
-
-    async def _hold(self) -> None:
-        try:
-            async with self._block as entered:
-                self._entered.set_result(entered)
-                await self._exited.wait()
-                self._propagate_failure()
-        except _FailedError:
-            pass
-        except BaseException as error:
-            if self._entered.done():
-                raise
-            is_canceled = isinstance(error, asyncio.CancelledError)
-            self._entered.set_exception(ClosedError() if is_canceled else error)
-        finally:
-            self.let_go()
-
-    def _propagate_failure(self) -> None:
-        if self._has_failed:
-            raise _FailedError
-
-
-class _FailedError(Exception):
-    """Stands in for the exception with which the calling thread exits a block."""
 
 
 async def call_in_thread(

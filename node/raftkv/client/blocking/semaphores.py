@@ -6,7 +6,7 @@ from typing import Final
 
 from raftkv.client.blocking.blocks import ThreadOwner
 from raftkv.client.blocking.coordination import SyncLock
-from raftkv.client.blocking.loop_thread import HeldBlock
+from raftkv.client.blocking.held_blocks import Hold
 from raftkv.client.locks.deadlocks import find_call_site
 from raftkv.client.locks.open_permits import OpenPermits, with_ticket
 from raftkv.client.locks.semaphores import Semaphore
@@ -30,7 +30,7 @@ class SyncSemaphore:
     def __enter__(self) -> SyncLock:
         block = _open.start(self, find_call_site(), self._inner._options.wait_seconds)
         thread = self._client._thread
-        held = HeldBlock(thread, self._inner._copy_for_thread(thread.client))
+        held = Hold(thread, self._inner._copy_for_thread(thread.client))
         try:
             permit = SyncLock(self._client, held.enter())
             permit._thread, permit._held = thread, held

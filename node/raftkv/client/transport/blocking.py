@@ -62,9 +62,12 @@ class BlockingTransport(Transport):
         super().__init__(context)
         self._home = ThreadHome()
 
-    def close(self) -> None:
-        """Close the idle connections. Each running call notices, and closes its own."""
-        self._pool.close()
+    def close(self, *, stays_usable: bool = False) -> None:
+        """Close the idle connections. Unless it stays usable, running calls close their own."""
+        if stays_usable:
+            self._pool.close_idle()
+        else:
+            self._pool.close()
 
     @override
     def now(self) -> float:

@@ -139,6 +139,9 @@ class Pool:
 
     def close(self) -> None:
         self.is_closed = True
+        self.close_idle()
+
+    def close_idle(self) -> None:
         for idle in list(self._idle.values()):
             with suppress(IndexError):
                 while True:
