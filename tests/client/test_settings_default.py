@@ -2,15 +2,27 @@
 
 import asyncio
 import copy
+import threading
 from dataclasses import dataclass, field
 from typing import Annotated, Literal, TypedDict
 
 import msgspec
 import pydantic
 import pytest
-from pydantic import AliasChoices, BaseModel, Field, field_validator, model_validator
+from pydantic import (
+    AfterValidator,
+    AliasChoices,
+    AliasPath,
+    BaseModel,
+    BeforeValidator,
+    Field,
+    Json,
+    field_validator,
+    model_validator,
+)
 
 from raftkv.client import Client, InvalidSettingsError, op
+from raftkv.client.binding.model import parse_settings
 from tests.client.support import WAIT_SECONDS, run
 from tests.support.http_relay import Fault
 from tests.support.waiting import until
@@ -83,6 +95,7 @@ async def start(client, default, keys):
     async with client.settings("app/", type(default), default=default) as settings:
         assert settings.validation_error is not None
         assert default == original
+        assert type(settings.value) is type(default)
         return settings.value
 
 
@@ -135,7 +148,7 @@ class Checked(BaseModel):
     low: int = 0
     high: int = 10
     level: str = "info"
-    size: Annotated[int, pydantic.BeforeValidator(lambda text: text.removesuffix("B"))] = 0
+    size: Annotated[int, BeforeValidator(lambda text: text.removesuffix("B"))] = 0
     weights: dict[str, int] = {}
     db: Database = Database()
 
@@ -186,6 +199,196 @@ async def test_validator_that_modifies_its_input_takes_effect_once(client):
 
     value = await start(client, Config(workers=2), {"workers": "x", "timeout_ms": "3"})
     assert (value.workers, value.timeout_ms) == (2, 3000)
+
+
+Kilobytes = Annotated[int, AfterValidator(lambda size: size * 1024)]
+Words = Annotated[list[str], BeforeValidator(lambda text: text.split(","))]
+
+
+class Pool(BaseModel, frozen=True):
+    size: Kilobytes
+    spare: Kilobytes = 0
+
+
+@dataclass
+class Queue:
+    names: Words
+    size: Kilobytes = 0
+
+
+class Quota(TypedDict):
+    names: Words
+    size: Kilobytes
+
+
+class Transformed(BaseModel):
+    size: Kilobytes
+    url: str = Field("http://own", validate_default=True, max_length=20)
+    hosts: Words
+    ports: Json[list[int]]
+    pool: Pool
+    backup: Pool | None = None
+    pools: dict[str, Pool] = {}
+    sizes: dict[int, Kilobytes] = {}
+    groups: dict[str, Words] = {}
+    weights: dict[str, int] = {}
+    queue: Queue | None = None
+    quota: Quota | None = None
+    _seen: dict = pydantic.PrivateAttr()
+
+    @field_validator("url")
+    @classmethod
+    def add_suffix(cls, url):
+        return f"{url}/v1"
+
+    @field_validator("weights")
+    @classmethod
+    def to_percent(cls, weights):
+        return {name: weight * 100 for name, weight in weights.items()}
+
+    @model_validator(mode="after")
+    def remember(self):
+        self._seen = self.model_dump()
+        return self
+
+
+def transformed_keys(number):
+    sizes = "size pool/size pool/spare backup/size pools/a/size pools/b/size sizes/1 sizes/2"
+    sizes += " weights/a weights/b queue/size quota/size"
+    words = "hosts groups/a groups/b queue/names quota/names"
+    return (
+        dict.fromkeys(sizes.split(), f"{number}")
+        | dict.fromkeys(words.split(), f"a,{number}")
+        | {"url": f"http://{number}", "ports": f"[{number}]"}
+    )
+
+
+def parsed(model, keys):
+    return parse_settings(model, {key: value.encode() for key, value in keys.items()})[0]
+
+
+@pytest.mark.parametrize("key", transformed_keys(1))
+async def test_supplied_field_is_not_validated_again(client, key):
+    given, stored = transformed_keys(1), transformed_keys(2)
+    invalid = b"\xff\xff\xff" if "," in stored[key] else "x" * 21
+    value = await start(client, parsed(Transformed, given), stored | {key: invalid})
+    # The comparison includes what the model validator saw.
+    assert value == parsed(Transformed, stored | {key: given[key]})
+
+
+async def test_supplied_missing_fields_are_not_validated_again(client):
+    required = {"size": "1", "hosts": "a,b", "ports": "[1]", "pool/size": "1"}
+    value = await start(client, parsed(Transformed, required), {"url": "http://2"})
+    assert value == parsed(Transformed, required | {"url": "http://2"})
+
+
+@pytest.mark.parametrize("mode", ["before", "after"])
+async def test_model_validator_judges_the_supplied_value(client, mode):
+    class Config(BaseModel):
+        size: Kilobytes
+        limit: int
+
+        @model_validator(mode=mode)
+        @staticmethod
+        def fits(data):
+            assert dict(data).get("size", 0) <= int(dict(data)["limit"]), "too large"
+            return data
+
+    default = Config(size=1, limit=9999)
+    assert await start(client, default, {"limit": "1024"}) == Config(size=1, limit=1024)
+    with pytest.raises(InvalidSettingsError, match="too large"):
+        await start(client, default, {"limit": "1023"})
+
+
+@pytest.mark.parametrize(
+    ("keys", "expected"),
+    [
+        ({"db/host": "h", "db/port": "x", "pair": "[3, 4]"}, ("h", 1, 3072, 4)),
+        ({"db/port": "9", "pair": '["x", 4]'}, ("given", 9, 1024, 4)),
+        ({"db/host": "h", "pair": '[3, "x"]'}, ("h", 5432, 3072, 2)),
+        ({"db/host": "h", "db/other": b"\xff\xff\xff", "pair": "[3, 4]"}, ("h", 5432, 3072, 4)),
+        ({"db": "x", "pair": "[3]"}, ("given", 5432, 3072, 2)),
+        ({"db/host": b"\xff\xff\xff"}, ("given", 5432, 1024, 2)),
+    ],
+    ids=str,
+)
+async def test_alias_paths(client, keys, expected):
+    class Config(BaseModel, extra="forbid"):
+        host: str = Field(validation_alias=AliasPath("db", "host"))
+        port: int = Field(5432, validation_alias=AliasPath("db", "port"))
+        first: Kilobytes = Field(validation_alias=AliasPath("pair", 0))
+        second: int = Field(validation_alias=AliasPath("pair", 1))
+
+    default = Config(db={"host": "given", "port": 1}, pair=[1, 2])
+    assert tuple(dict(await start(client, default, keys)).values()) == expected
+
+
+async def test_model_with_its_own_constructor(client):
+    """The models of pydantic-settings have one."""
+
+    class Config(BaseModel):
+        hosts: Words
+        source: str = ""
+
+        def __init__(self, **values):
+            super().__init__(source="constructor", **values)
+
+    assert await start(client, Config(hosts="a,b"), {"typo": "1"}) == Config(hosts="a,b")
+
+
+@pytest.mark.parametrize("decorate", [dataclass, pydantic.dataclasses.dataclass])
+@pytest.mark.parametrize("key", ["size", "inner/size", "named/a/size"])
+async def test_post_init_does_not_change_a_supplied_field(client, decorate, key):
+    @decorate(frozen=True, slots=True)
+    class Inner:
+        size: int
+
+        def __post_init__(self):
+            object.__setattr__(self, "size", self.size * 1024)
+
+    @decorate
+    class Config:
+        size: int
+        inner: Inner
+        named: dict[str, Inner]
+
+        def __post_init__(self):
+            self.size *= 1024
+
+    stored = {"size": "2", "inner/size": "2", "named/a/size": "2", "named/b/size": "2"}
+    value = await start(client, Config(1, Inner(1), {"a": Inner(1)}), stored | {key: "x"})
+    assert value == parsed(Config, stored | {key: "1"})
+
+
+async def test_dataclass_field_is_supplied_although_its_annotation_rejects_the_value(client):
+    value = await start(client, Plain(workers=0), {"workers": "x", "payments": "no"})
+    assert value == Plain(workers=0, payments=False)
+
+
+@pytest.mark.parametrize("decorate", [dataclass, pydantic.dataclasses.dataclass])
+async def test_model_that_modifies_a_supplied_value_leaves_the_default_alone(client, decorate):
+    @decorate
+    class Config:
+        hosts: list[str]
+        db: Database
+
+        def __post_init__(self):
+            self.hosts.append("localhost")
+            self.db.port += 1
+
+    default = Config(["a"], Database())
+    assert await start(client, default, {"db": "x"}) == default
+
+
+async def test_supplied_value_that_cannot_be_copied(client):
+    class Config(BaseModel, arbitrary_types_allowed=True):
+        guard: type(threading.Lock())
+        workers: int = 4
+
+    default = Config(guard=threading.Lock())
+    await store(client, {"workers": "8"})
+    async with client.settings("app/", Config, default=default) as settings:
+        assert settings.value == Config(guard=default.guard, workers=8)
 
 
 @pytest.mark.parametrize("discriminator", ["kind", None])

@@ -1,13 +1,16 @@
 """Parses keys of which some are invalid, and takes the affected fields from a default."""
 
 from collections.abc import Mapping
+from functools import reduce
 from math import inf
 from types import NoneType
-from typing import Any, Literal, NamedTuple, get_args
+from typing import Final, Literal, NamedTuple, get_args
 
-from raftkv.client.binding.model import Reading, given_values, read_keys
+from raftkv.client.binding.model import Reading, read_keys
+from raftkv.client.binding.supplied import Supplied, below, text_of
 from raftkv.client.binding.types import (
     Annotation,
+    InputPath,
     class_of,
     entry_options,
     fields_of,
@@ -16,7 +19,9 @@ from raftkv.client.binding.types import (
     options_of,
     origin_of,
 )
-from raftkv.client.binding.validation import Location, describe, find_fault, validate
+from raftkv.client.binding.validation import Location, describe, find_fault, validate_with
+
+_ABSENT: Final = object()
 
 
 class _RejectedError(Exception):
@@ -24,16 +29,16 @@ class _RejectedError(Exception):
 
 
 class _RejectedDefaultError(_RejectedError):
-    """A field is still invalid with the value from the default."""
+    """A required field is still invalid with the value from the default."""
 
 
 class _Member(NamedTuple):
     """A field of a model, or an entry of a dict."""
 
-    names: tuple[object, ...]  # those that the input may use, the preferred one first
+    step: object  # its attribute, or its key in the default
+    paths: tuple[InputPath, ...]  # where the input may have it, the faulty place first
     options: list[Annotation]
-    default: object = None  # what the given default has here
-    replacement: Mapping[object, object] = {}  # the input that recreates that
+    default: object  # what the given default has here, or `_ABSENT`
 
 
 def parse_with_default[Model](
@@ -52,10 +57,10 @@ def parse_with_default[Model](
     ]
     best = min(repairs, key=lambda each: each.cost)
     try:
-        value = validate(model, best.data)
+        value = validate_with(model, best.data, best.supplied)
     except (Exception, SystemExit) as error:  # noqa: BLE001 - a validator can raise anything
         raise ValueError(describe(error)) from None
-    return value, best.unknown_keys, sorted("/".join(each) for each in best.replaced)
+    return value, best.unknown_keys, sorted("/".join(map(text_of, at)) for at in best.replaced)
 
 
 class _Repair:
@@ -63,11 +68,11 @@ class _Repair:
 
     def __init__(self, model: type, reading: Reading, default: object) -> None:
         self.data, self.unknown_keys = reading.data, reading.unknown_keys
-        self.replaced: set[Location] = set()
+        self.replaced: dict[tuple[object, ...], object] = {}  # with the default's value, if any
         self.cost: tuple[float, bool]
         try:
             while (
-                fault := _find_unreadable(self.data) or find_fault(model, self.data)
+                fault := _find_unreadable(self.data) or find_fault(model, self.data, self.supplied)
             ) is not None:
                 repaired = self._repair(options_of(model), self.data, default, fault, ())
                 if repaired is None:
@@ -80,14 +85,18 @@ class _Repair:
         else:
             self.cost = (len(self.replaced), False)
 
+    @property
+    def supplied(self) -> Supplied:
+        return {at: value for at, value in self.replaced.items() if value is not _ABSENT}
+
     def _repair(
         self,
         options: list[Annotation],
         data: object,
         default: object,
         fault: Location,
-        at: Location,
-    ) -> dict[object, object] | None:
+        at: tuple[object, ...],
+    ) -> object | None:
         """Return ``data`` without the fault, or None if all of it has to be replaced."""
         kind = _kind_of(options, data)
         if kind is None or not isinstance(data, dict):
@@ -96,32 +105,64 @@ class _Repair:
         if has_fields(kind) and (is_union or not fault):
             # The location does not tell the model's own validators from those of the field that
             # holds it, nor the members of a union from each other.
-            own_fault = _find_unreadable(data) or find_fault(class_of(kind), data)
+            supplied = below(self.supplied, *at)
+            own_fault = _find_unreadable(data) or find_fault(class_of(kind), data, supplied)
             if own_fault == ():
                 raise _RejectedError
             fault = own_fault or ()
-        elif is_union and fault and fault[0] not in map(_text, data):
+        elif is_union and fault and fault[0] not in map(text_of, data):
             fault = fault[1:]  # pydantic's label for the member of the union
         if not fault:
             return None
-        member = _member(kind, data, default, fault[0])
-        name = next((name for name in member.names if name in data), member.names[0])
-        at += (_text(name),)
+        member = _member(kind, data, default, fault)
+        path, at = member.paths[0], (*at, member.step)
+        without = _without(data, member.paths)
         if at in self.replaced:
+            if without != data:
+                # msgspec checks even a supplied value against its type. It is restored afterward.
+                return without
             if _is_of_kind(default, kind):
                 raise _RejectedDefaultError
             return None  # it is required, and the default has nothing for it
-        part = self._repair(member.options, data.get(name), member.default, fault[1:], at)
-        if part is not None:
-            return data | {name: part}
-        self.replaced = {each for each in self.replaced if each[: len(at)] != at} | {at}
-        return {n: v for n, v in data.items() if n not in member.names} | dict(member.replacement)
+        if len(path) == 1:
+            part = self._repair(member.options, data.get(path[0]), member.default, fault[1:], at)
+            if part is not None:
+                return data | {path[0]: part}
+        self.replaced = {each: v for each, v in self.replaced.items() if each[: len(at)] != at}
+        self.replaced[at] = member.default
+        # The value is also in the input, for a model validator that runs before the fields.
+        return _put(_without(data, member.paths[1:]), path, member.default)
+
+
+def _without(data: object, paths: tuple[InputPath, ...]) -> object:
+    return reduce(_put, paths, data)
+
+
+def _put(data: object, path: InputPath, value: object = _ABSENT) -> object:
+    """Return ``data`` with ``value`` at ``path``. Without a value, remove what is there."""
+    if not path:
+        return value
+    # pydantic also finds an index in a dict, which can have gaps.
+    entries = dict(
+        enumerate(data)
+        if isinstance(data, list)
+        else data.items()
+        if isinstance(data, dict)
+        else ()
+    )
+    part = _put(entries.get(path[0], _ABSENT), path[1:], value)
+    if part is not _ABSENT:
+        entries[path[0]] = part
+    elif entries.pop(path[0], _ABSENT) is _ABSENT:
+        return data
+    is_list = isinstance(data, list) and list(entries) == list(range(len(entries)))
+    return list(entries.values()) if is_list else entries
 
 
 def _find_unreadable(data: object) -> Location:
     for name, value in data.items() if isinstance(data, dict) else ():
         if (inner := _find_unreadable(value)) or isinstance(value, ValueError):
-            return (_text(name), *inner)
+            return (text_of(name), *inner)
     return ()
 
 
@@ -143,32 +184,34 @@ def _matches_literals(kind: Annotation, data: Mapping[str, object]) -> bool:
     )
 
 
-def _member(kind: Annotation, data: Mapping[object, object], default: Any, step: str) -> _Member:  # noqa: ANN401
+def _member(
+    kind: Annotation, data: Mapping[object, object], default: object, fault: Location
+) -> _Member:
+    """Return the member of ``kind`` that ``fault`` leads into."""
     if getattr(default, "__pydantic_root_model__", False):
-        default = default.root
+        default = vars(default)["root"]
+    entries = default if isinstance(default, Mapping) else {}
     fields = fields_of(class_of(kind)) if has_fields(kind) else ()
-    field = next((each for each in fields if step in each.names), None) or next(
-        (each for each in fields if step == each.attribute), None
-    )
-    if field is None:
-        name = next((name for name in data if step in (_text(name), str(name), repr(name))), step)
-        entries = default.items() if isinstance(default, Mapping) else ()
-        found = next(({name: value} for key, value in entries if _text(key) == _text(name)), {})
-        return _Member((name,), entry_options([kind]), found.get(name), found)
-    options, name = options_of(field.annotation), field.names[0]
-    if not _is_of_kind(default, kind):
-        return _Member(field.names, options)
-    given = given_values(default)
-    value = given.get(name, getattr(default, field.attribute, None))
-    # The model's own default is left to the model, which does not validate it.
-    is_needed = name in given and (value is None or value != field.default())
-    return _Member(field.names, options, value, {name: value} if is_needed else {})
+    matches = [
+        (field, path)
+        for field in fields
+        for path in field.paths
+        if all(str(step) == name for step, name in zip(path, fault, strict=False))
+    ] or [(field, path) for field in fields if field.attribute == fault[0] for path in field.paths]
+    if not matches and any(fault[0] in field.names for field in fields):
+        return _Member("/".join(fault), (fault,), [], _ABSENT)  # next to those of an `AliasPath`
+    if not matches:
+        name = next((n for n in data if fault[0] in (text_of(n), str(n), repr(n))), fault[0])
+        key = next((key for key in entries if text_of(key) == text_of(name)), name)
+        return _Member(key, ((name,),), entry_options([kind]), entries.get(key, _ABSENT))
+    field, path = next((each for each in matches if each[1][0] in data), matches[0])
+    value = entries.get(field.attribute, _ABSENT)
+    if class_of(kind) in type(default).__mro__:
+        value = getattr(default, field.attribute, _ABSENT)
+    paths = (path, *(each for each in field.paths if each != path))
+    return _Member(field.attribute, paths, options_of(field.annotation), value)
 
 
 def _is_of_kind(default: object, kind: Annotation) -> bool:
     # `isinstance` raises an error for a `TypedDict`.
     return isinstance(default, Mapping) or class_of(kind) in type(default).__mro__
-
-
-def _text(name: object) -> str:
-    return str(getattr(name, "value", name))

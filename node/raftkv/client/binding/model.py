@@ -113,7 +113,7 @@ class _Reader:
     def _model(self, models: list[type], keys: _Keys, path: str, default: object) -> object:
         fields = [field for model in models for field in fields_of(model)]
         names = {name for field in fields for name in field.names}
-        inherited = given_values(default)
+        inherited = _given_values(default)
         data: dict[str, object] = {}
         for name, child in _children(_with_field_names(keys, names)).items():
             known = name if name in names else name.replace("-", "_")
@@ -240,7 +240,7 @@ def _with_field_names(keys: _Keys, names: set[str]) -> _Keys:
     return renamed
 
 
-def given_values(default: object) -> dict[str, object]:
+def _given_values(default: object) -> dict[str, object]:
     """Return the input that recreates a default such as `Database(host="db.example.com")`."""
     if isinstance(default, Mapping):
         return dict(default)

@@ -24,14 +24,21 @@ from typing_extensions import is_typeddict
 #: A class or a typing construct, such as `list[int]`.
 Annotation = Any
 
+#: The keys and indexes that lead to a value in a model's input. Only an `AliasPath` has several.
+InputPath = tuple[Any, ...]
+
 _CACHED_MODELS: Final = 256
 
 
 class Field(NamedTuple):
     attribute: str
-    names: tuple[str, ...]  # those that the model accepts as input, the preferred one first
+    paths: tuple[InputPath, ...]  # where the model looks in its input, the preferred place first
     annotation: Annotation
     default: Callable[[], object]  # returns None if the field has no default
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        return tuple(path[0] for path in self.paths)
 
 
 def origin_of(annotation: Annotation) -> Annotation:
@@ -118,7 +125,7 @@ def fields_of(model: Annotation) -> tuple[Field, ...]:
         return tuple(_pydantic_field(name, info, config) for name, info in infos.items())
     hints = get_type_hints(model)
     if is_typeddict(model):
-        return tuple(Field(name, (name,), hint, lambda: None) for name, hint in hints.items())
+        return tuple(Field(name, ((name,),), hint, lambda: None) for name, hint in hints.items())
     declared: Collection[Any] = (
         msgspec.structs.fields(model)
         if issubclass(model, msgspec.Struct)
@@ -127,7 +134,7 @@ def fields_of(model: Annotation) -> tuple[Field, ...]:
     return tuple(
         Field(
             each.name,
-            (getattr(each, "encode_name", each.name),),
+            ((getattr(each, "encode_name", each.name),),),
             hints[each.name],
             partial(_declared_default, each),
         )
@@ -159,4 +166,4 @@ def _pydantic_field(name: str, info: Any, config: Mapping[str, object]) -> Field
             return None if info.is_required() else info.get_default(call_default_factory=True)
         return None
 
-    return Field(name, tuple(path[0] for path in paths), annotation, default)
+    return Field(name, tuple(map(tuple, paths)), annotation, default)

@@ -2,15 +2,14 @@
 
 import re
 from bisect import bisect_left
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import PurePath
-from traceback import walk_tb
 from typing import Any, Final
 
 import msgspec
 
-from raftkv.client.binding.types import fields_of
+from raftkv.client.binding.supplied import PydanticValidator, Supplied, copied, restored
 
 #: The names that lead to a part of a model's input. It is empty for the model as a whole.
 Location = tuple[str, ...]
@@ -36,6 +35,16 @@ def validate[Model](model: type[Model], data: object) -> Model:
         raise ValueError(_with_entry(str(error), model, data)) from None
 
 
+def validate_with[Model](model: type[Model], data: object, supplied: Supplied) -> Model:
+    """Validate ``data``, in which the ``supplied`` parts are final. Neither one is modified."""
+    if hasattr(model, "__pydantic_validator__"):
+        value = PydanticValidator(model, supplied).validate(copied(data))
+    else:
+        value = validate(model, copied(data))
+    final: Model = restored(value, supplied)
+    return final
+
+
 def describe(error: BaseException) -> str:
     """Describe a validation error. pydantic's own text would put the values into logs."""
     if not hasattr(error, "errors"):
@@ -44,58 +53,19 @@ def describe(error: BaseException) -> str:
     return "; ".join(f"{'/'.join(map(str, each['loc']))}: {each['msg']}" for each in problems)
 
 
-def find_fault(model: type, data: Any) -> Location | None:  # noqa: ANN401
+def find_fault(model: type, data: object, supplied: Supplied) -> Location | None:
     """Return the first part of ``data`` that the model rejects, or None if all of it is valid."""
-    validator = getattr(model, "__pydantic_validator__", None)
+    is_pydantic, data = hasattr(model, "__pydantic_validator__"), copied(data)
     try:
-        _convert(model, data) if validator is None else validator.validate_python(_copied(data))
+        PydanticValidator(model, supplied).validate(data) if is_pydantic else _convert(model, data)
     except (Exception, SystemExit) as error:  # noqa: BLE001 - a validator can raise anything
-        if validator is not None:
-            locations = _locations(error)
-            return locations[0] if locations else _find_raising_field(model, data, error)
-        if not isinstance(error, msgspec.ValidationError):
+        if is_pydantic and hasattr(error, "errors"):
+            return tuple(map(str, error.errors()[0]["loc"]))
+        if is_pydantic or not isinstance(error, msgspec.ValidationError):
             return ()
         field = _ABOUT_A_FIELD.match(str(error))
         return (*_names_in(str(error), model, data), *(field.groups() if field else ()))
     return None
-
-
-def _copied(data: Any) -> object:  # noqa: ANN401
-    """Copy the dicts and lists, which a validator may modify."""
-    if type(data) is dict:
-        return {name: _copied(value) for name, value in data.items()}
-    return list(map(_copied, data)) if type(data) is list else data
-
-
-def _locations(error: BaseException) -> list[Location]:
-    problems = error.errors() if hasattr(error, "errors") else ()
-    return [tuple(map(str, each["loc"])) for each in problems]
-
-
-def _find_raising_field(model: Any, data: Mapping[str, object], error: BaseException) -> Location:  # noqa: ANN401
-    """Add one field at a time: pydantic gives no location for a validator's `KeyError`."""
-    if _is_from_model_validator(model, error):
-        return ()
-    partial: dict[str, object] = {}
-    for field in fields_of(model):
-        partial |= {name: data[name] for name in field.names if name in data}
-        try:
-            model.__pydantic_validator__.validate_python(_copied(partial))
-        except (Exception, SystemExit) as raised:  # noqa: BLE001 - a validator can raise anything
-            locations = _locations(raised)
-            for location in locations:
-                if location and location[0] in (field.attribute, *field.names):
-                    return location
-            if not locations and not _is_from_model_validator(model, raised):
-                return field.names[:1]
-    return ()
-
-
-def _is_from_model_validator(model: Any, error: BaseException) -> bool:  # noqa: ANN401
-    checks = {"__post_init__", "model_post_init", *model.__pydantic_decorators__.model_validators}
-    # The first frame is the one that called pydantic, which has no frames of its own.
-    called = [frame.f_code.co_name for frame, _ in walk_tb(error.__traceback__)][1:2]
-    return not checks.isdisjoint(called)
 
 
 def _convert[Model](model: type[Model], data: object) -> Model:
