@@ -151,7 +151,7 @@ class SyncLock(_RenewedBlock[ManagedLock]):
         return self
 
     def _enter_without_statement(self) -> Self:
-        self._acquire(self._inner.wait_of_block(), Hold)
+        self._acquire(self._inner.wait_of_block(), AcquiredHold)
         return self
 
     def _acquire(self, wait_seconds: float | None, kind: type[Hold[None]]) -> None:
