@@ -5,6 +5,7 @@ import re
 
 import pytest
 
+from raftkv.client import SyncClient
 from raftkv.interchange import plans
 from tests.cli.support import apply, raftkv, store
 
@@ -38,6 +39,22 @@ def test_trees_are_relative_to_the_prefix(node, tmp_path, name):
     assert raftkv("import", tmp_path / name, "--prefix", "copy").exit_code == 0
     assert node.values()[b"copy/db/port"] == b"007"
     assert raftkv("export", "app", "--to", f"{tmp_path}/{name}").exit_code != 0  # it exists
+
+
+@pytest.mark.parametrize("file_format", ["raftkv", "etcd", "consul", "json", "yaml", "env", "dir"])
+def test_an_election_starts_after_an_import_of_its_term(node, tmp_path, file_format):
+    def export(_term):
+        assert raftkv("export", "--to", path, "--format", file_format).exit_code == 0
+
+    path = tmp_path / "exported"
+    with SyncClient(node.url, timeout_seconds=60, prefer_leader=False) as client:
+        client.put("session", "kept", ttl_seconds=600)
+        election = client.election("billing")
+        election.run(export, value="old", ttl_seconds=600)
+        raftkv("del", "--all")
+        assert raftkv("import", path, "--format", file_format, "--keep-leased").exit_code == 0
+        assert node.get("session") == b"kept"
+        assert election.run(lambda _: election.leader().text, value="new") == "new"
 
 
 @pytest.mark.parametrize("command", ["import", "apply"])

@@ -111,6 +111,11 @@ def test_incr(node) -> None:
     assert "number" in refused.stderr or "integer" in refused.stderr
 
 
+def test_incr_with_a_ttl(node) -> None:
+    assert [raftkv("incr", "n", "--ttl", ttl).stdout for ttl in ("10m", "1h")] == ["1\n", "2\n"]
+    assert [lease["ttl"] for lease in node.json("GET", "/v1/leases")["leases"]] == ["600s"]
+
+
 def test_ls(node) -> None:
     for key in ("a/1", "a/2", "b"):
         raftkv("put", key, "v")

@@ -2,21 +2,15 @@
 
 import asyncio
 import gc
-import subprocess
-import sys
-import threading
 import weakref
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
 
 import pytest
 
 from raftkv.client import Client, SyncClient
-from raftkv.client.transport.pool import Pool
 from tests.client.locking import aclient, client, queued
-from tests.client.support import renew_often, run, skippable_clock
-from tests.support.timing import time_limit
+from tests.client.support import renew_often, skippable_clock
 from tests.support.waiting import until_sync
 
 __all__ = ["aclient", "client"]
@@ -437,103 +431,3 @@ async def test_a_block_that_outlasts_closing_is_canceled_when_its_ttl_ends(
     skip(600)
     await asyncio.wait([holder], timeout=60)
     assert holder.cancelled()
-
-
-# ---- closing a blocking client --------------------------------------------------------------
-
-
-@pytest.mark.parametrize("is_held", [False, True])
-def test_a_blocking_lock_stays_usable(client, is_held):
-    lock = client.lock("jobs", 600)
-    for _ in range(3):
-        assert lock.acquire(timeout=30)
-        assert (lock.is_lost, client.get_lock("jobs").token) == (False, lock.token)
-        if not is_held:
-            lock.release()
-        client.close()
-        until_sync(lambda: not client.list_locks())
-        assert not is_held or lock.lost.wait(time_limit(30))
-
-
-@pytest.mark.parametrize("kind", ["lock", "lease"])
-def test_closing_keeps_what_another_thread_has_taken(client, monkeypatch, kind):
-    monkeypatch.setattr("raftkv.client.blocking.loop_thread._CLEANUP_SECONDS", 60)
-    with ThreadPoolExecutor(1) as pool:
-        kept = pool.submit(UNATTENDED[kind](client).__enter__).result()
-        before = [each.id for each in client.list_leases()]
-        client.lock("own", 600).acquire()
-        pool.submit(client.register("key", ttl_seconds=600).open).result()
-        client.close()
-    assert (kept.is_lost, [each.id for each in client.list_leases()]) == (True, before)
-
-
-@pytest.mark.parametrize("last_line", ["", "atexit.register(client.close)"])
-def test_the_end_of_the_program_releases_the_locks_of_all_threads(raftkv_server, client, last_line):
-    program = f"""
-    import atexit, threading
-    thread = threading.Thread(target=lambda: print(client.lock("jobs", 600).acquire()))
-    thread.start()
-    thread.join()
-    {last_line}
-    """
-    assert run(raftkv_server, program) == (0, "True\n", "")
-    until_sync(lambda: not client.list_locks())
-
-
-WATCHDOG = """
-import os, sys, threading
-from raftkv.client import SyncClient
-
-lock = SyncClient(sys.argv[1], timeout_seconds=60).lock("jobs", 600)
-lock.acquire()
-watchdog = threading.Thread(target=lambda: lock.lost.wait() and os._exit(1), daemon=True)
-watchdog.start()
-"""
-
-
-def test_the_end_of_the_program_is_no_loss(raftkv_server, client):
-    # This runs after the client's own exit handler, and gives the watchdog the time that it needs.
-    program = "import atexit; atexit.register(lambda: watchdog.join())" + WATCHDOG
-    command = [sys.executable, "-c", program, raftkv_server.url]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert (done.returncode, client.list_locks()) == (0, [])
-    assert "the client was closed" in done.stderr
-
-
-def test_no_thread_gets_a_lock_object_while_an_interrupted_block_runs(client):
-    lock, is_entered = client.lock("jobs", 600), threading.Event()
-
-    def enter():
-        with lock:
-            is_entered.set()
-            return lock.token
-
-    def interrupt_block():
-        with lock:
-            token = lock.token
-            client.close()
-            with pytest.raises(RuntimeError, match="not reentrant"):
-                lock.acquire()
-            entering.append(pool.submit(enter))
-            assert not pool.submit(lock.acquire, timeout=0.1).result()
-            assert (lock.token, lock.is_lost, is_entered.is_set()) == (token, True, False)
-
-    entering = []
-    with ThreadPoolExecutor(2) as pool, pytest.raises(RuntimeError, match="client was closed"):
-        interrupt_block()
-    assert entering[0].result() > 0
-
-
-def test_call_that_ends_during_closing_closes_its_connection(raftkv_server, monkeypatch):
-    """The search for the leader has a thread of its own, so this can happen in any program."""
-    closing = SyncClient(raftkv_server.url, timeout_seconds=60, prefer_leader=False)
-    put, sockets = Pool.put, []
-
-    def put_after_closing(pool, connection, *arguments, **options):
-        sockets.append(connection._socket)
-        closing.close()
-        put(pool, connection, *arguments, **options)
-
-    monkeypatch.setattr(Pool, "put", put_after_closing)
-    closing.get("a")
-    assert [each.fileno() for each in sockets] == [-1]

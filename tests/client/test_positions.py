@@ -37,19 +37,34 @@ def blocking_client(node):
         yield client
 
 
-async def test_the_position_is_that_of_the_last_event_in_every_iteration_of_the_loop(node, client):
+async def test_the_position_is_the_last_whole_revision_in_every_iteration_of_the_loop(node, client):
     async with client.watch(prefix="") as watch:
         given, last = [watch.revision], [put_together(node, "ab") for _ in range(5)][-1]
 
         async def read():
             async for event in watch:
-                given.append(event.revision)  # noqa: PERF401 - checked while it grows
+                if event.key == b"b":
+                    given.append(event.revision)
+                await asyncio.sleep(0)
 
         reader = asyncio.create_task(read())
         while given[-1] < last:
             assert position(watch) == given[-1]
             await asyncio.sleep(0)
     await reader
+
+
+@pytest.mark.parametrize("read_before", range(1, 6))
+def test_resuming_after_any_event_skips_none(node, blocking_client, read_before):
+    with blocking_client.watch(prefix="") as watch:
+        put_together(node, "abc")
+        put_together(node, "def")
+        for _ in range(read_before):
+            watch.get(60)
+        saved = watch.revision
+    repeated = b"abcdef" if read_before < 3 else b"def"
+    with blocking_client.watch(prefix="", from_revision=saved) as watch:
+        assert b"".join(watch.get(60).key for _ in repeated) == repeated
 
 
 async def test_a_revision_that_arrives_after_a_timeout_does_not_move_the_position(node, client):
@@ -75,8 +90,10 @@ async def test_a_watch_that_is_entered_again_continues_with_the_next_event(
         await receive_unread(node, watch, "ab")
         events = [await watch.get() for _ in range(read_before)]
     assert await watch.get() is None
+    saved = watch.revision
     put_together(node, "c")
     async with watch:
+        assert read_before == 2 or position(watch) == saved
         while not events or events[-1].key != b"c":
             events.append(await watch.get(60))
     assert [event.key for event in events] == [b"a", b"b", b"c"]

@@ -103,6 +103,7 @@ RARE: Final = frozenset(
         "machine wiped",
         "read amid an entry",
         "read of history",
+        "replay with its values",
         "retry of a forgotten write",
         "stale write refused",
         "state compared with the model",

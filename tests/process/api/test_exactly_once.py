@@ -4,11 +4,11 @@ import asyncio
 import os
 import subprocess
 import sys
-from itertools import cycle, islice
+from itertools import count, cycle, islice
 
 import pytest
 
-from raftkv.client import Client, SyncClient
+from raftkv.client import Client, SyncClient, op
 from tests.releases import each_live_release, extract
 from tests.support.cluster import Cluster
 from tests.support.waiting import until
@@ -57,6 +57,57 @@ async def test_increments_add_up_exactly_while_nodes_are_killed(tmp_path):
         assert sorted(sums) == list(range(1, len(sums) + 1))
         assert (await client.get("n")).text == str(len(sums))
         assert (await client.status())["idempotency_records"] <= 3 * (TASKS + THREADS)
+
+
+async def test_each_popped_value_reaches_one_caller_while_leaders_are_killed(tmp_path):
+    pushed, popped, numbers, is_over = [], [], count(), False
+
+    async def pop(client, key, number):
+        if number % 2:
+            return (await client.delete(key, prev=True)).prev
+        return (await client.txn().then(op.get(key), op.delete(key)).commit()).results[0].item
+
+    async def work(client):
+        while not is_over:
+            number = next(numbers)
+            await client.put(f"queue/{number}", str(number))
+            pushed.append(number)
+            # Two callers compete for each job, in either way.
+            items = await asyncio.gather(
+                *(pop(client, f"queue/{number}", number >> shift) for shift in (0, 1))
+            )
+            popped.extend(int(item.text) for item in items if item is not None)
+
+    async def more_pops():
+        target = len(popped) + 200
+
+        async def poll():
+            return len(popped) >= target or working.done()
+
+        await until(poll, 60, what="more pops")
+
+    async with Cluster(tmp_path) as cluster, Client(cluster.urls, timeout_seconds=60) as client:
+        working, replay_count = asyncio.gather(*(work(client) for _ in range(2 * TASKS))), 0
+        try:
+            for kills in range(1, 30):
+                await more_pops()
+                leader = await cluster.wait_leader(60)
+                replay_count += await replays_on(leader)  # its count starts again
+                leader.kill()
+                leader.start()
+                await cluster.wait_ready()
+                if kills >= 5 and replay_count >= 50:
+                    break
+        finally:
+            is_over = True
+            await working
+        assert replay_count >= 50, "too few responses were lost"
+        assert (sorted(popped), await client.count("queue/")) == (sorted(pushed), 0)
+
+
+async def replays_on(node):
+    async with Client(node.url, timeout_seconds=60) as client:
+        return (await client.status())["idempotency_hits"]
 
 
 KEYED_CALLS = """

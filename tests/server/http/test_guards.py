@@ -200,6 +200,10 @@ async def test_replay_omits_values(served: Served) -> None:
     assert first.json()["prev"]["value"] == "v"
     again = await served.ask("PUT", "/v1/kv/a?prev=true", body=b"w")
     assert (again.status, "prev" in again.json()) == (200, False)
+    assert ("values_unavailable" in first.json(), again.json()["values_unavailable"]) == (
+        False,
+        True,
+    )
 
 
 async def test_another_request_under_the_same_key_is_422(served: Served) -> None:
