@@ -30,8 +30,9 @@ from raftkv.client import (
     op,
     sync,
 )
+from raftkv.client.blocking.closings import Closing
 from raftkv.client.blocking.held_blocks import HeldBlock
-from raftkv.client.blocking.loop_thread import Closing, LoopThread
+from raftkv.client.blocking.loop_thread import LoopThread
 from raftkv.client.runtime.threads import ClosedError
 from tests.client.support import break_lock, hold_lock, lock_tokens, renew_often, requests_to, run
 from tests.support.dead_addresses import REFUSED

@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from raftkv.client import ClosedError, SyncClient
+from raftkv.client.blocking.held_blocks import Hold
 from raftkv.client.transport.pool import Pool
 from tests.client.locking import client
 from tests.client.support import lock_tokens, renew_often, run
@@ -77,7 +78,7 @@ def test_closing_never_ends_the_hold_of_an_open_block(node, relayed, kind, is_sa
     until_sync(lambda: not threads[0].is_alive())
 
 
-def test_closing_keeps_a_lock_of_another_thread_until_it_is_released(node, relayed):
+def test_closing_keeps_a_lock_of_another_thread_until_it_is_released(node, relayed, caplog):
     lock = relayed.lock("jobs", 600)
     with ThreadPoolExecutor(1) as pool:
         assert pool.submit(lock.acquire).result()
@@ -88,10 +89,28 @@ def test_closing_keeps_a_lock_of_another_thread_until_it_is_released(node, relay
         await_renewals(node)
         assert (lock.is_lost, lock.locked(), len(leases(node))) == (True, True, 1)
         assert (lock.acquire(timeout=0.05), lock_tokens(node)) == (False, {"jobs": token})
+        assert caplog.text.count("but keeps the lock 'jobs' until its holder ends it") == 1
         pool.submit(lock.release).result()
     assert leases(node) == []
     with lock:
         assert (lock.is_lost, lock.token > token) == (False, True)
+
+
+def test_closing_right_after_a_grant_leaves_the_lock_object_to_its_holder(
+    node, relayed, monkeypatch
+):
+    def enter_and_close(hold):
+        monkeypatch.setattr(Hold, "enter", enter)
+        enter(hold)
+        pool.submit(relayed.close).result()
+        assert not pool.submit(lock.acquire, timeout=0.05).result()
+
+    lock, enter = relayed.lock("jobs", 600), Hold.enter
+    monkeypatch.setattr(Hold, "enter", enter_and_close)
+    with ThreadPoolExecutor(1) as pool:
+        assert lock.acquire()
+    lock.release()
+    assert leases(node) == []
 
 
 def test_closing_logs_the_campaigns_and_registrations_that_it_ends(relayed, caplog):
@@ -142,13 +161,29 @@ def test_an_exit_handler_that_runs_after_the_client_can_wait_for_a_worker(node, 
     assert (node.get("job"), leases(node)) == (b"done", [])
 
 
+def test_an_exit_handler_can_wait_for_a_worker_that_was_handed_a_lock(node):
+    program = """
+    import atexit, weakref
+    lock = client.lock("jobs", 600)
+    lock.acquire()
+    atexit.register(lambda: client.put("job", "done", fence=lock.fence))
+    atexit.register(weakref.finalize._exitfunc)  # as if the client had been created later
+    """
+    assert run(node, program) == (0, "", "")
+    assert (node.get("job"), leases(node)) == (b"done", [])
+
+
 @pytest.mark.parametrize(
-    "last_line",
-    ["next(suspended)", "threading.Thread(target=work, daemon=True).start(); holding.wait()"],
+    ("last_line", "left"),
+    [
+        ("next(suspended)", []),
+        ("next(suspended); logging.disable(); client.close()", []),
+        ("threading.Thread(target=work, daemon=True).start(); holding.wait()", ["jobs"]),
+    ],
 )
-def test_a_block_that_never_ends_does_not_delay_the_exit(node, last_line):
+def test_the_exit_keeps_an_open_block_only_for_a_daemon_thread(node, last_line, left):
     program = f"""
-    import threading
+    import logging, threading
     holding = threading.Event()
 
     def steps():
@@ -164,7 +199,7 @@ def test_a_block_that_never_ends_does_not_delay_the_exit(node, last_line):
     {last_line}
     """
     assert run(node, program) == (0, "", "")
-    assert list(lock_tokens(node)) == ["jobs"]
+    assert list(lock_tokens(node)) == left
 
 
 @pytest.mark.parametrize("last_line", ["", "atexit.register(client.close)"])

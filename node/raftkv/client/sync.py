@@ -28,13 +28,14 @@ from raftkv.client.blocking.blocks import (
     direct,
     direct_iterator,
 )
+from raftkv.client.blocking.closings import Closing
 from raftkv.client.blocking.coordination import (
     SyncLease,
     SyncLock,
     SyncRegistration,
 )
 from raftkv.client.blocking.elections import SyncElection
-from raftkv.client.blocking.loop_thread import Closing, LoopThread, call_in_thread
+from raftkv.client.blocking.loop_thread import LoopThread, call_in_thread
 from raftkv.client.blocking.semaphores import SyncSemaphore
 from raftkv.client.cache import Cache, CacheState, Contents, check_callback
 from raftkv.client.client import Client
@@ -324,10 +325,13 @@ class _Process:
         self.direct = client._copy_with(self.transport)  # noqa: SLF001
 
     def close(self, *, is_final: bool = False) -> None:
-        is_exiting = is_at_exit()
-        # A later exit handler may wait for workers, which need their calls to finish their work.
-        self.transport.close(stays_usable=is_exiting)
-        self.thread.close(Closing.at_end() if is_exiting or is_final else Closing.by_caller())
+        if is_at_exit():
+            # A later exit handler may wait for workers, which need calls to finish their work.
+            self.transport.close(stays_usable=True)
+            self.thread.close(Closing.by_exit_handler())
+        else:
+            self.transport.close()
+            self.thread.close(Closing.at_end() if is_final else Closing.by_caller())
 
 
 class SyncClient:

@@ -119,11 +119,8 @@ class BlockWrapper[Block: AbstractAsyncContextManager[Any]]:
         return self
 
     def _enter(self, thread: LoopThread, block: AbstractAsyncContextManager[Any]) -> None:
-        self._enter_as(
-            HeldBlock(thread, block, keeps_alive=self if self._works_unattended else None)
-        )
-
-    def _enter_as(self, held: HeldBlock[Any]) -> None:
+        kept = self if self._works_unattended else None
+        held = HeldBlock(thread, block, keeps_alive=kept)
         try:
             held.enter()
             self._held = held  # only now, because another thread may have been inside the block

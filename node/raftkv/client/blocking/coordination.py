@@ -1,7 +1,7 @@
 """Blocking leases, locks and registrations."""
 
 import asyncio
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, suppress
 from math import inf
 from threading import current_thread, main_thread
 from typing import Any, Self, override
@@ -65,17 +65,24 @@ class _RenewedBlock[Kept: KeptAlive](BlockWrapper[Kept]):
 
     def __init__(self, client: ThreadOwner, inner: Kept) -> None:
         super().__init__(client, inner)
-        self._held = Hold(self._thread, inner)
+        self._held = Hold(self._thread, inner, inner._what)  # noqa: SLF001
 
     @override
     def __enter__(self) -> Self:
-        self._hold(Hold(self._thread, self._inner, keeps_alive=self))
+        self._hold(Hold, self._thread, self._inner)
         return self
 
-    def _hold(self, held: Hold[Any]) -> None:
-        self._enter_as(held)
+    def _hold(
+        self, kind: type[Hold[Any]], thread: LoopThread, block: AbstractAsyncContextManager[Any]
+    ) -> None:
+        held = kind(thread, block, self._inner._what, self)  # noqa: SLF001
+        try:
+            held.enter()
+        except BaseException:
+            held.abandon()
+            raise
         # An open block keeps its client from being collected. After a loss, it no longer needs to.
-        self._inner._on_loss = self._held.let_go  # noqa: SLF001
+        self._inner._on_loss = held.let_go  # noqa: SLF001
 
     @property
     def lost(self) -> Lost:
@@ -162,7 +169,7 @@ class SyncLock(_RenewedBlock[ManagedLock]):
             copy = self._copies.setdefault(thread, self._inner.copy_for(thread.client))
             self._copies, self._inner = {thread: copy}, copy
             self._thread = thread  # last, because other threads check it first
-        self._hold(kind(thread, self._inner.held(wait_seconds), keeps_alive=self))
+        self._hold(kind, thread, self._inner.held(wait_seconds))
 
     def _await_earlier_hold(self, wait_seconds: float | None) -> float | None:
         """Wait for a hold that has outlived the closing of the client. Return the time left.

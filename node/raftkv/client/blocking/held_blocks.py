@@ -5,16 +5,20 @@ canceled, so its work goes on, and a `Hold` goes on protecting it.
 """
 
 import asyncio
+import logging
 import sys
 import threading
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager
-from typing import override
+from typing import Any, Final, Protocol, cast, override
 
-from raftkv.client.blocking.loop_thread import Closing, LoopTask, LoopThread
+from raftkv.client.blocking.closings import Closing
+from raftkv.client.blocking.loop_thread import LoopTask, LoopThread
 from raftkv.client.errors import LeaseLostError
 from raftkv.client.registrations import Background
 from raftkv.client.runtime.threads import ClosedError, Outcome, wait_until
+
+_log: Final = logging.getLogger("raftkv.client")
 
 
 class HeldBlock[Entered]:
@@ -79,6 +83,7 @@ class HeldBlock[Entered]:
         try:
             async with self._block as entered:
                 with self._thread.asking_on_closing(self._outlives):
+                    self._on_entered()
                     self._entered.set_result(entered)
                     await self._exited.wait()
                 self._propagate_failure()
@@ -92,6 +97,9 @@ class HeldBlock[Entered]:
         finally:
             self.let_go()
 
+    def _on_entered(self) -> None:
+        """Called in the loop, before the calling thread continues."""
+
     def _outlives(self, closing: Closing) -> bool:
         # Any other block raises at its next use, but the program may never look at these again.
         block: object = self._block
@@ -104,21 +112,34 @@ class HeldBlock[Entered]:
             raise _FailedError
 
 
+class Holder(Protocol):
+    """The lock or lease that the program uses. It always refers to its latest hold."""
+
+    _held: Hold[Any]
+
+
 class Hold[Entered](HeldBlock[Entered]):
     """The ``with`` block of a lock, permit or lease. Closing the client only marks it as lost."""
 
-    _has_outlived = False
-
-    @property
-    def is_open(self) -> bool:
-        """Whether its thread has entered the block, and has not left it."""
-        has_entered = self._entered.done() and self._entered.exception() is None
-        return has_entered and not self._exited.is_set()
+    def __init__(
+        self,
+        thread: LoopThread,
+        block: AbstractAsyncContextManager[Entered],
+        what: str,
+        holder: Holder | None = None,
+    ) -> None:
+        """``what`` describes it in messages."""
+        super().__init__(thread, block, keeps_alive=holder)
+        self._what = what
+        self._taken_by = threading.current_thread()
+        self._has_outlived = False
 
     @property
     def was_interrupted(self) -> bool:
         """Whether the client was closed before its thread left it."""
-        return self._has_outlived or (self.is_open and self._thread.is_closed)
+        has_entered = self._entered.done() and self._entered.exception() is None
+        is_open = has_entered and not self._exited.is_set()
+        return self._has_outlived or (is_open and self._thread.is_closed)
 
     def wait_for_end(self, deadline: float) -> bool:
         """Return whether it has ended by ``deadline``, which is a `monotonic` time."""
@@ -126,35 +147,48 @@ class Hold[Entered](HeldBlock[Entered]):
         return task is None or self._thread.is_inherited or wait_until(task.outcome, deadline)
 
     @override
+    def _on_entered(self) -> None:
+        # In the loop, so that no closing comes between the grant and this record of it.
+        if self._kept_alive is not None:
+            cast("Holder", self._kept_alive)._held = self  # noqa: SLF001
+
+    @override
     def _leave(self, task: LoopTask[None]) -> None:
-        was_interrupted = self.was_interrupted
-        self._exit(task)
-        if was_interrupted:
-            raise ClosedError("the client was closed inside the block, which may have ended early")
+        if not self.was_interrupted:
+            self._exit(task)
+            return
+        self._thread.check_caller()
+        task.cancel()  # unlike `_exit`, this does not delay a shutdown during an outage
+        self._thread.wait(task, task.outcome)
+        raise ClosedError(f"the client was closed inside the block of {self._what}")
 
     @override
     def _outlives(self, closing: Closing) -> bool:
+        if self._ends_with_thread(closing) and not closing.may_be_working(self._taken_by):
+            return False
         self._has_outlived = True
+        if closing.place is not None:
+            _log.warning(
+                "the client was closed at %s, but keeps %s until its holder ends it",
+                closing.place,
+                self._what,
+            )
         return True
+
+    def _ends_with_thread(self, closing: Closing) -> bool:
+        return closing.is_last
 
 
 class AcquiredHold(Hold[None]):
     """A lock from `acquire`. No block ends it, so closing does if the caller has taken it."""
 
-    _taken_by: threading.Thread
-
-    @override
-    def enter(self) -> None:
-        self._taken_by = threading.current_thread()
-        super().enter()
-
     @override
     def _leave(self, task: LoopTask[None]) -> None:
         self._exit(task)
 
     @override
-    def _outlives(self, closing: Closing) -> bool:
-        return closing.may_be_working(self._taken_by) and super()._outlives(closing)
+    def _ends_with_thread(self, closing: Closing) -> bool:
+        return True
 
 
 class _FailedError(Exception):

@@ -5,15 +5,16 @@ first of those, so a program that only reads and writes has none.
 """
 
 import asyncio
-import inspect
 import sys
 import threading
-from collections.abc import Callable, Coroutine, Iterator
+import weakref
+from collections.abc import Callable, Coroutine, Iterable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any, Final, NamedTuple, Self, override
+from typing import Any, Final, override
 
+from raftkv.client.blocking.closings import Closing, call_after_exit_handlers
 from raftkv.client.client import Client
 from raftkv.client.runtime.clock import monotonic
 from raftkv.client.runtime.home import ThreadHome
@@ -25,13 +26,12 @@ from raftkv.client.runtime.threads import (
     native_lock,
     start_thread,
     wait_for,
+    wait_until,
     waiter,
 )
 
 # Time allowed for cleanup after an interrupted call or at exit.
 _CLEANUP_SECONDS: Final = 2.0
-# The modules between a program's statement and `LoopThread.close`.
-_PLUMBING: Final = ("raftkv.client.", "contextlib")
 
 
 if sys.platform == "win32":
@@ -60,26 +60,6 @@ class _Loop(_BaseLoop):
 def _thread_id() -> tuple[int, int]:
     """Identify the calling thread, which under eventlet is one of many green ones."""
     return threading.get_native_id(), threading.get_ident()
-
-
-class Closing(NamedTuple):
-    """What is known about the closing of a client."""
-
-    may_be_working: Callable[[threading.Thread], bool]  # whether a thread may go on with its work
-    place: str | None  # such as "app.py:17 in helper", or None if the program is ending
-
-    @classmethod
-    def by_caller(cls) -> Self:
-        caller, frame = threading.current_thread(), inspect.currentframe()
-        while frame is not None and frame.f_globals.get("__name__", "").startswith(_PLUMBING):
-            frame = frame.f_back
-        place = frame and f"{frame.f_code.co_filename}:{frame.f_lineno} in {frame.f_code.co_name}"
-        return cls(lambda thread: thread is not caller, place)
-
-    @classmethod
-    def at_end(cls) -> Self:
-        others = set(threading.enumerate()) - {threading.current_thread(), threading.main_thread()}
-        return cls(others.__contains__, None)
 
 
 class LoopThread:
@@ -178,6 +158,7 @@ class LoopThread:
             self._closed = self._closed or closing
         if self._loop is None or self._stopped.done():
             return
+        _closed_threads.add(self)
         try:
             wait_for(self._loop).call_soon_threadsafe(self._closing.set)
         except Exception:  # noqa: BLE001 - the loop has failed to open, or is already closed
@@ -189,6 +170,15 @@ class LoopThread:
             return
         if waiter(self._stopped)(_CLEANUP_SECONDS) and self._thread is not None:
             self._thread.join(_CLEANUP_SECONDS)
+
+    def close_again(self, closing: Closing) -> None:
+        """Cancel the tasks that have outlived the first closing, but do not outlive this one."""
+        if self._loop is not None and not (self.is_inherited or self._stopped.done()):
+            with suppress(ClosedError):
+                end = partial(self._end_tasks, closing, self._outlives)
+                task = LoopTask(end, wait_for(self._loop), set())
+                task.start()
+                wait_until(task.outcome, monotonic() + _CLEANUP_SECONDS)
 
     def _opened(self) -> asyncio.AbstractEventLoop:
         with self._lock:
@@ -226,13 +216,26 @@ class LoopThread:
             loop.set_result(asyncio.get_running_loop())
             await self._closing.wait()
             assert self._closed is not None
-            kept = {task for task, outlives in self._outlives.items() if outlives(self._closed)}
-            ending = self._tasks - kept
-            for task in ending:
-                task.cancel()
-            await asyncio.gather(*ending, return_exceptions=True)
-            self._goes_on.set_result(bool(kept & self._tasks))
+            await self._end_tasks(self._closed, self._tasks)
+            self._goes_on.set_result(bool(self._outlives))
             await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    async def _end_tasks(self, closing: Closing, tasks: Iterable[asyncio.Task[Any]]) -> None:
+        ending = [t for t in tasks if t not in self._outlives or not self._outlives[t](closing)]
+        for task in ending:
+            task.cancel()
+        await asyncio.gather(*ending, return_exceptions=True)
+
+
+_closed_threads: Final[weakref.WeakSet[LoopThread]] = weakref.WeakSet()
+
+
+def _end_abandoned_holds() -> None:
+    for thread in list(_closed_threads):
+        thread.close_again(Closing.at_end())
+
+
+call_after_exit_handlers(_end_abandoned_holds)
 
 
 class LoopTask[Result]:

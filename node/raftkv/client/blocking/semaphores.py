@@ -30,7 +30,8 @@ class SyncSemaphore:
     def __enter__(self) -> SyncLock:
         block = _open.start(self, find_call_site(), self._inner._options.wait_seconds)
         thread = self._client._thread
-        held = Hold(thread, self._inner._copy_for_thread(thread.client))
+        what = f"a permit of the semaphore {self.name!r}"
+        held = Hold(thread, self._inner._copy_for_thread(thread.client), what)
         try:
             permit = SyncLock(self._client, held.enter())
             permit._thread, permit._held = thread, held

@@ -29,7 +29,7 @@ _hub: Any = None  # the gevent hub in which the application runs, if known
 
 
 class ClosedError(RuntimeError):
-    """The client was closed while a call was in progress. This is not a `ClientError`."""
+    """The client was closed during a call or a block. This is not a `ClientError`."""
 
     def __init__(self, message: str = "the client was closed during the call") -> None:
         super().__init__(message)
