@@ -3,7 +3,7 @@
 import asyncio
 import copy
 import threading
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, make_dataclass
 from typing import Annotated, Literal, TypedDict
 
 import msgspec
@@ -452,6 +452,12 @@ async def test_empty_store_never_fails_the_start(client):
     """The given `low` and the model's own `high` do not fit together."""
     async with client.settings("app/", Range, default=Range(50, 99)) as settings:
         assert settings.value == Range(50, 99)
+
+
+async def test_without_any_key_the_whole_default_applies(client):
+    gate = make_dataclass("Gate", [("url", str), ("requires_auth", bool, False)])
+    async with client.settings("app/", gate, default=gate("u", True)) as settings:
+        assert settings.value == gate("u", True)
 
 
 async def test_valid_keys_apply_until_the_first_valid_load(client, caplog):

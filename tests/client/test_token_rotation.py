@@ -290,3 +290,13 @@ def test_another_pipe_at_the_same_path_is_read(unconfigured, monkeypatch):
             os.close(reading)
             with new_client() as client:
                 assert sent_by(client, unconfigured) == [token]
+
+
+def test_a_named_pipe_serves_each_new_client(unconfigured, monkeypatch, tmp_path):
+    unconfigured.allow("first", "second")
+    os.mkfifo(pipe := tmp_path / "pipe")
+    monkeypatch.setenv("RAFTKV_TOKEN_FILE", str(pipe))
+    for token in ("first", "second"):
+        threading.Thread(target=pipe.write_text, args=[token], daemon=True).start()
+        with new_client() as client:
+            assert sent_by(client, unconfigured) == [token]

@@ -2,7 +2,7 @@
 
 The leader holds the lock that has the election's name, and the other candidates queue for it. It
 also attaches the key of that name to the lock's lease. The key thus ends with the term, observers
-can watch it, and its lease ID is the fencing token. A key without a lease is somebody's data, and
+can watch it, and its lease ID is the fencing token. A key without a lease is stored data, and
 is never replaced.
 """
 
@@ -252,7 +252,7 @@ class Campaign(Background):
         if is_temporary(error):
             self._candidate.warn_of_loss(error)
             return RESTART_SECONDS
-        _log.error("%s has failed", self._what, exc_info=error)
+        _log.error("%s has failed: %r", self._what, error, exc_info=error)
         return 2 * RESTART_SECONDS
 
     @override

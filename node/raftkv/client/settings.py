@@ -80,8 +80,8 @@ class LiveSettings[Model](Cache):
             except ValueError as rejection:
                 if not problem.endswith(str(rejection)):
                     problem += f"; with the default for the invalid fields: {rejection}"
-                # Starting from the whole default would ignore the valid keys, if there are any.
-                if stored and not (self._is_open or self._is_resumed):
+                # Starting from the whole default would ignore the valid keys.
+                if not (self._is_open or self._is_resumed):
                     raise InvalidSettingsError(problem) from None
             else:
                 self._report(problem, f"using the default for {', '.join(supplied)}")

@@ -457,7 +457,7 @@ class SyncClient:
         process = self._process()
         self._notifying.clear()
         process.close()
-        # The old thread goes on renewing the locks, leases and leaderships of unfinished work.
+        # The old thread still renews the locks, leases and leaderships of unfinished work.
         client = process.thread.client._copy_for_another_loop()  # noqa: SLF001
         self._processes[os.getpid()] = _Process(client)
 

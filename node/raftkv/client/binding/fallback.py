@@ -49,13 +49,12 @@ def parse_with_default[Model](
     Raises:
         ValueError: the model rejects the resulting combination.
     """
+    if not stored:  # as during an outage, no key contradicts the default
+        return default, frozenset(), ["all fields"]
     # As in `parse_settings`, validators may expect numbers or text. The right reading is the one
     # in which fewer fields are invalid, even if the model then rejects their combination.
-    repairs = [
-        _Repair(model, read_keys(model, stored, converts_text=converts_text), default)
-        for converts_text in (True, False)
-    ]
-    best = min(repairs, key=lambda each: each.cost)
+    readings = [read_keys(model, stored, converts_text=each) for each in (True, False)]
+    best = min((_Repair(model, each, default) for each in readings), key=lambda each: each.cost)
     try:
         value = validate_with(model, best.data, best.supplied)
     except (Exception, SystemExit) as error:  # noqa: BLE001 - a validator can raise anything
@@ -103,7 +102,7 @@ class _Repair:
             return None
         is_union = sum(option is not NoneType for option in options) > 1
         if has_fields(kind) and (is_union or not fault):
-            # The location does not tell the model's own validators from those of the field that
+            # The location does not distinguish the model's own validators from those of the field that
             # holds it, nor the members of a union from each other.
             supplied = below(self.supplied, *at)
             own_fault = _find_unreadable(data) or find_fault(class_of(kind), data, supplied)

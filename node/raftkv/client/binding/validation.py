@@ -50,7 +50,8 @@ def describe(error: BaseException) -> str:
     if not hasattr(error, "errors"):
         return str(error) or type(error).__name__
     problems = error.errors()
-    return "; ".join(f"{'/'.join(map(str, each['loc']))}: {each['msg']}" for each in problems)
+    located = (("/".join(map(str, each["loc"])), each["msg"]) for each in problems)
+    return "; ".join(f"{path}: {message}" if path else message for path, message in located)
 
 
 def find_fault(model: type, data: object, supplied: Supplied) -> Location | None:

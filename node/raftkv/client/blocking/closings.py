@@ -1,4 +1,4 @@
-"""The occasions on which a `SyncClient` is closed, and whose work may go on after each."""
+"""The occasions on which a `SyncClient` is closed, and whose work may continue after each."""
 
 import atexit
 import inspect

@@ -1,7 +1,7 @@
 """Blocks that run in the background thread, on behalf of a thread that enters and exits them.
 
 Closing the client ends them, except for those that hold a lock or lease. A thread cannot be
-canceled, so its work goes on, and a `Hold` goes on protecting it.
+canceled, so its work continues, and a `Hold` still protects it.
 """
 
 import asyncio
@@ -101,7 +101,7 @@ class HeldBlock[Entered]:
         """Called in the loop, before the calling thread continues."""
 
     def _outlives(self, closing: Closing) -> bool:
-        # Any other block raises at its next use, but the program may never look at these again.
+        # Any other block raises at its next use, but the program may never use these again.
         block: object = self._block
         if isinstance(block, Background) and closing.place is not None:
             block._warn_of_closing(closing.place)  # noqa: SLF001

@@ -76,7 +76,7 @@ class LoopThread:
         self._stopped: Future[None] = Outcome()
         self._closing = asyncio.Event()
         # Whether any task outlives the closing. It is done when all others have ended.
-        self._goes_on: Future[bool] = Outcome()
+        self._keeps_running: Future[bool] = Outcome()
         # These two are accessed only in the loop.
         self._tasks: set[asyncio.Task[Any]] = set()
         self._outlives: dict[asyncio.Task[Any], Callable[[Closing], bool]] = {}
@@ -128,7 +128,7 @@ class LoopThread:
 
     @contextmanager
     def asking_on_closing(self, outlives: Callable[[Closing], bool]) -> Iterator[None]:
-        """If the client is closed meanwhile, let ``outlives`` decide whether this task goes on."""
+        """If the client is closed inside this block, ``outlives`` says whether the task stays."""
         task = asyncio.current_task()
         assert task is not None
         self._outlives[task] = outlives
@@ -166,7 +166,7 @@ class LoopThread:
         # A finalizer may call this in the background thread, which cannot wait for its own end.
         if self._thread_id == _thread_id():
             return
-        if not waiter(self._goes_on)(_CLEANUP_SECONDS) or self._goes_on.result():
+        if not waiter(self._keeps_running)(_CLEANUP_SECONDS) or self._keeps_running.result():
             return
         if waiter(self._stopped)(_CLEANUP_SECONDS) and self._thread is not None:
             self._thread.join(_CLEANUP_SECONDS)
@@ -217,7 +217,7 @@ class LoopThread:
             await self._closing.wait()
             assert self._closed is not None
             await self._end_tasks(self._closed, self._tasks)
-            self._goes_on.set_result(bool(self._outlives))
+            self._keeps_running.set_result(bool(self._outlives))
             await asyncio.gather(*self._tasks, return_exceptions=True)
 
     async def _end_tasks(self, closing: Closing, tasks: Iterable[asyncio.Task[Any]]) -> None:

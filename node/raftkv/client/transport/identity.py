@@ -86,10 +86,12 @@ class ReloadedFile:
 
     def _load_first(self) -> None:
         path, pipe = self._path, _pipes.get(self._path)
-        inode = _inode_of(path)
+        inode, is_descriptor = _inode_of(path), any(map(path.is_relative_to, _DESCRIPTORS))
+        # A named pipe may serve each new client, but a descriptor's pipe is used up.
+        has_more = pipe is None or inode not in (None, pipe.inode if is_descriptor else None)
         # In a forked process, the descriptor may already belong to another pipe.
-        if pipe is None or (pipe.pid == os.getpid() and inode not in (None, pipe.inode)):
-            if path.is_file() and not any(map(path.is_relative_to, _DESCRIPTORS)):
+        if pipe is None or (pipe.pid == os.getpid() and has_more):
+            if path.is_file() and not is_descriptor:
                 _pipes.pop(path, None)
                 self.text = self._parse(path.read_bytes())
                 return
@@ -130,7 +132,7 @@ class TokenFile(ReloadedFile):
     def replace(self, refused: str | None) -> bool:
         """Return whether there is a token to try instead of ``refused``. Call it after a reload.
 
-        Only a node can tell that a token is half written, so the accepted one is kept for that.
+        Only a node can detect that a token is half written, so the accepted one is kept for that.
         """
         accepted = self.accepted
         if refused == accepted:
