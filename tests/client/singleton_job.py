@@ -176,7 +176,7 @@ class Job:
             report(type(holder.exception()).__name__)
         if self.end != "close":
             bystander.release()
-        while hands_over(self.hold, self.end) and self.observer.get_lock("job"):
+        while hands_over(self.hold, self.work, self.end) and self.observer.get_lock("job"):
             threading.Event().wait(0.05)
 
 
@@ -186,8 +186,10 @@ def resumes(hold, work, end):
     return hold in ("run", "campaign") if end == "outage" else hold == "campaign" and has_failed
 
 
-def hands_over(hold, end):
-    return hold in ("run", "campaign") or end not in ("close", "sigterm")
+def hands_over(hold, work, end):
+    """Return whether the lock is released. Closing a `SyncClient` keeps it until the work ends."""
+    is_left_to_ttl = end == "sigterm" or (end == "close" and work != "blocking")
+    return hold in ("run", "campaign") or not is_left_to_ttl
 
 
 async def survive_a_failed_group():

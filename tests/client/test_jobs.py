@@ -52,14 +52,14 @@ def test_every_way_to_hold_work_and_end(raftkv_server, client, hold, work, end):
     finally:
         os.kill(pid, signal.SIGCONT)
     events, starts = done.stdout.split(), 1 + resumes(hold, work, end)
-    is_killed = end == "sigterm" and not hands_over(hold, end)
+    is_killed = end == "sigterm" and not hands_over(hold, work, end)
     codes = {
         "sigterm": -signal.SIGTERM if is_killed else 143,
         "exit": 0 if work == "blocking" else 3,
     }
     assert (done.returncode, events.count("started")) == (codes.get(end, 0), starts), done.stderr
     assert events.count("protected") == (0 if is_killed or end == "outage" else starts)
-    assert (client.get_lock("job") is None) == hands_over(hold, end)
+    assert (client.get_lock("job") is None) == hands_over(hold, work, end)
     if end == "outage":
         assert ("LockLostError" in events) == (hold in ("block", "acquire"))
 
