@@ -175,6 +175,8 @@ class _MemoryWriter(_View):
         self._engine.check_open()
         assert not self._engine.is_writing, "one write transaction at a time"
         self._engine.is_writing = True
+        # The greatest key of each table after an `append`. Finding it takes a scan of all changes.
+        self._appended: dict[Table, bytes] = {}
         return self
 
     def __exit__(
@@ -197,6 +199,7 @@ class _MemoryWriter(_View):
     def put(self, table: Table, key: bytes, value: bytes) -> None:
         _check_key(key)
         self._changes[table][key] = value
+        self._appended.pop(table, None)
 
     def putmulti(self, table: Table, pairs: Sequence[Pair]) -> None:
         for key, value in pairs:
@@ -204,12 +207,18 @@ class _MemoryWriter(_View):
 
     def append(self, table: Table, pairs: Sequence[Pair]) -> None:
         greatest = islice(self.scan(table, b"", None, reverse=True), 1)
+        if table in self._appended:
+            greatest = [(self._appended[table], b"")]
         keys = [key for key, _ in (*greatest, *pairs)]
         if any(before >= after for before, after in pairwise(keys)):
             raise EngineError("the keys are not in ascending order")
         self.putmulti(table, pairs)
+        if keys:
+            self._appended[table] = keys[-1]
 
     def delete(self, table: Table, keys: Sequence[bytes]) -> None:
+        if keys:
+            self._appended.pop(table, None)
         for key in keys:
             if self.get(table, key) is not None:
                 self._changes[table][key] = None
