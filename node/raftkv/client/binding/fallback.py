@@ -102,8 +102,8 @@ class _Repair:
             return None
         is_union = sum(option is not NoneType for option in options) > 1
         if has_fields(kind) and (is_union or not fault):
-            # The location does not distinguish the model's own validators from those of the field that
-            # holds it, nor the members of a union from each other.
+            # The location does not distinguish the model's own validators from those of the
+            # field that holds it, nor the members of a union from each other.
             supplied = below(self.supplied, *at)
             own_fault = _find_unreadable(data) or find_fault(class_of(kind), data, supplied)
             if own_fault == ():
