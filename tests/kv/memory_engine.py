@@ -206,10 +206,11 @@ class _MemoryWriter(_View):
             self.put(table, key, value)
 
     def append(self, table: Table, pairs: Sequence[Pair]) -> None:
-        greatest = islice(self.scan(table, b"", None, reverse=True), 1)
         if table in self._appended:
-            greatest = [(self._appended[table], b"")]
-        keys = [key for key, _ in (*greatest, *pairs)]
+            keys = [self._appended[table]]
+        else:
+            keys = [key for key, _ in islice(self.scan(table, b"", None, reverse=True), 1)]
+        keys += (key for key, _ in pairs)
         if any(before >= after for before, after in pairwise(keys)):
             raise EngineError("the keys are not in ascending order")
         self.putmulti(table, pairs)
