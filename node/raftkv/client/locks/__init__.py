@@ -50,12 +50,12 @@ THE BLOCKING CLIENT
 
 A `blocking.coordination.SyncLock` runs the same code in the client's background thread, through
 `managed.ManagedLock`. There, one task stands in for the calling thread: it enters the lock's block,
-and stays inside until the thread leaves its own (`blocking.loop_thread.HeldBlock`). A thread cannot
+and stays inside until the thread leaves its own (`blocking.held_blocks.Hold`). A thread cannot
 be canceled, so after a loss it keeps running, and gets the error only when it leaves the block.
 
-Closing cancels those tasks (`blocking.loop_thread.LoopThread.close`). It releases the locks that
-the closing thread took, and leaves the others to expire, because their threads are still running.
-When the program exits, it releases them all.
+Closing releases the locks that the closing thread took with `acquire`. The tasks of all others stay
+and renew, because their threads are still running. After the last exit handler, only those of
+daemon threads are left to expire (`blocking.closings`).
 
 BUILT ON LOCKS
 

@@ -91,7 +91,7 @@ class Holders:
         del self._blocks[block]
         block.end()
 
-    def interrupt(self, tasks: set[asyncio.Task[Any]]) -> None:
+    def _interrupt(self, tasks: set[asyncio.Task[Any]]) -> None:
         """Cancel tasks, and record that the program has not asked for it."""
         for block in self._blocks:
             unrelated = -1 if block.task in tasks else block.cancellations
@@ -119,7 +119,7 @@ class Holders:
             await self._end(lambda block: block.is_internal)
             await self._end(lambda block: block.may_cancel)
         except asyncio.CancelledError:
-            self.interrupt(self._working_tasks(lambda block: block.may_cancel))
+            self._interrupt(self._working_tasks(lambda block: block.may_cancel))
             raise
 
     async def _end(self, is_due: Callable[[Block], bool]) -> None:
@@ -129,7 +129,7 @@ class Holders:
         while True:
             now, blocks = loop.time(), self._elsewhere()
             if tasks := self._working_tasks(is_due):
-                self.interrupt(tasks)
+                self._interrupt(tasks)
                 since.update(dict.fromkeys(tasks, started_at))
             for block in blocks:
                 block.on_close()
