@@ -21,6 +21,9 @@ CUR (`ranges`). The other tables hold leases, locks and idempotency records. MET
 state, and is written together with every change, so its applied index matches the data unless an
 entry is paused.
 
+etcd's locks ask for the oldest key of a range, which no table orders by. The last few such ranges
+are therefore also kept in memory, and follow REV as a watch does (`queues`).
+
 ONE KEY
 
 Sub-revisions are omitted here. Other keys take the revisions in between.

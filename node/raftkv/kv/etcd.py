@@ -52,6 +52,7 @@ from raftkv.kv.outcomes import (
     Selected,
     Written,
 )
+from raftkv.kv.queues import ByCreation
 from raftkv.kv.records import (
     ALARMS_KEY,
     ETCD_KEY,
@@ -61,6 +62,7 @@ from raftkv.kv.records import (
     decode_current,
     decode_number,
     encode_number,
+    rev_key,
 )
 from raftkv.kv.slice import FIRST_CHUNK_KEYS, TIME_MS_MAX, Slice, Steps
 from raftkv.kv.txn import is_met
@@ -320,10 +322,27 @@ class Transaction:
 
     def _gather_selected(self, op: EtcdRange) -> Steps[tuple[list[Item], int]]:
         """Return the items that `select` needs, and the number of keys in the range."""
+        if (found := self._gather_from_queue(op)) is not None:
+            return found
         count = self._count(op.start, op.end)
         if op.count_only:
             return [], count
         return (yield from self._gather(op.start, op.end, items_needed(op))), count
+
+    def _gather_from_queue(self, op: EtcdRange) -> tuple[list[Item], int] | None:
+        """Like `_gather_selected`, without a scan. Return None if that is not possible."""
+        slice_, wanted = self._slice, by_creation(op)
+        if wanted is None:
+            return None
+        position = rev_key(self._revision + 1, slice_.sub_revision)
+        compacted = slice_.compacted_revision
+        queue = slice_.queues.find(slice_.write(), (op.start, op.end), position, compacted)
+        if queue is None or len(queue) > self._scans_left or queue.size_bytes > self._bytes_left:
+            return None
+        # The limits decide what is deferred, so a replica that scans must be charged the same.
+        self._scans_left -= len(queue)
+        self._bytes_left -= queue.size_bytes
+        return queue.select(wanted), len(queue)
 
     def _count(self, start: bytes, end: bytes | None, count_max: int | None = None) -> int:
         """Return the number of keys in a range, and charge them to the limit on scans."""
@@ -384,6 +403,20 @@ def has_filter(query: EtcdRange) -> bool:
     )
 
 
+def by_creation(query: EtcdRange) -> ByCreation | None:
+    """Return which keys `select` needs, if ``query`` asks for the oldest or newest of a range."""
+    if query.sort_by is not SortBy.CREATE_REVISION or query.is_descending is None:
+        return None
+    if query.count_only or query.min_mod_revision or query.max_mod_revision:
+        return None
+    if query.end == SINGLE_KEY or not query.limit:
+        return None
+    # One more than the limit shows whether it drops any.
+    return ByCreation(
+        query.limit + 1, query.is_descending, query.min_create_revision, query.max_create_revision
+    )
+
+
 def items_needed(query: EtcdRange) -> int | None:
     """Return how many items `select` needs, or None for all."""
     return None if needs_full_scan(query) or not query.limit else query.limit + 1
@@ -392,7 +425,7 @@ def items_needed(query: EtcdRange) -> int | None:
 def select(items: Sequence[Item], query: EtcdRange) -> tuple[tuple[Item, ...], bool]:
     """Filter, sort and limit ``items``. Also return whether the limit dropped any.
 
-    ``items`` must contain at least `items_needed` items of the range.
+    ``items`` must contain at least `items_needed` items of the range, or those of `by_creation`.
     """
     if query.count_only:
         return (), False

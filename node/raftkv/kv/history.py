@@ -53,10 +53,14 @@ class RevisionCompacted(StoreError):  # noqa: N818 - the result of a read, not a
         self.oldest = oldest
 
 
+def compacted_revision(reader: EngineReader) -> int:
+    data = reader.get(Table.META, META_KEY)
+    return 0 if data is None else decode_meta(data).compacted_revision
+
+
 def check_not_compacted(reader: EngineReader, revision: int) -> None:
     """Raise `RevisionCompacted` unless the store can be read at ``revision``."""
-    data = reader.get(Table.META, META_KEY)
-    oldest = 0 if data is None else decode_meta(data).compacted_revision
+    oldest = compacted_revision(reader)
     if revision < oldest:
         raise RevisionCompacted(oldest)
     if revision in (skipped := skipped_revisions(reader)):

@@ -15,9 +15,16 @@ import msgspec
 
 from raftkv.kv.budget import Budget
 from raftkv.kv.engine import Chunk, Engine, EngineReader, Table, end_of_prefix
-from raftkv.kv.history import check_not_compacted, count_at, item_before, versions_before
+from raftkv.kv.history import (
+    check_not_compacted,
+    compacted_revision,
+    count_at,
+    item_before,
+    versions_before,
+)
 from raftkv.kv.outcomes import Item
 from raftkv.kv.pins import Pins
+from raftkv.kv.queues import ByCreation, Queues
 from raftkv.kv.records import PAUSED_KEY, REV_HEADER_BYTES, current_rev_keys, decode_items, rev_key
 
 __all__ = ["COUNTED_KEYS", "GetEach", "Page", "Range", "end_of_prefix", "read_each", "read_range"]
@@ -51,6 +58,9 @@ class Range(msgspec.Struct, frozen=True):
     sub_revision: int = 0
     # Whether this continues an earlier read at ``revision``, which a compaction must not end.
     is_continued: bool = False
+    # The caller sorts the items, and needs only these. If the range has a queue, one page has them
+    # all, whatever the limits, and counts the others too. Otherwise this has no effect.
+    needed: ByCreation | None = None
 
 
 class GetEach(msgspec.Struct, frozen=True):
@@ -89,7 +99,13 @@ class Page(msgspec.Struct, frozen=True):
         return sum(sizes) + sum(sum(map(len, each)) for each in parts)
 
 
-def read_range(engine: Engine, store_revision: int, query: Range, pins: Pins | None = None) -> Page:
+def read_range(
+    engine: Engine,
+    store_revision: int,
+    query: Range,
+    pins: Pins | None = None,
+    queues: Queues | None = None,
+) -> Page:
     """Return the first page of ``query``. Raise `RevisionCompacted` if its revision is too old."""
     revision = query.revision or store_revision
     if query.end is not None and query.start >= query.end and revision == store_revision:
@@ -100,6 +116,15 @@ def read_range(engine: Engine, store_revision: int, query: Range, pins: Pins | N
             check_not_compacted(reader, revision)
         source = pins.reader_at(reader, revision) if query.is_continued else reader
         is_past = revision < store_revision or reader.get(Table.META, PAUSED_KEY) is not None
+        is_whole = not (is_past or query.is_continued or query.count_only)
+        if query.needed is not None and queues is not None and is_whole:
+            bounds, position = (query.start, query.end), rev_key(revision + 1, 0)
+            queue = queues.find(reader, bounds, position, compacted_revision(reader))
+            if queue is not None:
+                items = queue.select(query.needed)
+                if not query.with_values:
+                    items = [msgspec.structs.replace(item, value=b"") for item in items]
+                return Page(revision, tuple(items), count=len(queue))
         page = _PageReader(source, query, revision, engine.budget, is_past=is_past).read()
     if page.resume is not None:
         pins.pin(revision)

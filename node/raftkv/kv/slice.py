@@ -25,6 +25,7 @@ from raftkv.kv.engine import EngineWriter, Pair, Table
 from raftkv.kv.history import item_of
 from raftkv.kv.outcomes import Item, LockGrant, Written
 from raftkv.kv.pins import Pins
+from raftkv.kv.queues import Queues
 from raftkv.kv.records import (
     CHAIN_HASH_BYTES,
     Current,
@@ -85,8 +86,10 @@ class Slice:
         command_level: CommandLevel = FIRST_LEVEL,
         chunk_keys: int = CHUNK_KEYS,
         pins: Pins | None = None,
+        queues: Queues | None = None,
     ) -> None:
         self.pins = pins or Pins()
+        self.queues = queues or Queues()
         self.buffer = WriteBuffer(writer)
         self.effects = Effects()
         self.chunk_keys = chunk_keys
@@ -163,6 +166,7 @@ class Slice:
             setattr(self, name, value)
         self.effects.rewind(mark)
         self._current.clear()
+        self.queues.clear()
 
     # ---- keys -------------------------------------------------------------------------------
 

@@ -39,6 +39,7 @@ from raftkv.kv.outcomes import (
     PlainOutcome,
 )
 from raftkv.kv.pins import Pins
+from raftkv.kv.queues import Queues
 from raftkv.kv.rewrite import Rewrite
 from raftkv.kv.slice import CHUNK_KEYS, FIRST_CHUNK_KEYS, Slice, Steps
 from raftkv.kv.txn import transact
@@ -92,6 +93,7 @@ class Store:
         #: The most keys that a large command handles between two chances to pause.
         self.chunk_keys = chunk_keys
         self.pins = Pins()
+        self.queues = Queues(lambda: self.engine.budget.is_overdrawn())  # noqa: PLW0108 - replaced
         self._paused: tuple[Slice, _EntrySteps] | None = None
         with engine.read() as reader:
             if reader.get(Table.META, records.PAUSED_KEY) is not None:
@@ -295,6 +297,7 @@ class Store:
             command_level=command_level,
             chunk_keys=self.chunk_keys,
             pins=self.pins,
+            queues=self.queues,
         )
 
     def read_txn(self, txn: commands.EtcdTxn) -> Branched | EtcdRefused:

@@ -377,7 +377,7 @@ def _read_at_revision(store: Store, query: Get | GetEach | Range | ChangesAfter)
         return Failure(FailureCode.FUTURE_REVISION, detail)
     try:
         if isinstance(query, Range):
-            return read_range(store.engine, store.revision, query, store.pins)
+            return read_range(store.engine, store.revision, query, store.pins, store.queues)
         if isinstance(query, ChangesAfter):
             return read_changes(store.engine, store.revision, query)
         if isinstance(query, GetEach):

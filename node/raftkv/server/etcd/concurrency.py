@@ -31,6 +31,7 @@ from raftkv.kv.commands import (
     Target,
 )
 from raftkv.kv.outcomes import Branched, Item, Selected
+from raftkv.kv.queues import ByCreation
 from raftkv.kv.ranges import Page, Range, end_of_prefix
 from raftkv.node.events import Consistency, Get, ReadResult
 from raftkv.server.api.change_pages import change_pages
@@ -133,7 +134,7 @@ class Concurrency:
     async def leader(self, caller: Caller, request: LeaderRequest) -> LeaderResponse:
         prefix = _prefix(request.name)
         caller.must_be_allowed(ReadRange(prefix, end_of_prefix(prefix)))
-        items, revision = await self._oldest(prefix, caller)
+        items, revision = await self._oldest(prefix, 1, caller)
         if not items:
             raise EtcdError(NO_LEADER)
         return LeaderResponse(header=self._etcd.header(revision), kv=key_value(items[0]))
@@ -168,7 +169,7 @@ class Concurrency:
         """Yield the current leader and revision, and again after each change to the election."""
         revision = 0
         while True:
-            items, revision = await self._oldest(prefix, NODE, revision)
+            items, revision = await self._oldest(prefix, _PAGE_KEYS, NODE, revision)
             queue = {item.key: item for item in items}  # a dict keeps the order of creation
             is_whole = len(queue) < _PAGE_KEYS
             yield next(iter(items), None), revision
@@ -295,19 +296,20 @@ class Concurrency:
             drop_traceback(error)
 
     async def _oldest(
-        self, prefix: bytes, caller: Caller, revision: int = 0
+        self, prefix: bytes, count: int, caller: Caller, revision: int = 0
     ) -> tuple[list[Item], int]:
-        """Return up to `_PAGE_KEYS` keys under ``prefix``, oldest first, and their revision."""
+        """Return up to ``count`` keys under ``prefix``, oldest first, and their revision."""
         items: list[Item] = []
-        async for page in self._pages(prefix, caller, revision):
-            items = sorted([*items, *page.items], key=_creation)[:_PAGE_KEYS]
+        async for page in self._pages(prefix, ByCreation(count), caller, revision):
+            items = sorted([*items, *page.items], key=_creation)[:count]
         return items, page.revision
 
     async def _position(self, prefix: bytes, own: Item) -> tuple[Item | None, Item]:
         """Return the newest key that is older than ``own``, and the current version of ``own``."""
         before: list[Item] = []
         current: list[Item] = []
-        async for page in self._pages(prefix, NODE, own.mod_revision, with_values=False):
+        needed = ByCreation(2, is_newest=True, created_max=own.create_revision)
+        async for page in self._pages(prefix, needed, NODE, own.mod_revision, with_values=False):
             current += [item for item in page.items if item.key == own.key]
             before += [item for item in page.items if item.create_revision < own.create_revision]
             before = sorted(before, key=_creation)[-1:]
@@ -320,16 +322,23 @@ class Concurrency:
         return (await self._etcd.service.read(Get(key), how, ReadResult, NODE)).found.item
 
     async def _pages(
-        self, prefix: bytes, caller: Caller, revision: int, *, with_values: bool = True
+        self,
+        prefix: bytes,
+        needed: ByCreation,
+        caller: Caller,
+        revision: int,
+        *,
+        with_values: bool = True,
     ) -> AsyncIterator[Page]:
-        """Yield the keys under ``prefix`` at the store's current revision.
+        """Yield at least the ``needed`` keys under ``prefix``, at the store's current revision.
 
         The read is local once the node has reached ``revision``, or linearizable if that is 0.
         """
         service = self._etcd.service
         consistency = Consistency.LOCAL if revision else Consistency.LINEARIZABLE
         how = HowToRead(consistency, revision, TIMEOUT_SECONDS)
-        query = Range(prefix, end_of_prefix(prefix), limit=_PAGE_KEYS, with_values=with_values)
+        end = end_of_prefix(prefix)
+        query = Range(prefix, end, limit=_PAGE_KEYS, with_values=with_values, needed=needed)
         first = (await service.read(query, how, Page, caller)).found
         async for page in service.pager.pages(query, first):
             yield page

@@ -18,7 +18,7 @@ from typing import Final, NamedTuple, cast
 from msgspec.structs import replace
 
 from raftkv.kv.commands import EtcdRange, SortBy
-from raftkv.kv.etcd import SORT_KEYS, filtered, has_filter, items_needed, select
+from raftkv.kv.etcd import SORT_KEYS, by_creation, filtered, has_filter, items_needed, select
 from raftkv.kv.outcomes import Deferred, Item
 from raftkv.kv.ranges import COUNTED_KEYS, GetEach, Packed, Page, Range
 from raftkv.node.events import Consistency
@@ -221,7 +221,7 @@ class Ranges:
         async for page in self._service.pager.pages(scan, first, items_needed(query) or 0, share):
             run = sorted(filtered(page.items, query), key=order, reverse=is_reverse)[:kept]
             runs.append(run)
-            count, matches = count + len(page.items), matches + len(run)
+            count, matches = count + page.count, matches + len(run)
             run_bytes = sum(len(item.key) + len(item.value) + _SORTED_ITEM_BYTES for item in run)
             await share.reserve_result(run_bytes)
         # Each item is freed as soon as it has been encoded.
@@ -291,6 +291,7 @@ def scan_of(query: EtcdRange) -> Range:
         with_values=with_values,
         is_packed=not is_sorted,
         count_only=query.count_only,
+        needed=by_creation(query),
     )
 
 
