@@ -103,7 +103,7 @@ def pass_on(slice_: Slice, name: bytes) -> None:
     assert lock is not None, "the lease refers to a lock that is not held"
     waiters = _alive(slice_, lock)
     if not waiters:
-        slice_.set(Table.LOCK, name, None)
+        _set(slice_, name, None)
         slice_.lock_count -= 1
         return
     next_, *others = waiters
@@ -130,5 +130,6 @@ def _alive(slice_: Slice, lock: Lock) -> list[Waiter]:
     return [waiter for waiter in lock.waiters if slice_.log_time_ms < waiter.until_ms]
 
 
-def _set(slice_: Slice, name: bytes, lock: Lock) -> None:
-    slice_.set(Table.LOCK, name, encode_lock(lock))
+def _set(slice_: Slice, name: bytes, lock: Lock | None) -> None:
+    slice_.set(Table.LOCK, name, None if lock is None else encode_lock(lock))
+    slice_.changed_locks.append(name)

@@ -112,6 +112,8 @@ class Slice:
         self._current: dict[bytes, Current | None] = {}
         #: Locks that were passed to waiters.
         self.grants: list[LockGrant] = []
+        #: Locks that were taken, released, joined or left.
+        self.changed_locks: list[bytes] = []
         #: The last revision that a client of etcd's API has compacted, or 0.
         self.client_compaction = 0
         self.command_count = 0

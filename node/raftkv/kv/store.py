@@ -77,6 +77,7 @@ class AppliedEntry(msgspec.Struct, frozen=True, gc=False):
     term: int
     outcomes: tuple[Outcome, ...] | None  # one per command, or None if the entry has no batch
     grants: tuple[LockGrant, ...] = ()  # locks that its commands passed to waiters
+    changed_locks: tuple[bytes, ...] = ()
 
 
 class Store:
@@ -253,8 +254,10 @@ class Store:
                     break
                 encoded = b"" if outcomes is None else _ENCODER.encode(outcomes)
                 index, chain_hash = index + 1, slice_.effects.link(chain_hash, entry, encoded)
-                applied.append(AppliedEntry(index, entry.term, outcomes, tuple(slice_.grants)))
-                slice_.grants.clear()
+                grants, changed_locks = tuple(slice_.grants), tuple(slice_.changed_locks)
+                applied.append(AppliedEntry(index, entry.term, outcomes, grants, changed_locks))
+                if changed_locks:
+                    slice_.grants, slice_.changed_locks = [], []
                 if index % HASH_INTERVAL == 0:
                     hashes = (*hashes, (index, chain_hash))[-_HASHES_KEPT:]
                     writer.put(Table.META, records.HASHES_KEY, records.encode_hashes(hashes))

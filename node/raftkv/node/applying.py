@@ -78,6 +78,7 @@ class Applying(Part):
             raft.role.kind is Role.LEADER
             or self._reads.count
             or self._writes.locks
+            or self._writes.permits
             or raft.applied_index < self._goal
         ):
             return False

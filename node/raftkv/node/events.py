@@ -15,7 +15,7 @@ import msgspec
 from raftkv.kv import listing
 from raftkv.kv.changes import Changes, ChangesAfter, LastChange, LastChanged
 from raftkv.kv.commands import EtcdTxn
-from raftkv.kv.outcomes import Branched, EtcdRefused, Item, Outcome
+from raftkv.kv.outcomes import Branched, EtcdRefused, Item, LockHeld, Outcome
 from raftkv.kv.prefetch import Fetch, Residency, Urgency
 from raftkv.kv.ranges import GetEach, Page, Range
 from raftkv.kv.replays import ReadReplayed
@@ -54,6 +54,17 @@ class Stale(msgspec.Struct, frozen=True):
 
     found: Found
     age_seconds: float | None
+
+
+class PermitHeld(msgspec.Struct, frozen=True):
+    name: bytes  # of the lock that is the permit
+    held: LockHeld
+
+
+class TurnHasCome(msgspec.Struct, frozen=True):
+    """The client of a `PermitRequest` that ``confirms`` is to ask again."""
+
+    revision: int
 
 
 class SnapshotTaken(msgspec.Struct, frozen=True):
@@ -95,6 +106,8 @@ Result = (
     Outcome
     | Found
     | Stale
+    | PermitHeld
+    | TurnHasCome
     | Bootstrapped
     | Drained
     | ConfigChanged
@@ -191,6 +204,23 @@ class LockRequest(Request[Outcome], frozen=True):
     name: bytes
     wait_deadline: float
     deadline: float  # for the write itself
+    authorize: Authorize | None = None
+
+
+class PermitRequest(Request[PermitHeld | TurnHasCome | Outcome], frozen=True):
+    """Take a permit of the semaphore whose locks start with ``prefix``, waiting if necessary.
+
+    The result is `LockQueued` once ``wait_deadline`` has passed, and `LockBusy` if the queue is
+    full. `raftkv.node.requests.permit_waits` has the details.
+    """
+
+    prefix: bytes
+    limit: int
+    owner: bytes
+    ttl_ms: int
+    wait_deadline: float
+    timeout_seconds: float  # for each of its writes
+    confirms: bool = False
     authorize: Authorize | None = None
 
 

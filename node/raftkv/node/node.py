@@ -53,6 +53,7 @@ from raftkv.storage.recovery import Recovered, open_storage
 _REFUSED_IN_QUARANTINE: Final = (
     events.WriteRequest,
     events.LockRequest,
+    events.PermitRequest,
     events.ReadRequest,
     events.ConfigChangeRequest,
     events.TransferRequest,
@@ -103,6 +104,7 @@ class Node:
             events.HoldUpgrade: parts.versions.on_hold,
         }
         need_core: dict[type, Callable[[Core, Any, float], None]] = {
+            events.PermitRequest: parts.writes.on_permit,
             events.PeerUp: self._on_peer_up,
             events.PeerDown: self._on_peer_down,
             events.BootstrapRequest: parts.joining.on_bootstrap,
@@ -284,6 +286,8 @@ class Node:
             parts.supervisor.check(core, self.turn.now)
         if admin.pending.held_count or admin.running_requests:
             admin.turn(raft)
+        if writes.permits.due:
+            writes.permits.advance(core.store, self.turn.now)
         if writes.pending.held_count or writes.upkeep.is_check_due:
             writes.offer(raft, core.store, core.identity.cluster_id, self.turn.now)
         self._offer_reads(core)
@@ -320,7 +324,7 @@ class Node:
         has_next = ready is not None and bool(ready.read_states and reads.waiting)
         if not has_next:
             core_has_input = self._offer_reads(core) or core_has_input
-        can_propose = writes.take_wish_for_turn(core)
+        can_propose = writes.take_wish_for_turn(core, now)
         has_work = parts.applying.can_continue or are_reads_left or has_next or can_propose
         if has_work or (core_has_input and core.raft.has_ready()):
             self.turn.emit(Continue())

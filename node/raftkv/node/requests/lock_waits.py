@@ -15,6 +15,7 @@ If even leaving fails, the waiter expires by log time.
 """
 
 from collections.abc import Callable
+from typing import Final
 
 import msgspec
 
@@ -23,6 +24,12 @@ from raftkv.kv.outcomes import LockGrant, LockHeld, LockQueued, LockReleased
 from raftkv.kv.records import Lock
 from raftkv.node.events import LockRequest, Result
 from raftkv.node.messages import Failure, FailureCode, RequestId
+
+#: This limit is stored in the commands, so that every replica applies the same one.
+WAITERS_MAX: Final = 1000
+#: A place in a queue outlasts its wait by this. Log time can lag by some ticks, and a place that
+#: expired early would be lost.
+QUEUE_GRACE_MS: Final = 1000
 
 _NOT_LEFT = Failure(
     FailureCode.UNKNOWN,

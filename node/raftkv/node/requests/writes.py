@@ -29,7 +29,16 @@ from raftkv.kv.replays import query_for
 from raftkv.kv.store import AppliedEntry, Store
 from raftkv.kv.users import NO_USERS
 from raftkv.node.core import Core
-from raftkv.node.events import Consistency, LockRequest, ReadRequest, Result, Tick, WriteRequest
+from raftkv.node.events import (
+    Authorize,
+    Consistency,
+    LockRequest,
+    PermitRequest,
+    ReadRequest,
+    Result,
+    Tick,
+    WriteRequest,
+)
 from raftkv.node.messages import (
     Failure,
     FailureCode,
@@ -49,6 +58,7 @@ from raftkv.node.requests.pending import (
     PendingWrites,
     ReplyBuffer,
 )
+from raftkv.node.requests.permit_waits import PermitWaits
 from raftkv.node.requests.throttle import Kind, Throttle, kind_of
 from raftkv.node.requests.upkeep import NO_HOUSEKEEPING, Upkeep
 from raftkv.node.settings import NodeSettings
@@ -119,6 +129,7 @@ class Writes(Part):
         self.is_slowed = False
         self._released_at = -inf  # when slowed writes were last passed on
         self.locks = LockWaits(respond, self._write_own)
+        self.permits = PermitWaits(respond, self._write_own)
         self.replies = ReplyBuffer()
         self.replayed_count = 0  # responses replayed from an idempotency record
         self._settings = settings
@@ -133,7 +144,7 @@ class Writes(Part):
         self._now = 0.0  # the time of the current turn
 
     def __len__(self) -> int:
-        return len(self.pending) + len(self.locks)
+        return len(self.pending) + len(self.locks) + len(self.permits)
 
     @property
     def waits_for(self) -> Wait | None:
@@ -171,6 +182,12 @@ class Writes(Part):
             )
         )
 
+    def on_permit(self, _core: Core, request: PermitRequest, _now: float) -> None:
+        if len(self) >= self._settings.pending_requests_max:
+            self._respond(request.id, FULL)
+        else:
+            self.permits.ask(request)
+
     @override
     def on_recovered(self, core: Core, recovered: Recovered) -> None:
         self.user_tracker.is_joining = recovered.last_index == 0
@@ -179,6 +196,7 @@ class Writes(Part):
     def on_cancel(self, request_id: RequestId) -> None:
         is_dropped = self.pending.cancel(request_id)
         self.locks.cancel(request_id, is_dropped=is_dropped)
+        self.permits.cancel(request_id)
 
     @override
     def on_peer_up(self, core: Core, peer: NodeId) -> None:
@@ -227,7 +245,7 @@ class Writes(Part):
 
     @override
     def is_idle(self, core: Core) -> bool:
-        return not (self.pending.has_any or self.locks)
+        return not (self.pending.has_any or self.locks or self.permits)
 
     @override
     def on_tick(self, core: Core, tick: Tick, now: float) -> None:
@@ -239,6 +257,7 @@ class Writes(Part):
         self.pending.tick()
         self._now, self.is_slowed = now, tick.slows_writes
         self.locks.expire(inf if self._is_draining() else now)
+        self.permits.tick(now, is_draining=self._is_draining())
         self.upkeep.tick(now)
         self.user_tracker.tick()
         self.retry_parked(now, core.store)
@@ -304,9 +323,13 @@ class Writes(Part):
         if self.is_slowed and now - self._released_at >= _PAUSE_SECONDS:
             self._released_at = now
 
-    def take_wish_for_turn(self, core: Core) -> bool:
+    def take_wish_for_turn(self, core: Core, now: float) -> bool:
         """Return whether applying entries has unblocked a proposal that should not await a tick."""
         wants_turn, self.upkeep.wants_turn = self.upkeep.wants_turn, False
+        if self.permits.due:
+            held_count = self.pending.held_count
+            self.permits.advance(core.store, now)
+            wants_turn |= self.pending.held_count > held_count
         if self.held_for in _ENDED_BY_APPLYING and self._gate(core.raft, core.store) is None:
             self.held_for, wants_turn = None, True
         return wants_turn
@@ -328,8 +351,9 @@ class Writes(Part):
 
     def settle_entry(self, entry: AppliedEntry) -> None:
         """Resolve the writes that were proposed at this entry's index, in whichever term."""
-        if entry.grants:
+        if entry.changed_locks:
             self.locks.granted(entry.grants)
+            self.permits.on_changed(entry.changed_locks)
         proposal, lost = self.pending.applied(entry.index, entry.term)
         for write in self._finished(lost):
             self._hold_again(write)
@@ -456,11 +480,19 @@ class Writes(Part):
         else:
             self._settle(write, refusal)
 
-    def _write_own(self, command: bytes, then: Callable[[Result], None]) -> None:
-        """Submit a command on this node's own behalf."""
+    def _write_own(
+        self,
+        command: bytes,
+        then: Callable[[Result], None],
+        deadline: float | None = None,
+        authorize: Authorize | None = None,
+    ) -> None:
+        """Submit a command that this node has built, and pass its result to ``then``."""
         self._last_own_id -= 1  # client ids are positive
-        deadline = self._now + REQUEST_SECONDS
-        self.pending.hold(PendingWrite(self._last_own_id, command, deadline, then=then))
+        deadline = deadline or self._now + REQUEST_SECONDS
+        self.pending.hold(
+            PendingWrite(self._last_own_id, command, deadline, None, authorize, then=then)
+        )
 
     def _take_authorized(self, store: Store) -> list[PendingWrite]:
         """Take the next batch, and return the writes in it that the users allow."""

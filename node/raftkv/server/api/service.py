@@ -44,10 +44,14 @@ from raftkv.node.events import (
     Found,
     Get,
     LockRequest,
+    PermitHeld,
+    PermitRequest,
     Query,
+    TurnHasCome,
 )
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.node.problems import NodeProblem, ProblemCode, Severity
+from raftkv.node.requests.lock_waits import QUEUE_GRACE_MS, WAITERS_MAX
 from raftkv.node.status import ClusterStatus, State
 from raftkv.node.tuning import ACKNOWLEDGED_SECONDS
 from raftkv.node.waits import HandlerWait
@@ -66,19 +70,20 @@ from raftkv.server.metrics import Metrics
 from raftkv.server.problems import (
     FUTURE_REVISION,
     INTERNAL,
+    LOCK_HELD,
     Refused,
     problem_of,
     problem_of_outcome,
     problem_of_session,
 )
 
-# These limits are stored in the commands, so that every replica applies the same ones.
-LOCK_WAITERS_MAX: Final = 1000
-_QUEUE_IS_FULL: Final = f", and its queue is full: {LOCK_WAITERS_MAX:,} clients are waiting"
-TXN_RESULT_BYTES_MAX: Final = 4 << 20  # total size of the items that a transaction reads
+#: The total size of the items that a transaction reads. It is stored in the command, so that every
+#: replica applies the same limit.
+TXN_RESULT_BYTES_MAX: Final = 4 << 20
 
+_QUEUE_IS_FULL: Final = f", and its queue is full: {WAITERS_MAX:,} clients are waiting"
+_DRAINING: Final = Failure(FailureCode.STOPPED, "this node is draining: retry on another member")
 _POLL_SECONDS: Final = 0.05
-_QUEUE_GRACE_MS: Final = 1000  # how long a lock waiter stays queued after its timeout
 _BACKUP_CHUNK_BYTES: Final = 256 << 10
 _OUTAGES: Final = (FailureCode.NO_LEADER, FailureCode.UNKNOWN, FailureCode.STOPPED)
 
@@ -247,11 +252,28 @@ class Service:
         async with self.authorizer.until_revoked(caller):
             reply = await driver.ask(request)
         if isinstance(reply, LockQueued) and driver.view.status().state is State.DRAINING:
-            reply = Failure(FailureCode.STOPPED, "this node is draining: retry on another member")
+            reply = _DRAINING
         # A request that is willing to wait finds the lock busy only if it cannot join the queue.
         outcome = reply.outcome if isinstance(reply, Replayed) else reply
         is_queue_full = wait_seconds > 0 and isinstance(outcome, LockBusy)
         return self.done(reply, _QUEUE_IS_FULL if is_queue_full else "")
+
+    async def take_permit(
+        self, request: PermitRequest, caller: Caller
+    ) -> tuple[bytes, Done] | TurnHasCome:
+        """Wait for a permit, and return the name of its lock with the grant."""
+        async with self.authorizer.until_revoked(caller):
+            reply = await self.driver.ask(request)
+        if isinstance(reply, TurnHasCome):
+            return reply
+        if isinstance(reply, PermitHeld):
+            return reply.name, self.done(reply.held)
+        if isinstance(reply, LockQueued) and self.driver.view.status().state is State.DRAINING:
+            reply = _DRAINING
+        if isinstance(reply, Failure):
+            raise Refused.because(problem_of(reply))
+        detail = f"no permit of the semaphore is available (limit {request.limit})"
+        raise Refused(LOCK_HELD, detail + _QUEUE_IS_FULL * isinstance(reply, LockBusy))
 
     def done(self, reply: Outcome | Failure, remark: str = "") -> Done:
         """Interpret the node's reply to a write, and count it. Raise Refused if it failed.
@@ -403,10 +425,6 @@ class Service:
 
 
 def acquire_command(name: bytes, owner: bytes, ttl_ms: int, wait_ms: int) -> AcquireLock:
-    """Build the command for `Service.take_lock`.
-
-    The node dequeues the waiter when the wait times out. The queue entry expires a little later,
-    because log time can lag by some ticks, and an entry that expired early would lose its place.
-    """
-    queued_ms = wait_ms + _QUEUE_GRACE_MS if wait_ms else 0
-    return AcquireLock(name, owner, ttl_ms, queued_ms, LOCK_WAITERS_MAX)
+    """Build the command for `Service.take_lock`."""
+    queued_ms = wait_ms + QUEUE_GRACE_MS if wait_ms else 0
+    return AcquireLock(name, owner, ttl_ms, queued_ms, WAITERS_MAX)

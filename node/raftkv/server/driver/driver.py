@@ -41,6 +41,7 @@ from raftkv.node.events import (
     HistoryCompacted,
     LockRequest,
     PeersChanged,
+    PermitRequest,
     Prefetch,
     Prefetched,
     Query,
@@ -77,7 +78,9 @@ _LOG: Final = logging.getLogger(__name__)
 Done = Callable[[Result], object]
 
 # If the node stops before responding to these, their outcome is unknown.
-_MUTATIONS: Final = frozenset({WriteRequest, LockRequest, ConfigChangeRequest, TransferRequest})
+_MUTATIONS: Final = frozenset(
+    {WriteRequest, LockRequest, PermitRequest, ConfigChangeRequest, TransferRequest}
+)
 _INTERRUPTED: Final = Failure(
     FailureCode.UNKNOWN, "the node stopped while the request was in flight"
 )

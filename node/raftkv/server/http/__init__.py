@@ -2,7 +2,7 @@
 
 Each resource has one module, with its body types, handlers and routes:
 
-- `keys`, `ranges`, `watch`, `transactions`, `leases`, `locks`
+- `keys`, `ranges`, `watch`, `transactions`, `leases`, `locks`, `semaphores`
 - `members`, `maintenance`, `backup`, `upgrade`
 - `console`, `probes`
 

@@ -111,10 +111,12 @@ async def acquire_lock(service: Service, request: Request) -> Response:
     request.must_be_allowed(WriteKey(name))
     redirect(service, request, how)
     body = await request.read_body(JSON_BODY_BYTES_MAX)
-    owner, ttl_ms, wait_ms = parse_acquire(body, _random_owner(request, guards, body))
+    owner, ttl_ms, wait_ms = parse_acquire(
+        decode_body(body, AcquireBody), _random_owner(request, guards, body)
+    )
     command = guards.wrap(acquire_command(name, owner, ttl_ms, wait_ms), request, body)
     done = await service.take_lock(command, name, wait_ms / 1000, how.timeout_seconds, request)
-    return _held(name, done, owner)
+    return held_response(name, done, owner)
 
 
 def _random_owner(request: Request, guards: Guards, body: bytes) -> bytes:
@@ -128,9 +130,8 @@ def _random_owner(request: Request, guards: Guards, body: bytes) -> bytes:
     return secrets.token_hex(16).encode("ascii")
 
 
-def parse_acquire(body: bytes, random_owner: bytes) -> tuple[bytes, int, int]:
+def parse_acquire(parsed: AcquireBody, random_owner: bytes) -> tuple[bytes, int, int]:
     """Return the owner, TTL and wait time. ``random_owner`` is the default owner."""
-    parsed = decode_body(body, AcquireBody)
     ttl_ms = take.duration_ms("ttl", parsed.ttl, kind=BAD_BODY)
     wait_ms = 0
     if parsed.wait is not None and parsed.wait not in ("0s", "0ms", "0", 0):
@@ -152,7 +153,7 @@ async def keep_lock_alive(service: Service, request: Request) -> Response:
     redirect(service, request, how)
     await request.refuse_body()
     command = guards.wrap(KeepLockAlive(name, token), request, b"")
-    return _held(name, await service.write(command, how.timeout_seconds, request))
+    return held_response(name, await service.write(command, how.timeout_seconds, request))
 
 
 async def release_lock(service: Service, request: Request) -> Response:
@@ -180,7 +181,7 @@ def _holder(request: Request) -> tuple[bytes, int, take.HowToWrite, Guards]:
     return name, token, how, guards
 
 
-def _held(name: bytes, done: Done, owner: bytes | None = None) -> Response:
+def held_response(name: bytes, done: Done, owner: bytes | None = None) -> Response:
     held = done.outcome
     assert isinstance(held, LockHeld)
     ttl = duration_text(held.ttl_ms)
@@ -240,7 +241,7 @@ def _listed(lock: LockInfo) -> ListedLock:
 
 
 def _name_at(cursor: str) -> bytes:
-    """Decode a cursor. Its format must stay, because the client builds one for each semaphore."""
+    """Decode a cursor. Its format must stay, because clients of release 1.0 build them."""
     try:
         if cursor.isascii() and "%" not in cursor:
             return take.key_of_base64url(cursor)
