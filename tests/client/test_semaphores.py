@@ -35,13 +35,15 @@ from tests.client.support import (
 )
 from tests.process.upgrades.released import released_cluster
 from tests.releases import each_live_release, extract
+from tests.support.cluster import Cluster
 from tests.support.embedded import embedded_node
-from tests.support.http_relay import in_turn, refusal
+from tests.support.http_relay import Fault, in_turn, refusal
 from tests.support.timing import IS_TIMED
 from tests.support.waiting import until, until_sync
 
 PERMITS = [f"jobs/semaphore/{number}" for number in range(3)]
 QUEUE = "jobs/semaphore/queue"
+ASK = "/v1/semaphores/jobs"
 
 
 @pytest.fixture
@@ -61,10 +63,9 @@ def take_blocking(semaphore):
 
 
 async def first_waiter(node, semaphore):
-    """Start a task that waits, and return it once it is looking for a permit."""
-    node.relay.requests.clear()
+    """Start a task that waits, and return it once it is in the queue."""
     task = asyncio.create_task(take(semaphore))
-    await until(lambda: requests_to(node, "/v1/locks"), WAIT_SECONDS)
+    await until(lambda: QUEUE in lock_tokens(node), WAIT_SECONDS)
     return task
 
 
@@ -110,7 +111,6 @@ def test_threads_that_share_an_object_get_their_own_permits(sync, node):
 
 
 async def test_attempts_without_a_wait_fail_only_if_every_permit_is_held(client, node):
-    hold_lock(node, QUEUE)
     hold_lock(node, "jobs")
     semaphore = client.semaphore("jobs", 3, wait_seconds=0, ttl_seconds=600, label="cron")
     async with AsyncExitStack() as stack:
@@ -122,7 +122,7 @@ async def test_attempts_without_a_wait_fail_only_if_every_permit_is_held(client,
             assert (held.ttl_seconds, held.owner.partition("@")[0]) == (600, "cron")
             with pytest.raises(LockHeldError, match=r"no permit of the semaphore 'jobs'.*limit 3"):
                 await take(semaphore)
-    assert set(lock_tokens(node)) == {QUEUE, "jobs"}
+    assert set(lock_tokens(node)) == {"jobs"}
 
 
 async def test_simultaneous_attempts_all_succeed_if_there_are_enough_permits(client):
@@ -136,12 +136,22 @@ async def test_simultaneous_attempts_all_succeed_if_there_are_enough_permits(cli
     assert len(set(await asyncio.gather(*(work() for _ in range(12))))) == 12
 
 
-async def test_larger_limit_of_others_costs_a_waiter_no_writes(client, node):
+async def test_larger_limit_of_others_costs_a_caller_one_request(client, node):
     for number in range(25):  # "10" sorts before "2"
         hold_lock(node, f"jobs/semaphore/{number}")
     with pytest.raises(LockHeldError):
         await take(client.semaphore("jobs", 3, wait_seconds=0))
-    assert {request.method for request in node.relay.requests} == {"GET"}
+    assert [request.path for request in node.relay.requests] == [ASK]
+
+
+async def test_free_permit_costs_as_many_requests_and_revisions_as_a_free_lock(client, node):
+    costs = []
+    for block in (client.lock("jobs"), client.semaphore("jobs", 1000)):
+        node.relay.requests.clear()
+        revision = node.revision
+        await take(block)
+        costs.append((len(node.relay.requests), node.revision - revision))
+    assert costs == [(2, 2)] * 2
 
 
 @pytest.mark.parametrize(
@@ -193,20 +203,14 @@ async def test_waiters_are_served_in_order(client, node, caplog, monkeypatch):
     assert QUEUE not in caplog.text
 
 
-async def test_only_the_first_waiter_looks_and_needs_one_request(client, node):
+async def test_waiters_never_poll_the_permits(client, node):
     for number in range(50):
         hold_lock(node, f"jobs/semaphore/{number}")
-        hold_lock(node, f"other/{number}")
     semaphore, now = client.semaphore("jobs", 50), asyncio.get_running_loop().time
     tasks = [asyncio.create_task(take(semaphore)) for _ in range(30)]
-    await queued(client, QUEUE, 4)
-    await until(lambda: len(requests_to(node, "/v1/locks")) > 6, WAIT_SECONDS)
-    node.relay.requests.clear()
-    started_at = now()
-    await until(lambda: len(requests_to(node, "/v1/locks")) >= 4, WAIT_SECONDS)
-    assert now() - started_at >= 3 * 0.2
-    assert {request.query["limit"] for request in requests_to(node, "/v1/locks")} == {"52"}
-    assert {each.path for each in node.relay.requests if "queue" not in each.path} == {"/v1/locks"}
+    await queued(client, QUEUE, 3)
+    await until(lambda: len(requests_to(node, ASK)) >= 8, WAIT_SECONDS)  # each has asked again
+    assert {each.path for each in node.relay.requests if "queue" not in each.path} == {ASK}
 
     break_lock(node, "jobs/semaphore/7")
     freed_at = now()
@@ -223,33 +227,41 @@ async def test_wait_ends_at_its_deadline(client, node):
     assert list(lock_tokens(node)) == PERMITS[:1]
 
 
-async def test_waiter_whose_time_is_up_takes_only_a_permit_that_nobody_waits_for(client, node):
-    hold_lock(node, QUEUE)  # a first waiter that is slow
-    assert await take(client.semaphore("jobs", 2, wait_seconds=0.05)) in PERMITS
+async def test_wait_that_was_repeated_leaves_no_place_at_its_deadline(client, node, monkeypatch):
+    monkeypatch.setattr("raftkv.client.locks.waiter._WAIT_SECONDS_MAX", 0.3)
+    hold_lock(node, PERMITS[0])
     with pytest.raises(LockHeldError, match="no permit"):
-        await take(client.semaphore("jobs", 1, wait_seconds=0.05))
+        await take(client.semaphore("jobs", 1, wait_seconds=0.8))
+    break_lock(node, PERMITS[0])
+    assert await take(client.semaphore("jobs", 1, wait_seconds=0)) == PERMITS[0]
 
 
-async def test_waiter_whose_time_is_up_tries_every_free_permit(client, node):
-    hold_lock(node, QUEUE)
-    taken = refusal(409, "lock_held", retryable=False)
-    attempts = in_turn(taken, taken)  # as by others whose time is up too
-    node.relay.faults = lambda request: attempts(request) if request.path[-1].isdigit() else None
-    assert await take(client.semaphore("jobs", 3, wait_seconds=0.05)) in PERMITS
+@pytest.mark.parametrize("wait_seconds", [0, 0.05])
+async def test_caller_takes_only_a_permit_that_nobody_waits_for(client, node, wait_seconds):
+    hold_lock(node, QUEUE)  # a first waiter that is slow
+    assert await take(client.semaphore("jobs", 2, wait_seconds=wait_seconds)) == PERMITS[1]
+    with pytest.raises(LockHeldError, match="no permit"):
+        await take(client.semaphore("jobs", 1, wait_seconds=wait_seconds))
 
 
 async def test_first_waiter_has_a_short_ttl_and_continues_without_the_queue(client, node):
     hold_lock(node, PERMITS[0])
     task = await first_waiter(node, client.semaphore("jobs", 1, ttl_seconds=600))
-    assert [request.body for request in node.relay.requests if b'"ttl":"5000ms"' in request.body]
+    assert (await client.get_lock(QUEUE)).ttl_seconds == 3
     break_lock(node, QUEUE)
     break_lock(node, PERMITS[0])
     assert await task == PERMITS[0]
 
 
+async def test_lost_response_takes_no_second_permit(client, node):
+    node.relay.faults = in_turn(Fault(after=True))
+    async with client.semaphore("jobs", 3, ttl_seconds=600, wait_seconds=0) as permit:
+        assert (lock_tokens(node), len(requests_to(node, ASK))) == ({permit.name: permit.token}, 2)
+
+
 async def test_wait_continues_through_an_outage_unless_its_time_is_up(client, node, caplog):
     failure = refusal(503, "no_leader", retryable=False)
-    node.relay.faults = lambda request: failure if request.path == "/v1/locks" else None
+    node.relay.faults = lambda _: failure
     with pytest.raises(RequestFailedError, match="no_leader"):
         await take(client.semaphore("late", 1, wait_seconds=0.05))
 
@@ -262,10 +274,9 @@ async def test_wait_continues_through_an_outage_unless_its_time_is_up(client, no
 async def test_canceled_waiter_leaves_the_queue(client, node):
     hold_lock(node, PERMITS[0])
     task = await first_waiter(node, client.semaphore("jobs", 1))
-    node.relay.requests.clear()
     task.cancel()
-    await until(lambda: "DELETE" in [each.method for each in node.relay.requests], WAIT_SECONDS)
-    await until_only(node, PERMITS[0])
+    await asyncio.wait([task])
+    assert list(lock_tokens(node)) == PERMITS[:1]
 
 
 async def test_closing_ends_all_waits_and_frees_the_queue(node):
@@ -283,7 +294,7 @@ def test_closing_ends_the_wait_of_another_thread(sync, node):
     semaphore = sync.semaphore("jobs", 1)
     with ThreadPoolExecutor(1) as pool:
         waiting = pool.submit(take_blocking, semaphore)
-        until_sync(lambda: requests_to(node, "/v1/locks"))
+        until_sync(lambda: QUEUE in lock_tokens(node))
         sync.close()
         assert isinstance(waiting.exception(), ClosedError)
     break_lock(node, PERMITS[0])
@@ -447,12 +458,20 @@ with SyncClient(sys.argv[2]) as client, client.semaphore("jobs", 2) as permit:
 @pytest.mark.long
 @pytest.mark.process
 @each_live_release
-async def test_it_is_shared_with_the_client_and_nodes_of_a_release(tmp_path, release):
+async def test_member_of_a_release_refuses_and_grants_nothing(tmp_path, release):
+    async with released_cluster(release, tmp_path, 1) as cluster, Client(cluster.urls) as client:
+        for wait_seconds in (0, None):
+            with pytest.raises(RequestFailedError, match="upgrade the members before"):
+                await take(client.semaphore("jobs", 2, wait_seconds=wait_seconds))
+        assert await client.list_locks() == []
+
+
+@pytest.mark.long
+@pytest.mark.process
+@each_live_release
+async def test_it_is_shared_with_the_client_of_a_release(tmp_path, release):
     package = extract(release, tmp_path / "client", "node/raftkv") / "node"
-    async with (
-        released_cluster(release, tmp_path, 1) as cluster,
-        Client(cluster.urls, timeout_seconds=60) as client,
-    ):
+    async with Cluster(tmp_path) as cluster, Client(cluster.urls, timeout_seconds=60) as client:
         await cluster.wait_ready()
         command = (sys.executable, "-c", HOLDER, package, cluster.urls[0])
         holder = await asyncio.create_subprocess_exec(

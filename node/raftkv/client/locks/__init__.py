@@ -59,7 +59,7 @@ daemon threads are left to expire (`blocking.closings`).
 
 BUILT ON LOCKS
 
-A semaphore is one lock for each permit, and one more for its queue (`semaphores`). `open_permits`
-remembers which block holds which permit. The leader of an election holds a lock too (`elections`).
-`managed` has the functions that adapt a lock to these two uses.
+A permit of a semaphore is a lock that learns its name with the grant (`semaphores`). `open_permits`
+remembers which block holds which permit. The leader of an election holds a lock too (`elections`),
+which `managed` adapts to that use.
 """

@@ -27,7 +27,7 @@ from raftkv.client.locks.deadlocks import (
     reentry_error,
     warning_of_deadlock,
 )
-from raftkv.client.locks.requests import ManualLockCalls
+from raftkv.client.locks.requests import LockRequests, ManualLockCalls
 from raftkv.client.locks.waiter import Waiter
 from raftkv.client.model import Fence
 from raftkv.client.runtime.clock import lease_time
@@ -71,7 +71,7 @@ class Lock(KeptAlive):
         label: str | None = None,
     ) -> None:
         super().__init__(f"the lock {name!r}", find_home)
-        self._requests = calls._requests_for_lock(name, ttl_seconds)  # noqa: SLF001
+        self._use(name, calls._requests_for_lock(name, ttl_seconds))  # noqa: SLF001
         self._options = LockOptions(ttl_seconds, wait_seconds, owner, label, cancel_on_loss)
         self._fail_fast = fail_fast
         # Tasks that share this object also share `token`, and a former holder must not see that of
@@ -86,11 +86,14 @@ class Lock(KeptAlive):
         self.name = name
         self.owner = owner or unique_owner(label)
         self.token = 0
-        self._key = self._requests.identity
         self._entered_by: CallSite | None = None  # the `with` statement that holds it
         # `async with` finds `__aenter__` on the class. Only explicit calls reach this attribute,
         # and they may never call `__aexit__`.
         vars(self)["__aenter__"] = self._enter_without_block
+
+    def _use(self, name: str, requests: LockRequests) -> None:
+        self.name, self._what = name, requests.what
+        self._requests, self._key = requests, requests.identity
 
     @property
     def fence(self) -> Fence:
@@ -155,7 +158,7 @@ class Lock(KeptAlive):
         if not options.owner and self._unused_in != os.getpid():
             self.owner = unique_owner(options.label)
         self._unused_in = None
-        waiter = Waiter(self._requests, home, self.name, self.owner, is_unique=not options.owner)
+        waiter = Waiter(self._requests, home, self.owner, is_unique=not options.owner)
         try:
             held, granted_at = await waiter.acquire(
                 deadline, is_blocking=is_blocking, fail_fast=self._fail_fast
@@ -171,9 +174,11 @@ class Lock(KeptAlive):
             else:
                 await self._wait_briefly(withdrawal)
             raise
+        if self._requests.of_permit is not None:  # only now is it known which lock this is
+            self._use(held.name, self._requests.of_permit(held.name))
         self.token, self._lease = held.token, held.lease
         self._start_renewing(
-            self._requests.upkeep_of(held.token),
+            self._requests.upkeep_of(self.name, held.token),
             ttl_seconds=held.ttl_seconds,
             granted_at=granted_at,
             raises=options.cancel_on_loss,

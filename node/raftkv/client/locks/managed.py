@@ -85,18 +85,5 @@ def lending_lease(lock: Lock) -> Iterator[str]:
         lock._requests.grants.discard(grant)
 
 
-@contextmanager
-def as_queue(lock: Lock) -> Iterator[Lock]:
-    """Use a lock that only orders waiters. Leaving starts its release, and does not wait."""
-    # The holder may be in this process, but it waits for a permit, and not for us. A unique key
-    # hides it from the check for deadlocks.
-    lock._key = object()
-    try:
-        yield lock
-    finally:
-        if lock.locked():
-            lock._end_hold()
-
-
 def note_expiry(lock: Lock) -> None:
     lock._lose(LockLostError(f"the lock {lock.name!r} has expired or was revoked"))

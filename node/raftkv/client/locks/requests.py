@@ -23,7 +23,7 @@ from raftkv.client.model import LockInfo
 from raftkv.client.protocol.grants import Grant, Grants
 from raftkv.client.protocol.requests import CallKind, Request
 from raftkv.client.protocol.responses import Response
-from raftkv.client.protocol.wire import base64url, bytes_fields, decode, duration, segment, to_name
+from raftkv.client.protocol.wire import bytes_fields, decode, duration, segment, to_name
 from raftkv.quantities import parse_seconds
 
 # A wait may end while the cluster is electing a leader, so its last call may take this much longer.
@@ -31,19 +31,22 @@ _LAST_SECONDS: Final = 1.25
 # A client with a longer timeout than the default expects a slower link, and gets up to this.
 _LAST_SECONDS_MAX: Final = 5.0
 _CHECK_RETRY_SECONDS: Final = 0.5
-_PAGE_MAX: Final = 1000
 
 
 class LockRequests(NamedTuple):
     """What a `Lock` needs from its client, for one name and TTL."""
 
+    what: str  # describes it in messages
     acquire: Callable[..., Awaitable[LockInfo]]
     read: Callable[[], Awaitable[LockInfo | None]]
     place_for: Callable[..., Place]
-    upkeep_of: Callable[[int], Upkeep]  # takes the token
+    upkeep_of: Callable[[str, int], Upkeep]  # takes the name and the token
+    place_seconds: float  # how long a waiter that stops responding may keep its place
     link_seconds: Callable[[], float]  # how much longer a response may take on a slow link
     grants: Grants
     identity: Hashable  # equal for the clients of one process that have the same endpoints
+    #: Set for a semaphore. It returns the requests of the permit with the given name.
+    of_permit: Callable[[str], LockRequests] | None = None
 
 
 class _OwnerBody(msgspec.Struct, frozen=True):
@@ -157,8 +160,30 @@ class ManualLockCalls(ClientBase):
         wait_seconds: float,
         seconds_left: float = inf,
     ) -> LockInfo:
+        response = await self._send_acquire(
+            _path(name),
+            {},
+            ttl_seconds,
+            owner,
+            wait_seconds=wait_seconds,
+            seconds_left=seconds_left,
+        )
+        held = decode_grant(response, "the lock", name)
+        self._grants.add((name, held.token), response.epoch)
+        return held
+
+    async def _send_acquire(
+        self,
+        path: str,
+        extra_fields: dict[str, object],
+        ttl_seconds: float,
+        owner: str,
+        *,
+        wait_seconds: float,
+        seconds_left: float,
+    ) -> Response:
         """Send one request. One that does not wait fails soon after ``seconds_left``."""
-        fields = {"ttl": duration(ttl_seconds)}
+        fields = extra_fields | {"ttl": duration(ttl_seconds)}
         fields |= bytes_fields("owner", checked_bytes("owner", owner))
         timeout_seconds = retry_seconds = None
         if wait_seconds > 0:
@@ -168,7 +193,7 @@ class ManualLockCalls(ClientBase):
             retry_seconds = RETRY_SECONDS if seconds_left > RETRY_SECONDS else _LAST_SECONDS / 3
         request = Request(
             "POST",
-            _path(name),
+            path,
             body=msgspec.json.encode(fields),
             # A node recognizes a repeated request by its owner, so this needs no Idempotency-Key.
             wait_seconds=wait_seconds,
@@ -180,15 +205,7 @@ class ManualLockCalls(ClientBase):
             kind=CallKind.WAIT if wait_seconds else CallKind.CONTROL,
             timeout_seconds=timeout_seconds,
         )
-        response = await self._transport.call(request)
-        try:
-            held = decode(response, _LockBody, is_write=True).info()
-        except LockHeldError as error:
-            # The node's message does not name the lock, and may add that its queue is full.
-            detail = error.detail.replace("the lock", f"the lock {name!r}", 1)
-            raise LockHeldError(detail, status=error.status, code=error.code) from None
-        self._grants.add((name, held.token), response.epoch)
-        return held
+        return await self._transport.call(request)
 
     def _timeout_with(self, seconds_left: float) -> float:
         """Return the timeout of a call on behalf of a wait, which ends after ``seconds_left``."""
@@ -224,10 +241,14 @@ class ManualLockCalls(ClientBase):
     def _requests_for_lock(self, name: str, ttl_seconds: float) -> LockRequests:
         context = self._transport.context
         return LockRequests(
+            f"the lock {name!r}",
             partial(self._acquire_for_lock, name, ttl_seconds),
             partial(self._get_lock, name, _CHECK_RETRY_SECONDS),
             partial(self._place_for_lock, name),
-            partial(self._upkeep_of_lock, name),
+            self._upkeep_of_lock,
+            # The first of a frozen process's waiters keeps the lock for one TTL. The others must
+            # have left the queue by then.
+            0.75 * ttl_seconds,
             self._link_seconds,
             context.grants,
             (context.origins, name),
@@ -275,25 +296,19 @@ class ManualLockCalls(ClientBase):
     async def _get_lock(
         self, name: str, retry_seconds: float | None, seconds_left: float = inf
     ) -> LockInfo | None:
-        response = await self._read_for_wait(_path(name), {}, retry_seconds, seconds_left)
-        try:
-            return decode(response, _LockBody).info()
-        except NotFoundError:
-            return None
-
-    async def _read_for_wait(
-        self, path: str, query: dict[str, str], retry_seconds: float | None, seconds_left: float
-    ) -> Response:
         request = Request(
             "GET",
-            path,
-            query,
+            _path(name),
             has_deadline=True,
             retry_seconds=retry_seconds,
             kind=CallKind.CONTROL,
             timeout_seconds=self._timeout_with(seconds_left),
         )
-        return await self._read(request)
+        response = await self._read(request)
+        try:
+            return decode(response, _LockBody).info()
+        except NotFoundError:
+            return None
 
     async def list_locks(self) -> list[LockInfo]:
         """Return all held locks, sorted by name."""
@@ -307,23 +322,15 @@ class ManualLockCalls(ClientBase):
                 return found
             query = {"cursor": segment(page.next_cursor)}
 
-    async def _list_locks_under(
-        self, prefix: str, page_size: int, seconds_left: float
-    ) -> list[LockInfo]:
-        """Return the held locks whose names continue ``prefix``, without reading all others."""
-        found: list[LockInfo] = []
-        start = checked_bytes("name", prefix)  # a cursor is the name after which a page starts
-        cursor: str | None = base64url(start)
-        while cursor is not None:
-            query = {"cursor": segment(cursor), "limit": str(min(page_size, _PAGE_MAX))}
-            response = await self._read_for_wait(
-                "/v1/locks", query, _CHECK_RETRY_SECONDS, seconds_left
-            )
-            page = decode(response, _LocksBody)
-            under = [lock for each in page.locks if (lock := each.info()).name.startswith(prefix)]
-            found += under
-            cursor = page.next_cursor if 0 < len(under) == len(page.locks) else None
-        return found
+
+def decode_grant(response: Response, kind: str, name: str) -> LockInfo:
+    """``kind`` is "the lock" or "the semaphore", as in the node's messages."""
+    try:
+        return decode(response, _LockBody, is_write=True).info()
+    except LockHeldError as error:
+        # The node's message lacks the name, and may add that the queue is full.
+        detail = error.detail.replace(kind, f"{kind} {name!r}", 1)
+        raise LockHeldError(detail, status=error.status, code=error.code) from None
 
 
 def _path(name: str) -> str:

@@ -4,8 +4,12 @@ The queue is replicated, and has one place for each owner. A request that times 
 gives up that place, unless a later request of the same owner has taken it over. So the requests of
 a long wait overlap:
 
-    request 1  |---------------- 30 s ----------------|
-    request 2                            |---------------- 30 s ----------------|
+    request 1  |---------------- 7.5 s ----------------|
+    request 2                             |---------------- 7.5 s ----------------|
+
+They are that short because the connections of a frozen process stay open. Each of its waiters would
+get the lock in turn, and keep it for a whole TTL. A semaphore goes further: its node does not grant
+a permit after a wait, but has the waiter ask again.
 
 A waiting request is silent, and so is a dead node. The waiter therefore also reads the lock
 regularly, and sends a new request if it is missing from the queue. That returns the lock if it was
@@ -35,6 +39,9 @@ from raftkv.client.runtime.clock import lease_time
 from raftkv.client.runtime.home import Home
 
 _WAIT_SECONDS_MAX: Final = 30.0
+_WAIT_SECONDS_MIN: Final = 2.0
+# Each request rewrites the whole queue, so waiters far from its head send longer ones.
+_WAIT_SECONDS_PER_PLACE: Final = 0.02
 _OVERLAP: Final = 1 / 3
 _CHECK_SECONDS: Final = 1.0
 # A response lists the whole queue, so waiters far from its head check less often.
@@ -49,19 +56,22 @@ _log: Final = logging.getLogger("raftkv.client")
 Held = tuple[LockInfo, float]  # a held lock, and a time before its TTL started
 
 
-class Waiter:
-    """One acquisition of a lock."""
+class AskAgainError(Exception):
+    """The node has kept the waiter's place, and wants another request to show that it is alive."""
 
-    def __init__(
-        self, requests: LockRequests, home: Home, name: str, owner: str, *, is_unique: bool
-    ) -> None:
+
+class Waiter:
+    """One acquisition of a lock or permit."""
+
+    def __init__(self, requests: LockRequests, home: Home, owner: str, *, is_unique: bool) -> None:
         self._calls = requests
         self._home = home
         self._now = partial(lease_time, home.loop)
-        self._name = name
         self._owner = owner
         self._is_unique = is_unique
         self._requests: set[asyncio.Task[Held]] = set()
+        self._place = 0  # in the queue, at the last check
+        self._check_at = -inf
         self._warned_at = -inf
         self.has_asked = False
         # Whether a failed `acquire` may have left this owner in the queue, or holding the lock.
@@ -87,8 +97,13 @@ class Waiter:
                     if held := await self._wait(deadline):
                         return await self._confirm(held)
                     continue
+                except AskAgainError:
+                    self.may_be_queued, needs_pause = True, False
                 except LockHeldError as error:
-                    self.may_be_queued = bool(self._requests)
+                    # A semaphore's first waiter that has repeated its request has no ticket, so
+                    # only a request without a wait removes it.
+                    self.may_be_queued &= self._calls.of_permit is not None
+                    self.may_be_queued |= bool(self._requests)
                     if self._now() >= deadline - 0.001:
                         raise
                     if "queue is full" in error.detail:
@@ -118,14 +133,16 @@ class Waiter:
         """
         with suppress(ClientError):
             held, _ = await self._request(0.0)
-            await self._calls.upkeep_of(held.token).release()
+            await self._calls.upkeep_of(held.name, held.token).release()
 
     async def _wait(self, deadline: float) -> Held | None:
         """Send a waiting request. Return None when it is time for the next one."""
-        wait_seconds = max(min(_WAIT_SECONDS_MAX, deadline - self._now()), 0.001)
+        least = max(_WAIT_SECONDS_MIN, self._place * _WAIT_SECONDS_PER_PLACE)
+        most = min(max(self._calls.place_seconds, least), _WAIT_SECONDS_MAX)
+        wait_seconds = max(min(most, deadline - self._now()), 0.001)
         latest = asyncio.create_task(self._request(wait_seconds))
         self._requests.add(latest)
-        if wait_seconds < _WAIT_SECONDS_MAX:
+        if wait_seconds < most:
             ends_at = deadline + _RESPONSE_SECONDS + self._calls.link_seconds()
         else:
             ends_at = self._now() + wait_seconds * (1 - _OVERLAP)
@@ -175,8 +192,8 @@ class Waiter:
 
     async def _until_missing(self) -> None:
         """Return once this owner is seen not to be in the queue."""
-        place = 0
         while True:
+            await asyncio.sleep(self._check_at - self._now())
             try:
                 lock = await self._calls.read()
             except ClientError as error:
@@ -185,8 +202,8 @@ class Waiter:
             else:
                 if lock is None or self._owner not in lock.waiters:
                     return
-                place = lock.waiters.index(self._owner)
-            await asyncio.sleep(_CHECK_SECONDS + place * _CHECK_SECONDS_PER_PLACE)
+                self._place = lock.waiters.index(self._owner)
+            self._check_at = self._now() + _CHECK_SECONDS + self._place * _CHECK_SECONDS_PER_PLACE
 
     async def _request(self, wait_seconds: float, seconds_left: float = inf) -> Held:
         sent_at, self.has_asked = self._now(), True
@@ -206,16 +223,17 @@ class Waiter:
         if self._now() - sent_at > held.ttl_seconds / 4:
             sent_at = self._now()
             try:
-                await self._calls.upkeep_of(held.token).renew(retry_seconds_for(held.ttl_seconds))
+                upkeep = self._calls.upkeep_of(held.name, held.token)
+                await upkeep.renew(retry_seconds_for(held.ttl_seconds))
             except (ConditionFailedError, NotFoundError) as error:
                 raise LockLostError(
-                    f"the lock {self._name!r} expired right after it was granted: {error}"
+                    f"the lock {held.name!r} expired right after it was granted: {error}"
                 ) from None
             if self._now() - sent_at >= held.ttl_seconds:
-                raise LockLostError(f"renewing the lock {self._name!r} took longer than its TTL")
+                raise LockLostError(f"renewing the lock {held.name!r} took longer than its TTL")
         return held, sent_at
 
     def _warn(self, error: ClientError) -> None:
         if self._now() - self._warned_at >= _WARN_EVERY_SECONDS:
             self._warned_at = self._now()
-            _log.warning("still waiting for the lock %r: %s", self._name, error)
+            _log.warning("still waiting for %s: %s", self._calls.what, error)
