@@ -31,7 +31,11 @@ def make_sources(target: Path) -> None:
         copy.write_text(text)
     facade = (target / "raftkv_client" / "client" / "__init__.py").read_text()
     (target / "raftkv" / "client").mkdir(parents=True)
-    (target / "raftkv" / "client.py").write_text(facade)
+    docstring = facade[: facade.index('\n"""\n')]
+    (target / "raftkv" / "client.py").write_text(
+        f'{docstring}\n"""\n\nfrom raftkv_client.client import *\n'
+        "from raftkv_client.client import __all__\n"
+    )
     (target / "raftkv" / "client" / "py.typed").touch()  # PEP 561
     (target / "raftkv" / "client" / "__init__.pyi").write_text(facade)
 

@@ -9,6 +9,7 @@ import gc
 import os
 import signal
 import sys
+from collections.abc import Callable
 from types import FrameType
 
 
@@ -16,11 +17,25 @@ def main() -> None:
     if sys.argv[1:2] == ["node"]:
         signal.signal(signal.SIGTERM, _exit_early)
         gc.disable()  # until the imports are done, because they create almost no garbage
-    from raftkv.cli.main import main as command_line  # noqa: PLC0415 - install the handler first
+        command_line = _load()  # nothing is deferred, because an import would stall its event loop
+    else:
+        from raftkv.cli.startup import quick_imports  # noqa: PLC0415
+
+        with quick_imports():
+            command_line = _load()
+    command_line()
+
+
+def _load() -> Callable[[], object]:
+    """Import the command line, and the command that it will probably run."""
+    from raftkv.cli.main import load_command  # noqa: PLC0415 - install the handler first
+    from raftkv.cli.main import main as command_line  # noqa: PLC0415
     from raftkv.cli.support.streams import guard_streams  # noqa: PLC0415
 
     guard_streams()
-    command_line()
+    for name in sys.argv[1:2]:
+        load_command(name)
+    return command_line
 
 
 def _exit_early(_number: int, _frame: FrameType | None) -> None:

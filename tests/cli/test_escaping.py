@@ -12,7 +12,9 @@ from raftkv.cli.cluster.top_app import Top
 from raftkv.cli.keys import watch
 from raftkv.cli.main import main
 from raftkv.cli.support import options, printing
-from raftkv.client import Client, RequestFailedError
+from raftkv.client import RequestFailedError
+from raftkv.client.cluster import ClusterCalls
+from raftkv.client.keys import KeyCalls
 from tests.cli.samples import sample
 from tests.support.http_relay import Scripted
 
@@ -97,8 +99,9 @@ def test_server_errors_are_escaped(
     async def fail(*_: object, **__: object) -> None:
         raise RequestFailedError(TEXT, status=400)
 
-    for method in ("get", "status", "snapshot", "cluster", "members"):
-        monkeypatch.setattr(Client, method, fail)
+    monkeypatch.setattr(KeyCalls, "get", fail)
+    for method in ("status", "snapshot", "cluster", "members"):
+        monkeypatch.setattr(ClusterCalls, method, fail)
     result = raftkv(*command.split())
     assert result.exit_code == 1
     assert_escaped(result.output)

@@ -14,7 +14,8 @@ from raftkv.cli.keys import ls
 from raftkv.cli.main import main
 from raftkv.cli.support import session
 from raftkv.cli.support.printing import printable
-from raftkv.client import Client, Page, UnreachableError, defaults
+from raftkv.client import Page, UnreachableError, defaults
+from raftkv.client.ranges import RangeCalls
 from raftkv.client.transport.base import Transport
 from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.node.messages import Failure, FailureCode
@@ -147,7 +148,7 @@ def test_a_long_list_is_printed_page_by_page(
     for number in range(5):
         raftkv("put", f"k{number}", "v" * number)
     printed: list[int] = []
-    list_page = Client.list
+    list_page = RangeCalls.list
 
     async def recording_list(*arguments: object, **options: object) -> Page:
         printed.append(len(output.getvalue()))
@@ -161,7 +162,7 @@ def test_a_long_list_is_printed_page_by_page(
         echo(message, **options)  # type: ignore[arg-type]
 
     monkeypatch.setattr(click, "echo", recording_echo)
-    monkeypatch.setattr(Client, "list", recording_list)
+    monkeypatch.setattr(RangeCalls, "list", recording_list)
     listed = raftkv("ls", "-o", form)
     assert listed.exit_code == 0
     assert 0 == printed[0] < printed[1] < printed[2]

@@ -308,5 +308,5 @@ def test_client_commands_do_not_import_the_server() -> None:
         [sys.executable, "-c", script], capture_output=True, text=True, timeout=60, check=True
     )
     modules = done.stderr.split()
-    assert "raftkv.client.client" in modules
+    assert "raftkv.client.keys" in modules
     assert not [name for name in modules if name.startswith(("raftkv.server", "raftkv.raft"))]

@@ -8,7 +8,7 @@ from click.testing import CliRunner, Result
 
 from raftkv.cli.main import main
 from raftkv.cli.support import options
-from raftkv.client import Client
+from raftkv.client.cluster import ClusterCalls
 from raftkv.server.api.settings import ApiSettings
 from tests.server.http.fake_driver import LEADER_ID, FakeDriver
 from tests.server.http.harness import serving
@@ -80,7 +80,7 @@ def test_unhealthy_members_and_a_pending_upgrade_are_listed(driver, monkeypatch)
         {"name": "n3", "healthy": False, "problem": ""},
         {"name": "n4", "healthy": True, "problem": "its release is too old"},
     ]
-    fetch_status = Client.status
+    fetch_status = ClusterCalls.status
 
     async def upgraded(*arguments):
         return await fetch_status(*arguments) | {"upgrade": upgrade}
@@ -88,8 +88,8 @@ def test_unhealthy_members_and_a_pending_upgrade_are_listed(driver, monkeypatch)
     async def cluster(*_):
         return {"members": members}
 
-    monkeypatch.setattr(Client, "status", upgraded)
-    monkeypatch.setattr(Client, "cluster", cluster)
+    monkeypatch.setattr(ClusterCalls, "status", upgraded)
+    monkeypatch.setattr(ClusterCalls, "cluster", cluster)
     result = status()
     assert len(result.stdout.splitlines()) == 1
     assert result.stderr.splitlines() == [

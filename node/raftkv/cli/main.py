@@ -13,7 +13,7 @@ import click
 
 from raftkv import __version__
 from raftkv.cli.support.escaping import escape
-from raftkv.cli.support.guesses import Forgiving, hints
+from raftkv.cli.support.guesses import ALIASES, Forgiving, hints
 
 # \b stops click from rewrapping the next paragraph.
 _HELP: Final = """RaftKV: a replicated key-value store.
@@ -70,12 +70,12 @@ _SECTIONS: Final = {
         "import": "data.interchange:import_command",
         "apply": "data.apply:apply_command",
         "backup": "data.backup:backup_command",
-        "backup run": "data.backup:backup_run_command",
-        "backup follow": "data.backup:backup_follow_command",
+        "backup run": "data.backup_run:backup_run_command",
+        "backup follow": "data.backup_run:backup_follow_command",
         "backups": "data.backups:backups_command",
         "keygen": "data.encryption:keygen_command",
         "restore": "data.restore:restore_command",
-        "restore run": "data.restore:restore_run_command",
+        "restore run": "data.restore_run:restore_run_command",
         "new-cluster": "data.new_cluster:new_cluster_command",
         "to-etcd": "data.to_etcd:to_etcd_command",
         "snapshot": "data.maintenance:snapshot_command",
@@ -91,6 +91,16 @@ _SECTIONS: Final = {
 _LOCATIONS: Final = {
     name: location for names in _SECTIONS.values() for name, location in names.items()
 }
+
+
+def load_command(name: str) -> click.Command | None:
+    """Import the command with this name or alias, if there is one."""
+    if (location := _LOCATIONS.get(ALIASES["main"].get(name, name))) is None:
+        return None
+    module, _, attribute = location.partition(":")
+    command = getattr(import_module(f"raftkv.cli.{module}"), attribute)
+    assert isinstance(command, click.Command)
+    return command
 
 
 @contextmanager
@@ -140,12 +150,7 @@ class SectionedGroup(Forgiving):
 
     @override
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        if cmd_name not in _LOCATIONS:
-            return None
-        module, _, attribute = _LOCATIONS[cmd_name].partition(":")
-        command = getattr(import_module(f"raftkv.cli.{module}"), attribute)
-        assert isinstance(command, click.Command)
-        return command
+        return load_command(cmd_name)
 
     @override
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:

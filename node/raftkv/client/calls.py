@@ -1,10 +1,11 @@
 """The base class of the client: connection lifecycle, idempotency keys and leader discovery."""
 
 import copy
+import ssl as ssl_module
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import cached_property
 from math import inf
-from ssl import SSLContext
 from types import TracebackType
 from typing import TYPE_CHECKING, Final, Self
 
@@ -27,13 +28,14 @@ from raftkv.client.protocol.responses import Response
 from raftkv.client.protocol.retries import InterruptedRequestError, NotSentError
 from raftkv.client.protocol.wire import decode, fence_header
 from raftkv.client.runtime.home import Home
-from raftkv.client.transport.asynchronous import AsyncTransport
 from raftkv.client.transport.base import Transport
 from raftkv.client.transport.context import Context
 from raftkv.client.transport.identity import TokenFile, find_identity, token_from_environment
 
 if TYPE_CHECKING:
     from yarl import URL
+
+    from raftkv.client.transport.asynchronous import AsyncTransport
 
 _DISCOVERY_INTERVAL_SECONDS: Final = 5.0
 _LEADER_TIMEOUT_SECONDS: Final = 2.0
@@ -67,7 +69,7 @@ class ClientBase:
         endpoints: "str | Sequence[str | URL] | None" = None,
         *,
         token: str | None = None,
-        ssl: SSLContext | None = None,
+        ssl: ssl_module.SSLContext | None = None,
         timeout_seconds: float = 5.0,
         read_your_writes: bool = False,
         retry_writes: bool = True,
@@ -111,7 +113,7 @@ class ClientBase:
             given_token = checked_header("token", given_token)
         identity = find_identity()
         is_known = identity is not None and identity.has_ca
-        context = Context(
+        self._context = Context(
             checked_endpoints(endpoints, "https" if is_known else "http"),
             identity=identity,
             timeout_seconds=checked_seconds("timeout_seconds", timeout_seconds),
@@ -121,13 +123,22 @@ class ClientBase:
             fail_fast=fail_fast,
             is_from_environment=is_from_environment,
         )
-        self._async_transport = AsyncTransport(context)
-        self._transport: Transport = self._async_transport
-        self._grants = context.grants
+        self._grants = self._context.grants
         self._read_your_writes = read_your_writes
         self._prefer_leader = prefer_leader
         self._next_search_at = 0.0
         self._retry_writes = retry_writes
+
+    @cached_property
+    def _async_transport(self) -> "AsyncTransport":
+        """It is created on first use, so that a command that only blocks needs no asyncio."""
+        from raftkv.client.transport.asynchronous import AsyncTransport  # noqa: PLC0415
+
+        return AsyncTransport(self._context)
+
+    @cached_property
+    def _transport(self) -> Transport:
+        return self._async_transport
 
     def _copy_with(self, transport: Transport) -> Self:
         """Return a client with the same settings, whose calls go through ``transport``."""
@@ -136,7 +147,7 @@ class ClientBase:
         return other
 
     def _copy_for_another_loop(self) -> Self:
-        transport = AsyncTransport(self._transport.context)
+        transport = type(self._async_transport)(self._context)
         other = self._copy_with(transport)
         other._async_transport = transport  # noqa: SLF001
         return other
@@ -171,19 +182,19 @@ class ClientBase:
         """The configured endpoints."""
         from yarl import URL  # noqa: PLC0415 - see `raftkv.client.protocol.origin`
 
-        return tuple(URL(str(origin)) for origin in self._transport.context.origins)
+        return tuple(URL(str(origin)) for origin in self._context.origins)
 
     @property
     def revision(self) -> int:
         """The highest store revision seen from the current cluster, or 0 before any response."""
-        return self._transport.context.position[1]
+        return self._context.position[1]
 
     def _check_loop(self) -> Home:
         return self._transport.at_home()
 
     async def _read(self, request: Request) -> Response:
         """Send a read, adding ``min_revision`` if ``read_your_writes`` is enabled."""
-        epoch, revision = self._transport.context.position
+        epoch, revision = self._context.position
         if not (self._read_your_writes and revision and request.has_deadline):
             return await self._transport.call(request)
         least = max(revision, int(request.query.get("min_revision", "0")))
@@ -223,7 +234,7 @@ class ClientBase:
             headers = headers | {"Idempotency-Key": key}
         is_keyed = self._retry_writes or idempotency_key is not None
         repeat = Repeat.KEYED if is_keyed else Repeat.NEVER
-        if self._prefer_leader and self._transport.context.endpoints.leader is None:
+        if self._prefer_leader and self._context.endpoints.leader is None:
             self._start_discovery()
         request = msgspec.structs.replace(request, headers=headers, repeat=repeat, to_leader=True)
         return await (self._call_with(grants, request) if grants else self._transport.call(request))
@@ -241,7 +252,7 @@ class ClientBase:
         An advertised address may resolve only inside Kubernetes, so it is used only if the leader
         itself responds there.
         """
-        transport, endpoints = self._transport, self._transport.context.endpoints
+        transport, endpoints = self._transport, self._context.endpoints
         started_at = transport.now()
         try:
             response = await transport.call(Request("GET", "/v1/cluster", kind=CallKind.CONTROL))
@@ -263,13 +274,13 @@ class ClientBase:
             return None
         url = parse_endpoint(urls[cluster.leader])
         # Never switch schemes: that could send the token without TLS.
-        return url if url.scheme == self._transport.context.origins[0].scheme else None
+        return url if url.scheme == self._context.origins[0].scheme else None
 
     async def _fetch_cluster(self) -> Response:
         """Fetch `/v1/cluster` from the leader, else from a node that knows it, else from any."""
         response = await self._transport.call(_CLUSTER)
         with suppress(ClientError, ValueError):
-            cluster, origins = decode(response, _ClusterBody), self._transport.context.origins
+            cluster, origins = decode(response, _ClusterBody), self._context.origins
             # A member in quarantine calls itself unhealthy, and has missed all changes since.
             is_failing = any(member.healthy is False for member in cluster.members)
             if cluster.leader is None and is_failing and len(origins) > 1:

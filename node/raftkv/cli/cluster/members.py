@@ -1,7 +1,8 @@
 """`raftkv members` and `raftkv transfer`: membership changes and leadership transfer."""
 
 import re
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable, Coroutine
+from typing import Any
 
 import click
 
@@ -17,7 +18,8 @@ from raftkv.cli.support.printing import (
 )
 from raftkv.cli.support.session import Session
 from raftkv.cli.support.streams import OutputFormat
-from raftkv.client import Client, Member
+from raftkv.client import Member
+from raftkv.client.cluster import ClusterCalls
 from raftkv.client.model import JsonObject
 
 _ID = re.compile(r"[0-9a-f]{16}")
@@ -55,16 +57,16 @@ def members_group() -> None:
 def list_command(session: Session) -> None:
     """List the members. Only the leader reports replication lag."""
 
-    async def call(client: Client) -> JsonObject:
+    async def call(client: ClusterCalls) -> JsonObject:
         return await client.cluster()
 
-    async def find(client: Client) -> list[Member]:
+    async def find(client: ClusterCalls) -> list[Member]:
         return await client.members()
 
     if session.form is OutputFormat.JSON:
-        print_json(session.run(call))
+        print_json(session.call(ClusterCalls, call))
         return
-    members = session.run(find)
+    members = session.call(ClusterCalls, find)
     rows: list[tuple[object, ...]] = [
         (
             member.name,
@@ -113,7 +115,7 @@ def add_command(
     shown by `raftkv status --endpoint NODE_URL -o json`.
     """
 
-    async def call(client: Client) -> JsonObject:
+    async def call(client: ClusterCalls) -> JsonObject:
         return await client.add_member(
             member_id,
             name=name,
@@ -133,7 +135,7 @@ def add_command(
 def promote_command(session: Session, *, member: str, config_index: int | None) -> None:
     """Promote an up-to-date learner to a voter."""
 
-    async def call(client: Client) -> JsonObject:
+    async def call(client: ClusterCalls) -> JsonObject:
         return await client.promote_member(
             await _resolve_id(client, member), config_index=config_index
         )
@@ -149,7 +151,7 @@ def promote_command(session: Session, *, member: str, config_index: int | None) 
 def replace_command(session: Session, *, member: str, by: str, config_index: int | None) -> None:
     """Atomically replace a voter with a learner. The old member is removed."""
 
-    async def call(client: Client) -> JsonObject:
+    async def call(client: ClusterCalls) -> JsonObject:
         old, new = await _resolve_id(client, member), await _resolve_id(client, by)
         return await client.replace_member(old, by=new, config_index=config_index)
 
@@ -168,7 +170,7 @@ def remove_command(session: Session, *, member: str, config_index: int | None) -
     data, the HTTP API can add the old ID again, with `"rejoin": true`.
     """
 
-    async def call(client: Client) -> JsonObject:
+    async def call(client: ClusterCalls) -> JsonObject:
         return await client.remove_member(
             await _resolve_id(client, member), config_index=config_index
         )
@@ -182,7 +184,7 @@ def remove_command(session: Session, *, member: str, config_index: int | None) -
 def transfer_command(session: Session, *, member: str | None) -> None:
     """Transfer leadership to MEMBER (name or ID; default: the most up-to-date voter)."""
 
-    async def call(client: Client) -> JsonObject:
+    async def call(client: ClusterCalls) -> JsonObject:
         return await client.transfer_leader(
             None if member is None else await _resolve_id(client, member)
         )
@@ -190,7 +192,7 @@ def transfer_command(session: Session, *, member: str | None) -> None:
     _print_change(session, call, "leadership transferred")
 
 
-async def _resolve_id(client: Client, member: str) -> str:
+async def _resolve_id(client: ClusterCalls, member: str) -> str:
     """Resolve a member name or ID to an ID, rejecting ambiguous names."""
     if _ID.fullmatch(member):
         return member
@@ -204,6 +206,6 @@ async def _resolve_id(client: Client, member: str) -> str:
 
 
 def _print_change(
-    session: Session, call: Callable[[Client], Awaitable[JsonObject]], done: str
+    session: Session, call: Callable[[ClusterCalls], Coroutine[Any, Any, JsonObject]], done: str
 ) -> None:
-    print_outcome(session.form, session.run(call), done)
+    print_outcome(session.form, session.call(ClusterCalls, call), done)

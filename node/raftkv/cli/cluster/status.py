@@ -12,7 +12,8 @@ from raftkv.cli.support.options import client_options
 from raftkv.cli.support.printing import one_line, print_fields, print_json, print_rows, print_table
 from raftkv.cli.support.session import Session
 from raftkv.cli.support.streams import OutputFormat
-from raftkv.client import Client, ClientError
+from raftkv.client import ClientError
+from raftkv.client.cluster import ClusterCalls
 from raftkv.client.model import JsonObject
 
 _COLUMNS: Final = {
@@ -37,14 +38,14 @@ def status_command(session: Session) -> None:
     Exits with 1 if no node responds.
     """
 
-    async def call(client: Client) -> tuple[list[JsonObject], list[JsonObject]]:
+    async def call(client: ClusterCalls) -> tuple[list[JsonObject], list[JsonObject]]:
         statuses = await session.ask_each(client, client.status)
         if session.form is not OutputFormat.JSON and any(each.get("leader") for each in statuses):
             with suppress(ClientError):  # the statuses are worth showing without it
                 return statuses, await _fetch_members(client, statuses)
         return statuses, []
 
-    statuses, members = session.run(call)
+    statuses, members = session.call(ClusterCalls, call)
     header = ("endpoint", *_COLUMNS.values())
     rows = [(status["endpoint"], *(status.get(name) for name in _COLUMNS)) for status in statuses]
     match session.form:
@@ -83,10 +84,10 @@ def _findings(statuses: list[JsonObject], members: list[JsonObject]) -> list[str
     return lines
 
 
-async def _fetch_members(client: Client, statuses: list[JsonObject]) -> list[JsonObject]:
+async def _fetch_members(client: ClusterCalls, statuses: list[JsonObject]) -> list[JsonObject]:
     """Return the members as the leader sees them, or else as another node does."""
-    answered = [pair for pair in zip(client.endpoints, statuses, strict=True) if "role" in pair[1]]
-    endpoint, _ = max(answered, key=lambda pair: pair[1]["role"] == "leader")
+    answered = [status for status in statuses if "role" in status]
+    endpoint = str(max(answered, key=lambda status: status["role"] == "leader")["endpoint"])
     return cast("list[JsonObject]", (await client.cluster(endpoint))["members"])
 
 

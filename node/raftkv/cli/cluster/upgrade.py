@@ -9,7 +9,7 @@ from raftkv.cli.support.guesses import Forgiving
 from raftkv.cli.support.options import client_options
 from raftkv.cli.support.printing import print_outcome
 from raftkv.cli.support.session import Session
-from raftkv.client import Client
+from raftkv.client.cluster import ClusterCalls
 from raftkv.client.model import JsonObject
 
 
@@ -28,28 +28,28 @@ def upgrade_group() -> None:
 def status_command(session: Session) -> None:
     """Show whether a rollback is possible, and until when."""
 
-    async def call(client: Client) -> JsonObject:
+    async def call(client: ClusterCalls) -> JsonObject:
         await client.status()  # fails with the usual message if no member responds
         upgrades = await client._upgrades()  # noqa: SLF001
         if not (upgrades and upgrades[0].status):
             raise CommandError("no member at the given endpoints is upgraded and in a cluster yet")
         return upgrades[0].status
 
-    _print(session, session.run(call))
+    _print(session, session.call(ClusterCalls, call))
 
 
 @upgrade_group.command("hold")
 @client_options
 def hold_command(session: Session) -> None:
     """Keep the upgrade from being finalized, until `resume` or `finalize`."""
-    _print(session, session.run(Client.hold_upgrade))
+    _print(session, session.call(ClusterCalls, ClusterCalls.hold_upgrade))
 
 
 @upgrade_group.command("resume")
 @client_options
 def resume_command(session: Session) -> None:
     """End a hold. If the waiting period is over, this finalizes the upgrade."""
-    _print(session, session.run(Client.resume_upgrade))
+    _print(session, session.call(ClusterCalls, ClusterCalls.resume_upgrade))
 
 
 @upgrade_group.command("finalize")
@@ -59,7 +59,7 @@ def finalize_command(session: Session) -> None:
 
     Every member must be up, and run the new release.
     """
-    _print(session, session.run(Client.finalize_upgrade))
+    _print(session, session.call(ClusterCalls, ClusterCalls.finalize_upgrade))
 
 
 def _print(session: Session, upgrade: JsonObject) -> None:

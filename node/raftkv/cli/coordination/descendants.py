@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 _PR_SET_CHILD_SUBREAPER: Final = 36
+_STAT_BYTES_MAX: Final = 4096
 
 
 class Process(NamedTuple):
@@ -31,15 +32,37 @@ class Process(NamedTuple):
 def list_processes() -> list[Process]:
     """Return all processes, or none if this platform does not list them in /proc."""
     found = []
-    for file in Path("/proc").glob("[0-9]*/stat"):
-        with suppress(OSError, ValueError):
+    for stat in _read_stats():
+        with suppress(ValueError):
             # Such as "4711 (sleep) S 4710 4709 4700 ...". The name may contain anything.
-            start, _, rest = file.read_bytes().rpartition(b")")
+            start, _, rest = stat.rpartition(b")")
             pid, _, name = os.fsdecode(start).partition(" (")
-            state, parent, group, session, *_ = rest.split()
+            state, parent, group, session, _ = rest.split(maxsplit=4)
             ids = int(parent), int(group), int(session)
             found.append(Process(int(pid), name, state == b"Z", *ids))
     return found
+
+
+def _read_stats() -> Iterator[bytes]:
+    # Without `pathlib` and file objects, which cost more than the reads, for every process.
+    with suppress(OSError):
+        for name in filter(str.isdigit, os.listdir("/proc")):  # noqa: PTH208
+            with suppress(OSError):  # it has ended, or is hidden
+                descriptor = os.open(f"/proc/{name}/stat", os.O_RDONLY)
+                try:
+                    stat = os.read(descriptor, _STAT_BYTES_MAX)
+                finally:
+                    os.close(descriptor)
+                yield stat
+
+
+def has_children() -> bool:
+    """Return whether this process has a child, which is much quicker than listing all."""
+    try:
+        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+    except ChildProcessError:
+        return False
+    return True
 
 
 def with_descendants(

@@ -81,8 +81,9 @@ class _Job:
         self._has_ended = False
         self.changed = asyncio.Event()
         self.group = 0
+        earlier = list_processes() if descendants.has_children() else []
         #: Our other children. A shell that executes us leaves us those of `> >(tee log)`.
-        self.unrelated = {each.pid for each in list_processes() if each.parent == os.getpid()}
+        self.unrelated = {each.pid for each in earlier if each.parent == os.getpid()}
 
     def start(self, command: Sequence[str], environment: Mapping[str, str]) -> None:
         def popen(words: Sequence[str]) -> subprocess.Popen[bytes]:

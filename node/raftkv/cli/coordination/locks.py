@@ -22,9 +22,9 @@ from raftkv.cli.support.printing import (
 from raftkv.cli.support.quantity_types import duration
 from raftkv.cli.support.session import Session
 from raftkv.cli.support.streams import OutputFormat
-from raftkv.client import Client, Lock, LockInfo, RequestFailedError, Semaphore
-from raftkv.client.locks.lock import checked_label, unique_owner
-from raftkv.client.locks.semaphores import LIMIT_MAX
+from raftkv.client import LockInfo, RequestFailedError
+from raftkv.client.locks.lock import Lock, checked_label, unique_owner
+from raftkv.client.locks.semaphores import LIMIT_MAX, Semaphore, SemaphoreCalls
 
 _HEADER: Final = ("lock", "token", "owner", "remaining (s)", "waiting")
 
@@ -162,7 +162,7 @@ def run_command(
     if limit is not None and owner is not None:
         raise click.UsageError("--owner cannot be used with --limit; use --label")
 
-    def block(client: Client) -> Lock | Semaphore:
+    def block(client: SemaphoreCalls) -> Lock | Semaphore:
         if limit is None:
             return client.lock(
                 name, ttl, wait_seconds=wait, label=label, owner=owner, cancel_on_loss=False
@@ -171,7 +171,7 @@ def run_command(
             name, limit, ttl_seconds=ttl, wait_seconds=wait, label=label, cancel_on_loss=False
         )
 
-    async def call(client: Client) -> JobResult:
+    async def call(client: SemaphoreCalls) -> JobResult:
         if session.connect_seconds:  # waiting for the lock would retry a wrong address forever
             with suppress(RequestFailedError):
                 await client.get_lock(name)
@@ -198,7 +198,7 @@ def run_command(
         return job
 
     with suppress(KeyboardInterrupt):
-        job = session.run(call, prefer_leader=True)
+        job = session.call_in_loop(SemaphoreCalls, call, prefer_leader=True)
         if not job.is_interrupted:
             raise SystemExit(job.code)
     # A shell stops its script after Ctrl-C only if the command has died of that signal.
@@ -230,12 +230,12 @@ def acquire_command(
         raftkv lock release jobs $TOKEN
     """  # noqa: D301 click needs a literal \b
 
-    async def call(client: Client) -> LockInfo:
+    async def call(client: SemaphoreCalls) -> LockInfo:
         checked_label(label, owner)
         holder = owner or unique_owner(label)
         return await client.acquire_lock(name, ttl, owner=holder, wait_seconds=wait)
 
-    lock = session.run(call)
+    lock = session.call_in_loop(SemaphoreCalls, call)
     holding = f"holding {name!r} for {lock.ttl_seconds:g} s, token {lock.token}"
     print_outcome(session.form, _fields(lock), holding, pipe=lock.token)
 
@@ -247,10 +247,10 @@ def acquire_command(
 def keepalive_command(session: Session, *, name: str, lock_token: int) -> None:
     """Renew a lock for its full TTL; exit with 4 if it has been lost."""
 
-    async def call(client: Client) -> LockInfo:
+    async def call(client: SemaphoreCalls) -> LockInfo:
         return await client.keep_lock_alive(name, lock_token)
 
-    lock = session.run(call)
+    lock = session.call_in_loop(SemaphoreCalls, call)
     seconds = f"{lock.ttl_seconds:g}"
     renewed = f"renewed {name!r} for {seconds} s"
     print_outcome(session.form, _fields(lock), renewed, pipe=seconds)
@@ -263,10 +263,10 @@ def keepalive_command(session: Session, *, name: str, lock_token: int) -> None:
 def release_command(session: Session, *, name: str, lock_token: int) -> None:
     """Release a lock; exit with 4 if it is not held with TOKEN."""
 
-    async def call(client: Client) -> None:
+    async def call(client: SemaphoreCalls) -> None:
         await client.release_lock(name, lock_token)
 
-    session.run(call)
+    session.call_in_loop(SemaphoreCalls, call)
     fields = {"name": name, "token": lock_token, "released": True}
     print_outcome(session.form, fields, f"released {name!r}")
 
@@ -276,10 +276,10 @@ def release_command(session: Session, *, name: str, lock_token: int) -> None:
 def list_command(session: Session) -> None:
     """List all held locks."""
 
-    async def call(client: Client) -> list[LockInfo]:
+    async def call(client: SemaphoreCalls) -> list[LockInfo]:
         return await client.list_locks()
 
-    locks = session.run(call)
+    locks = session.call_in_loop(SemaphoreCalls, call)
     fields = [_fields(lock) for lock in locks]
     print_listing(session.form, fields, _HEADER, [_row(lock) for lock in locks])
 
@@ -290,10 +290,10 @@ def list_command(session: Session) -> None:
 def show_command(session: Session, *, name: str) -> None:
     """Show the holder of a lock; exit with 3 if it is free."""
 
-    async def call(client: Client) -> LockInfo | None:
+    async def call(client: SemaphoreCalls) -> LockInfo | None:
         return await client.get_lock(name)
 
-    lock = session.run(call)
+    lock = session.call_in_loop(SemaphoreCalls, call)
     if lock is None:
         raise AbsentError(f"lock {name!r} is not held")
     match session.form:

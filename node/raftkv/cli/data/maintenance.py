@@ -27,7 +27,7 @@ def snapshot_command(session: Session) -> None:
 
     Nodes also do this automatically; use it before maintenance. Exits with 1 if every node fails.
     """
-    results = session.run(lambda client: session.ask_each(client, client.snapshot))
+    results = session.call(Client, lambda client: session.ask_each(client, client.snapshot))
     names = ("endpoint", "index", "revision", "size_bytes", "error")
     rows: list[tuple[object, ...]] = [
         tuple(result.get(name) for name in names) for result in results

@@ -21,7 +21,8 @@ from raftkv.cli.support.printing import (
 )
 from raftkv.cli.support.session import Session
 from raftkv.cli.support.streams import OutputFormat
-from raftkv.client import Client, Consistency, Page
+from raftkv.client import Consistency, Page
+from raftkv.client.ranges import RangeCalls
 
 _PAGE_SIZE: Final = 1000
 
@@ -61,7 +62,7 @@ def ls_command(
         ignored = ("limit", "delimiter", "keys_only", "reverse", "max_stale", "min_revision")
         note_unused("with --count", *ignored)
 
-        async def total(client: Client) -> int:
+        async def total(client: RangeCalls) -> int:
             return await client.count(
                 bytes_of(prefix),
                 start=bytes_of(start),
@@ -70,13 +71,13 @@ def ls_command(
                 consistency=consistency,
             )
 
-        found = session.run(total)
+        found = session.call(RangeCalls, total)
         _print_count(found, session.form)
         if not found:
             _explain_empty(prefix)
         return
 
-    def fetch(client: Client, cursor: str | None, page_size: int) -> Awaitable[Page]:
+    def fetch(client: RangeCalls, cursor: str | None, page_size: int) -> Awaitable[Page]:
         return client.list(
             bytes_of(prefix),
             start=bytes_of(start),
@@ -129,7 +130,7 @@ def search_command(
     is_glob = not fixed and ("*" in pattern or "?" in pattern)
     match = pattern if is_glob else "*" + re.sub(r"[*?\[]", r"[\g<0>]", pattern) + "*"
 
-    def fetch(client: Client, cursor: str | None, page_size: int) -> Awaitable[Page]:
+    def fetch(client: RangeCalls, cursor: str | None, page_size: int) -> Awaitable[Page]:
         return client.list(
             bytes_of(prefix),
             limit=page_size,
@@ -146,7 +147,7 @@ def search_command(
 
 def _print_pages(
     session: Session,
-    fetch: Callable[[Client, str | None, int], Awaitable[Page]],
+    fetch: Callable[[RangeCalls, str | None, int], Awaitable[Page]],
     limit: int | None,
     *,
     with_values: bool,
@@ -154,7 +155,7 @@ def _print_pages(
     """Fetch and print pages of up to ``limit`` results in total, and return their number."""
     total = 0
 
-    async def pages(client: Client) -> AsyncIterator[Page]:
+    async def pages(client: RangeCalls) -> AsyncIterator[Page]:
         nonlocal total
         cursor = None
         while limit is None or total < limit:
@@ -167,7 +168,9 @@ def _print_pages(
             if cursor is None:
                 return
 
-    session.run(lambda client: _PRINTERS[session.form](pages(client), with_values=with_values))
+    session.call(
+        RangeCalls, lambda client: _PRINTERS[session.form](pages(client), with_values=with_values)
+    )
     return total
 
 

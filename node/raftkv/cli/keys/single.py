@@ -15,7 +15,7 @@ from raftkv.cli.keys.options import (
     key_or_prefix,
     prefix_option,
 )
-from raftkv.cli.support.errors import AbsentError
+from raftkv.cli.support.errors import AbsentError, CommandError
 from raftkv.cli.support.guesses import ValueCommand, wildcard_hint
 from raftkv.cli.support.options import (
     bytes_of,
@@ -36,7 +36,9 @@ from raftkv.cli.support.printing import (
 from raftkv.cli.support.quantity_types import duration
 from raftkv.cli.support.session import Session
 from raftkv.cli.support.streams import OutputFormat, read_input
-from raftkv.client import NO_LEASE, Client, ClientError, Consistency, Deleted, Fence, Item, Written
+from raftkv.client import NO_LEASE, Consistency, Deleted, Fence, Item, Written
+from raftkv.client.keys import KeyCalls
+from raftkv.client.ranges import RangeCalls
 
 IfMatch = int | Literal["*"]
 
@@ -110,7 +112,7 @@ def put_command(
         print_note(f"Note: reading the value from standard input.{_equals_hint(key)}")
     data = _value_bytes(key, value)
 
-    async def call(client: Client) -> Written:
+    async def call(client: KeyCalls) -> Written:
         return await client.put(
             bytes_of(key),
             data,
@@ -123,7 +125,7 @@ def put_command(
             idempotency_key=idempotency_key,
         )
 
-    _print_written(key, session.run(call), session.form, with_prev=prev)
+    _print_written(key, session.call(KeyCalls, call), session.form, with_prev=prev)
 
 
 @click.command("append", cls=ValueCommand)
@@ -149,7 +151,7 @@ def append_command(
     """
     data = _value_bytes(key, value)
 
-    async def call(client: Client) -> Written:
+    async def call(client: KeyCalls) -> Written:
         return await client.append(
             bytes_of(key),
             data,
@@ -159,7 +161,7 @@ def append_command(
             idempotency_key=idempotency_key,
         )
 
-    _print_written(key, session.run(call), session.form, with_prev=prev)
+    _print_written(key, session.call(KeyCalls, call), session.form, with_prev=prev)
 
 
 @click.command("get")
@@ -183,19 +185,19 @@ def get_command(
     escaped.
     """
 
-    async def call(client: Client) -> tuple[Item | None, float | None]:
-        item = await client.get(
+    async def call(client: KeyCalls) -> Item | None:
+        return await client.get(
             bytes_of(key),
             consistency=consistency,
             max_stale_seconds=max_stale,
             min_revision=min_revision or 0,
             revision=revision or 0,
         )
-        return item, await _seconds_left(client, item) if details else None
 
-    item, seconds_left = session.run(call)
+    item = session.call(KeyCalls, call)
     if item is None:
         raise AbsentError(f"key {key!r} not found{wildcard_hint(key)}")
+    seconds_left = _seconds_left(session, item) if details else None
     if session.form is OutputFormat.JSON:
         fields = item_fields(item) | {"revision": item.revision}
         if details:
@@ -209,12 +211,12 @@ def get_command(
         print_value(item.value)
 
 
-async def _seconds_left(client: Client, item: Item | None) -> float | None:
+def _seconds_left(session: Session, item: Item) -> float | None:
     """Return the remaining TTL of the key's lease, or None if it has none or it is unknown."""
-    if item is None or item.lease == NO_LEASE:
+    if item.lease == NO_LEASE:
         return None
-    with suppress(ClientError):  # the token may grant access to the key but not to its lease
-        lease = await client.get_lease(item.lease)
+    with suppress(CommandError):  # the token may grant access to the key but not to its lease
+        lease = session.run(lambda client: client.get_lease(item.lease))
         return None if lease is None else lease.remaining_seconds
     return None
 
@@ -258,7 +260,7 @@ def incr_command(
 ) -> None:
     """Increment the integer stored at KEY (0 if absent) and print the result."""
 
-    async def call(client: Client) -> int:
+    async def call(client: KeyCalls) -> int:
         return await client.increment(
             bytes_of(key),
             by,
@@ -268,9 +270,13 @@ def incr_command(
             idempotency_key=idempotency_key,
         )
 
-    total = session.run(call)
+    total = session.call(KeyCalls, call)
     fields = {**text_fields("key", bytes_of(key)), "value": total}
     print_outcome(session.form, fields, str(total), pipe=total)
+
+
+class _DeleteCalls(KeyCalls, RangeCalls):
+    """The calls that delete a key or a prefix."""
 
 
 @click.command("del")
@@ -302,7 +308,7 @@ def del_command(
     if key is None and (if_match is not None or prev):
         raise click.UsageError("--if-match and --prev require a single KEY")
 
-    async def call(client: Client) -> Deleted:
+    async def call(client: _DeleteCalls) -> Deleted:
         if key is None:
             return await client.delete_range(
                 bytes_of(prefix or ""),
@@ -318,7 +324,7 @@ def del_command(
             idempotency_key=idempotency_key,
         )
 
-    deleted = session.run(call)
+    deleted = session.call(_DeleteCalls, call)
     _print_deleted(key, deleted, session.form, with_prev=prev)
     if prefix and not deleted.deleted and (hint := wildcard_hint(prefix)):
         print_note(f"Note: no key starts with {prefix!r}{hint}")

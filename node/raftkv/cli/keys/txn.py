@@ -11,8 +11,16 @@ from raftkv.cli.support.options import client_options, with_options
 from raftkv.cli.support.printing import item_fields, one_line, print_outcome, printable
 from raftkv.cli.support.session import Session
 from raftkv.cli.support.streams import OutputFormat, read_input
-from raftkv.client import Client, Fence, TxnResult
-from raftkv.client.txn import CounterResult, DeleteResult, GetResult, OpResult, PutResult
+from raftkv.client import Fence
+from raftkv.client.txn import (
+    CounterResult,
+    DeleteResult,
+    GetResult,
+    OpResult,
+    PutResult,
+    TxnCalls,
+    TxnResult,
+)
 from raftkv.text_files import decode_text
 
 
@@ -58,13 +66,13 @@ def txn_command(
     except ValueError as error:
         raise click.UsageError(f"{error}; see `raftkv txn --help`") from None
 
-    async def call(client: Client) -> TxnResult:
+    async def call(client: TxnCalls) -> TxnResult:
         if script is None:
             return await client.commit_txn(text, fence, idempotency_key)
         txn = client.txn().when(*script.compares).then(*script.then).otherwise(*script.otherwise)
         return await txn.commit(fence=fence, idempotency_key=idempotency_key)
 
-    result = session.run(call)
+    result = session.call(TxnCalls, call)
     _print_result(result, session.form)
     if not result.succeeded:
         raise ConditionError("a comparison failed, so the `else` operations were applied")

@@ -1,10 +1,10 @@
 """Aliases and hints for lines that users guess, or know from etcdctl, kubectl and redis-cli."""
 
+import difflib
 import re
 import shlex
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from difflib import get_close_matches
 from typing import Final, override
 
 import click
@@ -90,7 +90,7 @@ class Forgiving(click.Group):
         name = ALIASES.get(self.name or "", {}).get(given, given)
         command = self.get_command(ctx, name)
         if command is None and not given.startswith("-"):
-            close = get_close_matches(given, self.list_commands(ctx), n=1)
+            close = difflib.get_close_matches(given, self.list_commands(ctx), n=1)
             known = _HINTS.get(given) if ctx.parent is None else None
             hint = known or (f"did you mean {close[0]!r}?" if close else None)
             ctx.fail(f"No such command {given!r}.{format_hint(hint)}")
@@ -120,7 +120,8 @@ def resembled(word: str, commands: Iterable[str]) -> str | None:
     word = word.lower()
     candidates = [each for each in commands if each[:1] == word[:1]]
     shuffled = [each for each in candidates if sorted(each) == sorted(word)]
-    return next(iter(get_close_matches(word, candidates, n=1, cutoff=0.82) or shuffled), None)
+    close = difflib.get_close_matches(word, candidates, n=1, cutoff=0.82)
+    return next(iter(close or shuffled), None)
 
 
 class ValueCommand(click.Command):

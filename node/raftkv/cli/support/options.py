@@ -1,10 +1,10 @@
 """The options that the client commands share."""
 
 import os
+import ssl
 from collections.abc import Callable
 from functools import wraps
 from pathlib import Path
-from ssl import SSLContext
 from typing import Final, cast, override
 
 import click
@@ -149,12 +149,12 @@ def _token(token: str | None, token_file: Path | None) -> str | None:
     return token
 
 
-def _ssl(cacert: Path | None, cert: Path | None, key: Path | None) -> SSLContext | None:
+def _ssl(cacert: Path | None, cert: Path | None, key: Path | None) -> ssl.SSLContext | None:
     if cacert is None and cert is None and key is None:
         return None
     try:
         # The client takes these in place of a context, and loads them again if they are renewed.
-        return cast("SSLContext", TlsFiles(cacert, cert, key))
+        return cast("ssl.SSLContext", TlsFiles(cacert, cert, key))
     except ValueError as error:
         raise click.BadParameter(str(error)) from None
 

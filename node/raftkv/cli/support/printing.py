@@ -8,7 +8,7 @@ import json
 from collections.abc import Iterable, Sequence
 
 import click
-from rich.cells import cell_len
+import rich.cells
 
 from raftkv.cli.support.errors import CommandError
 from raftkv.cli.support.escaping import escape, escape_json
@@ -74,13 +74,15 @@ class Table:
             lines.insert(0, self._header)
             self._header = None
         for line in lines:
-            self._widths = list(map(max, self._widths, map(cell_len, line), strict=False))
+            self._widths = list(
+                map(max, self._widths, map(rich.cells.cell_len, line), strict=False)
+            )
         if lines:
             click.echo("\n".join(map(self._line, lines)))
 
     def _line(self, cells: list[str]) -> str:
         columns = zip(cells, self._widths, strict=False)
-        padded = (cell + " " * (width - cell_len(cell)) for cell, width in columns)
+        padded = (cell + " " * (width - rich.cells.cell_len(cell)) for cell, width in columns)
         return self._gap.join([*padded, cells[-1]]).rstrip()
 
 
@@ -90,9 +92,9 @@ def print_table(header: Sequence[str], rows: Iterable[Row], gap: str = "  ") -> 
 
 def print_fields(header: Sequence[str], row: Row) -> None:
     """Print a single result with one field per line."""
-    width = max(map(cell_len, header))
+    width = max(map(rich.cells.cell_len, header))
     for name, cell in zip(header, row, strict=True):
-        click.echo(f"{name}{' ' * (width - cell_len(name))}  {one_line(cell)}")
+        click.echo(f"{name}{' ' * (width - rich.cells.cell_len(name))}  {one_line(cell)}")
 
 
 def print_rows(rows: Iterable[Row]) -> None:

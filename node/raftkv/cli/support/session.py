@@ -1,20 +1,23 @@
 """A command's connection: it creates the client, and translates the client's errors."""
 
 import asyncio
+import concurrent.futures
 import ssl as ssl_module
 import time
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from contextlib import closing, contextmanager, suppress
+from typing import TYPE_CHECKING, Any, Final
 
 import click
+import msgspec
 
 from raftkv.cli.support.errors import AbsentError, CommandError, ConditionError
 from raftkv.cli.support.streams import OutputFormat
-from raftkv.client import (
+from raftkv.client.arguments import ArgumentError
+from raftkv.client.calls import ClientBase
+from raftkv.client.defaults import LOCAL_ENDPOINTS
+from raftkv.client.errors import (
     AccessError,
-    Client,
     ClientError,
     ConditionFailedError,
     LockHeldError,
@@ -22,13 +25,12 @@ from raftkv.client import (
     RequestFailedError,
     UnreachableError,
 )
-from raftkv.client.arguments import ArgumentError
-from raftkv.client.defaults import LOCAL_ENDPOINTS
 from raftkv.client.model import JsonObject
 from raftkv.client.protocol.origin import parse_endpoint
+from raftkv.client.transport.blocking import BlockingTransport, run_here
 
 if TYPE_CHECKING:
-    from yarl import URL
+    from raftkv.client.client import Client
 
 _DEFAULT_PORT: Final = 7400
 _RETRY_SECONDS: Final = 0.2
@@ -38,25 +40,26 @@ _PORTS: Final = (
 )
 
 
-@dataclass(frozen=True, slots=True)
-class Session:
+class Session(msgspec.Struct, frozen=True):
     """Connection and output options of a client command."""
 
     endpoints: tuple[str, ...]
     timeout_seconds: float
     form: OutputFormat
     token: str | None = None
-    ssl: ssl_module.SSLContext | None = None
+    ssl: "ssl_module.SSLContext | None" = None  # noqa: UP037 - evaluating it would import `ssl`
     #: How long to wait for the first node that accepts a connection: --timeout, if it was given.
     connect_seconds: float = 0.0
 
-    def client(self, *, prefer_leader: bool = False, fail_fast: bool = False) -> Client:
+    def client[Calls: ClientBase](
+        self, calls: type[Calls], *, prefer_leader: bool = False, fail_fast: bool = False
+    ) -> Calls:
         """Create an unopened client. Leader discovery is off by default: it costs a request.
 
         Without `connect_seconds`, calls fail fast until a node has responded, because the address
         may be mistyped. With ``fail_fast`` they always do, for a caller that has its own retries.
         """
-        client = Client(
+        client = calls(
             self.endpoints,
             token=self.token,
             ssl=self.ssl,
@@ -64,10 +67,44 @@ class Session:
             prefer_leader=prefer_leader,
             fail_fast=fail_fast or not self.connect_seconds,
         )
-        client._transport.context.fails_fast_until_reached = not fail_fast  # noqa: SLF001
+        client._context.fails_fast_until_reached = not fail_fast  # noqa: SLF001
         return client
 
-    async def retrying[Result](self, call: Callable[[], Awaitable[Result]]) -> Result:
+    def call[Calls: ClientBase, Result](
+        self, calls: type[Calls], work: Callable[[Calls], Coroutine[Any, Any, Result]]
+    ) -> Result:
+        """Run ``work`` without an event loop, on a client that has only the given ``calls``.
+
+        This spares a short command a third of its imports. ``work`` can only await requests.
+        """
+        with self._command_errors():
+            client = self.client(calls)
+            with closing(BlockingTransport(client._context)) as transport:  # noqa: SLF001
+                return run_here(work(client._copy_with(transport)))  # noqa: SLF001
+
+    def call_in_loop[Calls: ClientBase, Result](
+        self, calls: type[Calls], work: Callable[[Calls], Awaitable[Result]], **options: bool
+    ) -> Result:
+        """Run ``work`` in an event loop. The ``options`` are those of `client`."""
+
+        async def with_client() -> Result:
+            async with self.client(calls, **options) as client:
+                return await work(client)
+
+        with self._command_errors():
+            return asyncio.run(with_client())
+
+    def run[Result](self, work: Callable[[Client], Awaitable[Result]], **options: bool) -> Result:
+        """Run ``work`` in an event loop, on a client that has all calls."""
+        from raftkv.client.client import Client  # noqa: PLC0415 - short commands do not need it
+
+        return self.call_in_loop(Client, work, **options)
+
+    async def retrying[Result](
+        self,
+        call: Callable[[], Awaitable[Result]],
+        sleep: Callable[[float], Awaitable[None]] | None = None,
+    ) -> Result:
         """Repeat a call to a single node for `connect_seconds`. The client tries those once."""
         deadline = time.monotonic() + self.connect_seconds
         while True:
@@ -76,50 +113,47 @@ class Session:
             except UnreachableError:
                 if (remaining := deadline - time.monotonic()) <= 0:
                     raise
-            await asyncio.sleep(min(remaining, _RETRY_SECONDS))
+            await (sleep or asyncio.sleep)(min(remaining, _RETRY_SECONDS))
 
     async def ask_each(
-        self, client: Client, ask: Callable[[URL], Awaitable[JsonObject]]
+        self, client: ClientBase, ask: Callable[[str], Coroutine[Any, Any, JsonObject]]
     ) -> list[JsonObject]:
-        """Return the `endpoint` of each node with its response or its `error`, once any is up."""
-        outcomes: list[JsonObject | ClientError] = []
+        """Return the `endpoint` of each node with its response or its `error`, once any is up.
 
-        async def ask_node(endpoint: URL) -> JsonObject | ClientError:
+        It needs the client of `call`, and asks each node in a thread.
+        """
+        endpoints = [str(parse_endpoint(each)) for each in self.endpoints]
+        outcomes: list[JsonObject | ClientError] = []
+        threads = concurrent.futures.ThreadPoolExecutor(len(endpoints))
+
+        def ask_node(endpoint: str) -> JsonObject | ClientError:
             try:
-                return await ask(endpoint)
+                return run_here(ask(endpoint))
             except ClientError as error:
                 return error
 
         async def ask_all() -> None:
-            outcomes[:] = await asyncio.gather(*map(ask_node, client.endpoints))
+            outcomes[:] = threads.map(ask_node, endpoints)
             if all(isinstance(each, UnreachableError) for each in outcomes):
                 raise UnreachableError("no node responded")
 
-        with suppress(UnreachableError):
-            await self.retrying(ask_all)
+        try:
+            with suppress(UnreachableError):
+                await self.retrying(ask_all, client._transport.sleep)  # noqa: SLF001
+        finally:
+            threads.shutdown(wait=False)  # after Ctrl-C, closing the client ends them
         return [
             {
-                "endpoint": str(endpoint.origin()),
+                "endpoint": endpoint,
                 **({"error": str(each)} if isinstance(each, ClientError) else each),
             }
-            for endpoint, each in zip(client.endpoints, outcomes, strict=True)
+            for endpoint, each in zip(endpoints, outcomes, strict=True)
         ]
 
-    def run[Result](
-        self,
-        call: Callable[[Client], Awaitable[Result]],
-        *,
-        prefer_leader: bool = False,
-        fail_fast: bool = False,
-    ) -> Result:
-        """Run ``call`` with an open client, converting client errors to command errors."""
-
-        async def with_client() -> Result:
-            async with self.client(prefer_leader=prefer_leader, fail_fast=fail_fast) as client:
-                return await call(client)
-
+    @contextmanager
+    def _command_errors(self) -> Iterator[None]:
         try:
-            return asyncio.run(with_client())
+            yield
         except ClientError as error:
             raise self.command_error(error) from None
         except ArgumentError as error:
