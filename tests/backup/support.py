@@ -37,9 +37,7 @@ def restored_store(url: str, before_ms: int | None, keys: Keys = NO_KEYS) -> Sto
     source, disk = open_source(url, before_ms, keys), SimDisk()
     disk.perform((Mkdir(SNAPSHOTS),))
     with source.content as file:
-        info = read_info(file)
-        file.seek(0)
-        engine, _ = load_backup(info, [file.read()], disk, MemoryEngineFactory())
+        engine, _ = load_backup(file, read_info(file), lambda _: None, disk, MemoryEngineFactory())
     restore(engine, 1, source.segments, parent_id="c", now_ms=0)
     return Store(engine)
 

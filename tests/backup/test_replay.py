@@ -11,9 +11,9 @@ import pytest
 from click.testing import CliRunner
 from msgspec.structs import replace
 
+from raftkv.backup.data_directory import opened_store
 from raftkv.backup.encryption import NO_KEYS, Keys
 from raftkv.backup.repository import Repository
-from raftkv.backup.restore import opened_store
 from raftkv.backup.source import open_source
 from raftkv.backup.times import format_time, parse_time
 from raftkv.cli.main import main

@@ -1,12 +1,14 @@
 """Restoring a backup, on the simulated disk."""
 
+import hashlib
 from functools import partial
 from io import BytesIO
 from random import Random
 
 import pytest
+from msgspec.structs import replace
 
-from raftkv.backup.backup_file import etcd_padding, read_info, verify_file
+from raftkv.backup.backup_file import VerifiedBlob, etcd_padding, read_info, verify_file
 from raftkv.backup.restore import NotEmptyError, Restored, load_backup, restore
 from raftkv.kv.engine import StoreError
 from raftkv.kv.restoring import first_revision
@@ -17,6 +19,7 @@ from raftkv.node.settings import NodeSettings
 from raftkv.storage.disk import Listdir, Mkdir
 from raftkv.storage.errors import SnapshotRefusedError, StorageError
 from raftkv.storage.snapshots import SnapshotInfo
+from raftkv.storage.trailer import HEADER_BYTES, TRAILER_BYTES
 from tests.backup.support import make_backup
 from tests.kv.memory_engine import MemoryEngineFactory
 from tests.simulation.disk import Crash, SimDisk
@@ -30,8 +33,7 @@ SETTINGS = NodeSettings(
 def run_restore(
     disk: SimDisk, engines: MemoryEngineFactory, backup: bytes, info: SnapshotInfo
 ) -> Restored:
-    chunks = [backup[at : at + 10_000] for at in range(0, len(backup), 10_000)]
-    loader = partial(load_backup, info, chunks)
+    loader = partial(load_backup, BytesIO(backup), info, lambda _: None)
     return restore(disk, engines, Random(1), SETTINGS, loader, cluster_id="new", now_ms=NOW_MS)
 
 
@@ -92,6 +94,49 @@ def test_a_damaged_backup_is_refused(offset: int) -> None:
     damaged[offset] ^= 1
     with pytest.raises(SnapshotRefusedError):
         run_restore(SimDisk(), MemoryEngineFactory(), bytes(damaged), info)
+
+
+def test_an_engine_never_gets_the_whole_of_a_damaged_copy() -> None:
+    info, backup, _ = make_backup()
+    for offset in range(HEADER_BYTES - 1, len(backup), 7):
+        damaged = bytearray(backup)
+        damaged[offset] ^= 1
+        blob = VerifiedBlob(BytesIO(damaged), info, lambda _: None)
+        blob.read(info.blob_bytes - 1)
+        with pytest.raises(SnapshotRefusedError):
+            blob.read(1)
+
+
+def test_damage_at_the_start_of_the_copy_is_reported_as_damage() -> None:
+    info, backup, _ = make_backup()
+    damaged = backup[:HEADER_BYTES] + b"?" + backup[HEADER_BYTES + 1 :]
+    with pytest.raises(SnapshotRefusedError, match="hash does not match"):
+        run_restore(SimDisk(), MemoryEngineFactory(), damaged, info)
+
+
+@pytest.mark.parametrize("size", [0, 100, HEADER_BYTES + 100, -TRAILER_BYTES, -1])
+def test_a_backup_that_is_truncated_during_the_restore_is_refused(size: int) -> None:
+    info, backup, _ = make_backup()
+    with pytest.raises(SnapshotRefusedError, match="truncated"):
+        run_restore(SimDisk(), MemoryEngineFactory(), backup[:size], info)
+
+
+def test_a_backup_that_is_replaced_during_the_restore_is_refused() -> None:
+    info, backup, _ = make_backup()
+    with pytest.raises(SnapshotRefusedError, match="replaced"):
+        run_restore(SimDisk(), MemoryEngineFactory(), backup, replace(info, digest=bytes(32)))
+
+
+def test_a_restore_hashes_the_backup_and_the_new_snapshot_once_each(monkeypatch) -> None:
+    def counted(**options):
+        hashes.append(options)
+        return blake2b(**options)
+
+    info, backup, _ = make_backup()
+    hashes, blake2b = [], hashlib.blake2b
+    monkeypatch.setattr(hashlib, "blake2b", counted)
+    run_restore(SimDisk(), MemoryEngineFactory(), backup, info)
+    assert len(hashes) == 2
 
 
 def test_a_backup_of_a_later_level_is_refused() -> None:

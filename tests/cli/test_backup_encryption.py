@@ -1,6 +1,5 @@
 """Encrypted backups and archives, through the commands that write and read them."""
 
-import errno
 import json
 import os
 import shutil
@@ -119,15 +118,21 @@ def test_a_restore_below_a_directory_that_the_user_cannot_enter(tmp_path, monkey
         (tmp_path / "home").chmod(0o700)
 
 
-@pytest.mark.parametrize("has_links", [True, False])
-def test_the_decrypted_file_is_copied_again_only_without_links(
-    tmp_path, folder, keys, monkeypatch, has_links
+def test_the_decrypted_file_is_closed_before_the_new_snapshot_needs_its_space(
+    tmp_path, folder, keys, monkeypatch
 ):
-    def refuse(*_arguments):
-        raise OSError(errno.EOPNOTSUPP, "not supported")
+    def load(source, *arguments):
+        sources.append(source)
+        return load_backup(source, *arguments)
 
-    monkeypatch.setattr(*((restore, "load_backup") if has_links else (Path, "symlink_to")), refuse)
+    def write(*arguments):
+        assert [source.closed for source in sources] == [True]
+        return write_snapshot(*arguments)
+
     back_up(folder, *keys)
+    sources, load_backup, write_snapshot = [], restore.load_backup, restore.write_snapshot
+    monkeypatch.setattr(restore, "load_backup", load)
+    monkeypatch.setattr(restore, "write_snapshot", write)
     assert restored(folder, tmp_path / "data", *keys) == SECRETS
 
 

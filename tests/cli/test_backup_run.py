@@ -656,7 +656,7 @@ def test_a_backup_waits_for_its_grant(tmp_path, guarded_node, monkeypatch):
 
     guarded_node.put("app/k", b"v")
     guarded_node.relay.faults = grant_after_three_denials
-    monkeypatch.setattr("raftkv.cli.data.backup._ACCESS_RETRY_SECONDS", 0.05)
+    monkeypatch.setattr("raftkv.cli.data.access_wait._ACCESS_RETRY_SECONDS", 0.05)
     monkeypatch.setenv("RAFTKV_ACCESS_WAIT", "1m")
     assert run(tmp_path / "store")["keys"] == 1
     assert len(requests) >= 4

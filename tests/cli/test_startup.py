@@ -46,6 +46,14 @@ def test_lock_imports_only_its_part_of_the_client(node):
     assert modules_of("lock job -- true") & NEVER_NEEDED == set()
 
 
+def test_backup_and_restore_import_neither_a_node_nor_each_other(node, tmp_path):
+    unneeded = {"asyncio", "caio", "rich", "ssl", "raftkv.client.client", "raftkv.node.core"}
+    assert modules_of(f"backup {tmp_path}/b") & {*unneeded, "lmdb", "raftkv.raft"} == set()
+    new_node = f"--data {tmp_path}/a --id a --peer-url a:1 --client-url http://a:2"
+    restore = modules_of(f"restore {tmp_path}/b {new_node}")
+    assert restore & {*unneeded, "raftkv.client.backup"} == set()
+
+
 def test_deferred_modules_are_imported_when_a_command_needs_them(node):
     assert "json" not in modules_of("status")
     assert "json" in modules_of("status -o json")

@@ -7,7 +7,6 @@ from raftkv.kv.budget import Budget
 from raftkv.kv.commands import Put, RaiseLevel, encode_command, join_batch
 from raftkv.kv.environment import EngineFactory
 from raftkv.levels import FLOOR_LEVEL
-from raftkv.node.cluster.bootstrap import initial_configuration
 from raftkv.node.events import (
     BootstrapRequest,
     Continue,
@@ -26,6 +25,7 @@ from raftkv.node.messages import PeerFrame, PeerMessage
 from raftkv.node.node import Node
 from raftkv.node.settings import NodeSettings
 from raftkv.raft import Append, AppendResp, Entry, EntryType
+from raftkv.raft.configuration import initial_configuration
 from raftkv.raft.messages import Member, encode_conf_state
 from raftkv.raft.rawnode import RawNode
 from raftkv.storage.disk import DiskError

@@ -2,9 +2,10 @@
 
 import pytest
 
-from raftkv.node.cluster.bootstrap import check_bootstrap, initial_configuration
+from raftkv.node.cluster.bootstrap import check_bootstrap
 from raftkv.node.events import Bootstrapped
 from raftkv.node.messages import Failure, FailureCode
+from raftkv.raft.configuration import initial_configuration
 from raftkv.raft.messages import Member
 from raftkv.storage.identity import Identity
 

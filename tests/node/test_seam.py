@@ -91,7 +91,7 @@ def test_files_are_opened_by_the_adapters_only() -> None:
     modules = [path for part in PURE for path in (PACKAGE / part).rglob("*.py")]
     assert len(modules) > 40
     openers = {str(path.relative_to(PACKAGE)) for path in modules if ways_to_files(path)}
-    assert openers == {"storage/os_disk.py"}
+    assert openers == {"storage/os_disk.py", "storage/kernel_sync.py"}
 
 
 def first_turns(seed: int) -> tuple[int, int, list[Effect]]:

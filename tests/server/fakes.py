@@ -14,7 +14,7 @@ from raftkv.raft import Positions
 from raftkv.raft.messages import Member
 from raftkv.server.metrics.etcd import EtcdMetrics
 from raftkv.storage.disk import DiskOps, DiskResult
-from raftkv.storage.os_disk import KernelSync
+from raftkv.storage.kernel_sync import KernelSync
 
 STATUS = Status(
     name="n1",

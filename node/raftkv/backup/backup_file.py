@@ -2,18 +2,20 @@
 
 import os
 import shutil
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import BinaryIO, Final
 
 from raftkv import __version__
 from raftkv.backup import etcd_files, etcd_snapshot
 from raftkv.backup.encryption import AGE_MAGIC
+from raftkv.backup.progress import Advance
 from raftkv.kv import restoring
 from raftkv.kv.archive import MAGIC, Segment, read_segments
 from raftkv.kv.engine import StoreError
 from raftkv.levels import SNAPSHOT_FORMATS
 from raftkv.lmdb_store.environment import LmdbEngineFactory
+from raftkv.storage.errors import SnapshotRefusedError
 from raftkv.storage.snapshots import (
     SnapshotInfo,
     SnapshotMeta,
@@ -64,15 +66,13 @@ def verify_file(source: BinaryIO, data: Path) -> None:
                 engine.close()
                 shutil.rmtree(data / TRIAL)
             return
-        info, checksum = read_info(source), Checksum()
+        info = read_info(source)
         check_format(info.meta)
-        for chunk in read_chunks(source, info.size_bytes, lambda _: None):
-            checksum.update(chunk)
-        checksum.verify()
+        VerifiedBlob(source, info, lambda _: None).verify_rest()
         segments = appended_segments(source, info)
         for _ in restoring.check_continuity(segments, info.meta.cluster_id, info.meta.revision):
             pass
-    except StoreError as error:
+    except (SnapshotRefusedError, StoreError) as error:
         raise ValueError(str(error)) from None
 
 
@@ -118,11 +118,49 @@ def appended_segments(file: BinaryIO, info: SnapshotInfo) -> Iterator[Segment]:
             raise StoreError(str(error)) from None
 
 
-def read_chunks(
-    source: BinaryIO, size_bytes: int, advance: Callable[[int], None]
-) -> Iterator[bytes]:
-    source.seek(0)
-    while chunk := source.read(min(_CHUNK_BYTES, size_bytes)):
-        size_bytes -= len(chunk)
-        yield chunk
-        advance(len(chunk))
+class VerifiedBlob:
+    """Reads the engine's copy from a backup, and verifies the backup in the same pass.
+
+    If it is damaged, the read that would complete the copy raises `SnapshotRefusedError`. So an
+    engine never opens a damaged copy, which could crash the process.
+    """
+
+    def __init__(self, source: BinaryIO, info: SnapshotInfo, advance: Advance) -> None:
+        self._source = source
+        self._info = info
+        self._advance = advance
+        self._checksum = Checksum()
+        self._left_bytes = info.blob_bytes
+        source.seek(0)
+        self._take(HEADER_BYTES)
+        self._verify_at_end()
+
+    def read(self, size: int, /) -> bytes:
+        if not (size := min(size, self._left_bytes)):
+            return b""
+        data = self._take(size)
+        self._left_bytes -= len(data)
+        self._verify_at_end()
+        return data
+
+    def verify_rest(self) -> None:
+        while self.read(_CHUNK_BYTES):
+            pass
+
+    def _take(self, size: int) -> bytes:
+        if len(data := self._source.read(size)) < size:
+            raise SnapshotRefusedError("the file is truncated")
+        self._checksum.update(data)
+        self._advance(len(data))
+        return data
+
+    def _verify_at_end(self) -> None:
+        if self._left_bytes:
+            return
+        self._take(TRAILER_BYTES)
+        try:
+            digest = self._checksum.verify()
+        except ValueError as error:
+            raise SnapshotRefusedError(str(error)) from None
+        if digest != self._info.digest:
+            raise SnapshotRefusedError("the file was replaced while it was being read")

@@ -11,7 +11,8 @@ from pathlib import Path
 from typing import Final
 
 from raftkv.backup.backup_file import TRIAL
-from raftkv.backup.restore import STORE, restore_file, restore_member
+from raftkv.backup.data_directory import restore_member
+from raftkv.backup.restore import STORE, restore_file
 from raftkv.files.fsync import sync_directory, sync_file
 from raftkv.node.settings import NodeSettings
 from raftkv.storage.identity import Identity, decode_identity

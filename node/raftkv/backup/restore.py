@@ -6,39 +6,37 @@ node rejects a directory that has other files but no identity, so an interrupted
 mistaken for a complete one.
 """
 
-import fcntl
 import os
 import shutil
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from random import Random, SystemRandom
-from typing import BinaryIO, Final
+from typing import BinaryIO, Final, cast
 
 import msgspec
 
 from raftkv.backup import etcd_files, etcd_snapshot
 from raftkv.backup.backup_file import (
     TOO_NEW,
+    VerifiedBlob,
     appended_segments,
     check_format,
-    read_chunks,
     read_info,
 )
+from raftkv.backup.progress import Advance, Progress, no_progress
 from raftkv.backup.times import now_ms
 from raftkv.kv import restoring
 from raftkv.kv.archive import Segment
-from raftkv.kv.engine import Engine, EngineCopy, StoreError, Table
+from raftkv.kv.engine import Engine, EngineCopy, EngineError, StoreError, Table
 from raftkv.kv.environment import EngineFactory
-from raftkv.kv.ranges import Range, read_range
 from raftkv.kv.records import LEVEL_KEY
 from raftkv.kv.store import Store
 from raftkv.levels import LATEST_LEVEL
 from raftkv.lmdb_store.environment import LmdbEngineFactory
-from raftkv.node.cluster.bootstrap import initial_configuration
-from raftkv.node.replica.opening import open_store
 from raftkv.node.settings import NodeSettings
+from raftkv.raft.configuration import initial_configuration
 from raftkv.raft.messages import EntryId, HardState, Member, NodeId
 from raftkv.storage.disk import (
     Close,
@@ -48,19 +46,16 @@ from raftkv.storage.disk import (
     FsyncDir,
     Listdir,
     Mkdir,
-    Unlink,
     run_task,
 )
-from raftkv.storage.errors import DirectoryLockedError, SnapshotRefusedError, StorageError
+from raftkv.storage.errors import SnapshotRefusedError, StorageError
 from raftkv.storage.identity import Identity, create_identity, write_identity
-from raftkv.storage.layout import IDENTITY, LOCK, ROOT, SNAPSHOTS, WAL
+from raftkv.storage.layout import LOCK, ROOT, SNAPSHOTS, WAL
 from raftkv.storage.os_disk import OsDisk
-from raftkv.storage.recovery import open_storage
 from raftkv.storage.snapshots import (
     SnapshotInfo,
     SnapshotMeta,
-    SnapshotReceiver,
-    load,
+    require_space,
     write_snapshot,
 )
 from raftkv.storage.upgrade_files import mark_finalized
@@ -68,7 +63,7 @@ from raftkv.storage.wal import LogTail, Wal, create_segment
 
 # Names in the data directory.
 STORE: Final = "store"
-_COPY: Final = "source"  # a working copy of a member's files
+SOURCE_COPY: Final = "source"  # a working copy of a member's files
 # Entries that do not make a directory non-empty: our lock file and those created by file systems.
 _HARMLESS: Final = frozenset({LOCK, "lost+found", ".snapshot"})
 
@@ -78,8 +73,6 @@ _FIRST_ENTRY: Final = EntryId(1, 1)
 #: What a restore raises, besides `ValueError` for input that is not a backup.
 RESTORE_ERRORS: Final = (StorageError, SnapshotRefusedError, StoreError, DiskError, OSError)
 
-#: Takes a label and the total size, and yields a callback for the bytes that are done.
-Progress = Callable[[str, int | None], AbstractContextManager[Callable[[int], None]]]
 #: Fills the store of an empty data directory, and returns it with the id of the old cluster.
 Loader = Callable[[Disk, EngineFactory], tuple[Engine, str]]
 
@@ -100,11 +93,6 @@ class NotEmptyError(StorageError):
 
     def __init__(self, names: list[str]) -> None:
         super().__init__(f"the data directory is not empty: it holds {', '.join(names[:5])}")
-
-
-def no_progress(_label: str, _total: int | None) -> AbstractContextManager[Callable[[int], None]]:
-    """A progress reporter that does nothing."""
-    return nullcontext(lambda _: None)
 
 
 def restore_file(
@@ -130,35 +118,16 @@ def restore_file(
             info = read_info(source)
             advance = stack.enter_context(progress("restore", info.size_bytes))
             if _is_temporary_copy(source, info):
-                advance(info.size_bytes)  # the progress is that of copying
-                loader = partial(_load_in_place, source, info, data)
+                loader = partial(_load_temporary_copy, source, info, advance)
             else:
-                loader = partial(load_backup, info, read_chunks(source, info.size_bytes, advance))
+                loader = partial(load_backup, source, info, advance)
                 segments = appended_segments(source, info) if segments is None else segments
-        return _restore_into(
+        return restore_into(
             data, loader, settings, cluster_id, segments or (), member_id=member_id, is_etcd=is_etcd
         )
 
 
-def restore_member(
-    directory: Path, data: Path, settings: NodeSettings, cluster_id: str
-) -> Restored:
-    """Restore from the data directory of a stopped member, without modifying it.
-
-    The whole log is applied, because its tail may have been committed without this member knowing.
-    """
-    with ExitStack() as stack:
-        with suppress(FileNotFoundError):  # a copy may lack the lock file
-            lock = stack.enter_context((directory / LOCK).open("rb"))
-            try:
-                fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
-            except BlockingIOError:
-                raise DirectoryLockedError(str(directory)) from None
-        loader = partial(_load_member, directory, data / _COPY)
-        return _restore_into(data, loader, settings, cluster_id)
-
-
-def _restore_into(
+def restore_into(
     data: Path,
     loader: Loader,
     settings: NodeSettings,
@@ -170,7 +139,7 @@ def _restore_into(
 ) -> Restored:
     """Run `restore` on the file system. On failure, leave ``data`` unchanged."""
     existed = data.exists()
-    with _locked(data) as disk:
+    with locked(data) as disk:
         engines = LmdbEngineFactory(str(data / STORE))
         try:
             return restore(
@@ -190,7 +159,7 @@ def _restore_into(
         except Exception:
             with suppress(StoreError):  # close the store, whatever state the failure left it in
                 engines.rebuild("the restore failed").close()
-            for name in (_COPY, STORE, SNAPSHOTS, WAL):
+            for name in (SOURCE_COPY, STORE, SNAPSHOTS, WAL):
                 shutil.rmtree(data / name, ignore_errors=True)
             if not existed:
                 shutil.rmtree(data, ignore_errors=True)
@@ -255,16 +224,20 @@ def restore(
 
 
 def load_backup(
-    info: SnapshotInfo, chunks: Iterable[bytes], disk: Disk, engines: EngineFactory
+    source: BinaryIO, info: SnapshotInfo, advance: Advance, disk: Disk, engines: EngineFactory
 ) -> tuple[Engine, str]:
-    """Verify a backup and load it. Binding the first two arguments yields a `Loader`."""
+    """Verify a backup and load it. Binding the first three arguments yields a `Loader`."""
     check_format(info.meta)
-    receiver = SnapshotReceiver(info)
-    run_task(disk, receiver.start())
-    for chunk in chunks:
-        run_task(disk, receiver.write(receiver.received_bytes, chunk))
-    run_task(disk, receiver.finish())
-    return _install(info, disk, engines)
+    run_task(disk, require_space(info.size_bytes, keep_free_bytes=0))
+    engines.rebuild("a backup is being restored")
+    install, blob = engines.start_install(), VerifiedBlob(source, info, advance)
+    try:
+        install.read_from(cast("BinaryIO", blob), info.blob_bytes)
+    except EngineError:
+        blob.verify_rest()  # damage may be the cause, and is then the error to report
+        raise
+    blob.verify_rest()
+    return install.finish(), info.meta.cluster_id
 
 
 def _is_temporary_copy(source: BinaryIO, info: SnapshotInfo) -> bool:
@@ -276,29 +249,11 @@ def _is_temporary_copy(source: BinaryIO, info: SnapshotInfo) -> bool:
     return status.st_nlink == 0 and status.st_size == info.size_bytes
 
 
-def _load_in_place(
-    source: BinaryIO, info: SnapshotInfo, data: Path, disk: Disk, engines: EngineFactory
+def _load_temporary_copy(
+    source: BinaryIO, info: SnapshotInfo, advance: Advance, disk: Disk, engines: EngineFactory
 ) -> tuple[Engine, str]:
-    """Load a temporary copy through a link, which saves the time and space of a second copy."""
-    check_format(info.meta)
-    with source:
-        try:
-            descriptor = Path(f"/dev/fd/{source.fileno()}")
-            descriptor.open("rb").close()
-            (data / SNAPSHOTS / info.name).symlink_to(descriptor)
-        except OSError:  # a sandbox may lack /dev/fd, and a file system may lack links
-            chunks = read_chunks(source, info.size_bytes, lambda _: None)
-            return load_backup(info, chunks, disk, engines)
-        return _install(info, disk, engines)
-
-
-def _install(info: SnapshotInfo, disk: Disk, engines: EngineFactory) -> tuple[Engine, str]:
-    """Verify the backup in the snapshot directory, fill the store from it, and delete it."""
-    engines.rebuild("a backup is being restored")
-    install = engines.start_install()
-    run_task(disk, load(info.name, install))
-    disk.perform((Unlink(f"{SNAPSHOTS}/{info.name}"),))
-    return install.finish(), info.meta.cluster_id
+    with source:  # closing it frees the space for the new cluster's snapshot
+        return load_backup(source, info, advance, disk, engines)
 
 
 def _load_etcd(
@@ -307,22 +262,6 @@ def _load_etcd(
     engine = engines.rebuild("an etcd snapshot is being restored")
     etcd_snapshot.load(source, engine, data)
     return engine, etcd_files.name_of(source)
-
-
-def _load_member(
-    directory: Path, copy: Path, _disk: Disk, engines: EngineFactory
-) -> tuple[Engine, str]:
-    # Recovery rewrites the identity and the log, so they are copied. Snapshots are only read or
-    # unlinked, so links suffice. The store is rebuilt from the snapshots and the log.
-    for name in (".", WAL, SNAPSHOTS):
-        (copy / name).mkdir(mode=0o700)
-    for file in (directory / IDENTITY, *(directory / WAL).iterdir()):
-        shutil.copyfile(file, copy / file.relative_to(directory))
-    for file in (directory / SNAPSHOTS).glob("*"):
-        (copy / SNAPSHOTS / file.name).symlink_to(file.resolve())
-    store, cluster_id = _open_store(OsDisk(str(copy)), engines)
-    shutil.rmtree(copy)
-    return store.engine, cluster_id
 
 
 def _prepare() -> DiskTask[None]:
@@ -360,45 +299,8 @@ def _start_log(
 
 
 @contextmanager
-def opened_store(data: Path) -> Iterator[Store]:
-    """Open a data directory as a node would, and yield its store."""
-    with _locked(data) as disk:
-        engines = LmdbEngineFactory(str(data / STORE))
-        store, _ = _open_store(disk, engines)
-        yield store
-        engines.close_clean(store.engine)
-
-
-def count_keys(data: Path) -> int:
-    """Read every key of a data directory, and return their number."""
-    with opened_store(data) as store:
-        query: Range | None = Range()
-        count = 0
-        while query is not None:
-            page = read_range(store.engine, store.revision, query)
-            count += page.count
-            query = None if page.resume is None else Range(start=page.resume)
-        if count != store.key_count:
-            raise StoreError(f"only {count} of {store.key_count} keys can be read")
-    return count
-
-
-def _open_store(disk: Disk, engines: EngineFactory) -> tuple[Store, str]:
-    """Recover a data directory and apply its whole log. Return the store and the cluster ID."""
-    # Small limits suffice, because nothing is written to this log.
-    recovery = open_storage(SystemRandom(), segment_bytes=1 << 16, log_bytes_max=1 << 20)
-    recovered = run_task(disk, recovery)
-    try:
-        if recovered.identity.cluster_id is None:
-            raise StorageError("the data directory belongs to an uninitialized node")
-        store = run_task(disk, open_store(recovered, engines, recovered.last_index))
-    finally:
-        run_task(disk, recovered.wal.close())
-    return store, recovered.identity.cluster_id
-
-
-@contextmanager
-def _locked(data: Path) -> Iterator[OsDisk]:
+def locked(data: Path) -> Iterator[OsDisk]:
+    """Lock a data directory, which is created if necessary."""
     disk = OsDisk(str(data))
     disk.lock()
     try:

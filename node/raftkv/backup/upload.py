@@ -9,7 +9,7 @@ from typing import Final, cast
 
 from raftkv.backup.backup_file import payload_bytes
 from raftkv.backup.errors import BackupError
-from raftkv.backup.restore import Progress
+from raftkv.backup.progress import Progress
 from raftkv.backup.source import Source
 from raftkv.client import AccessError, Client, ClientError
 from raftkv.client.model import JsonObject

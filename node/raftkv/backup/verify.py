@@ -9,56 +9,23 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import BinaryIO, Final, NamedTuple
+from typing import BinaryIO, Final
 
 from raftkv import __version__
 from raftkv.backup.backup_file import read_info
-from raftkv.backup.encryption import Keys
+from raftkv.backup.data_directory import count_keys
+from raftkv.backup.download import Downloaded, download
 from raftkv.backup.errors import BackupError
 from raftkv.backup.folder import private
+from raftkv.backup.progress import Progress, no_progress
 from raftkv.backup.repository import Manifest, Repository
-from raftkv.backup.restore import RESTORE_ERRORS, Progress, count_keys, no_progress, restore_file
+from raftkv.backup.restore import RESTORE_ERRORS, restore_file
 from raftkv.backup.times import format_time, now_ms
 from raftkv.client import Client
 from raftkv.node.settings import NodeSettings
-from raftkv.storage.snapshots import SnapshotMeta, decode_header
-from raftkv.storage.trailer import HEADER_BYTES
 
 _SCRATCH_PREFIX: Final = "raftkv-backup-"
 _TEST_NODE: Final = NodeSettings(name="test", peer_url="test:1", client_url="", version="")
-
-
-class Downloaded(NamedTuple):
-    """A backup that has been written to a file."""
-
-    size_bytes: int  # as it is stored
-    revision: int
-    header: bytes  # plain, even if the file is encrypted
-
-    @property
-    def meta(self) -> SnapshotMeta:
-        return decode_header(self.header)[0]
-
-
-async def download(
-    client: Client, target: BinaryIO, progress: Progress, keys: Keys, *, local: bool = False
-) -> Downloaded:
-    """Write a backup to ``target``, verifying its checksum."""
-    size_bytes, header = 0, b""
-
-    def store(data: bytes) -> None:
-        nonlocal size_bytes
-        target.write(data)
-        size_bytes += len(data)
-
-    async with client.backup(local=local) as backup:
-        with progress("backup", backup.size_bytes) as advance, keys.encrypting(store) as write:
-            async for chunk in aiter(backup):
-                write(chunk)
-                header += chunk[: HEADER_BYTES - len(header)]
-                advance(len(chunk))
-    target.flush()
-    return Downloaded(size_bytes, backup.revision, header)
 
 
 async def back_up(

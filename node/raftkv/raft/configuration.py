@@ -108,6 +108,17 @@ def decode_config_change(data: bytes) -> ConfigChange:
 # ---- applying a change ----------------------------------------------------------------------
 
 
+def initial_configuration(members: tuple[Member, ...]) -> ConfState:
+    """Return a cluster's initial configuration, in which all ``members`` are voters."""
+    bootstrap_index = 1  # a member's session is the index of the entry that added it
+    voters = tuple(sorted(member.id for member in members))
+    return ConfState(
+        voters=voters,
+        members=tuple(sorted(members, key=lambda member: member.id)),
+        sessions=tuple((voter, bootstrap_index) for voter in voters),
+    )
+
+
 def next_conf_state(conf: ConfState, change: ConfigChange, index: Index) -> ConfState:
     """Return the configuration that results from ``change``, to be stored at ``index``.
 

@@ -1,6 +1,6 @@
 """The real disk: runs operations on the files of one data directory.
 
-This is the only storage module that makes system calls. `raftkv.server.driver` calls it from
+Only this storage module and `kernel_sync` make system calls. `raftkv.server.driver` calls it from
 threads, one submission at a time. Blocking system calls release the GIL, so the event loop keeps
 running.
 
@@ -18,7 +18,7 @@ import tempfile
 from collections.abc import Callable, Sequence
 from itertools import islice
 from pathlib import Path
-from typing import Final, Protocol
+from typing import TYPE_CHECKING
 
 from raftkv.files.disk_pacer import DiskPacer
 from raftkv.files.fsync import sync_data, sync_directory
@@ -50,130 +50,14 @@ from raftkv.storage.disk import (
 from raftkv.storage.errors import DirectoryLockedError, DirectoryUnusableError
 from raftkv.storage.layout import LOCK, refuse_foreign
 
+if TYPE_CHECKING:
+    from raftkv.storage.kernel_sync import KernelSync
+
 # Only the node's own user may access the data.
 _FILE_MODE = 0o600
 _DIRECTORY_MODE = 0o700
 # IOV_MAX on Linux: the number of buffers per system call.
 _BUFFERS_MAX = 1024
-
-
-# ---- asynchronous fdatasync (Linux AIO) -------------------------------------------------------
-
-Done = Callable[[DiskError | None], None]
-
-# Timeout for the probe that tests for kernel support. It blocks the event loop.
-_PROBE_SECONDS_MAX: Final = 5
-# For a failed system call, caio 1 raises OSError, and earlier versions raise SystemError.
-_CALL_ERRORS: Final = (OSError, SystemError)
-
-
-class KernelSync(Protocol):
-    """Asynchronous fdatasync in the kernel, one at a time. Not thread-safe."""
-
-    @property
-    def fileno(self) -> int:
-        """A descriptor that becomes readable when the sync has finished. Then call `collect`."""
-        ...
-
-    def start(self, op: Fdatasync, done: Done) -> bool:
-        """Start ``op``. Return False, with no effect, if the kernel rejects it."""
-        ...
-
-    def collect(self) -> None:
-        """Call ``done`` if the sync has finished. Otherwise do nothing."""
-        ...
-
-
-def open_kernel_sync(handle: Handle) -> KernelSync | None:
-    """Return a `KernelSync` if a blocking test sync of ``handle`` succeeds, else None."""
-    # caio sets this module to None if its first system call was rejected.
-    if sys.platform == "linux" and linux_aio is not None:
-        try:
-            sync = LinuxKernelSync()
-        except _CALL_ERRORS:  # io_setup was refused, or there are no contexts left
-            return None
-        if sync.is_supported_for(handle):
-            return sync
-    return None
-
-
-if sys.platform == "linux":
-    from caio import linux_aio
-
-    class LinuxKernelSync:
-        """`KernelSync` on Linux AIO."""
-
-        def __init__(self) -> None:
-            """Raise one of `_CALL_ERRORS` if AIO is unavailable."""
-            self._context = linux_aio.Context(1)
-            self._in_flight: tuple[Fdatasync, Done] | None = None
-            self._result: int | None = None
-
-        @property
-        def fileno(self) -> int:
-            return self._context.fileno
-
-        def is_supported_for(self, handle: Handle) -> bool:
-            """Return whether an asynchronous fdatasync of ``handle`` succeeds."""
-            results: list[DiskError | None] = []
-            if not self.start(Fdatasync(handle), results.append):
-                return False
-            self._process_events(1, _PROBE_SECONDS_MAX)
-            self.collect()
-            return results == [None]
-
-        def start(self, op: Fdatasync, done: Done) -> bool:
-            assert self._in_flight is None, "a sync is already in flight"
-            operation = linux_aio.Operation.fdsync(op.handle)
-            operation.set_callback(self._on_complete)
-            try:
-                accepted = self._context.submit(operation)
-            except (*_CALL_ERRORS, ValueError, OverflowError):
-                accepted = 0
-            if accepted != 1:
-                return False
-            self._in_flight = op, done
-            return True
-
-        def collect(self) -> None:
-            try:  # noqa: SIM105 - `suppress` would add three calls to each write
-                self._context.poll()
-            except BlockingIOError:
-                pass
-            if self._result is None:
-                self._process_events(0, 0)
-            result, in_flight = self._result, self._in_flight
-            if result is None or in_flight is None:
-                return
-            self._result = self._in_flight = None
-            op, done = in_flight
-            done(_error(op, result))
-
-        def _process_events(self, count_min: int, seconds: int) -> None:
-            """Process completions, waiting up to ``seconds`` for at least ``count_min``."""
-            while True:
-                try:
-                    self._context.process_events(1, count_min, seconds)
-                except SystemError as error:
-                    if error.args[0] != errno.EINTR:  # retry after a signal, as caio 1 does itself
-                        raise
-                else:
-                    return
-
-        def _on_complete(self, result: int) -> None:
-            # Only store the result: an exception raised in this callback would be lost.
-            self._result = result
-
-
-def _error(op: Fdatasync, result: int) -> DiskError | None:
-    """Convert a kernel result, which is 0 or the negated errno as an unsigned 64-bit number."""
-    if result == 0:
-        return None
-    number = -result % (1 << 64)
-    return DiskError(op, number, os.strerror(number))
-
-
-# ---- files ------------------------------------------------------------------------------------
 
 
 class OsDisk:
@@ -227,6 +111,9 @@ class OsDisk:
 
     def kernel_sync(self) -> KernelSync | None:
         """Return an asynchronous fdatasync for the locked directory, or None if unsupported."""
+        # Its library is slow to import, and only a running node needs it.
+        from raftkv.storage.kernel_sync import open_kernel_sync  # noqa: PLC0415
+
         return None if self._lock_fd is None else open_kernel_sync(self._lock_fd)
 
     def perform(self, ops: DiskOps) -> list[DiskResult]:

@@ -181,7 +181,7 @@ def write_snapshot(
     path = f"{SNAPSHOTS}/{name}"
     temporary = path + TEMPORARY_SUFFIX
     expected_bytes = HEADER_BYTES + meta.state_bytes + TRAILER_BYTES
-    yield from _require_space(expected_bytes, keep_free_bytes=keep_free_bytes)
+    yield from require_space(expected_bytes, keep_free_bytes=keep_free_bytes)
     handle: Handle | None = None
     try:
         (opened,) = yield (Open(temporary, create=True, is_optional=True),)
@@ -248,7 +248,8 @@ def _source_failed(error: DiskError) -> bool:
     return isinstance(error.op, WriteFrom) and error.errno is None
 
 
-def _require_space(size_bytes: int, *, keep_free_bytes: int) -> DiskTask[None]:
+def require_space(size_bytes: int, *, keep_free_bytes: int) -> DiskTask[None]:
+    """Raise `SnapshotRefusedError` unless the volume has space for a snapshot of this size."""
     (free_bytes,) = yield (FreeBytes(SNAPSHOTS),)
     assert isinstance(free_bytes, int)
     if free_bytes < size_bytes + keep_free_bytes:
@@ -398,7 +399,7 @@ class SnapshotReceiver:
         offer = self.offer
         if snapshot_name(offer.meta.last) != offer.name or offer.blob_bytes < 0:
             raise SnapshotRefusedError(f"invalid name or size for snapshot {offer.name!r:.100}")
-        yield from _require_space(offer.size_bytes, keep_free_bytes=self._keep_free_bytes)
+        yield from require_space(offer.size_bytes, keep_free_bytes=self._keep_free_bytes)
         try:
             (handle,) = yield (Open(self._temporary, create=True, is_optional=True),)
             assert isinstance(handle, int)

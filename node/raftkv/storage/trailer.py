@@ -54,10 +54,12 @@ class Checksum:
         self._held = b""  # the last bytes seen, which may be the trailer
 
     def update(self, data: bytes) -> None:
-        held = self._held + data
-        self._hash.update(held[:-TRAILER_BYTES])
-        self._hashed_bytes += max(0, len(held) - TRAILER_BYTES)
-        self._held = held[-TRAILER_BYTES:]
+        if len(data) < TRAILER_BYTES:
+            data, self._held = self._held + data, b""
+        for part in (self._held, memoryview(data)[:-TRAILER_BYTES]):
+            self._hash.update(part)
+            self._hashed_bytes += len(part)
+        self._held = data[-TRAILER_BYTES:]
 
     def verify(self) -> bytes:
         """Return the digest of the complete file. Raise `ValueError` if it does not match."""

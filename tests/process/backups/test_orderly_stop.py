@@ -9,8 +9,8 @@ import aiohttp
 import pytest
 
 from raftkv.backup.archiver import Archiver
+from raftkv.backup.data_directory import opened_store
 from raftkv.backup.repository import Repository
-from raftkv.backup.restore import opened_store
 from raftkv.client import Client, ClientError
 from raftkv.server.process.drain import ARCHIVER_SECONDS_MAX
 from tests.process.backups.archives import archiver, restore, source_revision

@@ -21,10 +21,11 @@ from pathlib import Path
 from random import Random
 
 from raftkv.backup.archiver import read_timeline
+from raftkv.backup.data_directory import opened_store
 from raftkv.backup.encryption import Keys
 from raftkv.backup.recorder import LAG_MS
 from raftkv.backup.repository import Repository
-from raftkv.backup.restore import opened_store, restore_file
+from raftkv.backup.restore import restore_file
 from raftkv.backup.source import open_source
 from raftkv.backup.times import format_time, now_ms
 from raftkv.client import Client, ClientError, Event, op

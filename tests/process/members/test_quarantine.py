@@ -9,7 +9,7 @@ from urllib.request import urlopen
 import pytest
 from click.testing import CliRunner
 
-from raftkv.backup.restore import count_keys
+from raftkv.backup.data_directory import count_keys
 from raftkv.cli.main import main
 from raftkv.client import Client, ClientError
 from tests.process.backups.archives import restore

@@ -14,7 +14,7 @@ from caio import linux_aio
 
 from raftkv.node.events import DiskDone, SubmitDisk
 from raftkv.server.driver.disk_queues import LOOP_WRITE_BYTES_MAX, WalQueue
-from raftkv.storage import os_disk
+from raftkv.storage import kernel_sync
 from raftkv.storage.disk import (
     DiskError,
     DiskOp,
@@ -26,7 +26,8 @@ from raftkv.storage.disk import (
     Open,
     Pwrite,
 )
-from raftkv.storage.os_disk import Done, KernelSync, OsDisk, open_kernel_sync
+from raftkv.storage.kernel_sync import Done, KernelSync, open_kernel_sync
+from raftkv.storage.os_disk import OsDisk
 from tests.server.fakes import Observed
 from tests.support.timing import time_limit
 from tests.support.waiting import until
@@ -285,7 +286,7 @@ async def test_kernel_error_keeps_its_errno(file: Handle) -> None:
     sync = opened(file)
     ended: list[DiskError | None] = []
     assert sync.start(Fdatasync(file), ended.append)
-    assert isinstance(sync, os_disk.LinuxKernelSync)
+    assert isinstance(sync, kernel_sync.LinuxKernelSync)
     sync._on_complete((1 << 64) - errno.EIO)  # caio's encoding of a kernel error
     sync.collect()
     (error,) = ended
@@ -317,7 +318,7 @@ async def test_signal_is_not_a_failure(file: Handle, monkeypatch: pytest.MonkeyP
             return self._context.process_events(*arguments)
 
     replaced = SimpleNamespace(Context=Interrupted, Operation=linux_aio.Operation)
-    monkeypatch.setattr(os_disk, "linux_aio", replaced)
+    monkeypatch.setattr(kernel_sync, "linux_aio", replaced)
     sync = open_kernel_sync(file)
     assert sync is not None
     assert len(calls) == 2
@@ -348,9 +349,9 @@ async def test_forbidden_kernel_aio_is_detected_at_startup(
     def forbidden(_: int) -> None:
         raise SystemError(errno.EPERM, "Operation not permitted")
 
-    monkeypatch.setattr(os_disk, "linux_aio", SimpleNamespace(Context=forbidden))
+    monkeypatch.setattr(kernel_sync, "linux_aio", SimpleNamespace(Context=forbidden))
     assert open_kernel_sync(file) is None
-    monkeypatch.setattr(os_disk, "linux_aio", None)  # how caio reports it
+    monkeypatch.setattr(kernel_sync, "linux_aio", None)  # how caio reports it
     assert open_kernel_sync(file) is None
 
 
@@ -360,7 +361,7 @@ async def test_context_that_the_kernel_refuses_is_detected_at_startup(
 ) -> None:
     """The installed caio raises the error, because its type depends on the version."""
     too_large = SimpleNamespace(Context=lambda _: linux_aio.Context(1 << 30))
-    monkeypatch.setattr(os_disk, "linux_aio", too_large)
+    monkeypatch.setattr(kernel_sync, "linux_aio", too_large)
     assert open_kernel_sync(file) is None
 
 
@@ -375,5 +376,5 @@ async def test_forbidden_submission_is_detected_at_startup(
     replaced = SimpleNamespace(
         Context=lambda _: SimpleNamespace(submit=forbidden), Operation=linux_aio.Operation
     )
-    monkeypatch.setattr(os_disk, "linux_aio", replaced)
+    monkeypatch.setattr(kernel_sync, "linux_aio", replaced)
     assert open_kernel_sync(file) is None

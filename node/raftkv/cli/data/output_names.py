@@ -1,12 +1,16 @@
 """Names of output files that stand for a stream, which is written through and never replaced."""
 
 import os
+import re
 import sys
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import BinaryIO, Final
 
 import click
+
+# `Path` collapses the two slashes of a URL.
+URL_START: Final = re.compile(r"[a-z][a-z0-9]+:/")
 
 _LINKS_MAX: Final = 40
 

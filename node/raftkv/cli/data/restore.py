@@ -1,6 +1,5 @@
-"""`raftkv restore` and `restore run`."""
+"""`raftkv restore`."""
 
-import asyncio
 import errno
 import secrets
 import shutil
@@ -8,31 +7,25 @@ import sys
 from contextlib import ExitStack
 from pathlib import Path
 from tempfile import TemporaryFile
-from typing import Any, BinaryIO, Final
+from typing import BinaryIO, Final
 
 import click
 
-from raftkv.backup import etcd_files, upload
+from raftkv.backup import etcd_files
 from raftkv.backup.encryption import Keys
-from raftkv.backup.errors import BackupError, NoBackupError
 from raftkv.backup.restore import (
     RESTORE_ERRORS,
     Restored,
     restore_file,
-    restore_member,
 )
-from raftkv.backup.source import Source, find_latest, find_newer, open_file, open_source
-from raftkv.backup.times import format_time, parse_time
-from raftkv.cli.data.backup import access_wait_option, run_with_access
+from raftkv.backup.source import Source, find_newer, open_file, open_source
+from raftkv.backup.times import parse_time
 from raftkv.cli.data.encryption import keys_option
-from raftkv.cli.data.report import report_option, report_result, reporting_errors
+from raftkv.cli.data.report import reporting_errors
 from raftkv.cli.support.errors import CommandError
-from raftkv.cli.support.options import client_options
 from raftkv.cli.support.printing import print_note, print_outcome
 from raftkv.cli.support.progress import bar
-from raftkv.cli.support.session import Session
 from raftkv.cli.support.streams import OutputFormat
-from raftkv.client import Client
 from raftkv.files.ownership import keeping_owner
 from raftkv.node.settings import NodeSettings
 from raftkv.storage.errors import CorruptionError, SnapshotRefusedError
@@ -46,7 +39,7 @@ def _parse_before(_context: click.Context, _option: object, text: str | None) ->
         raise click.BadParameter(str(error)) from None
 
 
-_before_option: Final = click.option(
+before_option: Final = click.option(
     "--before",
     "before_ms",
     metavar="TIME",
@@ -54,12 +47,12 @@ _before_option: Final = click.option(
     help="Restore the state at this time, such as 2026-12-18T03:17:00Z. `raftkv backups` lists the"
     " possible times.  [default: the newest state]",
 )
-_cluster_id_option: Final = click.option(
+cluster_id_option: Final = click.option(
     "--cluster-id",
     callback=lambda _context, _option, value: value or secrets.token_hex(16),
     help="ID of the new cluster; must not have been used before.  [default: random]",
 )
-_skip_hash_check_option: Final = click.option(
+skip_hash_check_option: Final = click.option(
     "--skip-hash-check",
     is_flag=True,
     help="Accept a copy of etcd's member/snap/db. It has no checksum, so damage can go unnoticed,"
@@ -88,10 +81,10 @@ _skip_hash_check_option: Final = click.option(
     metavar="URL",
     help="The address that clients will use to reach the node: http://HOST:PORT.",
 )
-@_cluster_id_option
-@_before_option
+@cluster_id_option
+@before_option
 @keys_option
-@_skip_hash_check_option
+@skip_hash_check_option
 def restore_command(
     source: str,
     *,
@@ -150,6 +143,9 @@ def restore_command(
         with reporting_errors(), keeping_owner(data), ExitStack() as stack:
             keys = Keys(encryption_keys)
             if is_member:
+                # It needs the code with which a node starts, which is slow to import.
+                from raftkv.backup.data_directory import restore_member  # noqa: PLC0415
+
                 restored = restore_member(path, data, settings, cluster_id)
             else:
                 # On the volume of the data, which may be the only one that is large or writable.
@@ -160,7 +156,7 @@ def restore_command(
                     opened = open_source(source, before_ms, keys, scratch)
                 if skip_hash_check:
                     data.parent.mkdir(parents=True, exist_ok=True)
-                    opened = _with_checksum(opened, data.parent)
+                    opened = with_checksum(opened, data.parent)
                 stack.enter_context(opened.content)
                 restored = restore_source(opened, data, settings, cluster_id)
                 origin = "" if opened.url == source else f", from {opened.url}"
@@ -183,16 +179,16 @@ def restore_source(source: Source, data: Path, settings: NodeSettings, cluster_i
         raise source.unusable(error.reason) from None
     except (ValueError, SnapshotRefusedError) as error:
         raise source.unusable(error) from None
-    _print_notes(source)
+    print_notes(source)
     return restored
 
 
-def _print_notes(source: Source) -> None:
+def print_notes(source: Source) -> None:
     for note in source.notes:
         print_note(f"Note: {note}")
 
 
-def _with_checksum(source: Source, scratch: Path | None) -> Source:
+def with_checksum(source: Source, scratch: Path | None) -> Source:
     """Replace an etcd database that may have no checksum with a temporary copy that has one."""
     if not etcd_files.is_snapshot(source.content):
         return source
@@ -211,128 +207,3 @@ def _read_stdin(data: Path) -> BinaryIO:
     copy = TemporaryFile(dir=data.parent, prefix=f"{data.name}-restore-")  # noqa: SIM115
     shutil.copyfileobj(sys.stdin.buffer, copy)
     return copy
-
-
-@click.command("restore run")
-@click.option(
-    "--from",
-    "url",
-    required=True,
-    metavar="URL",
-    help="A folder of backups, one backup, or an etcd snapshot.",
-)
-@_cluster_id_option
-@_before_option
-@keys_option
-@_skip_hash_check_option
-@click.option(
-    "--if-present",
-    is_flag=True,
-    help="If the folder is missing or has no backups at all, succeed without restoring.",
-)
-@click.option(
-    "--discard-newer",
-    metavar="CLUSTER",
-    help="Restore even though CLUSTER, a successor of the source, has newer backups.",
-)
-@click.option(
-    "--backups-to",
-    metavar="URL",
-    envvar="RAFTKV_BACKUPS_TO",
-    help="Also check for newer backups in this folder.  [env: RAFTKV_BACKUPS_TO]",
-)
-@access_wait_option
-@report_option
-@client_options
-def restore_run_command(
-    session: Session,
-    *,
-    url: str,
-    cluster_id: str,
-    before_ms: int | None,
-    encryption_keys: str | None,
-    skip_hash_check: bool,
-    if_present: bool,
-    discard_newer: str | None,
-    backups_to: str | None,
-    access_wait: float,
-    report: Path | None,
-) -> None:
-    """Create a NEW cluster from a backup, on a running, uninitialized node.
-
-    --endpoint is the node's address; use its --admin-addr if it has one. The node exits after
-    receiving the backup and must be restarted. It is then the only member; add others with
-    `raftkv members add`. If you can access the node's disk, `raftkv restore` is simpler.
-
-    This command often runs unattended, with options left over from an earlier recovery. It
-    therefore fails if a cluster was already restored from this source and has its own backups,
-    unless --discard-newer names that cluster.
-
-    An encrypted backup is decrypted into the system's temporary directory, which needs space for
-    it. For credentials, see `raftkv backup run --help`.
-    """
-
-    async def call(client: Client) -> dict[str, Any]:
-        result: dict[str, Any] = {"restored": True, "cluster_id": cluster_id, "url": url}
-        status = await session.retrying(lambda: client.status(client.endpoints[0]))
-        current = upload.cluster_id_of(status)
-        if current not in (None, cluster_id):
-            raise BackupError(f"the node belongs to cluster {current}; its data is unchanged")
-        if current is None:
-            try:
-                source = await asyncio.to_thread(
-                    _select, url, before_ms, keys, backups_to, discard_newer
-                )
-            except NoBackupError:
-                if if_present:
-                    return {"restored": False}
-                raise
-            if skip_hash_check:
-                source = await asyncio.to_thread(_with_checksum, source, None)
-            with source.content:
-                await upload.send(client, source, cluster_id, bar)
-            _print_notes(source)
-            result |= {"url": source.url, "source_cluster_id": source.cluster_id}
-            if source.revision is not None:
-                result["source_revision"] = source.revision
-            if source.at_ms is not None:
-                result["restored_to"] = format_time(source.at_ms)
-        print_note("Waiting for the node to restart with the backup")
-        await upload.wait_for_cluster(client, cluster_id)
-        return result
-
-    with reporting_errors(report):
-        keys = Keys(encryption_keys)
-        result = run_with_access(session, access_wait, call)
-    summary = f"there is no backup in {url}, so nothing was restored"
-    if result["restored"]:
-        summary = f"cluster {cluster_id} is serving, restored from {result['url']}"
-    report_result(session, report, result, summary)
-
-
-def _select(
-    url: str, before_ms: int | None, keys: Keys, backups_to: str | None, discard_newer: str | None
-) -> Source:
-    """Open the source, unless using it, or starting empty, would discard other backups."""
-    try:
-        source = open_source(url, before_ms, keys)
-    except NoBackupError as error:
-        own = None if backups_to is None else find_latest(backups_to)
-        if own is None or own.cluster_id == discard_newer:
-            raise
-        raise BackupError(
-            f"{error}, but there are backups in {own.describe()}. Set --from "
-            f"(spec.restore.from) to {backups_to}, or confirm their loss with --discard-newer "
-            f"(spec.restore.discardNewer) set to {own.cluster_id}",
-            "newer_backups",
-        ) from None
-    newer = find_newer(source, backups_to)
-    if newer is not None and newer.cluster_id != discard_newer:
-        source.content.close()
-        raise BackupError(
-            f"this restore would discard the newer data in {newer.describe()}. Restore the "
-            "newest state instead, or confirm the loss with --discard-newer "
-            f"(spec.restore.discardNewer) set to {newer.cluster_id}",
-            "newer_backups",
-        )
-    return source

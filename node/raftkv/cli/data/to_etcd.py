@@ -11,12 +11,10 @@ from typing import BinaryIO, Final
 import click
 
 from raftkv.backup import etcd_export
+from raftkv.backup.data_directory import opened_store
 from raftkv.backup.encryption import Keys
 from raftkv.backup.folder import private, publish
-from raftkv.backup.restore import (
-    RESTORE_ERRORS,
-    opened_store,
-)
+from raftkv.backup.restore import RESTORE_ERRORS
 from raftkv.backup.source import open_source
 from raftkv.cli.data.encryption import keys_option
 from raftkv.cli.data.output_names import is_stdout, is_stream, open_stream, refuse_terminal

@@ -1,18 +1,8 @@
-"""Progress bars for long transfers."""
+"""Progress bars for long transfers. Only a terminal pays for the slow import of `rich`."""
 
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-
-from rich.console import Console
-from rich.progress import (
-    BarColumn,
-    DownloadColumn,
-    MofNCompleteColumn,
-    Progress,
-    TextColumn,
-    TransferSpeedColumn,
-)
 
 
 @contextmanager
@@ -20,11 +10,16 @@ def bar(
     what: str, size_bytes: int | None, *, is_silent: bool = False
 ) -> Iterator[Callable[[int], None]]:
     """Show a bar if standard error is a terminal; yield a callback that adds to the byte count."""
-    columns = (TextColumn(what), BarColumn(), DownloadColumn(), TransferSpeedColumn())
-    is_silent = is_silent or not sys.stderr.isatty()
-    with Progress(*columns, console=Console(stderr=True), disable=is_silent) as progress:
-        task = progress.add_task(what, total=size_bytes)
-        yield lambda count: progress.advance(task, count)
+    if is_silent or not sys.stderr.isatty():
+        yield lambda _: None
+        return
+    from rich import console, progress  # noqa: PLC0415
+
+    columns = (progress.BarColumn(), progress.DownloadColumn(), progress.TransferSpeedColumn())
+    stderr = console.Console(stderr=True)
+    with progress.Progress(progress.TextColumn(what), *columns, console=stderr) as shown:
+        task = shown.add_task(what, total=size_bytes)
+        yield lambda count: shown.advance(task, count)
 
 
 @contextmanager
@@ -32,13 +27,19 @@ def key_counter(
     what: str, total: int | None, *, is_silent: bool = False
 ) -> Iterator[Callable[[int], None]]:
     """Like `bar`, but count keys. The bar is removed at the end."""
-    columns = (TextColumn(what), BarColumn(), MofNCompleteColumn(), TextColumn("keys"))
-    with Progress(
-        *columns,
-        console=Console(stderr=True),
-        disable=is_silent or not sys.stderr.isatty(),
+    if is_silent or not sys.stderr.isatty():
+        yield lambda _: None
+        return
+    from rich import console, progress  # noqa: PLC0415
+
+    with progress.Progress(
+        progress.TextColumn(what),
+        progress.BarColumn(),
+        progress.MofNCompleteColumn(),
+        progress.TextColumn("keys"),
+        console=console.Console(stderr=True),
         transient=True,
         redirect_stdout=False,
-    ) as progress:
-        task = progress.add_task(what, total=total)
-        yield lambda count: progress.advance(task, count)
+    ) as shown:
+        task = shown.add_task(what, total=total)
+        yield lambda count: shown.advance(task, count)

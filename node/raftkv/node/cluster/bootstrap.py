@@ -10,22 +10,10 @@ from raftkv.node.messages import STARTING, Failure, FailureCode, RequestId
 from raftkv.node.replica.disk_tasks import DiskTasks
 from raftkv.node.settings import NodeSettings
 from raftkv.raft import EntryId, HardState, RawNode, Rng
+from raftkv.raft.configuration import initial_configuration
 from raftkv.raft.messages import ConfState, Member
 from raftkv.storage.disk import DiskQueue, DiskTask
 from raftkv.storage.identity import Identity, adopt_cluster
-
-# A member's replication session is the index of the entry that added it, here 1@1.
-_BOOTSTRAP_INDEX = 1
-
-
-def initial_configuration(members: tuple[Member, ...]) -> ConfState:
-    """Return a cluster's initial configuration, in which all ``members`` are voters."""
-    voters = tuple(sorted(member.id for member in members))
-    return ConfState(
-        voters=voters,
-        members=tuple(sorted(members, key=lambda member: member.id)),
-        sessions=tuple((voter, _BOOTSTRAP_INDEX) for voter in voters),
-    )
 
 
 def check_bootstrap(

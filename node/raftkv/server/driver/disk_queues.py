@@ -15,7 +15,8 @@ from typing import Final
 
 from raftkv.node.events import DiskDone, SubmitDisk
 from raftkv.storage.disk import DiskError, DiskQueue, DiskResult, Fdatasync, Pwrite
-from raftkv.storage.os_disk import KernelSync, OsDisk
+from raftkv.storage.kernel_sync import KernelSync
+from raftkv.storage.os_disk import OsDisk
 
 JOIN_SECONDS_MAX: Final = 2.0
 # Writes up to this size run on the event loop, because they only copy to the page cache (about 0.1
