@@ -1,13 +1,14 @@
 """Parses keys of which some are invalid, and takes the affected fields from a default."""
 
-from collections.abc import Mapping
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
 from functools import reduce
 from math import inf
 from types import NoneType
 from typing import Final, Literal, NamedTuple, get_args
 
 from raftkv.client.binding.model import Reading, read_keys
-from raftkv.client.binding.supplied import Supplied, below, text_of
+from raftkv.client.binding.supplied import Supplied, text_of
 from raftkv.client.binding.types import (
     Annotation,
     InputPath,
@@ -19,7 +20,13 @@ from raftkv.client.binding.types import (
     options_of,
     origin_of,
 )
-from raftkv.client.binding.validation import Location, describe, find_fault, validate_with
+from raftkv.client.binding.validation import (
+    Location,
+    describe,
+    find_faults,
+    is_pydantic,
+    validate_with,
+)
 
 _ABSENT: Final = object()
 
@@ -56,81 +63,167 @@ def parse_with_default[Model](
     readings = [read_keys(model, stored, converts_text=each) for each in (True, False)]
     best = min((_Repair(model, each, default) for each in readings), key=lambda each: each.cost)
     try:
-        value = validate_with(model, best.data, best.supplied)
+        value = validate_with(model, best.data, best.replaced.supplied)
     except (Exception, SystemExit) as error:  # noqa: BLE001 - a validator can raise anything
         raise ValueError(describe(error)) from None
-    return value, best.unknown_keys, sorted("/".join(map(text_of, at)) for at in best.replaced)
+    fields = sorted("/".join(map(text_of, at)) for at, _ in best.replaced.walk())
+    return value, best.unknown_keys, fields
 
 
-class _Repair:
-    """Replaces the faulty parts of a model's input, one at a time, as one can cause another."""
+class _Replaced:
+    """The parts of an input that have been replaced, as a tree with the shape of that input."""
 
-    def __init__(self, model: type, reading: Reading, default: object) -> None:
-        self.data, self.unknown_keys = reading.data, reading.unknown_keys
-        self.replaced: dict[tuple[object, ...], object] = {}  # with the default's value, if any
-        self.cost: tuple[float, bool]
-        try:
-            while (
-                fault := _find_unreadable(self.data) or find_fault(model, self.data, self.supplied)
-            ) is not None:
-                repaired = self._repair(options_of(model), self.data, default, fault, ())
-                if repaired is None:
-                    raise _RejectedError  # noqa: TRY301
-                self.data = repaired
-        except _RejectedDefaultError:
-            self.cost = (inf, True)
-        except _RejectedError:
-            self.cost = (len(self.replaced), True)
-        else:
-            self.cost = (len(self.replaced), False)
+    def __init__(self) -> None:
+        self.is_whole = False
+        self.value = _ABSENT  # that of the default, if all of this part has been replaced
+        self.parts: defaultdict[object, _Replaced] = defaultdict(_Replaced)
+
+    def replace(self, value: object) -> None:
+        self.is_whole, self.value = True, value
+        self.parts.clear()
+
+    def walk(self, at: tuple[object, ...] = ()) -> Iterator[tuple[tuple[object, ...], object]]:
+        if self.is_whole:
+            yield at, self.value
+        for step, part in self.parts.items():
+            yield from part.walk((*at, step))
 
     @property
     def supplied(self) -> Supplied:
-        return {at: value for at, value in self.replaced.items() if value is not _ABSENT}
+        return {at: value for at, value in self.walk() if value is not _ABSENT}
+
+
+class _Repair:
+    """Replaces the faulty parts of a model's input, in rounds that each validate all of it.
+
+    A round repairs only the first faulty field of a model, as one fault can cause another. The
+    entries of a dict cannot see each other, so it repairs all of those. The number of rounds
+    therefore depends on the model, and not on the number of keys.
+    """
+
+    def __init__(self, model: type, reading: Reading, default: object) -> None:
+        self.data, self.unknown_keys = reading.data, reading.unknown_keys
+        self.replaced = replaced = _Replaced()
+        self._finds_all_faults = is_pydantic(model)
+        is_rejected = is_hopeless = False
+        try:
+            while faults := _faults(model, self.data, replaced.supplied):
+                repaired = self._repair(options_of(model), self.data, default, faults, replaced)
+                if repaired is None:
+                    raise _RejectedError  # noqa: TRY301
+                self.data = repaired
+        except _RejectedError as error:
+            is_rejected, is_hopeless = True, isinstance(error, _RejectedDefaultError)
+        self.cost = (inf if is_hopeless else sum(1 for _ in replaced.walk()), is_rejected)
 
     def _repair(
         self,
         options: list[Annotation],
         data: object,
         default: object,
-        fault: Location,
-        at: tuple[object, ...],
+        faults: list[Location],
+        replaced: _Replaced,
     ) -> object | None:
-        """Return ``data`` without the fault, or None if all of it has to be replaced."""
+        """Return ``data`` without the first of the faults, or None if all has to be replaced."""
         kind = _kind_of(options, data)
         if kind is None or not isinstance(data, dict):
             return None
         is_union = sum(option is not NoneType for option in options) > 1
-        if has_fields(kind) and (is_union or not fault):
+        if has_fields(kind) and (is_union or not faults[0]):
             # The location does not distinguish the model's own validators from those of the
             # field that holds it, nor the members of a union from each other.
-            supplied = below(self.supplied, *at)
-            own_fault = _find_unreadable(data) or find_fault(class_of(kind), data, supplied)
-            if own_fault == ():
+            faults = _faults(class_of(kind), data, replaced.supplied)
+            if faults and not faults[0]:
                 raise _RejectedError
-            fault = own_fault or ()
-        elif is_union and fault and fault[0] not in map(text_of, data):
-            fault = fault[1:]  # pydantic's label for the member of the union
-        if not fault:
+        elif is_union and faults[0] and (label := faults[0][0]) not in map(text_of, data):
+            # This is pydantic's label for the member of the union.
+            faults = [fault[1:] for fault in faults if fault[:1] == (label,)]
+        if not (faults and faults[0]):
             return None
-        member = _member(kind, data, default, fault)
-        path, at = member.paths[0], (*at, member.step)
-        without = _without(data, member.paths)
-        if at in self.replaced:
-            if without != data:
+        by_name: dict[str, list[Location]] = {}
+        for fault in filter(None, faults):
+            by_name.setdefault(fault[0], []).append(fault)
+        if getattr(default, "__pydantic_root_model__", False):
+            default = vars(default)["root"]
+        if faults[0][0] in _field_names(kind):
+            return self._repair_member(kind, data, default, by_name[faults[0][0]], replaced)
+        return self._repair_entries(kind, data, default, by_name, replaced)
+
+    def _repair_entries(
+        self,
+        kind: Annotation,
+        data: dict[object, object],
+        default: object,
+        by_name: dict[str, list[Location]],
+        replaced: _Replaced,
+    ) -> object | None:
+        """Repair each faulty entry of a dict, or each extra key of a model, as if it were alone."""
+        fields = _field_names(kind)
+        names = {text: n for n in reversed(data) for text in (text_of(n), str(n), repr(n))}
+        entries = default if isinstance(default, Mapping) else {}
+        keys = {text_of(key): key for key in reversed(list(entries))}
+        if not self._finds_all_faults:  # msgspec stops at the first one
+            for name, value in data.items():
+                if str(name) not in by_name and name not in fields:
+                    found = _faults(kind, {name: value}, {})
+                    if found and found[0][:1] == (str(name),):
+                        by_name[str(name)] = found
+        repaired = dict(data)
+        for number, (text, faults) in enumerate(by_name.items()):
+            if text in fields:
+                break
+            name = names.get(text, text)
+            key = keys.get(text_of(name), name)
+            own_default = _only(entries, key) if entries else default
+            try:
+                entry = self._repair_member(kind, _only(data, name), own_default, faults, replaced)
+            except _RejectedError:
+                if number:
+                    break  # the entries before it come first, so that the error is about this one
+                raise
+            if not isinstance(entry, dict):
+                return None
+            if name not in entry:
+                repaired.pop(name, None)
+            repaired |= entry
+        return repaired
+
+    def _repair_member(
+        self,
+        kind: Annotation,
+        data: dict[object, object],
+        default: object,
+        faults: list[Location],
+        within: _Replaced,
+    ) -> object | None:
+        """Like `_repair`, for faults that all lead into the same field or entry."""
+        member = _member(kind, data, default, faults[0])
+        path, replaced = member.paths[0], within.parts[member.step]
+        if replaced.is_whole:
+            if (without := _without(data, member.paths)) != data:
                 # msgspec checks even a supplied value against its type. It is restored afterward.
                 return without
             if _is_of_kind(default, kind):
                 raise _RejectedDefaultError
             return None  # it is required, and the default has nothing for it
         if len(path) == 1:
-            part = self._repair(member.options, data.get(path[0]), member.default, fault[1:], at)
+            inner = [fault[1:] for fault in faults]
+            part = self._repair(member.options, data.get(path[0]), member.default, inner, replaced)
             if part is not None:
                 return data | {path[0]: part}
-        self.replaced = {each: v for each, v in self.replaced.items() if each[: len(at)] != at}
-        self.replaced[at] = member.default
+        replaced.replace(member.default)
         # The value is also in the input, for a model validator that runs before the fields.
         return _put(_without(data, member.paths[1:]), path, member.default)
+
+
+def _only(entries: Mapping[object, object], key: object) -> dict[object, object]:
+    return {key: entries[key]} if key in entries else {}
+
+
+def _field_names(kind: Annotation) -> set[str]:
+    """Return the names with which the location of a fault in one of the fields can start."""
+    fields = fields_of(class_of(kind)) if has_fields(kind) else ()
+    return {name for field in fields for name in (field.attribute, *field.names)}
 
 
 def _without(data: object, paths: tuple[InputPath, ...]) -> object:
@@ -158,11 +251,16 @@ def _put(data: object, path: InputPath, value: object = _ABSENT) -> object:
     return list(entries.values()) if is_list else entries
 
 
-def _find_unreadable(data: object) -> Location:
+def _faults(model: Annotation, data: object, supplied: Supplied) -> list[Location]:
+    return list(_find_unreadable(data)) or find_faults(model, data, supplied)
+
+
+def _find_unreadable(data: object, at: Location = ()) -> Iterator[Location]:
     for name, value in data.items() if isinstance(data, dict) else ():
-        if (inner := _find_unreadable(value)) or isinstance(value, ValueError):
-            return (text_of(name), *inner)
-    return ()
+        if isinstance(value, ValueError):
+            yield (*at, text_of(name))
+        elif isinstance(value, dict):
+            yield from _find_unreadable(value, (*at, text_of(name)))
 
 
 def _kind_of(options: list[Annotation], data: object) -> Annotation | None:
@@ -187,8 +285,6 @@ def _member(
     kind: Annotation, data: Mapping[object, object], default: object, fault: Location
 ) -> _Member:
     """Return the member of ``kind`` that ``fault`` leads into."""
-    if getattr(default, "__pydantic_root_model__", False):
-        default = vars(default)["root"]
     entries = default if isinstance(default, Mapping) else {}
     fields = fields_of(class_of(kind)) if has_fields(kind) else ()
     matches = [

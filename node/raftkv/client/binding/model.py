@@ -5,7 +5,7 @@ as it is, and a `list` field parses JSON. msgspec or pydantic then converts and 
 """
 
 import json
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from types import NoneType
 from typing import Any, Literal, NamedTuple
@@ -17,6 +17,7 @@ from raftkv.client.binding.types import (
     class_of,
     element_options,
     entry_options,
+    fields_by_name,
     fields_of,
     has_fields,
     is_mapping,
@@ -111,14 +112,12 @@ class _Reader:
         return data
 
     def _model(self, models: list[type], keys: _Keys, path: str, default: object) -> object:
-        fields = [field for model in models for field in fields_of(model)]
-        names = {name for field in fields for name in field.names}
+        fields = fields_by_name(*models)
         inherited = _given_values(default)
         data: dict[str, object] = {}
-        for name, child in _children(_with_field_names(keys, names)).items():
-            known = name if name in names else name.replace("-", "_")
-            matching = [field for field in fields if known in field.names]
-            if not matching:
+        for name, child in _children(_with_field_names(keys, fields)).items():
+            known = name if name in fields else name.replace("-", "_")
+            if not (matching := fields.get(known)):
                 # Passed on as text, so that pydantic's `extra` setting applies.
                 data[name] = child.get("", b"").decode(errors="replace")
                 if getattr(models[0], "model_config", {}).get("extra") != "allow":
@@ -219,7 +218,7 @@ def _children(keys: _Keys) -> dict[str, dict[str, bytes]]:
     return children
 
 
-def _with_field_names(keys: _Keys, names: set[str]) -> _Keys:
+def _with_field_names(keys: _Keys, names: Collection[str]) -> _Keys:
     """Rename keys in the style of a `.env` file: `DB__PORT` becomes `db/PORT`.
 
     A key that is spelled like its field takes precedence, and the other one remains unknown.
@@ -279,5 +278,5 @@ def _options_of_all(fields: list[Field]) -> list[Annotation]:
 
 
 def _member_options(options: list[Annotation], name: str) -> list[Annotation]:
-    fields = (field for each in options if has_fields(each) for field in fields_of(class_of(each)))
-    return _options_of_all([f for f in fields if name in f.names]) or entry_options(options)
+    fields = fields_by_name(*(class_of(each) for each in options if has_fields(each)))
+    return _options_of_all(fields.get(name, [])) or entry_options(options)

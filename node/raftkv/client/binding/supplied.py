@@ -25,10 +25,17 @@ def text_of(name: object) -> str:
     return str(getattr(name, "value", name))
 
 
-def below(supplied: Supplied, *steps: object) -> Supplied:
-    """Return what is supplied within the part that ``steps`` lead to."""
-    start, depth = list(map(text_of, steps)), len(steps)
-    return {at[depth:]: v for at, v in supplied.items() if list(map(text_of, at[:depth])) == start}
+def _by_step(supplied: Supplied) -> dict[object, Supplied]:
+    """Return what is supplied within each field or entry."""
+    parts: dict[object, dict[tuple[object, ...], object]] = {}
+    for at, value in supplied.items():
+        if at:
+            parts.setdefault(at[0], {})[at[1:]] = value
+    return dict(parts)
+
+
+def _by_name(supplied: Supplied) -> dict[str, Supplied]:
+    return {text_of(step): part for step, part in _by_step(supplied).items()}
 
 
 def copied(value: Any) -> Any:  # noqa: ANN401
@@ -48,16 +55,21 @@ def restored(value: Any, supplied: Supplied) -> Any:  # noqa: ANN401
         return supplied[()]
     if supplied and getattr(value, "__pydantic_root_model__", False):
         return value.model_copy(update={"root": restored(value.root, supplied)})
-    for step in dict.fromkeys(at[0] for at in supplied):
-        inner = below(supplied, step)
-        if isinstance(value, dict) and (step in value or () in inner):
+    original = value
+    for step, inner in _by_step(supplied).items():
+        is_entry = isinstance(value, dict) and (step in value or () in inner)
+        if not is_entry and (
+            not isinstance(step, str) or isinstance(value, Mapping) or not hasattr(value, step)
+        ):
+            continue
+        if value is original:
             value = copy(value)  # a validator may have returned a shared object
+        if is_entry:
             value[step] = restored(value.get(step), inner)
-        elif isinstance(step, str) and not isinstance(value, Mapping) and hasattr(value, step):
-            value = copy(value)
+        else:
             is_struct = isinstance(value, msgspec.Struct)
             assign = msgspec.structs.force_setattr if is_struct else object.__setattr__
-            assign(value, step, restored(getattr(value, step), inner))
+            assign(value, str(step), restored(getattr(value, str(step)), inner))
     return value
 
 
@@ -72,7 +84,7 @@ class PydanticValidator:
         import pydantic_core  # noqa: PLC0415 - only programs that use pydantic have it
 
         self._model = model
-        self._supplied = supplied  # within the part that is being validated
+        self._supplied = _by_name(supplied)  # within the part that is being validated
         self._key: object = None  # of the dict entry that is being validated
         self._signals = (pydantic_core.PydanticOmit, pydantic_core.PydanticUseDefault)
         schema = self._rewritten(dict(model.__pydantic_core_schema__))
@@ -123,7 +135,8 @@ class PydanticValidator:
         self, step: object, value: object, validate: Callable[[object], object]
     ) -> object:
         outer = self._supplied
-        self._supplied = inner = below(outer, step)
+        inner = outer.get(text_of(step), {})
+        self._supplied = _by_name(inner)
         try:
             return restored(None if () in inner else validate(value), copied(inner))
         except (Exception, SystemExit) as error:

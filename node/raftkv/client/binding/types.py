@@ -142,6 +142,17 @@ def fields_of(model: Annotation) -> tuple[Field, ...]:
     )
 
 
+@lru_cache(_CACHED_MODELS)
+def fields_by_name(*models: Annotation) -> Mapping[str, list[Field]]:
+    """Return the fields of the models that read each name of the input."""
+    found: dict[str, list[Field]] = {}
+    for model in models:
+        for field in fields_of(model):
+            for name in dict.fromkeys(field.names):
+                found.setdefault(name, []).append(field)
+    return found
+
+
 def _declared_default(field: Any) -> object:  # noqa: ANN401 - of dataclasses or of msgspec
     default = field.default_factory() if callable(field.default_factory) else field.default
     return None if default is dataclasses.MISSING or default is msgspec.NODEFAULT else default

@@ -10,6 +10,7 @@ from typing import Any, Final
 import msgspec
 
 from raftkv.client.binding.supplied import PydanticValidator, Supplied, copied, restored
+from raftkv.client.binding.types import Annotation
 
 #: The names that lead to a part of a model's input. It is empty for the model as a whole.
 Location = tuple[str, ...]
@@ -37,7 +38,7 @@ def validate[Model](model: type[Model], data: object) -> Model:
 
 def validate_with[Model](model: type[Model], data: object, supplied: Supplied) -> Model:
     """Validate ``data``, in which the ``supplied`` parts are final. Neither one is modified."""
-    if hasattr(model, "__pydantic_validator__"):
+    if is_pydantic(model):
         value = PydanticValidator(model, supplied).validate(copied(data))
     else:
         value = validate(model, copied(data))
@@ -54,19 +55,26 @@ def describe(error: BaseException) -> str:
     return "; ".join(f"{path}: {message}" if path else message for path, message in located)
 
 
-def find_fault(model: type, data: object, supplied: Supplied) -> Location | None:
-    """Return the first part of ``data`` that the model rejects, or None if all of it is valid."""
-    is_pydantic, data = hasattr(model, "__pydantic_validator__"), copied(data)
+def find_faults(model: Annotation, data: object, supplied: Supplied) -> list[Location]:
+    """Return the parts of ``data`` that the model rejects, in order; only one with msgspec."""
+    uses_pydantic, data = is_pydantic(model), copied(data)
     try:
-        PydanticValidator(model, supplied).validate(data) if is_pydantic else _convert(model, data)
+        if uses_pydantic:
+            PydanticValidator(model, supplied).validate(data)
+        else:
+            _convert(model, data)
     except (Exception, SystemExit) as error:  # noqa: BLE001 - a validator can raise anything
-        if is_pydantic and hasattr(error, "errors"):
-            return tuple(map(str, error.errors()[0]["loc"]))
-        if is_pydantic or not isinstance(error, msgspec.ValidationError):
-            return ()
+        if uses_pydantic and hasattr(error, "errors"):
+            return [tuple(map(str, each["loc"])) for each in error.errors()]
+        if uses_pydantic or not isinstance(error, msgspec.ValidationError):
+            return [()]
         field = _ABOUT_A_FIELD.match(str(error))
-        return (*_names_in(str(error), model, data), *(field.groups() if field else ()))
-    return None
+        return [(*_names_in(str(error), model, data), *(field.groups() if field else ()))]
+    return []
+
+
+def is_pydantic(model: Annotation) -> bool:
+    return hasattr(model, "__pydantic_validator__")
 
 
 def _convert[Model](model: type[Model], data: object) -> Model:
