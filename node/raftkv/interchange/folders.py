@@ -12,7 +12,7 @@ from itertools import starmap
 from pathlib import Path
 from typing import Final
 
-from raftkv.interchange.patterns import GitIgnore, Patterns
+from raftkv.interchange.patterns import GitIgnore, Patterns, Prefixes
 from raftkv.interchange.records import (
     VALUE_BYTES_MAX,
     Format,
@@ -53,7 +53,7 @@ def open_folder(
     has_trees = file_format in _TREE_FORMATS
     if not has_trees and file_format is not Format.DIR:
         raise FormatError(f"the {file_format} format requires a file")
-    names, skipped = _list_files(root, exclude, included, has_trees=has_trees)
+    names, skipped = _list_files(root, exclude, Prefixes(included), has_trees=has_trees)
     including = partial(open_folder, root, file_format, exclude)
     if not has_trees:
         return Source(Format.DIR, partial(_read_files, root, names), tuple(skipped), including)
@@ -62,7 +62,7 @@ def open_folder(
 
 
 def _list_files(
-    root: Path, exclude: Patterns, included: tuple[str, ...], *, has_trees: bool
+    root: Path, exclude: Patterns, included: Prefixes[str], *, has_trees: bool
 ) -> tuple[list[str], list[SkippedFile]]:
     """Return the files to read and those to skip. A symbolic link must stay inside the folder."""
     root = root.resolve()
@@ -82,7 +82,7 @@ def _list_files(
             is_readable = is_folder or is_tree or not has_trees
             if exclude.matches(name):
                 skipped.append(SkippedFile(name, "--exclude", key))
-            elif not name.startswith(included) and (reason := _why_ignored(path, ignored)):
+            elif not included.matches(name) and (reason := _why_ignored(path, ignored)):
                 skipped.append(SkippedFile(name, reason, key, is_ignored=is_readable))
             elif not is_readable:
                 skipped.append(SkippedFile(name, "not YAML or JSON", key))

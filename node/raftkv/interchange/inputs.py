@@ -4,7 +4,7 @@ import os
 from collections.abc import Callable, Iterator
 from typing import Literal
 
-from raftkv.interchange.patterns import Patterns
+from raftkv.interchange.patterns import Patterns, Prefixes
 from raftkv.interchange.records import (
     KEY_BYTES_MAX,
     VALUE_BYTES_MAX,
@@ -76,7 +76,7 @@ class Input:
         self._exclude = exclude
         self._keep_leased = keep_leased
         self._skipped_names = {file.key for file in source.skipped_files}
-        self._skipped_folders = tuple(key for key in self._skipped_names if key.endswith(b"/"))
+        self._skipped_folders = Prefixes(key for key in self._skipped_names if key.endswith(b"/"))
         self.keys = self.size_bytes = self.flagged_keys = 0
         self.outside_keys = 0  # full keys that lack the prefix
         self.leased_keys: set[bytes] = set()  # skipped, because their TTL is unknown
@@ -108,7 +108,7 @@ class Input:
         return (
             stored.key in self.leased_keys
             or name in self._skipped_names
-            or name.startswith(self._skipped_folders)
+            or self._skipped_folders.matches(name)
             or self.is_excluded(stored.key)
             or (
                 is_folder_marker(Record(name, stored.value))

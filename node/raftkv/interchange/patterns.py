@@ -1,4 +1,4 @@
-"""Patterns in the syntax of `.gitignore`, from such files or from `--exclude`."""
+"""Patterns in the syntax of `.gitignore`, from such files or from `--exclude`, and prefixes."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -30,6 +30,17 @@ class Patterns:
     def matches(self, name: str) -> bool:
         """Test a relative name. That of a folder must end in a slash."""
         return bool(self.verdict(name))
+
+
+class Prefixes[Text: (str, bytes)]:
+    """Like a tuple for `startswith`, but the time of a test does not grow with their number."""
+
+    def __init__(self, prefixes: Iterable[Text]) -> None:
+        self._prefixes: frozenset[Text] = frozenset(prefixes)
+        self._lengths = {len(prefix) for prefix in self._prefixes}
+
+    def matches(self, name: Text) -> bool:
+        return any(name[:length] in self._prefixes for length in self._lengths)
 
 
 @dataclass(frozen=True, slots=True)
