@@ -13,6 +13,7 @@ from raftkv.backup.repository import BackupInfo, SegmentInfo
 from raftkv.backup.timeline import Timeline
 from raftkv.backup.times import parse_time
 from tests.kv.support import DETERMINISTIC
+from tests.support.steps import assert_linear
 
 START_MS = parse_time("2026-12-18T03:00:00.000Z")
 END_MS = 10_000
@@ -184,3 +185,14 @@ def test_a_backup_dated_in_the_future_does_not_win() -> None:
     world.back_up(7000)
     world.backups[0] = replace(world.backups[0], taken_ms=START_MS + 3_600_000)
     assert (world.restore(None), world.restore(8000), world.restore(4_000_000)) == (2, 2, 2)
+
+
+def test_the_work_for_an_archive_with_many_gaps_is_linear() -> None:
+    def prepare(count):
+        world = World(list(range(0, count * 1000, 50)))
+        for start in range(0, count * 1000, 1000):
+            world.back_up(start)
+            world.follow(world.revision(start), start, list(range(start + 100, start + 900, 100)))
+        return lambda: Timeline(world.backups, world.segments, START_MS + count * 1000).plan(None)
+
+    assert_linear(prepare, 10)

@@ -46,7 +46,6 @@ class _Chain(NamedTuple):
     segments: list[SegmentInfo]
     revision: int  # the last revision in the chain
     spans: list[Span]
-    orphans: Sequence[SegmentInfo]  # segments that follow a missing revision
 
 
 class Timeline:
@@ -65,9 +64,11 @@ class Timeline:
             if each is not None and each in self._misdated
         )
         self._chains: list[_Chain] = []
+        # The segments that one chain has passed end before the next chain starts.
+        self._orphans = deque(self.segments)
         for backup in self.backups:
             if not self._chains or self._chains[-1].revision < backup.revision:
-                self._chains.append(self._chain(backup))
+                self._chains.append(self._chain(backup, self._orphans))
 
     @property
     def revision(self) -> int:
@@ -105,7 +106,7 @@ class Timeline:
         """Plan a restore to ``before_ms`` or to the newest state, or raise `BackupError`."""
         if before_ms is None:
             chain = self._chains[-1]
-            if chain.orphans:
+            if self._orphans:
                 raise self._unknown("the newest state", self.extent[1], "has a gap")
             return self._plan(chain, chain.revision, chain.segments, (), self.extent[1])
         # Oldest first: a later backup's time is rounded down, so it may hold later changes.
@@ -117,17 +118,18 @@ class Timeline:
             oldest = format_time(self._starts()[0], "seconds")
             raise BackupError(f"the oldest verified backup is from {oldest}")
         backup = earlier[-1]
-        chain = self._chain(backup)
+        orphans = deque(self.segments)
+        chain = self._chain(backup, orphans)
         if (plan := self._plan_within(chain, before_ms)) is not None:
             return plan
         # Without an archive, fall back to the last backup. With one, users expect the exact state.
         is_archived = any(
             each.last > backup.revision or each.until_ms > backup.taken_ms
             for each in chain.segments
-        ) or any(each.until_ms <= before_ms for each in chain.orphans)
+        ) or any(each.until_ms <= before_ms for each in orphans)
         if not is_archived or backup.taken_ms == before_ms:
             return Plan(backup, (), (), backup.taken_ms)
-        why = "has a gap" if chain.orphans or before_ms < self.extent[1] else "ends earlier"
+        why = "has a gap" if orphans or before_ms < self.extent[1] else "ends earlier"
         raise self._unknown(format_time(before_ms), before_ms, why)
 
     def _plan_within(self, chain: _Chain, at_ms: int) -> Plan | None:
@@ -166,9 +168,11 @@ class Timeline:
             needed.append(last)
         return Plan(backup, needed, trailing, at_ms, None if backup is usable[-1] else usable[-1])
 
-    def _chain(self, base: BackupInfo) -> _Chain:
-        """Link segments to ``base``. Where archivers overlapped, prefer live segments."""
-        ahead = deque(self.segments)
+    def _chain(self, base: BackupInfo, ahead: deque[SegmentInfo]) -> _Chain:
+        """Link segments to ``base``. Where archivers overlapped, prefer live segments.
+
+        This takes them from ``ahead``, and leaves the orphans: those after a missing revision.
+        """
         candidates: list[tuple[bool, int, int, str, SegmentInfo]] = []
         segments: list[SegmentInfo] = []
         revision = base.revision
@@ -177,7 +181,7 @@ class Timeline:
                 each = ahead.popleft()
                 heappush(candidates, (each.is_late, each.until_ms, each.last, each.path, each))
             if not candidates:
-                return _Chain(base, segments, revision, self._spans(base, segments), ahead)
+                return _Chain(base, segments, revision, self._spans(base, segments))
             each = heappop(candidates)[-1]
             if each.last >= revision:
                 segments.append(each)
