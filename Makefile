@@ -133,9 +133,10 @@ minio: ## install conda-forge's MinIO in build/minio, for the scenarios of the p
 	test -x build/minio/bin/minio || $(or $(shell command -v micromamba),conda) create -q -y -p $(CURDIR)/build/minio \
 	  --override-channels -c conda-forge minio-server minio-client
 
-tools: ## build etcd, etcdctl and h2spec in build/tools, for the PATH of test-long (needs Go)
+tools: ## build etcd, etcdctl, etcdutl and h2spec in build/tools, for bench and the PATH of test-long (needs Go)
 	go build -C tests/compatibility/robustness -o $(CURDIR)/build/tools/etcd go.etcd.io/etcd/server/v3
 	go build -C tests/compatibility/robustness -o $(CURDIR)/build/tools/etcdctl go.etcd.io/etcd/etcdctl/v3
+	go build -C tests/compatibility/robustness -o $(CURDIR)/build/tools/etcdutl go.etcd.io/etcd/etcdutl/v3
 	GOBIN=$(CURDIR)/build/tools go install github.com/summerwind/h2spec/cmd/h2spec@v2.2.1+incompatible
 	@# This fills Go's cache, so that no test spends its time limit on compiling.
 	go test -C tests/compatibility/robustness -c -vet=off -o /dev/null
@@ -203,8 +204,8 @@ screenshots-dashboards: $(DEV) ## take the screenshots of the dashboards for doc
 
 ##@ Benchmarks
 
-bench: $(DEV) $(VENV)-rivals/.installed ## compare with etcd and write docs/benchmarks.md: 50 minutes; VOLUMES="DIR DIR DIR" adds cold starts
-	$(BIN)/python -m benchmarks --rivals $(VENV)-rivals/bin/python $(addprefix --volume ,$(VOLUMES)) $(BENCH_ARGS)
+bench: $(DEV) $(VENV)-rivals/.installed ## compare with etcd and write docs/benchmarks.md: 55 minutes; VOLUMES="DIR DIR DIR" adds cold starts
+	PATH="$(CURDIR)/build/tools:$$PATH" $(BIN)/python -m benchmarks --rivals $(VENV)-rivals/bin/python $(addprefix --volume ,$(VOLUMES)) $(BENCH_ARGS)
 
 COMMITS ?= HEAD .
 cost: $(DEV) ## count the leader's function calls per request, also on a busy machine: COMMITS="HEAD ."
