@@ -2,6 +2,7 @@
 
 - `systems` starts three members of RaftKV or etcd behind one interface;
 - `programs` runs the clients that send the load, and `slices` alternates between two of them;
+- `commands` runs `raftkv` and etcd's tools, and `scaling` the features that etcd lacks;
 - `scenarios` measures one round of two `contenders`, and `samples` collects the figures;
 - `results` saves them, and `report` writes `docs/benchmarks.md` and the README's table from that,
   with a `plot` of the scenario `growth`.

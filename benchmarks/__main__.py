@@ -25,7 +25,7 @@ from benchmarks.contenders import Contender, raftkv_at
 from benchmarks.machine import inspect_machine, steal_seconds
 from benchmarks.results import Result
 from benchmarks.samples import ETCD, OURS, Measured, Recorder, rows
-from benchmarks.scenarios import METHOD, SCENARIOS, Comparison, Setup, fitting, needs_round
+from benchmarks.scenarios import METHOD, SCENARIOS, SHARING, Comparison, Setup, fitting, needs_round
 from benchmarks.systems import NODES, Etcd
 
 _SCENARIO_SECONDS_MAX: Final = 1800.0
@@ -37,7 +37,7 @@ _NAMESPACES: Final = 200  # of the objects
 @click.option("--against", default=ETCD, help="etcd, a commit, or . for the working tree.")
 @click.option("--rounds", type=click.IntRange(1), default=15, help="The most rounds to run.")
 @click.option(
-    "--minutes", default=49.0, help="Repeat no scenario that would end later; 0 for no limit."
+    "--minutes", default=54.0, help="Repeat no scenario that would end later; 0 for no limit."
 )
 @click.option("--seconds", type=float, default=2.5, help="Duration of a row's slices in one round.")
 @click.option(
@@ -64,6 +64,7 @@ _NAMESPACES: Final = 200  # of the objects
     default=".venv-rivals/bin/python",
     help="A Python with the packages in requirements/rivals.lock.",
 )
+@click.option("--publish", is_flag=True, help="With --only, replace those sections of the page.")
 @click.option("--again", is_flag=True, help="Only rewrite the page from the saved results.")
 def main(
     *,
@@ -78,11 +79,12 @@ def main(
     directory: Path,
     volumes: tuple[Path, ...],
     rivals: Path,
+    publish: bool,
     again: bool,
 ) -> None:
     """Benchmark RaftKV against etcd on this machine.
 
-    Only a run of all rows, of the working tree against etcd, writes the page.
+    Only a run of the working tree against etcd writes the page: one of all rows, or with --publish.
     """
     if again:
         report.write(results.load())
@@ -91,18 +93,19 @@ def main(
         raise click.UsageError(f"the scenario `volumes` needs --volume {NODES} times")
     if objects % _NAMESPACES:
         raise click.UsageError(f"--objects must be a multiple of {_NAMESPACES}")
-    if (against == ETCD and Etcd.binary() is None) or shutil.which("go") is None:
-        raise click.ClickException("go and etcd must be on the path; or set ETCD=/path/to/etcd")
+    is_publishable = (commit, against) == (".", ETCD) and not workloads
+    if publish:
+        _check_sections(only, is_publishable=is_publishable)
+    names = only or [name for name in SCENARIOS if volumes or name != "volumes"]
+    _check_programs(names, against)
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the members are stopped
     ends_at = monotonic() + 60 * (minutes or inf)
     directory.mkdir(parents=True, exist_ok=True)
-    is_published = (commit, against) == (".", ETCD) and not (only or workloads)
     versions = results.current_commit(), Etcd.describe() if against == ETCD else against
     machine = inspect_machine(directory)
     if machine.file_system == "tmpfs":
         raise click.ClickException("that directory is in memory, where fsync is free")
     click.echo(machine.describe())
-    names = only or [name for name in SCENARIOS if volumes or name != "volumes"]
     date, measured = datetime.now(UTC).strftime("%Y-%m-%d"), Measured()
     with TemporaryDirectory(dir=directory) as scratch:
         contenders = _contenders(commit, against, rivals, Path(scratch))
@@ -121,13 +124,37 @@ def main(
             machine = replace(machine, steal_share=steal_share)
             found = measured.notes, measured.faults, rows(measured.samples, against)
             result = Result(date, *versions, number, machine, *found, METHOD)
-            if is_published:
-                results.save(result)
-                report.write(result)
+            if is_publishable and (publish or not only):
+                published = results.updated(results.load(), result, only) if only else result
+                results.save(published)
+                report.write(published)
             click.echo(f"round {number} took {monotonic() - began_at:.0f} s")
-    click.echo(report.table(report.compared(result)))
+    click.echo("\n\n".join(report.tables(result.rows)))
     if measured.faults:
         sys.exit("some measurements failed")
+
+
+def _check_sections(only: Sequence[str], *, is_publishable: bool) -> None:
+    if not is_publishable:
+        raise click.UsageError("--publish excludes --commit, --against and --workload")
+    for names in SHARING:
+        if names & set(only) and not names <= set(only):
+            raise click.UsageError(
+                f"publish {', '.join(sorted(names))} together: they share a table"
+            )
+
+
+def _check_programs(names: Sequence[str], against: str) -> None:
+    found = {"go": shutil.which("go")}
+    if against == ETCD:
+        found["etcd"] = Etcd.binary()
+        if "commands" in names:
+            found |= {name: Etcd.tool(name) for name in ("etcdctl", "etcdutl")}
+    if missing := [name for name, path in found.items() if path is None]:
+        raise click.ClickException(
+            f"not on the path: {', '.join(missing)}. `make tools` builds etcd's programs with Go; "
+            "or set ETCD=/path/to/etcd, with the others beside it"
+        )
 
 
 async def _round(

@@ -6,10 +6,13 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 from tempfile import mkdtemp
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from benchmarks.results import ROOT
 from benchmarks.systems import Etcd, RaftKV, System
+from tests.support.cluster import NodeProcess
+
+_CLIENT_PROGRAM: Final = Path(__file__).with_name("client_program.py")
 
 
 class Contender(NamedTuple):
@@ -24,6 +27,11 @@ class Contender(NamedTuple):
         for node in cluster.nodes:
             node.command = (*self.python, "-m", "raftkv")
         return cluster
+
+    def client_program(self, node: NodeProcess) -> list[object]:
+        """Return the command of a `client_program.py` that talks to ``node``."""
+        system = "etcd" if self.name == Etcd.name else "raftkv"
+        return [*self.python, "-P", _CLIENT_PROGRAM, system, node.port]
 
 
 def source_of(commit: str, directory: Path) -> Path:

@@ -1,13 +1,13 @@
-"""The programs that send the load: `application_client` and `python_program.py`.
+"""The programs that send the load: `application_client`, and the two `*_program.py`.
 
-Both keep running, with their connections open, and run a workload for each line of their input.
+They keep running, with their connections open, and run a workload for each line of their input.
 """
 
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Final
+from typing import Final, Protocol
 
 import msgspec
 
@@ -33,9 +33,16 @@ class Reported(msgspec.Struct, frozen=True):
         )
 
 
+class Load(Protocol):
+    async def run(self, workload: str, seconds: float = 0.0) -> Reported:
+        """Repeat ``workload`` for ``seconds``, but run it at least once."""
+        ...
+
+
 class Program:
     def __init__(self, process: asyncio.subprocess.Process) -> None:
         self._process = process
+        self.pid = process.pid
 
     async def run(self, workload: str, seconds: float = 0.0) -> Reported:
         """Raise RuntimeError after a failed request or an election."""

@@ -14,6 +14,11 @@ import msgspec
 OURS: Final = "RaftKV"
 JSON: Final = "etcd JSON"
 ETCD: Final = "etcd"  # for metrics that do not depend on the interface
+# A row that etcd lacks is shown beside one of these, which are recorded like systems.
+IDEAL: Final = "ideal"
+FREE_LOCK: Final = "a free lock"
+TENTH: Final = "at a tenth"
+REFERENCES: Final = IDEAL, FREE_LOCK, TENTH
 
 Better = Literal["higher", "lower"]
 Standing = Literal["ahead", "even", "behind", "unclear"]
@@ -69,8 +74,8 @@ class Row(msgspec.Struct, frozen=True):
 
     @property
     def rival(self) -> str:
-        """The name of the other system: etcd, or a commit."""
-        return next(name for name in self.systems if name != OURS)
+        """The name of the other system: etcd, a commit, or "" if there is none."""
+        return next((name for name in self.systems if name not in (OURS, *REFERENCES)), "")
 
     @property
     def advantage(self) -> tuple[float, float] | None:
@@ -155,7 +160,7 @@ class Recorder:
 
     def add(self, metric: Metric, system: str, value: float, *, is_sliced: bool = False) -> None:
         """Record a valid measurement."""
-        self.log(f"{system:<8}{metric.what:<56}{value:10,.1f} {metric.unit}")
+        self.log(f"{system:<12}{metric.what:<64}{value:10,.1f} {metric.unit}")
         sample = Sample(metric, system, value, self._measured.round, self.part if is_sliced else "")
         self._measured.samples.append(sample)
 

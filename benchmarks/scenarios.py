@@ -12,12 +12,13 @@ from typing import Any, Final, NamedTuple
 import aiohttp
 import psutil
 
-from benchmarks import aged, failover, growth, volumes
+from benchmarks import aged, failover, growth, scaling, volumes
+from benchmarks.commands import EtcdCommands, RaftKVCommands
 from benchmarks.contenders import Contender
 from benchmarks.cpu_limit import cpu_limit
 from benchmarks.probe import Probe
 from benchmarks.programs import running
-from benchmarks.samples import ETCD, Measured, Metric, Recorder, rows
+from benchmarks.samples import ETCD, FREE_LOCK, IDEAL, OURS, Measured, Metric, Recorder, rows
 from benchmarks.slices import SLICE_SECONDS, Outcome, Side, alternate, until_idle
 from benchmarks.systems import NODES, System, cpu_seconds, leader_first
 from tests.support.ports import free_port
@@ -25,6 +26,9 @@ from tests.support.ports import free_port
 SMALL: Final = "Small requests"
 GATEWAY: Final = "Transactions and the JSON gateway"
 PYTHON: Final = "Python clients"
+LOCKS: Final = "Locks and semaphores"
+BULK: Final = "Many keys in Python"
+COMMANDS: Final = "Commands"
 APPLICATIONS: Final = "Application workloads"
 DISTANCE: Final = "Distant members"
 IDLE: Final = "Starting and idling"
@@ -35,11 +39,18 @@ _IDLE_SECONDS: Final = 3.0
 _PROBE_SECONDS: Final = 0.02
 # The Go program adds its objects and leases in twice this many slices.
 _GROWING_BLOCKS: Final = 10
+_HANDOVERS: Final = 200
+_HOLD_MS: Final = 50
+_LARGE_VALUE_BYTES: Final = 1_000_000
 _ROUNDS_MIN: Final = 5
 # These scenarios are long, timers or distance set their pace, or the systems are far apart.
 _FEWER_ROUNDS: Final = {
     "secure": 3,
     "limited": 3,
+    "locks": 3,
+    "bulk": 3,
+    "commands": 3,
+    "scaling": 3,
     "regions": 3,
     "failover": 3,
     "idle": 3,
@@ -92,6 +103,19 @@ class Comparison:
             self.sides.append(Side(cluster.name, nodes, program))
         await self.prepare("fill")
 
+    async def start_python(self) -> None:
+        """Start each cluster with a `client_program.py`, which uses the leader."""
+        for contender, cluster in zip(self.contenders, self.clusters(), strict=True):
+            nodes = await leader_first(await self.stack.enter_async_context(cluster))
+            command = contender.client_program(nodes[0])
+            program = await self.stack.enter_async_context(running(command))
+            self.sides.append(Side(cluster.name, nodes, program))
+
+    def is_wanted(self, workload: str) -> bool:
+        """Return whether `--workload` selects ``workload``, by name or with its arguments."""
+        wanted = self.setup.workloads
+        return not wanted or workload in wanted or workload.partition(":")[0] in wanted
+
     async def prepare(self, workload: str) -> None:
         for side in self.sides:
             await side.program.run(workload)
@@ -101,7 +125,7 @@ class Comparison:
     ) -> list[Outcome]:
         """Record one row. A workload with ``blocks`` always runs, because it prepares others."""
         if "blocks" not in options:
-            if self.setup.workloads and workload not in self.setup.workloads:
+            if not self.is_wanted(workload):
                 return []
             options.setdefault("seconds", self.setup.seconds)
         # etcd has no HTTP API of comparable speed.
@@ -193,6 +217,74 @@ async def python(run: Comparison) -> None:
         await run.prepare(preparation)
         for workload in workloads:
             await run.measure(PYTHON, workload)
+
+
+async def locks(run: Comparison) -> None:
+    run.recorder.note(
+        "Each client is a `SyncClient`, or one of etcd-sdk-python, with a thread of its own in one "
+        "process. All talk to the leader, and a holder checks that the limit is kept. etcd has no "
+        "semaphore, so those rows are shown beside the time that their holds alone need, or beside "
+        "a free lock in alternating slices. There, **a lower factor is better**.",
+        LOCKS,
+    )
+    await run.start_python()
+    for clients in (8, 40):
+        await run.measure(LOCKS, f"handover:{clients}:{_HANDOVERS}")
+    run.sides = [side for side in run.sides if side.name != ETCD]
+    for limit, clients, holds in (4, 16, 160), (30, 40, 600):
+        if outcomes := await run.measure(LOCKS, f"semaphore:{limit}:{clients}:{holds}:{_HOLD_MS}"):
+            run.recorder.add(outcomes[0].mean.metric(LOCKS), IDEAL, holds * _HOLD_MS / limit)
+    ours = next(side for side in run.sides if side.name == OURS)
+    sides = [*run.sides, ours._replace(name=FREE_LOCK)]
+    for workload in filter(run.is_wanted, ("free-permit:3", "free-permit:1000")):
+        workloads = [workload] * len(run.sides) + ["free-lock"]
+        outcomes = await alternate(sides, workloads, seconds=run.setup.seconds)
+        metric = outcomes[0].mean.metric(LOCKS)
+        for side, outcome in zip(sides, outcomes, strict=True):
+            run.recorder.add(metric, side.name, outcome.mean.value, is_sliced=True)
+
+
+async def bulk(run: Comparison) -> None:
+    run.recorder.note(
+        "A `SyncClient` is compared with etcd-sdk-python, with values of 256 bytes, and every "
+        "value is checked. etcd's client reads all keys with one `get_prefix`, without a limit on "
+        "the size of a message. For `cache`, it puts them into a dict, but opens no watch. It "
+        "writes in transactions of 125 puts.",
+        BULK,
+    )
+    await run.start_python()
+    reads, changes, objects = ("range", "stream", "cache"), ("replay", "batch"), run.setup.objects
+    for keys, names in (objects // 20, reads + changes), (objects, changes), (5 * objects, reads):
+        await run.prepare(f"fill:{keys}")
+        for name in names:
+            await run.measure(BULK, f"{name}:{keys}", seconds=run.setup.seconds / 2)
+
+
+async def commands(run: Comparison) -> None:
+    run.recorder.note(
+        "`raftkv` is compared with `etcdctl`, and for `restore` with `etcdutl`. Each is timed from "
+        "its start to its exit, and its output is checked. A row names the keys in the store, "
+        "whose values have 256 bytes. `ls` prints all keys without values, and `lock` runs `echo`. "
+        "Both backups are restored, and their keys are counted.",
+        COMMANDS,
+    )
+    await run.start_python()
+    writers, run.sides = run.sides, []
+    for contender, side in zip(run.contenders, writers, strict=True):
+        leader, place = side.nodes[0], side.nodes[0].data.parent
+        if side.name == ETCD:
+            run.sides.append(side._replace(program=EtcdCommands(leader, place)))
+        else:
+            run.sides.append(side._replace(program=RaftKVCommands(contender.python, leader, place)))
+    for keys in run.setup.objects // 20, 5 * run.setup.objects:
+        for writer in writers:
+            await writer.program.run(f"fill:{keys}")
+        await run.prepare(f"backup:{keys}")  # `--workload` may select only the restore
+        for name in ("get", "lock", "status", "ls", "backup", "restore"):
+            await run.measure(COMMANDS, f"{name}:{keys}")
+    for writer in writers:
+        await writer.program.run(f"fill-large:{_LARGE_VALUE_BYTES}")
+    await run.measure(COMMANDS, f"get-large:{_LARGE_VALUE_BYTES}")
 
 
 async def applications(run: Comparison) -> None:
@@ -290,6 +382,14 @@ async def growing(run: Comparison) -> None:
             await growth.run(cluster, run.setup.client, sizes, run.recorder)
 
 
+async def ten_times(run: Comparison) -> None:
+    for contender in run.contenders:
+        if contender.name != ETCD:
+            with run.recorder.guard(contender.name, "`scaling`"):
+                usual_keys = run.setup.objects // 2
+                await scaling.run(contender, run.setup.directory, usual_keys, run.recorder)
+
+
 async def leader_lost(run: Comparison) -> None:
     for cluster in run.clusters():
         await failover.run(cluster, run.recorder)
@@ -306,15 +406,21 @@ SCENARIOS: Final[dict[str, Callable[[Comparison], Awaitable[None]]]] = {
     "limited": limited,
     "gateway": gateway,
     "python": python,
+    "locks": locks,
+    "bulk": bulk,
+    "commands": commands,
     "applications": applications,
     "zones": partial(distant, 2),
     "regions": partial(distant, 40),
     **{name: partial(compacting, workload) for name, workload in aged.WORKLOADS.items()},
     "growth": growing,
+    "scaling": ten_times,
     "failover": leader_lost,
     "idle": idle,
     "volumes": on_volumes,
 }
+#: The scenarios that share a section of the page, and can only be published together.
+SHARING: Final = ({"small", "secure", "limited"}, {"zones", "regions"}, set(aged.WORKLOADS))
 
 
 def needs_round(name: str, measured: Measured, rival: str) -> bool:

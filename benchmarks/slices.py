@@ -10,7 +10,7 @@ from statistics import fmean
 from time import monotonic
 from typing import Final, NamedTuple
 
-from benchmarks.programs import Program, Reported
+from benchmarks.programs import Load, Reported
 from benchmarks.systems import cpu_seconds
 from tests.support.cluster import NodeProcess
 
@@ -26,7 +26,7 @@ class Side(NamedTuple):
 
     name: str
     nodes: Sequence[NodeProcess]  # the leader first
-    program: Program
+    program: Load
 
 
 class Outcome(NamedTuple):
@@ -45,12 +45,13 @@ async def alternate(
     slice_seconds: float = SLICE_SECONDS,
 ) -> list[Outcome]:
     """Run each side's workload for at least ``blocks`` and ``seconds``."""
-    slices: list[list[Reported]] = [[], []]
-    used = [0.0, 0.0]
+    slices: list[list[Reported]] = [[] for _ in sides]
+    used = [0.0] * len(sides)
+    forward = range(len(sides))
     await asyncio.gather(*(until_idle(side.nodes) for side in sides))
     ends_at = monotonic() + seconds
     while len(slices[0]) < 2 * blocks or monotonic() < ends_at:
-        for number in (0, 1, 1, 0):
+        for number in (*forward, *reversed(forward)):
             side = sides[number]
             before = cpu_seconds(side.nodes[0])
             slices[number].append(await side.program.run(workloads[number], slice_seconds))

@@ -292,6 +292,11 @@ class Etcd:
         return shutil.which(os.environ.get("ETCD", "etcd"))
 
     @staticmethod
+    def tool(name: str) -> str | None:
+        """Return `etcdctl` or `etcdutl`, preferably from beside `binary`, or None."""
+        return shutil.which(name, path=Path(Etcd.binary() or "").parent) or shutil.which(name)
+
+    @staticmethod
     def describe() -> str:
         """Return the name and version."""
         said = subprocess.run(

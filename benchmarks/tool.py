@@ -30,6 +30,7 @@ async def output_of(
             await process.wait()
     text = output.decode(errors="replace")
     if process.returncode != 0:
-        end = (text + complaints.decode(errors="replace")).strip()[-300:]
+        # In one line, because a fault shows only the first.
+        end = " ".join((text + complaints.decode(errors="replace")).split())[-300:]
         raise RuntimeError(f"{command[0]} failed with {process.returncode}: {end}")
     return text

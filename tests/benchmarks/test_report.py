@@ -1,10 +1,12 @@
 """The generated page shows losses as clearly as wins, lists faults first, and flags busy runs."""
 
+from msgspec.structs import replace
+
 from benchmarks import failover, report, results
 from benchmarks.judge import Operation
 from benchmarks.machine import Machine, cpu_model
 from benchmarks.results import Result
-from benchmarks.samples import ETCD, OURS, Fault, Metric, Sample, rows
+from benchmarks.samples import ETCD, OURS, TENTH, Fault, Metric, Sample, rows
 from raftkv.server.config.flags import SETTINGS
 
 PUTS = Metric("Small requests", "puts", "/s", "higher")
@@ -71,6 +73,40 @@ def test_run_on_a_busy_machine_is_flagged():
         assert "unreliable" in report.page(busy)
         assert "unreliable" in report.with_headlines(report.README.read_text(), busy)
     assert "unreliable" not in report.page(result(20))
+
+
+def later_run(*samples, **changes):
+    return replace(result(1, **changes), commit="bbbbbbb", notes={}, rows=rows(samples))
+
+
+def test_growth_is_shown_beside_a_tenth_and_named_at_the_top_if_it_is_steep():
+    steep, linear = (Metric("Sizes", what, "ms", "lower") for what in ("steep", "linear"))
+    samples = [Sample(steep, OURS, 300), Sample(linear, OURS, 90)]
+    page = report.page(later_run(*samples, Sample(steep, TENTH, 10), Sample(linear, TENTH, 10)))
+    assert "| linear | 90.0 ms | 10.0 ms | 9.00 |" in page
+    assert "faster than their input:\n\n- steep\n\n## Sizes" in page
+
+
+def test_a_section_from_a_later_run_names_its_commit():
+    ls = Metric("Commands", "ls", "ms", "lower")
+    saved = result(480, 500, 520, faults=[Fault(each, OURS, each) for each in ("small", "ls")])
+    new = later_run(Sample(ls, OURS, 2), Sample(ls, ETCD, 1), busy_share=0.8)
+    both = results.updated(saved, new, ["ls"])
+    before, section = report.page(both).split("## Commands")
+    assert "commit aaaaaaa" in before
+    assert "| puts | 500/s |" in before
+    assert "unreliable" not in before
+    assert "at commit bbbbbbb" in section
+    assert "unreliable" in section
+    assert [fault.part for fault in both.faults] == ["small"]
+    assert "bbbbbbb" not in report.with_headlines(report.README.read_text(), both)
+
+
+def test_a_later_run_replaces_its_section_and_the_readme_names_its_commit():
+    new = replace(result(1880, 2000, 2120), commit="bbbbbbb")
+    both = results.updated(result(480, 500, 520), new, ["small"])
+    assert both.rows == new.rows
+    assert "at commit bbbbbbb." in report.with_headlines(report.README.read_text(), both)
 
 
 def test_the_lead_in_failover_is_explained_by_todays_default():
