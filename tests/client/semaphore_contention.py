@@ -1,5 +1,7 @@
 """Threads and tasks of four processes compete for a semaphore, while nodes and processes fail.
 
+Half of the processes may run the client of an earlier release.
+
 Each attempt of a worker writes keys such as ``log/PROCESS/ROLE/NUMBER/EVENT``. A holder's "start"
 and "end" are fenced, so it held its permit between their revisions. The checks use only revisions,
 and neither clocks nor the names of permits. The seed chooses the faults, the hold times and the
@@ -68,7 +70,8 @@ class History:
 
 
 class Run:
-    def __init__(self, stack, client, urls, random, mutant):
+    def __init__(self, stack, client, urls, random, *, mutant, released):
+        self.released = released
         self.stack, self.client, self.urls = stack, client, urls
         self.random, self.mutant = random, mutant
         self.numbers, self.processes = count(), {}
@@ -77,11 +80,18 @@ class Run:
 
     def start(self, kind):
         name = f"{kind}-{next(self.numbers)}"
+        # Of each kind, one runs the release, also after a restart.
+        is_released = self.released and not any(
+            each.startswith(kind) and each.endswith("-released") for each in self.processes
+        )
+        environment = os.environ | ({"PYTHONPATH": str(self.released)} if is_released else {})
+        name += "-released" * bool(is_released)
         arguments = [name, kind, str(self.random.random()), self.mutant, *self.urls]
         self.processes[name] = self.stack.enter_context(
             subprocess.Popen(
                 [sys.executable, "-m", "tests.client.semaphore_worker", *arguments],
                 cwd=Path(__file__).parents[2],
+                env=environment,
                 stdin=subprocess.PIPE,
                 bufsize=0,
             )
@@ -125,13 +135,15 @@ class Run:
         return all(history.healed_holds[worker] >= HEALED_HOLDS_MIN for worker in workers)
 
 
-def contend(cluster, seed, *, faults, mutant=""):
+def contend(cluster, seed, *, faults, mutant="", released=None):
     """Strike a process during each fault of a node, then heal, and return the `History`."""
     random = Random(seed)
     with ExitStack() as stack:
         client = stack.enter_context(SyncClient(cluster.endpoints, timeout_seconds=60))
         fronts = [stack.enter_context(in_a_thread(partial(Proxy, u))) for u in cluster.endpoints]
-        run = Run(stack, client, [front.url for front in fronts], random, mutant)
+        run = Run(
+            stack, client, [front.url for front in fronts], random, mutant=mutant, released=released
+        )
         # Every four faults cover all strikes.
         plan = []
         with ThreadPoolExecutor(1) as pool:

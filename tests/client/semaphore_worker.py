@@ -32,14 +32,17 @@ def with_extra_permit(self, name, limit, create=SemaphoreCalls.semaphore, **opti
     return create(self, name, limit + 1, **options)
 
 
-def wait_without_queue(self, seconds):
-    return self._wait_as_first(asyncio.get_running_loop().time() + seconds)
+REQUEST = vars(Semaphore).get("_request")  # release 1.0 has none, and runs no mutant
+
+
+async def ask_without_queue(self, **options):
+    return await REQUEST(self, **options | {"wait_seconds": 0.0})
 
 
 # By the check that must catch it.
 MUTANTS = {
     "limit": (SemaphoreCalls, "semaphore", with_extra_permit),
-    "order": (Semaphore, "_wait", wait_without_queue),
+    "order": (Semaphore, "_request", ask_without_queue),
 }
 
 
@@ -89,7 +92,7 @@ class Program:
 
     def in_thread(self, client, create, shared, role):
         for semaphore, log, expected, random in self.attempts(create, shared, role):
-            if role == "instant":  # it bypasses the queue, so a tight loop could starve the waiters
+            if role == "instant":  # in release 1.0, a tight loop could starve the waiters
                 self.finishing.wait(random.uniform(0, 0.5))
             else:
                 with suppress(ClientError):
