@@ -211,9 +211,9 @@ class Follower(Empty):
         assert self.node.core is not None
         return self.node.core.raft
 
-    def entry(self, index: int, commit: int) -> None:
+    def entry(self, index: int, commit: int, value: bytes = b"v") -> None:
         """Send an entry and a commit index from the leader."""
-        put = encode_command(Put(b"k", b"v"))
+        put = encode_command(Put(b"k", value))
         entry = Entry(1, index, EntryType.NORMAL, join_batch([put]))
         self.hear(Append(LEADER, self.id, 1, 1, 1, index - 1, commit, (entry,)))
 

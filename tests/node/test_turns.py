@@ -2,6 +2,7 @@
 
 import pytest
 
+from raftkv.kv.commands import Delete, Put, encode_command
 from raftkv.node.cluster.outbox import CommitNotices
 from raftkv.node.events import (
     Consistency,
@@ -16,6 +17,7 @@ from raftkv.node.events import (
     SetCommitTimer,
     SubmitDisk,
     Tick,
+    WriteRequest,
 )
 from raftkv.node.messages import ForwardReplies
 from raftkv.node.status import status_of
@@ -164,9 +166,19 @@ def test_client_that_was_just_served_can_share_the_next_round() -> None:
     assert [reply.id for reply in node.replies] == [1, 2, 3]
 
 
-def test_a_follower_acknowledges_before_it_applies() -> None:
+def test_watchers_do_not_wait_for_the_write_of_the_next_entry() -> None:
     node = watched()
     node.entry(2, commit=1)
+    node.settle()
+    node.entry(3, commit=2)
+    assert node.raft.applied_index == 2
+    assert node.waiting
+    assert node.acknowledged() == [2]
+
+
+def test_a_follower_acknowledges_before_it_applies_a_large_entry() -> None:
+    node = watched()
+    node.entry(2, commit=1, value=bytes(4096))
     node.settle()
     node.entry(3, commit=2)
     assert (node.raft.commit_index, node.raft.applied_index) == (2, 1)
@@ -177,7 +189,7 @@ def test_a_follower_acknowledges_before_it_applies() -> None:
 
 def test_apply_is_deferred_only_once_however_slow_the_disk_is() -> None:
     node = watched()
-    node.entry(2, commit=1)
+    node.entry(2, commit=1, value=bytes(4096))
     node.settle()
     node.entry(3, commit=2)
     assert node.raft.applied_index == 1
@@ -272,6 +284,21 @@ def test_response_to_a_forwarded_write_does_not_carry_the_commit_notice():
     index = script.raft(leader).last_index + 1
     script.until(lambda: applied(script, follower) == index, "the follower to apply")
     assert frames == [[ForwardReplies]]
+
+
+@pytest.mark.parametrize(("ttl_ms", "is_held"), [(0, True), (60_000, False)])
+def test_commit_notice_does_not_wait_after_a_leased_key_is_deleted(ttl_ms, is_held):
+    script = Script(seed=3, size=3)
+    machine = script.elected(script.voters)
+    node = machine.process.node
+    notices, store = node.turn.commit_notices, node.core.store
+    for command, key_count in (Put(b"lock", b"", None, 0, ttl_ms), 1), (Delete(b"lock"), 0):
+        notices._is_worth_waiting, notices._due_at = True, None  # as after a series of writes
+        request = WriteRequest(1000 + key_count, encode_command(command), 1e9)
+        machine.process.requests[request.id] = lambda _: None
+        script.cluster.deliver(machine, machine.process, request)
+        script.until(lambda count=key_count: store.key_count == count, "the leader to apply")
+    assert bool(notices.take_all()) == is_held
 
 
 def applied(script: Script, machine: Machine) -> int:

@@ -187,7 +187,7 @@ class _Server:
     def after_turn(self, effects: list[Effect]) -> None:
         for effect in effects:
             if type(effect) is Advanced:
-                self.hub.on_revision(effect.revision)
+                self.hub.on_revision(effect.revision, effect.last_slice)
             elif type(effect) is HistoryCompacted:
                 for watch, state in self.hub.states.items():
                     is_awaited = state is not State.HELD and watch.revision >= self._compacted

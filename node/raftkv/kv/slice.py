@@ -114,6 +114,7 @@ class Slice:
         self.grants: list[LockGrant] = []
         #: Locks that were taken, released, joined or left.
         self.changed_locks: list[bytes] = []
+        self.has_deleted_leased_key = False
         #: The last revision that a client of etcd's API has compacted, or 0.
         self.client_compaction = 0
         self.command_count = 0
@@ -236,6 +237,7 @@ class Slice:
         self.logical_bytes += len(records)
         leases = current_leases(cur_records)
         if any(leases):
+            self.has_deleted_leased_key = True
             for key, cur_record, lease in zip(keys, cur_records, leases, strict=True):
                 if lease:
                     self._detach(key, current_rev_key(cur_record), lease)
@@ -455,12 +457,14 @@ class WriteBuffer:
     overwrites in the table UNDO.
     """
 
-    __slots__ = ("_undo_count", "changes", "writer")
+    __slots__ = ("_undo_count", "changes", "flushed_keys", "writer")
 
     def __init__(self, writer: EngineWriter) -> None:
         #: The owner replaces this whenever it continues in a new write of the engine.
         self.writer = writer
         self.changes: _Changes = defaultdict(dict)
+        #: The keys of CUR that were written, even if that was undone. None if they are too many.
+        self.flushed_keys: list[bytes] | None = []
         self._undo_count: int | None = None  # the records in UNDO, or None without a savepoint
 
     def get(self, table: Table, key: bytes) -> bytes | None:
@@ -473,6 +477,9 @@ class WriteBuffer:
             if self._undo_count is not None:
                 self.writer.put(Table.UNDO, encode_number(self._undo_count), self._undo_record())
                 self._undo_count += 1
+            if (keys := self.flushed_keys) is not None:
+                keys += self.changes.get(Table.CUR, ())
+                self.flushed_keys = keys if len(keys) <= CHUNK_KEYS else None
             self._write(self.changes)
             self.changes.clear()
         return self.writer

@@ -80,6 +80,14 @@ class AppliedEntry(msgspec.Struct, frozen=True, gc=False):
     changed_locks: tuple[bytes, ...] = ()
 
 
+class SliceSummary(msgspec.Struct, frozen=True, gc=False):
+    """What a slice has changed, for those who wait for changes."""
+
+    after_revision: int = 0
+    keys: Sequence[bytes] | None = None  # at least those that it changed, or None if unknown
+    has_deleted_leased_key: bool = False
+
+
 class Store:
     """The state machine. It needs exclusive use of ``engine``, which may be empty.
 
@@ -95,6 +103,7 @@ class Store:
         self.chunk_keys = chunk_keys
         self.pins = Pins()
         self.queues = Queues(lambda: self.engine.budget.is_overdrawn())  # noqa: PLW0108 - replaced
+        self.last_slice = SliceSummary()
         self._paused: tuple[Slice, _EntrySteps] | None = None
         with engine.read() as reader:
             if reader.get(Table.META, records.PAUSED_KEY) is not None:
@@ -283,6 +292,9 @@ class Store:
             writer.put(Table.META, records.META_KEY, records.encode_meta(meta))
         # Update the cached state only now, because ending the write can fail too.
         self._paused = None if steps is None else (slice_, steps)
+        self.last_slice = SliceSummary(
+            self.revision, slice_.buffer.flushed_keys, slice_.has_deleted_leased_key
+        )
         self._publish(meta)
         self.hashes, self.alarms = hashes, slice_.alarms
         self.etcd_enabled, self.users = slice_.etcd_enabled, slice_.users

@@ -19,6 +19,8 @@ from raftkv.raft import Entry, EntryType, RawNode, Role
 
 # Applying this many together delays a follower's next acknowledgment by one or two milliseconds.
 _GATHERED_ENTRIES_MAX: Final = 16
+# Entries of this size are usually applied in about the time that the fastest disks need for a sync.
+_OVERLAPPED_BYTES_MAX: Final = 2 << 10
 
 
 class Applying(Part):
@@ -73,6 +75,7 @@ class Applying(Part):
         A client waits for a follower to apply only if it reads, watches or awaits a lock there.
         Applying in bulk is cheaper, so entries accumulate until a tick or until there are many.
         Even then a running WAL write goes first, because the leader awaits its acknowledgment.
+        But watchers need not wait for that write if there is only a little to apply.
         """
         if (
             raft.role.kind is Role.LEADER
@@ -86,6 +89,9 @@ class Applying(Part):
         if not (is_ticking or self.is_watched or gathered >= _GATHERED_ENTRIES_MAX):
             return True
         self._goal = raft.commit_index
+        if self.is_watched and len(self.waiting) < _GATHERED_ENTRIES_MAX:
+            size_bytes = sum(len(entry.data) for entry in self.waiting)
+            return is_writing and size_bytes > _OVERLAPPED_BYTES_MAX
         return is_writing
 
     def waits_for(self, store: Store, now: float) -> Wait | None:

@@ -19,6 +19,7 @@ from raftkv.kv.outcomes import Branched, EtcdRefused, Item, LockHeld, Outcome
 from raftkv.kv.prefetch import Fetch, Residency, Urgency
 from raftkv.kv.ranges import GetEach, Page, Range
 from raftkv.kv.replays import ReadReplayed
+from raftkv.kv.store import SliceSummary
 from raftkv.kv.users import Users
 from raftkv.node.messages import Channel, ConfigChanged, Failure, PeerFrame, RequestId, Transferred
 from raftkv.raft.configuration import ConfigChange
@@ -440,9 +441,10 @@ class RoleChanged(msgspec.Struct, frozen=True):
 
 
 class Advanced(msgspec.Struct, frozen=True):
-    """The store has reached ``revision``, so watches have changes to read."""
+    """The store has reached ``revision``, so watches may have changes to read."""
 
     revision: int
+    last_slice: SliceSummary
 
 
 class HistoryCompacted(msgspec.Struct, frozen=True):

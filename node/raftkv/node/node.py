@@ -87,7 +87,7 @@ class Node:
         self.is_stopped = False
         self._handlers: dict[type, Callable[..., None]] = {
             events.Tick: self._on_tick,
-            events.CommitTimerExpired: self._on_commit_timer,
+            events.CommitTimerExpired: lambda _: self.turn.send_commit_notices(),
             events.AwaitWatches: parts.applying.await_watches,
             events.FrameReceived: self.inbox.on_frame,
             events.DiskDone: parts.disk.complete,
@@ -257,10 +257,6 @@ class Node:
         for part in parts:
             part.expire(now, failure)
 
-    def _on_commit_timer(self, _: events.CommitTimerExpired) -> None:
-        for message in self.turn.commit_notices.take_all():
-            self.turn.send(message.receiver, message)
-
     def _on_peer_up(self, core: Core, event: events.PeerUp, _now: float) -> None:
         for part in self.parts.all:
             part.on_peer_up(core, event.peer)
@@ -309,7 +305,10 @@ class Node:
             self.turn.emit(HistoryCompacted(core.store.compacted_revision))
         if core.store.revision > self._reported_revision:
             self._reported_revision = core.store.revision
-            self.turn.emit(Advanced(self._reported_revision))
+            self.turn.emit(Advanced(self._reported_revision, core.store.last_slice))
+            if core.store.last_slice.has_deleted_leased_key:
+                # This passes one of etcd's locks on, whose next holder may be watching a follower.
+                self.turn.send_commit_notices()
         if core.store.users is not self._reported_users:
             self._reported_users = core.store.users
             self.turn.emit(UsersKnown(self._reported_users))

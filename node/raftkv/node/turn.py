@@ -41,6 +41,11 @@ class Turn:
         self.round_trips.sent(message, self.now)
         self.outbox.add(receiver, message)
 
+    def send_commit_notices(self) -> None:
+        """Queue the commit notifications that are held."""
+        for message in self.commit_notices.take_all():
+            self.send(message.receiver, message)
+
     def announce_peers(self, core: Core) -> None:
         """Tell the host which members to stay connected to."""
         cluster_id = core.identity.cluster_id

@@ -25,7 +25,7 @@ from raftkv.kv.commands import (
 from raftkv.kv.engine import Table
 from raftkv.kv.outcomes import Item, Outcome
 from raftkv.kv.records import LEVEL_KEY, META_KEY, Meta, encode_meta
-from raftkv.kv.store import Store
+from raftkv.kv.store import SliceSummary, Store
 from raftkv.levels import FLOOR_LEVEL
 from raftkv.node.cluster.versions import UpgradeState, UpgradeStatus
 from raftkv.node.events import (
@@ -180,7 +180,7 @@ class FakeDriver:
     cancelled: int = 0
 
     def __post_init__(self) -> None:
-        self.on_revision: Callable[[int], None] = lambda _: None
+        self.on_revision: Callable[[int, SliceSummary], None] = lambda *_: None
         self.on_compaction: Callable[[int], None] = lambda _: None
 
     @cached_property
@@ -215,7 +215,7 @@ class FakeDriver:
         if self.store.compacted_revision > compacted:
             self.on_compaction(self.store.compacted_revision)
         if self.revision > before:
-            self.on_revision(self.revision)
+            self.on_revision(self.revision, self.store.last_slice)
         return list(applied.outcomes or ())
 
     def apply_put(self, key: bytes) -> None:

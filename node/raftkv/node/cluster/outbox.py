@@ -104,7 +104,7 @@ class CommitNotices:
     notification waits for the next message to the same peer, other than `ForwardReplies`, for
     `NodeSettings.commit_notice_seconds`, or longer after a slow commit. If the previous entry did
     not arrive in that time, notifications are sent immediately, so that watches on followers are
-    not delayed.
+    not delayed. Nor do they wait after a key with a lease was deleted, as when a lock is released.
 
     Losing, delaying or reordering these messages is harmless to the core (`raftkv.raft.rawnode`).
     """
@@ -144,7 +144,7 @@ class CommitNotices:
         return self._held.pop(peer, None)
 
     def take_all(self) -> list[Append]:
-        """Remove and return all notifications, once the delay has expired."""
+        """Remove and return all notifications, because they must wait no longer."""
         messages = list(self._held.values())
         self._held.clear()
         return messages

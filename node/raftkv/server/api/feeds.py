@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import ClassVar, Final, NamedTuple
 
 from raftkv.kv.changes import LOOKED_UP_RANGES_MAX, ChangesAfter, KeyChange
+from raftkv.kv.store import SliceSummary
 from raftkv.server.api.range_index import RangeIndex
 from raftkv.server.problems import Refused
 
@@ -213,6 +214,12 @@ class Feed:
             self._index.remove(subscription.start, subscription.end, topic)
             if subscription.with_previous:
                 self._with_previous.remove(subscription.start, subscription.end, topic)
+
+    def can_skip(self, changes: SliceSummary) -> bool:
+        """Return whether these are the feed's next changes, and no watch has one in its range."""
+        if changes.keys is None or changes.after_revision != self.revision:
+            return False
+        return not any(map(self._index.covers, changes.keys))
 
     @property
     def is_full(self) -> bool:

@@ -31,6 +31,7 @@ from typing import Any, Final, NamedTuple
 
 from raftkv.kv.changes import Changes, ChangesAfter
 from raftkv.kv.records import revision_of
+from raftkv.kv.store import SliceSummary
 from raftkv.node.events import AwaitWatches, Stale
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.server.api.feeds import Behind, EncodedEvent, Feed, Span, Watch
@@ -149,14 +150,18 @@ class Hub:
         self._enter(State.MOVING, watch)
         self._wake()
 
-    def on_revision(self, revision: int) -> None:
+    def on_revision(self, revision: int, last_slice: SliceSummary) -> None:
         self.store_revision, live = revision, self._live
-        if self.states:
+        if not self.states:
+            if self._is_idle:
+                live.revision = revision
+        elif self._is_idle and not self._compacted and live.can_skip(last_slice):
+            live.revision = revision
+            self._host.record_lag(0.0)
+        else:
             if live.behind is None:
                 live.behind = Behind(self.clock(), live.revision, revision)
             self._wake()
-        elif self._is_idle:
-            live.revision = revision
 
     def on_compaction(self, revision: int) -> None:
         self._compacted = revision

@@ -22,6 +22,7 @@ from random import Random
 from typing import Any, Final, NamedTuple
 
 from raftkv.kv.prefetch import Residency
+from raftkv.kv.store import SliceSummary
 from raftkv.kv.users import Users
 from raftkv.levels import FIRST_LEVEL, CommandLevel
 from raftkv.lmdb_store.page_cache import PageCache
@@ -201,8 +202,8 @@ class Driver:
         self.stopped: asyncio.Future[str] = self._loop.create_future()
         #: Whether a restart repairs the damage that stopped the node.
         self.is_repairable = False
-        #: Called with each new store revision. Set by the hub.
-        self.on_revision: Callable[[int], None] = lambda _: None
+        #: Called with the fields of each `Advanced`. Set by the hub.
+        self.on_revision: Callable[[int, SliceSummary], None] = lambda *_: None
         #: Callbacks to run whenever `NodeView.users` changes.
         self.on_users: list[Callable[[Users], None]] = []
         #: Returns whether there are any watchers. Set by the hub.
@@ -431,7 +432,7 @@ class Driver:
         self.transport.set_peers(change.cluster_id, change.members)
 
     def _on_advanced(self, advanced: Advanced) -> None:
-        self.on_revision(advanced.revision)
+        self.on_revision(advanced.revision, advanced.last_slice)
 
     def _on_users_known(self, known: UsersKnown) -> None:
         self.view.users = known.users
