@@ -145,6 +145,7 @@ def test_a_long_list_is_printed_page_by_page(
     node, monkeypatch: pytest.MonkeyPatch, form: str
 ) -> None:
     monkeypatch.setattr(ls, "_PAGE_SIZE", 2)
+    monkeypatch.setattr(ls, "_KEYS_PAGE_SIZE", 2)
     for number in range(5):
         raftkv("put", f"k{number}", "v" * number)
     printed: list[int] = []

@@ -19,8 +19,8 @@ from raftkv.cli.support.printing import (
 from raftkv.cli.support.quantity_types import duration
 from raftkv.cli.support.session import Session
 from raftkv.cli.support.streams import OutputFormat
-from raftkv.client import Client, ClientError, LeaseInfo
-from raftkv.client.leases import keep_lease_alive_forever
+from raftkv.client import ClientError, LeaseInfo
+from raftkv.client.leases import LeaseCalls, keep_lease_alive_forever
 
 
 @click.group("lease", cls=Forgiving)
@@ -40,10 +40,10 @@ def lease_group() -> None:
 def grant_command(session: Session, *, ttl: float) -> None:
     """Create a lease with a TTL such as 30s, and print its ID."""
 
-    async def call(client: Client) -> LeaseInfo:
+    async def call(client: LeaseCalls) -> LeaseInfo:
         return await client.grant_lease(ttl)
 
-    lease = session.run(call)
+    lease = session.call_in_loop(LeaseCalls, call)
     granted = f"granted lease {lease.id} for {lease.ttl_seconds:g} s"
     print_outcome(session.form, _fields(lease), granted, pipe=lease.id)
 
@@ -53,10 +53,10 @@ def grant_command(session: Session, *, ttl: float) -> None:
 def list_command(session: Session) -> None:
     """List all leases."""
 
-    async def call(client: Client) -> list[LeaseInfo]:
+    async def call(client: LeaseCalls) -> list[LeaseInfo]:
         return await client.list_leases()
 
-    leases = session.run(call)
+    leases = session.call_in_loop(LeaseCalls, call)
     rows: list[tuple[object, ...]] = [
         (lease.id, lease.ttl_seconds, lease.remaining_seconds) for lease in leases
     ]
@@ -73,10 +73,10 @@ def show_command(session: Session, *, lease_id: str) -> None:
     Piped output has one key per line.
     """
 
-    async def call(client: Client) -> LeaseInfo | None:
+    async def call(client: LeaseCalls) -> LeaseInfo | None:
         return await client.get_lease(lease_id)
 
-    lease = session.run(call)
+    lease = session.call_in_loop(LeaseCalls, call)
     if lease is None:
         raise AbsentError(f"lease {lease_id} not found")
     match session.form:
@@ -103,13 +103,13 @@ def show_command(session: Session, *, lease_id: str) -> None:
 def keepalive_command(session: Session, *, lease_id: str, forever: bool) -> None:
     """Renew a lease for its full TTL; exit with 3 if it has expired."""
 
-    async def call(client: Client) -> LeaseInfo:
+    async def call(client: LeaseCalls) -> LeaseInfo:
         if forever:
             await _renew_forever(client, lease_id)
         return await client.keep_lease_alive(lease_id)
 
     try:
-        lease = session.run(call)
+        lease = session.call_in_loop(LeaseCalls, call)
     except KeyboardInterrupt:
         raise SystemExit(130) from None
     seconds = f"{lease.ttl_seconds:g}"
@@ -117,7 +117,7 @@ def keepalive_command(session: Session, *, lease_id: str, forever: bool) -> None
     print_outcome(session.form, _fields(lease), renewed, pipe=seconds)
 
 
-async def _renew_forever(client: Client, lease_id: str) -> NoReturn:
+async def _renew_forever(client: LeaseCalls, lease_id: str) -> NoReturn:
     """Renew until a node refuses. Only the first attempt shows whether the address is right."""
     is_first, is_failing = True, False
 
@@ -140,10 +140,10 @@ async def _renew_forever(client: Client, lease_id: str) -> NoReturn:
 def revoke_command(session: Session, *, lease_id: str) -> None:
     """Revoke a lease and delete its keys; exit with 3 if it has expired."""
 
-    async def call(client: Client) -> None:
+    async def call(client: LeaseCalls) -> None:
         await client.revoke_lease(lease_id)
 
-    session.run(call)
+    session.call_in_loop(LeaseCalls, call)
     print_outcome(session.form, {"id": lease_id, "revoked": True}, f"revoked lease {lease_id}")
 
 

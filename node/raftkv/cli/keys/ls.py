@@ -25,6 +25,8 @@ from raftkv.client import Consistency, Page
 from raftkv.client.ranges import RangeCalls
 
 _PAGE_SIZE: Final = 1000
+# The most that a node allows. Keys alone are so small that a page of 1,000 is mostly overhead.
+_KEYS_PAGE_SIZE: Final = 10_000
 
 
 @click.command("ls")
@@ -77,6 +79,8 @@ def ls_command(
             _explain_empty(prefix)
         return
 
+    needs_values = not keys_only and session.form is not OutputFormat.RAW
+
     def fetch(client: RangeCalls, cursor: str | None, page_size: int) -> Awaitable[Page]:
         return client.list(
             bytes_of(prefix),
@@ -88,12 +92,13 @@ def ls_command(
             min_revision=min_revision or 0,
             delimiter=bytes_of(delimiter),
             is_descending=reverse,
-            keys_only=keys_only or session.form is OutputFormat.RAW,
+            keys_only=not needs_values,
             consistency=consistency,
             max_stale_seconds=max_stale,
         )
 
-    if not _print_pages(session, fetch, limit, with_values=not keys_only):
+    page_size = _PAGE_SIZE if needs_values else _KEYS_PAGE_SIZE
+    if not _print_pages(session, fetch, limit, page_size, with_values=not keys_only):
         _explain_empty(prefix)
 
 
@@ -141,7 +146,7 @@ def search_command(
             ignore_case=ignore_case,
         )
 
-    if not _print_pages(session, fetch, limit, with_values=not keys_only):
+    if not _print_pages(session, fetch, limit, _PAGE_SIZE, with_values=not keys_only):
         raise AbsentError(f"no key matches {match!r}")
 
 
@@ -149,6 +154,7 @@ def _print_pages(
     session: Session,
     fetch: Callable[[RangeCalls, str | None, int], Awaitable[Page]],
     limit: int | None,
+    page_size: int,
     *,
     with_values: bool,
 ) -> int:
@@ -160,7 +166,7 @@ def _print_pages(
         cursor = None
         while limit is None or total < limit:
             page = await fetch(
-                client, cursor, min(_PAGE_SIZE, limit - total if limit else _PAGE_SIZE)
+                client, cursor, min(page_size, limit - total if limit else page_size)
             )
             yield page
             total += len(page.items) + len(page.prefixes)
@@ -192,8 +198,7 @@ def _print_count(total: int, form: OutputFormat) -> None:
 async def _print_names(pages: AsyncIterator[Page], *, with_values: bool) -> None:
     del with_values
     async for page in pages:
-        names = (*page.prefixes, *(item.key for item in page.items))
-        print_raw(b"".join(name + b"\n" for name in names))
+        print_raw(b"\n".join([*page.prefixes, *[item.key for item in page.items], b""]))
 
 
 async def _print_document(pages: AsyncIterator[Page], *, with_values: bool) -> None:
@@ -204,8 +209,8 @@ async def _print_document(pages: AsyncIterator[Page], *, with_values: bool) -> N
         text = ""
         if separator is None:
             text, separator = f'{{"revision": {page.revision}, "items": [', ""
-        for item in page.items:
-            text += separator + json_text(item_fields(item, with_value=with_values))
+        if items := [item_fields(item, with_value=with_values) for item in page.items]:
+            text += separator + json_text(items)[1:-1]  # without the brackets
             separator = ", "
         print_raw(text.encode())
         prefixes += (text_fields("prefix", prefix) for prefix in page.prefixes)
