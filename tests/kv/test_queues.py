@@ -18,9 +18,10 @@ from raftkv.kv.commands import (
     Sweep,
 )
 from raftkv.kv.etcd import by_creation, select
-from raftkv.kv.outcomes import Deferred
+from raftkv.kv.outcomes import Deferred, EtcdReason
 from raftkv.kv.queues import ByCreation, Queues
 from raftkv.kv.ranges import Range, read_range
+from raftkv.kv.slice import Slice
 from raftkv.kv.store import Store
 from raftkv.levels import LATEST_LEVEL
 from tests.kv.memory_engine import MemoryEngine
@@ -125,6 +126,13 @@ def test_whole_range_is_charged_to_the_limits():
     assert deferrals(scans_max=20, bytes_max=80) == [False, False]
     assert deferrals(scans_max=19) == deferrals(bytes_max=79) == [False, True]
     assert deferrals(scans_max=9) == deferrals(bytes_max=39) == [True, True]
+
+
+def test_joining_a_queue_needs_no_savepoint(monkeypatch):
+    store = queue_of(10)
+    monkeypatch.delattr(Slice, "set_savepoint")
+    assert one(store, txn(EtcdPut(b"q/new", b"", 0), OLDEST)).results[1].count == 11
+    assert one(store, txn(OLDEST, EtcdPut(b"q/0", b"", 99))).reason is EtcdReason.LEASE_NOT_FOUND
 
 
 def test_queue_notices_a_deletion_that_was_swept():

@@ -26,6 +26,7 @@ from raftkv.kv.commands import (
     EtcdDelete,
     EtcdGrant,
     EtcdGrantNegative,
+    EtcdOp,
     EtcdPut,
     EtcdRange,
     EtcdTxn,
@@ -165,7 +166,7 @@ class Transaction:
         self._scans_left = txn.scans_max
         self._bytes_left = txn.result_bytes_max
         self._path: list[bool] = []  # whether the comparisons succeeded, for each selected branch
-        self._op_count = 0  # in the selected branches
+        self._op_count = 0  # of those in the selected branches that can write or fail
 
     def run(self) -> Steps[Branched | EtcdRefused]:
         """Evaluate the comparisons and execute the selected operations atomically."""
@@ -201,12 +202,16 @@ class Transaction:
                 yield
         self._path.append(succeeded)
         for op in branch.success if succeeded else branch.failure:
-            self._op_count += 1
+            self._op_count += not self._is_harmless(op)
             if type(op) is EtcdBranch:
                 yield from self._choose(op)
                 yield
             elif type(op) is EtcdRange and op.revision > 0:
                 self._prepare_past(op)
+
+    def _is_harmless(self, op: EtcdOp) -> bool:
+        """Return whether ``op`` can neither write nor fail."""
+        return type(op) is EtcdRange and not op.revision
 
     def _holds_in_range(self, compare: EtcdCompare) -> Steps[bool]:
         is_empty = True

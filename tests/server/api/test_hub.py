@@ -2,6 +2,8 @@
 
 from typing import override
 
+import pytest
+
 from raftkv.kv.changes import read_changes
 from raftkv.kv.commands import Compact, Delete, Put
 from raftkv.kv.slice import CHUNK_KEYS
@@ -58,6 +60,24 @@ def test_changes_of_other_keys_are_not_read():
     watch.apply(Put(b"a", b""))
     watch.apply(Delete(b"w"))
     assert (watch.revisions, watch.read_count) == ([3, 6], 2)
+
+
+@pytest.mark.parametrize(
+    ("last", "after", "revisions", "read_count"),
+    [(b"a", 1, [], 0), (b"w", 1, [2], 1), (b"a", 0, [1], 1)],
+)
+def test_new_watch_is_read_for_only_if_it_may_have_missed_a_change(
+    last, after, revisions, read_count
+):
+    watch = Watched()
+    watch.hub.remove(watch)
+    watch.apply()
+    watch.apply(Put(b"w", b""))
+    watch.apply(Put(last, b""))
+    watch.after = after
+    watch.hub.add(watch)
+    watch.apply()
+    assert (watch.revision, watch.revisions, watch.read_count) == (2, revisions, read_count)
 
 
 def test_change_before_the_last_slice_is_read():

@@ -9,7 +9,7 @@ import heapq
 from itertools import groupby, islice
 from typing import override
 
-from raftkv.kv.commands import SINGLE_KEY, EtcdCompare, EtcdDelete, EtcdRange, EtcdTxn
+from raftkv.kv.commands import SINGLE_KEY, EtcdCompare, EtcdDelete, EtcdOp, EtcdRange, EtcdTxn
 from raftkv.kv.engine import Table
 from raftkv.kv.etcd import TooLargeError, Transaction, TxnAbortedError, items_needed
 from raftkv.kv.history import deleted_keys, item_before
@@ -32,6 +32,10 @@ class LimitedTransaction(Transaction):
         if self._slice.sub_revision >= self._keys_max:
             raise TxnAbortedError(EtcdReason.TOO_MANY_KEYS)
         return self._slice.store(key, value, current, lease)
+
+    @override
+    def _is_harmless(self, op: EtcdOp) -> bool:
+        return False  # even a read can exceed the limits
 
     @override
     def _holds_in_range(self, compare: EtcdCompare) -> Steps[bool]:

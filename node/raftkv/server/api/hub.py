@@ -101,6 +101,8 @@ class Hub:
     def __init__(self, host: Host, revision: int) -> None:
         self._host, self.clock = host, host.clock
         self.store_revision = revision
+        self._last_slice = SliceSummary()  # it ended at `store_revision`
+        self._last_compaction = 0
         self.states: dict[Watch, State] = {}
         self._has_check_timer = self._is_check_due = False
         self._permission_changes = 0  # incremented whenever permissions may have changed
@@ -128,6 +130,8 @@ class Hub:
 
     def add(self, watch: Watch) -> None:
         """Start sending events to ``watch``."""
+        if self._has_missed_nothing(watch):
+            watch.after = self.store_revision
         self.states[watch] = State.MOVING
         self._moving.append(watch)
         self._wake()
@@ -137,6 +141,17 @@ class Hub:
         if not self._has_check_timer:
             self._has_check_timer = True
             self._host.call_later(self._host.check_seconds, self._on_check_timer)
+
+    def _has_missed_nothing(self, watch: Watch) -> bool:
+        """Return whether a new watch is behind only by changes to other keys, in the last slice.
+
+        etcd's locks watch from the revision that they have just read, and so need no lagging feed.
+        """
+        last, start, end = self._last_slice, watch.subscription.start, watch.subscription.end
+        oldest = max(last.after_revision, self._last_compaction)
+        if last.keys is None or not oldest <= watch.after < self.store_revision:
+            return False
+        return not any(start <= key and (end is None or key < end) for key in last.keys)
 
     def remove(self, watch: Watch) -> None:
         """Stop sending events to ``watch``, if it has not been removed yet."""
@@ -151,7 +166,7 @@ class Hub:
         self._wake()
 
     def on_revision(self, revision: int, last_slice: SliceSummary) -> None:
-        self.store_revision, live = revision, self._live
+        self.store_revision, self._last_slice, live = revision, last_slice, self._live
         if not self.states:
             if self._is_idle:
                 live.revision = revision
@@ -164,7 +179,7 @@ class Hub:
             self._wake()
 
     def on_compaction(self, revision: int) -> None:
-        self._compacted = revision
+        self._compacted = self._last_compaction = revision
         self._report_compacted_reads()
 
     def on_tick(self) -> bool:

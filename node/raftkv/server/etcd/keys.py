@@ -136,7 +136,7 @@ class Keys:
             caller.must_be_allowed(_reads(query.start, query.end))
         how = self._how(call, is_serializable)
         if query.end != b"" or needs_full_scan(query):
-            call.run(self._respond_with_range(call, query, how, caller))
+            call.run(self._respond_with_range(call, query, how, caller), starts_now=True)
             return
         read = self._etcd.driver.read_request(
             Get(query.start, query.revision), how, caller.authorize

@@ -205,9 +205,12 @@ class Call(ABC):
             self._drained.set()
             self._drained = None
 
-    def run(self, work: Coroutine[Any, Any, None]) -> None:
-        """Run ``work`` in a task that is canceled with the call. An exception ends the call."""
-        task = asyncio.get_running_loop().create_task(work)
+    def run(self, work: Coroutine[Any, Any, None], *, starts_now: bool = False) -> None:
+        """Run ``work`` in a task that is canceled with the call. An exception ends the call.
+
+        If it ``starts_now``, its first request reaches the node in this turn instead of the next.
+        """
+        task = asyncio.Task(work, loop=asyncio.get_running_loop(), eager_start=starts_now)
         self._tasks.add(task)
         task.add_done_callback(self._done)
 
