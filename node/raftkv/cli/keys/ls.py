@@ -97,7 +97,8 @@ def ls_command(
             max_stale_seconds=max_stale,
         )
 
-    page_size = _PAGE_SIZE if needs_values else _KEYS_PAGE_SIZE
+    # Each page prints its folders before its keys, so with folders its size decides the order.
+    page_size = _PAGE_SIZE if needs_values or delimiter else _KEYS_PAGE_SIZE
     if not _print_pages(session, fetch, limit, page_size, with_values=not keys_only):
         _explain_empty(prefix)
 
