@@ -45,7 +45,11 @@ class Commands:
         """Run the system's main command, or else ``command``."""
         output = self.directory / "output"
         words = [*_TIMED, str(output), *(command or self.command), *map(str, arguments)]
-        seconds, peak_kib = (await output_of(words, _SECONDS_MAX, None, self.environment)).split()
+        try:
+            figures = await output_of(words, _SECONDS_MAX, None, self.environment)
+        except RuntimeError as error:
+            raise RuntimeError(f"`{arguments[0]}`: {str(error).partition(': ')[2]}") from error
+        seconds, peak_kib = figures.split()
         return Finished(float(seconds), int(peak_kib) / 1024, output.read_text())
 
     async def run(self, workload: str, seconds: float = 0.0) -> Reported:

@@ -26,9 +26,10 @@ _PAGE: Final = 100  # of the console
 _PAGE_MAX: Final = 10_000
 _NEEDLE: Final = "needle"
 _CHANGES: Final = 5
+_PATIENT: Final = "--timeout=60s"  # a slow machine should give a figure, not a fault
 _ARCHIVE_SECONDS_MAX: Final = 300
 _METHOD: Final = (
-    "etcd has no counterpart of these. Each runs alone on a new cluster, at the size in its row "
+    "etcd has no counterpart of these. Each runs on a single member, at the size in its row "
     f"and at a tenth of it, so **a factor above {FACTOR} grows faster than the input**. The keys "
     f"are in {_FOLDERS} folders, with values of {VALUE_BYTES} bytes. Settings are integers in one "
     "dict. The console's rows repeat its HTTP requests without a browser, and their memory is the "
@@ -68,7 +69,7 @@ def _figures(cost: _Cost) -> list[tuple[Metric, float]]:
 
 
 async def _costs(contender: Contender, directory: Path, keys: int) -> AsyncIterator[_Cost]:
-    async with contender.cluster(directory) as cluster:
+    async with contender.cluster(directory, members=1) as cluster:
         nodes = await leader_first(cluster)
         raftkv = RaftKVCommands(contender.python, nodes[0], nodes[0].data.parent)
         archive, source = raftkv.directory / "archive", raftkv.directory / "keys.json"
@@ -81,7 +82,7 @@ async def _costs(contender: Contender, directory: Path, keys: int) -> AsyncItera
 
         await raftkv.call("backup", "run", "--to", archive)  # so that the keys are replayed
         for what, changes in ("`apply` creates all", keys), ("`apply` changes nothing", 0):
-            apply = raftkv.call("apply", source, "--prefix", PREFIX, "-o", "json")
+            apply = raftkv.call("apply", source, "--prefix", PREFIX, "-o", "json", _PATIENT)
             found, output = await cost(what, apply)
             check(
                 what,
@@ -104,8 +105,8 @@ async def _costs(contender: Contender, directory: Path, keys: int) -> AsyncItera
         check("to-etcd", keys_in(output), keys)
         yield found
 
-        await raftkv.call("del", "--prefix", PREFIX)
-        found, _ = await cost("`undelete` of a folder", raftkv.call("undelete", PREFIX))
+        await raftkv.call("del", "--prefix", PREFIX, _PATIENT)
+        found, _ = await cost("`undelete` of a folder", raftkv.call("undelete", PREFIX, _PATIENT))
         check("undelete", await cluster.count(PREFIX), keys)
         yield found
 

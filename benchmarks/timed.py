@@ -15,5 +15,6 @@ if __name__ == "__main__":
     started_at = perf_counter()
     pid = os.posix_spawnp(command[0], command, os.environ, file_actions=[to_file])
     _, status, usage = os.wait4(pid, 0)
+    if status:
+        sys.exit(f"(exit code {os.waitstatus_to_exitcode(status)})")
     print(perf_counter() - started_at, usage.ru_maxrss)
-    sys.exit(os.waitstatus_to_exitcode(status))

@@ -82,6 +82,11 @@ async def test_wrong_output_of_a_command_fails_the_row(tmp_path):
         await Commands(["true"], {}, tmp_path).run("lock:1")
 
 
+async def test_a_failed_command_is_named(tmp_path):
+    with pytest.raises(RuntimeError, match=r"`lock`: \(exit code 1\)"):
+        await Commands(["false"], {}, tmp_path).run("lock:1")
+
+
 async def test_the_peak_memory_is_that_of_the_command_alone(tmp_path):
     python = Commands([sys.executable, "-S", "-c"], {}, tmp_path)
     small, large = [await python.call(f"print(len(b'x' * {mib} * 2**20))") for mib in (0, 64)]
