@@ -14,6 +14,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from raftkv.files import disk_pacer
+from raftkv.files.disk_pacer import DiskPacer
 from raftkv.raft.messages import EntryId, HardState
 from raftkv.storage.disk import (
     Allocate,
@@ -57,6 +58,8 @@ from tests.storage.support import (
     sent_snapshot,
     state_of,
 )
+
+with_and_without_pacer = pytest.mark.parametrize("pacer", [None, DiskPacer()])
 
 # ---- the same operations on both disks -----------------------------------------------------
 
@@ -115,13 +118,14 @@ def outcome(disk: Disk, script: list[tuple[Any, ...]]) -> list[object]:
     return outcomes
 
 
+@with_and_without_pacer
 @settings(max_examples=150, deadline=None, suppress_health_check=list(HealthCheck))
 @given(st.lists(OPS, max_size=25))
 def test_both_disks_return_the_same_results(
-    tmp_path_factory: pytest.TempPathFactory, script: list[tuple[Any, ...]]
+    tmp_path_factory: pytest.TempPathFactory, pacer: DiskPacer | None, script: list[tuple[Any, ...]]
 ) -> None:
     root = tmp_path_factory.mktemp("disk")
-    assert outcome(OsDisk(str(root)), script) == outcome(SimDisk(), script)
+    assert outcome(OsDisk(str(root), pacer=pacer), script) == outcome(SimDisk(), script)
 
 
 def lives(disk: Disk) -> list[Recovered]:
@@ -201,10 +205,11 @@ class Copying:
         assert os.read(file.fileno(), size) == b"descriptor"
 
 
+@with_and_without_pacer
 def test_a_library_writes_to_and_reads_from_a_descriptor(
-    tmp_path: Path,
+    tmp_path: Path, pacer: DiskPacer | None
 ) -> None:
-    disk = OsDisk(str(tmp_path))
+    disk = OsDisk(str(tmp_path), pacer=pacer)
     (handle,) = disk.perform((Open("f", create=True),))
     assert isinstance(handle, int)
     library = Copying()
@@ -229,8 +234,9 @@ class Pieces:
         assert file.write(memoryview(self.content)) == len(self.content)
 
 
+@with_and_without_pacer
 def test_source_need_not_handle_partial_writes(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, pacer: DiskPacer | None
 ) -> None:
     class ShortFileIO(io.FileIO):
         @override
@@ -241,7 +247,8 @@ def test_source_need_not_handle_partial_writes(
         """`super().write` in the first is the second's."""
 
     monkeypatch.setattr(disk_pacer, "WholeFile", WholeFile)
-    disk = OsDisk(str(tmp_path))
+    monkeypatch.setattr("raftkv.storage.os_disk.WholeFile", WholeFile)
+    disk = OsDisk(str(tmp_path), pacer=pacer)
     (handle,) = disk.perform((Open("f", create=True),))
     assert isinstance(handle, int)
     content = bytes(range(256)) * 20
@@ -272,7 +279,7 @@ class Broken:
 def test_exception_in_a_source_or_sink_fails_the_operation(
     tmp_path: Path, error: Exception, number: int | None, reason: str
 ) -> None:
-    for disk in (OsDisk(str(tmp_path)), SimDisk()):
+    for disk in (OsDisk(str(tmp_path)), OsDisk(str(tmp_path), pacer=DiskPacer()), SimDisk()):
         (handle,) = disk.perform((Open("f", create=True),))
         assert isinstance(handle, int)
         ops: list[DiskOp] = [
@@ -285,6 +292,19 @@ def test_exception_in_a_source_or_sink_fails_the_operation(
             assert (raised.value.op, raised.value.errno) == (op, number)
             assert raised.value.reason == reason
         disk.perform((Close(handle),))
+
+
+@with_and_without_pacer
+def test_only_a_disk_that_yields_to_a_log_waits_for_each_step_of_a_blob(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, pacer: DiskPacer | None
+) -> None:
+    steps: list[object] = []
+    monkeypatch.setattr(disk_pacer, "write_out", lambda *step: steps.append(step))
+    disk = OsDisk(str(tmp_path), pacer=pacer)
+    (handle,) = disk.perform((Open("f", create=True),))
+    assert isinstance(handle, int)
+    disk.perform((WriteFrom(handle, 0, Pieces(bytes(4 * disk_pacer.STEP_BYTES))), Close(handle)))
+    assert len(steps) == (0 if pacer is None else 4)
 
 
 def test_allocate_reserves_blocks(tmp_path: Path) -> None:

@@ -68,7 +68,7 @@ def verify_file(source: BinaryIO, data: Path) -> None:
             return
         info = read_info(source)
         check_format(info.meta)
-        VerifiedBlob(source, info, lambda _: None).verify_rest()
+        VerifiedBlob(source, info, lambda _: None).verify_remainder()
         segments = appended_segments(source, info)
         for _ in restoring.check_continuity(segments, info.meta.cluster_id, info.meta.revision):
             pass
@@ -143,7 +143,7 @@ class VerifiedBlob:
         self._verify_at_end()
         return data
 
-    def verify_rest(self) -> None:
+    def verify_remainder(self) -> None:
         while self.read(_CHUNK_BYTES):
             pass
 

@@ -234,9 +234,9 @@ def load_backup(
     try:
         install.read_from(cast("BinaryIO", blob), info.blob_bytes)
     except EngineError:
-        blob.verify_rest()  # damage may be the cause, and is then the error to report
+        blob.verify_remainder()  # damage may be the cause, and is then the error to report
         raise
-    blob.verify_rest()
+    blob.verify_remainder()
     return install.finish(), info.meta.cluster_id
 
 

@@ -18,9 +18,9 @@ import tempfile
 from collections.abc import Callable, Sequence
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, BinaryIO
 
-from raftkv.files.disk_pacer import DiskPacer
+from raftkv.files.disk_pacer import DiskPacer, WholeFile
 from raftkv.files.fsync import sync_data, sync_directory
 from raftkv.storage.disk import (
     NO_DESCRIPTOR,
@@ -77,6 +77,7 @@ class OsDisk:
         self._root = Path(root)
         self._pause = pause
         self._pacer = pacer or DiskPacer()
+        self._copy = _copy_unpaced if pacer is None else pacer.copy
         self._lock_fd: int | None = None
 
     def lock(self) -> None:
@@ -149,7 +150,7 @@ class OsDisk:
                 with self._pacer.step():
                     return _read_all(handle, offset, size)
             case WriteFrom(handle, offset, source):
-                return self._pacer.copy(source.write_to, handle, offset)
+                return self._copy(source.write_to, handle, offset)
             case ReadInto(handle, offset, size, sink):
                 with self._pacer.step(), io.FileIO(handle, "rb", closefd=False) as file:
                     file.seek(offset)
@@ -197,6 +198,14 @@ def _waits_for_descriptor(failure: DiskError) -> bool:
         return False
     op = failure.op
     return isinstance(op, Listdir | FsyncDir) or (isinstance(op, Open) and not op.is_optional)
+
+
+def _copy_unpaced(write_to: Callable[[BinaryIO], None], handle: Handle, offset: int) -> int:
+    """Like `DiskPacer.copy`, but without waiting for the disk after each step."""
+    with WholeFile(handle, "r+b", closefd=False) as file:
+        file.seek(offset)
+        write_to(file)
+        return file.tell() - offset
 
 
 def _open_unnamed(directory: Path | None) -> Handle:
