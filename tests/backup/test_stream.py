@@ -46,10 +46,11 @@ class Rig:
         lines, probe = watch_module.lines, streams.send_probe
 
         async def gated_lines(*arguments):
-            async for line in lines(*arguments):
-                if line == b"event: put":
-                    await self.events.pass_through()
-                yield line
+            async for arrived in lines(*arguments):
+                for line in arrived:
+                    if line == b"event: put":
+                        await self.events.pass_through()
+                    yield [line]
 
         async def gated_probe(client):
             response = await probe(client)

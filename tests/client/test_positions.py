@@ -3,12 +3,14 @@
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from itertools import pairwise, product
 
 import pytest
 
-from raftkv.client import SyncClient
+from raftkv.client import CompactedError, RequestFailedError, SyncClient, Watch
 from raftkv.client.binding import model as parser
 from raftkv.client.blocking import loop_thread
+from tests.support.http_relay import Scripted, in_turn
 from tests.support.waiting import until_sync
 
 
@@ -163,6 +165,80 @@ def test_threads_that_share_a_watch_get_each_group_once(node, blocking_client):
     for reader in readers:
         reader.result()
     assert sorted([e.revision for e in group] for group in groups) == [[r, r] for r in revisions]
+
+
+def put_history(node, count):
+    """Return the revision before ``count`` revisions of two events each, and those."""
+    return node.put("before", b""), [put_together(node, "ab") for _ in range(count)]
+
+
+def test_a_blocking_replay_takes_buffered_events_itself(node, blocking_client, monkeypatch):
+    (start, revisions), waits, wait = put_history(node, 40), [], Watch._wait
+    monkeypatch.setattr(Watch, "_wait", lambda *each: waits.append(each) or wait(*each))
+    with blocking_client.watch(prefix="", from_revision=start) as watch:
+        for before, revision in pairwise([start, *revisions]):
+            assert (watch.get(60).key, position(watch._inner)) == (b"a", before)
+            assert (watch.get(60).key, position(watch._inner)) == (b"b", revision)
+    assert len(waits) < len(revisions) / 2
+
+
+@pytest.mark.parametrize("by_exit", [False, True])
+def test_a_closed_blocking_watch_gives_no_buffered_event(node, blocking_client, by_exit):
+    with blocking_client.watch(prefix="") as watch:
+        put_together(node, "ab")
+        watch.get(60)
+        if not by_exit:
+            watch.close()
+            assert watch.get() is None
+    assert watch.get() is None
+
+
+def test_the_watch_of_a_closed_client_gives_no_buffered_event(node, blocking_client):
+    watch = blocking_client.watch(prefix="").__enter__()
+    put_together(node, "ab")
+    watch.get(60)
+    blocking_client.close()
+    with pytest.raises(RuntimeError, match="the client was closed"):
+        watch.get()
+
+
+async def test_a_replay_reports_each_revision_and_lets_other_tasks_run(node, client):
+    (start, revisions), reported, turns = put_history(node, 10), [], []
+    watch = client.watch(prefix="", from_revision=start)
+    watch.on_status = reported.append
+    async with watch:
+        for count, revision in enumerate(revisions):
+            assert (await anext(watch.groups()))[0].revision == revision
+            assert (reported, turns) == ([start, *revisions[:count]], revisions[:count])
+            asyncio.get_running_loop().call_soon(turns.append, revision)
+
+
+@pytest.mark.parametrize("read_before", [1, 2, 3])
+async def test_a_replay_that_is_entered_again_gives_each_event_once(node, client, read_before):
+    start, revisions = put_history(node, 4)
+    async with client.watch(prefix="", from_revision=start) as watch:
+        events = [await watch.get(60) for _ in range(read_before)]
+    revisions.append(put_together(node, "ab"))
+    async with watch:
+        events += [await watch.get(60) for _ in range(10 - read_before)]
+    assert [(e.revision, e.key) for e in events] == [*product(revisions, [b"a", b"b"])]
+
+
+@pytest.mark.parametrize(
+    ("rest", "error"),
+    [
+        (b"event: compacted\ndata: {}\n\n", CompactedError),
+        (b"event: put\ndata: x\n\n", RequestFailedError),
+    ],
+)
+async def test_an_error_follows_the_events_that_arrive_with_it(node, client, rest, error):
+    body = b"event: progress\nid: e:1\n\n"
+    body += b'event: put\ndata: {"key":"a","mod_revision":2}\nid: e:2\n\n'
+    node.relay.faults = in_turn(Scripted(200, body + rest, {"Content-Type": "text/event-stream"}))
+    async with client.watch(prefix="") as watch:
+        assert (await watch.get(60)).revision == position(watch) == 2
+        with pytest.raises(error):
+            await watch.get(60)
 
 
 @dataclass

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.client import Client, compare, op
+from raftkv.client import Client, Page, compare, op, ranges
 from raftkv.client.protocol.wire import bytes_fields, duration, to_bytes
 from raftkv.client.txn import (
     CounterResult,
@@ -141,6 +141,27 @@ async def test_range_fetches_all_pages(node, client):
     assert keys == [b"k%d" % number for number in range(7)]
     cursors = ["cursor" in request.query for request in node.relay.requests[-3:]]
     assert cursors == [False, True, True]
+
+
+@pytest.mark.parametrize(
+    ("page_size", "seconds", "limits"),
+    [
+        (None, [0, 0, 0, 0], [1000, 2000, 4000, 8000, 8000]),
+        (None, [0, 0, 1, 0], [1000, 2000, 4000, 1000, 2000]),
+        (3, [0, 0], [3, 3, 3]),
+    ],
+)
+async def test_pages_grow_only_for_a_quick_reader(monkeypatch, page_size, seconds, limits):
+    asked, now, pauses = [], 0, [*seconds, 0]
+
+    async def read(limit, cursor):
+        asked.append(limit)
+        return Page((), (), 1, "more" if len(asked) <= len(seconds) else None)
+
+    monkeypatch.setattr(ranges, "monotonic", lambda: now)
+    async for _ in ranges.pages(read, page_size):
+        now += pauses.pop(0)
+    assert asked == limits
 
 
 @pytest.mark.parametrize(

@@ -219,8 +219,9 @@ async def test_misuse_raises() -> None:
 
 def parse(text: bytes) -> list[SseEvent]:
     parser = SseParser()
-    found = (parser.feed(line) for line in text.split(b"\n"))
-    return [event for event in found if event is not None]
+    one_by_one = [event for line in text.split(b"\n") for event in parser.feed([line])]
+    assert SseParser().feed(text.split(b"\n")) == one_by_one
+    return one_by_one
 
 
 def test_events_are_parsed() -> None:
@@ -238,7 +239,7 @@ async def chunks_of(data: bytes, sizes: list[int]) -> AsyncIterator[bytes]:
 @given(st.binary(max_size=60), st.lists(st.integers(0, 9), max_size=12))
 def test_line_splitting_is_independent_of_chunking(data: bytes, sizes: list[int]) -> None:
     async def collect() -> list[bytes]:
-        return [line async for line in lines(chunks_of(data, sizes), 1000)]
+        return [line async for each in lines(chunks_of(data, sizes), 1000) for line in each]
 
     expected = [line.removesuffix(b"\r") for line in data.split(b"\n")[:-1]]
     assert asyncio.run(collect()) == expected

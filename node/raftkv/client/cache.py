@@ -6,7 +6,9 @@ import inspect
 import logging
 from collections.abc import Callable
 from concurrent.futures import Future
+from functools import partial
 from math import inf
+from operator import attrgetter
 from types import TracebackType
 from typing import Any, Final, Literal, Self
 
@@ -18,7 +20,7 @@ from raftkv.client.arguments import (
 )
 from raftkv.client.errors import ClientError, HistoryLostError, StaleCacheError, UnreachableError
 from raftkv.client.model import Data, Event, Item
-from raftkv.client.ranges import RangeCalls
+from raftkv.client.ranges import RangeCalls, pages
 from raftkv.client.runtime.clock import elapsed
 from raftkv.client.runtime.home import Home, LoopBound
 from raftkv.client.runtime.threads import Outcome, wait_for
@@ -215,7 +217,7 @@ class Cache(LoopBound):
 
     def _sorted_items(self) -> list[Item]:
         # The copy is atomic, so this is safe while the event loop runs in another thread.
-        return [item for _, item in sorted(self._items.copy().items()) if item is not None]
+        return sorted(filter(None, self._items.copy().values()), key=attrgetter("key"))
 
     async def _follow(self) -> None:
         needs_load = self._error is not None
@@ -244,11 +246,9 @@ class Cache(LoopBound):
             needs_load = True
 
     async def _read_all(self) -> tuple[dict[bytes, Item | None], int]:
-        page = await self._calls.list(self._prefix)
-        items: dict[bytes, Item | None] = {item.key: item for item in page.items}
-        while page.next_cursor is not None:
-            page = await self._calls.list(self._prefix, cursor=page.next_cursor)
-            items.update((item.key, item) for item in page.items)
+        items: dict[bytes, Item | None] = {}
+        async for page in pages(partial(self._calls.list, self._prefix)):
+            items.update({item.key: item for item in page.items})
         return items, page.revision
 
     async def _load(self) -> None:

@@ -23,7 +23,7 @@ from raftkv.client.arguments import (
     checked_wait,
 )
 from raftkv.client.errors import ClientError, ConditionFailedError, HistoryLostError, LeaseLostError
-from raftkv.client.feed import Feed
+from raftkv.client.feed import Feed, Groups
 from raftkv.client.kept_keys import RESTART_SECONDS, KeptKey, keep_key
 from raftkv.client.locks.lock import Lock, LockCalls, unique_owner
 from raftkv.client.locks.managed import lending_lease, lock_for_term, note_expiry
@@ -280,9 +280,9 @@ class Observer(Feed[Leader]):
         self._name = name
 
     @override
-    async def _follow(self) -> AsyncGenerator[tuple[Leader, ...]]:
+    async def _follow(self) -> AsyncGenerator[Groups[Leader]]:
         last = _leader_of(await self._calls.get(self._name))
-        yield () if last is None else (last,)
+        yield [] if last is None else [(last,)]
         while True:
             try:
                 # The watch starts first, so it misses nothing that happens after the read.
@@ -292,7 +292,7 @@ class Observer(Feed[Leader]):
                     while True:
                         if (leader := _leader_of(item)) is not None and leader != last:
                             last = leader
-                            yield (leader,)
+                            yield [(leader,)]
                         event = await watch.get()
                         assert event is not None
                         item = event.item if event.revision > read_at else None

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from contextlib import suppress
 from types import TracebackType
 from typing import Self
@@ -10,34 +10,37 @@ from typing import Self
 from raftkv.client.arguments import checked_wait
 from raftkv.client.runtime.home import Home, LoopBound, bound_to_loop
 
+#: Values that have arrived together, in groups such as the events of a revision. None is empty.
+type Groups[Value] = Sequence[tuple[Value, ...]]
+
 
 class Feed[Value](LoopBound):
     """Base class of streams that are opened with ``async with`` and then iterated.
 
-    Reading has two steps: `_fill` the buffer with a group of values, and `_take` from it. Only
+    Reading has two steps: `_fill` the buffer with groups of values, and `_take` from it. Only
     the second changes what the program has been given, and it cannot be suspended. A reader that
     times out or is canceled therefore loses no value.
 
-    Each group is fetched by a task of its own, so such a reader keeps the connection too. That task
-    starts only when a reader finds the buffer empty: `_follow` never runs ahead by a second group.
+    The groups are fetched by a separate task, so such a reader keeps the connection too. That task
+    starts only when a reader finds the buffer empty: `_follow` never runs ahead by a second step.
     """
 
     def __init__(self, what: str, find_home: Callable[[], Home]) -> None:
         """``what`` describes the stream in error messages."""
         super().__init__(find_home)
         self._what = what
-        self._groups: AsyncGenerator[tuple[Value, ...]] | None = None
-        self._fetching: asyncio.Task[tuple[Value, ...]] | None = None
+        self._groups: AsyncGenerator[Groups[Value]] | None = None
+        self._fetching: asyncio.Task[Groups[Value]] | None = None
         self._closing: asyncio.Task[None] | None = None
-        self._buffered: deque[Value] = deque()  # one group, or the rest of it
-        self._is_partly_read = False
+        self._buffered: deque[tuple[Value, ...]] = deque()
+        self._taken_count = 0  # how many values of the first group the program has been given
 
-    def _follow(self) -> AsyncGenerator[tuple[Value, ...]]:
-        """Yield groups of values. The first one, which may be empty, confirms the start."""
+    def _follow(self) -> AsyncGenerator[Groups[Value]]:
+        """Yield groups as they arrive. The first step, which may have none, confirms the start."""
         raise NotImplementedError
 
-    def _on_read(self) -> None:
-        """Called when the program is given the last value of the last group from `_follow`."""
+    def _on_read(self, group: tuple[Value, ...]) -> None:
+        """Called when the program is given the last value of ``group``."""
 
     async def __aenter__(self) -> Self:
         """Wait until a node has confirmed the start."""
@@ -45,7 +48,7 @@ class Feed[Value](LoopBound):
         if self._groups is not None:
             raise RuntimeError(f"{self._what} is already open")
         self._groups, self._closing = self._follow(), None
-        if not self._is_partly_read:  # a stream that is opened again repeats an unread group
+        if not self._taken_count:  # a stream that is opened again repeats the unread groups
             self._buffered.clear()
         try:
             await self._fetch()
@@ -88,19 +91,19 @@ class Feed[Value](LoopBound):
             yield self._take()[0]
 
     def _take(self, *, whole_group: bool = False) -> tuple[Value, ...]:
-        """Remove and return the next value or the rest of its group, if any is buffered."""
-        if not self._buffered:
+        """Remove and return the next value or the rest of its group, if the open stream has any."""
+        if self._groups is None or not self._buffered:
             return ()
-        # A blocking reader calls this while the event loop runs. The values are removed last,
+        group, taken = self._buffered[0], self._taken_count
+        if not whole_group and taken + 1 < len(group):
+            self._taken_count = taken + 1
+            return (group[taken],)
+        # A blocking reader calls this while the event loop runs. The group is removed last,
         # because an empty buffer lets `_follow` continue.
-        self._is_partly_read = not whole_group and len(self._buffered) > 1
-        if not self._is_partly_read:
-            self._on_read()
-        if not whole_group:
-            return (self._buffered.popleft(),)
-        group = tuple(self._buffered)
-        self._buffered.clear()
-        return group
+        self._on_read(group)
+        self._taken_count = 0
+        del self._buffered[0]
+        return group[taken:]
 
     async def _wait(self, timeout_seconds: float | None) -> bool:
         """Like `_fill`, but raise TimeoutError after ``timeout_seconds``."""
@@ -122,7 +125,7 @@ class Feed[Value](LoopBound):
         return False
 
     async def _fetch(self) -> None:
-        """Buffer the next group, unless another reader does so first, or the stream is closed."""
+        """Buffer the next groups, unless another reader does so first, or the stream is closed."""
         if self._fetching is None:
             assert self._groups is not None
             self._fetching = asyncio.create_task(_next(self._groups))
@@ -142,7 +145,7 @@ class Feed[Value](LoopBound):
             self._closing = self._check_loop().start(_close(groups, fetching))
 
 
-async def _next[Value](groups: AsyncIterator[tuple[Value, ...]]) -> tuple[Value, ...]:
+async def _next[Value](groups: AsyncIterator[Groups[Value]]) -> Groups[Value]:
     return await anext(groups)
 
 

@@ -1,7 +1,11 @@
 """Operations on key ranges."""
 
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import aclosing
+from functools import partial
 from typing import Final
+
+import msgspec
 
 from raftkv.client.arguments import checked_bytes, checked_number, checked_text
 from raftkv.client.calls import ClientBase
@@ -19,6 +23,7 @@ from raftkv.client.protocol.wire import (
     page_of,
     query_bytes,
 )
+from raftkv.client.runtime.clock import monotonic
 from raftkv.client.runtime.home import bound_to_loop
 from raftkv.client.transport.streams import BrokenStreamError, Streams, lines
 
@@ -27,7 +32,13 @@ _LINE_BYTES_MAX: Final = 97 << 20
 _READ_TIMEOUT_SECONDS: Final = 30.0
 _NDJSON: Final = "application/x-ndjson"
 _END_LINE: Final = b'{"end":true}'
+_ITEM_DECODER: Final = msgspec.json.Decoder(ItemBody)
 _ACCEPT_PAGE: Final = {"Accept": MESSAGE_PACK}
+_FIRST_PAGE_KEYS: Final = 1000
+_PAGE_KEYS_MAX: Final = 8000  # a node also ends a page at 4 MiB
+# Pages grow only while fetching and handling one is this quick. A node keeps a compacted revision
+# for only a short time after each page, and a slow link must deliver each within the timeout.
+_QUICK_PAGE_SECONDS: Final = 0.1
 
 
 class RangeCalls(ClientBase):
@@ -90,7 +101,7 @@ class RangeCalls(ClientBase):
         *,
         start: Data = b"",
         end: Data = b"",
-        page_size: int = 1000,
+        page_size: int | None = None,
         revision: int = 0,
         is_descending: bool = False,
         keys_only: bool = False,
@@ -98,26 +109,23 @@ class RangeCalls(ClientBase):
     ) -> AsyncGenerator[Item]:
         """Iterate over a range (see `list`) page by page. All pages show the same revision.
 
+        By default, a page has 1,000 items, and up to 8,000 while the program handles them quickly.
         ``consistency`` is "linearizable" or "local".
         """
-        cursor = None
-        while True:
-            page = await self.list(
-                prefix,
-                start=start,
-                end=end,
-                limit=page_size,
-                cursor=cursor,
-                revision=revision,
-                is_descending=is_descending,
-                keys_only=keys_only,
-                consistency=consistency,
-            )
-            for item in page.items:
-                yield item
-            cursor = page.next_cursor
-            if cursor is None:
-                return
+        read = partial(
+            self.list,
+            prefix,
+            start=start,
+            end=end,
+            revision=revision,
+            is_descending=is_descending,
+            keys_only=keys_only,
+            consistency=consistency,
+        )
+        async with aclosing(pages(read, page_size)) as all_pages:
+            async for page in all_pages:
+                for item in page.items:
+                    yield item
 
     async def count(
         self,
@@ -173,13 +181,14 @@ class RangeCalls(ClientBase):
             try:
                 async with streams.open(request) as stream:
                     revision = revision or stream.response.revision
-                    async for line in lines(stream.parts(), _LINE_BYTES_MAX):
-                        if line == _END_LINE:
-                            return
+                    async for arrived in lines(stream.parts(), _LINE_BYTES_MAX):
+                        for line in arrived:
+                            if line == _END_LINE:
+                                return
+                            item = decode_line(line, _ITEM_DECODER).item(revision)
+                            start = item.key + b"\x00"
+                            yield item
                         streams.progressed()
-                        item = decode_line(line, ItemBody).item(revision)
-                        start = item.key + b"\x00"
-                        yield item
             except BrokenStreamError as error:
                 reason = str(error)
             if start == opened_at:
@@ -210,6 +219,21 @@ class RangeCalls(ClientBase):
     async def delete_prefix(self, prefix: Data) -> Deleted:
         """Atomically delete all keys that start with ``prefix``, which must not be empty."""
         return await self.delete_range(prefix)
+
+
+async def pages(
+    read: Callable[..., Awaitable[Page]], page_size: int | None = None
+) -> AsyncGenerator[Page]:
+    """Yield all pages of a range. ``read`` is `RangeCalls.list` without its limit and cursor."""
+    cursor, limit = None, _FIRST_PAGE_KEYS
+    while True:
+        started_at = monotonic()
+        page = await read(limit=limit if page_size is None else page_size, cursor=cursor)
+        yield page
+        if (cursor := page.next_cursor) is None:
+            return
+        is_quick = monotonic() - started_at < _QUICK_PAGE_SECONDS
+        limit = min(2 * limit, _PAGE_KEYS_MAX) if is_quick else _FIRST_PAGE_KEYS
 
 
 def _range_query(prefix: Data, start: Data, end: Data) -> dict[str, str]:

@@ -4,7 +4,9 @@ A `Watch` reads the server's event stream (docs/http-api.md). If the stream brea
 another endpoint after the last complete revision, using Last-Event-ID, and drops duplicates.
 """
 
-from collections.abc import AsyncGenerator, Callable
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from itertools import groupby
 from typing import Final, Literal, override
 
 import msgspec
@@ -12,14 +14,14 @@ import msgspec
 from raftkv.client.arguments import checked_bytes, checked_number
 from raftkv.client.calls import ClientBase
 from raftkv.client.errors import ClientError, CompactedError, EpochChangedError, UnreachableError
-from raftkv.client.feed import Feed
+from raftkv.client.feed import Feed, Groups
 from raftkv.client.model import Data, Event, Item
 from raftkv.client.protocol.requests import Request
 from raftkv.client.protocol.sse import SseEvent, SseParser
 from raftkv.client.protocol.wire import ItemBody, decode_line, query_bytes, to_bytes
 from raftkv.client.runtime.home import bound_to_loop
 from raftkv.client.transport.base import Transport
-from raftkv.client.transport.streams import BrokenStreamError, Streams, lines
+from raftkv.client.transport.streams import BrokenStreamError, Stream, Streams, lines
 
 # The server sends an event or a keepalive at least every 10 s.
 _READ_TIMEOUT_SECONDS: Final = 25.0
@@ -48,6 +50,10 @@ class _PositionBody(msgspec.Struct, frozen=True):
     oldest_revision: int = 0
 
 
+_EVENT_DECODER: Final = msgspec.json.Decoder(_EventBody)
+_POSITION_DECODER: Final = msgspec.json.Decoder(_PositionBody)
+
+
 class Watch(Feed[Event]):
     """A stream of changes: ``async with client.watch(prefix="a/") as watch``, then iterate.
 
@@ -67,8 +73,9 @@ class Watch(Feed[Event]):
         # The revision up to which all events have been read, from which a new watch can resume.
         # While a reader waits, it follows the store.
         self.revision = from_revision or 0
-        # The ID and revision that the stream has reached, and that `_on_read` advances to.
+        # The ID and revision that the stream has reached. The events up to there may be unread.
         self._received: tuple[str | None, int] = (None, self.revision)
+        self._reported_revision = self.revision  # the last one that `on_status` was given
         # Called with `revision` whenever all events up to it have been consumed, including on an
         # idle stream, and with the error whenever reconnecting fails.
         self.on_status: Callable[[int | ClientError], None] = lambda _: None
@@ -85,17 +92,30 @@ class Watch(Feed[Event]):
             yield self._take(whole_group=True)
 
     @override
-    def _on_read(self) -> None:
-        self.last_event_id, self.revision = self._received
+    def _on_read(self, group: tuple[Event, ...]) -> None:
+        epoch, _, _ = (self._received[0] or "").rpartition(":")
+        self.last_event_id, self.revision = f"{epoch}:{group[0].revision}", group[0].revision
 
     @override
-    async def _follow(self) -> AsyncGenerator[tuple[Event, ...]]:
-        """Yield groups indefinitely, starting with an empty one for the first progress event.
+    async def _fill(self) -> bool:
+        if self._buffered and self._groups is not None and self._reported_revision < self.revision:
+            self._report()
+            # A reader that never awaits must not hold the event loop for many revisions.
+            await asyncio.sleep(0)
+        return await super()._fill()
 
-        It continues only after a group has been read. So whenever it reports its progress, the
+    def _report(self) -> None:
+        self._reported_revision = self.revision
+        self.on_status(self.revision)
+
+    @override
+    async def _follow(self) -> AsyncGenerator[Groups[Event]]:
+        """Yield groups indefinitely, starting with none for the first progress event.
+
+        It continues only after all of them have been read. So whenever it reports its progress, the
         position of the stream is that of the program.
         """
-        if not self._is_partly_read:  # an unread group has been dropped, and must be repeated
+        if not self._taken_count:  # unread groups have been dropped, and must be repeated
             self._received = (self.last_event_id, self.revision)
         streams = Streams(
             self._transport,
@@ -113,23 +133,19 @@ class Watch(Feed[Event]):
             request = Request("GET", "/v1/watch", self._query | self._start(), self._headers())
             try:
                 async with streams.open(request) as stream:
-                    group: list[Event] = []
-                    parser = SseParser()
                     if has_heartbeats := _HEARTBEAT.lower().encode() in stream.response.headers:
                         stream.silence_seconds = silence_seconds
-                    async for line in lines(stream.parts(), _LINE_BYTES_MAX):
-                        event = parser.feed(line)
-                        if event is None:
-                            continue
-                        complete = self._collect(event, group)
+                    async for groups, last in self._steps(stream):
                         streams.progressed()
-                        if complete or (is_first and event.kind == "progress"):
+                        if not (groups or self._buffered):  # there is nothing to read
+                            self.last_event_id, self.revision = self._received
+                        if groups or (is_first and last.kind == "progress"):
                             is_first = False
-                            yield complete
-                        if event.kind == "bye":
+                            yield groups
+                        if last.kind == "bye":
                             break
-                        if event.id is not None:
-                            self.on_status(self.revision)
+                        if groups or last.id is not None:
+                            self._report()
                             if has_heartbeats and self._transport.now() >= stable_at:
                                 stream.silence_seconds = _HEARTBEAT_TIMEOUT_SECONDS
                                 silence_seconds = _HEARTBEAT_TIMEOUT_SECONDS
@@ -139,6 +155,33 @@ class Watch(Feed[Event]):
                 silence_seconds = min(2 * silence_seconds, _READ_TIMEOUT_SECONDS)
             # Back off from this endpoint, so that a broken one is not retried in a tight loop.
             streams.leave(UnreachableError(f"no events received: {reason}"))
+
+    async def _steps(self, stream: Stream) -> AsyncIterator[tuple[Groups[Event], SseEvent]]:
+        """Yield the groups that have arrived together, and the last event of that step.
+
+        Any event other than a change is a separate step, and so is an error. It therefore takes
+        effect only after the changes before it have been read.
+        """
+        parser = SseParser()
+        group: list[Event] = []
+        async for arrived in lines(stream.parts(), _LINE_BYTES_MAX):
+            for are_changes, run in groupby(parser.feed(arrived), _is_change):
+                events = list(run)
+                if not are_changes:
+                    for event in events:
+                        complete = self._collect(event, group)
+                        yield [complete] if complete else [], event
+                    continue
+                groups: list[tuple[Event, ...]] = []
+                try:
+                    for event in events:
+                        if complete := self._collect(event, group):
+                            groups.append(complete)  # noqa: PERF401 - kept after an error
+                except ClientError, BrokenStreamError:
+                    if groups:
+                        yield groups, events[-1]
+                    raise
+                yield groups, events[-1]
 
     def _start(self) -> dict[str, str]:
         if self._received[0] is not None or self._from_revision is None:
@@ -158,7 +201,7 @@ class Watch(Feed[Event]):
             case "put" | "delete":
                 group.append(_event(event.kind, event))
             case "compacted":
-                body = decode_line(event.data or b"{}", _PositionBody)
+                body = decode_line(event.data or b"{}", _POSITION_DECODER)
                 oldest = body.oldest_revision
                 raise CompactedError(
                     "the requested changes have been compacted", oldest_revision=oldest
@@ -174,8 +217,6 @@ class Watch(Feed[Event]):
         if last_id is not None and revision <= last_revision:
             return ()  # a duplicate
         self._received = (event.id, max(revision, last_revision))
-        if not (complete or self._is_partly_read):  # there is nothing to read
-            self._on_read()
         return complete
 
     def _revision_of(self, event_id: str) -> int:
@@ -218,8 +259,12 @@ class WatchCalls(ClientBase):
         return Watch(self._transport, query, from_revision=from_revision)
 
 
+def _is_change(event: SseEvent) -> bool:
+    return event.kind in ("put", "delete")
+
+
 def _event(kind: Literal["put", "delete"], event: SseEvent) -> Event:
-    body = decode_line(event.data, _EventBody)
+    body = decode_line(event.data, _EVENT_DECODER)
     key = to_bytes(body.key, body.key_encoding)
     prev = None if body.prev is None else body.prev.item(body.mod_revision)
     if kind == "delete":

@@ -15,8 +15,10 @@ from typing import (
     Protocol,
     Self,
     get_args,
+    override,
 )
 
+from raftkv.client.arguments import checked_wait
 from raftkv.client.blocking.held_blocks import HeldBlock
 from raftkv.client.blocking.loop_thread import LoopThread
 from raftkv.client.client import Client
@@ -161,10 +163,16 @@ class FeedWrapper[Fed: Feed[Any], Value](BlockWrapper[Fed]):
     def __init__(self, client: ThreadOwner, inner: Fed) -> None:
         super().__init__(client, inner)
         self._taking = native_lock()
+        self._is_closing = False  # the background thread may not have seen `close` yet
+
+    @override
+    def __enter__(self) -> Self:
+        self._is_closing = False
+        return super().__enter__()
 
     def __iter__(self) -> Iterator[Value]:
-        while (value := self.get()) is not None:
-            yield value
+        while values := self._read():
+            yield values[0]
 
     def get(self, timeout_seconds: float | None = None) -> Value | None:
         """Return the next value, or None once the stream is closed.
@@ -172,7 +180,10 @@ class FeedWrapper[Fed: Feed[Any], Value](BlockWrapper[Fed]):
         Raises:
             TimeoutError: nothing arrived within ``timeout_seconds``. The stream stays usable.
         """
-        return next(iter(self._read(timeout_seconds)), None)
+        if timeout_seconds is not None:
+            timeout_seconds = checked_wait("timeout_seconds", timeout_seconds)
+        values = self._read(timeout_seconds)
+        return values[0] if values else None
 
     def _read(
         self, timeout_seconds: float | None = None, *, whole_group: bool = False
@@ -182,13 +193,18 @@ class FeedWrapper[Fed: Feed[Any], Value](BlockWrapper[Fed]):
         Otherwise Ctrl-C could discard values that are on their way between the threads, and a
         signal handler could save a position that is ahead of them.
         """
+        # A buffered value needs no call to the background thread, which takes far longer.
+        if not (self._is_closing or self._thread.is_closed or self._thread.is_inherited):
+            with self._taking:
+                if values := self._inner._take(whole_group=whole_group):  # noqa: SLF001
+                    return values
         started_at, seconds_left = monotonic(), timeout_seconds
         while self._thread.run(self._inner._wait, seconds_left):  # noqa: SLF001
             with self._taking:
                 if values := self._inner._take(whole_group=whole_group):  # noqa: SLF001
                     return values
             if timeout_seconds is not None:  # another thread has taken them
-                seconds_left = float(timeout_seconds) - (monotonic() - started_at)
+                seconds_left = timeout_seconds - (monotonic() - started_at)
         return ()
 
     def close(self) -> None:
@@ -196,6 +212,7 @@ class FeedWrapper[Fed: Feed[Any], Value](BlockWrapper[Fed]):
 
         This does not block, so it is also safe in a signal handler or an event loop.
         """
+        self._is_closing = True
         home = self._inner._home  # noqa: SLF001
         if home is not None and not home.is_inherited:
             with suppress(RuntimeError):  # the client is already closed

@@ -5,10 +5,12 @@ resumes from an ID never sees half a revision.
 Source: https://html.spec.whatwg.org/multipage/server-sent-events.html#event-stream-interpretation
 """
 
+from collections.abc import Iterable
+
 import msgspec
 
 
-class SseEvent(msgspec.Struct, frozen=True):
+class SseEvent(msgspec.Struct, frozen=True, gc=False):
     kind: str
     data: bytes
     id: str | None  # None if more events of the same revision follow
@@ -20,25 +22,26 @@ class SseParser:
         self._data: list[bytes] = []
         self._id: str | None = None
 
-    def feed(self, line: bytes) -> SseEvent | None:
-        """Consume a line without its terminator, and return the event if it is complete."""
-        if not line:
-            return self._complete()
-        name, _, value = line.partition(b":")
-        value = value.removeprefix(b" ")
-        match name:
-            case b"event":
-                self._kind = value.decode(errors="replace")
-            case b"data":
-                self._data.append(value)
-            case b"id" if b"\x00" not in value:
-                self._id = value.decode(errors="replace")
-            case _:
-                pass  # keepalive comments, and fields that only browsers use
-        return None
-
-    def _complete(self) -> SseEvent | None:
-        event = SseEvent(self._kind, b"\n".join(self._data), self._id)
-        is_empty = not (self._kind or self._data or self._id)
-        self._kind, self._data, self._id = "", [], None
-        return None if is_empty else event
+    def feed(self, lines: Iterable[bytes]) -> list[SseEvent]:
+        """Consume lines without their terminators, and return the events that they complete."""
+        events: list[SseEvent] = []
+        kind, data, event_id = self._kind, self._data, self._id
+        for line in lines:
+            if not line:
+                if kind or data or event_id:
+                    events.append(SseEvent(kind, b"\n".join(data), event_id))
+                kind, data, event_id = "", [], None
+                continue
+            name, _, value = line.partition(b":")
+            value = value.removeprefix(b" ")
+            match name:
+                case b"event":
+                    kind = value.decode(errors="replace")
+                case b"data":
+                    data.append(value)
+                case b"id" if b"\x00" not in value:
+                    event_id = value.decode(errors="replace")
+                case _:
+                    pass  # keepalive comments, and fields that only browsers use
+        self._kind, self._data, self._id = kind, data, event_id
+        return events

@@ -174,10 +174,10 @@ def page_of(response: Response) -> Page:
     return Page(tuple(items), packed.prefixes, revision, packed.next_cursor)
 
 
-def decode_line[Shape](line: bytes, shape: type[Shape]) -> Shape:
+def decode_line[Shape](line: bytes, decoder: msgspec.json.Decoder[Shape]) -> Shape:
     """Decode one line of a streaming response, or raise `RequestFailedError`."""
     try:
-        return msgspec.json.decode(line, type=shape)
+        return decoder.decode(line)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         detail = f"the response contains a malformed line: {error}"
         raise RequestFailedError(detail, status=200, code="foreign_answer") from None

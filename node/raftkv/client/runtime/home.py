@@ -146,6 +146,11 @@ class HomeGenerator[Yielded](LoopBound, AsyncGenerator[Yielded]):
         self._inner = inner
 
     @override
+    async def __anext__(self) -> Yielded:  # the inherited one would add a coroutine per value
+        self._check_loop()
+        return await anext(self._inner)
+
+    @override
     async def asend(self, value: None) -> Yielded:
         self._check_loop()
         return await self._inner.asend(value)

@@ -195,20 +195,23 @@ class Streams:
             raise error
 
 
-async def lines(chunks: AsyncIterable[bytes], line_bytes_max: int) -> AsyncIterator[bytes]:
-    """Split a stream into lines without terminators, dropping an incomplete last line.
+async def lines(chunks: AsyncIterable[bytes], line_bytes_max: int) -> AsyncIterator[list[bytes]]:
+    """Yield the lines that each chunk completes, without terminators. Drop an incomplete last one.
 
     Raises `BrokenStreamError` if a line exceeds ``line_bytes_max``.
     """
     pending: list[bytes] = []
     size = 0
     async for chunk in chunks:
-        first, *others = chunk.split(b"\n")
-        pending.append(first)
-        size += len(first)
-        for other in others:
-            yield b"".join(pending).removesuffix(b"\r")
-            pending, size = [other], len(other)
+        *complete, rest = chunk.split(b"\n")
+        if complete:
+            complete[0] = b"".join([*pending, complete[0]])
+            pending, size = [], 0
+            if b"\r" in chunk or complete[0].endswith(b"\r"):
+                complete = [line.removesuffix(b"\r") for line in complete]
+            yield complete
+        pending.append(rest)
+        size += len(rest)
         if size > line_bytes_max:
             raise BrokenStreamError(f"a line is longer than {line_bytes_max} bytes")
 
