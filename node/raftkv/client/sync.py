@@ -92,12 +92,11 @@ def _one_at_a_time[**Arguments, Result](
     method: Callable[Concatenate[Batch, Arguments], Coroutine[Any, Any, Result]],
 ) -> Callable[Concatenate[SyncBatch, Arguments], Result]:
     """Like `direct`, for the methods of a batch that threads may share."""
-    run = direct(method)
 
     @wraps(method)
     def call(self: SyncBatch, /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Result:
         with self._lock:
-            return run(self, *args, **kwargs)
+            return run_here(method(self._direct, *args, **kwargs))
 
     return call
 

@@ -102,7 +102,7 @@ class TxnResult(msgspec.Struct, frozen=True):
         return always_true(self, "succeeded")
 
 
-class _ResultBody(msgspec.Struct, frozen=True):
+class _ResultBody(msgspec.Struct, frozen=True, gc=False):
     op: str
     version: int = 0
     deleted: int = 0
@@ -162,7 +162,11 @@ class op:  # noqa: N801 read as a namespace: op.put(...)
     def put(
         key: Data, value: Data, *, lease: str | None = None, ttl_seconds: float | None = None
     ) -> Op:
-        fields = {"op": "put"} | _data("key", key) | _data("value", value)
+        fields = {
+            "op": "put",
+            **bytes_fields("key", checked_bytes("key", key)),
+            **bytes_fields("value", checked_bytes("value", value)),
+        }
         if lease is not None:
             fields["lease"] = checked_text("lease", lease)
         if ttl_seconds is not None:
@@ -281,7 +285,7 @@ class TxnCalls(ClientBase):
             request, idempotency_key=idempotency_key, fence=fence, grants=grants
         )
         done = decode(response, _TxnBody, is_write=True)
-        results = tuple(_result(each, done.revision) for each in done.results)
+        results = tuple([_result(each, done.revision) for each in done.results])
         replayed = response.headers.get(b"idempotency-replayed") == b"true"
         result = TxnResult(done.succeeded, done.revision, results, replayed)
         if any(each.op == "get" and each.item is msgspec.UNSET for each in done.results):

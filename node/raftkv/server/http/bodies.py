@@ -8,6 +8,7 @@ import asyncio
 import base64
 import codecs
 import json
+from collections import Counter
 from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Annotated, Final, Literal
 
@@ -48,7 +49,7 @@ Duration = (
 NO_LEASE: Final = "0"
 
 
-class ItemBody(msgspec.Struct):
+class ItemBody(msgspec.Struct, gc=False):
     """A key with its value and metadata."""
 
     key: str
@@ -62,9 +63,13 @@ class ItemBody(msgspec.Struct):
 
 
 def item_body(item: Item) -> ItemBody:
+    key, key_encoding = text_of(item.key)
+    value, value_encoding = text_of(item.value)
     return ItemBody(
-        *text_of(item.key),
-        *text_of(item.value),
+        key,
+        key_encoding,
+        value,
+        value_encoding,
         item.create_revision,
         item.mod_revision,
         item.version,
@@ -127,9 +132,9 @@ def decode_body[Body: msgspec.Struct](body: bytes, shape: type[Body]) -> Body:
 
 
 def _unique_fields(pairs: list[tuple[str, object]]) -> None:
-    names = [name for name, _ in pairs]
-    repeated = next((name for name in names if names.count(name) > 1), None)
-    if repeated is not None:
+    if len(dict(pairs)) < len(pairs):
+        counts = Counter(name for name, _ in pairs)
+        repeated = next(name for name, count in counts.items() if count > 1)
         raise Refused(BAD_BODY, f"the field {quoted(repeated)} is given more than once")
 
 
