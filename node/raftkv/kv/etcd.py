@@ -336,8 +336,8 @@ class Transaction:
 
     def _gather_from_queue(self, op: EtcdRange) -> tuple[list[Item], int] | None:
         """Like `_gather_selected`, without a scan. Return None if that is not possible."""
-        slice_, wanted = self._slice, by_creation(op)
-        if wanted is None:
+        slice_, needed = self._slice, by_creation(op)
+        if needed is None:
             return None
         position = rev_key(self._revision + 1, slice_.sub_revision)
         compacted = slice_.compacted_revision
@@ -347,7 +347,7 @@ class Transaction:
         # The limits decide what is deferred, so a replica that scans must be charged the same.
         self._scans_left -= len(queue)
         self._bytes_left -= queue.size_bytes
-        return queue.select(wanted), len(queue)
+        return queue.select(needed), len(queue)
 
     def _count(self, start: bytes, end: bytes | None, count_max: int | None = None) -> int:
         """Return the number of keys in a range, and charge them to the limit on scans."""

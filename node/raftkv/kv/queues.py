@@ -53,18 +53,18 @@ class Queue:
     def __len__(self) -> int:
         return len(self._items)
 
-    def select(self, wanted: ByCreation) -> list[Item]:
-        """Return the wanted items, oldest first. Equally old ones are in key order."""
+    def select(self, query: ByCreation) -> list[Item]:
+        """Return the selected items, oldest first. Equally old ones are in key order."""
         items = self._items
-        low = bisect_left(items, wanted.created_min, key=_creation)
+        low = bisect_left(items, query.created_min, key=_creation)
         high = len(items)
-        if wanted.created_max:
-            high = bisect_right(items, wanted.created_max, key=_creation)
-        start, stop = (high, high) if wanted.is_newest else (low, low)
-        for _ in range(min(wanted.revisions, high - low)):
-            if wanted.is_newest and start > low:
+        if query.created_max:
+            high = bisect_right(items, query.created_max, key=_creation)
+        start, stop = (high, high) if query.is_newest else (low, low)
+        for _ in range(min(query.revisions, high - low)):
+            if query.is_newest and start > low:
                 start = bisect_left(items, items[start - 1].create_revision, key=_creation)
-            elif not wanted.is_newest and stop < high:
+            elif not query.is_newest and stop < high:
                 stop = bisect_right(items, items[stop].create_revision, key=_creation)
         return items[start:stop]
 
@@ -110,7 +110,7 @@ class Queues:
         return queue
 
     def clear(self) -> None:
-        """Forget all queues, because changes that they may include have been undone."""
+        """Discard all queues, because changes that they may include have been undone."""
         self._queues.clear()
 
     def _catch_up(
