@@ -322,6 +322,7 @@ def _responses(route: Route, failures: Json) -> Json:
 _REASONS: Final = {
     200: "OK",
     201: "Created",
+    202: "Still waiting: send the request again",
     204: "No change before the wait ended",
     304: "Not modified",
     307: "Redirect to the leader",
