@@ -11,7 +11,7 @@ from raftkv.cli.support.printing import print_listing
 from raftkv.cli.support.streams import OutputFormat
 
 _HEADER = (
-    "taken at", "cluster", "revision", "bytes", "verified", "encrypted", "restorable times", "url",
+    "taken at", "cluster", "revision", "bytes", "verified", "restorable times", "url", "encrypted",
 )  # fmt: skip
 
 
@@ -51,7 +51,7 @@ def backups_command(*, url: str, form: OutputFormat) -> None:
         if others := marks.count(each not in encrypted):
             state += f", except {others} of {len(marks)} segments"
         text = ", ".join(f"{start} to {end}" for start, end in times)
-        rows.append((*fields.values(), state, text or None, repository.url_of(each.path)))
+        rows.append((*fields.values(), text or None, repository.url_of(each.path), state))
         fields |= {"encrypted": each in encrypted, "unencrypted_segments": marks.count(False)}
         fields["moments"] = [{"from": start, "to": end} for start, end in times]
         listed.append(fields | {"url": repository.url_of(each.path)})
