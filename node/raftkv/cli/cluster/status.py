@@ -86,8 +86,8 @@ def _findings(statuses: list[JsonObject], members: list[JsonObject]) -> list[str
 
 async def _fetch_members(client: ClusterCalls, statuses: list[JsonObject]) -> list[JsonObject]:
     """Return the members as the leader sees them, or else as another node does."""
-    answered = [status for status in statuses if "role" in status]
-    endpoint = str(max(answered, key=lambda status: status["role"] == "leader")["endpoint"])
+    responding = [status for status in statuses if "role" in status]
+    endpoint = str(max(responding, key=lambda status: status["role"] == "leader")["endpoint"])
     return cast("list[JsonObject]", (await client.cluster(endpoint))["members"])
 
 

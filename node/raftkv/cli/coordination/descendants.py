@@ -35,9 +35,9 @@ def list_processes() -> list[Process]:
     for stat in _read_stats():
         with suppress(ValueError):
             # Such as "4711 (sleep) S 4710 4709 4700 ...". The name may contain anything.
-            start, _, rest = stat.rpartition(b")")
+            start, _, fields = stat.rpartition(b")")
             pid, _, name = os.fsdecode(start).partition(" (")
-            state, parent, group, session, _ = rest.split(maxsplit=4)
+            state, parent, group, session, _ = fields.split(maxsplit=4)
             ids = int(parent), int(group), int(session)
             found.append(Process(int(pid), name, state == b"Z", *ids))
     return found

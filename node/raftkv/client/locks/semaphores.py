@@ -125,7 +125,7 @@ class SemaphoreCalls(LockCalls):
             limit: how many may hold a permit at a time, from 1 to 1,000.
             ttl_seconds: how long a permit outlives this process after a crash.
             wait_seconds: raise `LockHeldError` after this time. By default, wait indefinitely.
-                With 0, take only a free permit that nobody is waiting for.
+                With 0, take only a free permit for which no other caller waits.
             label: describes the holder in `list_locks`.
             cancel_on_loss: as for `lock`.
         """

@@ -116,7 +116,7 @@ class PermitWaits:
                 self.due[prefix] = None
 
     def tick(self, now: float, *, is_draining: bool) -> None:
-        """A draining node ends all waits, because nobody would act for them after it."""
+        """A draining node ends all waits, because no other member would act for them."""
         self._now, self._is_draining = now, is_draining
         for wait in list(self._waits.values()):
             if wait.kept_until is not None:
@@ -146,7 +146,7 @@ class PermitWaits:
                 if wait.kept_until is None:
                     self._step(wait, semaphore)
                 elif semaphore.tickets.get(wait.request.owner) != wait.ticket:
-                    self._forget(wait)  # there is no place left to give up
+                    self._discard(wait)  # there is no place left to give up
 
     # ---- steps ------------------------------------------------------------------------------
 
@@ -156,7 +156,7 @@ class PermitWaits:
         if wait.permit is not None and wait.permit.name == own:
             if is_queued:
                 self._send(semaphore.leaving(owner))
-            self._forget(wait)
+            self._discard(wait)
             self._respond(request.id, wait.permit)
             return
         # The permit has expired already, or another attempt of this request has taken one first.
@@ -168,7 +168,7 @@ class PermitWaits:
         elif name is not None:
             self._ask(wait, AcquireLock(name, owner, request.ttl_ms, 0, 0))
         elif wait.has_left:
-            self._forget(wait)
+            self._discard(wait)
             self._respond(request.id, LockQueued(semaphore.revision, wait.ticket))
         elif is_time_up:
             # Even if this changes nothing, the store then has every release that came before it.
@@ -225,7 +225,7 @@ class PermitWaits:
         self._give_back(wait)
         wait.kept_until = self._now + _RETURN_SECONDS
         if not wait.ticket:
-            self._forget(wait)
+            self._discard(wait)
         self._respond(wait.request.id, result)
 
     def _give_up(self, wait: _Wait) -> None:
@@ -234,14 +234,14 @@ class PermitWaits:
         if wait.ticket:
             self._send(_leaving(wait))
         wait.ticket, wait.kept_until = 0, self._now
-        self._forget(wait)
+        self._discard(wait)
 
     def _give_back(self, wait: _Wait) -> None:
         if wait.permit is not None:
             self._send(LeaveLock(wait.permit.name, wait.permit.held.token, releases=True))
             wait.permit = None
 
-    def _forget(self, wait: _Wait) -> None:
+    def _discard(self, wait: _Wait) -> None:
         if self._waits.pop(wait.request.id, None) is not None:
             others = self._by_prefix[wait.request.prefix]
             del others[wait]
