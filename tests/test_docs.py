@@ -35,6 +35,7 @@ FOREIGN_FLAGS = {
     *("--path-as-is", "--data-binary", "--set", "--replicas", "--rev", "--consistency"),
     *("--lease-namespace", "--only", "--length", "--delete-emptydir-data"),
     *("--etcd-compaction-interval", "--graceful-timeout", "--against", "--peer-urls"),
+    "--publish",
 }
 
 _LINK = re.compile(r"\]\(([^)\s]+)\)")

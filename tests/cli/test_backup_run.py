@@ -290,7 +290,7 @@ def test_a_bucket(bucket: str, tmp_path: Path) -> None:
     assert second["removed"] == [first["url"]]
     assert str(second["url"]).startswith(f"{bucket}/c%252F1/"), "the id has a slash"
     (line,) = raftkv("backups", "s3://backups").stdout.splitlines()
-    assert line.endswith(str(second["url"]))
+    assert line.split("\t")[6:] == [second["url"], "no"]
     assert f"{KEYS} keys" in restore(bucket, tmp_path / "newest").stdout
     assert f"{KEYS} keys" in restore(str(second["url"]), tmp_path / "one").stdout
     missing = raftkv("backup", "run", "--to", "s3://nowhere/demo")

@@ -128,6 +128,7 @@ CALLS = (
     Call("POST", "/v1/locks/app%2Fsecret-lock", WRITERS, b'{"ttl":"30s","owner":"me"}'),
     Call("POST", f"/v1/locks/app%2Fsecret-lock/keepalive?token={_TOKEN}", WRITERS),
     Call("DELETE", f"/v1/locks/app%2Fsecret-lock?token={_TOKEN}", WRITERS),
+    Call("POST", "/v1/semaphores/app%2Fjobs", WRITERS, b'{"limit":2,"ttl":"30s","owner":"me"}'),
     Call("PUT", _KEY, WRITERS, b"v", _FENCE),
     Call("PUT", "/v1/kv/other/a", BEYOND, b"v", _FENCE),
     Call("GET", "/v1/status", ALL),
