@@ -101,6 +101,7 @@ async def test_every_row_is_served_by_leader_and_follower(tmp_path: Path) -> Non
             await transactions(nodes, at)
             await leases(nodes, at, other)
             await locks(nodes, at, other)
+            await semaphores(nodes, at, other)
             await once(nodes, at, other)
             await watches(nodes, at)
             await reads(nodes, at)
@@ -247,6 +248,17 @@ async def locks(nodes: Nodes, at: str, other: str) -> None:
     assert (await nodes.ask(at, "DELETE", f"{lock}?token={held['token']}")).code == "lock_lost"
     assert (await nodes.ask(at, "DELETE", f"{lock}?token={granted['token']}")).status == 200
     assert (await nodes.ask(at, "GET", lock)).code == "lock_not_found"
+
+
+async def semaphores(nodes: Nodes, at: str, other: str) -> None:
+    target, body = "/v1/semaphores/exports", {"limit": 2, "ttl": "1m"}
+    held = [(await nodes.ask(node, "POST", target, body)).json for node in (at, other)]
+    assert {each["name"] for each in held} == {"exports/semaphore/0", "exports/semaphore/1"}
+    refused = await nodes.ask(at, "POST", target, body)
+    assert (refused.status, refused.code) == (409, "lock_held")
+    for each in held:
+        released = await nodes.ask(at, "DELETE", f"/v1/locks/{each['name']}?token={each['token']}")
+        assert released.status == 200
 
 
 async def once(nodes: Nodes, at: str, other: str) -> None:

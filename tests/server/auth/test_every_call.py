@@ -47,7 +47,7 @@ NEEDS = {
     "write": "DELETE /v1/kv,PUT /v1/kv/{key},DELETE /v1/kv/{key},PUT /v1/k/{base64url},"
     "DELETE /v1/k/{base64url},DELETE /v1/leases/{id},POST /v1/leases/{id}/keepalive,"
     "POST /v1/locks/{name},DELETE /v1/locks/{name},POST /v1/locks/{name}/keepalive,"
-    "Put,DeleteRange,LeaseRevoke,LeaseKeepAlive,Unlock",
+    "POST /v1/semaphores/{name},Put,DeleteRange,LeaseRevoke,LeaseKeepAlive,Unlock",
     "backup": "GET /v1/backup",
     "both": "POST /v1/kv/{key},POST /v1/k/{base64url},POST /v1/txn,"
     "Txn,Lock,Campaign,Proclaim,Resign",

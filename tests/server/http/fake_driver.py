@@ -15,6 +15,7 @@ import msgspec
 
 from raftkv.kv.budget import Budget
 from raftkv.kv.commands import (
+    AcquireLock,
     Command,
     EnableEtcd,
     Put,
@@ -23,7 +24,7 @@ from raftkv.kv.commands import (
     join_batch,
 )
 from raftkv.kv.engine import Table
-from raftkv.kv.outcomes import Item, Outcome
+from raftkv.kv.outcomes import Item, LockHeld, Outcome
 from raftkv.kv.records import LEVEL_KEY, META_KEY, Meta, encode_meta
 from raftkv.kv.store import SliceSummary, Store
 from raftkv.levels import FLOOR_LEVEL
@@ -47,6 +48,8 @@ from raftkv.node.events import (
     Found,
     HoldUpgrade,
     LockRequest,
+    PermitHeld,
+    PermitRequest,
     Query,
     ReadRequest,
     Request,
@@ -269,6 +272,10 @@ class FakeDriver:
             case LockRequest(name=name, wait_deadline=wait_deadline):
                 self.lock_waits.append((name, wait_deadline))
                 return await self.write(request.command, request.deadline)
+            case PermitRequest(prefix=prefix, owner=owner, ttl_ms=ttl_ms):
+                first = AcquireLock(prefix + b"0", owner, ttl_ms, 0, 0)
+                held = await self.write(encode_command(first), request.timeout_seconds)
+                return PermitHeld(first.name, held) if isinstance(held, LockHeld) else held
             case BackupReadRequest(handle=handle, offset=offset, size=size):
                 assert handle == 7
                 return self.piece_failure or BackupChunk(self.backup_bytes[offset : offset + size])
