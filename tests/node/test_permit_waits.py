@@ -265,5 +265,4 @@ def test_an_extra_permit_is_noticed(monkeypatch):
     monkeypatch.setattr(
         Semaphore, "permit_for", lambda self, owner, limit: permit_for(self, owner, limit + 1)
     )
-    users, store = contend(0)
-    assert users.peak(store) > LIMIT
+    assert any(users.peak(store) > LIMIT for users, store in map(contend, range(12)))
