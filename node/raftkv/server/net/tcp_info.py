@@ -5,7 +5,8 @@ import struct
 import sys
 from typing import Final
 
-# Fields of `struct tcp_info`. The second exists since version 5.4.
+# Fields of `struct tcp_info`. The last exists since version 5.4.
+_UNACKNOWLEDGED_SEGMENTS: Final = struct.Struct("=24xI")
 _NOT_SENT_BYTES: Final = struct.Struct("=144xI")
 _SEND_WINDOW: Final = struct.Struct("=228xI")
 
@@ -15,9 +16,9 @@ def may_be_stalled(sock: socket.socket) -> bool:
     return not _read(sock, _SEND_WINDOW)
 
 
-def has_unsent_data(sock: socket.socket) -> bool:
-    """Return whether the kernel reports data that it has not been able to send."""
-    return bool(_read(sock, _NOT_SENT_BYTES))
+def has_undelivered_data(sock: socket.socket) -> bool:
+    """Return whether the kernel's buffer holds data, either unsent or unacknowledged."""
+    return bool(_read(sock, _NOT_SENT_BYTES) or _read(sock, _UNACKNOWLEDGED_SEGMENTS))
 
 
 def _read(sock: socket.socket, field: struct.Struct) -> int | None:

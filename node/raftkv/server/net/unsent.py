@@ -11,7 +11,7 @@ from typing import Final
 
 from raftkv.quantities import format_bytes
 from raftkv.server.net.sockets import is_plain
-from raftkv.server.net.tcp_info import has_unsent_data, may_be_stalled
+from raftkv.server.net.tcp_info import has_undelivered_data, may_be_stalled
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -100,6 +100,6 @@ def _is_sending(transport: asyncio.WriteTransport) -> bool:
         if is_plain(transport):
             return transport.get_write_buffer_size() > 0
         # A TLS transport does not report what it has passed to the transport below it.
-        return has_unsent_data(sock)
+        return has_undelivered_data(sock)
     except OSError, ValueError:  # it is closed; uvloop raises the latter
         return False
