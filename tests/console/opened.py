@@ -10,6 +10,7 @@ from yarl import URL
 
 from raftkv.client.protocol.wire import key_path
 from tests.console.browser import Browser
+from tests.console.chromium import Chromium
 from tests.support.cluster import Cluster, NodeProcess
 
 
@@ -47,13 +48,18 @@ class Keys:
 
 @asynccontextmanager
 async def console(
-    directory: Path, *, view: str = "cluster", count: int = 3, **size: Any
+    directory: Path,
+    *,
+    view: str = "cluster",
+    count: int = 3,
+    browser: type[Browser] = Chromium,
+    **size: Any,
 ) -> AsyncIterator[tuple[Browser, Cluster, NodeProcess, Keys]]:
     """Open the console of a follower (or the only node), and check that it logs no errors."""
     async with Cluster(directory, count) as cluster, aiohttp.ClientSession() as session:
         leader = await cluster.wait_leader()
         node = next((each for each in cluster.nodes if each is not leader), leader)
-        async with Browser(**size) as page:
+        async with browser(**size) as page:
             await page.open(f"{node.url}/#{view}")
             await page.wait_text("#link-text", f"live from {node.name}")
             yield page, cluster, node, Keys(session, leader.url)

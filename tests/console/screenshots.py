@@ -19,7 +19,8 @@ from raftkv.cli.cluster.top import Poller
 from raftkv.cli.cluster.top_app import Top
 from raftkv.client import Client
 from raftkv.client.protocol.wire import key_path
-from tests.console.browser import Browser, find_chromium
+from tests.console.browser import Browser
+from tests.console.chromium import Chromium
 from tests.support.cluster import Cluster, NodeProcess
 
 IMAGES: Final = Path(__file__).parents[2] / "docs" / "images"
@@ -39,7 +40,7 @@ _SHOP: Final = {
 
 
 async def main() -> int:
-    if find_chromium() is None:
+    if Chromium.find_program() is None:
         print("Chromium is not installed: apt-get install chromium", file=sys.stderr)  # noqa: T201
         return 1
     IMAGES.mkdir(exist_ok=True)
@@ -94,7 +95,7 @@ async def open_key(page: Browser, *names: str) -> None:
 
 
 async def take_keys(session: aiohttp.ClientSession, node: NodeProcess) -> None:
-    async with Browser(width=1280, height=820) as page:
+    async with Chromium(width=1280, height=820) as page:
         await page.prefer("dark")
         await page.open(f"{node.url}/#keys")
         await open_key(page, "config/", "app.json")
@@ -118,7 +119,7 @@ async def take_keys(session: aiohttp.ClientSession, node: NodeProcess) -> None:
 async def take_cluster(
     cluster: Cluster, session: aiohttp.ClientSession, node: NodeProcess, leader: NodeProcess
 ) -> None:
-    async with Browser(width=1280, height=820) as page, writing(session, node):
+    async with Chromium(width=1280, height=820) as page, writing(session, node):
         await page.prefer("light")
         await page.open(f"{node.url}/")
         await page.wait("document.querySelectorAll('tr[data-role=follower]').length === 2")

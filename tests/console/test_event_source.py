@@ -5,14 +5,14 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from tests.console.browser import Browser, find_chromium
+from tests.console.chromium import Chromium
 from tests.support.cluster import Cluster
 
 pytestmark = [
     pytest.mark.browser,
     pytest.mark.process,
     pytest.mark.timeout(240),
-    pytest.mark.skipif(find_chromium() is None, reason="Chromium is not installed"),
+    pytest.mark.skipif(Chromium.find_program() is None, reason="Chromium is not installed"),
 ]
 
 FOLLOW = """
@@ -35,7 +35,7 @@ async def test_an_event_source_survives_a_time_without_a_leader(tmp_path: Path) 
         leader = await cluster.wait_leader()
         node = next(each for each in cluster.nodes if each is not leader)
         others = [each for each in cluster.nodes if each is not node]
-        async with Browser() as page:
+        async with Chromium() as page:
             await page.open(f"{node.url}/")
             await page.js(FOLLOW)
             await page.wait("window.opened === 1")

@@ -5,14 +5,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.console.browser import find_chromium
+from tests.console.chromium import Chromium
 from tests.console.opened import console, open_key
 
 pytestmark = [
     pytest.mark.browser,
     pytest.mark.process,
     pytest.mark.timeout(240),
-    pytest.mark.skipif(find_chromium() is None, reason="Chromium is not installed"),
+    pytest.mark.skipif(Chromium.find_program() is None, reason="Chromium is not installed"),
 ]
 
 LEAVING = {

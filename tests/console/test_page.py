@@ -10,7 +10,8 @@ import aiohttp
 import pytest
 from yarl import URL
 
-from tests.console.browser import Browser, find_chromium
+from tests.console.browser import Browser
+from tests.console.chromium import Chromium
 from tests.console.opened import Keys, console
 from tests.support.cluster import Cluster
 from tests.support.waiting import until
@@ -19,7 +20,7 @@ pytestmark = [
     pytest.mark.browser,
     pytest.mark.process,
     pytest.mark.timeout(240),
-    pytest.mark.skipif(find_chromium() is None, reason="Chromium is not installed"),
+    pytest.mark.skipif(Chromium.find_program() is None, reason="Chromium is not installed"),
 ]
 
 # How soon a new leader must appear after the old one is killed.
@@ -344,7 +345,7 @@ async def test_token_is_requested_and_stored_only_in_the_tab(tmp_path: Path) -> 
         "".join(f"{hashlib.sha256(t.encode()).hexdigest()} {g}\n" for t, g in grants.items())
     )
     extra = ("--auth-token-file", str(tokens))
-    async with Cluster(tmp_path, 3, extra, token="boss") as cluster, Browser() as page:
+    async with Cluster(tmp_path, 3, extra, token="boss") as cluster, Chromium() as page:
         leader = await cluster.wait_leader()
         node = next(each for each in cluster.nodes if each is not leader)
         await page.open(f"{node.url}/")
@@ -391,7 +392,7 @@ async def test_edit_and_watch_survive_a_token_change(tmp_path: Path) -> None:
     async with (
         Cluster(tmp_path, 1, extra, token="boss") as cluster,
         aiohttp.ClientSession(headers=headers) as session,
-        Browser() as page,
+        Chromium() as page,
     ):
         node = await cluster.wait_leader()
         keys = Keys(session, node.url)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.console.browser import Browser, find_chromium
+from tests.console.chromium import Chromium
 from tests.console.opened import console, open_key
 from tests.support.cluster import Cluster
 
@@ -14,7 +14,7 @@ pytestmark = [
     pytest.mark.browser,
     pytest.mark.process,
     pytest.mark.timeout(240),
-    pytest.mark.skipif(find_chromium() is None, reason="Chromium is not installed"),
+    pytest.mark.skipif(Chromium.find_program() is None, reason="Chromium is not installed"),
 ]
 
 VALUE = "document.querySelector('#value').value"
@@ -200,7 +200,7 @@ async def test_denied_list_is_not_shown_as_empty(tmp_path: Path) -> None:
         "".join(f"{hashlib.sha256(t.encode()).hexdigest()} {g}\n" for t, g in grants.items())
     )
     extra = ("--auth-token-file", str(tokens))
-    async with Cluster(tmp_path, 1, extra, token="boss") as cluster, Browser() as page:
+    async with Cluster(tmp_path, 1, extra, token="boss") as cluster, Chromium() as page:
         await page.open(f"{(await cluster.wait_leader()).url}/#keys")
         await page.wait("document.activeElement.id === 'token'")
         await page.type("narrow")
