@@ -190,7 +190,7 @@ fuzz-http: $(DEV) ## send generated requests to three nodes: FUZZ_SECONDS=600
 
 ##@ Console and monitoring
 
-test-console: $(DEV) ## test the web console in headless Chromium
+test-console: $(DEV) ## test the web console in headless Chromium and Firefox
 	$(BIN)/python -m pytest --some-must-run -m browser tests/console
 
 test-observability: $(DEV) ## trigger each alert on live clusters under a real Prometheus
