@@ -11,7 +11,7 @@ permissions:
   contents: read
 
 jobs:
-  # The runner's image has Docker, kind, kubectl, helm, Go and Chromium.
+  # The runner's image has Docker, kind, kubectl, helm, Go, Chromium and Firefox.
   part:
     name: ${{ matrix.part }}
     strategy:

@@ -13,6 +13,11 @@ from tests.console.browser import Browser
 from tests.console.chromium import Chromium
 from tests.support.cluster import Cluster, NodeProcess
 
+VALUE = "document.querySelector('#value').value"
+PAST_VALUE = "document.querySelector('#past-value').value"
+IS_CONFIRMING = "document.querySelector('#confirm').open"
+FORMAT_JSON = ".formats:has(+ #value) .format-json"
+
 
 class Keys:
     """Another client, which writes while the browser is open."""

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from tests.console.chromium import Chromium
-from tests.console.opened import console, open_key
+from tests.console.opened import PAST_VALUE, VALUE, console, open_key
 
 pytestmark = [
     pytest.mark.browser,
@@ -20,7 +20,6 @@ LEAVING = {
     "a change in the list": "document.querySelector('#feed button').click()",
     "a new key": "document.querySelector('#new-key').click()",
     "its cross": "document.querySelector('[aria-label=Close]').click()",
-    "an older value": "document.querySelector('button[title*=previous]').click()",
     "the back button": "history.back()",
     "another address": "location.hash = '#keys?key=b'",
 }
@@ -78,7 +77,7 @@ async def test_a_conflict_shows_both_values_and_overwrites_nothing(tmp_path: Pat
         await page.wait_text("#notice", f"another client at revision {revision}")
         await page.press("s", control=True)
         await page.wait_text("#notice", "Conflict")
-        assert (await page.text("#mine"), await page.text("#theirs")) == ("mine", "theirs")
+        assert (await page.js(VALUE), await page.text("#theirs")) == ("mine", "theirs")
         assert await keys.get("plan") == b"theirs"
         # After another change, overwriting the displayed revision conflicts again.
         await keys.put("plan", "later")
@@ -129,7 +128,7 @@ async def test_saving_keeps_the_lease(tmp_path: Path) -> None:
             assert (await keys.get(key), await keys.lease(key)) == (b"2", lease)
         # Overwriting after a conflict keeps the key's current lease.
         await page.click("button[title='Show the previous version']")
-        await page.wait("document.querySelector('#value').value === '1'")
+        await page.wait(f"{PAST_VALUE} === '1'")
         await open_key(page, "own")
         await page.fill("#value", "mine")
         await keys.put("own", "theirs", "?ttl=2h")
@@ -152,8 +151,8 @@ async def test_recreating_an_expired_key_keeps_its_ttl(tmp_path: Path) -> None:
         await keys.ask("DELETE", f"/v1/leases/{lease}")
         await page.wait_text("#notice", "deleted or has expired")
         await page.press("s", control=True)
-        await page.wait_text("#notice", "Stored now: deleted")
-        assert await page.js("document.querySelector('#ttl-again').value") == "3600s"
+        await page.wait_text("#notice", "Conflict. The key was deleted")
+        assert await page.js("document.querySelector('#ttl').value") == "3600s"
         await page.click("#notice button.danger")
         await page.wait_text("#notice", "Saved")
         assert await keys.get("brief") == b"typed"
@@ -263,23 +262,21 @@ async def test_typing_during_a_save_is_kept(tmp_path: Path) -> None:
 async def test_slow_response_does_not_replace_an_edit(tmp_path: Path) -> None:
     async with console(tmp_path, view="keys", count=1) as (page, _, _node, keys):
         await keys.put("a", "1")
-        await page.wait_text("#list", "a")
+        await open_key(page, "a")
         await page.js(
             """{ const realFetch = fetch;
-            window.held = [];
             window.fetch = async (url, how) => {
-              if (String(url).includes("limit=1&") || String(url).endsWith("limit=1"))
-                await new Promise((go) => held.push(go));
-              return realFetch(url, how);
+              const response = await realFetch(url, how);
+              if (String(url).endsWith("%00")) await new Promise((go) => { window.resume = go; });
+              return response;
             }; }"""
         )
-        await page.js("location.hash = '#keys?key=a'")
-        await page.wait("held.length === 2")  # the page retried
-        await page.js("held[0]()")
-        await page.wait("document.querySelector('#value')")
+        await keys.put("a", "2")
+        await page.wait("window.resume")
         await page.fill("#value", "typed")
-        await page.js("held[1](), new Promise((done) => setTimeout(done, 500))")
-        assert await page.js("document.querySelector('#value').value") == "typed"
+        await page.js("resume()")
+        await page.wait_text("#notice", "Saving will show both values")
+        assert await page.js(VALUE) == "typed"
 
 
 async def test_save_with_a_lost_response_is_confirmed_later(tmp_path: Path) -> None:
@@ -301,7 +298,7 @@ async def test_save_with_a_lost_response_is_confirmed_later(tmp_path: Path) -> N
         await page.wait_text("#notice", "It is unknown whether this was saved")
         await page.js("window.isCut = false")
         await page.type(" and more")
-        await page.wait_text("#notice", "Your change was saved at revision 2", 30)
+        await page.wait_text("#notice", "Saved at revision 2. Your later changes are not", 30)
         assert await page.js("document.querySelector('#value').value") == "2 and more"
 
 
@@ -388,7 +385,7 @@ async def test_keys_by_keyboard_alone(tmp_path: Path) -> None:
         await page.press("s", control=True)
         await page.wait_text("#notice", "Saved at revision 2")
         await page.click("button[title='Show the previous version']")
-        await page.wait("document.querySelector('#value').value === 'oak'")
+        await page.wait(f"{PAST_VALUE} === 'oak'")
         await page.wait_text("#detail", "the value as of revision 1")
         await page.press("Escape")
         await page.press("u")
@@ -402,7 +399,7 @@ async def test_keys_by_keyboard_alone(tmp_path: Path) -> None:
         assert await page.js(tab) == "tab-cluster"
 
 
-async def test_delete_asks_twice_and_binary_stays_binary(tmp_path: Path) -> None:
+async def test_delete_asks_first_and_binary_stays_binary(tmp_path: Path) -> None:
     async with console(tmp_path, view="keys", count=1) as (page, _, _node, keys):
         await keys.put(b"bin\xfe", bytes(range(256)))
         await page.click("[data-key^='key-'] button")
@@ -417,16 +414,17 @@ async def test_delete_asks_twice_and_binary_stays_binary(tmp_path: Path) -> None
         await page.click("#save")
         await page.wait_text("#notice", "Invalid hex")
         await page.click("#delete")
-        await page.wait_text("#delete", "Really delete?")
+        await page.wait_text("#confirm", "This deletes 0x62696efe")
         assert await keys.get(b"bin\xfe") is not None
-        await page.click("#delete")
-        await page.wait_text("#detail", "No key is open")
+        await page.click("#confirm-yes")
+        await page.wait_text("#notice", "Deleted at revision 3")
         assert await keys.get(b"bin\xfe") is None
         await page.wait_text("#list", "No keys")
         # Opening and saving a value preserves CRLF.
         await keys.put("crlf", "a\r\nb\r\n")
         await page.click("[data-key^='key-'] button")
-        await page.wait("document.querySelector('#value')")
+        await page.click("#unsaved [value=discard]")  # the invalid hex
+        await page.wait_text("#detail", "Lines end in CR LF")
         await page.click("#save")
         await page.wait_text("#notice", "Saved")
         assert await keys.get("crlf") == b"a\r\nb\r\n"
@@ -453,12 +451,13 @@ async def test_late_response_for_another_key_is_dropped(tmp_path: Path) -> None:
         await page.wait("document.querySelector('#value')?.value === 'other'")
         # The response's continuations run before the next task.
         await page.js(
-            """resolvePast({ ok: true, json: async () => ({
+            """resolvePast({ ok: true, headers: new Headers(), json: async () => ({ items: [{
               key: "a", key_encoding: "utf-8", value: "old", value_encoding: "utf-8",
-              create_revision: 1, mod_revision: 1, version: 1, lease: "0" }) }),
+              create_revision: 1, mod_revision: 1, version: 1, lease: "0" }] }) }),
             new Promise((done) => setTimeout(done))"""
         )
-        assert await page.js("document.querySelector('#value').value") == "other"
+        assert await page.js(VALUE) == "other"
+        assert await page.js("document.querySelector('#value').checkVisibility()")
 
 
 async def test_pages_folders_search_and_live_changes(tmp_path: Path) -> None:

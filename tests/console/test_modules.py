@@ -52,7 +52,7 @@ EDITED = [
 
 def test_editing_preserves_the_other_bytes(run: Run) -> None:
     script = """
-    import { bestFormat } from "./field.js";
+    import { bestFormat } from "./formats.js";
     output(inputs.map((bytes) => {
       const { text, read } = bestFormat(Uint8Array.from(bytes));
       return [text, [...read(text)], [...read(`${text}+\\n`)]];
@@ -63,20 +63,29 @@ def test_editing_preserves_the_other_bytes(run: Run) -> None:
 
 
 def test_key_fields_show_no_controls_and_round_trip(run: Run) -> None:
-    keys = ["a\nb\t\r/", "a\u202eb\u200f", "«U+0041»", "plain é"]
+    texts = ["a\nb\t\r/", "a\u202eb\u200f", "«U+0041»«0x41»", "plain é😀", "end "]
+    keys = [*map(str.encode, texts), b"caf\xe9/\xc3", b"\xed\xb3\xa9", bytes(range(256))]
     script = """
-    import { fromLine, toLine } from "./field.js";
-    import { decode, encode } from "./bytes.js";
-    output(inputs.map((key) => toLine(encode(key))).map((s) => [s, decode(fromLine(s))]));"""
-    for key, (line, parsed) in zip(keys, run(script, keys), strict=True):
+    import { fromLine, toLine } from "./formats.js";
+    output(inputs.map((key) => toLine(Uint8Array.from(key))).map((s) => [s, [...fromLine(s)]]));"""
+    for key, (line, parsed) in zip(keys, run(script, [*map(list, keys)]), strict=True):
         assert line.isprintable()
-        assert parsed == key
+        assert not line.endswith(" ")
+        assert bytes(parsed) == key
+
+
+def test_labels_mark_only_the_spaces_that_cannot_be_seen(run: Run) -> None:
+    labels = {"a b": "a b", " a ": "␣a␣", "a  b": "a␣␣b", "a / b": "a␣/␣b", "a\xa0": "a␣"}
+    script = """
+    import { label } from "./dom.js";
+    output(inputs.map((key) => label(new TextEncoder().encode(key))));"""
+    assert run(script, list(labels)) == list(labels.values())
 
 
 def test_values_that_cannot_be_text_use_hex(run: Run) -> None:
     values = [b"\xff\xfe", b"\x00 and \xe2\x90\x80", bytes(range(256)), b"\xed\xa0\x80"]
     script = """
-    import { bestFormat } from "./field.js";
+    import { bestFormat } from "./formats.js";
     output(inputs.map((bytes) => {
       const { name, text, read } = bestFormat(Uint8Array.from(bytes));
       return [name, [...read(text)], read("0"), read("xy")];

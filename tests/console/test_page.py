@@ -60,6 +60,42 @@ async def test_a_new_leader_is_shown_within_two_seconds(tmp_path: Path) -> None:
         await page.wait_text("#events", f"{leader.name} is responding again")
 
 
+async def test_a_dead_former_leader_has_no_known_lag(tmp_path: Path) -> None:
+    async with console(tmp_path) as (page, cluster, _, keys):
+        await keys.put("a", "1")
+        leader = await cluster.wait_leader()
+        await page.open("about:blank")
+        leader.kill()
+        successor = await cluster.wait_leader(other_than=leader)
+        # Reports from before the page polls are not shown.
+        await page.open(f"{successor.url}/")
+        await page.wait_text("#members tr[data-role=follower] .lag", "up to date")
+        await page.wait_text("#members tr[data-role=silent]", leader.name)
+        assert await page.text("#members tr[data-role=silent] .lag") == "–"  # noqa: RUF001
+
+
+async def test_events_show_the_election_that_replaced_the_pages_node(tmp_path: Path) -> None:
+    async with console(tmp_path) as (page, cluster, _, _keys):
+        page.expected += ["ERR_EMPTY_RESPONSE"]
+        leader = await cluster.wait_leader()
+        await page.open(f"{leader.url}/")
+        await page.wait_text("#tiles [data-key=health] b", "3 of 3")
+        leader.kill()
+        successor = await cluster.wait_leader(other_than=leader)
+        await page.wait_text("#tiles [data-key=leader] b", successor.name)
+        substitute, polls = await page.text("#events-by"), len(page.requested)
+        reporters = set()
+
+        async def has_polled() -> bool | None:
+            reporters.add(await page.text("#events-by"))
+            return len(page.requested) > polls + 40 or None
+
+        await until(has_polled, 60, what="the page has polled about ten times")
+        assert reporters == {substitute}
+        latest = (await page.text("#events")).splitlines()[:10]  # each has a time and a text
+        assert any(line.startswith(f"{successor.name} leads term") for line in latest)
+
+
 async def test_page_fails_over_when_its_node_dies(tmp_path: Path) -> None:
     async with console(tmp_path) as (page, cluster, node, _):
         node.kill()

@@ -54,7 +54,7 @@ async def test_files_are_compressed_cached_and_small() -> None:
             kept = await served.ask("GET", path, headers=again)
             assert (kept.status, kept.body) == (304, b"")
             assert kept.headers["Cache-Control"] == "no-cache"
-        assert sent < 40_000
+        assert sent < 50_000
 
 
 @pytest.mark.parametrize("path", ["/console/", "/console/x.js", "/console/index.html",

@@ -1,4 +1,4 @@
-"""JSON tools, rollback, search, folder deletion and the locks view in a real browser."""
+"""JSON tools, rollback and search in a real browser."""
 
 import asyncio
 import hashlib
@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.console.chromium import Chromium
-from tests.console.opened import console, open_key
+from tests.console.opened import FORMAT_JSON, IS_CONFIRMING, VALUE, console, open_key
 from tests.support.cluster import Cluster
 
 pytestmark = [
@@ -17,22 +17,18 @@ pytestmark = [
     pytest.mark.skipif(Chromium.find_program() is None, reason="Chromium is not installed"),
 ]
 
-VALUE = "document.querySelector('#value').value"
-IS_CONFIRMING = "document.querySelector('#confirm').open"
-FORMAT = "[...document.querySelectorAll('button')].find((b) => b.innerText === 'Format JSON')"
-
 
 async def test_json_is_formatted_and_not_broken_without_confirmation(tmp_path: Path) -> None:
     async with console(tmp_path, view="keys", count=1) as (page, _, _node, keys):
         await keys.put("app", '{"ratio":1.10}')
         await open_key(page, "app")
-        await page.js(f"{FORMAT}.click()")
+        await page.click(FORMAT_JSON)
         await page.click("#save")
         await page.wait_text("#notice", "Saved")
         formatted = b'{\n  "ratio": 1.10\n}'
         assert await keys.get("app") == formatted
         await page.fill("#value", '{"ratio":')
-        await page.js(f"{FORMAT}.click()")
+        await page.click(FORMAT_JSON)
         await page.wait_text("#notice", "Invalid JSON")
         await page.click("#save")
         await page.wait(IS_CONFIRMING)
@@ -86,65 +82,6 @@ async def test_search_pages_and_survives_a_reload(tmp_path: Path) -> None:
         await page.wait_text("#list", "note")
 
 
-async def test_folder_is_deleted_only_after_confirming_the_current_count(tmp_path: Path) -> None:
-    async with console(tmp_path, view="keys", count=1) as (page, _, _node, keys):
-        for key in ("a/1", "a/sub/2", "ab"):
-            await keys.put(key, "v")
-        await page.wait_text("#list", "ab")
-        is_hidden = "document.querySelector('#delete-folder').hidden"
-        assert await page.js(is_hidden)
-        await page.click("#list .folder")
-        await page.wait(f"!{is_hidden}")
-        await page.click("#delete-folder")
-        await page.wait(IS_CONFIRMING)
-        assert await page.text("#confirm-yes") == "Delete 2 keys"
-        await keys.put("a/3", "v")
-        await page.click("#confirm-yes")
-        await page.wait_text("#confirm-yes", "Delete 3 keys")
-        assert await keys.get("a/1") == b"v"
-        await page.click("#confirm-yes")
-        await page.wait_text("#folder-notice", "Deleted 3 keys")
-        assert (await keys.get("a/sub/2"), await keys.get("ab")) == (None, b"v")
-
-
-async def test_deleting_a_folder_is_undone(tmp_path: Path) -> None:
-    async with console(tmp_path, view="keys?prefix=a/", count=1) as (page, _, _node, keys):
-        values = {b"a/%d" % number: b"%d" % number for number in range(130)}
-        values |= {b"a/\xff%d" % number: b"\xff\0" * 500_000 for number in range(4)}
-        await asyncio.gather(*(keys.put(key, value) for key, value in values.items()))
-        lease, ended = [(await keys.ask("POST", "/v1/leases", {"ttl": "1h"}))["id"] for _ in "ab"]
-        await keys.put("a/worker", "up", f"?lease={lease}")
-        await keys.put("a/former", "up", f"?lease={ended}")
-        await page.wait("!document.querySelector('#delete-folder').hidden")
-        await page.click("#delete-folder")
-        await page.wait(IS_CONFIRMING)
-        await page.click("#confirm-yes")
-        await page.wait_text("#folder-notice", "Deleted 136 keys")
-        await keys.put("a/7", "newer")
-        await keys.ask("DELETE", f"/v1/leases/{ended}")
-        await page.click("#crumbs button")
-        await page.click("#undo-delete")
-        await page.wait_text("#folder-notice", "Restored 134 keys")
-        assert "value of 1 key. Skipped 1 key" in await page.text("#folder-notice")
-        assert {key: await keys.get(key) for key in values} == values | {b"a/7": b"newer"}
-        assert (await keys.lease("a/worker"), await keys.get("a/former")) == (lease, None)
-        page.errors[:] = [error for error in page.errors if "/v1/txn" not in error]  # the lease
-
-
-async def test_locks_and_leases_are_listed_on_a_phone(tmp_path: Path) -> None:
-    async with console(tmp_path, count=1, width=390) as (page, _, _node, keys):
-        owner = "worker\u202e" + "x" * 100
-        lock = await keys.ask("POST", "/v1/locks/jobs", {"ttl": "1h", "owner": owner})
-        await page.press("3")
-        await page.wait_text("#locks", "worker\\u{202e}")
-        await page.wait_text("#leases", lock["lease"])
-        for expected in ("jobs", lock["lease"], "59 min"):
-            await page.wait_text("#locks", expected)
-        assert await page.js("document.documentElement.scrollWidth") <= 390
-        await keys.ask("DELETE", f"/v1/locks/jobs?token={lock['token']}")
-        await page.wait("document.querySelector('#locks-count').innerText === '0'")
-
-
 async def test_rollback_does_not_overwrite_a_change_just_before_the_click(tmp_path: Path) -> None:
     async with console(tmp_path, view="keys", count=1) as (page, _, _node, keys):
         for value in ("old", "new"):
@@ -193,6 +130,22 @@ async def test_search_finds_a_pasted_url(tmp_path: Path) -> None:
         assert "hook" in await page.text("#list")
 
 
+async def test_search_results_follow_changes(tmp_path: Path) -> None:
+    async with console(tmp_path, view="keys", count=1) as (page, _, _node, keys):
+        names = "[...document.querySelectorAll('#list .name')].map((n) => n.innerText).join()"
+        for key in ("a/port", "b/port", "note"):
+            await keys.put(key, "80")
+        await page.fill("#search", "port")
+        await page.wait(f"{names} === 'a/port,b/port'")
+        await keys.ask("DELETE", "/v1/kv/a/port")
+        await keys.put("c/port", "80")
+        await page.wait(f"{names} === 'b/port,c/port'")
+        await page.click("#in-values")
+        await page.wait("location.hash.includes('values')")
+        await keys.put("note", "the port")
+        await page.wait(f"{names} === 'b/port,c/port,note'")
+
+
 async def test_denied_list_is_not_shown_as_empty(tmp_path: Path) -> None:
     tokens = tmp_path / "tokens"
     grants = {"boss": "admin", "narrow": "read app/"}
@@ -207,6 +160,7 @@ async def test_denied_list_is_not_shown_as_empty(tmp_path: Path) -> None:
         await page.press("Enter")
         await page.wait("!document.querySelector('#sign-in').open")
         await page.wait_text("#list", "Access denied")
+        assert "limited to a prefix, enter that whole prefix" in await page.text("#list")
         await page.fill("#prefix", "app/")
         await page.wait_text("#list", "No keys start with")
         await page.fill("#prefix", "other/")

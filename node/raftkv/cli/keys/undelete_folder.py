@@ -1,6 +1,6 @@
 """`raftkv undelete FOLDER/`: recreates the keys that one delete removed.
 
-The web console's equivalent is `restoreFolder` in `server/console/page/history.js`.
+The web console's equivalent is `server/console/page/undelete.js`.
 """
 
 import asyncio

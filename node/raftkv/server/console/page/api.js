@@ -1,6 +1,6 @@
 // HTTP requests, and polling that fails over to other members.
 
-import { fromJson } from "./bytes.js";
+import { fromJson, hex } from "./bytes.js";
 
 const TOKEN = "raftkv-token"; // sessionStorage key
 // The poll timeout adapts to slow nodes, between these bounds.
@@ -20,11 +20,18 @@ export class ApiError extends Error {
   }
 }
 
-export const errorText = (error) => (error instanceof ApiError ? error.message : "the node is not responding");
+/** A write that may have taken effect, or still may. */
+export class UnknownOutcome extends Error {}
+
+export const errorText = (error) => (error instanceof ApiError || error instanceof UnknownOutcome ? error.message : "the node is not responding");
+
+/** Describe a failure to get something `done`, such as "deleted". */
+export const failureText = (error, done) => `${error instanceof UnknownOutcome ? "It is unknown whether this was" : "Not"} ${done}: ${errorText(error)}.`;
 
 class Api extends EventTarget {
   token = sessionStorage.getItem(TOKEN);
   home = new URL(".", document.baseURI).href;
+  epoch = null; // identifies the cluster that responded last; a port-forward can lead to another one later
 
   /** Store a token for this tab, or remove it if null. */
   setToken(token) {
@@ -47,6 +54,7 @@ class Api extends EventTarget {
       credentials: "same-origin",
       referrerPolicy: "no-referrer",
     });
+    this.epoch = response.headers.get("X-RaftKV-Epoch") ?? this.epoch;
     if (response.ok || response.status === 304) return response;
     let problem = {};
     try {
@@ -60,6 +68,17 @@ class Api extends EventTarget {
 
   async json(path, options) {
     return (await this.request(path, options)).json();
+  }
+
+  /** Return the result of a write. Throws UnknownOutcome, or ApiError if nothing was written. */
+  async write(method, path, { headers, body } = {}) {
+    // A browser resends a request by itself if a connection that it has reused breaks.
+    const once = { "Idempotency-Key": hex(crypto.getRandomValues(new Uint8Array(16))) };
+    try {
+      return await this.json(path, { method, headers: { ...headers, ...once }, body });
+    } catch (error) {
+      throw error.outcome === "not_committed" ? error : new UnknownOutcome(errorText(error));
+    }
   }
 }
 
@@ -78,6 +97,7 @@ function allowOnly(urls) {
 export class Poller extends EventTarget {
   #timer = null;
   #others = [];
+  #substitute = null; // the member that is polled while this node is failing
   #clusterId = null;
   #failingSince = null;
   #hasLeader = true;
@@ -132,14 +152,17 @@ export class Poller extends EventTarget {
     return { cluster, status, base, ms: performance.now() - started, at: Date.now() };
   }
 
-  /** Return the first response from another member, or null. */
+  /** Return a sample from another member, or null. Their views differ, so stay with one that responds. */
   async #pollOthers() {
-    const polls = this.#others.map(async (base) => {
+    const poll = async (base) => {
       const sample = await this.#fetchSample(base, this.#timeout);
       if (sample.cluster.cluster_id !== this.#clusterId) throw new Error("another cluster");
       return sample;
-    });
-    return Promise.any(polls).catch(() => null);
+    };
+    const first = (bases) => Promise.any(bases.map(poll)).catch(() => null);
+    const sample = (await first(this.#others.filter((base) => base === this.#substitute))) ?? (await first(this.#others));
+    this.#substitute = sample?.base;
+    return sample;
   }
 
   #emit(round, sample) {

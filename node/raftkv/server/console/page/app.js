@@ -5,7 +5,7 @@ import { showCluster, startScraping } from "./cluster.js";
 import { byId, clock, el, printable, setAttribute, setChildren, setText } from "./dom.js";
 import { keys, titleOf } from "./keys.js";
 import { pollLocks } from "./locks.js";
-import { router } from "./router.js";
+import { consoleLink, router } from "./router.js";
 
 const POLL_MS = 500;
 const VIEWS = ["cluster", "keys", "locks"];
@@ -70,14 +70,16 @@ poller.addEventListener("sample", ({ detail: sample }) => {
     banner(...status.warnings.length ? [`${status.name}: ${status.warnings.join("; ")}`] : []);
   } else {
     link("warn", `live from ${status.name}`);
-    banner(`${homeName}, which served this page, is not responding. Showing the cluster from ${status.name}; to work with keys, `, el("a", { href: base, onclick: ({ target }) => (target.href = `${base}${location.hash}`) }, "open its console"), ".");
+    banner(`${homeName}, which served this page, is not responding. Showing the cluster from ${status.name}; to work with keys or locks, `, consoleLink(base, "open its console in a new tab"), ".");
   }
+  keys.editor.setOutage(isHome ? null : { name: status.name, base });
   showCluster(sample);
   if (byId("sign-in").open && isHome) byId("sign-in").close();
   byId("sign-out").hidden = api.token === null;
 });
 poller.addEventListener("unreachable", ({ detail }) => {
   link("bad", "not responding");
+  keys.editor.setOutage({});
   banner(`${homeName ?? "The node"} has not responded since ${clock(detail.since)}, and no other member can be reached. The data below is out of date. Retrying.`);
 });
 poller.addEventListener("refused", ({ detail: problem }) => {
@@ -174,6 +176,13 @@ document.addEventListener("keydown", (event) => {
   event.preventDefault();
   SHORTCUTS[event.key][1]();
 });
+
+// The second click of a double click lands on whatever the first one revealed, such as a confirmation.
+document.addEventListener("click", (event) => {
+  if (event.detail < 2 || !event.target.closest("button.danger, button.primary")) return;
+  event.preventDefault();
+  event.stopPropagation();
+}, { capture: true });
 
 document.querySelector(".skip").addEventListener("click", (event) => {
   event.preventDefault(); // the URL fragment holds the route

@@ -18,11 +18,10 @@ export function fromJson(text, encoding) {
   return encoding === "base64" ? Uint8Array.from(atob(text), (c) => c.charCodeAt(0)) : encode(text);
 }
 
+export const base64 = (bytes) => btoa(Array.from(bytes, (byte) => String.fromCharCode(byte)).join(""));
+
 /** Encode a key for `/v1/k/`. Browsers would normalize `.`, `..` and `//` in a `/v1/kv/` path. */
-export function base64url(bytes) {
-  return btoa(Array.from(bytes, (byte) => String.fromCharCode(byte)).join(""))
-    .replaceAll("+", "-").replaceAll("/", "_").replaceAll("=", "");
-}
+export const base64url = (bytes) => base64(bytes).replaceAll("+", "-").replaceAll("/", "_").replaceAll("=", "");
 
 export function percent(bytes) {
   return Array.from(bytes, (byte) => {
@@ -31,11 +30,12 @@ export function percent(bytes) {
   }).join("");
 }
 
-/** Decode percent-encoding; other characters are taken as UTF-8. */
-export function bytesOfPercent(text) {
-  const parts = text.split(/%([0-9a-f]{2})/i);
-  return Uint8Array.from(parts.flatMap((part, at) => (at % 2 ? parseInt(part, 16) : [...encode(part)])));
+/** Encode text as UTF-8, except for the bytes whose two hex digits `escape` captures. `unescape` gets the other parts. */
+export function bytesOfEscapes(text, escape, unescape = (part) => part) {
+  return Uint8Array.from(text.split(escape).flatMap((part, at) => (at % 2 ? parseInt(part, 16) : [...encode(unescape(part))])));
 }
+
+export const bytesOfPercent = (text) => bytesOfEscapes(text, /%([0-9a-f]{2})/i);
 
 export const hex = (bytes) => Array.from(bytes, (byte) => byte.toString(16).padStart(2, "0")).join("");
 
@@ -61,6 +61,10 @@ export function same(one, other) {
 
 export function startsWith(bytes, prefix) {
   return bytes.length >= prefix.length && prefix.every((byte, at) => byte === bytes[at]);
+}
+
+export function commonPrefix(keys) {
+  return keys.reduce((prefix, key) => (startsWith(key, prefix) ? prefix : prefix.slice(0, prefix.findIndex((byte, at) => byte !== key[at]))));
 }
 
 /** Return the key up to and including its last slash. */

@@ -72,7 +72,6 @@ function recordEvents(sample, members) {
     for (const removed of before.values()) add(at, "config", `${removed.name} was removed`);
     if (cluster.joint && !last.cluster.joint) add(at, "config", "A joint membership change started");
     if (!cluster.joint && last.cluster.joint) add(at, "config", "The joint change is complete");
-    if (last.name !== status.name) add(at, "none", `Now polling ${status.name}`);
   }
   events.sort((one, other) => other.at - one.at);
   events = events.slice(0, EVENTS_MAX);

@@ -57,17 +57,23 @@ export function sync(parent, items, keyOf, create, update) {
   for (const child of before.values()) child.remove();
 }
 
-/** Ask for confirmation in a modal dialog whose default is Cancel. */
-export async function confirmed(title, text, action) {
-  const dialog = byId("confirm");
-  if (dialog.open) return false;
-  setText(byId("confirm-title"), title);
-  setText(byId("confirm-text"), text);
-  setText(byId("confirm-yes"), action);
+export const button = (text, onclick, attributes = {}) => el("button", { onclick, ...attributes }, text);
+
+/** Show a modal dialog, and return the value of the button that closed it, or "". */
+export async function answerOf(dialog) {
   dialog.returnValue = "";
   dialog.showModal();
   await new Promise((done) => dialog.addEventListener("close", done, { once: true }));
-  return dialog.returnValue === "yes";
+  return dialog.returnValue;
+}
+
+/** Ask for confirmation of `action` in a modal dialog whose default is Cancel. */
+export async function confirmed(title, action, ...content) {
+  if (byId("confirm").open) return false;
+  setText(byId("confirm-title"), title);
+  setChildren(byId("confirm-text"), ...content);
+  setText(byId("confirm-yes"), action);
+  return (await answerOf(byId("confirm"))) === "yes";
 }
 
 /** Announce to screen readers. */
@@ -95,9 +101,12 @@ export function milliseconds(value) {
   return value < 10 ? `${value.toFixed(1)} ms` : value < 1000 ? `${Math.round(value)} ms` : `${(value / 1000).toFixed(1)} s`;
 }
 
-/** Format an API duration such as `90s` in its pad largest units: 1 min 30 s. */
+/** Parse a duration from the API, such as `90s` or `1500ms`. */
+export const millisecondsOf = (text) => parseInt(text, 10) * (text.endsWith("ms") ? 1 : 1000);
+
+/** Format a duration from the API in its two largest units: 1 min 30 s. */
 export function duration(text) {
-  let seconds = text.endsWith("ms") ? Math.floor(parseInt(text, 10) / 1000) : parseInt(text, 10);
+  let seconds = Math.floor(millisecondsOf(text) / 1000);
   const parts = [];
   for (const [unit, length] of [["d", 86400], ["h", 3600], ["min", 60], ["s", 1]]) {
     if (seconds >= length || (unit === "s" && !parts.length)) parts.push(`${Math.floor(seconds / length)} ${unit}`);
@@ -120,10 +129,13 @@ function visible(text) {
 /** Escape text for display on one line. */
 export const printable = (text) => visible(text).replaceAll("\n", "\\n").replaceAll("\t", "\\t");
 
+// Spaces that cannot be seen or counted: at either end of a name or folder, and in a run.
+const HIDDEN_SPACES = /(?<=^|\/|\p{Zs})\p{Zs}|\p{Zs}(?=$|\/|\p{Zs})/gu;
+
 /** Format a key as escaped text, or as hex if it is not UTF-8. */
 export function label(bytes) {
   const text = decode(bytes);
-  return text === null ? `0x${hex(bytes)}` : printable(text);
+  return text === null ? `0x${hex(bytes)}` : printable(text).replace(HIDDEN_SPACES, "␣");
 }
 
 /** Format the start of a value on one line. */

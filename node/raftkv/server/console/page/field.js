@@ -1,46 +1,95 @@
-// Converts between bytes and the text of an input field. Bytes that are not edited are preserved.
-//
-// A field normalizes line endings to LF and hides control characters. So CRLF is restored on save if
-// every line uses it, and other controls appear as placeholders: ␀, ␍ and ␛, or «U+202E».
+// A field that shows a value as text or hex. It sets unsaved text aside before it shows another value.
 
-import { decode, encode, fromHex, hex, hexLines, same } from "./bytes.js";
+import { decode, encode, same } from "./bytes.js";
+import { button, el, preview, setAttribute, setText } from "./dom.js";
+import { asHex, asText, bestFormat } from "./formats.js";
+import { formatJson, jsonError } from "./values.js";
 
-// Controls other than tab and line feed, bidirectional controls, and zero-width spaces.
-const CONTROLS = /[\0-\x08\v-\x1f\x7f-\x9f\p{Bidi_Control}\u200b\u2028\u2029\u2060\ufeff]/gu;
-const PICTURES = /[\u2400-\u2408\u240b-\u241f\u2421]/g;
-const CODES = /«U\+([0-9A-F]{4})»/g;
+export const PLAIN = { spellcheck: "false", autocapitalize: "off", autocomplete: "off" };
+export const INVALID_HEX = "Invalid hex: expected two digits per byte.";
 
-const code = (character) => `«U+${character.charCodeAt(0).toString(16).toUpperCase().padStart(4, "0")}»`;
-const fromCodes = (text) => text.replace(CODES, (_, digits) => String.fromCharCode(parseInt(digits, 16)));
-const placeholder = (control) => (control > "\x7f" ? code(control) : String.fromCharCode(control === "\x7f" ? 0x2421 : 0x2400 + control.charCodeAt(0)));
-const control = (picture) => String.fromCharCode(picture === "\u2421" ? 0x7f : picture.charCodeAt(0) - 0x2400);
+export class ValueField {
+  #format = bestFormat(encode(""));
+  #isUnsaved;
+  #onError;
+  #asText = button("Text", () => this.#convert(asText), { class: "quiet" });
+  #asHex = button("Hex", () => this.#convert(asHex), { class: "quiet" });
+  #indent = button("Format JSON", () => this.#formatJson(), { class: "quiet format-json" });
+  #note = el("span", { class: "muted" });
+  #setAside = el("ul", { class: "set-aside", "aria-label": "Text that was set aside" });
 
-/** Return the hex format of `bytes`: the text to show, and `read`, which returns null for invalid input. */
-export function asHex(bytes) {
-  const note = decode(bytes) === null ? "These bytes are not UTF-8 text: shown in hex." : "";
-  return { name: "hex", text: hexLines(bytes), read: fromHex, note };
+  /** `attributes` are those of the text area. `isUnsaved()` returns whether its text exists only there. */
+  constructor(attributes, isUnsaved, onError) {
+    [this.#isUnsaved, this.#onError] = [isUnsaved, onError];
+    this.input = el("textarea", { rows: 10, ...PLAIN, ...attributes, oninput: () => this.#update() });
+    const formats = el("div", { class: "formats", role: "group", "aria-label": "Show as" }, this.#asText, this.#asHex, this.#indent, this.#note);
+    this.element = el("div", {}, formats, this.input, this.#setAside);
+    this.#update();
+  }
+
+  /** The bytes that the text on screen stands for, or null if it is invalid. */
+  get bytes() {
+    return this.#format.read(this.input.value);
+  }
+
+  holds(bytes) {
+    const shown = this.bytes;
+    return shown !== null && same(shown, bytes);
+  }
+
+  show(bytes) {
+    if (!this.holds(bytes)) this.#replace(bestFormat(bytes));
+  }
+
+  /** Copy the text. `navigator.clipboard` does not exist on a page without TLS. */
+  copy() {
+    this.input.select();
+    document.execCommand("copy");
+  }
+
+  #replace(format) {
+    if (this.#isUnsaved()) {
+      const former = { ...this.#format, text: this.input.value };
+      const bringBack = () => {
+        row.remove();
+        this.#replace(former);
+        this.input.focus();
+      };
+      const row = el("li", {}, el("span", {}, "Your earlier text: ", el("code", {}, preview(encode(former.text)))),
+        button("Bring back", bringBack), button("Discard", () => row.remove(), { class: "quiet" }));
+      this.#setAside.append(row);
+    }
+    this.#fill(format);
+  }
+
+  #fill(format) {
+    this.#format = format;
+    this.input.value = format.text;
+    this.input.dispatchEvent(new Event("input", { bubbles: true }));
+  }
+
+  #update() {
+    const isText = this.#format.name === "text";
+    setAttribute(this.#asText, "aria-pressed", String(isText));
+    setAttribute(this.#asHex, "aria-pressed", String(!isText));
+    this.#indent.hidden = this.input.readOnly || !isText || !/^\s*[[{]/.test(this.input.value);
+    setText(this.#note, this.#format.note);
+  }
+
+  /** Show the same bytes in another format. */
+  #convert(as) {
+    const bytes = this.bytes;
+    const format = bytes && as(bytes);
+    if (format) this.#fill(format);
+    else if (!bytes) this.#onError(INVALID_HEX);
+    else this.#onError(decode(bytes) === null ? "These bytes are not UTF-8 text." : "This value cannot be edited as text without ambiguity.");
+  }
+
+  #formatJson() {
+    const text = decode(this.bytes);
+    const error = jsonError(text);
+    if (error) return this.#onError(`Invalid JSON: ${error}`);
+    const end = text.includes("\r\n") ? "\r\n" : this.#format.end;
+    this.show(encode(formatJson(text).replaceAll("\n", end)));
+  }
 }
-
-/** Return the text format of `bytes`, or null if they cannot be edited as text. */
-export function asText(bytes) {
-  const text = decode(bytes);
-  if (text === null) return null;
-  const end = text.includes("\r\n") && !/(^|[^\r])\n/.test(text) ? "\r\n" : "\n";
-  const lines = text.split(end).join("\n");
-  const escaped = lines.replace(CONTROLS, placeholder);
-  const hasControls = escaped !== lines;
-  const read = (shown) => encode((hasControls ? fromCodes(shown).replace(PICTURES, control) : shown).replaceAll("\n", end));
-  // A literal placeholder in the text would be read back as the control character.
-  if (!same(read(escaped), bytes)) return null;
-  const notes = [...new Set(hasControls ? escaped.match(PICTURES) : [])].map((picture) => `${picture} is \\x${hex(encode(control(picture)))}`);
-  if (hasControls && escaped.match(CODES)) notes.unshift("«U+…» is an invisible character");
-  if (end === "\r\n") notes.unshift("Lines end in CR LF");
-  return { name: "text", text: escaped, read, note: notes.slice(0, 5).join(", ") };
-}
-
-export const bestFormat = (bytes) => asText(bytes) ?? asHex(bytes);
-
-/** Return a key as text for a single-line field; `fromLine` is the inverse. */
-export const toLine = (bytes) => (decode(bytes) ?? "").replace(/«(?=U\+)|[\t\n]/g, code).replace(CONTROLS, code);
-
-export const fromLine = (text) => encode(fromCodes(text));

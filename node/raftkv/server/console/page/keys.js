@@ -1,19 +1,21 @@
-// The keys view: folder listing, search and live changes.
+// The keys view: lists and searches a folder, and keeps the list and the editor up to date.
 
 import { api, errorText, withBytes } from "./api.js";
 import { SLASH, decode, encode, folderOf, fromJson, hex, percent, same, startsWith } from "./bytes.js";
-import { byId, clock, confirmed, count, el, label, plural, preview, setChildren, setText, sync } from "./dom.js";
+import { byId, count, el, label, plural, setChildren, setText, sync } from "./dom.js";
 import { Editor } from "./editor.js";
-import { fromLine, toLine } from "./field.js";
-import { restoreFolder } from "./history.js";
+import { Feed } from "./feed.js";
+import { Folder } from "./folder.js";
+import { fromLine, toLine } from "./formats.js";
 import { router } from "./router.js";
 import { watch } from "./watch.js";
 
 const PAGE = 100;
 const ENTRIES_MAX = 10_000; // the API's largest page
-const SEARCH_REQUESTS_MAX = 20; // per click; each scans up to 10,000 keys
-const FEED_MAX = 100;
-const CHANGE_MS = 400; // delay between a change and reloading the list
+const SEARCH_REQUESTS_MAX = 20; // per page; each scans up to 10,000 keys
+// The list is reloaded this long after a change, or later if that would take over a tenth of the time.
+const CHANGE_MS = 400;
+const PAUSE_FACTOR = 10;
 const RETRY_MS = 1000;
 
 export function titleOf({ key, isNew, prefix }) {
@@ -22,11 +24,13 @@ export function titleOf({ key, isNew, prefix }) {
 
 class Keys {
   isShown = false;
-  editor = new Editor(byId("detail"), () => this.load());
+  editor = new Editor(byId("detail"));
+  #feed = new Feed();
+  #folder = new Folder();
   #prefix = encode("");
   #isFlat = false;
   #match = ""; // query parameters of the search, if any
-  #cursor = null; // where the search continues
+  #inValues = false;
   #key = null; // the open key
   #revision = 0; // of the list
   #entries = []; // {kind: "folder" | "key", bytes, id}
@@ -36,15 +40,13 @@ class Keys {
   #watching = null;
   #loading = null; // promise of the current load
   #reload = null; // timer of the next load
-  #feed = [];
-  #paused = false;
-  #feedId = 0;
+  #loadMs = 0; // how long the last load took
 
   constructor() {
     let typing = null;
     const search = () => {
       clearTimeout(typing);
-      router.go({ prefix: fromLine(byId("prefix").value), search: decode(fromLine(byId("search").value)), inValues: byId("in-values").checked }, { replaces: true });
+      router.go({ prefix: fromLine(byId("prefix").value), search: decode(fromLine(byId("search").value)) ?? "", inValues: byId("in-values").checked }, { replaces: true });
     };
     for (const field of [byId("prefix"), byId("search")]) {
       field.addEventListener("input", () => {
@@ -57,17 +59,10 @@ class Keys {
       });
     }
     byId("in-values").addEventListener("change", search);
-    byId("delete-folder").addEventListener("click", () => this.#deleteFolder(this.#prefix));
     byId("folders").addEventListener("change", () => router.go({ isFlat: !byId("folders").checked }, { replaces: true }));
     byId("more").addEventListener("click", () => this.#loadMore());
     byId("new-key").addEventListener("click", () => this.create());
     byId("list").addEventListener("keydown", (event) => this.#move(event));
-    byId("feed-pause").addEventListener("click", () => {
-      this.#paused = !this.#paused;
-      byId("feed-pause").setAttribute("aria-pressed", String(this.#paused));
-      setText(byId("feed-pause"), this.#paused ? "Resume" : "Pause");
-      this.#showFeed();
-    });
     document.addEventListener("visibilitychange", () => this.#start());
     api.addEventListener("signed", () => this.isShown && (this.load(), this.editor.refresh()));
   }
@@ -85,12 +80,12 @@ class Keys {
     const isSame = this.isShown && match === this.#match && isFlat === this.#isFlat && same(prefix, this.#prefix);
     this.isShown = route.view === "keys";
     if (!this.isShown) return this.#start();
-    if (!same(prefix, this.#prefix)) [this.#feed, this.#limit] = [[], PAGE];
-    // The offer to undo outlasts a move to another folder, since the deleted one is now empty.
-    if (!same(prefix, this.#prefix) && !byId("undo-delete")) byId("folder-notice").hidden = true;
-    [this.#prefix, this.#isFlat, this.#match] = [prefix, isFlat, match];
+    if (!same(prefix, this.#prefix)) this.#feed.clear(), this.#folder.show(prefix, null);
+    if (!same(prefix, this.#prefix) || match !== this.#match) this.#limit = PAGE;
+    if (match && !isSame) setText(byId("list-count"), "searching…");
+    [this.#prefix, this.#isFlat, this.#match, this.#inValues] = [prefix, isFlat, match, inValues];
     byId("in-values").checked = inValues;
-    if (decode(fromLine(byId("search").value)) !== search) byId("search").value = toLine(encode(search));
+    if ((decode(fromLine(byId("search").value)) ?? "") !== search) byId("search").value = toLine(encode(search));
     byId("folders").checked = !isFlat;
     // Assigning the same text while the user types would move the cursor.
     if (!same(fromLine(byId("prefix").value), prefix)) byId("prefix").value = toLine(prefix);
@@ -123,7 +118,6 @@ class Keys {
     const { signal } = (this.#watching = new AbortController());
     this.load();
     this.editor.refresh();
-    this.#showFeed();
     const scope = this.#prefix.length ? `under ${label(this.#prefix)}` : "all keys";
     watch(percent(this.#prefix), signal, {
       onEvent: (event, data) => signal.aborted || this.#changed(event, withBytes(data)),
@@ -132,10 +126,10 @@ class Keys {
     });
   }
 
-  load(cursor = null) {
+  load() {
     clearTimeout(this.#reload);
     this.#reload = null;
-    return (this.#loading = this.#load(cursor));
+    return (this.#loading = this.#load());
   }
 
   /** Coalesce reloads, and never abort one that is still running. */
@@ -146,101 +140,59 @@ class Keys {
     }, ms);
   }
 
-  async #load(cursor) {
+  async #load() {
     this.#request?.abort();
     const { signal } = (this.#request = new AbortController());
-    const delimiter = this.#isFlat ? "" : "&delimiter=/";
+    const started = performance.now();
     try {
-      if (this.#match) return await this.#search(cursor, signal);
-      const page = await api.json(`v1/kv?prefix=${percent(this.#prefix)}&keys_only=true&limit=${this.#limit}${delimiter}`, { signal });
+      const { folders, items, revision, hasMore } = await (this.#match ? this.#search(signal) : this.#list(signal));
       if (signal.aborted) return;
       this.#entries = [
-        ...page.prefixes.map((each) => ({ kind: "folder", bytes: fromJson(each.prefix, each.prefix_encoding) })),
-        ...page.items.map((item) => ({ kind: "key", bytes: fromJson(item.key, item.key_encoding) })),
+        ...folders.map((each) => ({ kind: "folder", bytes: fromJson(each.prefix, each.prefix_encoding) })),
+        ...items.map((item) => ({ kind: "key", bytes: fromJson(item.key, item.key_encoding) })),
       ].map((entry) => ({ ...entry, id: `${entry.kind}-${hex(entry.bytes)}` }));
-      this.#revision = page.revision;
-      this.#hasMore = page.next_cursor !== null;
-      const [folders, keys] = [plural(page.prefixes.length, "folder"), plural(page.items.length, "key")];
-      this.#show(this.#hasMore ? `${count(this.#entries.length)}+` : page.prefixes.length ? `${folders}, ${keys}` : keys);
+      [this.#revision, this.#hasMore, this.#loadMs] = [revision, hasMore, performance.now() - started];
+      if (this.#match) this.#show(`${plural(items.length, "match", "matches")}${hasMore ? " so far" : ""}`);
+      else this.#show(hasMore ? `${count(this.#entries.length)}+` : `${folders.length ? `${plural(folders.length, "folder")}, ` : ""}${plural(items.length, "key")}`);
     } catch (error) {
       if (signal.aborted) return;
       const isDenied = error.status === 401 || error.status === 403;
+      const hint = error.code === "forbidden" ? " If it is limited to a prefix, enter that whole prefix under Key prefix, as in app/orders/." : "";
       if (this.#match || isDenied) [this.#entries, this.#hasMore] = [[], false];
-      this.#show(errorText(error), `${isDenied ? "Access denied" : "Could not list the keys"}: ${errorText(error)}.`);
+      this.#show(errorText(error), `${isDenied ? "Access denied" : "Could not list the keys"}: ${errorText(error)}.${hint}`);
       if (error.status !== 400) this.#loadSoon(RETRY_MS);
     }
   }
 
-  /** Find the next page of matches, continuing the list if there is a `cursor`. */
-  async #search(cursor, signal) {
-    const entries = cursor ? [...this.#entries] : [];
-    const target = entries.length + PAGE;
-    setText(byId("list-count"), "searching…");
-    for (let requests = 0; requests < SEARCH_REQUESTS_MAX && entries.length < target; requests++) {
-      const page = await api.json(`v1/kv?prefix=${percent(this.#prefix)}&keys_only=true&limit=${target - entries.length}${this.#match}${cursor ? `&cursor=${cursor}` : ""}`, { signal });
-      if (signal.aborted) return;
-      for (const { key } of page.items.map(withBytes)) entries.push({ kind: "key", bytes: key, id: `key-${hex(key)}` });
-      [cursor, this.#revision] = [page.next_cursor, page.revision];
-      if (!cursor) break;
-    }
-    [this.#entries, this.#cursor, this.#hasMore] = [entries, cursor, cursor !== null];
-    this.#show(`${plural(entries.length, "match", "matches")}${cursor ? " so far" : ""}`);
+  async #list(signal) {
+    const page = await api.json(`v1/kv?prefix=${percent(this.#prefix)}&keys_only=true&limit=${this.#limit}${this.#isFlat ? "" : "&delimiter=/"}`, { signal });
+    return { folders: page.prefixes, items: page.items, revision: page.revision, hasMore: page.next_cursor !== null };
   }
 
-  /** Delete all keys under `prefix`. Asks again if their number changes while the dialog is open. */
-  async #deleteFolder(prefix) {
-    const path = `v1/kv?prefix=${percent(prefix)}`;
-    const countKeys = async () => (await api.json(`${path}&count_only=true`)).count;
-    let isSent = false;
-    try {
-      let [shown, total] = [null, await countKeys()];
-      while (total !== shown) {
-        const text = `${shown === null ? "" : "The folder has changed. "}This deletes ${plural(total, "key")} under ${label(prefix)}, including subfolders. You can undo this while the history lasts.`;
-        if (!(await confirmed("Delete this folder?", text, `Delete ${plural(total, "key")}`))) return;
-        [shown, total] = [total, await countKeys()];
-      }
-      isSent = true;
-      const { deleted, revision } = await api.json(path, { method: "DELETE" });
-      this.#notify(`Deleted ${plural(deleted, "key")} under ${label(prefix)}.`, deleted && (() => this.#undo(prefix, revision)));
-    } catch (error) {
-      this.#notify(`${isSent && error.outcome !== "not_committed" ? "It is unknown whether the folder was deleted" : "Not deleted"}: ${errorText(error)}.`);
-    }
-  }
-
-  async #undo(prefix, revision) {
-    this.#notify(`Restoring ${label(prefix)}…`);
-    try {
-      const { restored, kept, expired } = await restoreFolder(prefix, revision);
-      this.#notify([
-        `Restored ${plural(restored, "key")} under ${label(prefix)}.`,
-        kept && `Kept the current value of ${plural(kept, "key")}.`,
-        expired && `Skipped ${plural(expired, "key")} whose lease has ended.`,
-      ].filter(Boolean).join(" "));
-    } catch (error) {
-      const isCompacted = error.status === 410;
-      this.#notify(`Could not restore all keys under ${label(prefix)}: ${errorText(error)}.`, !isCompacted && (() => this.#undo(prefix, revision)));
-    }
-  }
-
-  /** Show the outcome of a change to a folder, with a button if there is an `undo`. */
-  #notify(message, undo = null) {
-    setChildren(byId("folder-notice"), `${message} `, ...(undo ? [el("button", { id: "undo-delete", onclick: undo }, "Undo")] : []));
-    byId("folder-notice").hidden = false;
-    this.load();
+  async #search(signal) {
+    const [path, limit] = [`v1/kv?prefix=${percent(this.#prefix)}&keys_only=true${this.#match}`, this.#limit];
+    const items = [];
+    let [page, requests] = [null, (SEARCH_REQUESTS_MAX * limit) / PAGE];
+    do {
+      page = await api.json(`${path}&limit=${limit - items.length}${page ? `&cursor=${page.next_cursor}` : ""}`, { signal });
+      items.push(...page.items);
+    } while (page.next_cursor && items.length < limit && --requests);
+    return { folders: [], items, revision: page.revision, hasMore: page.next_cursor !== null };
   }
 
   async #loadMore() {
     const loaded = this.#entries.length;
-    this.#limit = Math.min(ENTRIES_MAX, loaded + PAGE);
-    await this.load(this.#cursor);
+    this.#limit = Math.min(ENTRIES_MAX, this.#limit + PAGE);
+    if (this.#match) setText(byId("list-count"), "searching…");
+    await this.load();
     this.#focus(loaded);
   }
 
   /** Render the list. `failure` replaces the text of an empty one. */
   #show(text, failure = null) {
     setText(byId("list-count"), text);
-    const isFull = this.#match ? this.#entries.length >= ENTRIES_MAX : this.#entries.length < this.#limit || this.#limit === ENTRIES_MAX;
-    byId("delete-folder").hidden = this.#prefix.at(-1) !== SLASH || Boolean(this.#match) || !this.#entries.length;
+    const isFull = this.#limit === ENTRIES_MAX || (!this.#match && this.#entries.length < this.#limit);
+    this.#folder.show(this.#prefix, this.#match || failure ? null : this.#entries.length);
     byId("more").hidden = !this.#hasMore;
     byId("more").disabled = isFull;
     setText(byId("more"), isFull ? "Too many keys to list: enter a longer prefix" : "Show more");
@@ -313,30 +265,14 @@ class Keys {
   /** The watch restarted at `revision`, so earlier changes may have been missed. */
   #onWatchStart(revision) {
     if (this.#revision < revision) this.load();
-    if (this.#feed.length && this.#feed[0].kind !== "gap") this.#addToFeed({ kind: "gap" });
+    this.#feed.addGap();
   }
 
   #changed(event, item) {
     const kind = event === "delete" ? "deleted" : item.version === 1 ? "created" : "changed";
-    this.#addToFeed({ kind, key: item.key, value: item.value, revision: item.mod_revision });
+    this.#feed.add(kind, item);
     this.editor.refresh(item.key);
-    if (!this.#match) this.#loadSoon(CHANGE_MS); // a search is too expensive to repeat
-  }
-
-  #addToFeed(entry) {
-    this.#feed.unshift({ ...entry, id: String(++this.#feedId), at: Date.now() });
-    this.#feed.length = Math.min(this.#feed.length, FEED_MAX);
-    this.#showFeed();
-  }
-
-  #showFeed() {
-    setText(byId("feed-pause"), this.#paused ? "Resume" : "Pause");
-    if (this.#paused) return;
-    sync(byId("feed"), this.#feed, (each) => each.id, (each) => el("li", { "data-kind": each.kind },
-      el("time", {}, clock(each.at)), el("i", { class: "dot", "aria-hidden": "true" }),
-      each.kind === "gap" ? el("span", { class: "muted" }, "The watch restarted here; some changes may be missing.") : el("span", {},
-        el("button", { class: "link", onclick: () => this.#open(each.key) }, label(each.key)), ` ${each.kind} `,
-        el("code", {}, each.value === null ? "" : preview(each.value)), el("span", { class: "muted" }, ` revision ${count(each.revision)}`))));
+    if (kind !== "changed" || (this.#match && this.#inValues)) this.#loadSoon(Math.max(CHANGE_MS, PAUSE_FACTOR * this.#loadMs));
   }
 }
 

@@ -1,41 +1,98 @@
-// The locks view: held locks and all leases.
+// The locks view: locks and semaphores with their holders and waiters, and all leases.
 
-import { api, errorText } from "./api.js";
-import { fromJson } from "./bytes.js";
-import { byId, count, duration, el, label, setText, sync } from "./dom.js";
+import { api, errorText, failureText } from "./api.js";
+import { percent } from "./bytes.js";
+import { button, byId, confirmed, count, duration, el, label, setText, sync } from "./dom.js";
+import { lockEntries } from "./model.js";
 
 const POLL_MS = 1000;
 const LIMIT = 500;
-
-const text = (object, name) => label(fromJson(object[name], object[`${name}_encoding`]));
-const COLUMNS = {
-  locks: (lock) => [text(lock, "name"), text(lock, "owner"), String(lock.token), lock.lease, duration(lock.remaining), count(lock.waiters.length)],
-  leases: (lease) => [lease.id, duration(lease.ttl), duration(lease.remaining)],
-};
+const PAGES_MAX = 10;
 
 let timer = null;
 
-/** Refresh both tables while the view is visible. */
+/** Refresh both lists while the view is visible. */
 export async function pollLocks() {
   if (byId("view-locks").hidden) return;
-  if (!document.hidden) await Promise.all(Object.keys(COLUMNS).map(load));
+  if (!document.hidden) await Promise.all([load("locks", readLocks, showLocks), load("leases", readLeases, showLeases)]);
   clearTimeout(timer);
   timer = setTimeout(pollLocks, POLL_MS);
 }
 
-async function load(kind) {
-  let rows = [];
-  let status;
+async function load(kind, read, show) {
   try {
-    const page = await api.json(`v1/${kind}?limit=${LIMIT}`);
-    rows = page[kind].map(COLUMNS[kind]);
-    status = page.next_cursor === null ? count(rows.length) : `first ${count(rows.length)}`;
+    const { rows, hasMore } = await read();
+    setText(byId(`${kind}-count`), `${hasMore ? "first " : ""}${count(rows.length)}`);
+    show(rows);
   } catch (error) {
-    status = errorText(error);
+    setText(byId(`${kind}-count`), errorText(error));
+    show([]);
   }
-  setText(byId(`${kind}-count`), status);
-  const table = byId(kind).parentElement;
-  table.hidden = !rows.length;
-  const create = () => el("tr", {}, ...[...table.querySelectorAll("th")].map((header) => el("td", { "data-label": header.textContent })));
-  sync(byId(kind), rows, (cells) => cells.slice(0, -2).join(), create, (row, cells) => cells.forEach((cell, at) => setText(row.children[at], cell)));
+}
+
+/** Read beyond the last entry that is shown, because a semaphore can span pages. */
+async function readLocks() {
+  const locks = [];
+  let [rows, cursor] = [[], null];
+  for (let pages = 0; pages === 0 || (cursor && pages < PAGES_MAX && rows.length <= LIMIT); pages++) {
+    const page = await api.json(`v1/locks${cursor ? `?cursor=${cursor}` : ""}`);
+    locks.push(...page.locks);
+    [rows, cursor] = [lockEntries(locks), page.next_cursor];
+  }
+  return { rows: rows.slice(0, LIMIT), hasMore: cursor !== null || rows.length > LIMIT };
+}
+
+async function readLeases() {
+  const page = await api.json(`v1/leases?limit=${LIMIT}`);
+  return { rows: page.leases, hasMore: page.next_cursor !== null };
+}
+
+function showTable(body, rows, keyOf, create, update) {
+  body.parentElement.hidden = !rows.length;
+  const titles = [...body.parentElement.querySelectorAll("th")].map((header) => header.textContent);
+  sync(body, rows, keyOf, (row) => el("tr", {}, ...create(row).map((content, at) => el("td", { "data-label": titles[at] }, content))), update);
+}
+
+function showLeases(leases) {
+  showTable(byId("leases"), leases, (lease) => lease.id, (lease) => [lease.id, duration(lease.ttl), ""],
+    (row, lease) => setText(row.lastChild, duration(lease.remaining)));
+}
+
+function showLocks(entries) {
+  const create = (entry) => [
+    el("span", {}, el("span", { class: "key" }, label(entry.name)), el("span", { class: "tag" }, entry.isSemaphore ? "semaphore" : "")),
+    el("ul", { class: "holders", "aria-label": "Holders" }), el("ol", { class: "waiters", "aria-label": "Waiters, in order" }),
+  ];
+  showTable(byId("locks"), entries, (entry) => entry.id, create, (row, entry) => {
+    sync(row.querySelector(".holders"), entry.holders, (holder) => `${api.epoch}:${holder.lease}`, (holder) => holderRow(entry, holder),
+      (item, holder) => setText(item.querySelector("time"), duration(holder.remaining)));
+    sync(row.querySelector(".waiters"), entry.waiters, percent, (owner) => el("li", {}, label(owner)));
+  });
+}
+
+function holderRow(entry, holder) {
+  const { epoch } = api;
+  const what = entry.isSemaphore ? `permit ${holder.permit} of ${label(entry.name)}` : `the lock ${label(entry.name)}`;
+  const details = `${entry.isSemaphore ? `permit ${holder.permit}, ` : ""}token ${holder.token}, lease ${holder.lease}, expires in `;
+  return el("li", {}, el("span", {}, el("b", {}, label(holder.owner)), el("span", { class: "muted" }, details, el("time"))),
+    button("Release", () => release(what, holder, epoch), { class: "danger", "aria-label": `Release ${what}` }));
+}
+
+/** Release exactly the hold that was shown: its token, in the cluster that issued it. */
+async function release(what, { name, owner, token }, epoch) {
+  const warning = "Its work may still be running: releasing does not stop it, and the next holder starts immediately. Only its fenced writes will fail.";
+  if (!(await confirmed(`Release ${what}?`, "Release", el("p", {}, el("b", {}, label(owner)), ` holds it with token ${token}.`), el("p", {}, warning)))) return;
+  const notify = (kind, text) => {
+    Object.assign(byId("locks-notice"), { className: `note ${kind}`, hidden: false });
+    setText(byId("locks-notice"), text);
+    byId("locks-notice").scrollIntoView({ block: "nearest" });
+  };
+  try {
+    // With plain slashes, a browser would resolve `..` in the name.
+    await api.write("DELETE", `v1/locks/${percent(name).replaceAll("/", "%2F")}?token=${token}`, { headers: { "X-RaftKV-Epoch": epoch } });
+    notify("ok", `Released ${what}, which ${label(owner)} held.`);
+  } catch (error) {
+    notify("error", error.code === "lock_lost" ? `Nothing was released: token ${token} of ${label(owner)} no longer holds ${what}.` : failureText(error, "released"));
+  }
+  pollLocks();
 }

@@ -1,5 +1,7 @@
 // Converts API responses to view data, without touching the DOM.
 
+import { bytesOfPercent, fromJson, percent } from "./bytes.js";
+
 // A member is shown as unresponsive after this long without a response.
 const SILENT_SECONDS = 1.5;
 
@@ -29,7 +31,8 @@ export function membersOf(cluster) {
     const responds = Boolean(member.problem) && (member.last_contact_seconds ?? Infinity) <= SILENT_SECONDS;
     const isSilent = (member.healthy === false && !responds) || waiting > (wasLeader ? SILENT_SECONDS / 2 : SILENT_SECONDS);
     // A member holds everything up to its commit index, even if a new leader does not know yet.
-    const held = match === null && !report ? null : Math.max(match ?? 0, report?.commit_index ?? 0);
+    // That leader starts with a match index of 0, which means unknown.
+    const held = match || report ? Math.max(match ?? 0, report?.commit_index ?? 0) : null;
     return {
       id: member.id,
       name: member.name,
@@ -80,6 +83,37 @@ export function describeRoleChange(change, name) {
   if (change.role === "pre_candidate") return { kind: "candidate", text: `${name} starts a pre-vote in ${term}` };
   if (change.leader_name !== null) return { kind: "leader", text: `${change.leader_name} leads ${term}` };
   return { kind: "none", text: `${name} has no leader in ${term}` };
+}
+
+const SEMAPHORE_PART = /^(.+)\/semaphore\/(queue|0|[1-9][0-9]{0,2})$/;
+
+/**
+ * Return locks as entries {id, name, isSemaphore, holders, waiters}. The permits `jobs/semaphore/N`
+ * and the lock `jobs/semaphore/queue`, whose holder is the first waiter, form the entry `jobs`.
+ */
+export function lockEntries(locks) {
+  const ownerOf = (each) => fromJson(each.owner, each.owner_encoding);
+  const entries = new Map();
+  for (const lock of locks) {
+    const name = fromJson(lock.name, lock.name_encoding);
+    const [, semaphore, part] = SEMAPHORE_PART.exec(percent(name)) ?? [];
+    const id = semaphore ? `semaphore ${semaphore}` : percent(name);
+    if (!entries.has(id)) entries.set(id, { id, name: semaphore ? bytesOfPercent(semaphore) : name, isSemaphore: Boolean(semaphore), holders: [], waiters: [] });
+    const { holders, waiters } = entries.get(id);
+    if (part === "queue") waiters.unshift(...[lock, ...lock.waiters].map(ownerOf));
+    else {
+      // The lease's ID is the token, without the rounding of large JSON numbers.
+      holders.push({ name, owner: ownerOf(lock), permit: Number(part), token: BigInt(`0x${lock.lease}`).toString(), lease: lock.lease, remaining: lock.remaining });
+      waiters.push(...lock.waiters.map(ownerOf));
+    }
+  }
+  for (const entry of entries.values()) {
+    entry.holders.sort((one, other) => one.permit - other.permit);
+    // An owner leaves the queue a moment after it has got its permit.
+    const listed = new Set(entry.holders.map((holder) => percent(holder.owner)));
+    entry.waiters = entry.waiters.filter((owner) => !listed.has(percent(owner)) && listed.add(percent(owner)));
+  }
+  return [...entries.values()];
 }
 
 const KEY_ROUTES = /^\/v1\/(kv|k|txn|leases|locks)(\/|$)/;

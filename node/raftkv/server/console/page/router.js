@@ -1,6 +1,7 @@
 // Routing. The URL fragment holds the state, as in #keys?prefix=config/&key=config/app.json.
 
 import { bytesOfPercent, decode, encode, folderOf, percent, same } from "./bytes.js";
+import { el } from "./dom.js";
 
 const DEFAULT_ROUTE = { view: "cluster", prefix: encode(""), key: null, isNew: false, isFlat: false, search: "", inValues: false };
 
@@ -23,6 +24,11 @@ export function fragmentOf({ view, prefix, key, isNew, isFlat, search, inValues 
     search && `search=${percent(encode(search))}`, inValues && "values",
   ].filter(Boolean);
   return parts.length ? `#keys?${parts.join("&")}` : "#keys";
+}
+
+/** Link to the current route on the member at `base`. A new tab leaves unsaved text in this one. */
+export function consoleLink(base, text) {
+  return el("a", { href: base, target: "_blank", onclick: ({ target }) => (target.href = `${base}${location.hash}`) }, text);
 }
 
 /** Navigates between routes, unless unsaved edits would be lost. */

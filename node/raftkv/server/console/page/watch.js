@@ -47,7 +47,7 @@ export async function watch(prefix, signal, { onEvent, onStart, onState }) {
 }
 
 /** Parse Server-Sent Events. EventSource cannot be used, because it cannot send a token. */
-export async function* events(body, resetTimer) {
+export async function* events(body, resetTimer = () => {}) {
   const reader = body.pipeThrough(new TextDecoderStream()).getReader();
   let text = "";
   try {

@@ -1,0 +1,243 @@
+// The state of the key that is open in the editor, and the reads and writes that change it.
+//
+// A save writes exactly the name and the text that are on screen. So this state has no copy of
+// either, and `save` is the only way to write a value: restoring an old one first puts it in the field.
+// Writes are conditional, so they never overwrite an unseen change, and repeating one is safe.
+
+import { UnknownOutcome, api, errorText, failureText } from "./api.js";
+import { base64url, decode, encode, same } from "./bytes.js";
+import { confirmed, count, label } from "./dom.js";
+import { INVALID_HEX } from "./field.js";
+import { fromLine } from "./formats.js";
+import { lastValue, readKey } from "./history.js";
+import { NO_LEASE, leasesOf } from "./leases.js";
+import { isJson, jsonError } from "./values.js";
+
+const EMPTY = encode("");
+
+export class OpenKey {
+  key; // null until a new key has been created
+  isLoaded;
+  stored = null; // the latest item that was read or written; null if the key does not exist
+  lease = null; // of `stored`: {ttl, remaining}
+  last = null; // the last item of a deleted key
+  conflict = null; // {key, item}: what a write found instead of `#base`
+  message = null; // {kind, text, isUnknown}
+  writing = null; // promise of the write in progress
+  #base = null; // the item on which the text in the field is based
+  #unconfirmed = []; // {key, value} of saves whose outcome is unknown
+  #isLastKnown = false;
+  #isRefreshing = false;
+  #fields;
+  #onChange;
+
+  /** `fields` has the inputs `name` and `ttl`, and the ValueField `value`. */
+  constructor(key, fields, onChange) {
+    [this.key, this.isLoaded, this.#fields, this.#onChange] = [key, key === null, fields, onChange];
+  }
+
+  /** Whether the text in the field may exist nowhere else. */
+  get isUnsaved() {
+    return this.#unconfirmed.length > 0 || this.conflict !== null || !this.#fields.value.holds(this.#base?.value ?? EMPTY);
+  }
+
+  tell(kind, text, isUnknown = false) {
+    this.message = { kind, text, isUnknown };
+    this.#onChange();
+  }
+
+  onInput() {
+    if (this.message?.kind === "ok") this.message = null;
+    if (this.conflict && !same(this.conflict.key, this.#name)) this.conflict = null;
+    this.#onChange();
+  }
+
+  get #name() {
+    return this.key ?? fromLine(this.#fields.name.value);
+  }
+
+  /** Put `value` in the field, as an edit of the item `base`. */
+  use(value, base = this.stored) {
+    this.#fields.value.show(value);
+    if (base !== this.#base) this.#unconfirmed = [];
+    [this.#base, this.conflict, this.message] = [base, null, null];
+    this.#onChange();
+  }
+
+  /** Resolve a conflict in favor of the other client. */
+  useStored() {
+    if (!this.key) [this.key, this.stored] = [this.conflict.key, this.conflict.item];
+    this.use(this.stored?.value ?? EMPTY);
+  }
+
+  // ---- reading
+
+  /** Check for changes. If `hasChanged`, the key may also have come and gone since the last check. */
+  async refresh(hasChanged = false) {
+    if (hasChanged) this.#isLastKnown = false;
+    if (!this.key || this.#isRefreshing || this.writing) return;
+    this.#isRefreshing = true;
+    try {
+      await this.#readItem();
+      await (this.stored ? this.#readLease(this.stored) : this.#readLast());
+      this.#onChange();
+    } catch (error) {
+      // The next poll retries.
+      if (!this.isLoaded) this.tell("error", `Could not load the key: ${errorText(error)}. Retrying.`);
+    } finally {
+      this.#isRefreshing = false;
+    }
+  }
+
+  async #readItem() {
+    const known = this.stored;
+    if (known) {
+      const now = await readKey(this.key, "&keys_only=true");
+      if (now?.mod_revision === known.mod_revision) return void (known.lease = now.lease);
+    }
+    const item = await readKey(this.key);
+    // A write that has started in the meantime knows better.
+    if (known === this.stored && !this.writing) this.#observe(item);
+  }
+
+  async #readLease(item) {
+    const lease = item.lease && (await leasesOf([item])).get(item.lease);
+    // If the lease has just ended, the key's deletion follows, and needs its TTL.
+    if (item === this.stored && lease) this.lease = lease;
+  }
+
+  async #readLast() {
+    if (this.#isLastKnown) return;
+    const found = await lastValue(this.key);
+    this.#isLastKnown = true;
+    if (found && !this.stored) this.last = found.item;
+  }
+
+  /** Take note of the item that is stored now. The field follows, unless its text is unsaved. */
+  #observe(item) {
+    const [known, wasLoaded] = [this.stored, this.isLoaded];
+    if (wasLoaded && item?.mod_revision === known?.mod_revision) return;
+    this.isLoaded = true;
+    if (this.#isOwn(item)) return this.#onSaved(item);
+    this.#setStored(item);
+    const keepsText = this.isUnsaved && !(item && this.#fields.value.holds(item.value));
+    if (!keepsText) this.use(item?.value ?? EMPTY);
+    if (wasLoaded) this.tell(keepsText || !item ? "warn" : "", `${changeText(known, item)}${keepsText && item ? " Saving will show both values." : ""}`);
+    else if (!item) this.tell("warn", "This key does not exist. Saving will create it.");
+  }
+
+  #setStored(item) {
+    // Recreating a key that used to expire should not make it permanent by accident.
+    if (this.stored && !item) this.#fields.ttl.value = this.lease?.ttl ?? "";
+    if (item?.lease !== this.stored?.lease) this.lease = null;
+    [this.last, this.#isLastKnown] = [item ? null : this.stored, false];
+    this.stored = item;
+  }
+
+  #isOwn(item) {
+    return item !== null && this.#unconfirmed.some(({ key, value }) => same(key, item.key) && same(value, item.value));
+  }
+
+  // ---- writing
+
+  /** Save what is on screen, and return whether that succeeded. `overwrites` replaces the item of the conflict. */
+  async save(overwrites = false) {
+    const [key, value, ttl] = [this.#name, this.#fields.value.bytes, this.#fields.ttl.value.trim()];
+    const over = overwrites ? this.conflict.item : this.#base;
+    if (!key.length || !value) return this.tell("error", value ? "The key must not be empty." : INVALID_HEX), false;
+    // The field "Expires after" is on screen only while the key does not exist. Otherwise, the lease stays.
+    const expiry = this.stored ? null : /^(never)?$/i.test(ttl) ? { lease: NO_LEASE } : { ttl };
+    return this.#exclusively("saved", async () => {
+      const error = over && isJson(decode(over.value)) && jsonError(decode(value) ?? "");
+      if (error && !(await confirmed("Save invalid JSON?", "Save anyway", `The stored value is valid JSON, but the new one is not: ${error}`))) return false;
+      return this.#put(key, value, expiry, over);
+    });
+  }
+
+  /** Put the value of an earlier `item` in the field, and save it in place of `base`. */
+  async restore(item, base = this.stored) {
+    this.use(item.value, base);
+    const text = `${base ? "Rolled back to" : "Restored"} the value of revision ${count(item.mod_revision)}.`;
+    if (await this.save()) this.tell("ok", `${text} ${this.message.text}`);
+  }
+
+  async #put(key, value, expiry, over) {
+    // A save with a TTL does not return its lease. If the key has changed since, the condition fails anyway.
+    const { lease, ttl } = expiry ?? { lease: over?.lease ?? (await readKey(key, "&keys_only=true"))?.lease ?? NO_LEASE };
+    const query = ttl ? `?ttl=${encodeURIComponent(ttl)}` : lease === NO_LEASE ? "" : `?lease=${lease}`;
+    try {
+      const { revision, version } = await api.write("PUT", `v1/k/${base64url(key)}${query}`, { headers: conditionOn(over), body: value });
+      this.#onSaved({ key, value, create_revision: over?.create_revision ?? revision, mod_revision: revision, version, lease });
+      return true;
+    } catch (error) {
+      if (error instanceof UnknownOutcome) this.#unconfirmed.push({ key, value });
+      if (error.code !== "condition_failed") throw error;
+    }
+    const item = await readKey(key);
+    if (!this.#isOwn(item)) return this.#onConflict(key, item), false;
+    this.#onSaved(item);
+    return same(item.value, value) || this.#put(key, value, null, item);
+  }
+
+  /** The field is left alone, because the user may have kept typing. */
+  #onSaved(item) {
+    this.#setStored(item);
+    [this.key, this.#base, this.conflict, this.#unconfirmed] = [item.key, item, null, []];
+    this.tell("ok", `Saved at revision ${count(item.mod_revision)}.${this.isUnsaved ? " Your later changes are not saved yet." : ""}`);
+  }
+
+  #onConflict(key, item) {
+    if (this.key && item?.mod_revision !== this.stored?.mod_revision) this.#setStored(item);
+    [this.conflict, this.message] = [{ key, item }, null];
+  }
+
+  /** Delete the version that the user has seen, after a confirmation. Unsaved text stays in the field. */
+  remove() {
+    const over = this.conflict?.item ?? this.#base;
+    return this.#exclusively("deleted", async () => {
+      if (over?.mod_revision !== this.stored.mod_revision) return this.#onDeleteConflict(this.stored);
+      const undo = `You can restore its value while the history lasts${over.lease === NO_LEASE ? "" : ", but not its lease"}.`;
+      if (!(await confirmed("Delete this key?", "Delete", `This deletes ${label(this.key)}. ${undo}`))) return false;
+      try {
+        const { revision } = await api.write("DELETE", `v1/k/${base64url(this.key)}`, { headers: conditionOn(over) });
+        this.#observe(null);
+        [this.#base, this.conflict] = [null, null];
+        this.tell("ok", `Deleted at revision ${count(revision)}.`);
+        return true;
+      } catch (error) {
+        if (error.code !== "condition_failed") throw error;
+      }
+      this.#observe(await readKey(this.key));
+      return this.stored !== null && this.#onDeleteConflict(this.stored);
+    });
+  }
+
+  /** Show the item that the user has not seen, in the field or beside it. */
+  #onDeleteConflict(item) {
+    if (this.isUnsaved) this.#onConflict(this.key, item);
+    else this.use(item.value);
+    this.tell("warn", "Not deleted: the key has changed since you opened it.");
+    return false;
+  }
+
+  /** Run one write at a time, and report a failure to get it `done`. */
+  async #exclusively(done, write) {
+    if (this.writing) return false;
+    this.message = null;
+    this.writing = write().catch((error) => (this.tell("error", failureText(error, done), error instanceof UnknownOutcome), false));
+    this.#onChange();
+    const isDone = await this.writing;
+    this.writing = null;
+    this.#onChange();
+    this.refresh();
+    return isDone;
+  }
+}
+
+const conditionOn = (item) => (item ? { "If-Match": `"${item.mod_revision}"` } : { "If-None-Match": "*" });
+
+/** A creation names no author, because restoring a folder on this page is one. */
+function changeText(before, after) {
+  if (!after) return "The key was deleted or has expired.";
+  return `${after.create_revision === before?.create_revision ? "Modified by another client" : "Created again"} at revision ${count(after.mod_revision)}.`;
+}
