@@ -51,6 +51,7 @@ async def main() -> int:
             for key, value in _SHOP.items():
                 await put(session, node, key, value)
             await take_keys(session, node)
+            await take_locks(session, node)
             await take_cluster(cluster, session, node, leader)
     return 0
 
@@ -114,6 +115,26 @@ async def take_keys(session: aiohttp.ClientSession, node: NodeProcess) -> None:
         await page.wait_text("#notice", "Conflict")
         await page.js("window.scrollTo(0, 0)")
         save("console-conflict.png", await page.screenshot())
+
+
+async def take_locks(session: aiohttp.ClientSession, node: NodeProcess) -> None:
+    queues = {
+        "locks/nightly-report": ({}, ["report-7f9c", "report-2b41", "report-d803"]),
+        "semaphores/exports": ({"limit": 2}, ["worker-1", "worker-4", "worker-2", "worker-3"]),
+    }
+    requests = []
+    async with Chromium(width=1280, height=440) as page:
+        await page.prefer("light")
+        await page.open(f"{node.url}/#locks")
+        for path, (more, owners) in queues.items():
+            for owner in owners:
+                body = {"ttl": "10m", "wait": "1m", "owner": owner, **more}
+                request = session.post(f"{node.url}/v1/{path}", json=body)
+                requests.append(asyncio.ensure_future(request))
+                await page.wait_text("#locks", owner)
+        save("console-locks.png", await page.screenshot())
+    for request in requests:
+        request.cancel()
 
 
 async def take_cluster(
