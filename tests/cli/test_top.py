@@ -25,6 +25,7 @@ from raftkv.cli.main import main
 from raftkv.client import ClientError, UnreachableError
 from tests.cli.samples import NAMES, cluster, report, sample
 from tests.server.http.fake_driver import FakeDriver
+from tests.support.cluster import Cluster
 from tests.support.dead_addresses import REFUSED
 
 
@@ -227,6 +228,17 @@ def test_without_a_terminal_it_prints_one_table(driver: FakeDriver) -> None:
     assert "on disk" in shown.output
     rows = CliRunner().invoke(main, ["top", "-o", "json"])
     assert '"role"' in rows.output
+
+
+@pytest.mark.process
+async def test_a_single_table_from_a_follower_shows_a_dead_member(tmp_path):
+    async with Cluster(tmp_path) as running:
+        leader = await running.wait_leader()
+        follower, dead = (node for node in running.nodes if node is not leader)
+        dead.kill()
+        arguments = ["top", "--once", "-o", "table", "--endpoint", follower.url]
+        done = await asyncio.to_thread(CliRunner().invoke, main, arguments)
+        assert "2 of 3 responding · fault tolerance 0" in done.output
 
 
 def test_unreachable_cluster_exits_with_1() -> None:

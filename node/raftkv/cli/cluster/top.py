@@ -12,6 +12,7 @@ from yarl import URL
 
 from raftkv.cli.cluster.view import (
     HEADER,
+    SILENT_SECONDS,
     Json,
     Sample,
     cells,
@@ -28,8 +29,9 @@ from raftkv.client import Client, ClientError, UnreachableError
 from raftkv.client.protocol.origin import parse_endpoint
 
 _POLL_TIMEOUT_SECONDS: Final = 1.5
-# The delay between the two polls of --once, which gives the members time to report.
+# The delay between the polls of --once, which gives the members time to report.
 _REPORT_DELAY_SECONDS: Final = 0.4
+_REPORT_POLLS_MAX: Final = int(SILENT_SECONDS / _REPORT_DELAY_SECONDS) + 2
 
 
 class Poller:
@@ -132,16 +134,22 @@ def _client(session: Session, timeout_seconds: float = _POLL_TIMEOUT_SECONDS) ->
 
 
 def _print_once(session: Session) -> None:
-    async def poll_twice() -> Sample:
+    async def poll_until_reported() -> Sample:
         async with _client(session, session.connect_seconds or _POLL_TIMEOUT_SECONDS) as client:
             poller = Poller(client)
             await session.retrying(poller.poll)
-            # The first poll makes the node request reports from the others.
-            await asyncio.sleep(_REPORT_DELAY_SECONDS)
-            return await session.retrying(poller.poll)
+            # The first poll makes the node request reports from the others. On a follower, only
+            # the lasting lack of one shows that a member is down.
+            for _ in range(_REPORT_POLLS_MAX):
+                await asyncio.sleep(_REPORT_DELAY_SECONDS)
+                sample = await session.retrying(poller.poll)
+                rows = rows_of(sample.cluster)
+                if all(row.term is not None or row.role == "silent" for row in rows):
+                    break
+            return sample
 
     try:
-        sample = asyncio.run(poll_twice())
+        sample = asyncio.run(poll_until_reported())
     except ClientError as error:
         raise session.command_error(error) from None
     if not sample.cluster["members"]:
