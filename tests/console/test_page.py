@@ -61,13 +61,10 @@ async def test_a_new_leader_is_shown_within_two_seconds(tmp_path: Path) -> None:
 
 
 async def test_a_dead_former_leader_has_no_known_lag(tmp_path: Path) -> None:
-    async with console(tmp_path) as (page, cluster, _, keys):
-        await keys.put("a", "1")
+    async with Cluster(tmp_path) as cluster, Chromium() as page:
         leader = await cluster.wait_leader()
-        await page.open("about:blank")
         leader.kill()
         successor = await cluster.wait_leader(other_than=leader)
-        # Reports from before the page polls are not shown.
         await page.open(f"{successor.url}/")
         await page.wait_text("#members tr[data-role=follower] .lag", "up to date")
         await page.wait_text("#members tr[data-role=silent]", leader.name)
@@ -410,6 +407,7 @@ async def test_token_is_requested_and_stored_only_in_the_tab(tmp_path: Path) -> 
         node.start()
         await page.wait_text("#link-text", f"live from {node.name}", 60)
         await page.click("#sign-out")
+        await page.click("#unsaved [value=discard]")  # the new key
         await page.wait("document.querySelector('#sign-in').open")
         assert await page.js("sessionStorage.length") == 0
         assert not [each for each in page.errors if "violat" in each.lower()]

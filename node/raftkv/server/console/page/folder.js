@@ -11,7 +11,7 @@ const DELETIONS_MAX = 5; // of the latest ones, and of the largest ones, which e
 
 export class Folder {
   #prefix = null;
-  #isEmpty = false;
+  #total = null; // entries in the last complete list of this folder
   #search = null; // aborts the search for deletions, while they are shown
   #isBusy = false;
 
@@ -23,14 +23,17 @@ export class Folder {
   /** Follow the list of keys. `total` is its number of entries, or null if it is not the whole folder. */
   show(prefix, total) {
     const isFolder = prefix.at(-1) === SLASH;
-    const isEmpty = isFolder && total === 0;
-    const hasMoved = !this.#prefix || !same(prefix, this.#prefix);
-    const hasEmptied = isEmpty && !this.#isEmpty;
-    [this.#prefix, this.#isEmpty] = [prefix, isEmpty];
     byId("delete-folder").hidden = !isFolder || !total;
-    // The offer to undo outlasts a move to another folder, since the deleted one is now empty.
-    if (hasMoved && !this.#isBusy && !byId("undo-delete")) byId("folder-notice").hidden = true;
-    if (hasMoved || hasEmptied) this.#showDeletions(isEmpty);
+    if (!this.#prefix || !same(prefix, this.#prefix)) {
+      [this.#prefix, this.#total] = [prefix, null];
+      this.#showDeletions(false);
+      // The offer to undo outlasts a move to another folder, since the deleted one is now empty.
+      if (!this.#isBusy && !byId("undo-delete")) byId("folder-notice").hidden = true;
+    }
+    // Someone who opens an empty folder is probably looking for its keys.
+    if (isFolder && total === 0 && this.#total === null) this.#showDeletions(true);
+    if (total && this.#total === 0 && !byId("deletions").firstChild) this.#showDeletions(false);
+    this.#total = total ?? this.#total;
   }
 
   async #exclusively(work) {
@@ -59,6 +62,7 @@ export class Folder {
     } catch (error) {
       notify(failureText(error, "deleted"), error instanceof UnknownOutcome ? " If it was, you can restore it under Deleted." : null);
     }
+    if (this.#search) this.#showDeletions(true);
     // A lease that has outlasted the delete is shared. Its keys may return only while it exists.
     await leasesOf(items).then((shared) => new Deadlines().forget(shared), () => {});
   }
@@ -130,7 +134,7 @@ export class Folder {
 function confirmDeletion(prefix, total, leased, hasChanged) {
   return confirmed("Delete this folder?", `Delete ${plural(total, "key")}`,
     el("p", {}, `${hasChanged ? "The folder has changed. " : ""}This deletes ${plural(total, "key")} under ${label(prefix)}, including subfolders. You can undo this while the history lasts.`),
-    names(leased, `${plural(leased.length, "key has", "keys have")} an expiry or a lease. Such a key comes back as it was only until it would have expired, and one with its own expiry only in this browser. Otherwise, it needs a new expiry.`));
+    names(leased, `${plural(leased.length, "key has", "keys have")} an expiry or a lease, and may not come back unchanged. Undo keeps the time that is left. Once that has run out, or in another browser, you may have to enter a new expiry.`));
 }
 
 function names(items, title) {
