@@ -2,6 +2,8 @@
 
 import asyncio
 import base64
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any, override
 
@@ -51,8 +53,14 @@ class Chromium(Browser):
 
     @override
     async def reload(self) -> None:
+        async with self.reloading():
+            await self.send("Page.reload")
+
+    @asynccontextmanager
+    async def reloading(self) -> AsyncIterator[None]:
+        """Wait for the new document after a block that reloads the page."""
         self._loaded.clear()
-        await self.send("Page.reload")
+        yield
         await asyncio.wait_for(self._loaded.wait(), REPLY_SECONDS)
 
     @override

@@ -407,7 +407,8 @@ async def test_token_is_requested_and_stored_only_in_the_tab(tmp_path: Path) -> 
         node.start()
         await page.wait_text("#link-text", f"live from {node.name}", 60)
         await page.click("#sign-out")
-        await page.click("#unsaved [value=discard]")  # the new key
+        async with page.reloading():
+            await page.click("#unsaved [value=discard]")  # the new key
         await page.wait("document.querySelector('#sign-in').open")
         assert await page.js("sessionStorage.length") == 0
         assert not [each for each in page.errors if "violat" in each.lower()]
