@@ -137,7 +137,7 @@ def _print_once(session: Session) -> None:
     async def poll_until_reported() -> Sample:
         async with _client(session, session.connect_seconds or _POLL_TIMEOUT_SECONDS) as client:
             poller = Poller(client)
-            await session.retrying(poller.poll)
+            sample = await session.retrying(poller.poll)
             # The first poll makes the node request reports from the others. On a follower, only
             # the lasting lack of one shows that a member is down.
             for _ in range(_REPORT_POLLS_MAX):
