@@ -64,6 +64,23 @@ async def test_a_changed_name_withdraws_the_offer_to_overwrite(tmp_path, browser
         assert await page.text("#detail-title") == "free"
 
 
+@pytest.mark.parametrize(("ttl", "keeps_lease"), [("", True), ("never", False)])
+async def test_a_new_key_that_overwrites_keeps_the_lease(tmp_path, ttl, keeps_lease):
+    async with console(tmp_path, view="keys", count=1) as (page, _, _, keys):
+        page.expected.append("412")
+        await keys.put("session", "theirs", "?ttl=1h")
+        lease = await keys.lease("session") if keeps_lease else "0"
+        await page.click("#new-key")
+        await page.fill("#name", "session")
+        await page.fill("#value", "mine")
+        await page.click("#save")
+        await page.wait_text("#conflict", "Overwriting keeps its lease, unless")
+        await page.fill("#ttl", ttl)
+        await page.click("#overwrite")
+        await page.wait_text("#message", "Saved")
+        assert (await keys.get("session"), await keys.lease("session")) == (b"mine", lease)
+
+
 async def test_a_conflict_leaves_the_focus_in_the_field(tmp_path, browser):
     async with console(tmp_path, view="keys", count=1, browser=browser) as (page, _, _, keys):
         await conflict(page, keys, "mine")
@@ -89,6 +106,9 @@ async def test_text_that_the_stored_value_replaced_is_brought_back(tmp_path, bro
         assert await page.js(VALUE) == "mine\nsecond line"
         await save(page)
         assert await keys.get("plan") == b"mine\nsecond line"
+        await page.click("[aria-label=Close]")
+        await page.wait_text("#unsaved", "Your earlier text")
+        await page.press("Escape")
         await page.click(BRING_BACK)
         assert await page.js(VALUE) == "another try"
 
@@ -151,9 +171,15 @@ async def test_a_second_deletion_is_shown(tmp_path, browser):
             await keys.ask("DELETE", "/v1/kv/app")
             await page.wait_text("#last-value", value)
             assert "deleted" in await page.text("#message")
-            assert await page.js(VALUE) == ""
             assert not await is_visible(page, "#delete")
             assert not await is_visible(page, ".facts")
+        page.expected.append("412")
+        await page.click("#save")
+        await page.wait_text("#conflict", "The key was deleted")
+        assert await keys.get("app") is None
+        await page.click("#overwrite")
+        await page.wait_text("#message", "Saved")
+        assert (await keys.get("app"), await page.js(VALUE)) == (b"two", "two")
 
 
 async def test_a_double_click_does_not_confirm_a_delete(tmp_path, browser):
@@ -189,8 +215,24 @@ async def test_a_change_during_the_confirmation_is_not_deleted(tmp_path):
         await page.click("#delete")
         await keys.put("app", "unseen")
         await page.click("#confirm-yes")
+        await page.wait_text("#confirm", "changed app to: unseen")
+        await page.press("Escape")
         await page.wait_text("#message", "Not deleted")
         assert (await keys.get("app"), await page.js(VALUE)) == (b"unseen", "unseen")
+
+
+async def test_a_key_that_keeps_changing_can_be_deleted(tmp_path):
+    async with console(tmp_path, view="keys", count=1) as (page, _, _, keys):
+        page.expected.append("412")
+        await keys.put("beat", "0")
+        await open_key(page, "beat")
+        await page.click("#delete")
+        for value, question in (("1", "Delete this key?"), ("2", "Delete it anyway?")):
+            await page.wait_text("#confirm", question)
+            await keys.put("beat", value)
+            await page.click("#confirm-yes")
+        await page.wait_text("#last-value", "2")
+        assert await keys.get("beat") is None
 
 
 async def test_unsaved_text_stays_after_a_delete(tmp_path):
@@ -223,6 +265,9 @@ async def test_format_json_keeps_crlf(tmp_path, browser):
         await page.click(FORMAT_JSON)
         await save(page)
         assert await keys.get("app") == b"[\r\n  1\r\n]"
+        assert await page.text(FORMAT_JSON) == "Undo formatting"
+        await page.click(FORMAT_JSON)
+        assert await page.js(VALUE) == "[1]"
 
 
 async def test_versions_start_at_the_newest_during_an_edit(tmp_path):

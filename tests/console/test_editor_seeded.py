@@ -9,7 +9,7 @@ from yarl import URL
 
 from tests.console.chromium import Chromium
 from tests.console.network import Network
-from tests.console.opened import console
+from tests.console.opened import IS_CONFIRMING, console
 
 pytestmark = [
     pytest.mark.browser,
@@ -112,16 +112,19 @@ class Session:
             f"{order}.map((selector) => document.querySelector(selector))"
             ".find((button) => button?.checkVisibility() && !button.disabled)?.click()"
         )
-        if await self.page.js("document.querySelector('#confirm').open"):
+        if await self.page.js(IS_CONFIRMING):
             await self.page.click("#confirm-yes")
         await self.finish()
 
     async def finish(self):
-        await self.page.wait(f"{IS_IDLE} || network.resume")
-        if await self.page.js("Boolean(network.resume)"):
+        await self.page.wait(f"{IS_IDLE} || network.resume || {IS_CONFIRMING}")
+        if await self.page.js(IS_CONFIRMING):  # whether to delete a key that has changed
+            await self.page.press("Escape")
+            await self.page.wait(IS_IDLE)
+        elif await self.page.js("Boolean(network.resume)"):
             await self.chance.choice([self.type, self.write_elsewhere])()
             await self.page.js("network.resume(), network.resume = null")
-            await self.page.wait(IS_IDLE)
+            await self.finish()
 
     async def value_at(self, name, revision):
         if revision < 1:

@@ -100,6 +100,31 @@ async def test_a_folder_is_restored_after_a_reload_with_its_expiries(tmp_path, b
         assert await seconds_left(keys, "a/trial") == pytest.approx(left, abs=240)
 
 
+async def test_undo_does_not_wait_for_the_lookup_of_leases(tmp_path):
+    async with console(tmp_path, **IN_A) as (page, _, _, keys):
+        await keys.put("a/trial", "on", "?ttl=7d")
+        await page.js(
+            """{ const realFetch = fetch;
+            let lookups = 0;  // the second one follows the delete
+            window.fetch = (url, how) => String(url).includes("/leases") && ++lookups === 2
+              ? new Promise(() => {}) : realFetch(url, how); }"""
+        )
+        await delete_folder(page)
+        await page.click("#undo-delete")
+        await page.wait_text("#folder-notice", "Restored 1 key")
+        assert await keys.get("a/trial") == b"on"
+
+
+async def test_one_key_of_a_deleted_folder_keeps_its_expiry(tmp_path):
+    async with console(tmp_path, **IN_A) as (page, _, _, keys):
+        await keys.put("a/trial", "on", "?ttl=1h")
+        await delete_folder(page)
+        await open_key(page, "a/trial")
+        await page.click("#undelete")
+        await page.wait_text("#message", "Restored")
+        assert await seconds_left(keys, "a/trial") == pytest.approx(3600, abs=240)
+
+
 async def test_an_earlier_delete_is_restored_after_a_second_one(tmp_path, browser):
     async with console(tmp_path, **IN_A, browser=browser) as (page, _, _, keys):
         values = {key: f"of {key}".encode() for key in ("a/1", "a/2", "b/1", "b/2")}

@@ -20,8 +20,9 @@ export class Editor {
     window.addEventListener("beforeunload", (event) => (this.#form?.open.writing || this.isEdited) && event.preventDefault());
   }
 
+  /** Whether closing the key would lose anything that the user has entered. */
   get isEdited() {
-    return this.#form?.isEdited ?? false;
+    return this.#form !== null && (this.#form.isEdited || this.#form.value.hasSetAside);
   }
 
   isAt({ key, isNew }) {
@@ -53,14 +54,16 @@ export class Editor {
 
   /** Return whether the editor can be closed, prompting if there are unsaved edits. */
   async canLeave() {
+    await this.#form?.open.writing;
+    if (!this.isEdited) return true;
     const form = this.#form;
-    await form?.open.writing;
-    if (!form?.isEdited) return true;
     if (byId("unsaved").open) return false;
     form.showField();
-    setText(byId("unsaved-text"), this.#key ? `Your changes to ${label(this.#key)} have not been saved.` : "The new key has not been saved.");
+    const what = !form.isEdited ? "Your earlier text, below the field, has" : this.#key ? `Your changes to ${label(this.#key)} have` : "The new key has";
+    setText(byId("unsaved-text"), `${what} not been saved.`);
+    byId("unsaved").querySelector("[value=save]").hidden = !form.isEdited;
     const answer = await answerOf(byId("unsaved"));
-    // The user can type while the save is in progress.
+    // After a save, there can still be text that was set aside, or typed in the meantime.
     return answer === "save" ? (await form.save()) && this.canLeave() : answer === "discard";
   }
 

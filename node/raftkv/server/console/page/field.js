@@ -10,6 +10,7 @@ export const INVALID_HEX = "Invalid hex: expected two digits per byte.";
 
 export class ValueField {
   #format = bestFormat(encode(""));
+  #unformatted = null; // the format from before Format JSON, until the next change
   #isUnsaved;
   #onError;
   #asText = button("Text", () => this.#convert(asText), { class: "quiet" });
@@ -21,10 +22,14 @@ export class ValueField {
   /** `attributes` are those of the text area. `isUnsaved()` returns whether its text exists only there. */
   constructor(attributes, isUnsaved, onError) {
     [this.#isUnsaved, this.#onError] = [isUnsaved, onError];
-    this.input = el("textarea", { rows: 10, ...PLAIN, ...attributes, oninput: () => this.#update() });
+    this.input = el("textarea", { rows: 10, ...PLAIN, ...attributes, oninput: () => this.#update(null) });
     const formats = el("div", { class: "formats", role: "group", "aria-label": "Show as" }, this.#asText, this.#asHex, this.#indent, this.#note);
     this.element = el("div", {}, formats, this.input, this.#setAside);
-    this.#update();
+    this.#update(null);
+  }
+
+  get hasSetAside() {
+    return this.#setAside.hasChildNodes();
   }
 
   /** The bytes that the text on screen stands for, or null if it is invalid. */
@@ -47,9 +52,13 @@ export class ValueField {
     document.execCommand("copy");
   }
 
+  #snapshot() {
+    return { ...this.#format, text: this.input.value };
+  }
+
   #replace(format) {
     if (this.#isUnsaved()) {
-      const former = { ...this.#format, text: this.input.value };
+      const former = this.#snapshot();
       const bringBack = () => {
         row.remove();
         this.#replace(former);
@@ -68,11 +77,13 @@ export class ValueField {
     this.input.dispatchEvent(new Event("input", { bubbles: true }));
   }
 
-  #update() {
+  #update(unformatted) {
+    this.#unformatted = unformatted;
+    setText(this.#indent, unformatted ? "Undo formatting" : "Format JSON");
     const isText = this.#format.name === "text";
     setAttribute(this.#asText, "aria-pressed", String(isText));
     setAttribute(this.#asHex, "aria-pressed", String(!isText));
-    this.#indent.hidden = this.input.readOnly || !isText || !/^\s*[[{]/.test(this.input.value);
+    this.#indent.hidden = !unformatted && (this.input.readOnly || !isText || !/^\s*[[{]/.test(this.input.value));
     setText(this.#note, this.#format.note);
   }
 
@@ -86,10 +97,13 @@ export class ValueField {
   }
 
   #formatJson() {
+    if (this.#unformatted) return this.#fill(this.#unformatted);
     const text = decode(this.bytes);
     const error = jsonError(text);
     if (error) return this.#onError(`Invalid JSON: ${error}`);
     const end = text.includes("\r\n") ? "\r\n" : this.#format.end;
-    this.show(encode(formatJson(text).replaceAll("\n", end)));
+    const before = this.#snapshot();
+    this.#fill(bestFormat(encode(formatJson(text).replaceAll("\n", end))));
+    this.#update(before);
   }
 }

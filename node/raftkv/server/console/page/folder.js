@@ -64,7 +64,7 @@ export class Folder {
     }
     if (this.#search) this.#showDeletions(true);
     // A lease that has outlasted the delete is shared. Its keys may return only while it exists.
-    await leasesOf(items).then((shared) => new Deadlines().forget(shared), () => {});
+    leasesOf(items).then((shared) => new Deadlines().forget(shared), () => {});
   }
 
   async #showDeletions(isShown) {
@@ -112,7 +112,7 @@ export class Folder {
         notify(`Restored ${plural(restored.length, "key")}.`,
           names(kept, `Kept the current value of ${plural(kept.length, "key")}:`),
           names(refused, `Could not restore ${plural(refused.length, "key")}:`),
-          names(expired, `Skipped ${plural(expired.length, "key")} whose lease has ended:`),
+          names(expired, `Skipped ${plural(expired.length, "key")} whose lease has ended${api.token ? ", or is hidden from your token" : ""}:`),
           expired.length ? this.#ttlForm(() => expired, "") : null);
       } catch (error) {
         const again = ttl ? this.#ttlForm(find, ttl) : button("Try again", () => this.#restore(find, null), { id: "undo-delete" });

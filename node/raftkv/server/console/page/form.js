@@ -54,7 +54,7 @@ export class Form {
     this.#name.setSelectionRange(this.#name.value.length, this.#name.value.length);
   }
 
-  /** Whether closing the form would lose anything that the user has entered. */
+  /** Whether the fields have input that is not saved. */
   get isEdited() {
     return this.open.isUnsaved || (!this.open.key && (this.#name.value !== this.#name.defaultValue || this.#ttl.value !== ""));
   }
@@ -135,7 +135,8 @@ export class Form {
   /** The focus stays where it is: the user may still be typing. */
   #conflictNote(item) {
     const what = !item ? "The key was deleted or has expired." : this.open.key ? "Another client has changed this key." : "This key already exists.";
-    return [el("p", {}, el("b", {}, "Conflict. "), `${what} Your text above is not saved.`),
+    const expiry = this.open.key || !item || item.lease === NO_LEASE ? "" : " Overwriting keeps its lease, unless you fill in Expires after.";
+    return [el("p", {}, el("b", {}, "Conflict. "), `${what} Your text above is not saved.${expiry}`),
       ...(item ? valueBox("theirs", `Stored now, at revision ${count(item.mod_revision)}`, item.value) : []),
       el("div", { class: "actions" }, item && button("Use the stored value", () => this.open.useStored(), { id: "use-stored" }), el("span", { class: "spacer" }),
         button(item ? `Overwrite revision ${count(item.mod_revision)}` : "Recreate", () => this.open.save(true), { id: "overwrite", class: "danger" }))];

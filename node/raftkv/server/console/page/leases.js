@@ -15,7 +15,7 @@ export async function leasesOf(items) {
   let ids = [...wanted].filter((id) => id !== NO_LEASE).sort();
   while (ids.length) {
     const before = (BigInt(`0x${ids[0]}`) - 1n).toString(16).padStart(16, "0");
-    const page = await api.json(`v1/leases?limit=${Math.min(PAGE, ids.length)}&cursor=${before}`);
+    const page = await api.json(`v1/leases?limit=${ids.length > 1 ? PAGE : 1}&cursor=${before}`);
     for (const lease of page.leases) if (wanted.has(lease.id)) found.set(lease.id, lease);
     ids = page.next_cursor ? ids.filter((id) => id > page.next_cursor) : [];
   }
@@ -29,7 +29,7 @@ export class Deadlines {
   /** Return the time that the lease has left, as a duration, or null. */
   timeLeft(id) {
     const left = this.#times[`${api.epoch}:${id}`] - Date.now();
-    return left > 0 ? `${left}ms` : null;
+    return left > 0 ? `${Math.ceil(left / 1000)}s` : null;
   }
 
   remember(leases) {

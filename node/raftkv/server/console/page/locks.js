@@ -80,7 +80,7 @@ function holderRow(entry, holder) {
 
 /** Release exactly the hold that was shown: its token, in the cluster that issued it. */
 async function release(what, { name, owner, token }, epoch) {
-  const warning = "Its work may still be running: releasing does not stop it, and the next holder starts immediately. Only its fenced writes will fail.";
+  const warning = "Its work may still be running when the next holder starts. It finds out only at its next renewal or fenced write, and may then stop, as raftkv lock does.";
   if (!(await confirmed(`Release ${what}?`, "Release", el("p", {}, el("b", {}, label(owner)), ` holds it with token ${token}.`), el("p", {}, warning)))) return;
   const notify = (kind, text) => {
     Object.assign(byId("locks-notice"), { className: `note ${kind}`, hidden: false });

@@ -6,11 +6,11 @@
 
 import { UnknownOutcome, api, errorText, failureText } from "./api.js";
 import { base64url, decode, encode, same } from "./bytes.js";
-import { confirmed, count, label } from "./dom.js";
+import { confirmed, count, el, label, preview } from "./dom.js";
 import { INVALID_HEX } from "./field.js";
 import { fromLine } from "./formats.js";
 import { lastValue, readKey } from "./history.js";
-import { NO_LEASE, leasesOf } from "./leases.js";
+import { Deadlines, NO_LEASE, leasesOf } from "./leases.js";
 import { isJson, jsonError } from "./values.js";
 
 const EMPTY = encode("");
@@ -110,20 +110,22 @@ export class OpenKey {
     if (this.#isLastKnown) return;
     const found = await lastValue(this.key);
     this.#isLastKnown = true;
-    if (found && !this.stored) this.last = found.item;
+    if (!found || this.stored) return;
+    if (!this.last) this.#fields.ttl.value ||= new Deadlines().timeLeft(found.item.lease) ?? "";
+    this.last = found.item;
   }
 
-  /** Take note of the item that is stored now. The field follows, unless its text is unsaved. */
+  /** Take note of the item that is stored now. The field shows its value, unless it has unsaved text. */
   #observe(item) {
     const [known, wasLoaded] = [this.stored, this.isLoaded];
     if (wasLoaded && item?.mod_revision === known?.mod_revision) return;
     this.isLoaded = true;
     if (this.#isOwn(item)) return this.#onSaved(item);
     this.#setStored(item);
-    const keepsText = this.isUnsaved && !(item && this.#fields.value.holds(item.value));
-    if (!keepsText) this.use(item?.value ?? EMPTY);
-    if (wasLoaded) this.tell(keepsText || !item ? "warn" : "", `${changeText(known, item)}${keepsText && item ? " Saving will show both values." : ""}`);
-    else if (!item) this.tell("warn", "This key does not exist. Saving will create it.");
+    if (!item) return this.tell("warn", wasLoaded ? changeText(known, null) : "This key does not exist. Saving will create it.");
+    if (this.isUnsaved && !this.#fields.value.holds(item.value)) return this.tell("warn", `${changeText(known, item)} Saving will show both values.`);
+    this.use(item.value);
+    if (wasLoaded) this.tell("", changeText(known, item));
   }
 
   #setStored(item) {
@@ -142,15 +144,14 @@ export class OpenKey {
 
   /** Save what is on screen, and return whether that succeeded. `overwrites` replaces the item of the conflict. */
   async save(overwrites = false) {
-    const [key, value, ttl] = [this.#name, this.#fields.value.bytes, this.#fields.ttl.value.trim()];
+    const [key, value] = [this.#name, this.#fields.value.bytes];
+    const ttl = this.stored ? "" : this.#fields.ttl.value.trim(); // on screen only while the key does not exist
     const over = overwrites ? this.conflict.item : this.#base;
     if (!key.length || !value) return this.tell("error", value ? "The key must not be empty." : INVALID_HEX), false;
-    // The field "Expires after" is on screen only while the key does not exist. Otherwise, the lease stays.
-    const expiry = this.stored ? null : /^(never)?$/i.test(ttl) ? { lease: NO_LEASE } : { ttl };
     return this.#exclusively("saved", async () => {
       const error = over && isJson(decode(over.value)) && jsonError(decode(value) ?? "");
       if (error && !(await confirmed("Save invalid JSON?", "Save anyway", `The stored value is valid JSON, but the new one is not: ${error}`))) return false;
-      return this.#put(key, value, expiry, over);
+      return this.#put(key, value, ttl, over);
     });
   }
 
@@ -161,10 +162,9 @@ export class OpenKey {
     if (await this.save()) this.tell("ok", `${text} ${this.message.text}`);
   }
 
-  async #put(key, value, expiry, over) {
-    // A save with a TTL does not return its lease. If the key has changed since, the condition fails anyway.
-    const { lease, ttl } = expiry ?? { lease: over?.lease ?? (await readKey(key, "&keys_only=true"))?.lease ?? NO_LEASE };
-    const query = ttl ? `?ttl=${encodeURIComponent(ttl)}` : lease === NO_LEASE ? "" : `?lease=${lease}`;
+  /** Replace the item `over`, or create the key if it is null. Without a `ttl`, the lease stays. */
+  async #put(key, value, ttl, over) {
+    const { lease, query } = await expiryOf(key, ttl, over);
     try {
       const { revision, version } = await api.write("PUT", `v1/k/${base64url(key)}${query}`, { headers: conditionOn(over), body: value });
       this.#onSaved({ key, value, create_revision: over?.create_revision ?? revision, mod_revision: revision, version, lease });
@@ -176,7 +176,7 @@ export class OpenKey {
     const item = await readKey(key);
     if (!this.#isOwn(item)) return this.#onConflict(key, item), false;
     this.#onSaved(item);
-    return same(item.value, value) || this.#put(key, value, null, item);
+    return same(item.value, value) || this.#put(key, value, "", item);
   }
 
   /** The field is left alone, because the user may have kept typing. */
@@ -191,33 +191,32 @@ export class OpenKey {
     [this.conflict, this.message] = [{ key, item }, null];
   }
 
-  /** Delete the version that the user has seen, after a confirmation. Unsaved text stays in the field. */
+  /** Delete the key after a confirmation, and after a second one if it has changed. The text stays in the field. */
   remove() {
-    const over = this.conflict?.item ?? this.#base;
+    const [seen, { lease }] = [this.conflict?.item ?? this.#base, this.stored];
+    const undo = `You can restore its value while the history lasts${lease === NO_LEASE ? "" : ", but not its lease"}.`;
     return this.#exclusively("deleted", async () => {
-      if (over?.mod_revision !== this.stored.mod_revision) return this.#onDeleteConflict(this.stored);
-      const undo = `You can restore its value while the history lasts${over.lease === NO_LEASE ? "" : ", but not its lease"}.`;
       if (!(await confirmed("Delete this key?", "Delete", `This deletes ${label(this.key)}. ${undo}`))) return false;
       try {
-        const { revision } = await api.write("DELETE", `v1/k/${base64url(this.key)}`, { headers: conditionOn(over) });
-        this.#observe(null);
-        [this.#base, this.conflict] = [null, null];
-        this.tell("ok", `Deleted at revision ${count(revision)}.`);
-        return true;
+        if (seen) return await this.#delete(conditionOn(seen));
       } catch (error) {
         if (error.code !== "condition_failed") throw error;
       }
       this.#observe(await readKey(this.key));
-      return this.stored !== null && this.#onDeleteConflict(this.stored);
+      if (!this.stored) return this.tell("warn", changeText(seen, null)), false;
+      this.tell("warn", "Not deleted: the key has changed since you opened it.");
+      // Without a condition, or a key that keeps changing could never be deleted.
+      const text = `Another client has changed ${label(this.key)} to: ${preview(this.stored.value)}`;
+      return (await confirmed("Delete it anyway?", "Delete anyway", el("p", {}, text), undo)) && this.#delete({});
     });
   }
 
-  /** Show the item that the user has not seen, in the field or beside it. */
-  #onDeleteConflict(item) {
-    if (this.isUnsaved) this.#onConflict(this.key, item);
-    else this.use(item.value);
-    this.tell("warn", "Not deleted: the key has changed since you opened it.");
-    return false;
+  async #delete(headers) {
+    const { revision } = await api.write("DELETE", `v1/k/${base64url(this.key)}`, { headers });
+    this.#setStored(null);
+    this.conflict = null;
+    this.tell("ok", `Deleted at revision ${count(revision)}.`);
+    return true;
   }
 
   /** Run one write at a time, and report a failure to get it `done`. */
@@ -235,6 +234,14 @@ export class OpenKey {
 }
 
 const conditionOn = (item) => (item ? { "If-Match": `"${item.mod_revision}"` } : { "If-None-Match": "*" });
+
+/** Return the query of a put, and the lease that the key then has, which is unknown with a TTL. */
+async function expiryOf(key, ttl, over) {
+  if (ttl && ttl.toLowerCase() !== "never") return { query: `?ttl=${encodeURIComponent(ttl)}` };
+  // If the key has changed since `over`, this reads the wrong lease, but the put fails anyway.
+  const lease = ttl || !over ? NO_LEASE : over.lease ?? (await readKey(key, "&keys_only=true"))?.lease ?? NO_LEASE;
+  return { lease, query: lease === NO_LEASE ? "" : `?lease=${lease}` };
+}
 
 /** A creation names no author, because restoring a folder on this page is one. */
 function changeText(before, after) {
