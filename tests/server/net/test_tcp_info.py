@@ -26,7 +26,8 @@ def test_data_is_undelivered_until_the_client_has_taken_it():
             while True:
                 size_bytes += server.send(bytes(1 << 20))
         assert has_undelivered_data(server)
-        assert len(client.recv(size_bytes, socket.MSG_WAITALL)) == size_bytes
+        with client.makefile("rb") as stream:
+            assert len(stream.read(size_bytes)) == size_bytes
         until_sync(lambda: not has_undelivered_data(server))
 
 
