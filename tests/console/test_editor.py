@@ -81,6 +81,33 @@ async def test_a_new_key_that_overwrites_keeps_the_lease(tmp_path, ttl, keeps_le
         assert (await keys.get("session"), await keys.lease("session")) == (b"mine", lease)
 
 
+async def test_an_expiry_stays_on_screen_when_another_client_creates_the_key(tmp_path):
+    async with console(tmp_path, view="keys?key=app", count=1) as (page, _, _, keys):
+        page.expected.append("412")
+        await page.fill("#ttl", "24h")
+        await page.fill("#value", "mine")
+        await keys.put("app", "theirs")
+        await page.wait_text("#message", "Saving will show both values")
+        await page.click("#save")
+        assert await is_visible(page, "#ttl")
+        await page.click("#overwrite")
+        await page.wait_text(".facts", "in 23 h 59 min")
+        assert await keys.get("app") == b"mine"
+        assert not await is_visible(page, "#ttl")
+
+
+async def test_a_save_after_the_users_own_delete_is_no_conflict(tmp_path):
+    async with console(tmp_path, view="keys", count=1) as (page, _, _, keys):
+        await keys.put("app", "{}")
+        await open_key(page, "app")
+        await page.click("#delete")
+        await page.click("#confirm-yes")
+        await page.wait_text("#message", "Deleted")
+        await page.fill("#value", "plain")
+        await save(page)
+        assert await keys.get("app") == b"plain"
+
+
 async def test_a_conflict_leaves_the_focus_in_the_field(tmp_path, browser):
     async with console(tmp_path, view="keys", count=1, browser=browser) as (page, _, _, keys):
         await conflict(page, keys, "mine")
@@ -257,7 +284,7 @@ async def test_format_json_keeps_crlf(tmp_path, browser):
     async with console(tmp_path, view="keys", count=1, browser=browser) as (page, _, _, keys):
         await keys.put("app", '{"a":1,\r\n"b":2}\r\n')
         await open_key(page, "app")
-        await page.click(FORMAT_JSON)
+        await page.double_click(FORMAT_JSON)
         await save(page)
         assert await page.js(VALUE) == '{\n  "a": 1,\n  "b": 2\n}\n'
         assert await keys.get("app") == b'{\r\n  "a": 1,\r\n  "b": 2\r\n}\r\n'

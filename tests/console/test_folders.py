@@ -202,6 +202,9 @@ async def test_later_deletions_do_not_hide_a_large_one(tmp_path):
         assert "a/job-29" in await page.text("#deletions li")
         await restore(page, "2 keys under a/sub/", "Restored 2 keys")
         assert (await keys.get("a/sub/2"), await keys.get("a/job-29")) == (b"two", None)
+        await keys.ask("DELETE", "/v1/kv/a/sub/1")
+        await page.click("#deleted-newer")
+        await page.wait_text("#deletions li", "a/sub/1")
 
 
 async def test_a_restore_keeps_to_the_limits_of_the_node(tmp_path):

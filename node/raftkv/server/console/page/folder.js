@@ -1,7 +1,7 @@
 // The controls that delete a folder, list its deletions, and restore their keys.
 
 import { UnknownOutcome, api, errorText, failureText } from "./api.js";
-import { SLASH, commonPrefix, folderOf, percent, same } from "./bytes.js";
+import { SLASH, commonPrefix, encode, folderOf, percent, same } from "./bytes.js";
 import { button, byId, confirmed, count, el, label, plural, setAttribute, setChildren, setText, sync } from "./dom.js";
 import { Deadlines, NO_LEASE, leasesOf } from "./leases.js";
 import { deletedItems, deletions, listKeys, restore } from "./undelete.js";
@@ -10,21 +10,28 @@ const NAMES_MAX = 1000;
 const DELETIONS_MAX = 5; // of the latest ones, and of the largest ones, which expiries must not hide
 
 export class Folder {
-  #prefix = null;
+  #prefix = encode("");
   #total = null; // entries in the last complete list of this folder
   #search = null; // aborts the search for deletions, while they are shown
+  #listed = 0; // the revision of the latest deletion that it found
   #isBusy = false;
 
   constructor() {
     byId("delete-folder").addEventListener("click", () => this.#exclusively(() => this.#delete(this.#prefix)));
     byId("show-deleted").addEventListener("click", () => this.#showDeletions(!this.#search));
+    byId("deleted-newer").addEventListener("click", () => this.#showDeletions(true));
+  }
+
+  /** A search replays the history, so it is repeated only on request. */
+  onDeletion(revision) {
+    if (revision > this.#listed) byId("deleted-newer").hidden = false;
   }
 
   /** Follow the list of keys. `total` is its number of entries, or null if it is not the whole folder. */
   show(prefix, total) {
     const isFolder = prefix.at(-1) === SLASH;
     byId("delete-folder").hidden = !isFolder || !total;
-    if (!this.#prefix || !same(prefix, this.#prefix)) {
+    if (!same(prefix, this.#prefix)) {
       [this.#prefix, this.#total] = [prefix, null];
       this.#showDeletions(false);
       // The offer to undo outlasts a move to another folder, since the deleted one is now empty.
@@ -62,7 +69,6 @@ export class Folder {
     } catch (error) {
       notify(failureText(error, "deleted"), error instanceof UnknownOutcome ? " If it was, you can restore it under Deleted." : null);
     }
-    if (this.#search) this.#showDeletions(true);
     // A lease that has outlasted the delete is shared. Its keys may return only while it exists.
     leasesOf(items).then((shared) => new Deadlines().forget(shared), () => {});
   }
@@ -76,17 +82,18 @@ export class Folder {
     const [prefix, { signal }] = [this.#prefix, this.#search];
     let [rows, total] = [[], 0];
     byId("deletions").replaceChildren();
+    [this.#listed, byId("deleted-newer").hidden] = [0, true];
     setText(byId("deleted-state"), "Searching the history…");
     try {
       for await (const { revision, keys } of deletions(prefix, signal)) {
         if (signal.aborted) return;
-        total += 1;
+        [total, this.#listed] = [total + 1, revision];
         rows.unshift({ revision, size: keys.length, name: keys.length === 1 ? keys[0] : folderOf(commonPrefix(keys)) });
         const largest = rows.toSorted((one, other) => other.size - one.size).slice(0, DELETIONS_MAX);
         rows = rows.filter((row, at) => at < DELETIONS_MAX || largest.includes(row));
         sync(byId("deletions"), rows, (row) => String(row.revision), (row) => this.#deletionRow(prefix, row));
       }
-      const summary = total > rows.length ? `The latest and the largest of ${count(total)} deletions.` : total ? "" : "The history has no deleted keys here.";
+      const summary = total > rows.length ? `The latest and the largest of ${count(total)} deletions.` : total ? "" : "No deleted keys were found in the history.";
       if (!signal.aborted) setText(byId("deleted-state"), summary);
     } catch (error) {
       if (!signal.aborted) setChildren(byId("deleted-state"), `Could not search the history: ${errorText(error)}. `, button("Try again", () => this.#showDeletions(true)));

@@ -91,7 +91,7 @@ export class Form {
     const name = label(fromLine(this.#name.value));
     setText(this.#nameNote, name.includes("␣") ? `Note the spaces: ${name}` : "");
     this.#nameLabel.hidden = key !== null;
-    this.#ttlLabel.hidden = stored !== null;
+    this.#ttlLabel.hidden = !this.open.asksForTtl;
     this.#name.readOnly = this.#ttl.readOnly = writing !== null; // both disappear once the key exists
     this.#versions.buttons.hidden = !key;
     this.#versions.update();
@@ -135,7 +135,7 @@ export class Form {
   /** The focus stays where it is: the user may still be typing. */
   #conflictNote(item) {
     const what = !item ? "The key was deleted or has expired." : this.open.key ? "Another client has changed this key." : "This key already exists.";
-    const expiry = this.open.key || !item || item.lease === NO_LEASE ? "" : " Overwriting keeps its lease, unless you fill in Expires after.";
+    const expiry = !this.open.asksForTtl || !item || item.lease === NO_LEASE ? "" : " Overwriting keeps its lease, unless you fill in Expires after.";
     return [el("p", {}, el("b", {}, "Conflict. "), `${what} Your text above is not saved.${expiry}`),
       ...(item ? valueBox("theirs", `Stored now, at revision ${count(item.mod_revision)}`, item.value) : []),
       el("div", { class: "actions" }, item && button("Use the stored value", () => this.open.useStored(), { id: "use-stored" }), el("span", { class: "spacer" }),

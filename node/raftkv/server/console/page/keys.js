@@ -272,6 +272,7 @@ class Keys {
     const kind = event === "delete" ? "deleted" : item.version === 1 ? "created" : "changed";
     this.#feed.add(kind, item);
     this.editor.refresh(item.key);
+    if (kind === "deleted") this.#folder.onDeletion(item.mod_revision);
     if (kind !== "changed" || (this.#match && this.#inValues)) this.#loadSoon(Math.max(CHANGE_MS, PAUSE_FACTOR * this.#loadMs));
   }
 }

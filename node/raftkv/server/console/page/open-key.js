@@ -21,6 +21,7 @@ export class OpenKey {
   stored = null; // the latest item that was read or written; null if the key does not exist
   lease = null; // of `stored`: {ttl, remaining}
   last = null; // the last item of a deleted key
+  asksForTtl = true; // from when the key is missing until the field's text is, or is based on, a stored item
   conflict = null; // {key, item}: what a write found instead of `#base`
   message = null; // {kind, text, isUnknown}
   writing = null; // promise of the write in progress
@@ -38,7 +39,8 @@ export class OpenKey {
 
   /** Whether the text in the field may exist nowhere else. */
   get isUnsaved() {
-    return this.#unconfirmed.length > 0 || this.conflict !== null || !this.#fields.value.holds(this.#base?.value ?? EMPTY);
+    const safe = this.#base ? [this.#base.value] : [EMPTY, this.last?.value ?? EMPTY];
+    return this.#unconfirmed.length > 0 || this.conflict !== null || !safe.some((value) => this.#fields.value.holds(value));
   }
 
   tell(kind, text, isUnknown = false) {
@@ -60,7 +62,7 @@ export class OpenKey {
   use(value, base = this.stored) {
     this.#fields.value.show(value);
     if (base !== this.#base) this.#unconfirmed = [];
-    [this.#base, this.conflict, this.message] = [base, null, null];
+    [this.#base, this.asksForTtl, this.conflict, this.message] = [base, !base, null, null];
     this.#onChange();
   }
 
@@ -130,7 +132,7 @@ export class OpenKey {
 
   #setStored(item) {
     // Recreating a key that used to expire should not make it permanent by accident.
-    if (this.stored && !item) this.#fields.ttl.value = this.lease?.ttl ?? "";
+    if (!item && !this.asksForTtl) [this.asksForTtl, this.#fields.ttl.value] = [true, this.lease?.ttl ?? ""];
     if (item?.lease !== this.stored?.lease) this.lease = null;
     [this.last, this.#isLastKnown] = [item ? null : this.stored, false];
     this.stored = item;
@@ -145,7 +147,7 @@ export class OpenKey {
   /** Save what is on screen, and return whether that succeeded. `overwrites` replaces the item of the conflict. */
   async save(overwrites = false) {
     const [key, value] = [this.#name, this.#fields.value.bytes];
-    const ttl = this.stored ? "" : this.#fields.ttl.value.trim(); // on screen only while the key does not exist
+    const ttl = this.asksForTtl ? this.#fields.ttl.value.trim() : "";
     const over = overwrites ? this.conflict.item : this.#base;
     if (!key.length || !value) return this.tell("error", value ? "The key must not be empty." : INVALID_HEX), false;
     return this.#exclusively("saved", async () => {
@@ -182,7 +184,7 @@ export class OpenKey {
   /** The field is left alone, because the user may have kept typing. */
   #onSaved(item) {
     this.#setStored(item);
-    [this.key, this.#base, this.conflict, this.#unconfirmed] = [item.key, item, null, []];
+    [this.key, this.#base, this.asksForTtl, this.conflict, this.#unconfirmed] = [item.key, item, false, null, []];
     this.tell("ok", `Saved at revision ${count(item.mod_revision)}.${this.isUnsaved ? " Your later changes are not saved yet." : ""}`);
   }
 
@@ -212,10 +214,10 @@ export class OpenKey {
   }
 
   async #delete(headers) {
-    const { revision } = await api.write("DELETE", `v1/k/${base64url(this.key)}`, { headers });
+    const { revision, deleted } = await api.write("DELETE", `v1/k/${base64url(this.key)}`, { headers });
     this.#setStored(null);
-    this.conflict = null;
-    this.tell("ok", `Deleted at revision ${count(revision)}.`);
+    [this.#base, this.conflict] = [null, null];
+    this.tell("ok", deleted ? `Deleted at revision ${count(revision)}.` : changeText(null, null));
     return true;
   }
 
