@@ -60,6 +60,15 @@ async def test_folder_is_deleted_only_after_confirming_the_current_count(tmp_pat
         assert (await keys.get("a/sub/2"), await keys.get("ab")) == (None, b"v")
 
 
+async def test_delete_folder_does_not_appear_in_the_place_of_another_button(tmp_path):
+    async with console(tmp_path, **IN_A) as (page, _, _, keys):
+        left = "document.querySelector('#show-deleted').getBoundingClientRect().left"
+        before = await page.js(left)
+        await keys.put("a/1", "one")
+        await page.wait("document.querySelector('#delete-folder').checkVisibility()")
+        assert await page.js(left) == before
+
+
 async def test_deleting_a_folder_is_undone(tmp_path):
     async with console(tmp_path, view="keys?prefix=a/", count=1) as (page, _, _node, keys):
         values = {b"a/%d" % number: b"%d" % number for number in range(130)}
