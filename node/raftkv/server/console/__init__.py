@@ -28,8 +28,8 @@ _TYPES: Final = {
 _MEMBERS_MAX: Final = 32
 # Excludes characters that could end a directive of the policy.
 _ORIGIN: Final = re.compile(r"https?://([A-Za-z0-9._-]+|\[[0-9A-Fa-f:.]+\])(:[0-9]{1,5})?")
-# Comments are a tenth of the download. Their lines stay, so that errors have the right numbers.
-_COMMENT_LINE: Final = re.compile(rb"(?m)^ *(//.*|/\*\*.*\*/)$")
+# Comments and indentation only add to the download. Lines stay, so that errors name the right one.
+_LAYOUT: Final = re.compile(rb"(?m)^ *(//.*$|/\*\*.*\*/$)?")
 _LOOPBACK: Final = ("localhost", "127.0.0.1", "[::1]")
 
 
@@ -48,7 +48,7 @@ def page_files() -> dict[str, File]:
         if content_type is not None:
             body = entry.read_bytes()
             if entry.name.endswith(".js"):
-                body = _COMMENT_LINE.sub(b"", body)
+                body = _LAYOUT.sub(b"", body)
             by_name[entry.name] = File(content_type, body, gzip.compress(body, 9, mtime=0))
     return by_name
 
