@@ -115,6 +115,17 @@ async def test_a_conflict_leaves_the_focus_in_the_field(tmp_path, browser):
         assert (await page.js(VALUE), await keys.get("plan")) == ("mine ", b"theirs")
 
 
+async def test_another_clients_change_moves_no_button(tmp_path):
+    async with console(tmp_path, view="keys", count=1) as (page, _, _, keys):
+        places = """["save", "delete", "overwrite", "list-versions"].map((id) =>
+          document.getElementById(id).getBoundingClientRect().toJSON())"""
+        await conflict(page, keys, "mine")
+        before = await page.js(places)
+        await keys.put("plan", "later")
+        await page.wait_text("#message", "Modified by another client")
+        assert await page.js(places) == before
+
+
 async def test_a_conflict_below_a_long_value_is_on_the_screen(tmp_path):
     async with console(tmp_path, view="keys", count=1, height=600) as (page, _, _, keys):
         await conflict(page, keys, "line\n" * 100)

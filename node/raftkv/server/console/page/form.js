@@ -28,7 +28,8 @@ export class Form {
   #conflict = el("div", { id: "conflict", class: "note warn", role: "alert" });
   #last = el("div", { class: "note" });
   #outage = el("div", { id: "outage", class: "note warn" });
-  #notice = el("div", { id: "notice" }, this.#message, this.#outage, this.#conflict, this.#last);
+  // Messages can arrive at any time. Below the buttons that write, they do not move one under the pointer.
+  #notice = el("div", { id: "notice" }, this.#conflict, this.#message, this.#outage, this.#last);
   #remove = button("Delete", () => this.open.remove(), { id: "delete", class: "danger" });
   #editPast = button("Edit from this value", () => this.#editPastValue(), { id: "edit-past" });
   #rollBack = button("Roll back to this value", () => this.#rollBackToPast(), { id: "roll-back", class: "primary" });
@@ -47,7 +48,7 @@ export class Form {
     box.replaceChildren(
       el("header", {}, button("‹ Keys", close, { class: "quiet back" }), this.#title, el("span", { class: "spacer" }),
         button("✕", close, { class: "quiet", "aria-label": "Close", title: "Close (Esc)" })),
-      this.#body, this.#notice, this.#actions);
+      this.#body, this.#actions, this.#notice);
     this.render();
     if (key) return void box.focus({ preventScroll: true });
     this.#name.focus();

@@ -31,7 +31,7 @@ export class Versions {
   #diff = el("pre", { id: "diff", tabindex: 0, role: "group", "aria-label": "Differences" });
   #field = new ValueField({ id: "past-value", readonly: true, "aria-label": "Earlier value" }, () => false, (text) => this.#open.tell("error", text));
   #pastBox = el("div", {}, this.#note, this.#diff, this.#field.element);
-  buttons = el("div", {}, this.#toggle, this.#older, this.#current);
+  buttons = el("div", {}, this.#older, this.#current, this.#toggle);
   element = el("div", {}, this.#box, this.#pastBox);
 
   constructor(openKey, onChange) {
