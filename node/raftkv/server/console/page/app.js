@@ -179,7 +179,7 @@ document.addEventListener("keydown", (event) => {
 
 // The second click of a double click lands on whatever the first one revealed, such as a confirmation.
 document.addEventListener("click", (event) => {
-  if (event.detail < 2 || !event.target.closest("button.danger, button.primary")) return;
+  if (event.detail < 2 || !event.target.closest("button:is(.danger, .primary, .format-json)")) return;
   event.preventDefault();
   event.stopPropagation();
 }, { capture: true });

@@ -15,7 +15,7 @@ export class ValueField {
   #onError;
   #asText = button("Text", () => this.#convert(asText), { class: "quiet" });
   #asHex = button("Hex", () => this.#convert(asHex), { class: "quiet" });
-  #indent = button("Format JSON", ({ detail }) => detail > 1 || this.#formatJson(), { class: "quiet format-json" });
+  #indent = button("Format JSON", () => this.#formatJson(), { class: "quiet format-json" });
   #note = el("span", { class: "muted" });
   #setAside = el("ul", { class: "set-aside", "aria-label": "Text that was set aside" });
 
@@ -37,9 +37,10 @@ export class ValueField {
     return this.#format.read(this.input.value);
   }
 
-  holds(bytes) {
+  /** Return whether the text on screen stands for any of `values`. */
+  holds(...values) {
     const shown = this.bytes;
-    return shown !== null && same(shown, bytes);
+    return shown !== null && values.some((value) => same(shown, value));
   }
 
   show(bytes) {

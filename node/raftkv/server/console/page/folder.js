@@ -13,7 +13,6 @@ export class Folder {
   #prefix = encode("");
   #total = null; // entries in the last complete list of this folder
   #search = null; // aborts the search for deletions, while they are shown
-  #listed = 0; // the revision of the latest deletion that it found
   #isBusy = false;
 
   constructor() {
@@ -24,7 +23,8 @@ export class Folder {
 
   /** A search replays the history, so it is repeated only on request. */
   onDeletion(revision) {
-    if (revision > this.#listed) byId("deleted-newer").hidden = false;
+    const listed = Number(byId("deletions").firstChild?.dataset.key ?? 0);
+    if (revision > listed) byId("deleted-newer").hidden = false;
   }
 
   /** Follow the list of keys. `total` is its number of entries, or null if it is not the whole folder. */
@@ -82,12 +82,12 @@ export class Folder {
     const [prefix, { signal }] = [this.#prefix, this.#search];
     let [rows, total] = [[], 0];
     byId("deletions").replaceChildren();
-    [this.#listed, byId("deleted-newer").hidden] = [0, true];
+    byId("deleted-newer").hidden = true;
     setText(byId("deleted-state"), "Searching the history…");
     try {
       for await (const { revision, keys } of deletions(prefix, signal)) {
         if (signal.aborted) return;
-        [total, this.#listed] = [total + 1, revision];
+        total += 1;
         rows.unshift({ revision, size: keys.length, name: keys.length === 1 ? keys[0] : folderOf(commonPrefix(keys)) });
         const largest = rows.toSorted((one, other) => other.size - one.size).slice(0, DELETIONS_MAX);
         rows = rows.filter((row, at) => at < DELETIONS_MAX || largest.includes(row));

@@ -4,7 +4,7 @@ import { button, count, duration, el, label, setChildren, setText, size } from "
 import { PLAIN, ValueField } from "./field.js";
 import { bestFormat, fromLine, toLine } from "./formats.js";
 import { NO_LEASE } from "./leases.js";
-import { OpenKey } from "./open-key.js";
+import { GONE, OpenKey } from "./open-key.js";
 import { consoleLink, router } from "./router.js";
 import { Versions } from "./versions.js";
 
@@ -135,7 +135,7 @@ export class Form {
 
   /** The focus stays where it is: the user may still be typing. */
   #conflictNote(item) {
-    const what = !item ? "The key was deleted or has expired." : this.open.key ? "Another client has changed this key." : "This key already exists.";
+    const what = !item ? GONE : this.open.key ? "Another client has changed this key." : "This key already exists.";
     const expiry = !this.open.asksForTtl || !item || item.lease === NO_LEASE ? "" : " Overwriting keeps its lease, unless you fill in Expires after.";
     return [el("p", {}, el("b", {}, "Conflict. "), `${what} Your text above is not saved.${expiry}`),
       ...(item ? valueBox("theirs", `Stored now, at revision ${count(item.mod_revision)}`, item.value) : []),

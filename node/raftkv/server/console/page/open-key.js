@@ -2,7 +2,7 @@
 //
 // A save writes exactly the name and the text that are on screen. So this state has no copy of
 // either, and `save` is the only way to write a value: restoring an old one first puts it in the field.
-// Writes are conditional, so they never overwrite an unseen change, and repeating one is safe.
+// Saves are conditional, so they never overwrite an unseen change, and repeating one is safe.
 
 import { UnknownOutcome, api, errorText, failureText } from "./api.js";
 import { base64url, decode, encode, same } from "./bytes.js";
@@ -14,6 +14,7 @@ import { Deadlines, NO_LEASE, leasesOf } from "./leases.js";
 import { isJson, jsonError } from "./values.js";
 
 const EMPTY = encode("");
+export const GONE = "The key was deleted or has expired.";
 
 export class OpenKey {
   key; // null until a new key has been created
@@ -40,7 +41,7 @@ export class OpenKey {
   /** Whether the text in the field may exist nowhere else. */
   get isUnsaved() {
     const safe = this.#base ? [this.#base.value] : [EMPTY, this.last?.value ?? EMPTY];
-    return this.#unconfirmed.length > 0 || this.conflict !== null || !safe.some((value) => this.#fields.value.holds(value));
+    return this.#unconfirmed.length > 0 || this.conflict !== null || !this.#fields.value.holds(...safe);
   }
 
   tell(kind, text, isUnknown = false) {
@@ -124,7 +125,7 @@ export class OpenKey {
     this.isLoaded = true;
     if (this.#isOwn(item)) return this.#onSaved(item);
     this.#setStored(item);
-    if (!item) return this.tell("warn", wasLoaded ? changeText(known, null) : "This key does not exist. Saving will create it.");
+    if (!item) return this.tell("warn", wasLoaded ? GONE : "This key does not exist. Saving will create it.");
     if (this.isUnsaved && !this.#fields.value.holds(item.value)) return this.tell("warn", `${changeText(known, item)} Saving will show both values.`);
     this.use(item.value);
     if (wasLoaded) this.tell("", changeText(known, item));
@@ -205,7 +206,7 @@ export class OpenKey {
         if (error.code !== "condition_failed") throw error;
       }
       this.#observe(await readKey(this.key));
-      if (!this.stored) return this.tell("warn", changeText(seen, null)), false;
+      if (!this.stored) return this.tell("warn", GONE), false;
       this.tell("warn", "Not deleted: the key has changed since you opened it.");
       // Without a condition, or a key that keeps changing could never be deleted.
       const text = `Another client has changed ${label(this.key)} to: ${preview(this.stored.value)}`;
@@ -217,7 +218,7 @@ export class OpenKey {
     const { revision, deleted } = await api.write("DELETE", `v1/k/${base64url(this.key)}`, { headers });
     this.#setStored(null);
     [this.#base, this.conflict] = [null, null];
-    this.tell("ok", deleted ? `Deleted at revision ${count(revision)}.` : changeText(null, null));
+    this.tell("ok", deleted ? `Deleted at revision ${count(revision)}.` : GONE);
     return true;
   }
 
@@ -247,6 +248,5 @@ async function expiryOf(key, ttl, over) {
 
 /** A creation names no author, because restoring a folder on this page is one. */
 function changeText(before, after) {
-  if (!after) return "The key was deleted or has expired.";
   return `${after.create_revision === before?.create_revision ? "Modified by another client" : "Created again"} at revision ${count(after.mod_revision)}.`;
 }
