@@ -135,6 +135,10 @@ class Browser(ABC):
         assert isinstance(found, str)
         return found
 
+    async def is_visible(self, selector: str) -> bool:
+        element = f"document.querySelector({json.dumps(selector)})"
+        return await self.js(f"{element}?.checkVisibility() ?? false")
+
     async def wait(self, condition: str, seconds: float = _WAIT_SECONDS) -> float:
         """Wait until the expression is true, and return the elapsed seconds."""
         started = monotonic()

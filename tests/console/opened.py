@@ -6,12 +6,20 @@ from pathlib import Path
 from typing import Any
 
 import aiohttp
+import pytest
 from yarl import URL
 
 from raftkv.client.protocol.wire import key_path
 from tests.console.browser import Browser
 from tests.console.chromium import Chromium
 from tests.support.cluster import Cluster, NodeProcess
+
+#: The marks of a module whose tests use the fixture `browser`, or else Chromium.
+NEEDS_BROWSER = [pytest.mark.browser, pytest.mark.process, pytest.mark.timeout(240)]
+NEEDS_CHROMIUM = [
+    *NEEDS_BROWSER,
+    pytest.mark.skipif(Chromium.find_program() is None, reason="Chromium is not installed"),
+]
 
 VALUE = "document.querySelector('#value').value"
 PAST_VALUE = "document.querySelector('#past-value').value"

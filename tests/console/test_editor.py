@@ -2,22 +2,20 @@
 
 import pytest
 
-from tests.console.chromium import Chromium
 from tests.console.network import Network
-from tests.console.opened import FORMAT_JSON, IS_CONFIRMING, PAST_VALUE, VALUE, console, open_key
+from tests.console.opened import (
+    FORMAT_JSON,
+    IS_CONFIRMING,
+    NEEDS_CHROMIUM,
+    PAST_VALUE,
+    VALUE,
+    console,
+    open_key,
+)
 
-pytestmark = [
-    pytest.mark.browser,
-    pytest.mark.process,
-    pytest.mark.timeout(240),
-    pytest.mark.skipif(Chromium.find_program() is None, reason="Chromium is not installed"),
-]
+pytestmark = NEEDS_CHROMIUM
 
 BRING_BACK = ".set-aside li:last-child button"
-
-
-async def is_visible(page, selector):
-    return await page.js(f"document.querySelector({selector!r})?.checkVisibility() ?? false")
 
 
 async def save(page):
@@ -58,7 +56,7 @@ async def test_a_changed_name_withdraws_the_offer_to_overwrite(tmp_path, browser
         await page.click("#save")
         await page.wait_text("#conflict", "This key already exists")
         await page.fill("#name", "free")
-        assert not await is_visible(page, "#overwrite")
+        assert not await page.is_visible("#overwrite")
         await save(page)
         assert (await keys.get("taken"), await keys.get("free")) == (b"theirs", b"mine")
         assert await page.text("#detail-title") == "free"
@@ -89,11 +87,11 @@ async def test_an_expiry_stays_on_screen_when_another_client_creates_the_key(tmp
         await keys.put("app", "theirs")
         await page.wait_text("#message", "Saving will show both values")
         await page.click("#save")
-        assert await is_visible(page, "#ttl")
+        assert await page.is_visible("#ttl")
         await page.click("#overwrite")
         await page.wait_text(".facts", "in 23 h 59 min")
         assert await keys.get("app") == b"mine"
-        assert not await is_visible(page, "#ttl")
+        assert not await page.is_visible("#ttl")
 
 
 async def test_a_save_after_the_users_own_delete_is_no_conflict(tmp_path):
@@ -209,8 +207,8 @@ async def test_a_second_deletion_is_shown(tmp_path, browser):
             await keys.ask("DELETE", "/v1/kv/app")
             await page.wait_text("#last-value", value)
             assert "deleted" in await page.text("#message")
-            assert not await is_visible(page, "#delete")
-            assert not await is_visible(page, ".facts")
+            assert not await page.is_visible("#delete")
+            assert not await page.is_visible(".facts")
         page.expected.append("412")
         await page.click("#save")
         await page.wait_text("#conflict", "The key was deleted")

@@ -7,16 +7,10 @@ from itertools import count
 import pytest
 from yarl import URL
 
-from tests.console.chromium import Chromium
 from tests.console.network import Network
-from tests.console.opened import IS_CONFIRMING, console
+from tests.console.opened import IS_CONFIRMING, NEEDS_CHROMIUM, console
 
-pytestmark = [
-    pytest.mark.browser,
-    pytest.mark.process,
-    pytest.mark.timeout(240),
-    pytest.mark.skipif(Chromium.find_program() is None, reason="Chromium is not installed"),
-]
+pytestmark = NEEDS_CHROMIUM
 
 ROUNDS = 4
 STEPS = 40
@@ -77,18 +71,15 @@ class Session:
         await self.page.click("#new-key")
         await self.rename()
 
-    async def can_use(self, selector):
-        return await self.page.js(f"document.querySelector({selector!r})?.checkVisibility()")
-
     async def rename(self):
-        if await self.can_use("#name"):
+        if await self.page.is_visible("#name"):
             await self.page.fill("#name", self.chance.choice(self.names))
 
     async def type(self):
         # Texts fit the preview of those that are set aside.
         fresh = f"<mine {next(self.numbers)}>"
         text = self.chance.choice([fresh, fresh, self.chance.choice(sorted(self.stored))])
-        if await self.can_use("#value"):
+        if await self.page.is_visible("#value"):
             await self.page.fill("#value", text)
 
     async def write_elsewhere(self):

@@ -3,17 +3,12 @@
 from pathlib import Path
 
 import aiohttp
-import pytest
 
 from tests.console.chromium import Chromium
+from tests.console.opened import NEEDS_CHROMIUM
 from tests.support.cluster import Cluster
 
-pytestmark = [
-    pytest.mark.browser,
-    pytest.mark.process,
-    pytest.mark.timeout(240),
-    pytest.mark.skipif(Chromium.find_program() is None, reason="Chromium is not installed"),
-]
+pytestmark = NEEDS_CHROMIUM
 
 FOLLOW = """
 window.seen = [];

@@ -9,16 +9,11 @@ import pytest
 
 from tests.console.chromium import Chromium
 from tests.console.network import Network
-from tests.console.opened import IS_CONFIRMING, VALUE, Keys, console, open_key
+from tests.console.opened import IS_CONFIRMING, NEEDS_CHROMIUM, VALUE, Keys, console, open_key
 from tests.support.cluster import Cluster
 from tests.support.http_relay import Fault, HttpRelay, in_turn
 
-pytestmark = [
-    pytest.mark.browser,
-    pytest.mark.process,
-    pytest.mark.timeout(240),
-    pytest.mark.skipif(Chromium.find_program() is None, reason="Chromium is not installed"),
-]
+pytestmark = NEEDS_CHROMIUM
 
 IN_A = {"view": "keys?prefix=a/", "count": 1}
 

@@ -3,17 +3,9 @@
 import asyncio
 from pathlib import Path
 
-import pytest
+from tests.console.opened import NEEDS_CHROMIUM, PAST_VALUE, VALUE, console, open_key
 
-from tests.console.chromium import Chromium
-from tests.console.opened import PAST_VALUE, VALUE, console, open_key
-
-pytestmark = [
-    pytest.mark.browser,
-    pytest.mark.process,
-    pytest.mark.timeout(240),
-    pytest.mark.skipif(Chromium.find_program() is None, reason="Chromium is not installed"),
-]
+pytestmark = NEEDS_CHROMIUM
 
 LEAVING = {
     "another key": "document.querySelector('[data-key=key-62] button').click()",

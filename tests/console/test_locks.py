@@ -6,16 +6,10 @@ from urllib.parse import quote
 
 import pytest
 
-from tests.console.chromium import Chromium
 from tests.console.network import Network
-from tests.console.opened import console
+from tests.console.opened import NEEDS_CHROMIUM, console
 
-pytestmark = [
-    pytest.mark.browser,
-    pytest.mark.process,
-    pytest.mark.timeout(240),
-    pytest.mark.skipif(Chromium.find_program() is None, reason="Chromium is not installed"),
-]
+pytestmark = NEEDS_CHROMIUM
 
 LOCKS = {"view": "locks", "count": 1}
 # Each row as [name, holders, waiters].

@@ -12,16 +12,11 @@ from yarl import URL
 
 from tests.console.browser import Browser
 from tests.console.chromium import Chromium
-from tests.console.opened import Keys, console
+from tests.console.opened import NEEDS_CHROMIUM, Keys, console
 from tests.support.cluster import Cluster
 from tests.support.waiting import until
 
-pytestmark = [
-    pytest.mark.browser,
-    pytest.mark.process,
-    pytest.mark.timeout(240),
-    pytest.mark.skipif(Chromium.find_program() is None, reason="Chromium is not installed"),
-]
+pytestmark = NEEDS_CHROMIUM
 
 # How soon a new leader must appear after the old one is killed.
 LEADER_SECONDS_MAX = 2.0

@@ -6,19 +6,17 @@ import hashlib
 from contextlib import asynccontextmanager
 
 import aiohttp
-import pytest
 
-from tests.console.opened import Keys, unexpected_errors
+from tests.console.opened import NEEDS_BROWSER, VALUE, Keys, unexpected_errors
 from tests.console.path_proxy import PathProxy
 from tests.support.certificates import Authority
 from tests.support.cluster import Cluster
 from tests.support.users import enable_users
 
-pytestmark = [pytest.mark.browser, pytest.mark.process, pytest.mark.timeout(240)]
+pytestmark = NEEDS_BROWSER
 
 TOKEN = "token-of-the-shop"
 IS_SIGNING_IN = "document.querySelector('#sign-in').open"
-VALUE = "document.querySelector('#value').value"
 
 
 def token_flags(directory):

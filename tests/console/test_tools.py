@@ -4,18 +4,18 @@ import asyncio
 import hashlib
 from pathlib import Path
 
-import pytest
-
 from tests.console.chromium import Chromium
-from tests.console.opened import FORMAT_JSON, IS_CONFIRMING, VALUE, console, open_key
+from tests.console.opened import (
+    FORMAT_JSON,
+    IS_CONFIRMING,
+    NEEDS_CHROMIUM,
+    VALUE,
+    console,
+    open_key,
+)
 from tests.support.cluster import Cluster
 
-pytestmark = [
-    pytest.mark.browser,
-    pytest.mark.process,
-    pytest.mark.timeout(240),
-    pytest.mark.skipif(Chromium.find_program() is None, reason="Chromium is not installed"),
-]
+pytestmark = NEEDS_CHROMIUM
 
 
 async def test_json_is_formatted_and_not_broken_without_confirmation(tmp_path: Path) -> None:
