@@ -1,5 +1,5 @@
 # charts/raftkv-operator with its default values, rendered by `make manifests`.
-# Digest of the chart's sources: 5b7db9f6febf442275bad6eccd6a9f7affd97de3b462367638f72b2f12a99ad8
+# Digest of the chart's sources: 319b6ff5ce13ac9550a9b97d4621fd16f99d210707734999e482ae5f17d9611d
 ---
 apiVersion: v1
 kind: Namespace
@@ -17,7 +17,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 1.0.0
+    app.kubernetes.io/version: 2.0.0
 ---
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
@@ -4076,7 +4076,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 1.0.0
+    app.kubernetes.io/version: 2.0.0
     rbac.authorization.k8s.io/aggregate-to-edit: 'true'
     rbac.authorization.k8s.io/aggregate-to-admin: 'true'
 rules:
@@ -4103,7 +4103,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 1.0.0
+    app.kubernetes.io/version: 2.0.0
     rbac.authorization.k8s.io/aggregate-to-view: 'true'
 rules:
 - apiGroups:
@@ -4124,7 +4124,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 1.0.0
+    app.kubernetes.io/version: 2.0.0
 rules:
 - apiGroups:
   - raftkv.io
@@ -4274,7 +4274,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 1.0.0
+    app.kubernetes.io/version: 2.0.0
 rules:
 - apiGroups:
   - ''
@@ -4297,7 +4297,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 1.0.0
+    app.kubernetes.io/version: 2.0.0
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
@@ -4315,7 +4315,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 1.0.0
+    app.kubernetes.io/version: 2.0.0
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
@@ -4334,7 +4334,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 1.0.0
+    app.kubernetes.io/version: 2.0.0
 rules:
 - apiGroups:
   - coordination.k8s.io
@@ -4370,7 +4370,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 1.0.0
+    app.kubernetes.io/version: 2.0.0
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
@@ -4389,7 +4389,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 1.0.0
+    app.kubernetes.io/version: 2.0.0
 spec:
   selector:
     app.kubernetes.io/name: raftkv-operator
@@ -4408,7 +4408,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 1.0.0
+    app.kubernetes.io/version: 2.0.0
 spec:
   replicas: 1
   strategy:
@@ -4423,7 +4423,7 @@ spec:
         app.kubernetes.io/instance: raftkv
         app.kubernetes.io/managed-by: kubectl
         app.kubernetes.io/name: raftkv-operator
-        app.kubernetes.io/version: 1.0.0
+        app.kubernetes.io/version: 2.0.0
     spec:
       serviceAccountName: raftkv-operator
       enableServiceLinks: false

@@ -1,3 +1,3 @@
 """The Kubernetes operator for RaftKV. Start reading at `controller/reconcile.py`."""
 
-__version__ = "1.0.0"
+__version__ = "2.0.0"
