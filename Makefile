@@ -174,6 +174,9 @@ test-network: $(DEV) ## impair one member's link or process (needs root): four m
 test-go-client: $(DEV) ## change a cluster in every way under etcd's Go client (needs Go): one minute
 	$(BIN)/python -m pytest --some-must-run -m own_target tests/compatibility/test_go_client.py
 
+test-generated: $(DEV) $(VENV)-generators/.installed ## generate clients from /openapi.json and use them (needs Go and Java)
+	PATH="$(CURDIR)/$(VENV)-generators/bin:$$PATH" $(BIN)/python -m pytest --some-must-run -m own_target tests/compatibility/test_generated_clients.py
+
 test-operator: $(DEV) ## crash the operator before and after each action of each change
 	$(BIN)/python -m pytest -n auto -m own_target tests/operator
 
@@ -240,7 +243,7 @@ proto: $(DEV) ## generate the protobuf classes of etcd's API
 
 RESOLVE = uv pip compile -q --universal --generate-hashes --no-header --python-version 3.14 --no-emit-index-url
 lock: ## resolve requirements/*.in into lock files (needs uv)
-	cd requirements && for name in runtime dev build docs fuzz release rivals; do \
+	cd requirements && for name in runtime dev build docs fuzz generators release rivals; do \
 	  $(RESOLVE) $$name.in -o $$name.lock; done
 	cd requirements && $(RESOLVE) --resolution lowest-direct runtime.in -o lowest.lock
 
@@ -334,7 +337,7 @@ $(VENV)-lowest/.installed: requirements/dev.lock requirements/lowest.lock pyproj
 	$(call install_project,$(VENV)-lowest)
 	@touch $@
 
-$(VENV)-docs/.installed $(VENV)-release/.installed $(VENV)-rivals/.installed: $(VENV)-%/.installed: requirements/%.lock
+$(foreach name,docs generators release rivals,$(VENV)-$(name)/.installed): $(VENV)-%/.installed: requirements/%.lock
 	$(call create,$(@D))
 	$(call install,$(@D),$<)
 	$(@D)/bin/python -m pip check

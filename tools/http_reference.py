@@ -142,12 +142,10 @@ def _kind(schema: Json) -> str:
     """Summarize a schema: its type, bounds and default."""
     if "$ref" in schema:
         return _link(schema["$ref"])
-    if "anyOf" in schema:
-        text = " or ".join(_kind(each) for each in schema["anyOf"])
+    if choices := schema.get("anyOf", schema.get("oneOf")):
+        text = " or ".join(map(_kind, choices))
     elif "enum" in schema:
         text = ", ".join(f"`{each}`" for each in schema["enum"])
-    elif "const" in schema:
-        text = f"`{schema['const']}`"
     elif schema.get("type") == "array":
         text = f"list of {_kind(schema['items'])}"
     else:

@@ -38,7 +38,14 @@ _LEFT_OUT = r"^/v1/(watch|maintenance/drain|cluster/members/\{id\}(/replace)?)$"
 
 
 def narrowed(document: Any) -> Any:
-    """Return the document with narrower ranges for some parameters."""
+    """Return the document with narrower ranges for some parameters, and exact responses."""
+    for schema in document["components"]["schemas"].values():
+        if schema["type"] == "object":
+            schema["additionalProperties"] = False
+    for error in document["components"]["responses"].values():
+        (body,) = error["content"].values()
+        codes = {"properties": {"code": {"enum": error["x-codes"]}}}
+        body["schema"] = {"allOf": [body["schema"], codes]}
     for methods in document["paths"].values():
         for described in methods.values():
             described["parameters"] = [

@@ -91,14 +91,44 @@ def test_body_examples_are_valid(route: Route) -> None:
 
 
 def test_every_problem_is_in_the_document() -> None:
-    listed = {
-        code
-        for response in DOCUMENT["components"]["responses"].values()
-        for code in response["content"]["application/problem+json"]["schema"]["allOf"][1][
-            "properties"
-        ]["code"]["enum"]
-    }
-    assert listed == {kind.code for kind in KINDS}
+    errors = DOCUMENT["components"]["responses"].values()
+    assert {code for each in errors for code in each["x-codes"]} == {kind.code for kind in KINDS}
+
+
+def objects_in(value):
+    if isinstance(value, dict):
+        yield value
+        value = list(value.values())
+    if isinstance(value, list):
+        for each in value:
+            yield from objects_in(each)
+
+
+def test_every_number_has_64_bits():
+    numbers = [each for each in objects_in(DOCUMENT) if each.get("type") in ("integer", "number")]
+    assert {each.get("format") for each in numbers} == {"int64", "double"}
+
+
+def test_no_parameter_has_a_default_that_a_client_would_send():
+    parameters = [each for each in objects_in(DOCUMENT) if "in" in each]
+    assert len(parameters) > 100
+    assert [each["name"] for each in parameters if "default" in each["schema"]] == []
+
+
+def test_no_response_to_head_has_a_body():
+    heads = [each["head"]["responses"] for each in DOCUMENT["paths"].values() if "head" in each]
+    keys = {key for responses in heads for each in responses.values() for key in each}
+    assert keys == {"description", "headers", "x-codes"}
+
+
+def test_only_requests_forbid_unknown_fields():
+    schemas = DOCUMENT["components"]["schemas"]
+    for route in ROUTES:
+        if isinstance(route.body, type):
+            assert schemas[route.body.__name__]["additionalProperties"] is False
+        for shape in (of for content in route.responses.values() for of in content.values()):
+            if isinstance(shape, type):
+                assert schemas[shape.__name__]["additionalProperties"] is True
 
 
 def test_every_status_of_a_call_has_its_problems() -> None:

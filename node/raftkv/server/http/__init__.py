@@ -14,5 +14,5 @@ in `raftkv.server.api` and `raftkv.server.auth`. The other modules are:
 - `routes`: the route table, and the checks that apply to every request.
 - `app`: the aiohttp adapter. Requests, connections and their limits are in `raftkv.server.web`.
 - `fast`: the fast path for requests to a single key, which bypasses aiohttp.
-- `openapi`: the API description, generated from the routes.
+- `openapi`, `schemas`: the API description, generated from the routes.
 """

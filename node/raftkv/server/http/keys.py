@@ -450,7 +450,8 @@ def _routes(path: str, summaries: Sequence[str]) -> tuple[Route, ...]:
     return (
         Route(
             "GET", path, CLIENT, read_key, get,
-            {200: {BYTES: "binary", JSON: ItemBody}, 204: {}, 304: {}},
+            # If JSON were listed, a generated client would ask for it, and return it as the value.
+            {200: {BYTES: "binary"}, 204: {}, 304: {}},
             query=(*_READ_PARAMETERS, *take.READ_PARAMETERS),
             headers=_CONDITIONS,
             problems=(p.BAD_KEY, KEY_NOT_FOUND, CONDITION_FAILED, p.FUTURE_REVISION, p.COMPACTED),
@@ -494,7 +495,7 @@ ROUTES: Final = (
     *_routes(
         "/v1/kv/{key}",
         (
-            "get the value of a key, or its JSON item",
+            "get the value of a key, or with `Accept: application/json` its `ItemBody`",
             "store the body as the value of a key",
             "delete a key",
             "append to a value, or increment a number",

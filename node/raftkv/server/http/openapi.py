@@ -6,72 +6,54 @@ descriptions of parameters and headers, and the common errors.
 
 from collections.abc import Iterable
 from itertools import compress
-from typing import Any, Final
-
-import msgspec
+from typing import Final
 
 import raftkv
 from raftkv.kv.engine import KEY_BYTES_MAX
-from raftkv.node.problems import NodeProblem
-from raftkv.node.status import ClusterStatus, MemberStatus, Status
 from raftkv.quantities import TIME_PATTERN
 from raftkv.server import problems
-from raftkv.server.api.process_state import CertificateStatus, TlsStatus
-from raftkv.server.auth.closed import Anonymous
 from raftkv.server.console import PAGE, page_files
-from raftkv.server.http.members import MEMBER_GROUPS
-from raftkv.server.http.parameters import HEX_ID
-from raftkv.server.http.responses import ProblemBody, encode
+from raftkv.server.http.responses import encode
+from raftkv.server.http.schemas import HEX, INTEGER, TEXT, Json, named_schemas, reference, schema_of
 from raftkv.server.problems import Kind
 from raftkv.server.web.calls import BYTES, JSON, PROBLEM, Content, Route
 
-_REF: Final = "#/components/schemas/{name}"
-Json = dict[str, Any]
-
-_REVISION: Final[Json] = {"type": "integer", "minimum": 1, "maximum": 2**63 - 1}
+_REVISION: Final[Json] = {**INTEGER, "minimum": 1}
 _DURATION: Final[Json] = {
     "type": "string",
     "pattern": f"^({TIME_PATTERN}|[0-9]+)$",
     "examples": ["500ms", "30s", "1.5h"],
 }
-_FLAG: Final[Json] = {"type": "boolean", "default": False}
-_HEX: Final[Json] = {"type": "string", "pattern": f"^{HEX_ID}$"}
-_TEXT: Final[Json] = {"type": "string"}
+_FLAG: Final[Json] = {"type": "boolean"}
 _ANY_KEY: Final[Json] = {"type": "string", "maxLength": KEY_BYTES_MAX}
 
-#: The schema and description of each query parameter.
+#: The schema and description of each query parameter. No schema has a `default`: a generated client
+#: would send it with every call, although `wait`, for one, turns a read into a long poll.
 _QUERY: Final[dict[str, tuple[Json, str]]] = {
     "after": (
-        {"type": "integer", "minimum": 0, "maximum": 2**63 - 1},
+        {**INTEGER, "minimum": 0},
         "wait until the key has changed after this revision",
     ),
     "all": (_FLAG, "confirm the deletion of an open-ended range without a prefix"),
-    "by": (
-        {"type": "integer", "minimum": -(2**63), "maximum": 2**63 - 1, "default": 1},
-        "the amount for `op=increment`",
-    ),
+    "by": (INTEGER, "the amount for `op=increment`, by default 1"),
     "consistency": (
-        {
-            "type": "string",
-            "enum": ["linearizable", "bounded", "local"],
-            "default": "linearizable",
-        },
-        "the consistency level of the read",
+        {"type": "string", "enum": ["linearizable", "bounded", "local"]},
+        "the read's level, by default the first",
     ),
     "count_only": (_FLAG, "return only the number of keys"),
-    "cursor": (_TEXT, "`next_cursor` of the previous page"),
+    "cursor": (TEXT, "`next_cursor` of the previous page"),
     "delimiter": (
         _ANY_KEY,
         "group keys up to this text after the prefix, and list the groups in `prefixes`",
     ),
     "end": (_ANY_KEY, "the range ends before this key"),
-    "from": (_TEXT, "start after this revision or event id"),
+    "from": (TEXT, "start after this revision or event id"),
     "ignore_case": (_FLAG, "make `match` case-insensitive"),
     "key": (_ANY_KEY, "the key to watch"),
     "keys_only": (_FLAG, "omit the values"),
-    "lease": (_HEX, "attach the key to this lease"),
+    "lease": (HEX, "attach the key to this lease"),
     "limit": (
-        {"type": "integer", "minimum": 1, "maximum": 10_000},
+        {**INTEGER, "minimum": 1, "maximum": 10_000},
         "the maximum number of items in a page",
     ),
     "match": (
@@ -82,7 +64,7 @@ _QUERY: Final[dict[str, tuple[Json, str]]] = {
     "local": (_FLAG, "save what this member has, without a quorum; it may lack writes"),
     "max_stale": (_DURATION, "the maximum staleness for `consistency=bounded`"),
     "min_revision": (
-        {"type": "integer", "minimum": 0, "maximum": 2**63 - 1},
+        {**INTEGER, "minimum": 0},
         "wait until the node has this revision",
     ),
     "op": (
@@ -90,23 +72,23 @@ _QUERY: Final[dict[str, tuple[Json, str]]] = {
         "the operation to apply to the value",
     ),
     "order": (
-        {"type": "string", "enum": ["asc", "desc"], "default": "asc"},
-        "the sort order of the keys",
+        {"type": "string", "enum": ["asc", "desc"]},
+        "the sort order of the keys, by default ascending",
     ),
     "prefix": (_ANY_KEY, "only keys that start with these bytes"),
     "prev": (_FLAG, "also return the previous item"),
     "redirect": (_FLAG, "redirect to the leader (307) instead of forwarding"),
     "revision": (_REVISION, "read the store as of this revision"),
     "start": (_ANY_KEY, "the range starts at this key"),
-    "timeout": ({**_DURATION, "default": "5s"}, "the request timeout, up to 60s"),
+    "timeout": (_DURATION, "5s by default, up to 60s"),
     "token": (_REVISION, "the fencing token of the lock"),
     "ttl": (
         _DURATION,
         "delete the key after this time; for `op=increment`, only if that creates it",
     ),
-    "wait": ({**_DURATION, "default": "30s"}, "how long to wait for a change, up to 10m"),
-    "verbose": ({"type": "boolean"}, "list all checks"),
-    "exclude": ({"type": "string"}, "skip the check with this name; may be repeated"),
+    "wait": (_DURATION, "how long to wait for a change: 30s by default, up to 10m"),
+    "verbose": (_FLAG, "list all checks"),
+    "exclude": (TEXT, "skip the check with this name; may be repeated"),
 }
 #: Required parameters.
 _REQUIRED: Final = {("POST", "op"), ("POST", "token"), ("DELETE", "token")}
@@ -116,43 +98,43 @@ _HEADERS: Final[dict[str, tuple[Json, str]]] = {
         {"type": "string", "pattern": "^[\\x21-\\x7e]{1,128}$"},
         "the write takes effect once for this key, and retries get the first response",
     ),
-    "If-Match": (_TEXT, "only if the key has one of these tags"),
+    "If-Match": (TEXT, "only if the key has one of these tags"),
     "If-None-Match": (
-        _TEXT,
+        TEXT,
         "only if the key has none of these tags; `*` on a write: only if the key does not exist",
     ),
-    "Last-Event-ID": (_TEXT, "the id of the last event received"),
-    "X-RaftKV-Cluster": (_TEXT, "fail with 421 if the node is in another cluster"),
+    "Last-Event-ID": (TEXT, "the id of the last event received"),
+    "X-RaftKV-Cluster": (TEXT, "fail with 421 if the node is in another cluster"),
     "X-RaftKV-Epoch": (
-        _TEXT,
+        TEXT,
         "fail with 410 unless the cluster has or descends from these epochs",
     ),
-    "X-RaftKV-End-Line": (_TEXT, '`true`: end NDJSON with `{"end":true}`, and echo this header'),
-    "X-RaftKV-Heartbeat": (_TEXT, "`true`: send a comment every second, and echo this header"),
-    "X-RaftKV-Archiver": (_TEXT, "only for `raftkv backup follow`; needs the right to back up"),
+    "X-RaftKV-End-Line": (TEXT, '`true`: end NDJSON with `{"end":true}`, and echo this header'),
+    "X-RaftKV-Heartbeat": (TEXT, "`true`: send a comment every second, and echo this header"),
+    "X-RaftKV-Archiver": (TEXT, "only for `raftkv backup follow`; needs the right to back up"),
     "X-RaftKV-Fence": (
         {"type": "string", "pattern": "^[^:]+.*:[1-9][0-9]*$"},
         "`<name>:<token>`: only if this token still holds the lock",
     ),
 }
 _RESPONSE_HEADERS: Final[dict[str, tuple[Json, str]]] = {
-    "Access-Control-Allow-Origin": (_TEXT, "the allowed origin, if it is a member"),
-    "Content-Security-Policy": (_TEXT, "the security policy of the page"),
-    "Content-Disposition": (_TEXT, "the suggested file name"),
-    "ETag": (_TEXT, "the entity tag, for conditional requests"),
-    "Idempotency-Replayed": ({"const": "true"}, "set if this is a replayed response"),
-    "X-RaftKV-Age-Seconds": (_TEXT, "the maximum age of a read served locally, or `unknown`"),
+    "Access-Control-Allow-Origin": (TEXT, "the allowed origin, if it is a member"),
+    "Content-Security-Policy": (TEXT, "the security policy of the page"),
+    "Content-Disposition": (TEXT, "the suggested file name"),
+    "ETag": (TEXT, "the entity tag, for conditional requests"),
+    "Idempotency-Replayed": (_FLAG, "set if this is a replayed response"),
+    "X-RaftKV-Age-Seconds": (TEXT, "the maximum age of a read served locally, or `unknown`"),
     "X-RaftKV-Consistency": (
         {"type": "string", "enum": ["linearizable", "bounded", "local"]},
         "the consistency level at which the read was served",
     ),
-    "X-RaftKV-Create-Revision": ({"type": "integer"}, "the revision that created the key"),
-    "X-RaftKV-Epoch": (_TEXT, "identifies the cluster; absent until the node has joined one"),
-    "X-RaftKV-Lease": (_TEXT, "the lease of the key, or 0"),
-    "X-RaftKV-Mod-Revision": ({"type": "integer"}, "the revision that last modified the key"),
-    "X-RaftKV-Node": (_TEXT, "the node that responded"),
-    "X-RaftKV-Revision": ({"type": "integer"}, "the store revision that the response reflects"),
-    "X-RaftKV-Version": ({"type": "integer"}, "the number of writes since the key was created"),
+    "X-RaftKV-Create-Revision": (INTEGER, "the revision that created the key"),
+    "X-RaftKV-Epoch": (TEXT, "identifies the cluster; absent until the node has joined one"),
+    "X-RaftKV-Lease": (TEXT, "the lease of the key, or 0"),
+    "X-RaftKV-Mod-Revision": (INTEGER, "the revision that last modified the key"),
+    "X-RaftKV-Node": (TEXT, "the node that responded"),
+    "X-RaftKV-Revision": (INTEGER, "the store revision that the response reflects"),
+    "X-RaftKV-Version": (INTEGER, "the number of writes since the key was created"),
 }
 _PATH: Final[dict[str, tuple[Json, str]]] = {
     "base64url": (
@@ -160,7 +142,7 @@ _PATH: Final[dict[str, tuple[Json, str]]] = {
         "the key in base64url, with or without padding",
     ),
     "file": ({"type": "string", "enum": sorted({*page_files()} - {PAGE})}, "the file name"),
-    "id": (_HEX, "16 hex digits"),
+    "id": (HEX, "16 hex digits"),
     "key": (
         {"type": "string", "minLength": 1, "maxLength": KEY_BYTES_MAX},
         f"1 to {KEY_BYTES_MAX:,} bytes, percent-encoded; slashes need no encoding",
@@ -215,7 +197,7 @@ def document(routes: tuple[Route, ...]) -> bytes:
         methods = paths.setdefault(route.path, {})
         methods[route.method.lower()] = operation
         if route.method == "GET":
-            methods["head"] = _head_operation(operation)
+            methods["head"] = _head_operation(operation, failures)
     return encode(
         {
             "openapi": "3.1.0",
@@ -228,7 +210,7 @@ def document(routes: tuple[Route, ...]) -> bytes:
             "servers": [{"url": "/"}],
             "paths": paths,
             "components": {
-                "schemas": _schemas(routes),
+                "schemas": named_schemas(routes),
                 "responses": failures,
                 "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
             },
@@ -252,12 +234,12 @@ def _operation(route: Route, failures: Json) -> Json:
     return operation
 
 
-def _head_operation(operation: Json) -> Json:
-    """Derive the HEAD operation from a GET operation."""
-    responses = {
-        status: {name: part for name, part in response.items() if name != "content"}
-        for status, response in operation["responses"].items()
-    }
+def _head_operation(operation: Json, failures: Json) -> Json:
+    """Derive the HEAD operation from a GET operation. Not even its errors have a body."""
+    responses = {}
+    for status, response in operation["responses"].items():
+        full = failures[response["$ref"].rpartition("/")[2]] if "$ref" in response else response
+        responses[status] = {name: part for name, part in full.items() if name != "content"}
     operation_id = "head" + operation["operationId"].removeprefix("get")
     return {**operation, "operationId": operation_id, "responses": responses}
 
@@ -284,10 +266,11 @@ def _parameters(route: Route) -> list[Json]:
 
 
 def _request_body(route: Route) -> Json:
+    schema = schema_of(route.body)
     if route.body == "binary":
-        content: Json = {BYTES: {"schema": {}}}
+        content: Json = {BYTES: {"schema": schema}}
     else:
-        content = {JSON: {"schema": _schema(route.body), "example": route.example}}
+        content = {JSON: {"schema": schema, "example": route.example}}
     return {"required": route.is_body_needed, "content": content}
 
 
@@ -339,18 +322,12 @@ def _response(text: str, content: Content, headers: Iterable[str]) -> Json:
         },
     }
     if content:
-        response["content"] = {kind: {"schema": _schema(of)} for kind, of in content.items()}
+        response["content"] = {kind: {"schema": schema_of(of)} for kind, of in content.items()}
     return response
 
 
 def _problem_response(kinds: Iterable[Kind]) -> Json:
     kinds = list({kind.code: kind for kind in kinds}.values())
-    schema = {
-        "allOf": [
-            {"$ref": _REF.format(name="Problem")},
-            {"properties": {"code": {"enum": [kind.code for kind in kinds]}}},
-        ]
-    }
     first = kinds[0]
     example = {
         "type": f"urn:raftkv:problem:{first.code}",
@@ -363,93 +340,10 @@ def _problem_response(kinds: Iterable[Kind]) -> Json:
     }
     return {
         "description": "; ".join(kind.title for kind in kinds),
-        "content": {PROBLEM: {"schema": schema, "example": example}},
+        # As an enum in the schema, the codes would give each error its own type in a client.
+        "x-codes": [kind.code for kind in kinds],
+        "content": {PROBLEM: {"schema": reference("Problem"), "example": example}},
     }
-
-
-def _schema(shape: object) -> Json:
-    if isinstance(shape, dict):
-        return shape
-    if shape == "binary":
-        return {}
-    if shape == "text":
-        return {"type": "string"}
-    assert isinstance(shape, type)
-    return {"$ref": _REF.format(name=shape.__name__)}
-
-
-def _schemas(routes: Iterable[Route]) -> Json:
-    shapes = {
-        shape
-        for route in routes
-        for shape in (
-            route.body,
-            *(of for content in route.responses.values() for of in content.values()),
-        )
-        if isinstance(shape, type)
-    }
-    by_name = sorted(shapes, key=lambda shape: shape.__name__)
-    types = [*by_name, NodeProblem, CertificateStatus, TlsStatus, Status, ClusterStatus]
-    _, schemas = msgspec.json.schema_components(types, ref_template=_REF)
-    schemas["Problem"] = _problem_schema()
-    _describe_ids(schemas)
-    for schema in schemas.values():
-        if schema.get("type") == "object":
-            # Objects have no fields other than the listed ones.
-            schema["additionalProperties"] = False
-    return {name: _in_ecma(schema) for name, schema in sorted(schemas.items())}
-
-
-def _problem_schema() -> Json:
-    _, schemas = msgspec.json.schema_components([ProblemBody], ref_template=_REF)
-    problem: Json = schemas["ProblemBody"]
-    problem["properties"] |= {
-        "branch": {"type": "string", "enum": ["success", "failure"]},
-        "op": {"type": "integer", "minimum": 0},
-        "oldest_revision": {"type": "integer"},
-        "reason": {"type": "string"},
-    }
-    problem["description"] = "Why a request failed (RFC 9457); `code` is stable."
-    return problem
-
-
-def _describe_ids(schemas: Json) -> None:
-    """Change the schemas of ids to hex strings, and add the fields that the handlers insert."""
-    status, cluster, member = (schemas.pop(shape.__name__) for shape in _STATUS_SHAPES)
-    maybe_hex = {"anyOf": [_HEX, {"type": "null"}]}
-    status["properties"] |= {
-        "member_id": _HEX,
-        "leader": maybe_hex,
-        "uptime_seconds": {"type": "number"},
-        "warnings": {"type": "array", "items": _TEXT},
-        "upgrade": {"anyOf": [{"$ref": _REF.format(name="UpgradeStatus")}, {"type": "null"}]},
-        "problems": {"type": "array", "items": {"$ref": _REF.format(name="NodeProblem")}},
-        "anonymous": {"type": "string", "enum": [each.value for each in Anonymous]},
-        "insecure_listeners": {"type": "array", "items": _TEXT},
-        "certificates": {"type": "array", "items": {"$ref": _REF.format(name="CertificateStatus")}},
-        "tls": {"$ref": _REF.format(name="TlsStatus")},
-    }
-    cluster["properties"] |= {
-        "leader": maybe_hex,
-        **{name: {"type": "array", "items": _HEX} for name in MEMBER_GROUPS},
-        "joint": {"type": "boolean"},
-        "members": {"type": "array", "items": {"$ref": _REF.format(name="Member")}},
-    }
-    member["properties"]["id"] = schemas["Unstarted"]["properties"]["id"] = _HEX
-    schemas |= {"Status": status, "Cluster": cluster, "Member": member}
-
-
-_STATUS_SHAPES: Final = (Status, ClusterStatus, MemberStatus)
-
-
-def _in_ecma(schema: object) -> object:
-    """Convert patterns to the ECMA syntax of JSON Schema, where `$` matches only at the end."""
-    if isinstance(schema, dict):
-        return {
-            name: part.replace("\\Z", "$") if name == "pattern" else _in_ecma(part)
-            for name, part in schema.items()
-        }
-    return [_in_ecma(part) for part in schema] if isinstance(schema, list) else schema
 
 
 def _camel(path: str) -> str:
