@@ -29,23 +29,23 @@ def connect(host, port, is_encrypted):
     return ssl._create_unverified_context().wrap_socket(connection)
 
 
-def call_http(connection, method, target, body):
+def call_http(connection, method, target, body, more):
     """A stranger can send any Host header."""
     with closing(HTTPConnection("localhost")) as http:
         http.sock = connection
-        http.request(method, target, body or None, {"Origin": "http://localhost"})
+        http.request(method, target, body or None, {"Origin": "http://localhost", **more})
         response = http.getresponse()
         return f"{response.status} {response.read1(2000).decode('latin-1')}"
 
 
-def call_grpc(connection, path, message):
+def call_grpc(connection, path, message, more):
     """Return the first message or the status, whichever comes first."""
 
     def frame(kind, flags, stream, payload):
         return len(payload).to_bytes(3) + struct.pack(">BBI", kind, flags, stream) + payload
 
     headers = {":method": "POST", ":scheme": "http", ":path": path, ":authority": "localhost"}
-    block = hpack.Encoder().encode(headers | {"content-type": "application/grpc"})
+    block = hpack.Encoder().encode(headers | {"content-type": "application/grpc", **more})
     connection.sendall(
         b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
         + frame(_SETTINGS, 0, 0, b"")
@@ -65,14 +65,14 @@ def call_grpc(connection, path, message):
     return "closed"
 
 
-def walk(host, port, calls, *, is_encrypted=False):
-    responses = []
+def walk(host, port, calls, *, is_encrypted=False, headers=()):
+    responses, more = [], dict(headers)
     for method, target, body in calls:
         with connect(host, port, is_encrypted) as connection:
             if method == "gRPC":
-                responses.append(call_grpc(connection, target, bytes.fromhex(body)))
+                responses.append(call_grpc(connection, target, bytes.fromhex(body), more))
             else:
-                responses.append(call_http(connection, method, target, bytes.fromhex(body)))
+                responses.append(call_http(connection, method, target, bytes.fromhex(body), more))
     return responses
 
 

@@ -164,6 +164,23 @@ def test_stranger_gets_only_what_the_security_policy_lists(leave_the_machine):
         assert node._process._service.revision == revision
 
 
+@pytest.mark.parametrize("header", ["forwarded", "via", "x-forwarded-for", "x-real-ip"])
+def test_caller_behind_a_local_proxy_is_a_stranger(header):
+    with embedded_node() as node:
+        revision = node.put("app/key", b"secret")
+        responses = walk("127.0.0.1", node.port, strangers.CALLS, headers={header: "192.0.2.1"})
+        assert strangers.answered(responses) == strangers.public("client")
+        assert node._process._service.revision == revision
+
+
+def test_proxy_is_served_if_anonymous_callers_are_allowed():
+    calls = [("GET", "/v1/kv/a", ""), ("gRPC", "/etcdserverpb.KV/Range", "0a0161")]
+    with embedded_node(allow_anonymous=True) as node:
+        node.put("a", b"secret")
+        responses = walk("127.0.0.1", node.port, calls, headers={"via": "1.1 proxy"})
+    assert ["secret" in each for each in responses] == [True, True]
+
+
 def test_stranger_gets_no_more_from_the_admin_port_of_an_operator(leave_the_machine, tmp_path):
     assert CliRunner().invoke(main, ["certs", str(tmp_path / "ca"), "127.0.0.1"]).exit_code == 0
     access = {"tls": {"step": 3, "clients": "Optional"}, "operator": f"{ACCOUNT}system:operator"}

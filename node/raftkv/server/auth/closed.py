@@ -12,7 +12,8 @@ Credentials are a token file, grants in the access file, enabled users, or requi
 certificates. The tokens of the operator and its Jobs do not count, and work in every row.
 
 A caller is local if both ends of its connection are loopback addresses, and its Host header, if it
-has one, names this machine: a web page can make its own name resolve to 127.0.0.1.
+has one, names this machine: a web page can make its own name resolve to 127.0.0.1. A proxy on
+this machine can meet both conditions, so the request must not have a header that proxies add either.
 """
 
 from enum import StrEnum
@@ -29,11 +30,13 @@ class Anonymous(StrEnum):
     ALL = "all"
 
 
+PROXY_HEADERS: Final = ("forwarded", "via", "x-forwarded-for", "x-real-ip")
+
 NOT_LOCAL: Final = ApiProblem(
     LOCAL_ONLY,
-    "this member has no credentials, so it serves only requests to localhost from its own machine. "
-    "To let others in, configure credentials (spec.access on Kubernetes, otherwise "
-    "--auth-token-file or etcd users), or admit everyone (spec.allowAnonymous, or "
+    "this member has no credentials, so it serves only requests to localhost from its own machine, "
+    "without a proxy. To let others in, configure credentials (spec.access on Kubernetes, "
+    "otherwise --auth-token-file or etcd users), or admit everyone (spec.allowAnonymous, or "
     "--allow-anonymous)",
 )
 #: The caller may be a user that a starting member has yet to learn of, so it should try another.

@@ -13,6 +13,8 @@ from typing import Final, NamedTuple
 import hpack
 from hpack.huffman_constants import REQUEST_CODES, REQUEST_CODES_LENGTH
 
+from raftkv.server.auth.closed import PROXY_HEADERS
+
 #: The decoded size, including 32 bytes per header (RFC 9113, section 6.5.2).
 HEADERS_BYTES_MAX: Final = 16 << 10
 _BLOCKS_MAX: Final = 64
@@ -53,6 +55,7 @@ class RequestHeaders[Method](NamedTuple):
     #: None if there is no timeout, or if the headers come from the cache: see `timeout_in`.
     timeout_seconds: float | None = None
     has_timeout: bool = False
+    is_proxied: bool = False
 
 
 class HeaderCache[Method]:
@@ -130,6 +133,7 @@ class HeaderCache[Method]:
             api_version=version if _API_VERSION.fullmatch(version) else "unknown",
             timeout_seconds=parse_timeout(named.get("grpc-timeout", "")),
             has_timeout="grpc-timeout" in named,
+            is_proxied=not named.keys().isdisjoint(PROXY_HEADERS),
         )
 
 

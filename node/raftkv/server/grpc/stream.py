@@ -180,7 +180,7 @@ class GrpcCall(Call):
     @property
     @override
     def is_local(self) -> bool:
-        return self.connection.is_local
+        return self.connection.is_local and not self.headers.is_proxied
 
     @property
     @override

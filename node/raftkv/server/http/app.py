@@ -39,7 +39,7 @@ from raftkv.server.web.connection import (
     Connection,
     LimitedServer,
 )
-from raftkv.server.web.origins import has_local_host
+from raftkv.server.web.origins import has_local_headers
 from raftkv.server.web.request_bodies import BodyReader, read_chunks
 
 _LOG: Final = logging.getLogger(__name__)
@@ -69,7 +69,7 @@ class HttpServer(LimitedServer):
         chunks = partial(read_chunks, raw, self.settings)
         request = body.request = Request(raw.method, raw.raw_path, raw.headers, body.read, chunks)
         request.certified, request.address = common_name(raw.transport), raw.remote
-        request.is_local = is_loopback(raw.transport) and has_local_host(raw.headers)
+        request.is_local = is_loopback(raw.transport) and has_local_headers(raw.headers)
         if raw.secure or self.settings.serves_both_schemes:
             request.scheme = raw.scheme
             plain = self.api.plain_clients

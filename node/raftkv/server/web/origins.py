@@ -6,6 +6,7 @@ from typing import Final
 
 from multidict import istr
 
+from raftkv.server.auth.closed import PROXY_HEADERS
 from raftkv.server.problems import (
     CONTENT_ENCODING,
     FOREIGN_HOST,
@@ -19,6 +20,7 @@ from raftkv.server.web.calls import Headers
 _CONTENT_ENCODING: Final = istr("Content-Encoding")
 _HOST: Final = istr("Host")
 _ORIGIN: Final = istr("Origin")
+_PROXY_HEADERS: Final = tuple(map(istr, PROXY_HEADERS))
 _TRANSFER_ENCODING: Final = istr("Transfer-Encoding")
 
 
@@ -29,7 +31,7 @@ def check_headers(headers: Headers, *, is_write: bool, must_be_local: bool) -> N
     because a web page can resolve its own name to 127.0.0.1 (DNS rebinding).
     """
     host = headers.get(_HOST)
-    if must_be_local and not has_local_host(headers):
+    if must_be_local and not _has_local_host(headers):
         detail = f"this listener is on loopback, and {quoted(host or '')} is not a local name"
         raise Refused(FOREIGN_HOST, detail)
     if not is_write:
@@ -44,7 +46,12 @@ def check_headers(headers: Headers, *, is_write: bool, must_be_local: bool) -> N
         )
 
 
-def has_local_host(headers: Headers) -> bool:
+def has_local_headers(headers: Headers) -> bool:
+    """Return whether these may be the headers of a local caller: see `auth.closed`."""
+    return _has_local_host(headers) and not any(map(headers.__contains__, _PROXY_HEADERS))
+
+
+def _has_local_host(headers: Headers) -> bool:
     """Return whether a request is addressed to this machine by a name that no web page has."""
     host = headers.get(_HOST)
     # Only HTTP/1.0 may omit Host, and browsers do not use it.

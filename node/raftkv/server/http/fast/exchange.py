@@ -266,7 +266,7 @@ class Exchanges:
                 exchange.timeout_seconds = how.timeout_seconds
             # Credentials matter on an open listener too, because users may be enabled meanwhile.
             callers, certified = self._api.callers, client.certified
-            is_local = client.is_loopback and block.has_local_host
+            is_local = client.is_loopback and block.has_local_headers
             if block.credentials or certified is not None or not callers.is_open[is_local]:
                 exchange.caller = Caller()
                 callers.attach(exchange.caller, block.credentials, certified, is_local=is_local)
@@ -281,7 +281,7 @@ class Exchanges:
     ) -> Exchange | None:
         started_at = perf_counter()
         request = Request(method, target, block.headers, _no_body, certified=client.certified)
-        request.is_local = client.is_loopback and block.has_local_host
+        request.is_local = client.is_loopback and block.has_local_headers
         try:
             route = self._api.admit(request)
             if route.handler is read_key:

@@ -18,7 +18,7 @@ from multidict import CIMultiDict
 
 from raftkv.server.problems import Refused
 from raftkv.server.web.calls import Headers
-from raftkv.server.web.origins import check_headers, has_local_host
+from raftkv.server.web.origins import check_headers, has_local_headers
 
 #: Longer header blocks go to aiohttp, whose limit for a single header is about the same.
 HEAD_BYTES_MAX: Final = 32_000
@@ -97,7 +97,7 @@ class Block(NamedTuple):
     #: Whether no other header changes the meaning of a read, or of a write.
     is_plain_read: bool
     is_plain_write: bool
-    has_local_host: bool
+    has_local_headers: bool
     #: The Idempotency-Key, if the headers are those of a plain write apart from it.
     only_key: bytes | None = None
 
@@ -122,7 +122,7 @@ class HeaderParser:
                 headers.add("Idempotency-Key", key.decode("ascii"))
                 body_bytes, credentials = other.body_bytes, other.credentials
                 return Block(
-                    headers, body_bytes, credentials, False, False, other.has_local_host, key
+                    headers, body_bytes, credentials, False, False, other.has_local_headers, key
                 )
         return self._parse_lines(block)
 
@@ -165,7 +165,7 @@ class HeaderParser:
         credentials = tuple(headers.getall("Authorization", ()))
         is_plain_read = is_plain and headers.get("Accept", "*/*") == "*/*"
         return Block(
-            headers, int(length), credentials, is_plain_read, is_plain, has_local_host(headers)
+            headers, int(length), credentials, is_plain_read, is_plain, has_local_headers(headers)
         )
 
 
