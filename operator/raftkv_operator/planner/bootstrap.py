@@ -147,6 +147,13 @@ def _existing_data(cluster: Cluster, observed: Observed, desired: list[str]) -> 
             f"the claims {claims} hold data of a cluster whose members are named "
             f"{', '.join(misnamed)}, not after '{cluster.name}'"
         )
+    if cluster.spec.restore is not None and (before := cluster.spec.restore.before) is not None:
+        # Adopting them would look like a restore, but serve the writes that it was to undo.
+        return Foreign(
+            f"the state before {before} is not restored, because the claims {claims} already hold "
+            "data. To go on with that data, remove spec.restore.before. To replace it, follow "
+            "docs/backups.md#restore-on-kubernetes"
+        )
     if led is not None:
         return Adoptable(cluster_id, _voters_in_order(cluster, led))
     present = [node.member_id for _, node in holders]

@@ -166,6 +166,15 @@ def test_foreign_data_error_names_the_claims_and_the_remedy() -> None:
     assert "delete these claims" not in planned.formation.message
 
 
+@pytest.mark.parametrize("before", [None, "2026-11-21T10:00:00Z"])
+def test_retained_data_does_not_pass_for_a_point_in_time(before):
+    desired = cluster(restore={"from": "s3://backups/default/demo", "before": before})
+    planned = make_plan(desired, observed(desired, (held(0, 0), held(1, 0), held(2, 0))))
+    assert isinstance(planned.formation, Adoptable if before is None else Foreign)
+    if before:
+        assert all(each in planned.formation.message for each in ("data-demo-0", before, "remove"))
+
+
 def test_data_of_a_cluster_of_another_name_is_not_adopted() -> None:
     desired = cluster()
     view = config(leader=0, name="other")
