@@ -200,7 +200,11 @@ def local_command(
             LocalNode(f"n{i}", each, directory, peers, extra_arguments)
             for i, each in enumerate(ports, 1)
         ]
-        asyncio.run(_run(members, directory, None if no_restart else restart_after))
+        count = "1 node" if nodes == 1 else f"{nodes} nodes"
+        click.echo(f"Starting {count}; data and logs in {directory}")
+        if data is None:
+            click.echo("They are deleted at the end. To keep them, pass --data DIRECTORY.")
+        asyncio.run(_run(members, None if no_restart else restart_after))
 
 
 def _check_layout(directory: Path, nodes: int, port: int) -> None:
@@ -237,15 +241,11 @@ def _check_port_is_free(port: int) -> None:
             ) from None
 
 
-async def _run(
-    members: Sequence[LocalNode], directory: Path, restart_seconds: float | None
-) -> None:
+async def _run(members: Sequence[LocalNode], restart_seconds: float | None) -> None:
     stop_requested = asyncio.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().add_signal_handler(number, stop_requested.set)
     try:
-        nodes = "1 node" if len(members) == 1 else f"{len(members)} nodes"
-        click.echo(f"Starting {nodes}; data and logs in {directory}")
         await asyncio.gather(*(member.start() for member in members))
         endpoints = [member.url for member in members]
         async with Client(endpoints, timeout_seconds=STATUS_TIMEOUT_SECONDS) as client:
