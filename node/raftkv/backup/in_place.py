@@ -7,6 +7,7 @@ pending request or the new member.
 
 import logging
 import shutil
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -38,6 +39,14 @@ def schedule(data: Path, cluster_id: str, backup: Path | None = None) -> None:
         sync_file(file.fileno())
     temporary.rename(data / _REQUEST)
     sync_directory(data)
+
+
+def cancel(data: Path) -> None:
+    """Withdraw the request of `schedule`, if there is one."""
+    with suppress(FileNotFoundError):
+        (data / _REQUEST).unlink()
+        sync_directory(data)
+        _LOG.warning("the request for a new cluster is canceled: the old one has a leader again")
 
 
 def finish_pending(data: Path, settings: NodeSettings) -> None:

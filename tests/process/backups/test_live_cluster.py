@@ -91,6 +91,22 @@ async def test_a_stopped_member_of_a_live_cluster_is_refused_unless_it_is_a_copy
         await accepted(survivor.data)
 
 
+async def test_a_request_ends_when_the_old_cluster_returns(tmp_path):
+    async with Cluster(tmp_path) as cluster:
+        survivor = await lose_quorum(cluster)
+        cluster_id = (await cluster.status(survivor))["cluster_id"]
+        command = ["new-cluster", "--data", str(survivor.data), "--endpoint", survivor.url]
+        done = await asyncio.to_thread(CliRunner().invoke, main, command)
+        assert done.exit_code == 0, done.output
+        for node in cluster.nodes[1:]:
+            node.start()
+        await until(lambda: "is canceled" in survivor.log.read_text(), 60)
+        survivor.kill()
+        survivor.start()
+        await cluster.wait_ready()
+        assert (await cluster.status(survivor))["cluster_id"] == cluster_id
+
+
 async def test_a_damaged_directory_still_names_the_members(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         async with Client(cluster.urls, timeout_seconds=60) as client:

@@ -41,8 +41,8 @@ def new_cluster_command(session: Session, *, data: Path, from_copy: bool) -> Non
 
     Use this when too many members are lost to elect a leader, or to recover from disk copies. It
     takes effect at the node's next start and cannot be undone afterward; until then, deleting
-    DATA/new-cluster cancels it. The result is the same as with `raftkv restore`, which does not
-    modify this directory.
+    DATA/new-cluster cancels it, and so does a leader that the running node finds. The result is the
+    same as with `raftkv restore`, which does not modify this directory.
 
     Choose the member with the highest `last_log_term` in /v1/status, and among those the highest
     `last_log_index`. Shut the others down, and keep their disks until you have checked the result.

@@ -6,6 +6,7 @@ process. The next start creates the cluster (`raftkv.backup.in_place.finish_pend
 """
 
 import asyncio
+import logging
 import os
 import re
 import shutil
@@ -20,6 +21,8 @@ from raftkv.backup.folder import private
 from raftkv.server.driver.driver import Driver
 from raftkv.server.loop.threads import finish_in_thread
 from raftkv.server.problems import BAD_BODY, BAD_HEADER, CONFLICT, QUOTA, Refused
+
+_LOG: Final = logging.getLogger(__name__)
 
 _CLUSTER_ID: Final = re.compile(r"[0-9A-Za-z._-]{1,64}")
 _UPLOAD: Final = "restore.part"
@@ -38,6 +41,23 @@ class NewCluster:
         self._stop = stop
         self._one_at_a_time = asyncio.Lock()
         self._is_scheduled = False
+        #: Set this whenever the node learns of a leader.
+        self.leader_found: Final = asyncio.Event()
+
+    async def cancel_outdated_requests(self) -> None:
+        """Withdraw the request of `raftkv new-cluster` whenever the old cluster turns out to work.
+
+        The command does not restart the node. If the lost members return first, nobody will, and
+        a restart weeks later would split the cluster.
+        """
+        while await self.leader_found.wait():
+            self.leader_found.clear()
+            async with self._one_at_a_time:
+                try:
+                    if not self._is_scheduled:
+                        await finish_in_thread(partial(in_place.cancel, self._data))
+                except OSError as error:
+                    _LOG.warning("cannot cancel a request for a new cluster: %s", error)
 
     async def force_new_cluster(self, cluster_id: str) -> None:
         """Schedule the creation of a new cluster from this member's data, or raise `Refused`."""

@@ -217,7 +217,7 @@ class NodeProcess:
             anonymous=self._anonymous,
             missing_credentials=self._missing_credentials,
         )
-        new_cluster = NewCluster(settings.flags.data, driver, end)
+        self._new_cluster = new_cluster = NewCluster(settings.flags.data, driver, end)
         self._service = Service(driver, ApiSettings.of(settings), self._metrics, new_cluster, state)
         # The first signal resolves this to the drain time. A second one shortens the drain.
         self._shutdown: asyncio.Future[float] = asyncio.get_running_loop().create_future()
@@ -238,6 +238,7 @@ class NodeProcess:
                     group.create_task(admit_reserved(self._driver)),
                     group.create_task(publish_client_url(self._driver, client_url)),
                     group.create_task(self._removal_check.run()),
+                    group.create_task(self._new_cluster.cancel_outdated_requests()),
                     group.create_task(trim_after_large_requests(self._service.shares)),
                 ]
                 await asyncio.wait((self._shutdown, stopped), return_when=asyncio.FIRST_COMPLETED)
@@ -483,6 +484,7 @@ class NodeProcess:
         else:
             leader = self._driver.view.status().leader_name or f"member {change.leader:016x}"
             _LOG.info("%s in term %d, led by %s", change.role, change.term, leader)
+            self._new_cluster.leader_found.set()
 
     def _watch_loop(self) -> None:
         """Feed the watchdog, which exits the process if the event loop hangs."""
