@@ -215,6 +215,16 @@ def test_the_workflow_and_the_guide_name_every_part(tmp_path):
     assert [part for part in parts if f"`{part}`" not in guide] == []
 
 
+@pytest.mark.parametrize("name", ["test", "release", "release-check"])
+def test_a_workflow_names_its_runners_and_installs_its_tools(name):
+    text = (ROOT / f".github/workflows/{name}.yaml").read_text()
+    assert "-latest" not in text
+    steps = [str(job.get("steps")) for job in yaml.safe_load(text)["jobs"].values()]
+    needy = [each for each in steps if ".ci/" in each or "make dist" in each]
+    assert needy
+    assert all("./.github/actions/tools" in each for each in needy)
+
+
 @pytest.mark.parametrize("is_repeated", [False, True])
 def test_publishing_creates_the_release_once(tmp_path, is_repeated):
     command = ["make", "-C", ROOT, "publish", f"TAG=v{__version__}", "REGISTRY=example.invalid/a"]

@@ -11,7 +11,6 @@ permissions:
   contents: read
 
 jobs:
-  # The runner's image has Docker, kind, kubectl, helm, Go, Chromium and Firefox.
   part:
     name: ${{ matrix.part }}
     strategy:
@@ -40,14 +39,12 @@ jobs:
           - kubernetes-upgrades
           - kubernetes-recipes
           - kubernetes-cost
-    runs-on: ubuntu-latest
+    runs-on: ubuntu-24.04
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@de0fac2e4500dabe0009e67214ff5f5447ce83dd # v6.0.2
         with:
           fetch-depth: 0 # the upgrade tests run the released commits
           persist-credentials: false
-      - uses: actions/setup-python@a309ff8b426b58ec0e2a45f0f869d46889d02405 # v6.2.0
-        with:
-          python-version-file: .python-version
+      - uses: ./.github/actions/tools
       - run: sudo --preserve-env env "PATH=$PATH" .ci/release ${{ matrix.part }}

@@ -16,7 +16,7 @@ jobs:
 
   publish:
     needs: [test, release-check]
-    runs-on: ubuntu-latest
+    runs-on: ubuntu-24.04
     timeout-minutes: 90
     environment: release
     permissions:
@@ -30,9 +30,7 @@ jobs:
       - uses: actions/checkout@de0fac2e4500dabe0009e67214ff5f5447ce83dd # v6.0.2
         with:
           persist-credentials: false
-      - uses: actions/setup-python@a309ff8b426b58ec0e2a45f0f869d46889d02405 # v6.2.0
-        with:
-          python-version-file: .python-version
+      - uses: ./.github/actions/tools
       - uses: docker/setup-qemu-action@99012661954931238ded8c8b007157a8430204e1 # v4.4.0
         with:
           platforms: arm64
@@ -51,7 +49,7 @@ jobs:
       fail-fast: false
       matrix:
         package: [raftkv, raftkv-client]
-    runs-on: ubuntu-latest
+    runs-on: ubuntu-24.04
     timeout-minutes: 15
     environment: pypi-${{ matrix.package }}
     permissions:
