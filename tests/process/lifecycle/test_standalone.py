@@ -1,9 +1,11 @@
 """Follows docs/standalone.md, with its machines on loopback and without systemd."""
 
+import asyncio
 import os
 import re
 import shlex
 import shutil
+import ssl
 import subprocess
 import tomllib
 from contextlib import ExitStack
@@ -11,7 +13,10 @@ from pathlib import Path
 
 import pytest
 
+from raftkv.client import Client
 from tests.compatibility.programs import require
+from tests.process.upgrades.released import check_out, start_with
+from tests.releases import each_live_release
 from tests.support.cluster import COMMAND, NodeProcess
 from tests.support.ports import free_port
 from tests.support.waiting import until
@@ -34,6 +39,7 @@ class Machines:
         self.environment = dict(os.environ)
         self.page = REPLACING  # the text whose commands are run
         self.token = "$TOKEN"
+        self.command = COMMAND  # the installed release
 
     def localize(self, text, machine):
         for name, (client, peer) in self.ports.items():
@@ -51,8 +57,8 @@ class Machines:
     def run(self, start, member_id="ID"):
         """Return the output of a command of the page, or None if it fails."""
         program, *words = [member_id if word == "ID" else word for word in self.line(start)]
-        programs = {"raftkv": COMMAND, "curl": ("curl", "-sS", "--fail"), "etcdctl": ("etcdctl",)}
-        command = [*programs[program], *words]
+        programs = {"raftkv": self.command, "curl": ("curl", "-sS", "--fail")}
+        command = [*programs.get(program, [program]), *words]
         done = subprocess.run(
             command,
             cwd=self.root,
@@ -81,6 +87,7 @@ class Machines:
         data, log = Path(tomllib.loads(file.read_text())["data"]), self.root / f"{name}.log"
         peer = ("--peer-addr", f"127.0.0.1:{self.ports[name][1]}")
         node = NodeProcess(name, *self.ports[name], data, log, ["--config", str(file), *peer])
+        node.command = self.command
         node.start()
         self.stack.callback(node.kill)
         return node
@@ -142,6 +149,33 @@ async def test_three_machines_are_set_up_and_one_is_replaced(tmp_path):
         await machines.succeed("raftkv members replace")
         nodes["n3"].kill()  # a write now needs n4
         await machines.succeed("curl")
+
+
+@each_live_release
+async def test_three_machines_are_upgraded_and_rolled_back_under_load(tmp_path, release):
+    with ExitStack() as stack:
+        machines = Machines(tmp_path, stack)
+        machines.command = released = check_out(release, tmp_path / "source")
+        nodes = (await machines.set_up()).values()
+        urls = [f"https://127.0.0.1:{node.port}" for node in nodes]
+        tls = ssl.create_default_context(cafile=tmp_path / "n1/etc/ca/ca.crt")
+        options = {"ssl": tls, "token": machines.token, "timeout_seconds": 60}
+
+        async def roll():
+            for command in (COMMAND, released):
+                for node, url in zip(nodes, urls, strict=True):
+                    await start_with(node, command)
+                    async with Client(url, prefer_leader=False, **options) as own:
+                        assert (await own.get("greeting")).value == b"hello"
+
+        async with Client(urls, **options) as client, asyncio.TaskGroup() as group:
+            rolling, count = group.create_task(roll()), 0
+            while not rolling.done():
+                count += 1
+                assert await client.increment("counter") == count
+        for url in urls:
+            async with Client(url, prefer_leader=False, **options) as own:
+                assert (await own.get("counter")).value == b"%d" % count
 
 
 async def test_a_backup_is_checked_and_three_machines_are_restored_from_it(tmp_path):
