@@ -2,6 +2,8 @@ from collections.abc import AsyncIterator, Mapping
 
 import pytest
 
+from raftkv.server.api.settings import ApiSettings
+from raftkv.server.config.flags import Flags
 from tests.server.http import harness
 from tests.server.http.harness import Served, serving
 from tests.support.event_loops import LoopFactory, loops_for
@@ -25,4 +27,11 @@ def both_ways(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -
 @pytest.fixture
 async def served() -> AsyncIterator[Served]:
     async with serving() as running:
+        yield running
+
+
+@pytest.fixture
+async def served_to_all():
+    """Like `served`, but it also serves requests that have the headers of a proxy."""
+    async with serving(settings=ApiSettings("n1", Flags(allow_anonymous=True))) as running:
         yield running

@@ -36,7 +36,8 @@ async def test_without_a_leader_503_says_not_committed(served: Served) -> None:
         assert answer.headers["X-RaftKV-Revision"] == "100"
 
 
-async def test_redirect_names_the_configured_address_of_the_leader(served: Served) -> None:
+async def test_redirect_names_the_configured_address_of_the_leader(served_to_all):
+    served = served_to_all
     served.driver.change(leader=LEADER_ID, role="follower")
     target = "/v1/kv/a%2Fb?redirect=true&timeout=1s"
     spoofed = {"Host": "localhost", "X-Forwarded-Host": "evil", "Forwarded": "host=evil"}

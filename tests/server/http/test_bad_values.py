@@ -179,7 +179,8 @@ async def test_idempotency_key_belongs_to_one_request(served: Served) -> None:
 
 
 @pytest.mark.parametrize("name", ["Host", "X-Forwarded-Host", "Forwarded", "X-Forwarded-Proto"])
-async def test_redirects_name_the_leaders_own_address(served: Served, name: str) -> None:
+async def test_redirects_name_the_leaders_own_address(served_to_all, name):
+    served = served_to_all
     served.driver.change(leader=LEADER_ID, role="follower")
     lines = {name: "evil.localhost" if name == "Host" else "evil"}
     for method, target in (
