@@ -13,7 +13,7 @@ certificates. The tokens of the operator and its Jobs do not count, and work in 
 
 A caller is local if both ends of its connection are loopback addresses, and its Host header, if it
 has one, names this machine: a web page can make its own name resolve to 127.0.0.1. A proxy on
-this machine can meet both conditions, so the request must not have a header that proxies add either.
+this machine can meet both conditions, so the request must also lack the headers that proxies add.
 """
 
 from enum import StrEnum
