@@ -88,9 +88,7 @@ async def test_a_release_of_the_same_level_can_return_at_any_time(tmp_path, rele
         released = cluster.nodes[0].command
         first, second, third = cluster.nodes
         await roll(cluster, COMMAND)
-        assert "can return only to a release of that level" in await raftkv(
-            first, "upgrade", "status"
-        )
+        assert "can return as far as release 1.0" in await raftkv(first, "upgrade", "status")
         async with Client(cluster.urls, timeout_seconds=30) as client:
             with pytest.raises(RequestFailedError, match="no upgrade to hold"):
                 await client.hold_upgrade()
@@ -136,7 +134,7 @@ async def test_upgrade_hold_roll_back_upgrade_and_finalize_under_load(tmp_path):
         assert "until 20" in await raftkv(second, "upgrade", "status")
         said = await raftkv(second, "upgrade", "finalize")
         assert f"finalized at level {NEXT_LEVEL.number}" in said
-        assert "can return only to a release of that level" in said
+        assert "can return as far as a release of that level" in said
         assert not (await cluster.wait_upgrade("finalized"))["rollback_possible"]
 
         # This release now refuses the data, says why, and changes nothing.

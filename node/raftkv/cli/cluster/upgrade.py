@@ -11,6 +11,7 @@ from raftkv.cli.support.printing import print_outcome
 from raftkv.cli.support.session import Session
 from raftkv.client.cluster import ClusterCalls
 from raftkv.client.model import JsonObject
+from raftkv.levels import LEVELS
 
 
 @click.group("upgrade", cls=Forgiving)
@@ -72,8 +73,12 @@ def describe(upgrade: JsonObject) -> str:
     rollback = f"members can return to release {upgrade['rollback_to']}"
     match upgrade["state"]:
         case "finalized":
-            level = upgrade["level"]
-            return f"finalized at level {level}: members can return only to a release of that level"
+            number = cast("int", upgrade["level"])
+            level = LEVELS.get(number)  # None if the members run a later release than this command
+            oldest = (
+                "a release of that level" if level is None else f"release {level.first_release}"
+            )
+            return f"finalized at level {number}: members can return as far as {oldest}"
         case "pending":
             return f"pending: {rollback} until {upgrade['finalizes_at']}"
         case "held":
