@@ -79,7 +79,7 @@ def expected(states: Sequence[dict[bytes, Item]], requested: ChangesAfter) -> li
 def net_effect(
     changes: Sequence[KeyChange], states: Sequence[dict[bytes, Item]], txn_revisions: set[int]
 ) -> list[KeyChange]:
-    """Merge the changes of each etcd transaction, which may write a key twice, by key."""
+    """Merge the changes of each transaction, which may write a key twice, by key."""
     merged: list[KeyChange] = []
     for revision, group in groupby(changes, lambda change: change.revision):
         if revision not in txn_revisions:
@@ -99,7 +99,7 @@ def check(engine: Engine, content: Sequence[Command], requested: ChangesAfter) -
     for command in content:
         before = model.revision
         model.execute(command)
-        if isinstance(command, EtcdTxn) and model.revision > before:
+        if isinstance(command, Txn | EtcdTxn) and model.revision > before:
             txn_revisions.add(model.revision)
     for after in range(store.revision + 1):
         asked = replace(requested, revision=after)
