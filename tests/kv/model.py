@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 
 import msgspec
 
+from raftkv.kv.changes import KeyChange
 from raftkv.kv.commands import (
     AcquireLock,
     Append,
@@ -135,6 +136,8 @@ class Model:
     def __init__(self) -> None:
         # The full contents after each revision. Revision 0 is the empty store.
         self.states: list[dict[bytes, Item]] = [{}]
+        # Each write in order. A transaction may write a key twice, which the states do not show.
+        self.changes: list[KeyChange] = []
         self.compacted_revision = 0
         self.log_time_ms = 0
         self.leases: dict[int, ModelLease] = {}
@@ -213,6 +216,11 @@ class Model:
             self.states.append(dict(self.items))
             self._has_changed = True
         return self.revision
+
+    def _roll_back(self, states: list[dict[bytes, Item]], leases: dict[int, ModelLease]) -> None:
+        self.states, self.leases = states, leases
+        while self.changes and self.changes[-1].revision > self.revision:
+            self.changes.pop()
 
     def _do(self, command: Command) -> PlainOutcome:
         match command:
@@ -324,8 +332,8 @@ class Model:
     def _remove(self, keys: list[bytes]) -> None:
         if keys:
             self._change()
-        for key in keys:
-            del self.items[key]
+        for key in sorted(keys):
+            self.changes.append(KeyChange(key, self.revision, None, self.items.pop(key)))
         self._end_private_leases()
 
     def _increment(
@@ -354,6 +362,7 @@ class Model:
             lease=lease,
         )
         self.items[key] = new
+        self.changes.append(KeyChange(key, revision, new, old))
         self._end_private_leases()
         return Written(revision, new.version)
 
@@ -390,7 +399,7 @@ class Model:
                 outcome = TooManyKeys(0)
             if not isinstance(outcome, Written | Deleted | Incremented | Got):
                 assert isinstance(outcome, msgspec.Struct)
-                self.states, self.leases = states, leases
+                self._roll_back(states, leases)
                 reason = msgspec.structs.replace(outcome, revision=self.revision)
                 if isinstance(reason, ConditionFailed) and not isinstance(op, DeleteRange):
                     item = self.items.get(op.key)
@@ -453,7 +462,7 @@ class Model:
                 states, leases = list(self.states), deepcopy(self.leases)
                 done = self._branch(command.branch, states)
                 if isinstance(done, EtcdReason):
-                    self.states, self.leases = states, leases
+                    self._roll_back(states, leases)
                     return EtcdRefused(self.revision, done)
                 return done
 

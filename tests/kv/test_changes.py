@@ -1,7 +1,6 @@
 """The change feed, compared with the model for every start revision, range and page size."""
 
 from collections.abc import Sequence
-from itertools import groupby
 
 import pytest
 from hypothesis import given, settings
@@ -23,14 +22,12 @@ from raftkv.kv.commands import (
     Compact,
     Delete,
     DeleteRange,
-    EtcdTxn,
     GrantLease,
     Put,
     Sweep,
     Txn,
 )
 from raftkv.kv.engine import Engine
-from raftkv.kv.outcomes import Item
 from raftkv.kv.store import RevisionCompacted, Store
 from tests.kv.model import Model
 from tests.kv.support import DETERMINISTIC, KEYS, commands, entry, open_engine
@@ -63,44 +60,21 @@ def feed_of(engine: Engine, store_revision: int, requested: ChangesAfter) -> lis
         requested = replace(requested, revision=page.revision)
 
 
-def expected(states: Sequence[dict[bytes, Item]], requested: ChangesAfter) -> list[KeyChange]:
-    """Return the differences between consecutive states."""
-    changes = []
-    for revision in range(requested.revision + 1, len(states)):
-        old, new = states[revision - 1], states[revision]
-        for key in sorted(old.keys() | new.keys()):
-            selects_key = key >= requested.start and (requested.end is None or key < requested.end)
-            if selects_key and old.get(key) != new.get(key):
-                before = old.get(key) if requested.with_previous else None
-                changes.append(KeyChange(key, revision, new.get(key), before))
-    return changes
-
-
-def net_effect(
-    changes: Sequence[KeyChange], states: Sequence[dict[bytes, Item]], txn_revisions: set[int]
-) -> list[KeyChange]:
-    """Merge the changes of each transaction, which may write a key twice, by key."""
-    merged: list[KeyChange] = []
-    for revision, group in groupby(changes, lambda change: change.revision):
-        if revision not in txn_revisions:
-            merged += group
-            continue
-        by_key: dict[bytes, KeyChange] = {}
-        for change in group:
-            by_key[change.key] = replace(change, previous=by_key.get(change.key, change).previous)
-        merged += [by_key[key] for key in sorted(by_key) if differs(states, revision, key)]
-    return merged
+def expected(model: Model, requested: ChangesAfter) -> list[KeyChange]:
+    return [
+        change if requested.with_previous else replace(change, previous=None)
+        for change in model.changes
+        if change.revision > requested.revision
+        and change.key >= requested.start
+        and (requested.end is None or change.key < requested.end)
+    ]
 
 
 def check(engine: Engine, content: Sequence[Command], requested: ChangesAfter) -> None:
     store, model = Store(engine), Model()
     store.apply([entry(1, *content)])
-    txn_revisions = set()
     for command in content:
-        before = model.revision
         model.execute(command)
-        if isinstance(command, Txn | EtcdTxn) and model.revision > before:
-            txn_revisions.add(model.revision)
     for after in range(store.revision + 1):
         asked = replace(requested, revision=after)
         if after < store.compacted_revision:
@@ -110,7 +84,7 @@ def check(engine: Engine, content: Sequence[Command], requested: ChangesAfter) -
             continue
         pages = feed_of(engine, store.revision, asked)
         found = [change for page in pages for change in page.changes]
-        assert net_effect(found, model.states, txn_revisions) == expected(model.states, asked)
+        assert found == expected(model, asked)
         passed = after
         for page in pages:
             # No revision is split across two pages.
@@ -118,20 +92,13 @@ def check(engine: Engine, content: Sequence[Command], requested: ChangesAfter) -
             passed = page.revision
     for key in KEYS:
         found_last = last_change(engine, store.revision, store.compacted_revision, LastChange(key))
-        changed_at = [r for r in range(1, len(model.states)) if differs(model.states, r, key)]
         item = model.items.get(key)
-        last = changed_at[-1] if changed_at else 0
-        if item is None and found_last.changed_at in txn_revisions:
-            assert found_last.changed_at >= last  # later if one transaction put and deleted it
-        elif item is None and last <= store.compacted_revision:
+        last = max((change.revision for change in model.changes if change.key == key), default=0)
+        if item is None and last <= store.compacted_revision:
             assert found_last.changed_at in (0, last)  # 0 if already swept
         else:
             assert found_last.changed_at == last
         assert found_last.item == item
-
-
-def differs(states: Sequence[dict[bytes, Item]], revision: int, key: bytes) -> bool:
-    return states[revision].get(key) != states[revision - 1].get(key)
 
 
 @pytest.mark.parametrize("kind", ENGINES)
