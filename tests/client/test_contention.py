@@ -6,7 +6,8 @@ from functools import partial
 
 import pytest
 
-from raftkv.client import Lease, Lock, SyncLock, Term
+from raftkv.client import Lease, Lock, Term
+from raftkv.client.blocking.held_blocks import Hold
 from raftkv.client.blocking.loop_thread import LoopThread
 from raftkv.client.calls import ClientBase
 from raftkv.client.keepalive import KeptAlive, _LostEvent
@@ -55,6 +56,11 @@ def leak_task(self, task, cancel=Home.cancel):
     self.leaked = getattr(self, "leaked", None) or self.loop.create_task(asyncio.sleep(600))
 
 
+def let_go_on_entry(self, on_entered=Hold._on_entered):
+    on_entered(self)
+    self.let_go()
+
+
 # By the check that must catch it.
 MUTANTS = {
     "lock overlap": (_LostEvent, "is_set", asyncio.Event.is_set),  # ignores the clock
@@ -65,7 +71,7 @@ MUTANTS = {
     "locks left": (Waiter, "withdraw", withdraw_nothing),
     "leases left": (Lease, "_undo", do_nothing),
     "tasks left": (Home, "cancel", leak_task),
-    "lock collected": (SyncLock, "_works_unattended", False),
+    "lock collected": (Hold, "_on_entered", let_go_on_entry),
     "threads left": (LoopThread, "close", None),
 }
 
@@ -76,14 +82,14 @@ def test_mutant_is_caught(raftkv_server, monkeypatch, check):
     owner, name, replacement = MUTANTS[check]
     unclosed = []
 
-    def keep_open(thread, **_):
-        unclosed.append(thread)
+    def keep_open(thread, closing):
+        unclosed.append((thread, closing))
 
     with monkeypatch.context() as patch:
         patch.setattr(owner, name, keep_open if replacement is None else replacement)
         # Whether a paused holder reaches a given check is a matter of chance.
         run = partial(contend, raftkv_server, url_count=1, faults=[], cleanup_seconds=2)
         is_caught = any(check in run(SEED + attempt).violations for attempt in range(5))
-    for thread in unclosed:
-        thread.close()
+    for thread, closing in unclosed:
+        thread.close(closing)
     assert is_caught
