@@ -21,7 +21,8 @@ import signal
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import count, cycle
+from functools import reduce
+from itertools import chain, count, cycle
 from pathlib import Path
 from time import monotonic
 
@@ -240,28 +241,35 @@ async def run_cycle(members: Members, shape: Shape, disruption: str, backup: Pat
     await members.call("KV/DeleteRange", rpc.DeleteRangeRequest(**prefix(b"load")))
 
 
-def check_usage_levels_off(peaks: Sequence[Usage]) -> None:
-    """Compare the last round through all shapes with the cycles in the first half of the run."""
-    if len(peaks) < 2 * len(SHAPES):
+def check_usage_levels_off(cycles: Sequence[list[Usage]]) -> None:
+    """Compare the samples of the last round through all shapes with those of the first half."""
+    half = len(cycles) // 2
+    if half <= len(SHAPES):  # the first cycle includes the start, before any cache is filled
         return
-    early = late = Usage()
-    for peak in peaks[: len(peaks) // 2]:
-        early = early.peak(peak)
-    for peak in peaks[-len(SHAPES) :]:
-        late = late.peak(peak)
-    print(f"n1 in the first half: {describe(early)}; at the end: {describe(late)}")  # noqa: T201
+    first_half = list(chain(*cycles[:half]))
+    middle_round = list(chain(*cycles[half - len(SHAPES) : half]))
+    last_round = list(chain(*cycles[-len(SHAPES) :]))
+    print(f"n1 in the middle: {describe(middle_round)}; at the end: {describe(last_round)}")  # noqa: T201
+    early, late = reduce(Usage.peak, first_half), reduce(Usage.peak, last_round)
     assert late.disk_bytes <= 1.2 * early.disk_bytes
-    assert late.memory_bytes <= 1.2 * early.memory_bytes
     assert late.descriptors <= early.descriptors + 10
+    # A leak raises the lowest use of memory. The highest is a matter of chance, and can hide one:
+    # n1 briefly needs 100 MiB more if it leads while a follower lags. The cgroup bounds that.
+    assert least_memory(last_round) <= 1.2 * least_memory(middle_round)
 
 
-def describe(usage: Usage) -> str:
-    disk, memory = usage.disk_bytes // MIB, usage.memory_bytes // MIB
-    return f"disk {disk} MiB, memory {memory} MiB, {usage.descriptors} descriptors"
+def least_memory(samples: Sequence[Usage]) -> int:
+    return min(sample.memory_bytes for sample in samples)
+
+
+def describe(samples: Sequence[Usage]) -> str:
+    peak = reduce(Usage.peak, samples)
+    memory = f"{least_memory(samples) // MIB} to {peak.memory_bytes // MIB} MiB"
+    return f"disk {peak.disk_bytes // MIB} MiB, memory {memory}, {peak.descriptors} descriptors"
 
 
 async def test_the_cluster_keeps_working_at_its_limits(tmp_path: Path) -> None:
-    peaks: list[Usage] = []
+    cycles: list[list[Usage]] = []
     lease_delays: list[float] = []
     async with running_members(tmp_path, SEED) as members, asyncio.TaskGroup() as tasks:
         observers = Observers(members)
@@ -269,13 +277,13 @@ async def test_the_cluster_keeps_working_at_its_limits(tmp_path: Path) -> None:
         started_at = monotonic()
         for shape, disruption in zip(cycle(SHAPES), cycle(("replace", "kill", "restart"))):
             await run_cycle(members, shape, disruption, tmp_path / "backup")
-            if len(peaks) % 5 == 1:
+            if len(cycles) % 5 == 1:
                 await defragment(members)
-            peaks.append(observers.peak_of_oldest)
-            observers.peak_of_oldest = Usage()
+            cycles.append(observers.usage_of_oldest)
+            observers.usage_of_oldest = []
             elapsed = monotonic() - started_at
             print(  # noqa: T201
-                f"{elapsed:5.0f} s: {shape}, {disruption}; n1: {describe(peaks[-1])}; worst delay"
+                f"{elapsed:5.0f} s: {shape}, {disruption}; n1: {describe(cycles[-1])}; worst delay"
                 f" of a lease {observers.lease_delay_seconds:.1f} s,"
                 f" of a watch {observers.watch_delay_seconds:.1f} s"
             )
@@ -285,9 +293,9 @@ async def test_the_cluster_keeps_working_at_its_limits(tmp_path: Path) -> None:
                 break
         for task in observing:
             task.cancel()
-    print(f"peak of any member: {describe(observers.peak)}; {dict(observers.counts)}")  # noqa: T201
+    print(f"peak of any member: {describe([observers.peak])}; {dict(observers.counts)}")  # noqa: T201
     checked = ("renewals", "expired leases", "quiet events", "events of the load", "lists")
     assert all(observers.counts[name] for name in checked)
     assert observers.counts["replaced clients"] > observers.counts["refused clients"]
-    check_usage_levels_off(peaks)
+    check_usage_levels_off(cycles)
     assert max(lease_delays) < LEASE_DELAY_SECONDS_MAX
