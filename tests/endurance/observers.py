@@ -56,7 +56,7 @@ class Observers:
         self.counts: Counter[str] = Counter()
         self.lease_delay_seconds = 0.0
         self.watch_delay_seconds = 0.0
-        self.peak = Usage()  # of any member
+        self.usage: list[Usage] = []  # of all members
         self.usage_of_oldest: list[Usage] = []  # the samples since the test last took them
         self._undelivered: dict[int, float] = {}  # revision of a quiet write -> when acknowledged
         self._delivered = 0  # the revision up to which the quiet watcher has all events
@@ -229,7 +229,7 @@ class Observers:
                 assert member.memory.kills == 0, f"{name} ran out of memory"
                 assert member.node.is_running or not member.is_serving, f"{name} has exited"
                 assert member.volume.free_bytes > FREE_BYTES_MIN, f"the volume of {name} is full"
-                self.peak = self.peak.peak(_usage_of(member))
+                self.usage.append(_usage_of(member))
             self.usage_of_oldest.append(_usage_of(self._members.oldest))
 
 

@@ -293,7 +293,7 @@ async def test_the_cluster_keeps_working_at_its_limits(tmp_path: Path) -> None:
                 break
         for task in observing:
             task.cancel()
-    print(f"peak of any member: {describe([observers.peak])}; {dict(observers.counts)}")  # noqa: T201
+    print(f"all members: {describe(observers.usage)}; {dict(observers.counts)}")  # noqa: T201
     checked = ("renewals", "expired leases", "quiet events", "events of the load", "lists")
     assert all(observers.counts[name] for name in checked)
     assert observers.counts["replaced clients"] > observers.counts["refused clients"]
