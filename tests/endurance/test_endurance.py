@@ -243,19 +243,16 @@ async def run_cycle(members: Members, shape: Shape, disruption: str, backup: Pat
 
 def check_usage_levels_off(cycles: Sequence[list[Usage]]) -> None:
     """Compare the samples of the last round through all shapes with those of the first half."""
-    half = len(cycles) // 2
-    if half <= len(SHAPES):  # the first cycle includes the start, before any cache is filled
+    if len(cycles) < 2 * len(SHAPES):
         return
-    first_half = list(chain(*cycles[:half]))
-    middle_round = list(chain(*cycles[half - len(SHAPES) : half]))
-    last_round = list(chain(*cycles[-len(SHAPES) :]))
-    print(f"n1 in the middle: {describe(middle_round)}; at the end: {describe(last_round)}")  # noqa: T201
-    early, late = reduce(Usage.peak, first_half), reduce(Usage.peak, last_round)
+    first_half, last_round = cycles[: len(cycles) // 2], cycles[-len(SHAPES) :]
+    early = reduce(Usage.peak, chain(*first_half))
+    late = reduce(Usage.peak, chain(*last_round))
     assert late.disk_bytes <= 1.2 * early.disk_bytes
     assert late.descriptors <= early.descriptors + 10
-    # A leak raises the lowest use of memory. The highest is a matter of chance, and can hide one:
-    # n1 briefly needs 100 MiB more if it leads while a follower lags. The cgroup bounds that.
-    assert least_memory(last_round) <= 1.2 * least_memory(middle_round)
+    # A leak raises each cycle's lowest use of memory. The highest varies by chance, and can hide
+    # one: n1 briefly needs 100 MiB more if it leads while a follower lags. The cgroup bounds that.
+    assert max(map(least_memory, last_round)) <= 1.2 * max(map(least_memory, first_half))
 
 
 def least_memory(samples: Sequence[Usage]) -> int:
