@@ -1,6 +1,5 @@
 """Asynchronous fdatasync in the kernel (Linux AIO), which spares the log a thread."""
 
-import errno
 import os
 import sys
 from collections.abc import Callable
@@ -12,8 +11,6 @@ Done = Callable[[DiskError | None], None]
 
 # Timeout for the probe that tests for kernel support. It blocks the event loop.
 _PROBE_SECONDS_MAX: Final = 5
-# For a failed system call, caio 1 raises OSError, and earlier versions raise SystemError.
-_CALL_ERRORS: Final = (OSError, SystemError)
 
 
 class KernelSync(Protocol):
@@ -39,7 +36,7 @@ def open_kernel_sync(handle: Handle) -> KernelSync | None:
     if sys.platform == "linux" and linux_aio is not None:
         try:
             sync = LinuxKernelSync()
-        except _CALL_ERRORS:  # io_setup was refused, or there are no contexts left
+        except OSError:  # io_setup was refused, or there are no contexts left
             return None
         if sync.is_supported_for(handle):
             return sync
@@ -53,7 +50,7 @@ if sys.platform == "linux":
         """`KernelSync` on Linux AIO."""
 
         def __init__(self) -> None:
-            """Raise one of `_CALL_ERRORS` if AIO is unavailable."""
+            """Raise `OSError` if AIO is unavailable."""
             self._context = linux_aio.Context(1)
             self._in_flight: tuple[Fdatasync, Done] | None = None
             self._result: int | None = None
@@ -67,7 +64,7 @@ if sys.platform == "linux":
             results: list[DiskError | None] = []
             if not self.start(Fdatasync(handle), results.append):
                 return False
-            self._process_events(1, _PROBE_SECONDS_MAX)
+            self._context.process_events(1, 1, _PROBE_SECONDS_MAX)
             self.collect()
             return results == [None]
 
@@ -77,7 +74,7 @@ if sys.platform == "linux":
             operation.set_callback(self._on_complete)
             try:
                 accepted = self._context.submit(operation)
-            except (*_CALL_ERRORS, ValueError, OverflowError):
+            except OSError, ValueError, OverflowError:
                 accepted = 0
             if accepted != 1:
                 return False
@@ -90,24 +87,13 @@ if sys.platform == "linux":
             except BlockingIOError:
                 pass
             if self._result is None:
-                self._process_events(0, 0)
+                self._context.process_events(1, 0, 0)
             result, in_flight = self._result, self._in_flight
             if result is None or in_flight is None:
                 return
             self._result = self._in_flight = None
             op, done = in_flight
             done(_error(op, result))
-
-        def _process_events(self, count_min: int, seconds: int) -> None:
-            """Process completions, waiting up to ``seconds`` for at least ``count_min``."""
-            while True:
-                try:
-                    self._context.process_events(1, count_min, seconds)
-                except SystemError as error:
-                    if error.args[0] != errno.EINTR:  # retry after a signal, as caio 1 does itself
-                        raise
-                else:
-                    return
 
         def _on_complete(self, result: int) -> None:
             # Only store the result: an exception raised in this callback would be lost.

@@ -3,6 +3,7 @@
 import asyncio
 import errno
 import os
+import subprocess
 import sys
 import threading
 from collections.abc import AsyncIterator, Iterator
@@ -299,35 +300,16 @@ async def test_kernel_error_keeps_its_errno(file: Handle) -> None:
 
 
 @needs_linux
-async def test_signal_is_not_a_failure(file: Handle, monkeypatch: pytest.MonkeyPatch) -> None:
-    opened(file)
-    calls = []
-
-    class Interrupted:
-        """The kernel's context, when a signal comes before each completion."""
-
-        def __init__(self, size: int) -> None:
-            self._context = linux_aio.Context(size)
-            self.fileno, self.poll = self._context.fileno, self._context.poll
-            self.submit = self._context.submit
-
-        def process_events(self, *arguments: int) -> int:
-            calls.append(arguments)
-            if len(calls) % 2:
-                raise SystemError(errno.EINTR, "Interrupted system call")
-            return self._context.process_events(*arguments)
-
-    replaced = SimpleNamespace(Context=Interrupted, Operation=linux_aio.Operation)
-    monkeypatch.setattr(kernel_sync, "linux_aio", replaced)
-    sync = open_kernel_sync(file)
-    assert sync is not None
-    assert len(calls) == 2
-    ended: list[DiskError | None] = []
-    assert sync.start(Fdatasync(file), ended.append)
-    asyncio.get_running_loop().add_reader(sync.fileno, sync.collect)
-    await until(lambda: ended, what="it ended")
-    asyncio.get_running_loop().remove_reader(sync.fileno)
-    assert ended == [None]
+@pytest.mark.long
+def test_caio_continues_a_wait_after_a_signal() -> None:
+    """Otherwise a signal during the probe at startup would stop the node."""
+    program = (
+        "import signal; from caio import linux_aio;"
+        "signal.signal(signal.SIGALRM, lambda *_: print('signal'));"
+        "context = linux_aio.Context(1); signal.setitimer(signal.ITIMER_REAL, 0.1);"
+        "print(context.process_events(1, 1, 1))"
+    )
+    assert subprocess.check_output([sys.executable, "-c", program], timeout=60) == b"signal\n0\n"
 
 
 @needs_linux
@@ -347,7 +329,7 @@ async def test_forbidden_kernel_aio_is_detected_at_startup(
     file: Handle, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def forbidden(_: int) -> None:
-        raise SystemError(errno.EPERM, "Operation not permitted")
+        raise OSError(errno.EPERM, "Operation not permitted")
 
     monkeypatch.setattr(kernel_sync, "linux_aio", SimpleNamespace(Context=forbidden))
     assert open_kernel_sync(file) is None
@@ -359,19 +341,17 @@ async def test_forbidden_kernel_aio_is_detected_at_startup(
 async def test_context_that_the_kernel_refuses_is_detected_at_startup(
     file: Handle, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The installed caio raises the error, because its type depends on the version."""
     too_large = SimpleNamespace(Context=lambda _: linux_aio.Context(1 << 30))
     monkeypatch.setattr(kernel_sync, "linux_aio", too_large)
     assert open_kernel_sync(file) is None
 
 
 @needs_linux
-@pytest.mark.parametrize("error", [SystemError, PermissionError])
 async def test_forbidden_submission_is_detected_at_startup(
-    file: Handle, monkeypatch: pytest.MonkeyPatch, error: type[Exception]
+    file: Handle, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def forbidden(_: object) -> None:
-        raise error("Operation not permitted")
+        raise PermissionError("Operation not permitted")
 
     replaced = SimpleNamespace(
         Context=lambda _: SimpleNamespace(submit=forbidden), Operation=linux_aio.Operation
