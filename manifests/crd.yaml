@@ -5,7 +5,7 @@ metadata:
   name: raftkvclusters.raftkv.io
   annotations:
     helm.sh/resource-policy: keep
-    raftkv.io/schema: 289289054573fe9b
+    raftkv.io/schema: 9a7abcca0eb03b68
   labels:
     app.kubernetes.io/name: raftkv-operator
 spec:
@@ -1922,11 +1922,6 @@ spec:
                 required:
                 - working
                 nullable: true
-              legacyImages:
-                type: array
-                items:
-                  type: string
-                description: The operator's own state. The images that were seen to contain release 1.
               upgrade:
                 type: object
                 x-kubernetes-preserve-unknown-fields: true
@@ -3935,11 +3930,6 @@ spec:
                 required:
                 - working
                 nullable: true
-              legacyImages:
-                type: array
-                items:
-                  type: string
-                description: The operator's own state. The images that were seen to contain release 1.
               upgrade:
                 type: object
                 x-kubernetes-preserve-unknown-fields: true

@@ -1,5 +1,5 @@
 # charts/raftkv-operator with its default values, rendered by `make manifests`.
-# Digest of the chart's sources: 319b6ff5ce13ac9550a9b97d4621fd16f99d210707734999e482ae5f17d9611d
+# Digest of the chart's sources: f65d841366c414c2dcb7425fd049cb7b2b027e575a7d829f7123ac5d083745db
 ---
 apiVersion: v1
 kind: Namespace
@@ -25,7 +25,7 @@ metadata:
   name: raftkvclusters.raftkv.io
   annotations:
     helm.sh/resource-policy: keep
-    raftkv.io/schema: 289289054573fe9b
+    raftkv.io/schema: 9a7abcca0eb03b68
   labels:
     app.kubernetes.io/name: raftkv-operator
 spec:
@@ -1942,11 +1942,6 @@ spec:
                 required:
                 - working
                 nullable: true
-              legacyImages:
-                type: array
-                items:
-                  type: string
-                description: The operator's own state. The images that were seen to contain release 1.
               upgrade:
                 type: object
                 x-kubernetes-preserve-unknown-fields: true
@@ -3955,11 +3950,6 @@ spec:
                 required:
                 - working
                 nullable: true
-              legacyImages:
-                type: array
-                items:
-                  type: string
-                description: The operator's own state. The images that were seen to contain release 1.
               upgrade:
                 type: object
                 x-kubernetes-preserve-unknown-fields: true

@@ -21,7 +21,8 @@ class Release(NamedTuple):
 
 FIRST = Release("e7c7c86", "0.1.0", 0)
 WITH_EXPORTS = Release("564bc76", "0.2.0", 2)
-FIRST_STABLE = Release("81d85ce0", "1.0.0", 4)
+WITH_ENCRYPTION = Release("81d85ce0", "1.0.0", 4)
+FIRST_LIVE = Release("22a98d74", "2.0.0", 4)
 
 #: The releases whose stored data must open, oldest first. Add each new release here.
 RELEASES = (
@@ -33,11 +34,14 @@ RELEASES = (
     Release("1ecddc44", "0.5.0", 4),
     Release("2ca425d2", "0.6.0", 4),
     Release("80fd2cbc", "0.7.0", 4),
-    FIRST_STABLE,
+    WITH_ENCRYPTION,
+    FIRST_LIVE,
 )
 #: The releases whose programs must keep working, and whose members form a cluster with ours.
-LIVE_RELEASES = RELEASES[RELEASES.index(FIRST_STABLE) :]
+LIVE_RELEASES = RELEASES[RELEASES.index(FIRST_LIVE) :]
 LATEST = RELEASES[-1]
+#: The newest release that the operator and the archiver refuse.
+LAST_UNSUPPORTED = RELEASES[RELEASES.index(FIRST_LIVE) - 1]
 
 
 def each_of(releases):

@@ -2,8 +2,9 @@
 
 import json
 import logging
-from datetime import UTC, datetime
 from typing import override
+
+from raftkv_operator.model.objects import time_text
 
 
 class _JsonFormatter(logging.Formatter):
@@ -12,7 +13,7 @@ class _JsonFormatter(logging.Formatter):
     @override
     def format(self, record: logging.LogRecord) -> str:
         line = {
-            "time": datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds"),
+            "time": time_text(record.created, "milliseconds"),
             "level": record.levelname,
             "logger": record.name,
             "message": record.getMessage(),

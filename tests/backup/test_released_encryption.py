@@ -10,12 +10,12 @@ from raftkv.client import Client
 from tests.process.backups.archives import archiver, restore
 from tests.process.chaos.copies import restored_state, state_at
 from tests.process.upgrades.released import released_cluster
-from tests.releases import FIRST_STABLE, RELEASES, each_of
+from tests.releases import RELEASES, WITH_ENCRYPTION, each_of
 
 pytestmark = [pytest.mark.long, pytest.mark.process]
 
 
-@each_of(RELEASES[RELEASES.index(FIRST_STABLE) :])
+@each_of(RELEASES[RELEASES.index(WITH_ENCRYPTION) :])
 async def test_a_backup_and_an_archive(tmp_path, release):
     file, folder = tmp_path / "file.backup", tmp_path / "folder"
     keys = ("--encryption-keys", str(tmp_path / "keys"))

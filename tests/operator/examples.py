@@ -111,7 +111,7 @@ def node(
         role="leader" if leader == ordinal else "follower",
         term=7,
         leader=None if leader is None else member_id(leader),
-        version="1.0.0",
+        version="2.0.0",
         anonymous=Anonymous.LOCAL,
     )
 

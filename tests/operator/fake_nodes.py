@@ -20,6 +20,8 @@ from raftkv_operator.model.observed import (
 from raftkv_operator.nodes.client import BootstrapTarget, Channel
 from tests.operator.fake_tls import FakeTls
 
+_SUPPORTED = {"version": "2.0.0", "anonymous": Anonymous.LOCAL}
+
 
 class Volume:
     """The contents of one claim."""
@@ -132,6 +134,7 @@ class FakeNodes:
                 role="follower",
                 term=0,
                 leader=None,
+                anonymous=Anonymous.NONE,
             )
         cluster = self._led(volume)
         leader = None if cluster is None else cluster.leader
@@ -146,7 +149,6 @@ class FakeNodes:
             role="leader" if leader == volume.member_id else "follower",
             term=1 if cluster is None else cluster.term,
             leader=leader,
-            version="1.0.0",
             removed=volume.is_removed,
             seconds_since_leader=self.leaderless_seconds if leader is None else 0.0,
             last_log_index=self.log_ends.get(pod, 0),
@@ -154,8 +156,7 @@ class FakeNodes:
             uptime_seconds=self.uptime_seconds(pod),
             problems=(*self.problems(pod), *self._impairment(pod)),
             upgrade=self.upgrade,
-            anonymous=Anonymous.LOCAL if self.tls is None else self.tls.anonymous_of(pod),
-            has_users=self.tls is not None and self.tls.has_users,
+            **(_SUPPORTED if self.tls is None else self.tls.release_of(pod)),
         )
 
     async def cluster(self, ip: str) -> NodeCluster:

@@ -18,7 +18,7 @@ from raftkv_operator.nodes.credentials import claims_of
 from raftkv_operator.planner.encryption import fingerprint
 from tests.operator.fake_kubernetes import FakeKubernetes
 
-LEGACY_IMAGE = "raftkv:one"  # every image that starts with this has release 1
+UNSUPPORTED_IMAGE = "raftkv:unsupported"  # its nodes serve everyone unless there are grants
 
 
 class Process:
@@ -27,7 +27,7 @@ class Process:
     def __init__(self, pod: JsonObject, issuer: str | None) -> None:
         self.uid = pod["metadata"]["uid"]
         self.issuer = issuer  # fingerprint; None without a CA
-        self.is_legacy = pod["spec"]["containers"][0]["image"].startswith(LEGACY_IMAGE)
+        self.is_unsupported = pod["spec"]["containers"][0]["image"] == UNSUPPORTED_IMAGE
         self.access: JsonObject = {}
         self.access_sha256: str | None = None
         self.prompted: str | None = None  # the pod annotation at the last update of the file
@@ -155,10 +155,12 @@ class FakeTls:
             access_sha256=process.access_sha256,
         )
 
-    def anonymous_of(self, pod: str) -> Anonymous | None:
-        """Return `anonymous` of the node's status."""
+    def release_of(self, pod: str) -> dict:
+        """Return the fields of the node's status that depend on its release."""
         process = self._processes.get(pod)
-        return None if process and process.is_legacy else self._serves(process)
+        if process and process.is_unsupported:
+            return {"version": "1.0.0"}
+        return {"version": "2.0.0", "anonymous": self._serves(process)}
 
     def served(self) -> set[Anonymous]:
         """Return which callers the running nodes really serve without credentials."""
@@ -168,7 +170,7 @@ class FakeTls:
         access = {} if process is None else process.access
         if self.has_users or access.get("grants") is not None:
             return Anonymous.NONE
-        is_open = access.get("allow_anonymous") or (process and process.is_legacy)
+        is_open = access.get("allow_anonymous") or (process and process.is_unsupported)
         return Anonymous.ALL if is_open else Anonymous.LOCAL
 
     def accept(self, pod: str, channel: Channel | None) -> None:

@@ -264,7 +264,7 @@ PENDING = NodeUpgrade(
     level=4,
     supported_level=5,
     rollback_possible=True,
-    rollback_to="1.0",
+    rollback_to="2.0",
     finalizes_at="2026-11-22T10:00:00Z",
 )
 

@@ -135,9 +135,8 @@ def test_crd_has_a_switch(option: str, present: bool) -> None:
     ("options", "may_read"),
     [
         ("readNodes=auto", True),
-        ("readNodes=null", True),  # as after `helm upgrade --reuse-values`
         ("readNodes=false", False),
-        ("watchNamespaces={a},readNodes=null", False),
+        ("watchNamespaces={a}", False),
         ("watchNamespaces={a},readNodes=true", True),
     ],
 )

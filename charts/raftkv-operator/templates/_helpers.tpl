@@ -12,10 +12,8 @@
 {{- end -}}
 {{- end -}}
 
-{{- /* `helm upgrade --reuse-values` omits every value that the earlier release did not have, so
-       templates must work without the newer ones. */ -}}
 {{- define "raftkv-operator.serviceAccountName" -}}
-{{- (.Values.serviceAccount).name | default (include "raftkv-operator.fullname" .) -}}
+{{- .Values.serviceAccount.name | default (include "raftkv-operator.fullname" .) -}}
 {{- end -}}
 
 {{- define "raftkv-operator.image" -}}
@@ -44,8 +42,7 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{- toYaml (merge (include "raftkv-operator.ownLabels" (first .) | fromYaml) (last . | default dict) ((first .).Values.commonLabels | default dict)) -}}
 {{- end -}}
 
-{{- /* Not in values.yaml, where `helm upgrade --reuse-values` would lose them. The image sets the user,
-       so that OpenShift can override it. */ -}}
+{{- /* The image sets the user, so that OpenShift can override it. */ -}}
 {{- define "raftkv-operator.securityDefaults" -}}
 podSecurityContext:
   runAsNonRoot: true

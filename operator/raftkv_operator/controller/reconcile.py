@@ -24,7 +24,7 @@ from raftkv_operator.model import names
 from raftkv_operator.model.cluster import parse_cluster, parse_status, to_json
 from raftkv_operator.model.errors import InvalidSpecError, NotFoundError
 from raftkv_operator.model.fields import keep_unknown
-from raftkv_operator.model.objects import JsonObject, is_deleting
+from raftkv_operator.model.objects import JsonObject, is_deleting, time_text
 from raftkv_operator.model.observed import Observed
 from raftkv_operator.model.reasons import Reason
 from raftkv_operator.model.spec import REPLICAS_DEFAULT
@@ -161,7 +161,7 @@ class Reconciler:
         if any(isinstance(item, Record) for item in outcome.performed):
             return 0.0  # act on a record only after reading it back
         failures = tuple(outcome.problems)
-        status = build_status(cluster, observed, planned, failures, _rfc3339(now))
+        status = build_status(cluster, observed, planned, failures, time_text(now.timestamp()))
         self._metrics.report(cluster_key(body), status, freshness(cluster, observed))
         if not await self._report(body, cluster.status, status, now):
             return STALE_SECONDS
@@ -225,7 +225,7 @@ class Reconciler:
         except InvalidSpecError:
             last = ClusterStatus()
         generation = body["metadata"].get("generation", 0)
-        status = invalid_status(last, generation, message, _rfc3339(now))
+        status = invalid_status(last, generation, message, time_text(now.timestamp()))
         self._metrics.report(cluster_key(body), status, None)
         await self._report(body, last, status, now)
 
@@ -248,7 +248,3 @@ def _desired_replicas(body: JsonObject) -> int:
         return 0
     replicas = (body.get("spec") or {}).get("replicas")
     return replicas if isinstance(replicas, int) else REPLICAS_DEFAULT
-
-
-def _rfc3339(time: datetime) -> str:
-    return time.strftime("%Y-%m-%dT%H:%M:%SZ")

@@ -6,7 +6,7 @@ from datetime import datetime
 from raftkv_operator.kube.rest import Kube
 from raftkv_operator.model import names
 from raftkv_operator.model.errors import ConflictError, KubeError
-from raftkv_operator.model.objects import JsonObject
+from raftkv_operator.model.objects import JsonObject, time_text
 from raftkv_operator.planner.actions import PostEvent
 from raftkv_operator.resources import EVENT
 
@@ -21,7 +21,7 @@ async def post_event(kube: Kube, subject: JsonObject, event: PostEvent, now: dat
     """Post an Event about ``subject``, unless it has one of that name. A failure is only logged."""
     metadata = subject["metadata"]
     prefix = metadata["name"][: _NAME_LENGTH_MAX - len(event.name) - 1].rstrip(".-")
-    at = now.strftime("%Y-%m-%dT%H:%M:%SZ")
+    at = time_text(now.timestamp())
     item = {
         "apiVersion": "v1",
         "kind": "Event",

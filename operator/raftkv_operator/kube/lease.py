@@ -10,15 +10,15 @@ the deadline and the Lease's duration grow with it: a slow failover is better th
 import asyncio
 import logging
 import math
+import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from datetime import UTC, datetime
 from functools import partial
 from typing import Protocol
 
 from raftkv_operator.kube.rest import Kube
 from raftkv_operator.model.errors import ConflictError, KubeError, NotFoundError, describe_error
-from raftkv_operator.model.objects import JsonObject, ResourceKind
+from raftkv_operator.model.objects import JsonObject, ResourceKind, time_text
 
 logger = logging.getLogger(__name__)
 
@@ -167,7 +167,7 @@ class Lease:
         spec = {
             "holderIdentity": self._identity if holder is None else holder,
             "leaseDurationSeconds": self._duration_seconds,
-            "renewTime": datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ"),
+            "renewTime": time_text(time.time(), "microseconds"),
         }
         metadata = {**live["metadata"], "name": self._name, "namespace": self._namespace}
         item = {

@@ -69,9 +69,9 @@ def seconds_of(time: str) -> float:
     return datetime.fromisoformat(time).timestamp()
 
 
-def time_text(seconds: float) -> str:
+def time_text(seconds: float, precision: str = "seconds") -> str:
     """Convert Unix time to an RFC 3339 timestamp."""
-    return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+    return datetime.fromtimestamp(seconds, UTC).isoformat(timespec=precision).replace("+00:00", "Z")
 
 
 def true_condition(item: JsonObject, *types: str) -> JsonObject | None:

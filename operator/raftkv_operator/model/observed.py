@@ -104,9 +104,7 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     certificates: tuple[NodeCertificate, ...] = ()
     problems: tuple[NodeProblem, ...] = ()
     upgrade: NodeUpgrade | None = None
-    anonymous: Anonymous | None = None  # None for release 1
-    users_revision: int = 1  # counts the changes to etcd's users
-    has_users: bool = False  # whether they are enabled; `HttpNodes` finds it out for release 1
+    anonymous: Anonymous = Anonymous.ALL  # the worst case, if the node does not say
 
     @property
     def errors(self) -> list[NodeProblem]:

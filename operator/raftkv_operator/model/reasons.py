@@ -61,7 +61,7 @@ class Reason(StrEnum):
     NODE_REFUSED = "NodeRefused"
     UPDATE_STALLED = "UpdateStalled"
     UNKNOWN_FIELDS = "UnknownFields"
-    WILDCARD_UNSUPPORTED = "WildcardUnsupported"
+    UNSUPPORTED_RELEASE = "UnsupportedRelease"
 
     # QuorumAtRisk and EvenVoters
     NO_SPARE_VOTER = "NoSpareVoter"
@@ -87,7 +87,6 @@ class Reason(StrEnum):
 
     # Open
     ANONYMOUS_ALLOWED = "AnonymousAllowed"
-    OPEN_BY_DEFAULT = "OpenByDefault"
     CREDENTIALS_REQUIRED = "CredentialsRequired"
     LOCAL_ONLY = "LocalOnly"
 

@@ -841,7 +841,3 @@ class Spec(Value, frozen=True, kw_only=True):
     def is_open(self) -> bool:
         """Whether the spec asks for members that serve everyone."""
         return bool(self.allow_anonymous) and self.access is None
-
-    @property
-    def has_wildcard(self) -> bool:
-        return any(grant.service_account.endswith("*") for grant in self.access or ())

@@ -394,9 +394,6 @@ class ClusterStatus(_StatusValue, frozen=True, kw_only=True):
     template: Annotated[
         TemplateStatus | None, _own_state("The pod settings to fall back to if an update fails.")
     ] = None
-    legacy_images: Annotated[
-        tuple[str, ...], _own_state("The images that were seen to contain release 1.")
-    ] = ()
     upgrade: UpgradeStatus | None = None
     operation: OperationStatus | None = None
     plan: Annotated[tuple[str, ...], Meta(description="The operator's next steps.")] = ()

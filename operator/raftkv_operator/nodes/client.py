@@ -107,35 +107,16 @@ class HttpNodes:
         *,
         port: int = names.ADMIN_PORT,
         channel: Channel | None = None,
-        users: dict[str | None, tuple[int, bool]] | None = None,
     ) -> None:
         self._session = session
         self._port = port
         self._channel = channel
-        # By cluster ID: a revision of the users, and whether they are enabled at it.
-        self._users = {} if users is None else users
 
     def through(self, channel: Channel | None) -> HttpNodes:
-        return HttpNodes(self._session, port=self._port, channel=channel, users=self._users)
+        return HttpNodes(self._session, port=self._port, channel=channel)
 
     async def status(self, ip: str) -> NodeStatus:
-        status = _decode(await self._call("GET", ip, "/v1/status"), NodeStatus)
-        if status.anonymous is not None or status.users_revision == 1:
-            return status
-        revision, has_users = self._users.get(status.cluster_id, (0, False))
-        if revision < status.users_revision:
-            has_users = await self._has_users(ip)
-            self._users[status.cluster_id] = status.users_revision, has_users
-        return msgspec.structs.replace(status, has_users=has_users)
-
-    async def _has_users(self, ip: str) -> bool:
-        """Release 1 shows this only in a refusal, which it audits, so the result is remembered."""
-        channel = self._channel and msgspec.structs.replace(self._channel, token=None)
-        try:
-            await self.through(channel)._call("GET", ip, "/v1/status")  # noqa: SLF001
-        except NodeRefusedError as error:
-            return "users are enabled" in str(error)
-        return False
+        return _decode(await self._call("GET", ip, "/v1/status"), NodeStatus)
 
     async def cluster(self, ip: str) -> NodeCluster:
         return _decode(await self._call("GET", ip, "/v1/cluster"), NodeCluster)

@@ -92,7 +92,7 @@ def backup_status(cluster: Cluster, observed: Observed) -> BackupStatus | None:
 def has_moved(cluster: Cluster) -> bool:
     """Return whether the recorded status describes another destination than the spec."""
     known = cluster.status.backup or BackupStatus()
-    if known.folder is None and known.last_verified is not None:  # recorded by release 1.0
+    if known.folder is None and known.last_verified is not None:  # an earlier operator recorded it
         return not known.last_verified.url.startswith(f"{cluster.backup_folder}/")
     return known.folder not in (None, cluster.backup_folder)
 

@@ -220,10 +220,9 @@ def _newest(holders: list[tuple[PodView, NodeStatus]]) -> PodView:
 def _new_cluster_advice(cluster: Cluster, holders: list[tuple[PodView, NodeStatus]]) -> str:
     """Name the claim to start a new cluster from, and the commands that do it."""
     pod, kubectl = _newest(holders).name, f"kubectl -n {cluster.namespace}"
-    # An image that lacks `--from-copy` would refuse the flag, but ignores the variable.
     return (
-        f"{names.claim(pod)}, the most recent: {kubectl} exec {pod} -- env RAFTKV_FROM_COPY=true "
-        f"raftkv new-cluster && {kubectl} delete pod {pod}"
+        f"{names.claim(pod)}, the most recent: {kubectl} exec {pod} -- raftkv new-cluster "
+        f"--from-copy && {kubectl} delete pod {pod}"
     )
 
 

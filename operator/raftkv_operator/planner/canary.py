@@ -22,7 +22,6 @@ from raftkv_operator.model.reasons import Reason
 from raftkv_operator.model.status import TemplateStatus, UpgradeState
 from raftkv_operator.planner import attempts, moves, pod_settings
 from raftkv_operator.planner.led_cluster import LedCluster
-from raftkv_operator.planner.openness import why_not_legacy
 from raftkv_operator.planner.pinning import pinned_pods, pinning_problem
 from raftkv_operator.planner.pods import (
     has_failed,
@@ -34,6 +33,7 @@ from raftkv_operator.planner.pods import (
     voter_names,
     why_failed,
 )
+from raftkv_operator.planner.refusals import find_refusal
 from raftkv_operator.planner.step import Fault
 from raftkv_operator.resources import override
 from raftkv_operator.resources.stateful_set import (
@@ -354,15 +354,14 @@ def _has_lasted(led: LedCluster, rollout: Rollout) -> bool:
     is_complete = all(is_current(cluster, pod) for pod in pods) and all(
         led.observed.pod(member.name) is not None for member in led.voters
     )
-    is_valid = not cluster.unknown_fields and "StatefulSet" not in override.errors(cluster)
+    is_valid = not (
+        find_refusal(cluster, led.observed) or "StatefulSet" in override.errors(cluster)
+    )
     if not (ready and is_complete and is_valid and rollout.is_proven):
         return False
     # The first template has no alternative, and pods that are told to stop cannot show more.
     if rollout.stage is Stage.DONE or cluster.spec.replicas == 0 or _is_finalizing(cluster):
         return True
-    previous_image = pod_settings.working_cluster(cluster).spec.image
-    if previous_image in cluster.status.legacy_images and why_not_legacy(cluster, led.observed):
-        return True  # there is no way back
     is_calm = not any(pod.recent_exits for pod in pods)
     return is_calm and all(pod.ready_seconds >= LASTING_SECONDS for pod in ready)
 

@@ -44,9 +44,10 @@ from raftkv_operator.planner.bootstrap import (
 from raftkv_operator.planner.budget import disruption_budget
 from raftkv_operator.planner.canary import Rollout, assess_rollout
 from raftkv_operator.planner.led_cluster import LedCluster, find_leader
-from raftkv_operator.planner.openness import for_access_file, hold_image, is_closing
+from raftkv_operator.planner.openness import for_access_file, is_closing
 from raftkv_operator.planner.priorities import choose_step
-from raftkv_operator.planner.problems import find_problems, unknown_field_problems
+from raftkv_operator.planner.problems import find_problems, node_errors
+from raftkv_operator.planner.refusals import find_refusal
 from raftkv_operator.planner.repairs import has_drifted, name_conflict, removals, repairs
 from raftkv_operator.planner.restore import (
     finishing_restore,
@@ -119,13 +120,12 @@ def plan(
     """
     # A volume may have grown since the status was written, and a new member must not get less.
     status = structs.replace(cluster.status, storage_size=reached_size(observed))
-    cluster, why_held = hold_image(structs.replace(cluster, status=status), observed)
+    cluster = structs.replace(cluster, status=status)
     led = find_leader(cluster, observed)
     if led is not None:
         led = postpone_scaling(led)
         cluster = led.cluster
     rollout = assess_rollout(cluster, observed, led)
-    rollout = structs.replace(rollout, problem=rollout.problem or why_held)
     unpaused = _plan_all(
         cluster,
         observed,
@@ -162,11 +162,11 @@ def _plan_all(
     problems = find_problems(cluster, observed, led, formation, rollout)
     if cluster.is_deleting:
         return Plan(formation=formation, problems=problems)
-    is_formed = isinstance(formation, Formed)
+    is_formed, refusal = isinstance(formation, Formed), find_refusal(cluster, observed)
     targets = structs.replace(
         _targets(cluster, observed, led, operator_namespace, is_formed=is_formed),
         working=rollout.working,
-        offers_update=rollout.offers_update,
+        offers_update=rollout.offers_update and refusal is None,
     )
     # Objects that were built without the unknown fields would undo their effect.
     desired = [] if cluster.unknown_fields else desired_objects(cluster, targets)
@@ -179,12 +179,15 @@ def _plan_all(
         case None:
             pass
     due = _due(cluster, observed, targets, desired, is_formed=is_formed)
+    if refusal is not None:  # to correct an object that exists could also be to change it
+        due = [item for item in due if key_of(item) not in observed.objects]
     repaired, is_held = _with_fallback(cluster, observed, targets, repairs(observed, due))
     state = State(
         cluster=cluster,
         observed=observed,
         is_formed=is_formed,
         led=led,
+        is_refused=refusal is not None,
         targets=targets,
         rollout=rollout,
         has_repairs=bool(repaired),
@@ -207,8 +210,9 @@ def _plan_all(
         wait=step.wait or _wait(cluster, observed, formation),
         ahead=(*map(describe, step.actions), *step.ahead),
     )
-    if cluster.unknown_fields:
-        return structs.replace(planned, problems=unknown_field_problems(cluster, observed))
+    if refusal is not None:  # the other problems concern a spec that is not applied
+        problems = (refusal, *node_errors(observed.pods))
+        return structs.replace(planned, actions=(*repaired, *planned.actions), problems=problems)
     kept_kinds = {NETWORK_POLICY.name} if is_closing(cluster, observed) else set()
     template = None if is_formed or repaired else new_template(cluster, observed, targets)
     actions: list[Action] = [

@@ -63,7 +63,7 @@ def choose_step(state: State) -> Step:
 
 
 def _applies(entry: object, state: State) -> bool:
-    if state.cluster.unknown_fields and entry not in DESPITE_UNKNOWN_FIELDS:
+    if state.is_refused and entry not in DESPITE_REFUSAL:
         return False
     return state.is_formed or entry in BEFORE_BOOTSTRAP
 
@@ -223,7 +223,7 @@ def control_upgrade(state: State, step: Step) -> Step:
     """Hold an upgrade at any time, but resume or finalize it only once the spec is reached."""
     if state.led is None:
         return step
-    is_settled = step.operation is None and not (state.has_repairs or state.cluster.unknown_fields)
+    is_settled = step.operation is None and not (state.has_repairs or state.is_refused)
     request = upgrades.control_upgrade(state.led, is_settled=is_settled)
     return step if request is None else structs.replace(step, afterward=(request,))
 
@@ -269,4 +269,4 @@ ADJUSTMENTS = (
 
 # All entries apply, except in two situations, in which only these do.
 BEFORE_BOOTSTRAP = (record_tls, control_upgrade)
-DESPITE_UNKNOWN_FIELDS = (recover_quorum, heal, control_upgrade)
+DESPITE_REFUSAL = (recover_quorum, heal, control_upgrade)

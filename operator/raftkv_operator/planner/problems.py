@@ -18,7 +18,6 @@ from raftkv_operator.planner.bootstrap import (
 )
 from raftkv_operator.planner.canary import Rollout
 from raftkv_operator.planner.led_cluster import LedCluster
-from raftkv_operator.planner.openness import wildcard_problem
 from raftkv_operator.planner.restore import restore_problems
 from raftkv_operator.planner.step import Fault
 from raftkv_operator.planner.storage import claim_problems, resize_problems
@@ -40,15 +39,6 @@ def node_errors(pods: Iterable[PodView], *, delays: bool = False) -> list[Fault]
         also = ", ".join(sorted({name for name, _ in others} - {first}))
         faults.append(Fault(code, f"{first}: {message}" + (f" (also {also})" if also else "")))
     return faults
-
-
-def unknown_field_problems(cluster: Cluster, observed: Observed) -> tuple[Fault, ...]:
-    """Return the problems that do not depend on understanding the whole spec."""
-    text = (
-        f"this operator does not know {', '.join(cluster.unknown_fields)}. It replaces lost "
-        "members, and changes nothing else until you remove these fields or upgrade it"
-    )
-    return (Fault(Reason.UNKNOWN_FIELDS, text), *node_errors(observed.pods))
 
 
 def find_problems(
@@ -87,7 +77,6 @@ def find_problems(
             if observed.is_stuck(pod.name) and not pod.awaits_machine
         ]
     problems += access_problems(cluster, observed)
-    problems += filter(None, [wildcard_problem(cluster, observed)])
     problems += [Fault(Reason.INVALID_SPEC, text) for text in override.errors(cluster).values()]
     if error := invalid_schedule(cluster):
         problems.append(Fault(Reason.INVALID_SPEC, error))

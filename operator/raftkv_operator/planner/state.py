@@ -15,6 +15,7 @@ class State(Struct, frozen=True, kw_only=True):
     observed: Observed
     is_formed: bool  # the members have formed the cluster that the bootstrap record describes
     led: LedCluster | None  # None if no leader was observed
+    is_refused: bool  # only repairs are allowed; see `refusals.py`
     targets: Targets
     rollout: Rollout  # the progress of updating the pods to the spec's template
     # Some of the cluster's objects are missing or have drifted, so this pass applies them.

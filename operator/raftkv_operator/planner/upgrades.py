@@ -21,8 +21,8 @@ from raftkv_operator.planner.led_cluster import LedCluster
 _JITTER_SECONDS = 60.0
 #: The oldest release to return to at each command level. Nodes name it only until they finalize,
 #: so this repeats `raftkv.levels`, and a test compares the two.
-FIRST_RELEASES = {4: "1.0"}
-_OLDEST_RELEASE = FIRST_RELEASES[min(FIRST_RELEASES)]
+FIRST_RELEASES = {4: "2.0"}
+OLDEST_RELEASE = FIRST_RELEASES[min(FIRST_RELEASES)]
 
 
 def control_upgrade(led: LedCluster, *, is_settled: bool) -> ControlUpgrade | None:
@@ -47,17 +47,12 @@ def control_upgrade(led: LedCluster, *, is_settled: bool) -> ControlUpgrade | No
     return ControlUpgrade(ip=pod.ip, cluster_id=led.cluster_id, request=request)
 
 
+def is_unsupported(version: str) -> bool:
+    """Return whether a member's version, which is empty if unknown, is too old."""
+    return bool(version) and _numbers(version) < _numbers(OLDEST_RELEASE)
+
+
 def upgrade_status(cluster: Cluster, observed: Observed) -> UpgradeStatus | None:
-    """Return the state of the upgrade. It offers no rollback to an unsupported release."""
-    status = _reported_status(cluster, observed)
-    if status and status.rollback_to and _numbers(status.rollback_to) < _numbers(_OLDEST_RELEASE):
-        return structs.replace(
-            status, rollback_possible=False, rollback_to=None, rollback_until=None
-        )
-    return status
-
-
-def _reported_status(cluster: Cluster, observed: Observed) -> UpgradeStatus | None:
     known, found = cluster.status.upgrade, _reporter(cluster, observed)
     if found is None:
         return known

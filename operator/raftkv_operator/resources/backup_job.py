@@ -140,7 +140,6 @@ def _backup_container(
     cluster: Cluster, backup: BackupSpec, command: str, *options: str
 ) -> JsonObject:
     """Build the container that runs `raftkv backup run` or `raftkv backup follow`."""
-    # A variable, which an image that has no such check ignores.
     plain = (
         [{"name": "RAFTKV_ALLOW_UNENCRYPTED", "value": "true"}] if backup.allow_unencrypted else []
     )

@@ -29,8 +29,9 @@ from raftkv_operator.planner.bootstrap import (
     Formed,
 )
 from raftkv_operator.planner.encryption import CONNECT_BY_TLS, TLS_ONLY, plain_clients
-from raftkv_operator.planner.openness import anonymous, how_to_admit, is_closing
+from raftkv_operator.planner.openness import anonymous
 from raftkv_operator.planner.plan import Plan
+from raftkv_operator.planner.refusals import unsupported_members
 from raftkv_operator.planner.spreading import fatal_machine, placement_status
 from raftkv_operator.planner.step import Fault
 from raftkv_operator.planner.storage_class import classes_kept
@@ -38,6 +39,14 @@ from raftkv_operator.planner.upgrades import upgrade_status
 from raftkv_operator.status.health import available, degraded
 from raftkv_operator.status.members import Membership
 from raftkv_operator.status.verdict import Verdict, false, true
+
+# Ready names these before anything else, because the other symptoms follow from them.
+_ROOT_CAUSES = (
+    Reason.RESTORE_FAILED,
+    Reason.INVALID_SPEC,
+    Reason.UNKNOWN_FIELDS,
+    Reason.UNSUPPORTED_RELEASE,
+)
 
 
 def evaluate_all(
@@ -84,7 +93,7 @@ def ready(
 ) -> Verdict:
     """Ready: the cluster matches its spec and is serving, or is hibernated as specified."""
     kind = ConditionType.READY
-    if is_degraded.reason in (Reason.RESTORE_FAILED, Reason.INVALID_SPEC, Reason.UNKNOWN_FIELDS):
+    if is_degraded.reason in _ROOT_CAUSES:
         return false(kind, is_degraded.reason, is_degraded.message)
     if is_available.status is ConditionStatus.FALSE and is_available.reason != Reason.HIBERNATED:
         return false(kind, is_available.reason, is_available.message)
@@ -216,7 +225,10 @@ def encrypted(cluster: Cluster, observed: Observed, plan: Plan) -> Verdict:
 
 def is_open(cluster: Cluster, observed: Observed) -> Verdict:
     """Open: members serve other machines without credentials. This does not affect Ready."""
-    kind, advice = ConditionType.OPEN, how_to_admit(cluster)
+    kind = ConditionType.OPEN
+    if unsupported_members(cluster, observed):
+        text = "members of an unsupported release do not report whom they serve"
+        return Verdict(kind, ConditionStatus.UNKNOWN, Reason.UNSUPPORTED_RELEASE, text)
     match anonymous(cluster, observed):
         case Anonymous.NONE:
             text = "every client needs credentials"
@@ -224,14 +236,16 @@ def is_open(cluster: Cluster, observed: Observed) -> Verdict:
                 text += ", and spec.access has no grant, so only etcd users can have access"
             return false(kind, Reason.CREDENTIALS_REQUIRED, text)
         case Anonymous.LOCAL:
-            text = f"members serve only kubectl exec and port-forward. {advice}"
+            has_tls = cluster.spec.tls.mode is not None and cluster.uses_tls
+            text = (
+                "members serve only kubectl exec and port-forward. Grant access in spec.access"
+                f"{'' if has_tls else ', which needs TLS in tls.mode'}, or set spec.allowAnonymous "
+                "together with networkPolicy.clientFrom"
+            )
             return false(kind, Reason.LOCAL_ONLY, text)
         case Anonymous.ALL:
             text = "every client that can connect has full access"
-            if cluster.spec.allow_anonymous or is_closing(cluster, observed):
-                return true(kind, Reason.ANONYMOUS_ALLOWED, text)
-            text += f", which is the default of release 1. {advice}"
-            return true(kind, Reason.OPEN_BY_DEFAULT, text)
+            return true(kind, Reason.ANONYMOUS_ALLOWED, text)
 
 
 def certificate_expiring(observed: Observed) -> Verdict:

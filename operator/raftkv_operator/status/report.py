@@ -28,7 +28,6 @@ from raftkv_operator.planner.backups import backup_status
 from raftkv_operator.planner.bootstrap import Formed
 from raftkv_operator.planner.encryption import plain_clients
 from raftkv_operator.planner.lost_machines import recent_replacements
-from raftkv_operator.planner.openness import hold_image
 from raftkv_operator.planner.plan import Plan
 from raftkv_operator.planner.recovery import recovery_status
 from raftkv_operator.planner.restore import restore_status
@@ -46,7 +45,6 @@ def build_status(
     cluster: Cluster, observed: Observed, plan: Plan, failures: tuple[Fault, ...], now: str
 ) -> ClusterStatus:
     """Build the status. ``failures`` come from executing the plan; ``now`` is RFC 3339."""
-    cluster, _ = hold_image(cluster, observed)
     membership = assess_membership(cluster, observed)
     problems = (*failures, *plan.problems)
     if cluster.status.storage_class_change is not None:
@@ -74,7 +72,6 @@ def build_status(
         recovery=recovery_status(cluster, observed, is_led=plan.led is not None),
         tls=_tls(cluster, observed),
         template=plan.template,
-        legacy_images=cluster.status.legacy_images,
         upgrade=upgrade_status(cluster, observed),
         operation=_operation(cluster, plan, now),
         plan=plan.ahead[:_AHEAD_MAX] or ((plan.wait.reason,) if plan.wait is not None else ()),
@@ -322,7 +319,7 @@ def _event_type(condition: Condition, before: Condition | None) -> str | None:
         return "Warning" if is_true else ("Normal" if was_true else None)
     if kind is ConditionType.ENCRYPTED and before is not None:
         return "Normal"
-    if condition.reason in {Reason.STALLED, Reason.OVERDUE, Reason.OPEN_BY_DEFAULT}:
+    if condition.reason in {Reason.STALLED, Reason.OVERDUE}:
         return "Warning"
     if kind in (ConditionType.PAUSED, ConditionType.ROLLBACK_POSSIBLE):
         return "Normal" if is_true or was_true else None

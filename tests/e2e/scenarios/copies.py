@@ -40,7 +40,7 @@ def volumes_copied(suite: Suite, *, has_policies: bool = False) -> None:
             raise E2EError(f"what was written to the copy {when} the original is in the original")
     # Follow the condition's instructions.
     output = copy.wait_condition("Available", "False", "ForeignData", seconds=30)["message"]
-    command = "env RAFTKV_FROM_COPY=true raftkv new-cluster"
+    command = "raftkv new-cluster --from-copy"
     newest = next(pod for pod in PODS if f"exec {pod} -- {command}" in output)
     copy.kubectl("exec", newest, "-n", COPY_NAMESPACE, "--", *command.split())
     copy.kubectl("delete", "pod", newest, "-n", COPY_NAMESPACE, seconds=90)

@@ -89,8 +89,7 @@ def copy_manifest(demo: RaftCluster, source: Path = ROOT) -> str:
     """Return the recipe's `demo.yaml`, made from the manifest in ``source``."""
     with clone(source) as folder:
         Runbook("Create the cluster", demo, _PAGE).run_next(cwd=folder, **_variables(demo))
-        # The manifest of release 1.0 also names its namespace.
-        return (folder / "demo.yaml").read_text().replace("NAMESPACE", demo.namespace)
+        return (folder / "demo.yaml").read_text()
 
 
 def create_cluster(demo: RaftCluster, manifest: str) -> None:

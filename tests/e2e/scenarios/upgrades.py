@@ -4,15 +4,15 @@ import json
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
-from copy import copy
 from functools import partial
 from pathlib import Path
 
 import pytest
 
 from raftkv import __version__
+from raftkv.levels import FLOOR_LEVEL
 from tests.e2e.environment import build_image
-from tests.e2e.kubectl import E2EError, JsonObject
+from tests.e2e.kubectl import E2EError
 from tests.e2e.operator_install import CRD
 from tests.e2e.operator_install import NAMESPACE as OPERATOR_NAMESPACE
 from tests.e2e.raft_cluster import RaftCluster, is_ready
@@ -25,12 +25,11 @@ from tests.e2e.scenarios.backups import (
     stop_store,
 )
 from tests.e2e.scenarios.production_cluster import (
-    as_account,
     as_administrator,
     backups_of,
     copy_manifest,
+    create_cluster,
     prepare_namespace,
-    recover_cluster,
     wait_healthy,
 )
 from tests.e2e.scenarios.steps import (
@@ -44,11 +43,11 @@ from tests.e2e.scenarios.steps import (
     wait_value,
 )
 from tests.e2e.suite import CLUSTERS_NAMESPACE, PRODUCTION_NAMESPACE, Suite
-from tests.releases import FIRST_STABLE, LATEST, LIVE_RELEASES, Release, extract
+from tests.releases import LAST_UNSUPPORTED, LATEST, LIVE_RELEASES, Release, extract
 
 _KEYS = 50
 # The operator offers no rollback while the members report the oldest supported version.
-_ROLLBACK_TO = None if __version__ == LIVE_RELEASES[0].version else "1.0"
+_ROLLBACK_TO = None if __version__ == LIVE_RELEASES[0].version else FLOOR_LEVEL.first_release
 
 
 def upgrade(suite: Suite, release: Release) -> None:
@@ -59,14 +58,11 @@ def upgrade(suite: Suite, release: Release) -> None:
     _, old_image = released
     cluster = suite.cluster("upgraded")
 
-    def apply(version: str, image: str, *, is_open: bool = False, **spec: object) -> None:
+    def change(version: str, image: str, **spec: object) -> None:
         # A server-side apply depends on the managed fields, which a rollback can lose.
-        item = cluster.manifest(is_open=is_open, image=image, **spec)
+        item = cluster.manifest(image=image, **spec)
         item["apiVersion"] = f"raftkv.io/{version}"
         suite.kubectl("apply", "--server-side", "-f", "-", stdin=json.dumps(item))
-
-    def change(version: str, image: str, **spec: object) -> None:
-        apply(version, image, **spec)
         _wait_for_image(cluster, image)
 
     change("v1alpha1", old_image)
@@ -76,17 +72,12 @@ def upgrade(suite: Suite, release: Release) -> None:
         suite.operator.upgrade_chart()
         _require_at_work(suite, cluster)
         wait_changed(cluster)
-        cluster.wait_condition("Open", "True", "OpenByDefault", seconds=20)
-        apply("v1", suite.image)
-        _require_held(cluster, "spec.allowAnonymous")
         _require_same_pods(cluster, pods, "the new operator")
-        change("v1", suite.image, is_open=True, upgrade={"hold": True})
+        change("v1", suite.image, upgrade={"hold": True})
         wait_value("the rollback that is offered", partial(_rollback_to, cluster), _ROLLBACK_TO)
         as_v1 = ("raftkvclusters.v1.raftkv.io", cluster.name, "-n", cluster.namespace)
         suite.kubectl("annotate", *as_v1, "example.com/team=storage")
-        change("v1", old_image, is_open=True, upgrade={"hold": True})
-        change("v1", suite.image, is_open=True, upgrade={"hold": True})
-        change("v1", old_image, upgrade={"hold": True})  # as when the commit is reverted
+        change("v1", old_image, upgrade={"hold": True})
         _roll_chart_back(suite, cluster, old_image)
         change("v1", old_image, upgrade={"hold": False})
     require_same_members(cluster, members)
@@ -95,72 +86,24 @@ def upgrade(suite: Suite, release: Release) -> None:
     suite.uninstall_operator()
 
 
-def closing(suite: Suite) -> None:
-    """An open cluster gets `access` and the new image in one edit. Its clients have tokens."""
-    with _installed(suite, FIRST_STABLE) as released:
-        if released is None:
-            return
-    _, old_image = released
-    plain = suite.cluster("upgraded")
-    plain.apply(is_open=False, image=old_image)
-    wait_changed(plain)
-    _put_keys(plain)
-    inside, cluster = as_account(suite, plain, copy(suite.client), "default")
-    named = [{"serviceAccount": "default", "role": "write"}]
-    with no_failed_request(inside, cluster, is_term_bound=False):
-        suite.operator.upgrade_chart()
-        cluster.wait_condition("Open", "True", "OpenByDefault", seconds=60)
-        cluster.patch_spec(image=suite.image, tls={"mode": "Optional"}, access=named)
-        _wait_for_image(cluster, suite.image)
-        require_equal("the status without a token", plain.request("GET", "before/0").status, 401)
-
-        cluster.patch_spec(access=[{"serviceAccount": "*", "role": "write"}])
-        wait_changed(cluster)
-        pods = pod_uids(cluster)
-        cluster.patch_spec(image=old_image)
-        _require_held(cluster, "lock out")
-        _require_same_pods(cluster, pods, "a held rollback")
-        cluster.patch_spec(access=named)
-        _wait_for_image(cluster, old_image)
-    _require_keys(cluster)
-
-    cluster.patch_spec(access=None)
-    cluster.wait_condition("Ready", "True", seconds=60)
-    require_equal("the status without any grant", plain.request("GET", "before/0").status, 401)
-    cluster.discard()
-    suite.uninstall_operator()
-
-
-def users(suite: Suite) -> None:
-    """A cluster that etcd users protect is not open, so its upgrade needs no step."""
-    with _installed(suite, FIRST_STABLE) as released:
+def skipped(suite: Suite) -> None:
+    """The operator meets an unsupported release, which goes on serving its clients."""
+    with _installed(suite, LAST_UNSUPPORTED) as released:
         if released is None:
             return
     cluster = suite.cluster("upgraded")
-    cluster.apply(is_open=False, image=released[1], replicas=1)
+    cluster.apply(is_open=False, image=released[1])
     wait_changed(cluster)
-    root = {"name": "root", "password": "secret"}
-
-    def call(path: str, **request: str) -> JsonObject:
-        response = suite.client.request(
-            "POST", f"{cluster.endpoint}/v3/{path}", json.dumps(request)
-        )
-        require_equal(f"the status of {path} ({response.body})", response.status, 200)
-        return response.json()
-
-    cluster.put("kept", "1")
-    call("auth/user/add", **root)
-    call("auth/user/grant", user="root", role="root")
-    call("auth/enable")
-    suite.operator.upgrade_chart()
-    cluster.wait_condition("Open", "False", "CredentialsRequired", seconds=60)
-    cluster.patch_spec(image=suite.image)
-    cluster.wait_condition("Ready", "True", seconds=180)
-    require_equal("the image", cluster.pods()[0]["spec"]["containers"][0]["image"], suite.image)
-    require_equal("the status without a token", cluster.request("GET", "kept").status, 401)
-    headers = {"Authorization": call("auth/authenticate", **root)["token"]}
-    kept = suite.client.request("GET", f"{cluster.endpoint}/v1/kv/kept", headers=headers)
-    require_equal("the value", kept.body, "1")
+    _put_keys(cluster)
+    pods = pod_uids(cluster)
+    with no_failed_request(suite, cluster):
+        suite.operator.upgrade_chart()
+        cluster.patch_spec(image=suite.image)
+        refusal = cluster.wait_condition("Ready", "False", "UnsupportedRelease", seconds=60)
+        require_in("First upgrade to 2.0.0", refusal["message"])
+        _require_at_work(suite, cluster)
+    _require_same_pods(cluster, pods, "an operator that refuses the cluster")
+    _require_keys(cluster)
     cluster.discard()
     suite.uninstall_operator()
 
@@ -177,7 +120,7 @@ def production(suite: Suite) -> None:
             return
         source, old_image = released
         demo = RaftCluster(suite.kubectl, suite.client, demo.namespace, demo.name, old_image)
-        recover_cluster(demo, copy_manifest(demo, source))  # it needs no confirmation
+        create_cluster(demo, copy_manifest(demo, source))
     inside, demo = as_administrator(suite, demo)
     members, written = member_ids(demo), {}
 
@@ -303,11 +246,6 @@ def _archiver_revision(cluster: RaftCluster) -> int:
     return int(annotations["deployment.kubernetes.io/revision"])
 
 
-def _require_held(cluster: RaftCluster, advice: str) -> None:
-    held = cluster.wait_condition("Ready", "False", "UpdateStalled", seconds=30)
-    require_in(advice, held["message"])
-
-
 def _put_keys(cluster: RaftCluster) -> None:
     for number in range(_KEYS):
         cluster.put(f"before/{number}", str(number))
@@ -365,8 +303,7 @@ SCENARIOS = (_upgrade_from(LATEST, "upgrade"),)
 LONG_SCENARIOS = (
     Scenario("later-fields", "helm rollback loses no field", later_fields),
     Scenario("operator-only", "a new operator restarts no member", operator_only),
-    Scenario("upgrade-closing", "an open cluster gets grants, and back, under load", closing),
-    Scenario("upgrade-users", "etcd users are credentials, so nothing is held", users),
+    Scenario("upgrade-skipped", "an unsupported release is only repaired", skipped),
     Scenario("upgrade-production", "the production cluster, and back, under load", production),
     *(_upgrade_from(each, f"upgrade-{each}") for each in LIVE_RELEASES[:-1]),
 )

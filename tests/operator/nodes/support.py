@@ -9,6 +9,6 @@ STATUS = {
     "term": 0,
     "leader": None,
     "leader_name": None,
-    "version": "1.0.0",
+    "version": "2.0.0",
     "a_field_of_a_later_version": 1,
 }

@@ -10,7 +10,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from raftkv_operator.model.errors import NodeError, NodeRefusedError
-from raftkv_operator.nodes.client import BootstrapTarget, Channel, HttpNodes
+from raftkv_operator.nodes.client import BootstrapTarget, HttpNodes
 from tests.operator.nodes.support import STATUS
 
 CLUSTER = {
@@ -65,30 +65,6 @@ async def node_and_client() -> AsyncIterator[tuple[Node, HttpNodes]]:
     async with TestServer(app) as server, aiohttp.ClientSession() as session:
         assert server.port is not None
         yield node, HttpNodes(session, port=server.port)
-
-
-async def test_release_1_is_asked_once_per_change_whether_users_are_enabled() -> None:
-    status, detail, refusals = dict(STATUS), "a token is needed", []
-
-    async def serve(request: web.Request) -> web.Response:
-        if "Authorization" in request.headers:
-            return web.json_response(status)
-        refusals.append(detail)
-        return web.json_response({"detail": detail}, status=401)
-
-    app = web.Application()
-    app.router.add_get("/v1/status", serve)
-    async with TestServer(app) as server, aiohttp.ClientSession() as session:
-        nodes, channel = HttpNodes(session, port=server.port), Channel(None, "localhost", "token")
-
-        async def has_users() -> list[bool]:
-            return [(await nodes.through(channel).status("127.0.0.1")).has_users for _ in range(2)]
-
-        assert (await has_users(), len(refusals)) == ([False, False], 0)
-        status["users_revision"] = 2
-        assert (await has_users(), len(refusals)) == ([False, False], 1)
-        status["users_revision"], detail = 3, "users are enabled, so a token is needed"
-        assert (await has_users(), len(refusals)) == ([True, True], 2)
 
 
 async def test_responses_are_parsed_and_unknown_fields_ignored(

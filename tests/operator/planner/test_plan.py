@@ -160,9 +160,7 @@ def test_foreign_data_error_names_the_claims_and_the_remedy() -> None:
     assert "data-demo-0" in planned.formation.message
     assert "set spec.replicas to 3" in planned.formation.message
     # The claim may hold the last copy.
-    assert (
-        "exec demo-0 -- env RAFTKV_FROM_COPY=true raftkv new-cluster" in planned.formation.message
-    )
+    assert "exec demo-0 -- raftkv new-cluster --from-copy" in planned.formation.message
     assert "delete these claims" not in planned.formation.message
 
 
@@ -199,7 +197,7 @@ def test_copied_volumes_are_reported_with_their_origin_and_the_remedy() -> None:
     for words in (
         "data-demo-0, data-demo-1, data-demo-2",
         "demo-1.demo-peers.production.svc",
-        "kubectl -n default exec demo-1 -- env RAFTKV_FROM_COPY=true raftkv new-cluster",
+        "kubectl -n default exec demo-1 -- raftkv new-cluster --from-copy",
     ):
         assert words in planned.formation.message
     # One has started a new cluster, and the other volumes now block its members.

@@ -52,13 +52,13 @@ async def test_upgrade_is_held_released_and_finalized_without_a_restart(world: W
 @pytest.mark.parametrize(
     ("level", "versions", "rollback_to"),
     [
-        (4, ("1.0.0", "1.0.0", "1.0.0"), None),
-        (4, ("1.0.0rc1", "1.0.0", ""), None),
-        (4, ("1.0.0", "1.0.0", "1.1.0"), "1.0"),
-        (4, ("1.1.0", "1.0.0", "1.0.0"), "1.0"),
-        (4, ("1.0.1", "1.0.1", "1.0.1"), "1.0"),
-        (5, ("2.0.0", "2.0.0", "2.0.0"), None),
-        (5, ("10.0.0", "10.0.0", "10.0.0"), "2.0"),
+        (4, ("2.0.0", "2.0.0", "2.0.0"), None),
+        (4, ("2.0.0rc1", "2.0.0", ""), None),
+        (4, ("2.0.0", "2.0.0", "2.1.0"), "2.0"),
+        (4, ("2.1.0", "2.0.0", "2.0.0"), "2.0"),
+        (4, ("2.0.1", "2.0.1", "2.0.1"), "2.0"),
+        (5, ("3.0.0", "3.0.0", "3.0.0"), None),
+        (5, ("10.0.0", "10.0.0", "10.0.0"), "3.0"),
         (99, ("9.0.0", "9.0.0", "9.0.0"), None),  # a level that this operator does not know
     ],
 )
@@ -69,7 +69,7 @@ async def test_earlier_release_of_the_same_level_can_return_at_any_time(
     versions: Sequence[str],
     rollback_to: str | None,
 ) -> None:
-    monkeypatch.setitem(FIRST_RELEASES, 5, "2.0")
+    monkeypatch.setitem(FIRST_RELEASES, 5, "3.0")
     run_releases(world, monkeypatch, level, versions)
     operator = await formed(world)
     world.apply_cluster(upgrade={"hold": True, "finalizeLevel": level})
@@ -83,30 +83,8 @@ async def test_earlier_release_of_the_same_level_can_return_at_any_time(
 
 
 def test_the_operator_knows_the_first_release_of_each_level() -> None:
-    later = {number: level.first_release for number, level in LEVELS.items() if number > 4}
-    assert {4: "1.0", **later} == FIRST_RELEASES
-
-
-async def test_unsupported_release_is_not_offered_but_its_data_is_finalized(world: World) -> None:
-    """A member of 1.0.0 reports this for stored data of a lower level."""
-    world.nodes.upgrade = structs.replace(PENDING, level=3, supported_level=4, rollback_to="0.3")
-    operator = await formed(world)
-    assert world.condition("RollbackPossible") == ("False", "Pending")
-    assert world.status()["upgrade"]["rollbackPossible"] is False
-    assert not {"rollbackTo", "rollbackUntil"} & set(world.status()["upgrade"])
-    world.apply_cluster(upgrade={"finalizeLevel": 4})
-    await world.settle(operator)
-    assert world.nodes.calls == ["finalize"]
-
-
-async def test_unsupported_release_in_a_stored_status_is_not_offered(world: World) -> None:
-    operator = await formed(world)
-    stored = {"state": "Finalized", "level": 4, "supportedLevel": 4, "rollbackPossible": True}
-    world.status()["upgrade"] = stored | {"rollbackTo": "0.5"}
-    world.apply_cluster(replicas=0)
-    await world.settle(operator)
-    assert world.condition("RollbackPossible") == ("False", "Finalized")
-    assert "rollbackTo" not in world.status()["upgrade"]
+    served = (level for level in LEVELS.values() if not level.is_below_floor)
+    assert {level.number: level.first_release for level in served} == FIRST_RELEASES
 
 
 async def test_hold_from_the_command_line_is_left_alone(world: World) -> None:

@@ -70,7 +70,7 @@ def test_healthy_cluster() -> None:
         MemberRole.LEADER,
         MemberRole.FOLLOWER,
     ]
-    assert status.members[1].version == "1.0.0"
+    assert status.members[1].version == "2.0.0"
     assert {kind: word(status, kind) for kind in ConditionType} == {
         ConditionType.CERTIFICATE_EXPIRING: ("False", "NoneExpiring"),
         ConditionType.READY: ("True", "AsSpecified"),
