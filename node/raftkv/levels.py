@@ -52,10 +52,10 @@ class CommandLevel(msgspec.Struct, frozen=True, order=True, dict=True):
 LEVELS: Final = {
     level.number: level
     for level in (
-        CommandLevel(0, first_release="1.0", snapshot_format=4),
-        CommandLevel(2, first_release="1.0", snapshot_format=4),
-        CommandLevel(3, first_release="1.0", snapshot_format=5),
-        CommandLevel(4, first_release="1.0", snapshot_format=6),
+        CommandLevel(0, first_release="2.0", snapshot_format=4),
+        CommandLevel(2, first_release="2.0", snapshot_format=4),
+        CommandLevel(3, first_release="2.0", snapshot_format=5),
+        CommandLevel(4, first_release="2.0", snapshot_format=6),
     )
 }
 #: The level of every store until it is first raised, even in a new cluster.

@@ -64,6 +64,6 @@ def sample(name: str = "n2", **changes: Any) -> Sample:
         "keys": 5,
         "db_bytes": 1 << 20,
         "pending_requests": 0,
-        "version": "1.0.0",
+        "version": "2.0.0",
     }
     return Sample(cluster(**changes), status, URL("http://127.0.0.1:7401"))

@@ -73,7 +73,7 @@ def test_exits_with_1_if_no_node_responds() -> None:
 
 
 def test_unhealthy_members_and_a_pending_upgrade_are_listed(driver, monkeypatch):
-    upgrade = {"state": "pending", "rollback_to": "1.0", "finalizes_at": "2030-01-02T00:00:00Z"}
+    upgrade = {"state": "pending", "rollback_to": "2.0", "finalizes_at": "2030-01-02T00:00:00Z"}
     members = [
         {"name": "n1", "healthy": True, "problem": ""},
         {"name": "n2", "healthy": False, "problem": "its volume is full"},
@@ -96,5 +96,5 @@ def test_unhealthy_members_and_a_pending_upgrade_are_listed(driver, monkeypatch)
         "Warning: n2 is unhealthy: its volume is full",
         "Warning: n3 is unhealthy: it is not responding",
         "Warning: n4 is not promoted: its release is too old",
-        "Upgrade: pending: members can return to release 1.0 until 2030-01-02T00:00:00Z",
+        "Upgrade: pending: members can return to release 2.0 until 2030-01-02T00:00:00Z",
     ]

@@ -80,7 +80,7 @@ class Member:
         if other.release == CURRENT:
             other.versions.received(self.id, request, other.core.raft, now)
         level = NEXT_LEVEL if other.release == CURRENT else LATEST_LEVEL
-        upgrade = other.versions.own_report(other.core)
+        upgrade = other.versions.own_report()
         report = Report("follower", 1, 1, 1, 1, 1, 1, command_level=level.number, upgrade=upgrade)
         self.reports._received[receiver] = now, report
         self.versions.received(receiver, report, self.core.raft, now)
@@ -140,7 +140,7 @@ def test_the_period_starts_when_the_last_member_is_upgraded():
     cluster[2].start()
     assert not cluster.run(2 * PERIOD)
     status = cluster[1].status()
-    assert (status.state, status.waiting_for, status.rollback_to) == ("upgrading", ("n3",), "1.0")
+    assert (status.state, status.waiting_for, status.rollback_to) == ("upgrading", ("n3",), "2.0")
     cluster[3].start()
     assert not cluster.run(PERIOD - 5)
     for member in cluster.members:

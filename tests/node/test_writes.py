@@ -4,7 +4,6 @@ import itertools
 from types import SimpleNamespace
 from typing import Any
 
-import msgspec
 import pytest
 
 from raftkv.kv.commands import (
@@ -359,15 +358,6 @@ def test_a_held_write_has_a_reason():
     leader = _full_leader()
     leader.write(1)
     assert leader.writes.waits_for == "space"
-
-
-def test_the_previous_release_decodes_replies_about_space():
-    class Released(msgspec.Struct, array_like=True, tag=102):
-        incarnation: int
-        replies: tuple[tuple[int, bytes | int | None], ...]
-
-    data = msgspec.msgpack.encode(ForwardReplies(1, ((2, 10),), may_fit_later=True, reason="r"))
-    assert msgspec.msgpack.decode(data, type=Released) == Released(1, ((2, 10),))
 
 
 def test_outcomes_are_matched_to_writes_after_leader_commands() -> None:

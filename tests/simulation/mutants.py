@@ -22,7 +22,6 @@ from raftkv.kv.outcomes import Applied, EtcdRefused, LockGrant, Replayed, StaleW
 from raftkv.kv.records import META_KEY, PAUSED_KEY, current_rev_key, decode_meta, encode_meta
 from raftkv.kv.slice import Slice, WriteBuffer
 from raftkv.kv.store import _IN_ONE_STEP, AppliedEntry, Store
-from raftkv.node.cluster.floor import Floor
 from raftkv.node.cluster.versions import Versions
 from raftkv.node.core import Core
 from raftkv.node.events import DiskDone
@@ -483,18 +482,6 @@ def copy_is_heard() -> Iterator[None]:
 
 
 @contextmanager
-def floor_before_any_report() -> Iterator[None]:
-    """A leader raises the level to the floor without waiting for the members' reports."""
-    original = Floor._raise_level
-
-    def raise_level(self: Floor, core, _silent: set[NodeId], seconds: float) -> None:
-        original(self, core, set(), seconds)
-
-    with patch.object(Floor, "_raise_level", raise_level):
-        yield
-
-
-@contextmanager
 def last_change_of_users_wins() -> Iterator[None]:
     """A change of users is applied even if it is based on a stale revision."""
     original = etcd.change_users
@@ -597,7 +584,6 @@ MUTANTS: dict[str, Mutant] = {
         late_append_truncates,
         configuration_applied_twice,
         copy_is_heard,
-        floor_before_any_report,
         last_change_of_users_wins,
         follower_authorizes_by_its_own_users,
         write_overtakes_a_change_of_users,

@@ -6,9 +6,6 @@ Each is a short script on the same simulated cluster, checked by the same invari
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from unittest.mock import patch
-
-from msgspec.structs import replace
 
 from raftkv.backup.restore import restore
 from raftkv.kv.commands import (
@@ -19,14 +16,12 @@ from raftkv.kv.commands import (
     Put,
     Txn,
     encode_command,
-    join_batch,
 )
 from raftkv.kv.listing import GetLease
 from raftkv.kv.outcomes import TxnFailed
 from raftkv.kv.ranges import Page, Range
 from raftkv.kv.store import Store
-from raftkv.levels import FIRST_LEVEL, LATEST_LEVEL
-from raftkv.node.cluster.floor import Floor
+from raftkv.levels import LATEST_LEVEL
 from raftkv.node.events import (
     Bootstrapped,
     ConfigChangeRequest,
@@ -374,39 +369,6 @@ def change_that_is_lost(seed: int) -> None:
         raise InvariantError(f"seed {seed}: a lost change was confirmed: {results[0]}")
 
 
-def found_below_the_floor(cluster: Cluster) -> None:
-    """Take half a second to start a cluster and store a key, as a release below the floor does."""
-    world = cluster.world
-    with patch.object(Floor, "on_tick"):
-        cluster.found("c0ffee", lambda _: None, cluster.machines)
-        world.run_until(world.now + 0.4)
-        rafts = (machine.process.node.core.raft for machine in cluster.machines)
-        (leader,) = (raft for raft in rafts if raft.role.kind is Role.LEADER)
-        leader.propose(join_batch([encode_command(Put(b"old", b"v"))]))
-        world.run_until(world.now + 0.1)
-
-
-def member_below_the_floor(seed: int) -> None:
-    """Members raise no level, and stop, if the slowest of them turns out not to support it."""
-    world = World(seed)
-    cluster, stopped = Cluster(world, 3, Climate(Weather())), {}
-    cluster.on_stopped = stopped.__setitem__
-    *upgraded, old = cluster.machines
-    for machine in cluster.machines:
-        cluster.start(machine)
-    world.run_until(1.0)
-    reports = old.process.node.parts.reports
-    full_report = reports._full_report
-    reports._full_report = lambda *args: replace(full_report(*args), command_level=3)
-    cluster.pause(old, 2.0)
-    found_below_the_floor(cluster)
-    world.run_until(2.9)
-    if any(_store(machine).command_level != FIRST_LEVEL for machine in upgraded):
-        raise InvariantError(f"seed {seed}: {old.name} does not support the raised level")
-    world.run_until(5.0)
-    assert all(f"{old.name} runs a release before 1.0" in stopped[each] for each in upgraded)
-
-
 def voter_that_leaves_leads(seed: int) -> None:
     """A voter that is being replaced may be the only one that can win an election (thesis 4.2.2).
 
@@ -596,7 +558,6 @@ SCENARIOS: dict[str, Callable[[int], None]] = {
     "leader_with_only_learners": leader_with_only_learners,
     "learner_that_was_away": learner_that_was_away,
     "lease_across_an_election": lease_across_an_election,
-    "member_below_the_floor": member_below_the_floor,
     "older_member_holds_the_level": older_member_holds_the_level,
     "paused_leader": paused_leader,
     "paused_minority": paused_minority,

@@ -135,7 +135,6 @@ FOUND_IN_A_SCENARIO = {
     "change_confirmed_when_appended": "change_that_is_lost",
     "commit_of_old_term": "figure_8",
     "joint_quorum_is_ignored": "two_majorities",
-    "floor_before_any_report": "member_below_the_floor",
     "follower_read_skips_the_round": "paused_minority",
     "learner_counts_in_the_quorum": "leader_with_only_learners",
     "lease_ends_early_after_an_election": "lease_across_an_election",

@@ -238,10 +238,7 @@ class Cluster:
         await until(poll, seconds, what=f"{', '.join(node.name for node in waited_for)} ready")
 
     async def wait_upgrade(self, state: str) -> dict[str, Any]:
-        """Wait until all members report ``state``, and return the first one's report.
-
-        A new cluster of 1.0.0 can be ready a second before it is "finalized" at its command level.
-        """
+        """Wait until all members report ``state``, and return the first one's report."""
 
         async def poll() -> dict[str, Any] | None:
             statuses = [await self.status(node) for node in self.nodes]

@@ -212,9 +212,7 @@ class Report(msgspec.Struct, frozen=True, array_like=True, tag=107):
     revision: int
     matches: tuple[tuple[NodeId, Index], ...] = ()
     poll_id: int = 1  # always 1
-    # The latest that its release supports (`raftkv.levels`). The defaults from here on let a member
-    # decode the report of a release below the floor, and so recognize it.
-    command_level: int = 0
+    command_level: int = 0  # the latest that its release supports (`raftkv.levels`)
     upgrade: UpgradeReport | None = None
     condition: Condition = ALL_IS_WELL
     quota_bytes: int = 0  # as configured, or the default for its volume

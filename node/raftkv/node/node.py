@@ -24,7 +24,6 @@ from raftkv.kv.listing import find_lock
 from raftkv.kv.store import Store, StoreError
 from raftkv.kv.users import Users
 from raftkv.node import events
-from raftkv.node.cluster.floor import SkippedUpgradeError
 from raftkv.node.core import Core
 from raftkv.node.events import (
     Advanced,
@@ -172,10 +171,9 @@ class Node:
                         self._continue_rewrite(core, is_ticking=is_ticking, is_writing=is_writing)
         except DamagedError as error:
             self._stop(str(error), is_repairable=self.core is not None)
-        except (DiskError, StorageError, StoreError, SkippedUpgradeError) as error:
+        except (DiskError, StorageError, StoreError) as error:
             # A data directory that this release has refused must stay as it is.
-            refusal = StorageError if self.core is None else SkippedUpgradeError
-            self._stop(str(error), is_refused=isinstance(error, refusal))
+            self._stop(str(error), is_refused=self.core is None and isinstance(error, StorageError))
         except Exception:
             # The cause is a bug or undetected corruption in the engine.
             self._engine_factory.distrust()

@@ -89,7 +89,6 @@ class Parts:
         self.joining = Joining(settings, self.disk, rng, turn.reply, turn.announce_peers)
         self.hash_check = HashCheck(turn.send, turn.emit)
         self.reports = Reports(turn.send, self._upgrade_report, self._quota_bytes)
-        self.floor = Floor(self.reports, turn.send)
         self.versions = Versions(
             settings.finalize_after_seconds, self.disk, self.reports, turn.send, self._has_space
         )
@@ -122,7 +121,7 @@ class Parts:
             self.applying,
             self.scrubber,
             self.hash_check,
-            self.floor,
+            Floor(),
             self.versions,
             self.space,
             self.supervisor,
@@ -174,8 +173,7 @@ class Parts:
         return self.versions.due(self.core, self._turn.now)
 
     def _upgrade_report(self) -> UpgradeReport:
-        assert self.core is not None
-        return self.versions.own_report(self.core)
+        return self.versions.own_report()
 
     def _quota_bytes(self) -> int:
         return self.space.quota_bytes

@@ -3,8 +3,7 @@
     wal/quarantine-reverted.do-not-remove
 
 It is empty, so that it also fits on a full volume. It is in the log's directory because it concerns
-only that log: a new cluster from this member's data has another one. Earlier releases refuse to
-start if they find an unknown file there, so they do not vote either.
+only that log: a new cluster from this member's data has another one.
 """
 
 from collections.abc import Iterable

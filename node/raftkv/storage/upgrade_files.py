@@ -5,7 +5,7 @@ Both are in the log's directory, because of what earlier releases do there when 
     wal/upgrade-to-4.tmp
         The `Progress` of an upgrade that is not finalized. Earlier releases remove every `*.tmp`,
         so a member that is rolled back and upgraded again restarts its waiting period.
-    wal/level-4.needs-raftkv-1.0-or-later.do-not-remove
+    wal/level-4.needs-raftkv-2.0-or-later.do-not-remove
         An empty file that is created when the upgrade is finalized. Earlier releases refuse to
         start if they find a file that they do not know, change nothing, and print its name.
         Only the level in the name counts.

@@ -1,7 +1,8 @@
 """Real releases meet this one in a cluster whose data is below the floor."""
 
-import shutil
+from contextlib import suppress
 
+import aiohttp
 import pytest
 
 from raftkv.client import Client
@@ -14,15 +15,13 @@ from tests.process.upgrades.released import (
     released_cluster,
     start_with,
 )
-from tests.releases import FIRST_STABLE, RELEASES, each_of
+from tests.releases import RELEASES, each_live_release, each_of
 from tests.support.cluster import COMMAND, Cluster
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.process]
 
 BELOW_FLOOR = [each for each in RELEASES if each.level < FLOOR_LEVEL.number]
-MEMBER = ("id", "name", "peer_url", "client_url")
-STEP = "run `raftkv upgrade finalize` with all members on 1.0.0"
 
 
 async def put(node, key):
@@ -32,62 +31,32 @@ async def put(node, key):
     await until(is_written, 30, what=f"{node.name} takes a write")
 
 
-async def assert_refused_and_returns(cluster, node, cause):
-    """Upgrade one member, which must exit and leave a directory that its release still opens."""
-    released, other = node.command, next(each for each in cluster.nodes if each is not node)
-    await put(other, "before")
-    await start_with(node, COMMAND)
-    assert await node.wait_exit(60) == 1
-    assert cause in node.log_tail()
-    assert STEP in node.log_tail()
-    await put(other, "meanwhile")
-    await start_with(node, released)
-    await cluster.wait_ready()
-    for key in ("before", "meanwhile"):
-        assert await ask(node, "GET", f"/v1/kv/{key}") == (200, "v")
-    await assert_same_state(cluster)
-
-
 @each_of(BELOW_FLOOR)
-async def test_a_member_that_meets_an_earlier_release_exits_and_can_return(tmp_path, release):
+async def test_no_data_is_lost_if_the_floor_is_raised_beside_an_earlier_release(tmp_path, release):
+    """That release cannot apply the entry, so its members must stop before they diverge."""
     async with released_cluster(release, tmp_path) as cluster:
         leader = await cluster.wait_leader()
-        await put(leader, "in-the-snapshot")
-        assert (await ask(leader, "POST", "/v1/maintenance/snapshot"))[0] == 200
-        await assert_refused_and_returns(cluster, leader, "runs a release before 1.0")
+        upgraded, *others = sorted(cluster.nodes, key=lambda node: node is leader)
+        await put(leader, "before")
+        await start_with(upgraded, COMMAND)
+        target = {"target": (await cluster.wait_recovered(upgraded))["member_id"]}
+        await put(leader, "meanwhile")
 
+        async def is_handed_over():
+            with suppress(aiohttp.ClientError):
+                await ask(leader, "POST", "/v1/cluster/leader", json=target)
+            return not leader.is_running
 
-@pytest.mark.timeout(300)
-async def test_the_step_through_the_first_stable_release(tmp_path):
-    release = BELOW_FLOOR[-1]
-    async with released_cluster(release, tmp_path) as cluster:
-        await cluster.wait_upgrade("finalized")
-        stable = check_out(FIRST_STABLE, tmp_path / "stable")
-        for node in cluster.nodes:
-            await start_with(node, stable)
-            await cluster.wait_ready()
-        assert (await cluster.wait_upgrade("pending"))["level"] == release.level
-        await assert_refused_and_returns(cluster, cluster.nodes[0], "has not finalized")
-        assert (await cluster.wait_upgrade("pending"))["level"] == release.level
-
-        # After an outage, it is the first to campaign, and wins.
-        eager, *others = cluster.nodes
-        await assert_same_state(cluster)
-        for node in cluster.nodes:
-            node.kill()
+        await until(is_handed_over, 30, what="the former leader meets the entry")
         for node in others:
-            node.start()
-        await start_with(eager, COMMAND, "--election-ms", "300")
-        assert await eager.wait_exit(60) == 1
-        await start_with(eager, stable)
-        await cluster.wait_ready()
-        assert (await cluster.wait_upgrade("pending"))["level"] == release.level
-
-        assert (await ask(cluster.nodes[0], "POST", "/v1/upgrade/finalize"))[0] == 200
-        for node in cluster.nodes:
+            assert await node.wait_exit(60) != 0
+        for node in others:
             await start_with(node, COMMAND)
-            await cluster.wait_ready()
-        assert await ask(node, "GET", "/v1/kv/meanwhile") == (200, "v")
+        await cluster.wait_ready()
+        for node in cluster.nodes:
+            for key in ("before", "meanwhile"):
+                assert await ask(node, "GET", f"/v1/kv/{key}") == (200, "v")
+        await assert_same_state(cluster)
 
 
 async def test_a_member_that_stays_down_does_not_stop_the_upgrade_of_the_others(tmp_path):
@@ -106,11 +75,12 @@ async def test_a_member_that_stays_down_does_not_stop_the_upgrade_of_the_others(
         await assert_same_state(cluster)
 
 
+@each_live_release
 @pytest.mark.parametrize("released", [("n1",), ("n1", "n2"), ("n2", "n3")], ids="+".join)
-async def test_a_new_cluster_forms_with_members_of_the_first_stable_release(tmp_path, released):
+async def test_a_new_cluster_forms_with_members_of_a_release(tmp_path, release, released):
     """n1 bootstraps it, and leads it."""
     cluster = Cluster(tmp_path, 3, (*FLAGS, "--finalize-after", "never"))
-    command = check_out(FIRST_STABLE, tmp_path / "source")
+    command = check_out(release, tmp_path / "source")
     for node in cluster.nodes:
         node.command = command if node.name in released else COMMAND
     async with cluster:
@@ -120,28 +90,3 @@ async def test_a_new_cluster_forms_with_members_of_the_first_stable_release(tmp_
             async with Client([node.url]) as client:
                 await client.put(node.name * 4096, "v")
         await assert_same_state(cluster)
-
-
-async def test_a_follower_serves_although_a_leader_of_1_0_0_awaits_a_member(tmp_path):
-    async with released_cluster(FIRST_STABLE, tmp_path) as cluster:
-        # Form it again, this time with a member that never starts.
-        leader, follower, _ = cluster.nodes
-        members = (await ask(leader, "GET", "/v1/cluster"))[1]["members"]
-        members = {m["name"]: {name: m[name] for name in MEMBER} for m in members}
-        for node in cluster.nodes:
-            node.kill()
-        for node in (leader, follower):
-            shutil.rmtree(node.data)
-            at = node.arguments.index("--peers")
-            del node.arguments[at : at + 2]
-            node.start()
-            members[node.name]["id"] = (await cluster.wait_recovered(node))["member_id"]
-        body = {"cluster_id": "c1", "members": list(members.values())}
-        assert (await ask(leader, "POST", "/v1/cluster/bootstrap", json=body))[0] == 200
-        await put(follower, "before")
-
-        await start_with(follower, COMMAND)
-        await cluster.wait_ready([leader, follower])
-        for node in (leader, follower):
-            await put(node, "k" * 8192)
-            assert await ask(node, "GET", "/v1/kv/before") == (200, "v")

@@ -84,11 +84,10 @@ async def load(cluster):
 @each_live_release
 async def test_a_release_of_the_same_level_can_return_at_any_time(tmp_path, release):
     async with released_cluster(release, tmp_path) as cluster, load(cluster):
-        await cluster.wait_upgrade("finalized")
         released = cluster.nodes[0].command
         first, second, third = cluster.nodes
         await roll(cluster, COMMAND)
-        assert "can return as far as release 1.0" in await raftkv(first, "upgrade", "status")
+        assert "can return as far as release 2.0" in await raftkv(first, "upgrade", "status")
         async with Client(cluster.urls, timeout_seconds=30) as client:
             with pytest.raises(RequestFailedError, match="no upgrade to hold"):
                 await client.hold_upgrade()

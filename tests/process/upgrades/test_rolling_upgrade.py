@@ -147,7 +147,6 @@ async def test_snapshots_cross_versions(tmp_path: Path, release: Release) -> Non
             await assert_same_state(cluster)
             assert list((tmp_path / node.name).rglob("snapshots/*"))
 
-        await cluster.wait_upgrade("finalized")
         await catch_up_by_snapshot(first, COMMAND)
         await upgrade(cluster, second)
         await catch_up_by_snapshot(third, third.command)

@@ -1,7 +1,5 @@
 """Tokens and certificates of users."""
 
-import hashlib
-
 import pytest
 
 from raftkv.kv.users import Permission, User, Users, decode_users, encode_users
@@ -54,13 +52,10 @@ def test_certificate_names_a_user_unless_there_is_a_token():
     assert callers.identify(["wrong"], "ann", 0).problem is not None
 
 
-def test_bcrypt_user_fails_closed_on_a_version_without_bcrypt():
+def test_bcrypt_user_has_the_same_record_as_any_other():
     user = decode_users(encode_users(USERS)).users["ann"]
     assert User.__struct_fields__ == ("roles", "salt", "proof_digest")
     assert check_password(user, "password") == PROOF
-    for password in (b"", b"password"):
-        proof = hashlib.scrypt(password, salt=user.salt, dklen=32, n=1 << 14, r=8, p=1)
-        assert hashlib.sha256(proof).digest() != user.proof_digest
 
 
 def test_permission_on_all_keys_covers_the_empty_prefix():

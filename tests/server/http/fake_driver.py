@@ -97,7 +97,7 @@ STATUS = Status(
     caught_up=True,
     seconds_since_leader=0.0,
     is_transferring=False,
-    version="1.0.0",
+    version="2.0.0",
 )
 
 CLUSTER = ClusterStatus(
@@ -133,7 +133,7 @@ def store_at(revision: int) -> Store:
     return Store(engine)
 
 
-PENDING_UPGRADE = UpgradeStatus(UpgradeState.PENDING, 4, 5, True, "1.0", False, 60.0)
+PENDING_UPGRADE = UpgradeStatus(UpgradeState.PENDING, 4, 5, True, "2.0", False, 60.0)
 
 
 @dataclass

@@ -139,10 +139,8 @@ class Versions(Part):
             is_known = self._reports.latest(member.id, now, inf) is not None
             self._reports.ask(member.id, now, REPORT_SECONDS if is_known else SLOW_TICK_SECONDS / 2)
 
-    def own_report(self, core: Core) -> UpgradeReport:
-        # A leader of 1.0.0 raises the level of a new cluster only if no member wants to wait.
-        is_below_floor = core.store.command_level.is_below_floor
-        return UpgradeReport(self._progress, 0.0 if is_below_floor else self._remaining_seconds())
+    def own_report(self) -> UpgradeReport:
+        return UpgradeReport(self._progress, self._remaining_seconds())
 
     def received(
         self, sender: NodeId, message: ReportRequest | Report, raft: RawNode, now: float

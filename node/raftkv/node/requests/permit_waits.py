@@ -1,7 +1,7 @@
 """The clients of this node that ask for a permit (`POST /v1/semaphores/{name}`).
 
-The node acts for them with the commands of locks (`raftkv.kv.semaphores`), which members of every
-release can apply. Whenever a semaphore changes in the local store, each request takes one step:
+The node acts for them with the commands of locks (`raftkv.kv.semaphores`). Whenever a semaphore
+changes in the local store, each request takes one step:
 
     the store shows that                 the step
     the owner holds the permit we took   respond, and leave the queue

@@ -92,10 +92,7 @@ _LINK_BROKE = Failure(
 )
 _SKIPPED = Failure(FailureCode.UNKNOWN, "a snapshot replaced the log entry that held the write")
 _LATE = Failure(FailureCode.UNKNOWN, "the deadline passed while the write was being replicated")
-_BELOW_FLOOR = Failure(
-    FailureCode.NO_LEADER,
-    "this member is catching up, or its leader is waiting for a member that is down",
-)
+_BELOW_FLOOR = Failure(FailureCode.NO_LEADER, "this member is still catching up with its leader")
 _BACKLOG = Failure(
     FailureCode.OVERLOADED, "earlier writes used all that the cluster could replicate in time"
 )

@@ -253,8 +253,6 @@ class Space(Part):
         is_snapshot_due = snapshots.may_create and (
             log_share > 1 or ((is_outdated or self._is_snapshot_pending) and store.is_swept)
         )
-        if store.command_level.is_below_floor and not self.is_tight:
-            is_snapshot_due = False  # the release that this member may return to could not read it
         is_rewrite_due = self._is_rewrite_due(core)
         if not (is_snapshot_due or is_rewrite_due):
             self._due_at = inf

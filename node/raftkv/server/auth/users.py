@@ -6,7 +6,7 @@ forge one, and a new password revokes all earlier tokens.
 
 The proof is derived with scrypt. For a password that was supplied as a bcrypt hash, it is derived
 from that hash, and the stored salt starts with bcrypt's own cost and salt. Both kinds share one
-record format: a version without bcrypt derives another proof, and rejects the login.
+record format.
 
 A token that expires also holds its issue time, signed with the user's salt, which no client sees.
 """

@@ -80,8 +80,6 @@ class ProtocolError(Exception):
 
 
 # ---- handshake ------------------------------------------------------------------------------
-# Members send every field. The defaults let a handshake succeed even with a release that cannot be
-# a member, so that the node can recognize it and tell its administrator what to do.
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -93,7 +91,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag=1):
     channel: int  # a `Channel`
     incarnation: int = 0  # see `address_book`
     disk_id: NodeId = 0  # the receiver's `Member.disk_id`
-    wants_receipts: bool = False
+    wants_receipts: bool = True  # always true
     needs_credentials: bool = False  # of its clients; see `raftkv.server.auth.closed`
 
 

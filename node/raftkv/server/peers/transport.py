@@ -397,7 +397,7 @@ class Incoming(Connection):
         self._owner.closed(self)
 
     def _send_receipt(self) -> None:
-        if self.hello is not None and self.hello.wants_receipts:
+        if self.hello is not None:
             self.write(encode(self._received_bytes))
 
     def sweep(self) -> None:
@@ -477,7 +477,6 @@ class _Peer:
                 channel,
                 transport.incarnation,
                 member.disk_id,
-                wants_receipts=True,
                 needs_credentials=transport.needs_credentials,
             )
             for channel in Channel
