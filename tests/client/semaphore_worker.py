@@ -32,7 +32,7 @@ def with_extra_permit(self, name, limit, create=SemaphoreCalls.semaphore, **opti
     return create(self, name, limit + 1, **options)
 
 
-REQUEST = vars(Semaphore).get("_request")  # release 1.0 has none, and runs no mutant
+REQUEST = Semaphore._request
 
 
 async def ask_without_queue(self, **options):
@@ -92,7 +92,7 @@ class Program:
 
     def in_thread(self, client, create, shared, role):
         for semaphore, log, expected, random in self.attempts(create, shared, role):
-            if role == "instant":  # in release 1.0, a tight loop could starve the waiters
+            if role == "instant":  # it never waits, so it would spin
                 self.finishing.wait(random.uniform(0, 0.5))
             else:
                 with suppress(ClientError):

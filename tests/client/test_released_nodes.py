@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftkv.client import Client, ValuesUnavailableError, op
+from raftkv.client import Client
 from tests.process.upgrades.released import released_cluster
 from tests.releases import each_live_release
 
@@ -19,18 +19,3 @@ async def test_pages_streams_and_status(tmp_path, release):
         assert [item.key async for item in client.stream()] == [b"a", b"b/1"]
         assert "problems" in await client.status()
         assert "state" in await client.resume_upgrade()
-
-
-@each_live_release
-async def test_a_replay_without_values_is_an_error(tmp_path, release):
-    async with released_cluster(release, tmp_path, 1) as cluster, Client(cluster.urls) as client:
-        for _ in range(2):
-            assert (await client.put("a", "v", prev=True, idempotency_key="new")).prev is None
-        for call in (
-            lambda: client.put("a", "w", prev=True, idempotency_key="put"),
-            lambda: client.txn().then(op.get("a")).commit(idempotency_key="txn"),
-            lambda: client.delete("a", prev=True, idempotency_key="delete"),
-        ):
-            await call()
-            with pytest.raises(ValuesUnavailableError, match="took effect"):
-                await call()

@@ -33,7 +33,6 @@ from tests.client.support import (
     run,
     write_token_file,
 )
-from tests.process.upgrades.released import released_cluster
 from tests.releases import each_live_release, extract
 from tests.support.cluster import Cluster
 from tests.support.embedded import embedded_node
@@ -453,17 +452,6 @@ with SyncClient(sys.argv[2]) as client, client.semaphore("jobs", 2) as permit:
     print(permit.name, flush=True)
     sys.stdin.read()
 """
-
-
-@pytest.mark.long
-@pytest.mark.process
-@each_live_release
-async def test_member_of_a_release_refuses_and_grants_nothing(tmp_path, release):
-    async with released_cluster(release, tmp_path, 1) as cluster, Client(cluster.urls) as client:
-        for wait_seconds in (0, None):
-            with pytest.raises(RequestFailedError, match="upgrade the members before"):
-                await take(client.semaphore("jobs", 2, wait_seconds=wait_seconds))
-        assert await client.list_locks() == []
 
 
 @pytest.mark.long

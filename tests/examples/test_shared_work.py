@@ -12,18 +12,11 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.examples.support import EXAMPLES, RELEASE
+from tests.examples.support import EXAMPLES
 from tests.support.timing import time_limit
 from tests.support.waiting import until_sync
 
-pytestmark = [
-    pytest.mark.long,
-    pytest.mark.process,
-    pytest.mark.skipif(
-        RELEASE is not None and not (EXAMPLES / "partitions.py").exists(),
-        reason="the release does not have these examples",
-    ),
-]
+pytestmark = [pytest.mark.long, pytest.mark.process]
 
 PERIOD = 60
 FIRST = 1000 * PERIOD

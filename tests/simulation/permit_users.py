@@ -1,4 +1,4 @@
-"""Simulated clients that share a semaphore: with permit requests, or as release 1.0 does.
+"""Simulated clients that share a semaphore.
 
 A holder appends "+OWNER;" and "-OWNER;" to one key, both fenced by its permit. It certainly held
 the permit between the two, so the key shows how many held one together.
@@ -9,12 +9,10 @@ from functools import partial
 from itertools import accumulate, count
 from random import Random
 
-from raftkv.kv.commands import AcquireLock, Append, Fenced, Once, ReleaseLock, encode_command
-from raftkv.kv.outcomes import LockHeld
-from raftkv.kv.semaphores import prefix_of, queue_of
+from raftkv.kv.commands import Append, Fenced, Once, ReleaseLock, encode_command
+from raftkv.kv.semaphores import prefix_of
 from raftkv.node.events import (
     CancelRequest,
-    LockRequest,
     PermitHeld,
     PermitRequest,
     TurnHasCome,
@@ -23,7 +21,7 @@ from raftkv.node.events import (
 from raftkv.node.messages import Failure
 
 PREFIX, LIMIT, LOG = prefix_of(b"jobs"), 3, b"permits/log"
-KINDS = ("confirming", "plain", "released")
+KINDS = ("confirming", "plain")
 TTL_MS = 1500
 WAIT_SECONDS, TIMEOUT_SECONDS = 3.0, 0.8
 
@@ -67,8 +65,7 @@ class PermitUsers:
         kind, _ = client
         while not self.is_stopping:
             owner = b"%b-%d" % (kind.encode(), next(self.numbers))
-            taking = self._poll(owner) if kind == "released" else self._ask(owner, kind)
-            if (permit := (yield from taking)) is None:
+            if (permit := (yield from self._ask(owner, kind))) is None:
                 continue
             assert self._owners.setdefault(permit, owner) == owner, "two owners, one token"
             yield from self._note(permit, b"+" + owner)
@@ -91,25 +88,6 @@ class PermitUsers:
                 return result.name, result.held.token
             self.reached["asked again"] += isinstance(result, TurnHasCome)
         return None
-
-    def _poll(self, owner):
-        """Wait for the queue's lock, and then try the permits until one is free."""
-        queue, permit = queue_of(PREFIX), None
-        join = encode_command(AcquireLock(queue, owner + b"-queue", TTL_MS, 4000, 1000))
-        first = yield lambda request_id, now: LockRequest(
-            request_id, join, queue, now + WAIT_SECONDS, now + TIMEOUT_SECONDS
-        )
-        if not isinstance(first, LockHeld):
-            return None
-        while permit is None and not self.is_stopping:
-            name = PREFIX + b"%d" % self.random.randrange(LIMIT)
-            held = yield _write(AcquireLock(name, owner, TTL_MS, 0, 1000))
-            if isinstance(held, LockHeld):
-                permit = name, held.token
-            else:
-                yield 0.1
-        yield _write(ReleaseLock(queue, first.token))
-        return permit
 
     def _note(self, permit, word):
         once = Once(word, bytes(16), 3_600_000, Fenced(*permit, Append(LOG, word + b";", 1 << 20)))

@@ -150,7 +150,7 @@ class ClusterCalls(ClientBase):
     async def _upgrades(self) -> list[_Upgrade]:
         """Return what each responding endpoint reports, starting with the newest release.
 
-        A member that is not upgraded yet knows only of the upgrade to its own release, if any.
+        A member that is not upgraded yet knows only of the upgrade to its own release.
         """
         found = []
         for endpoint in self.endpoints:

@@ -135,8 +135,7 @@ class OutcomeUnknownError(ClientError):
 class ValuesUnavailableError(ClientError):
     """The write took effect, but its retry could not return the values that it had read.
 
-    That happens if the history was compacted in between, if the node could not read it in time, or
-    if it runs release 1.0.
+    That happens if the history was compacted in between, or if the node could not read it in time.
     """
 
     def __init__(self, detail: str, *, result: object = None) -> None:

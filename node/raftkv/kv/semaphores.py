@@ -9,8 +9,7 @@ These names are a released format. Only the permits enforce the limit, so no fau
 admit too many holders. Fences, expiry and release need no rules of their own.
 
 The queue decides whose turn it is: the first free permit is for the first waiter, the second for
-the second, and so on. Those that remain are for anyone. Clients of release 1.0 wait in the same
-queue, and take their permit themselves once they are first.
+the second, and so on. Those that remain are for anyone.
 
 `raftkv.node.requests.permit_waits` takes permits on behalf of its clients.
 """

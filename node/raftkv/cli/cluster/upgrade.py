@@ -33,7 +33,7 @@ def status_command(session: Session) -> None:
         await client.status()  # fails with the usual message if no member responds
         upgrades = await client._upgrades()  # noqa: SLF001
         if not (upgrades and upgrades[0].status):
-            raise CommandError("no member at the given endpoints is upgraded and in a cluster yet")
+            raise CommandError("no member at the given endpoints is in a cluster yet")
         return upgrades[0].status
 
     _print(session, session.call(ClusterCalls, call))

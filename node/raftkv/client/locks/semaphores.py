@@ -12,7 +12,6 @@ from typing import Final
 from msgspec.structs import replace
 
 from raftkv.client.arguments import ArgumentError, checked_number, checked_text
-from raftkv.client.errors import RequestFailedError
 from raftkv.client.locks.deadlocks import find_call_site
 from raftkv.client.locks.lock import Lock, LockCalls, LockOptions, checked_lock_options
 from raftkv.client.locks.open_permits import OpenPermits, with_ticket
@@ -93,13 +92,6 @@ class Semaphore:
         )
         if response.status == 202:
             raise AskAgainError
-        if response.status == 404 and (problem := response.problem()) is not None:
-            raise RequestFailedError(
-                "this member runs release 1.0, which cannot grant permits: upgrade the members"
-                " before the programs that use semaphores",
-                status=404,
-                code=problem.code,
-            )
         held = decode_grant(response, "the semaphore", self.name)
         self._calls._grants.add((held.name, held.token), response.epoch)
         return held

@@ -190,7 +190,7 @@ def read_item(body: ReadItem, revision: int) -> Item | None:
 def values_unavailable(result: object, revision: int) -> ValuesUnavailableError:
     detail = (
         f"the write took effect at revision {revision}, but the response to its retry lacks the"
-        " values that it read: the history is compacted, or the node is lagging or runs release 1.0"
+        " values that it read: the history is compacted, or the node is lagging"
     )
     return ValuesUnavailableError(detail, result=result)
 

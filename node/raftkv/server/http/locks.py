@@ -241,7 +241,7 @@ def _listed(lock: LockInfo) -> ListedLock:
 
 
 def _name_at(cursor: str) -> bytes:
-    """Decode a cursor. Its format must stay, because clients of release 1.0 build them."""
+    """Return the name of the lock at which a cursor continues."""
     try:
         if cursor.isascii() and "%" not in cursor:
             return take.key_of_base64url(cursor)
