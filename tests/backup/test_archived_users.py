@@ -4,12 +4,12 @@ import pytest
 
 from raftkv.backup.recorder import Instant, Probe, Recorder
 from raftkv.backup.repository import Repository
-from raftkv.backup.times import parse_time
 from raftkv.kv.archive import Segment
 from raftkv.kv.commands import ChangeUsers, Put, RaiseLevel
 from raftkv.kv.store import Store
 from raftkv.kv.users import encode_users
 from raftkv.levels import LATEST_LEVEL
+from raftkv.times import parse_time
 from tests.backup.support import back_up, restored_store
 from tests.kv.memory_engine import MemoryEngineFactory
 from tests.kv.support import archived, run

@@ -11,10 +11,10 @@ from raftkv.backup.archiver import read_timeline
 from raftkv.backup.encryption import NO_KEYS, Keys
 from raftkv.backup.recorder import Instant, Probe, Recorder
 from raftkv.backup.repository import Repository
-from raftkv.backup.times import parse_time
 from raftkv.kv.archive import Segment
 from raftkv.kv.commands import Delete, GrantLease, Put, Txn
 from raftkv.kv.store import Store
+from raftkv.times import parse_time
 from tests.backup.support import back_up, restored_store
 from tests.kv.memory_engine import MemoryEngineFactory
 from tests.kv.support import archived, run

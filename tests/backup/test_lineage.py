@@ -9,10 +9,10 @@ from msgspec.structs import replace
 from raftkv.backup.errors import BackupError, NoBackupError
 from raftkv.backup.repository import Manifest, Repository
 from raftkv.backup.source import find_newer, open_source
-from raftkv.backup.times import parse_time
 from raftkv.kv.archive import Segment
 from raftkv.storage.snapshots import encode_header
 from raftkv.storage.trailer import encode_trailer
+from raftkv.times import parse_time
 from tests.backup.support import make_backup
 
 START_MS = parse_time("2025-01-01T00:00:00Z")

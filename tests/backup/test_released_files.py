@@ -1,18 +1,21 @@
 """Backups and archives that released versions wrote still restore. Runs their code from git."""
 
 import asyncio
+import subprocess
 from operator import itemgetter
 from pathlib import Path
 
 import pytest
 
+from raftkv.backup.errors import BackupError
 from raftkv.backup.repository import Repository
-from raftkv.backup.times import format_time
+from raftkv.backup.stream import ArchiverWatch
 from raftkv.client import Client
+from raftkv.times import format_time
 from tests.process.backups.archives import PATIENT, archiver, restore, wait_archived
 from tests.process.chaos.copies import restored_state
-from tests.process.upgrades.released import ask, check_out, start_with
-from tests.releases import Release, each_release, each_release_with_etcd
+from tests.process.upgrades.released import ask, check_out, released_cluster, start_with
+from tests.releases import LAST_UNSUPPORTED, Release, each_release, each_release_with_etcd
 from tests.support.cluster import COMMAND, Cluster
 
 pytestmark = [pytest.mark.long, pytest.mark.process]
@@ -92,3 +95,19 @@ async def test_a_folder_that_also_holds_the_backups_of_a_restored_cluster(
         await run(*released, "backup", "run", "--to", folder, "--endpoint", node.url)
     assert restore(folder, tmp_path / "new").exit_code == 0
     assert list(restored_state(tmp_path / "new")) == [b"earlier", b"later"]
+
+
+async def test_the_archiver_refuses_a_member_of_an_unsupported_release(tmp_path: Path) -> None:
+    async with released_cluster(LAST_UNSUPPORTED, tmp_path, 1) as cluster:
+        follow = ("backup", "follow", "--to", tmp_path / "backups", "--endpoint", cluster.urls[0])
+        process = await asyncio.create_subprocess_exec(*COMMAND, *follow, stderr=subprocess.PIPE)
+        _, errors = await process.communicate()
+        assert process.returncode == 1
+        assert b"first upgrade the cluster to 2.0.0" in errors
+        assert not [path for path in (tmp_path / "backups").rglob("*") if path.is_file()]
+
+        # In a mixed cluster, its watch can reach that member although another one was asked.
+        async with Client(cluster.urls) as client, ArchiverWatch(client, 0) as watch:
+            await client.put(b"k", b"v")
+            with pytest.raises(BackupError, match="without the users and roles"):
+                await watch.get(60)

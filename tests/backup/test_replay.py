@@ -15,11 +15,11 @@ from raftkv.backup.data_directory import opened_store
 from raftkv.backup.encryption import NO_KEYS, Keys
 from raftkv.backup.repository import Repository
 from raftkv.backup.source import open_source
-from raftkv.backup.times import format_time, parse_time
 from raftkv.cli.main import main
 from raftkv.kv.archive import Segment, read_segments
 from raftkv.kv.commands import Delete, GrantLease, Put
 from raftkv.kv.store import Store
+from raftkv.times import format_time, parse_time
 from tests.backup.support import back_up, restored_store
 from tests.kv.memory_engine import MemoryEngineFactory
 from tests.kv.support import archived, run

@@ -80,7 +80,7 @@ class Rig:
                 client, watch, "c", after, upload, earlier_probes=(), note=lambda _: None
             )
             await self.stream.probe()
-            self.task = asyncio.create_task(self.stream.run(self.stop, asyncio.Event().wait()))
+            self.task = asyncio.create_task(self.stream.run(self.stop))
             try:
                 yield
             finally:
@@ -197,13 +197,16 @@ async def test_a_watch_that_is_idle_slow_or_paused_has_not_stalled(node, monkeyp
             await stream.probe()
 
 
-async def test_an_interrupted_stream_is_freed_without_the_garbage_collector(node, request):
-    async def fail():
+async def test_an_interrupted_stream_is_freed_without_the_garbage_collector(
+    node, request, monkeypatch
+):
+    async def fail(_client):
         raise BackupError("interrupted")
 
     async def upload(_segment, _cut):
         pass
 
+    monkeypatch.setattr(streams, "send_probe", fail)
     request.addfinalizer(gc.enable)
     gc.disable()
     async with (
@@ -214,6 +217,6 @@ async def test_an_interrupted_stream_is_freed_without_the_garbage_collector(node
             client, watch, "c", node.revision, upload, earlier_probes=(), note=lambda _: None
         )
         with pytest.raises(BackupError):
-            await stream.run(asyncio.Event(), fail())
+            await stream.run(asyncio.Event())
     stream = weakref.ref(stream)
     await until(lambda: stream() is None)

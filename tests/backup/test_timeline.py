@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from raftkv.backup.errors import BackupError
 from raftkv.backup.repository import BackupInfo, SegmentInfo
 from raftkv.backup.timeline import Timeline
-from raftkv.backup.times import parse_time
+from raftkv.times import parse_time
 from tests.kv.support import DETERMINISTIC
 from tests.support.steps import assert_linear
 

@@ -12,7 +12,7 @@ import pytest
 from raftkv.backup import restore
 from raftkv.backup.encryption import AGE_MAGIC, Keys, generate_key
 from raftkv.backup.repository import Repository
-from raftkv.backup.times import format_time
+from raftkv.times import format_time
 from tests.cli.support import RAFTKV, raftkv, store
 from tests.process.backups.archives import NEW_NODE, archiver
 from tests.process.chaos.copies import restored_state

@@ -27,10 +27,10 @@ from moto.server import DomainDispatcherApplication
 
 from raftkv.backup.bucket import Bucket
 from raftkv.backup.repository import Repository
-from raftkv.backup.times import parse_time
 from raftkv.cli.main import main
 from raftkv.kv.archive import Revision, Segment, read_segments
 from raftkv.node.status import State
+from raftkv.times import parse_time
 from tests.cli.support import record_response
 from tests.client.support import write_token_file
 from tests.server.http.fake_driver import FakeDriver

@@ -17,15 +17,14 @@ from contextlib import suppress
 from functools import partial
 from math import inf
 from pathlib import Path
-from typing import Final, cast
+from typing import Final
 
 from raftkv.backup.errors import BackupError, OutageError
 from raftkv.backup.lineage import find_histories
 from raftkv.backup.recorder import PROBES_MAX, Cut, Instant, Probe
-from raftkv.backup.repository import Manifest, Repository
+from raftkv.backup.repository import Repository
 from raftkv.backup.stream import PROBE_INTERVAL_SECONDS, ArchiverWatch, Stream, now, send_probe
 from raftkv.backup.timeline import Timeline
-from raftkv.backup.times import format_time
 from raftkv.backup.upload import cluster_id_of
 from raftkv.backup.verify import back_up
 from raftkv.client import (
@@ -37,9 +36,9 @@ from raftkv.client import (
     UnreachableError,
 )
 from raftkv.kv.archive import Segment
+from raftkv.levels import FLOOR_LEVEL
+from raftkv.times import format_time
 
-_USERS_POLL_SECONDS: Final = 5.0
-_USERS_BACKUP_PAUSE_SECONDS: Final = 60.0
 _RETRY_SECONDS: Final = 1.0
 
 
@@ -115,7 +114,9 @@ class Archiver:
             await asyncio.sleep(_RETRY_SECONDS)
 
     async def _resume(self, client: Client) -> None:
-        cluster_id = cluster_id_of(await client.status())
+        status = await client.status()
+        _refuse_unsupported(str(status["version"]))
+        cluster_id = cluster_id_of(status)
         if cluster_id is None:
             raise BackupError("the node is not in a cluster yet")
         if cluster_id != self._cluster_id:
@@ -148,25 +149,9 @@ class Archiver:
         finally:
             probing.cancel()
 
-    async def _back_up(self, client: Client) -> Manifest:
-        path, manifest = await back_up(client, self._repository, self._scratch)
+    async def _back_up(self, client: Client) -> None:
+        path, _ = await back_up(client, self._repository, self._scratch)
         self._log(f"took a backup: {self._repository.url_of(path)}")
-        return manifest
-
-    async def _back_up_users(self, client: Client, timeline: Timeline) -> None:
-        """Take a backup whenever users or roles have changed.
-
-        Segments hold them too, but release 1.0 neither sends them to a watch nor restores them.
-        """
-        read = partial(asyncio.to_thread, self._repository.manifest, timeline.backups[-1])
-        manifest = await self._despite_outages(read)
-        while True:
-            await asyncio.sleep(_USERS_POLL_SECONDS)
-            with suppress(ClientError):  # the stream decides whether the cluster is gone
-                revision = cast("int", (await client.status()).get("users_revision", 1))
-                if revision > (manifest.users_revision if manifest else 1):
-                    manifest = await self._despite_outages(partial(self._back_up, client))
-                    await asyncio.sleep(_USERS_BACKUP_PAUSE_SECONDS)
 
     async def _follow(self, client: Client, cluster_id: str, timeline: Timeline) -> None:
         start = {"restorable_from": format_time(timeline.extent[0])}
@@ -200,7 +185,17 @@ class Archiver:
             if not self._has_started or self._last_error:
                 self._log(f"following from revision {timeline.revision}; press Ctrl-C to stop")
             self._has_started, self._last_error = True, ""
-            await stream.run(self._stop, self._back_up_users(client, timeline))
+            await stream.run(self._stop)
+
+
+def _refuse_unsupported(version: str) -> None:
+    """Such a member sends no users and roles, so a restore would bring back revoked access."""
+    oldest = FLOOR_LEVEL.first_release
+    if int(version.partition(".")[0]) < int(oldest.partition(".")[0]):
+        raise BackupError(
+            f"the member runs release {version}, which cannot be archived: first upgrade the "
+            f"cluster to {oldest}.0, and use the archiver of that release until then"
+        )
 
 
 def read_timeline(repository: Repository, cluster_id: str) -> Timeline | None:

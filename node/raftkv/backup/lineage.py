@@ -20,8 +20,8 @@ from dataclasses import dataclass
 from raftkv.backup.errors import BackupError
 from raftkv.backup.repository import BackupInfo, Listing, Repository, SegmentInfo
 from raftkv.backup.timeline import Timeline
-from raftkv.backup.times import format_time, now_ms
 from raftkv.kv.restoring import REVISION_JUMP
+from raftkv.times import format_time, now_ms
 
 
 @dataclass(slots=True)

@@ -14,8 +14,8 @@ from raftkv.backup.errors import BackupError
 from raftkv.backup.lineage import History
 from raftkv.backup.repository import Repository, SegmentInfo
 from raftkv.backup.timeline import Plan
-from raftkv.backup.times import format_time
 from raftkv.kv.archive import Segment, read_segments
+from raftkv.times import format_time
 
 # Prefetching hides object store latency, at the cost of holding this many segments in memory.
 _PREFETCH: Final = 4

@@ -22,8 +22,8 @@ import msgspec
 from raftkv.backup.encryption import NO_KEYS, Keys, has_age_header
 from raftkv.backup.errors import BackupError, NoBackupError
 from raftkv.backup.folder import Folder, make_folder
-from raftkv.backup.times import format_time, now_ms, parse_time
 from raftkv.kv.archive import Segment, encode_segment
+from raftkv.times import format_time, now_ms, parse_time
 
 if TYPE_CHECKING:
     from raftkv.backup.bucket import Bucket
@@ -52,7 +52,6 @@ class Manifest(msgspec.Struct, frozen=True):
     # Set only for a restored cluster; see `raftkv.kv.restoring.Origin`.
     ancestors: tuple[str, ...] = ()
     restored_ms: int | None = None
-    users_revision: int = 1  # as in /v1/status
 
 
 class BackupInfo(msgspec.Struct, frozen=True):

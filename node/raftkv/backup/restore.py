@@ -26,7 +26,6 @@ from raftkv.backup.backup_file import (
     read_info,
 )
 from raftkv.backup.progress import Advance, Progress, no_progress
-from raftkv.backup.times import now_ms
 from raftkv.kv import restoring
 from raftkv.kv.archive import Segment
 from raftkv.kv.engine import Engine, EngineCopy, EngineError, StoreError, Table
@@ -60,6 +59,7 @@ from raftkv.storage.snapshots import (
 )
 from raftkv.storage.upgrade_files import mark_finalized
 from raftkv.storage.wal import LogTail, Wal, create_segment
+from raftkv.times import now_ms
 
 # Names in the data directory.
 STORE: Final = "store"
@@ -84,7 +84,6 @@ class Restored(msgspec.Struct, frozen=True):
     cluster_id: str
     revision: int
     keys: int
-    users_revision: int
     source_origin: restoring.Origin | None
 
 
@@ -218,9 +217,7 @@ def restore(
     engines.close_clean(engine)
     run_task(disk, mark_finalized())
     run_task(disk, write_identity(msgspec.structs.replace(identity, cluster_id=cluster_id)))
-    return Restored(
-        member, cluster_id, store.revision, store.key_count, store.users.revision, origin
-    )
+    return Restored(member, cluster_id, store.revision, store.key_count, origin)
 
 
 def load_backup(

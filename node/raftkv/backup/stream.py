@@ -3,17 +3,19 @@
 import asyncio
 import base64
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import suppress
 from math import inf
 from typing import Final, override
 
 from raftkv.backup.errors import BackupError
 from raftkv.backup.recorder import Cut, Instant, OutOfOrderError, Probe, Recorder
-from raftkv.backup.times import now_ms
 from raftkv.client import AccessError, Client, ClientError, Event, UnreachableError, Watch
+from raftkv.client.feed import Groups
 from raftkv.client.protocol.sse import SseEvent
+from raftkv.client.transport import streams
 from raftkv.kv.archive import Segment
+from raftkv.times import now_ms
 
 PROBE_INTERVAL_SECONDS: Final = 0.25
 # Chosen so that a change reaches the archive within ten seconds, including the upload.
@@ -39,14 +41,28 @@ class ArchiverWatch(Watch):
         transport = client._transport  # noqa: SLF001 - programs have no use for such a watch
         super().__init__(transport, {"prefix": ""}, from_revision=after)
         self.on_users: Callable[[bytes], None] = lambda _: None
+        self._has_users = False  # from the current connection
 
     @override
     def _headers(self) -> dict[str, str]:
         return {**super()._headers(), "X-RaftKV-Archiver": "true"}
 
     @override
+    async def _steps(self, stream: streams.Stream) -> AsyncIterator[tuple[Groups[Event], SseEvent]]:
+        """The archiver has checked the release of one member, but any other may serve the watch."""
+        self._has_users = False
+        async for groups, last in super()._steps(stream):
+            if groups and not self._has_users:
+                raise BackupError(
+                    "a member sends changes without the users and roles: upgrade it, or let the "
+                    "proxy in front of it pass the header X-RaftKV-Archiver"
+                )
+            yield groups, last
+
+    @override
     def _collect(self, event: SseEvent, group: list[Event]) -> tuple[Event, ...]:
         if event.kind == "users":
+            self._has_users = True
             self.on_users(base64.b64decode(event.data))
         return super()._collect(event, group)
 
@@ -91,9 +107,9 @@ class Stream:
         self._ttls: dict[int, asyncio.Task[int | None]] = {}
         self._lookups = asyncio.Semaphore(_CONCURRENT_LOOKUPS)
 
-    async def run(self, stop: asyncio.Event, companion: Coroutine[None, None, None]) -> None:
+    async def run(self, stop: asyncio.Event) -> None:
         """Run until ``stop`` is set or a task fails, then upload the changes received so far."""
-        producers = list(map(asyncio.create_task, (self._read(), self._poll(stop), companion)))
+        producers = [asyncio.create_task(self._read()), asyncio.create_task(self._poll(stop))]
         uploader = asyncio.create_task(self._write())
         try:
             done, _ = await asyncio.wait(

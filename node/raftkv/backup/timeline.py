@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 from raftkv.backup.errors import BackupError
 from raftkv.backup.repository import BackupInfo, SegmentInfo
-from raftkv.backup.times import format_time
+from raftkv.times import format_time
 
 # The clock skew tolerated between two archivers.
 _SKEW_MS: Final = 2000

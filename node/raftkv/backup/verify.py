@@ -20,9 +20,9 @@ from raftkv.backup.folder import private
 from raftkv.backup.progress import Progress, no_progress
 from raftkv.backup.repository import Manifest, Repository
 from raftkv.backup.restore import RESTORE_ERRORS, restore_file
-from raftkv.backup.times import format_time, now_ms
 from raftkv.client import Client
 from raftkv.node.settings import NodeSettings
+from raftkv.times import format_time, now_ms
 
 _SCRATCH_PREFIX: Final = "raftkv-backup-"
 _TEST_NODE: Final = NodeSettings(name="test", peer_url="test:1", client_url="", version="")
@@ -95,7 +95,6 @@ def _verify(repository: Repository, path: str, scratch: Path, progress: Progress
         verified_at=format_time(now_ms(), "seconds"),
         ancestors=() if origin is None else origin.ancestors,
         restored_ms=None if origin is None else origin.restored_ms,
-        users_revision=restored.users_revision,
     )
     repository.put_manifest(path, manifest)
     return manifest

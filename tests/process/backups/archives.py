@@ -9,8 +9,8 @@ from pathlib import Path
 from click.testing import CliRunner, Result
 
 from raftkv.backup.source import open_source
-from raftkv.backup.times import parse_time
 from raftkv.cli.main import main
+from raftkv.times import parse_time
 from tests.support.waiting import until
 
 NEW_NODE = ("--id", "r1", "--peer-url", "127.0.0.1:1", "--client-url", "http://127.0.0.1:2")

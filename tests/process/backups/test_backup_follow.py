@@ -20,12 +20,12 @@ from raftkv.backup.archiver import Archiver, read_timeline
 from raftkv.backup.errors import BackupError
 from raftkv.backup.recorder import LAG_MS
 from raftkv.backup.repository import Repository
-from raftkv.backup.times import format_time, now_ms, parse_time
 from raftkv.cli.main import main
 from raftkv.client import Client, Watch, op
 from raftkv.kv.archive import read_segments
 from raftkv.kv.store import Store
 from raftkv.lmdb_store.environment import LmdbEngineFactory
+from raftkv.times import format_time, now_ms, parse_time
 from tests.process.backups.archives import (
     archiver,
     restore,
@@ -334,10 +334,7 @@ async def test_a_stalled_watch_ends_the_archiver_with_an_error(
 
 
 @pytest.mark.long
-async def test_a_change_of_users_causes_a_backup(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("raftkv.backup.archiver._USERS_POLL_SECONDS", 0.01)
+async def test_a_change_of_users_is_restored_without_another_backup(tmp_path: Path) -> None:
     repository, stop = Repository(str(tmp_path / "archive"), create=True), asyncio.Event()
     messages: asyncio.Queue[str] = asyncio.Queue()
     async with (
@@ -349,12 +346,11 @@ async def test_a_change_of_users_causes_a_backup(
         running = Archiver(repository, None, messages.put_nowait, lambda _: None).run(client, stop)
         task = asyncio.create_task(running)
         assert [(await messages.get()).split()[0] for _ in range(2)] == ["took", "following"]
-        await client.put(b"k", b"")
         async with session.post(f"{cluster.urls[0]}/v3/auth/role/add", json={"name": "r"}) as added:
             assert added.status == 200
-        assert "took a backup" in await messages.get()
         stop.set()
         await task
+    assert len(repository.scan().backups) == 1
     assert restore(tmp_path / "archive", tmp_path / "new").exit_code == 0
     engines = LmdbEngineFactory(str(tmp_path / "new" / "store"))
     store = Store(engines.open())

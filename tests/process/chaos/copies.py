@@ -27,11 +27,11 @@ from raftkv.backup.recorder import LAG_MS
 from raftkv.backup.repository import Repository
 from raftkv.backup.restore import restore_file
 from raftkv.backup.source import open_source
-from raftkv.backup.times import format_time, now_ms
 from raftkv.client import Client, ClientError, Event, op
 from raftkv.kv.archive import read_segments
 from raftkv.kv.engine import Table
 from raftkv.node.settings import NodeSettings
+from raftkv.times import format_time, now_ms
 from tests.support.cluster import COMMAND
 from tests.support.keys import add_key
 from tests.support.waiting import until

@@ -13,7 +13,6 @@ from raftkv.backup.download import Downloaded, download
 from raftkv.backup.encryption import Keys, has_age_header
 from raftkv.backup.folder import make_folder, publish, temporary_file
 from raftkv.backup.repository import Repository, plain_refused, standalone_backup_name
-from raftkv.backup.times import now_ms
 from raftkv.cli.data.encryption import allow_plain_option, keys_option
 from raftkv.cli.data.output_names import (
     URL_START,
@@ -32,6 +31,7 @@ from raftkv.cli.support.session import Session
 from raftkv.cli.support.streams import OutputFormat
 from raftkv.client.backup import BackupCalls
 from raftkv.interchange.records import format_of_name
+from raftkv.times import now_ms
 
 _Save = Callable[[BinaryIO], Downloaded]
 

@@ -12,7 +12,6 @@ import click
 from raftkv.backup.archiver import Archiver, read_timeline
 from raftkv.backup.encryption import Keys
 from raftkv.backup.repository import Repository
-from raftkv.backup.times import format_time
 from raftkv.backup.verify import back_up
 from raftkv.cli.data.access_wait import access_wait_option, run_with_access
 from raftkv.cli.data.encryption import allow_plain_option, keys_option
@@ -27,6 +26,7 @@ from raftkv.cli.support.quantity_types import duration
 from raftkv.cli.support.session import Session
 from raftkv.client import Client
 from raftkv.quantities import to_milliseconds
+from raftkv.times import format_time
 
 
 def _check_to(_context: click.Context, _option: object, url: str) -> str:

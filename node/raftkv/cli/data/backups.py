@@ -4,11 +4,11 @@ import click
 
 from raftkv.backup.lineage import find_histories
 from raftkv.backup.repository import Repository
-from raftkv.backup.times import format_time
 from raftkv.cli.data.report import reporting_errors
 from raftkv.cli.support.options import output_option
 from raftkv.cli.support.printing import print_listing
 from raftkv.cli.support.streams import OutputFormat
+from raftkv.times import format_time
 
 _HEADER = (
     "taken at", "cluster", "revision", "bytes", "verified", "restorable times", "url", "encrypted",

@@ -19,7 +19,6 @@ from raftkv.backup.restore import (
     restore_file,
 )
 from raftkv.backup.source import Source, find_newer, open_file, open_source
-from raftkv.backup.times import parse_time
 from raftkv.cli.data.encryption import keys_option
 from raftkv.cli.data.report import reporting_errors
 from raftkv.cli.support.errors import CommandError
@@ -30,6 +29,7 @@ from raftkv.files.ownership import keeping_owner
 from raftkv.node.settings import NodeSettings
 from raftkv.storage.errors import CorruptionError, SnapshotRefusedError
 from raftkv.storage.layout import IDENTITY
+from raftkv.times import parse_time
 
 
 def _parse_before(_context: click.Context, _option: object, text: str | None) -> int | None:

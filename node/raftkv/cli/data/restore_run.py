@@ -10,7 +10,6 @@ from raftkv.backup import upload
 from raftkv.backup.encryption import Keys
 from raftkv.backup.errors import BackupError, NoBackupError
 from raftkv.backup.source import Source, find_latest, find_newer, open_source
-from raftkv.backup.times import format_time
 from raftkv.cli.data.access_wait import access_wait_option, run_with_access
 from raftkv.cli.data.encryption import keys_option
 from raftkv.cli.data.report import report_option, report_result, reporting_errors
@@ -26,6 +25,7 @@ from raftkv.cli.support.printing import print_note
 from raftkv.cli.support.progress import bar
 from raftkv.cli.support.session import Session
 from raftkv.client import Client
+from raftkv.times import format_time
 
 
 @click.command("restore run")

@@ -6,11 +6,12 @@ docs/security.md describes the fields. Lines never contain values or tokens.
 import json
 import re
 from collections.abc import Callable
-from datetime import UTC, datetime
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
 import msgspec
+
+from raftkv.times import format_time, now_ms
 
 NAME: Final = "raftkv.audit"
 
@@ -55,7 +56,7 @@ class Audit:
         """Write a line for a request that ``who`` sent from ``address``."""
         line = {
             "logger": NAME,
-            "time": datetime.now(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z"),
+            "time": format_time(now_ms()),
             "node": self._node,
             "who": who,
             "address": address,

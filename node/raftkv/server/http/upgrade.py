@@ -16,8 +16,8 @@ from raftkv.server.http import parameters as take
 from raftkv.server.http.guards import refuse_guards
 from raftkv.server.http.responses import json_response
 from raftkv.server.problems import Refused
-from raftkv.server.tls.validity import rfc3339
 from raftkv.server.web.calls import JSON, Request, Response, Route
+from raftkv.times import format_time, now_ms
 
 # Long enough for the other members to probe this one, and to be probed in turn.
 PROBES_SECONDS: Final = 2.5
@@ -29,7 +29,7 @@ def upgrade_status(service: Service) -> UpgradeStatus | None:
     status = service.driver.view.upgrade()
     if status is None or status.finalizes_in_seconds is None:
         return status
-    deadline = rfc3339(time.time() + status.finalizes_in_seconds)
+    deadline = format_time(now_ms() + status.finalizes_in_seconds * 1000, "seconds")
     return msgspec.structs.replace(status, finalizes_at=deadline)
 
 

@@ -11,11 +11,11 @@ import json
 import logging
 import sys
 from dataclasses import asdict, dataclass
-from datetime import UTC, datetime
 from time import monotonic
 from typing import Final, override
 
 from raftkv.server.loop.line_queue import LineQueue
+from raftkv.times import format_time
 
 #: How long an exit waits for the last lines.
 FLUSH_SECONDS_MAX: Final = 1.0
@@ -60,7 +60,7 @@ class _Formatter(logging.Formatter):
     @override
     def format(self, record: logging.LogRecord) -> str:
         message, level, context = record.getMessage(), record.levelname.lower(), self._context
-        time = datetime.fromtimestamp(record.created, UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
+        time = format_time(record.created * 1000, "microseconds")
         traceback = self.formatException(record.exc_info) if record.exc_info else ""
         if self._is_json:
             fields = {"event": message, "level": level, "timestamp": time, **asdict(context)}

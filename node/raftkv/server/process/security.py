@@ -23,7 +23,8 @@ from raftkv.server.config.settings import ServerSettings
 from raftkv.server.metrics import Metrics
 from raftkv.server.process.reload import POLL_SECONDS, Reloader, WatchedFiles
 from raftkv.server.tls.contexts import PeerTls, ServerTls, TlsMode, check_cas
-from raftkv.server.tls.validity import Validity, check_bundle, fingerprints, rfc3339, validities
+from raftkv.server.tls.validity import Validity, check_bundle, fingerprints, validities
+from raftkv.times import format_time
 
 if TYPE_CHECKING:
     from raftkv.server.tls.certificates import Ca, Leaf
@@ -200,7 +201,12 @@ class Security:
         """Return, for each use, the certificate that needs renewal first."""
         now = self._clock()
         return tuple(
-            CertificateStatus(use, first.subject, rfc3339(first.not_after), first.is_expiring(now))
+            CertificateStatus(
+                use,
+                first.subject,
+                format_time(first.not_after * 1000, "seconds"),
+                first.is_expiring(now),
+            )
             for use, first in self._most_urgent(now).items()
         )
 
@@ -229,7 +235,7 @@ class Security:
                 severity = Severity.WARNING if use.endswith("_ca") else Severity.ERROR
                 yield NodeProblem(ProblemCode.CERTIFICATE_INVALID, severity, f"{use}: {error}")
             elif first.is_expiring(now):
-                expiry = rfc3339(first.not_after)
+                expiry = format_time(first.not_after * 1000, "seconds")
                 message = f"{use}: certificate {first.subject!r} expires at {expiry}"
                 yield NodeProblem(ProblemCode.CERTIFICATE_EXPIRING, Severity.WARNING, message)
 

@@ -5,8 +5,9 @@ import re
 import ssl
 import warnings
 from collections.abc import Sequence
-from datetime import UTC, datetime
 from typing import Final, NamedTuple
+
+from raftkv.times import format_time
 
 # Replacing a CA involves every client, so its warning comes earlier.
 WARN_SECONDS: Final = 30 * 86_400.0
@@ -37,9 +38,11 @@ class Validity(NamedTuple):
     def error(self, now: float) -> str | None:
         """Return why the certificate is invalid at ``now``, or None if it is valid."""
         if now >= self.not_after:
-            return f"certificate {self.subject!r} expired at {rfc3339(self.not_after)}"
+            end = format_time(self.not_after * 1000, "seconds")
+            return f"certificate {self.subject!r} expired at {end}"
         if now < self.not_before:
-            return f"certificate {self.subject!r} is not valid before {rfc3339(self.not_before)}"
+            start = format_time(self.not_before * 1000, "seconds")
+            return f"certificate {self.subject!r} is not valid before {start}"
         return None
 
 
@@ -88,8 +91,3 @@ def fingerprints(pem: str) -> tuple[str, ...]:
         hashlib.sha256(ssl.PEM_cert_to_DER_cert(text)).hexdigest()
         for text in _CERTIFICATE.findall(pem)
     )
-
-
-def rfc3339(timestamp: float) -> str:
-    """Format a Unix timestamp in UTC, to the second."""
-    return f"{datetime.fromtimestamp(timestamp, UTC):%Y-%m-%dT%H:%M:%SZ}"

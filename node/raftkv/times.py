@@ -1,4 +1,4 @@
-"""Wall-clock times as milliseconds since 1970, and their ISO 8601 form."""
+"""Wall-clock times as milliseconds since 1970, and their text form."""
 
 import time
 from datetime import UTC, datetime, timedelta
@@ -27,7 +27,7 @@ def parse_time(text: str) -> int:
     return (at - _EPOCH) // timedelta(milliseconds=1)
 
 
-def format_time(at_ms: int, precision: str = "milliseconds") -> str:
-    """Format a time in UTC."""
+def format_time(at_ms: float, precision: str = "milliseconds") -> str:
+    """Format a time by RFC 3339, in UTC, such as ``2027-01-10T09:31:07.250Z``."""
     at = _EPOCH + timedelta(milliseconds=at_ms)
     return at.isoformat(timespec=precision).replace("+00:00", "Z")
