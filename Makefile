@@ -159,7 +159,7 @@ chaos: $(DEV) ## inject faults into real nodes and check all histories: CHAOS_SE
 test-disk: $(DEV) ## test full, hanging and failing disks (needs root): three minutes
 	$(UNSHARE) $(BIN)/python -m pytest --some-must-run -m own_target tests/process/storage/test_disk.py
 
-test-rollback: $(DEV) ## upgrade from every release, roll back and finalize, under load
+test-rollback: $(DEV) ## upgrade from every supported release, roll back and finalize, under load
 	$(BIN)/python -m pytest -m "" tests/process/upgrades/test_rollback.py tests/test_install.py
 
 test-stable: $(DEV) ## check that CPU and disk load cause no election (needs root): STABLE_SECONDS=600

@@ -28,7 +28,7 @@ PAGES = (
 PACKAGES = (ROOT, ROOT / "node" / "raftkv", ROOT / "operator" / "raftkv_operator")
 
 SHIPPED = ("charts", "manifests", "node", "operator")
-STORED_DATA = ("backups.md", "file-formats.md", "state-machine.md")
+STORED_DATA = ("CHANGELOG.md", "backups.md", "file-formats.md", "state-machine.md")
 
 # Flags of curl, helm, kubectl, etcdctl, the operator, and the tools that `make` runs.
 FOREIGN_FLAGS = {
@@ -50,10 +50,11 @@ _COMMAND = re.compile(
     r"(?:`|^ {4,}(?:\$ )?| -- )(?:\.venv/bin/)?(raftkv(?: [^`\n]*)?)", re.MULTILINE
 )
 _MAKE = re.compile(r"(?:`|^ {4,})make ([a-z0-9-]+)", re.MULTILINE)
-# Matches "from 0.4" and "chart 0.6.0", but not "of 0.5 s" or "of 0.10 ms".
+# Matches "from 0.4" and "release 1", but not "of 0.5 s", "of 0.10 ms" or "Version 1.0".
 _EARLY_VERSION = re.compile(
-    r"(?i)\b(?:release|version|chart|image|raftkv|from|to|of|with|before|since)"
-    r"[ :]0\.[1-7]\b(?! s\b)"
+    r"(?i)\b(?:release|chart|image|raftkv|from|to|of|with|before|since)"
+    r"[ :](?:0\.[1-7]|1\.0)\b(?! s\b)"
+    r"|\bversion 0\.[1-7]\b|\brelease 1\b|\b1\.0\.0\b"
 )
 _TARGET = re.compile(r"^([a-z0-9-]+):", re.MULTILINE)
 # Paths are relative to the repository root or to a package.
@@ -117,9 +118,7 @@ def test_the_links_of_a_release_still_lead_to_their_subject(
 ) -> None:
     """Its alerts and messages stay in use after the manual has changed."""
     links = links_in_sources(extract(release, tmp_path, *SHIPPED))
-    # Only comments link to the pages for contributors.
-    internal = {f"docs/{page.name}" for page in TOUR.parent.iterdir()}
-    assert broken({link for link in links if link[0] not in internal}) == []
+    assert broken(links) == []
     assert len({anchor for link, anchor in links if link == "docs/alerts.md"}) > 10
 
 
