@@ -26,6 +26,11 @@ def make_sources(target: Path) -> None:
     parts = [SOURCES / part for part in PARTS] + sorted((SOURCES / "client").rglob("*.py"))
     for part in parts:
         text = re.sub(r"(?m)^( *from) raftkv\b", r"\1 raftkv_client", part.read_text())
+        text = re.sub(
+            r"__lazy_modules__ = \[[^]]*\]",
+            lambda found: found[0].replace('"raftkv.', '"raftkv_client.'),
+            text,
+        )
         copy = target / "raftkv_client" / part.relative_to(SOURCES)
         copy.parent.mkdir(parents=True, exist_ok=True)
         copy.write_text(text)

@@ -1,5 +1,8 @@
 """Decoding of text files in UTF-8, UTF-16 or UTF-32, with or without a byte-order mark."""
 
+__lazy_modules__ = ["json"]
+
+import json
 from typing import Final
 
 BYTE_ORDER_MARK: Final = "\ufeff"
@@ -11,8 +14,6 @@ def decode_text(data: bytes, errors: str = "strict") -> str:
     Raises:
         ValueError: The data is invalid in the detected encoding; the message names the line.
     """
-    import json  # noqa: PLC0415 - most scripts that import the client start faster without it
-
     encoding = json.detect_encoding(data)  # works for any text that starts with an ASCII character
     try:
         return data.decode(encoding, errors if encoding.startswith("utf-8") else "strict")

@@ -21,6 +21,7 @@ from tests.client.support import tls_flags
 from tests.support.certificates import Authority
 from tests.support.dead_addresses import REFUSED, blackhole
 from tests.support.embedded import embedded_node
+from tests.support.platforms import HAS_LAZY_IMPORTS
 from tests.support.proxy import CLIENT, Proxy
 from tests.support.waiting import until
 
@@ -369,4 +370,6 @@ print(threading.active_count(), *{"aiohttp", "yarl", "json", "hashlib"} & set(sy
 
 def test_a_script_needs_no_thread_and_none_of_the_slow_imports(node):
     command = [sys.executable, "-W", "error", "-c", SCRIPT, node.url]
-    assert subprocess.check_output(command, text=True, timeout=100) == "1\n"
+    threads, *modules = subprocess.check_output(command, text=True, timeout=100).split()
+    assert threads == "1"
+    assert set(modules) <= (set() if HAS_LAZY_IMPORTS else {"yarl", "json", "hashlib"})

@@ -1,14 +1,14 @@
 """Downloads a backup into a file, with optional encryption."""
 
-from typing import TYPE_CHECKING, BinaryIO, NamedTuple
+__lazy_modules__ = ["raftkv.storage.snapshots"]
+
+from typing import BinaryIO, NamedTuple
 
 from raftkv.backup.encryption import Keys
 from raftkv.backup.progress import Progress
 from raftkv.client.backup import BackupCalls
+from raftkv.storage.snapshots import SnapshotMeta, decode_header
 from raftkv.storage.trailer import HEADER_BYTES
-
-if TYPE_CHECKING:
-    from raftkv.storage.snapshots import SnapshotMeta
 
 
 class Downloaded(NamedTuple):
@@ -20,8 +20,6 @@ class Downloaded(NamedTuple):
 
     @property
     def meta(self) -> SnapshotMeta:
-        from raftkv.storage.snapshots import decode_header  # noqa: PLC0415 - slow to import
-
         return decode_header(self.header)[0]
 
 

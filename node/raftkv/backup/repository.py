@@ -9,24 +9,24 @@ The last kind has no manifest, because it only gets its name after its checksum 
 Files with other names are ignored. The random part of an encrypted object is `ec` and eight digits.
 """
 
+__lazy_modules__ = ["raftkv.backup.bucket"]
+
 import io
 import re
 import secrets
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, BinaryIO, Final, NamedTuple
+from typing import BinaryIO, Final, NamedTuple
 from urllib.parse import quote, unquote, urlsplit
 
 import msgspec
 
+from raftkv.backup.bucket import Bucket
 from raftkv.backup.encryption import NO_KEYS, Keys, has_age_header
 from raftkv.backup.errors import BackupError, NoBackupError
 from raftkv.backup.folder import Folder, make_folder
 from raftkv.kv.archive import Segment, encode_segment
 from raftkv.times import format_time, now_ms, parse_time
-
-if TYPE_CHECKING:
-    from raftkv.backup.bucket import Bucket
 
 _BACKUP: Final = re.compile(r"(\d{8}T\d{6}Z)-r(\d+)-[0-9a-f]+\.backup")
 _STANDALONE_BACKUP: Final = re.compile(r"raftkv-(\d{8}T\d{6}Z)-r(\d+)-(.+)\.backup")
@@ -115,11 +115,9 @@ class Repository:
         self._allows_plain = allows_plain
         self._files: Folder | Bucket
         if (folder := local_path(url)) is None:
-            from raftkv.backup import bucket  # noqa: PLC0415 - its library is slow to import
-
             # Backups run unattended, so a late error is better than a missed backup.
             address = url.rstrip("/") if url.count("/") > 2 else url
-            self._files = bucket.Bucket(address, is_patient=create)
+            self._files = Bucket(address, is_patient=create)
             return
         try:
             if create:

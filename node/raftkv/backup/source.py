@@ -1,5 +1,7 @@
 """Resolves the URL given to a restore into one backup and the changes to replay on top of it."""
 
+__lazy_modules__ = ["raftkv.backup.bucket"]
+
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -8,6 +10,7 @@ from typing import BinaryIO
 from urllib.parse import unquote
 
 from raftkv.backup.backup_file import identify
+from raftkv.backup.bucket import Bucket
 from raftkv.backup.encryption import NO_KEYS, Keys
 from raftkv.backup.errors import BackupError, NoBackupError
 from raftkv.backup.lineage import History, find_histories, find_successor, read_ancestry, select
@@ -142,8 +145,6 @@ def _advancing(source: Source, segments: Iterable[Segment]) -> Iterator[Segment]
 
 
 def _is_object(url: str) -> bool:
-    from raftkv.backup.bucket import Bucket  # noqa: PLC0415 - its library is slow to import
-
     folder, name = _split(url)
     return url.rstrip("/").count("/") > 2 and Bucket(folder).exists(name)
 

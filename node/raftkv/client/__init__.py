@@ -48,80 +48,100 @@ Locks, leases, watches and caches keep working between calls, so they need tasks
 they know about the cluster (`transport.context`).
 """
 
-from importlib import import_module
-from typing import TYPE_CHECKING
+# A program does not wait for the parts that it leaves out.
+__lazy_modules__ = [
+    "raftkv.client.backup",
+    "raftkv.client.batch",
+    "raftkv.client.blocking.coordination",
+    "raftkv.client.blocking.elections",
+    "raftkv.client.blocking.semaphores",
+    "raftkv.client.cache",
+    "raftkv.client.client",
+    "raftkv.client.elections",
+    "raftkv.client.errors",
+    "raftkv.client.leases",
+    "raftkv.client.locks.lock",
+    "raftkv.client.locks.semaphores",
+    "raftkv.client.model",
+    "raftkv.client.registrations",
+    "raftkv.client.runtime.threads",
+    "raftkv.client.settings",
+    "raftkv.client.sync",
+    "raftkv.client.tls",
+    "raftkv.client.txn",
+    "raftkv.client.watch",
+]
 
-if TYPE_CHECKING:
-    from raftkv.client.backup import Backup
-    from raftkv.client.batch import Batch, Writer
-    from raftkv.client.blocking.coordination import SyncLease, SyncLock, SyncRegistration
-    from raftkv.client.blocking.elections import SyncCampaign, SyncElection, SyncObserver, SyncTerm
-    from raftkv.client.blocking.semaphores import SyncSemaphore
-    from raftkv.client.cache import Cache, CacheState
-    from raftkv.client.client import Client
-    from raftkv.client.elections import Campaign, Election, Observer, Term
-    from raftkv.client.errors import (
-        AccessError,
-        ClientError,
-        CompactedError,
-        ConditionFailedError,
-        DamagedBackupError,
-        EpochChangedError,
-        HistoryLostError,
-        InvalidSettingsError,
-        LeaseLostError,
-        LockHeldError,
-        LockLostError,
-        NotFoundError,
-        OutcomeUnknownError,
-        RequestFailedError,
-        StaleCacheError,
-        UnreachableError,
-        ValuesUnavailableError,
-    )
-    from raftkv.client.leases import Lease
-    from raftkv.client.locks.lock import Lock
-    from raftkv.client.locks.semaphores import Semaphore
-    from raftkv.client.model import (
-        NO_LEASE,
-        Change,
-        Consistency,
-        Deleted,
-        Event,
-        Fence,
-        Item,
-        Leader,
-        LeaseInfo,
-        LockInfo,
-        Member,
-        Page,
-        Written,
-    )
-    from raftkv.client.registrations import Registration
-    from raftkv.client.runtime.threads import ClosedError
-    from raftkv.client.settings import LiveSettings
-    from raftkv.client.sync import (
-        SyncBackup,
-        SyncBatch,
-        SyncCache,
-        SyncClient,
-        SyncLiveSettings,
-        SyncTxn,
-        SyncWatch,
-        SyncWriter,
-    )
-    from raftkv.client.tls import ssl_context
-    from raftkv.client.txn import (
-        CounterResult,
-        DeleteResult,
-        GetResult,
-        PutResult,
-        Txn,
-        TxnResult,
-        compare,
-        op,
-    )
-    from raftkv.client.watch import Watch
+from raftkv.client.backup import Backup
+from raftkv.client.batch import Batch, Writer
+from raftkv.client.blocking.coordination import SyncLease, SyncLock, SyncRegistration
+from raftkv.client.blocking.elections import SyncCampaign, SyncElection, SyncObserver, SyncTerm
+from raftkv.client.blocking.semaphores import SyncSemaphore
+from raftkv.client.cache import Cache, CacheState
+from raftkv.client.client import Client
+from raftkv.client.elections import Campaign, Election, Observer, Term
+from raftkv.client.errors import (
+    AccessError,
+    ClientError,
+    CompactedError,
+    ConditionFailedError,
+    DamagedBackupError,
+    EpochChangedError,
+    HistoryLostError,
+    InvalidSettingsError,
+    LeaseLostError,
+    LockHeldError,
+    LockLostError,
+    NotFoundError,
+    OutcomeUnknownError,
+    RequestFailedError,
+    StaleCacheError,
+    UnreachableError,
+    ValuesUnavailableError,
+)
+from raftkv.client.leases import Lease
+from raftkv.client.locks.lock import Lock
+from raftkv.client.locks.semaphores import Semaphore
+from raftkv.client.model import (
+    NO_LEASE,
+    Change,
+    Consistency,
+    Deleted,
+    Event,
+    Fence,
+    Item,
+    Leader,
+    LeaseInfo,
+    LockInfo,
+    Member,
+    Page,
+    Written,
+)
+from raftkv.client.registrations import Registration
+from raftkv.client.runtime.threads import ClosedError
+from raftkv.client.settings import LiveSettings
+from raftkv.client.sync import (
+    SyncBackup,
+    SyncBatch,
+    SyncCache,
+    SyncClient,
+    SyncLiveSettings,
+    SyncTxn,
+    SyncWatch,
+    SyncWriter,
+)
+from raftkv.client.tls import ssl_context
+from raftkv.client.txn import (
+    CounterResult,
+    DeleteResult,
+    GetResult,
+    PutResult,
+    Txn,
+    TxnResult,
+    compare,
+    op,
+)
+from raftkv.client.watch import Watch
 
 __all__ = [
     "NO_LEASE",
@@ -197,23 +217,3 @@ __all__ = [
     "op",
     "ssl_context",
 ]
-
-# The modules that define those names, each after those that it imports. They are imported in turn,
-# up to the one that has the name, so that a program does not wait for the parts that it leaves out.
-_MODULES = (
-    *("model", "errors", "tls", "runtime.threads", "txn", "watch", "backup", "batch", "cache"),
-    *("settings", "leases", "registrations", "locks.lock", "locks.semaphores", "elections"),
-    *("client", "blocking.coordination", "blocking.elections", "blocking.semaphores", "sync"),
-)
-
-if not TYPE_CHECKING:  # a type checker would accept any misspelled name
-
-    def __getattr__(name: str) -> object:
-        for module in _MODULES if name in __all__ else ():
-            if (value := getattr(import_module(f"{__name__}.{module}"), name, None)) is not None:
-                globals()[name] = value
-                return value
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-
-    def __dir__() -> list[str]:
-        return sorted({*globals(), *__all__})

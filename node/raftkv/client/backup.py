@@ -1,9 +1,13 @@
 """Streaming download and upload of backups."""
 
+__lazy_modules__ = ["raftkv.storage.trailer", "yarl"]
+
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
+
+from yarl import URL
 
 from raftkv.client.arguments import checked_endpoint, checked_header
 from raftkv.client.calls import ClientBase
@@ -14,9 +18,7 @@ from raftkv.client.protocol.retries import InterruptedRequestError, NotSentError
 from raftkv.client.protocol.wire import decode
 from raftkv.client.runtime.home import Home, LoopBound, bound_to_loop
 from raftkv.client.transport.streams import BrokenStreamError, Stream, Streams
-
-if TYPE_CHECKING:
-    from yarl import URL
+from raftkv.storage.trailer import Checksum
 
 # The node writes the whole file before it responds, which can take over two minutes for 2 GiB on a
 # slow, busy disk.
@@ -49,8 +51,6 @@ class Backup(LoopBound):
         Raises:
             DamagedBackupError: the download is truncated or corrupt and must be discarded.
         """
-        from raftkv.storage.trailer import Checksum  # noqa: PLC0415 - slow to import
-
         checksum = Checksum()
         try:
             async for chunk in self._stream.parts():
@@ -88,7 +88,7 @@ class BackupCalls(ClientBase):
         except BrokenStreamError as error:
             raise DamagedBackupError(f"the backup download was interrupted: {error}") from error
 
-    async def restore(self, endpoint: "URL | str", source: Readable, *, cluster_id: str) -> None:
+    async def restore(self, endpoint: URL | str, source: Readable, *, cluster_id: str) -> None:
         """Bootstrap a new cluster from a backup, on a running node that has not joined one.
 
         The node exits after receiving the backup. Once restarted, it is the only member.

@@ -1,5 +1,7 @@
 """The base class of the client: connection lifecycle, idempotency keys and leader discovery."""
 
+__lazy_modules__ = ["raftkv.client.transport.asynchronous", "yarl"]
+
 import copy
 import ssl as ssl_module
 from collections.abc import Sequence
@@ -7,9 +9,10 @@ from contextlib import suppress
 from functools import cached_property
 from math import inf
 from types import TracebackType
-from typing import TYPE_CHECKING, Final, Self
+from typing import Final, Self
 
 import msgspec
+from yarl import URL
 
 from raftkv.client.arguments import (
     checked_endpoints,
@@ -28,14 +31,10 @@ from raftkv.client.protocol.responses import Response
 from raftkv.client.protocol.retries import InterruptedRequestError, NotSentError
 from raftkv.client.protocol.wire import decode, fence_header
 from raftkv.client.runtime.home import Home
+from raftkv.client.transport.asynchronous import AsyncTransport
 from raftkv.client.transport.base import Transport
 from raftkv.client.transport.context import Context
 from raftkv.client.transport.identity import TokenFile, find_identity, token_from_environment
-
-if TYPE_CHECKING:
-    from yarl import URL
-
-    from raftkv.client.transport.asynchronous import AsyncTransport
 
 _DISCOVERY_INTERVAL_SECONDS: Final = 5.0
 _LEADER_TIMEOUT_SECONDS: Final = 2.0
@@ -66,7 +65,7 @@ class ClientBase:
 
     def __init__(
         self,
-        endpoints: "str | Sequence[str | URL] | None" = None,
+        endpoints: str | Sequence[str | URL] | None = None,
         *,
         token: str | None = None,
         ssl: ssl_module.SSLContext | None = None,
@@ -130,10 +129,8 @@ class ClientBase:
         self._retry_writes = retry_writes
 
     @cached_property
-    def _async_transport(self) -> "AsyncTransport":
+    def _async_transport(self) -> AsyncTransport:
         """It is created on first use, so that a command that only blocks needs no asyncio."""
-        from raftkv.client.transport.asynchronous import AsyncTransport  # noqa: PLC0415
-
         return AsyncTransport(self._context)
 
     @cached_property
@@ -178,10 +175,8 @@ class ClientBase:
         await self._async_transport.close(_CLOSE_SECONDS)
 
     @property
-    def endpoints(self) -> "tuple[URL, ...]":
+    def endpoints(self) -> tuple[URL, ...]:
         """The configured endpoints."""
-        from yarl import URL  # noqa: PLC0415 - see `raftkv.client.protocol.origin`
-
         return tuple(URL(str(origin)) for origin in self._context.origins)
 
     @property

@@ -1,9 +1,12 @@
 """Cluster status, membership and maintenance."""
 
+__lazy_modules__ = ["yarl"]
+
 from contextlib import suppress
-from typing import TYPE_CHECKING, NamedTuple, cast
+from typing import NamedTuple, cast
 
 import msgspec
+from yarl import URL
 
 from raftkv.client.arguments import checked_endpoint, checked_number, checked_text
 from raftkv.client.calls import ClientBase
@@ -14,16 +17,13 @@ from raftkv.client.protocol.responses import Response
 from raftkv.client.protocol.retries import InterruptedRequestError, NotSentError
 from raftkv.client.protocol.wire import decode, segment
 
-if TYPE_CHECKING:
-    from yarl import URL
-
 
 class _MembersBody(msgspec.Struct, frozen=True):
     members: tuple[Member, ...]
 
 
 class _Upgrade(NamedTuple):
-    endpoint: "URL"
+    endpoint: URL
     supported_level: int  # 0 if the status is empty
     status: JsonObject  # empty outside a cluster
 
@@ -35,14 +35,14 @@ class ClusterCalls(ClientBase):
     Membership changes are never resent automatically.
     """
 
-    async def status(self, endpoint: "URL | str | None" = None) -> JsonObject:
+    async def status(self, endpoint: URL | str | None = None) -> JsonObject:
         """Return the status of the node at ``endpoint``, or of any node."""
         request = Request("GET", "/v1/status")
         if endpoint is None:
             return decode(await self._transport.call(request), JsonObject)
         return decode(await self._call_node(endpoint, request), JsonObject)
 
-    async def cluster(self, endpoint: "URL | str | None" = None) -> JsonObject:
+    async def cluster(self, endpoint: URL | str | None = None) -> JsonObject:
         """Return the cluster configuration as seen by ``endpoint``, or by default by the leader."""
         if endpoint is not None:
             return decode(
@@ -110,7 +110,7 @@ class ClusterCalls(ClientBase):
         fields = {} if target is None else {"target": checked_text("target", target)}
         return await self._change("POST", "/v1/cluster/leader", fields, None)
 
-    async def snapshot(self, endpoint: "URL | str | None" = None) -> JsonObject:
+    async def snapshot(self, endpoint: URL | str | None = None) -> JsonObject:
         """Make one node write a snapshot to its disk now."""
         request = Request("POST", "/v1/maintenance/snapshot", repeat=Repeat.SAFE)
         if endpoint is None:
@@ -178,7 +178,7 @@ class ClusterCalls(ClientBase):
         )
         return decode(await self._transport.call(request), JsonObject, is_write=True)
 
-    async def _call_node(self, endpoint: "URL | str", request: Request) -> Response:
+    async def _call_node(self, endpoint: URL | str, request: Request) -> Response:
         origin = checked_endpoint(endpoint)
         try:
             seconds = self._transport.context.timeout_seconds

@@ -3,6 +3,9 @@
 The revision is a store-wide change counter. An item's ``mod_revision`` is its ETag.
 """
 
+__lazy_modules__ = ["json"]
+
+import json
 import warnings
 from typing import Any, Literal, override
 
@@ -48,8 +51,6 @@ class Item(msgspec.Struct, frozen=True):
 
     def json(self) -> Any:  # noqa: ANN401 - as json.loads
         """Parse the value as JSON. Raises ValueError if it is not JSON."""
-        import json  # noqa: PLC0415 - most scripts start faster without it
-
         try:
             return json.loads(self.value)
         except ValueError as error:

@@ -1,10 +1,14 @@
 """Live settings: a prefix bound to a dataclass or a pydantic model."""
 
+__lazy_modules__ = ["raftkv.client.binding.fallback", "raftkv.client.binding.model"]
+
 import logging
 from collections.abc import Callable
 from typing import Final, override
 
 from raftkv.client.arguments import checked_bytes
+from raftkv.client.binding.fallback import parse_with_default
+from raftkv.client.binding.model import check_model, parse_settings
 from raftkv.client.cache import Cache, CacheCalls, check_callback
 from raftkv.client.errors import ClientError, InvalidSettingsError
 from raftkv.client.model import Data
@@ -55,8 +59,6 @@ class LiveSettings[Model](Cache):
 
     @override
     def _on_change(self) -> None:
-        from raftkv.client.binding.model import parse_settings  # noqa: PLC0415 - as `settings`
-
         stored = {
             item.key.removeprefix(self._prefix).decode(errors="replace"): item.value
             for item in self._sorted_items()
@@ -70,8 +72,6 @@ class LiveSettings[Model](Cache):
             self._set_value(new, unknown_keys)
 
     def _on_invalid(self, stored: dict[str, bytes], problem: str) -> None:
-        from raftkv.client.binding.fallback import parse_with_default  # noqa: PLC0415
-
         if self._value is None:
             raise InvalidSettingsError(problem) from None
         if self._default is not None:
@@ -133,9 +133,6 @@ class SettingsCalls(CacheCalls):
             on_change: called with the old and the new value after each change, one call at a
                 time. It may be a coroutine function.
         """
-        # A script that uses no settings starts faster without their parser.
-        from raftkv.client.binding.model import check_model  # noqa: PLC0415
-
         prefix = checked_bytes("prefix", prefix)
         if prefix[-1:].isalnum():
             prefix += b"/"

@@ -4,6 +4,8 @@ This module contains no protocol logic. Each method wraps the `Client` method of
 inherits its signature and docstring (`raftkv.client.blocking.blocks`).
 """
 
+__lazy_modules__ = ["yarl"]
+
 import inspect
 import os
 import sys
@@ -15,7 +17,9 @@ from contextlib import AbstractAsyncContextManager
 from contextvars import copy_context
 from functools import partial, wraps
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Concatenate, Final, Self, override
+from typing import Any, Concatenate, Final, Self, override
+
+from yarl import URL
 
 from raftkv.client.backup import Backup
 from raftkv.client.batch import Batch, Writer
@@ -56,10 +60,6 @@ from raftkv.client.settings import LiveSettings
 from raftkv.client.transport.blocking import BlockingTransport, run_here
 from raftkv.client.txn import TxnParts, TxnResult
 from raftkv.client.watch import Watch
-
-if TYPE_CHECKING:
-    from yarl import URL
-
 
 # Lets a forked process call exec, or close its inherited files, before any connection is opened.
 _RESUME_DELAY_SECONDS: Final = 0.5
@@ -438,7 +438,7 @@ class SyncClient:
     restore = direct(Client.restore)
 
     @property
-    def endpoints(self) -> "tuple[URL, ...]":
+    def endpoints(self) -> tuple[URL, ...]:
         """The configured endpoints."""
         return self._inner.endpoints
 

@@ -9,6 +9,8 @@ the dirty pages, so a second fsync would succeed without writing them (Rebello e
 Applications Recover from fsync Failures?', ATC 2020).
 """
 
+__lazy_modules__ = ["raftkv.storage.kernel_sync"]
+
 import errno
 import fcntl
 import io
@@ -18,7 +20,7 @@ import tempfile
 from collections.abc import Callable, Sequence
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING, BinaryIO
+from typing import BinaryIO
 
 from raftkv.files.disk_pacer import DiskPacer, WholeFile
 from raftkv.files.fsync import sync_data, sync_directory
@@ -48,10 +50,8 @@ from raftkv.storage.disk import (
     WriteFrom,
 )
 from raftkv.storage.errors import DirectoryLockedError, DirectoryUnusableError
+from raftkv.storage.kernel_sync import KernelSync, open_kernel_sync
 from raftkv.storage.layout import LOCK, refuse_foreign
-
-if TYPE_CHECKING:
-    from raftkv.storage.kernel_sync import KernelSync
 
 # Only the node's own user may access the data.
 _FILE_MODE = 0o600
@@ -112,9 +112,6 @@ class OsDisk:
 
     def kernel_sync(self) -> KernelSync | None:
         """Return an asynchronous fdatasync for the locked directory, or None if unsupported."""
-        # Its library is slow to import, and only a running node needs it.
-        from raftkv.storage.kernel_sync import open_kernel_sync  # noqa: PLC0415
-
         return None if self._lock_fd is None else open_kernel_sync(self._lock_fd)
 
     def perform(self, ops: DiskOps) -> list[DiskResult]:

@@ -4,12 +4,15 @@ One node is polled, and it collects reports from the others. If it stops respond
 endpoints and the members' advertised addresses are tried.
 """
 
+__lazy_modules__ = ["raftkv.cli.cluster.top_app"]
+
 import asyncio
 from typing import Final
 
 import click
 from yarl import URL
 
+from raftkv.cli.cluster.top_app import Top
 from raftkv.cli.cluster.view import (
     HEADER,
     SILENT_SECONDS,
@@ -113,8 +116,6 @@ def top_command(session: Session, *, once: bool, interval_seconds: float) -> Non
         note_unused("when a single table is printed", "interval_seconds")
         _print_once(session)
         return
-    # Textual takes longer to import than most commands take to run.
-    from raftkv.cli.cluster.top_app import Top  # noqa: PLC0415
 
     async def run() -> None:
         async with _client(session) as client:

@@ -3,12 +3,13 @@
 The web console's equivalent is `server/console/page/model.js`.
 """
 
+__lazy_modules__ = ["yarl"]
+
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
-if TYPE_CHECKING:
-    from yarl import URL
+from yarl import URL
 
 Json = Mapping[str, Any]
 

@@ -1,5 +1,7 @@
 """`raftkv restore`."""
 
+__lazy_modules__ = ["raftkv.backup.data_directory"]
+
 import errno
 import secrets
 import shutil
@@ -12,6 +14,7 @@ from typing import BinaryIO, Final
 import click
 
 from raftkv.backup import etcd_files
+from raftkv.backup.data_directory import restore_member
 from raftkv.backup.encryption import Keys
 from raftkv.backup.restore import (
     RESTORE_ERRORS,
@@ -143,9 +146,6 @@ def restore_command(
         with reporting_errors(), keeping_owner(data), ExitStack() as stack:
             keys = Keys(encryption_keys)
             if is_member:
-                # It needs the code with which a node starts, which is slow to import.
-                from raftkv.backup.data_directory import restore_member  # noqa: PLC0415
-
                 restored = restore_member(path, data, settings, cluster_id)
             else:
                 # On the volume of the data, which may be the only one that is large or writable.

@@ -1,8 +1,12 @@
 """Progress bars for long transfers. Only a terminal pays for the slow import of `rich`."""
 
+__lazy_modules__ = ["rich"]
+
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+
+from rich import console, progress
 
 
 @contextmanager
@@ -13,8 +17,6 @@ def bar(
     if is_silent or not sys.stderr.isatty():
         yield lambda _: None
         return
-    from rich import console, progress  # noqa: PLC0415
-
     columns = (progress.BarColumn(), progress.DownloadColumn(), progress.TransferSpeedColumn())
     stderr = console.Console(stderr=True)
     with progress.Progress(progress.TextColumn(what), *columns, console=stderr) as shown:
@@ -30,8 +32,6 @@ def key_counter(
     if is_silent or not sys.stderr.isatty():
         yield lambda _: None
         return
-    from rich import console, progress  # noqa: PLC0415
-
     with progress.Progress(
         progress.TextColumn(what),
         progress.BarColumn(),

@@ -1,12 +1,14 @@
 """A command's connection: it creates the client, and translates the client's errors."""
 
+__lazy_modules__ = ["raftkv.client.client"]
+
 import asyncio
 import concurrent.futures
 import ssl as ssl_module
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import closing, contextmanager, suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 import msgspec
@@ -15,6 +17,7 @@ from raftkv.cli.support.errors import AbsentError, CommandError, ConditionError
 from raftkv.cli.support.streams import OutputFormat
 from raftkv.client.arguments import ArgumentError
 from raftkv.client.calls import ClientBase
+from raftkv.client.client import Client
 from raftkv.client.defaults import LOCAL_ENDPOINTS
 from raftkv.client.errors import (
     AccessError,
@@ -28,9 +31,6 @@ from raftkv.client.errors import (
 from raftkv.client.model import JsonObject
 from raftkv.client.protocol.origin import parse_endpoint
 from raftkv.client.transport.blocking import BlockingTransport, run_here
-
-if TYPE_CHECKING:
-    from raftkv.client.client import Client
 
 _DEFAULT_PORT: Final = 7400
 _RETRY_SECONDS: Final = 0.2
@@ -96,8 +96,6 @@ class Session(msgspec.Struct, frozen=True):
 
     def run[Result](self, work: Callable[[Client], Awaitable[Result]], **options: bool) -> Result:
         """Run ``work`` in an event loop, on a client that has all calls."""
-        from raftkv.client.client import Client  # noqa: PLC0415 - short commands do not need it
-
         return self.call_in_loop(Client, work, **options)
 
     async def retrying[Result](

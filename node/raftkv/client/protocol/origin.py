@@ -1,8 +1,12 @@
 """The address of a node. It is not a `yarl.URL`, whose import takes a tenth of a script's time."""
 
+__lazy_modules__ = ["yarl"]
+
 import re
 from typing import Final, NamedTuple, override
 from urllib.parse import urlsplit
+
+from yarl import URL
 
 _DEFAULT_PORTS: Final = {"http": 80, "https": 443}
 _HOST: Final = re.compile(r"[\w.:%~-]+")
@@ -41,6 +45,5 @@ def parse_endpoint(text: str, scheme: str = "http") -> Origin:
 def _to_ascii(host: str) -> str:
     if host.isascii():
         return host
-    from yarl import URL  # noqa: PLC0415 - Python's own codec has the outdated rules of IDNA 2003
-
+    # Python's own codec has the outdated rules of IDNA 2003.
     return URL.build(host=host).raw_host or host

@@ -5,6 +5,8 @@ reach their keys. A path parameter takes the rest of the path. A route with a su
 precedence, so a lock named `a/keepalive` must be written `a%2Fkeepalive`.
 """
 
+__lazy_modules__ = ["raftkv.server.http.openapi"]
+
 from collections.abc import Awaitable, Callable
 from functools import cache
 from typing import Final
@@ -34,6 +36,7 @@ from raftkv.server.http import (
     watch,
 )
 from raftkv.server.http.events import epoch_of
+from raftkv.server.http.openapi import document
 from raftkv.server.http.responses import EPOCH, REVISION, Redirected, problem_response
 from raftkv.server.net.plain_clients import PlainClients
 from raftkv.server.problems import (
@@ -59,8 +62,6 @@ async def describe(_service: Service, request: Request) -> Response:
 
 @cache
 def _document() -> bytes:
-    from raftkv.server.http.openapi import document  # noqa: PLC0415 - rarely needed
-
     return document(ROUTES)
 
 
