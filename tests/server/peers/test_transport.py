@@ -85,10 +85,16 @@ async def greet(host: Host, hello: Hello) -> socket.socket:
     """An accepted connection."""
     loop = asyncio.get_running_loop()
     sock = await raw(host)
-    await loop.sock_sendall(sock, PREAMBLE + b"".join(encode(hello)))
-    welcome = b"".join(encode(Welcome(host.transport.incarnation)))
+    opening = PREAMBLE + b"".join(encode(hello))
+    await loop.sock_sendall(sock, opening)
+    welcome_and_receipt = (*encode(Welcome(host.transport.incarnation)), *encode(len(opening)))
+    expected, received = b"".join(welcome_and_receipt), b""
     async with asyncio.timeout(time_limit(10)):
-        assert await loop.sock_recv(sock, 65536) == welcome
+        while part := await loop.sock_recv(sock, len(expected) - len(received)):
+            received += part
+            if len(received) == len(expected):
+                break
+    assert received == expected
     return sock
 
 
@@ -350,7 +356,8 @@ async def test_half_open_connections_are_closed_without_keepalives(start: StartH
         assert host.refused == []
         host.transport._sweep()
     assert host.refused == [RejectReason.SILENT]
-    assert await read_to_end(silent) == b""
+    receipts = list(FrameReader(expects_preamble=False).feed(await read_to_end(silent)))
+    assert len(receipts) == peer_connection.SILENT_SWEEPS_MAX
     alive.close()
 
 
