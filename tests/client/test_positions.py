@@ -8,7 +8,7 @@ from itertools import pairwise, product
 import pytest
 
 from raftkv.client import CompactedError, RequestFailedError, SyncClient, Watch
-from raftkv.client import settings as settings_module
+from raftkv.client import settings as live
 from raftkv.client.blocking import loop_thread
 from tests.support.http_relay import Scripted, in_turn
 from tests.support.waiting import until_sync
@@ -248,11 +248,11 @@ class Config:
 
 async def test_the_revision_of_settings_waits_for_their_value(node, client, monkeypatch):
     """Another thread can read both while the keys are being parsed."""
-    parse, seen = settings_module.parse_settings, []
+    parse, seen = live.parse_settings, []
     async with client.settings("app/", Config) as settings:
         start = settings.revision
         monkeypatch.setattr(
-            settings_module,
+            live,
             "parse_settings",
             lambda *each: seen.append(settings.revision) or parse(*each),
         )

@@ -23,7 +23,7 @@ class _MembersBody(msgspec.Struct, frozen=True):
 
 
 class _Upgrade(NamedTuple):
-    endpoint: URL
+    endpoint: "URL"  # noqa: UP037 - the class would evaluate it, and so import yarl
     supported_level: int  # 0 if the status is empty
     status: JsonObject  # empty outside a cluster
 
