@@ -3,13 +3,12 @@
 The web console's equivalent is `server/console/page/model.js`.
 """
 
-__lazy_modules__ = ["yarl"]
-
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from yarl import URL
+if TYPE_CHECKING:
+    from yarl import URL
 
 Json = Mapping[str, Any]
 

@@ -1,12 +1,10 @@
 """The --report option, through which a Kubernetes Job passes its result to the operator."""
 
-__lazy_modules__ = ["raftkv.cli.support.session"]
-
 import json
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
@@ -14,9 +12,11 @@ from raftkv.backup.errors import BackupError
 from raftkv.cli.data.output_names import is_stream, open_stream
 from raftkv.cli.support.errors import CommandError
 from raftkv.cli.support.printing import print_json_line, print_note, print_outcome
-from raftkv.cli.support.session import Session
 from raftkv.cli.support.streams import OutputFormat
 from raftkv.files.ownership import keeping_owner
+
+if TYPE_CHECKING:
+    from raftkv.cli.support.session import Session
 
 report_option: Final = click.option(
     "--report",

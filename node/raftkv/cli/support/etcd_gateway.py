@@ -1,13 +1,10 @@
 """Calls of etcd's JSON gateway, for the maintenance that the HTTP API has no route for."""
 
-__lazy_modules__ = ["yarl"]
-
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Final, Self
+from typing import TYPE_CHECKING, Final, Self
 
 import msgspec
-from yarl import URL
 
 from raftkv.cli.support.session import Session
 from raftkv.client import Client, ClientError, RequestFailedError, UnreachableError
@@ -16,6 +13,10 @@ from raftkv.client.protocol.origin import parse_endpoint
 from raftkv.client.protocol.requests import Request
 from raftkv.client.protocol.retries import InterruptedRequestError, NotSentError
 from raftkv.client.protocol.wire import decode
+
+if TYPE_CHECKING:
+    from yarl import URL
+
 
 _SLOW_CALL_SECONDS: Final = 3600.0
 _UNKNOWN_OUTCOME: Final = "the node may still complete the request"
