@@ -1,5 +1,5 @@
 # charts/raftkv-operator with its default values, rendered by `make manifests`.
-# Digest of the chart's sources: f65d841366c414c2dcb7425fd049cb7b2b027e575a7d829f7123ac5d083745db
+# Digest of the chart's sources: d0dc665c2944c659bf6ed4ce03d487e1c56a71b8329f75e1fc2f26974e5bf865
 ---
 apiVersion: v1
 kind: Namespace

@@ -298,6 +298,14 @@ def test_the_notes_request_the_resources_of_the_example() -> None:
 
 
 @NEEDS_HELM
+@pytest.mark.parametrize(
+    "key", ["serviceAccount", "serviceAccount.create", "openshift", "readNodes"]
+)
+def test_a_value_that_is_left_empty_has_its_default(key: str) -> None:
+    assert manifests.render_chart("--set", f"{key}=null") == manifests.render_chart()
+
+
+@NEEDS_HELM
 @each_live_release
 def test_chart_renders_with_only_the_values_of_a_release(release: Release, tmp_path: Path) -> None:
     """`helm upgrade --reuse-values` replaces the chart's defaults with the release's values."""

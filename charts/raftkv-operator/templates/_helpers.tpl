@@ -12,8 +12,9 @@
 {{- end -}}
 {{- end -}}
 
+{{- /* Helm drops the defaults of a key that a values file leaves empty. */ -}}
 {{- define "raftkv-operator.serviceAccountName" -}}
-{{- .Values.serviceAccount.name | default (include "raftkv-operator.fullname" .) -}}
+{{- (.Values.serviceAccount).name | default (include "raftkv-operator.fullname" .) -}}
 {{- end -}}
 
 {{- define "raftkv-operator.image" -}}

@@ -47,7 +47,7 @@ spec:
             - name: RAFTKV_OPERATOR_RELEASE
               value: {{ .Release.Name | quote }}
             - name: RAFTKV_OPERATOR_OPENSHIFT
-              value: {{ .Values.openshift | quote }}
+              value: {{ hasKey .Values "openshift" | ternary .Values.openshift "auto" | quote }}
             - name: RAFTKV_OPERATOR_IDENTITY
               valueFrom:
                 fieldRef:
