@@ -165,9 +165,9 @@ def backup_follow_command(
     state at any time that `raftkv backups URL` lists. Times are from this machine's clock.
 
     Run it as a service that restarts on exit; it resumes where it stopped. It takes a new backup
-    if the changes it missed have been compacted, and whenever users or roles change. Keep running
-    `raftkv backup run` daily: a restore replays all changes since the last backup, and old changes
-    are deleted only by that command's --keep.
+    if the changes it missed have been compacted. Keep running `raftkv backup run` daily: a restore
+    replays all changes since the last backup, and old changes are deleted only by that command's
+    --keep.
 
     After a signal, it exits once it has uploaded every acknowledged write. If the cluster is
     stopping too, it first waits up to 50 s for that. A second signal ends it immediately.
