@@ -134,10 +134,6 @@ install_python() {
   fi
 }
 
-image_python() {
-  sed -nE 's/^FROM python:([0-9]+\.[0-9]+).*/\1/p' Dockerfile | head -1
-}
-
 install_image_python() {
-  install_python "$(image_python)"
+  install_python "$(sed -nE 's/^FROM python:([0-9]+\.[0-9]+).*/\1/p' Dockerfile | head -1)"
 }
