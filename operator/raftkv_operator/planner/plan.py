@@ -47,7 +47,7 @@ from raftkv_operator.planner.led_cluster import LedCluster, find_leader
 from raftkv_operator.planner.openness import for_access_file, is_closing
 from raftkv_operator.planner.priorities import choose_step
 from raftkv_operator.planner.problems import find_problems, node_errors
-from raftkv_operator.planner.refusals import find_refusal
+from raftkv_operator.planner.refusals import allowed_repairs, find_refusal
 from raftkv_operator.planner.repairs import has_drifted, name_conflict, removals, repairs
 from raftkv_operator.planner.restore import (
     finishing_restore,
@@ -179,8 +179,8 @@ def _plan_all(
         case None:
             pass
     due = _due(cluster, observed, targets, desired, is_formed=is_formed)
-    if refusal is not None:  # to correct an object that exists could also be to change it
-        due = [item for item in due if key_of(item) not in observed.objects]
+    if refusal is not None:
+        due = allowed_repairs(cluster, observed, due)
     repaired, is_held = _with_fallback(cluster, observed, targets, repairs(observed, due))
     state = State(
         cluster=cluster,

@@ -6,7 +6,7 @@ from unittest.mock import patch
 import pytest
 
 from tests.operator.fake_tls import UNSUPPORTED_IMAGE as OLD
-from tests.operator.scenarios import ANONYMOUS, assert_settled, formed, images, message, uids
+from tests.operator.scenarios import ANONYMOUS, assert_settled, formed, images, message, pods, uids
 
 NEW = "raftkv:supported"
 GRANTED = {"tls": {"mode": "Optional"}, "access": [{"serviceAccount": "shop", "role": "write"}]}
@@ -46,9 +46,9 @@ async def change(world, operator, **spec):
 )
 async def test_no_edit_is_applied_and_the_status_names_the_step(world, before, edit):
     operator = await inherited(world, **before)
-    pods, served = uids(world), world.tls.served()
+    kept, served = uids(world), world.tls.served()
     assert await change(world, operator, **edit) == set()
-    assert (uids(world), world.tls.served(), world.nodes.calls) == (pods, served, [])
+    assert (uids(world), world.tls.served(), world.nodes.calls) == (kept, served, [])
     assert world.condition("Ready") == REFUSED
     assert "demo-0 (1.0.0)" in message(world, "Ready")
     assert "First upgrade to 2.0.0" in message(world, "Ready")
@@ -56,11 +56,16 @@ async def test_no_edit_is_applied_and_the_status_names_the_step(world, before, e
     assert world.condition("Open") == ("Unknown", "UnsupportedRelease")
 
 
-async def test_it_stays_closed_while_no_member_can_report_its_version(world):
-    operator = await inherited(world, **GRANTED)
+@pytest.mark.parametrize("replicas", [1, 3])
+async def test_it_wakes_as_it_was_although_no_member_could_report_its_version(world, replicas):
+    operator = await inherited(world, replicas=replicas, **GRANTED)
     with earlier_operator():
         await change(world, operator, replicas=0)
-    assert await change(world, operator, replicas=3, access=None) == set()
+        await change(world, operator, image=NEW)
+    assert await change(world, operator, access=None) == set()
+    assert await change(world, operator, replicas=5) == {"statefulsets"}
+    assert (images(world), world.tls.served(), len(pods(world))) == ({OLD}, {"none"}, replicas)
+    assert world.condition("Available") == ("True", "Serving")
     assert world.condition("Ready") == REFUSED
 
 
@@ -79,14 +84,15 @@ async def test_lost_members_and_objects_are_replaced_with_the_image_that_it_runs
 
 
 @pytest.mark.parametrize("replicas", [1, 3])
-async def test_return_to_that_release_ends_at_one_pod_and_can_be_taken_back(world, replicas):
+@pytest.mark.parametrize("image", [NEW, "raftkv:next"])
+async def test_return_to_that_release_ends_at_one_pod_and_can_be_corrected(world, replicas, image):
     operator = await formed(world, image=NEW, replicas=replicas)
     before = uids(world)
     await change(world, operator, image=OLD)
     assert len(before.items() - uids(world).items()) == 1
     assert world.condition("Ready") == REFUSED
-    await change(world, operator, image=NEW)
-    assert (images(world), world.tls.served()) == ({NEW}, {"local"})
+    await change(world, operator, image=image)
+    assert (images(world), world.tls.served()) == ({image}, {"local"})
     assert_settled(world, replicas)
 
 
