@@ -145,7 +145,7 @@ def production(suite: Suite) -> None:
     require_same_members(demo, members)
     restored = RaftCluster(suite.kubectl, inside.client, demo.namespace, "copy", old_image)
     restore = {"from": backups_of(demo), "secretName": "backup-store"}
-    restored.apply(is_open=False, replicas=1, storage={"size": "1Gi"}, restore=restore)
+    restored.apply(replicas=1, storage={"size": "1Gi"}, restore=restore)
     restored.wait_settled(seconds=120)
     require_restored(restored, demo, written)
     suite.kubectl.delete("namespace", demo.namespace, seconds=180)  # its requests are large
@@ -165,7 +165,7 @@ def operator_only(suite: Suite) -> None:
             cluster = suite.cluster("upgraded")
             start_store(suite)
             backup = {"to": "s3://backups/upgraded", "continuous": True, "secretName": STORE}
-            cluster.apply(is_open=False, image=image, backup=backup)
+            cluster.apply(image=image, backup=backup)
             wait_changed(cluster)
             pods, revision = pod_uids(cluster), _archiver_revision(cluster)
             for step in (
