@@ -43,6 +43,6 @@ def quick_imports() -> Iterator[None]:
         gc.enable()
 
 
-def _is_lazy(importer: str, module: str, _names: tuple[str, ...] | None) -> bool:
-    declared = getattr(sys.modules.get(importer), "__lazy_modules__", ())
+def _is_lazy(importer: str | None, module: str, _names: tuple[str, ...] | None) -> bool:
+    declared = getattr(sys.modules.get(importer or ""), "__lazy_modules__", ())
     return module in _DEFERRED or module in declared
