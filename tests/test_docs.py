@@ -28,7 +28,7 @@ PAGES = (
 PACKAGES = (ROOT, ROOT / "node" / "raftkv", ROOT / "operator" / "raftkv_operator")
 
 SHIPPED = ("charts", "manifests", "node", "operator")
-STORED_DATA = ("CHANGELOG.md", "backups.md", "file-formats.md", "state-machine.md")
+STORED_DATA = ("backups.md", "file-formats.md", "state-machine.md")
 
 # Flags of curl, helm, kubectl, etcdctl, the operator, and the tools that `make` runs.
 FOREIGN_FLAGS = {
@@ -194,7 +194,8 @@ def test_every_page_is_linked_from_the_readme_or_the_architecture() -> None:
 def test_only_the_pages_on_stored_data_name_an_early_release(
     page: Path,
 ) -> None:
-    assert [line for line in page.read_text().splitlines() if _EARLY_VERSION.search(line)] == []
+    step = ["of 1.0"] if page.name == "CHANGELOG.md" else []  # for those who skip a release
+    assert _EARLY_VERSION.findall(page.read_text()) == step
 
 
 def test_examples_use_the_stable_api_version() -> None:
